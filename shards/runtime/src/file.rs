@@ -45,6 +45,8 @@ pub struct OpenOptions {
 pub struct File {
     core: Rc<Inner>,
     fd: Rc<OwnedFd>,
+    /// Whether reads and writes of the file would keep the core waiting, see [`is_on_fuse`].
+    blocks: bool,
 }
 
 impl Core {
@@ -63,7 +65,7 @@ impl Core {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        Ok(File { core: self.0.clone(), fd: Rc::new(OwnedFd { fd, forget: None }) })
+        Ok(File { core: self.0.clone(), fd: Rc::new(OwnedFd { fd, forget: None }), blocks: is_on_fuse(fd) })
     }
 }
 
@@ -134,15 +136,15 @@ impl File {
     }
 
     fn transfer_sys(&self, buf: &SlabBuf, done: usize, offset: u64, direction: Direction) -> Sys {
-        let fd = self.fd.fd;
+        let (fd, blocks) = (self.fd.fd, self.blocks);
         let chunk = self.core.registered_chunk(buf);
         let bytes = (buf.len() - done) as u32;
         let offset = offset + done as u64;
         // SAFETY: `done` is less than the length of the buffer, so the pointer stays inside the buffer.
         let ptr = unsafe { buf.ptr().add(done) };
         match direction {
-            Direction::Read => Sys::Read { fd, ptr, bytes, offset, chunk },
-            Direction::Write { dsync } => Sys::Write { fd, ptr, bytes, offset, dsync, chunk },
+            Direction::Read => Sys::Read { fd, ptr, bytes, offset, chunk, blocks },
+            Direction::Write { dsync } => Sys::Write { fd, ptr, bytes, offset, dsync, chunk, blocks },
         }
     }
 
@@ -207,7 +209,7 @@ impl File {
     /// Writes zeros over `offset..offset + bytes` (multiples of a block), so that later writes there need
     /// no change of metadata. Uses memory of its own, not the slab's.
     pub fn zero_fill(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
-        let (core, fd) = (self.core.clone(), self.fd.clone());
+        let (core, fd, blocks) = (self.core.clone(), self.fd.clone(), self.blocks);
         async move {
             let zeros = Rc::new(Mapping::new(ZERO_BYTES)?);
             let mut done = 0;
@@ -219,6 +221,7 @@ impl File {
                     offset: offset + done,
                     dsync: false,
                     chunk: None,
+                    blocks,
                 };
                 let (completion, _) = core.submit(&sys, OpData::FileMap(fd.clone(), zeros.clone())).await;
                 match sys::check(completion.result) {
@@ -298,6 +301,18 @@ impl File {
 /// The error that the kernel returns.
 pub fn file_system_bytes(file: &impl AsRawFd) -> io::Result<(u64, u64)> {
     statvfs(file.as_raw_fd())
+}
+
+/// Whether a file is on FUSE or virtiofs. Their files can be polled, so io_uring takes them for files that never block, and reads and writes them on the
+/// thread that submits (seen with Linux 6.18).
+fn is_on_fuse(fd: RawFd) -> bool {
+    // SAFETY: all zeros is a valid statfs, which the call fills; after an error it names no file system.
+    let stat = unsafe {
+        let mut stat: libc::statfs = std::mem::zeroed();
+        libc::fstatfs(fd, &mut stat);
+        stat
+    };
+    stat.f_type == libc::FUSE_SUPER_MAGIC as _
 }
 
 fn statvfs(fd: RawFd) -> io::Result<(u64, u64)> {

@@ -41,6 +41,8 @@ pub(crate) enum Sys {
         bytes: u32,
         offset: u64,
         chunk: Option<u16>,
+        /// Whether the file system would let whoever submits the operation wait for it.
+        blocks: bool,
     },
     Write {
         fd: i32,
@@ -49,6 +51,8 @@ pub(crate) enum Sys {
         offset: u64,
         dsync: bool,
         chunk: Option<u16>,
+        /// As for a read.
+        blocks: bool,
     },
     Fdatasync {
         fd: i32,

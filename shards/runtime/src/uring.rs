@@ -311,7 +311,7 @@ impl BufferRing {
 }
 
 fn entry(sys: &Sys, recv_bytes: u32) -> squeue::Entry {
-    match *sys {
+    let entry = match *sys {
         Sys::Accept { fd } => opcode::AcceptMulti::new(types::Fd(fd)).flags(libc::SOCK_CLOEXEC).build(),
         Sys::Connect { fd, addr } => {
             // SAFETY: the operation slab owns the address until the operation has ended.
@@ -332,11 +332,11 @@ fn entry(sys: &Sys, recv_bytes: u32) -> squeue::Entry {
         Sys::SendMsg { fd, message } => opcode::SendMsg::new(types::Fd(fd), message)
             .flags((libc::MSG_NOSIGNAL | libc::MSG_WAITALL) as u32)
             .build(),
-        Sys::Read { fd, ptr, bytes, offset, chunk } => match chunk {
+        Sys::Read { fd, ptr, bytes, offset, chunk, .. } => match chunk {
             Some(chunk) => opcode::ReadFixed::new(types::Fd(fd), ptr, bytes, chunk).offset(offset).build(),
             None => opcode::Read::new(types::Fd(fd), ptr, bytes).offset(offset).build(),
         },
-        Sys::Write { fd, ptr, bytes, offset, dsync, chunk } => {
+        Sys::Write { fd, ptr, bytes, offset, dsync, chunk, .. } => {
             let flags = if dsync { libc::RWF_DSYNC } else { 0 };
             match chunk {
                 Some(chunk) => opcode::WriteFixed::new(types::Fd(fd), ptr, bytes, chunk)
@@ -350,5 +350,8 @@ fn entry(sys: &Sys, recv_bytes: u32) -> squeue::Entry {
         Sys::Fallocate { fd, offset, bytes } => {
             opcode::Fallocate::new(types::Fd(fd), bytes).offset(offset).build()
         }
-    }
+    };
+    // With this flag a worker of the kernel does the operation, and the core goes on.
+    let blocks = matches!(sys, Sys::Read { blocks: true, .. } | Sys::Write { blocks: true, .. });
+    if blocks { entry.flags(squeue::Flags::ASYNC) } else { entry }
 }

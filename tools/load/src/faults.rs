@@ -138,6 +138,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
             }
         }
     }
+    on_fault_disk(options, "a write that hangs", |home, disk| hang(&setup(options, home, &[])?, home, disk))?;
     on_fault_disk(options, "a start on slow disks", |home, disk| {
         let setup = setup(options, home, &["--sync", "none"])?;
         slow_start::run(&setup, disk, &home.join("server.log"), &mut random)
@@ -243,6 +244,32 @@ fn one_scenario(
     server.stop()?;
     let acknowledged: u64 = workers.iter().map(Worker::acknowledged).sum();
     Ok(format!("struck {struck} times, {} refused, {acknowledged} acknowledged, 0 lost", broken.slow_downs))
+}
+
+/// Lets a write to the log hang, and demands that its core answers another client meanwhile.
+fn hang(setup: &Setup, home: &Path, disk: &FaultDisk) -> io::Result<String> {
+    const HANG: Duration = Duration::from_secs(5);
+    let (server, _) = setup.start(1, &home.join("server.log"))?;
+    let put = |key: &str| Client::new(setup.listen).request("PUT", &format!("/{BUCKET}{key}"), b"");
+    put("")?;
+    put("/before")?;
+    disk.set(&[Rule { times: 1, ..Rule::new(On::Write, Fault::Slow(HANG)) }]);
+    let answered = thread::scope(|scope| {
+        let hanging = scope.spawn(|| put("/hangs"));
+        while disk.struck() == 0 && !hanging.is_finished() {
+            thread::sleep(Duration::from_millis(10));
+        }
+        let (mut client, mut answered) = (Client::new(setup.listen), 0);
+        while !hanging.is_finished() {
+            answered += u32::from(client.request("HEAD", &format!("/{BUCKET}/before"), b"")?.is_success());
+            thread::sleep(HANG / 100);
+        }
+        io::Result::Ok(answered)
+    })?;
+    // A core that waits for the write answers the first one with it.
+    demand(answered > 2, || format!("only {answered} requests were answered meanwhile"))?;
+    server.stop()?;
+    Ok(format!("{answered} requests were answered meanwhile"))
 }
 
 /// Writes objects of 4 MiB until one is refused for want of space, and checks that reads and deletions still
