@@ -35,6 +35,8 @@ const FRAME_COST_BYTES_MIN: u64 = 256;
 /// A message of at least this many bytes keeps the memory into which it was received; shorter ones are copied, so that they do
 /// not hold the memory of others.
 const KEPT_BYTES_MIN: usize = 4096;
+/// Room behind a message that is still to come, bytes: what arrives together with its end must not move it to a larger place.
+const SPARE_BYTES: usize = 32 << 10;
 /// The kind of a frame that gives `number` bytes of the window back.
 pub(crate) const KIND_GRANT: u16 = 0;
 
@@ -122,7 +124,9 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
     }
     let end = HEAD_BYTES + head.message_bytes;
     if received.len() < end {
-        received.reserve(end - received.len());
+        if received.capacity() < end {
+            received.reserve(end - received.len() + SPARE_BYTES);
+        }
         return Ok(None);
     }
     if checksum(received, &received[HEAD_BYTES..end]) != crc {
@@ -134,7 +138,12 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
         received.advance(head.message_bytes);
         copy
     } else {
-        received.split_to(head.message_bytes).freeze()
+        let message = received.split_to(head.message_bytes).freeze();
+        if received.len() <= SPARE_BYTES {
+            // A link that is idle from now on would keep the memory of its last message, and a core has links to all cores of all nodes.
+            *received = BytesMut::from(&received[..]);
+        }
+        message
     };
     Ok(Some((head, message)))
 }

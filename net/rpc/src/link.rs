@@ -46,6 +46,7 @@ struct Link<B> {
     /// Number of the node at the other end, if that is proved.
     node: Option<u16>,
     outbox: RefCell<Outbox>,
+    /// Rings when there may be something to write.
     filled: Notify,
     /// Bytes that the peer still takes.
     room: Rc<Semaphore>,
@@ -128,6 +129,9 @@ impl<B: IoBuf> Link<B> {
                 }
                 let granted = self.granted.get().checked_sub(head.window_bytes());
                 self.granted.set(granted.ok_or(LinkError::Malformed("more than the window"))?);
+                if self.may_owe() {
+                    self.filled.notify_all();
+                }
                 let room = self.window.try_take(head.window_bytes()).expect("what is granted is free");
                 let attached = match head.attached_bytes {
                     0 => None,
@@ -155,6 +159,11 @@ impl<B: IoBuf> Link<B> {
         }
     }
 
+    /// Whether a grant is due once all that arrived is stored. Until then the link's task need not wake for each frame that is.
+    fn may_owe(&self) -> bool {
+        WINDOW_BYTES - self.granted.get() >= GRANT_BYTES_MIN
+    }
+
     fn take_grant(&self, bytes: u64) -> Result<(), LinkError> {
         if self.room.free() + bytes > WINDOW_BYTES {
             return Err(LinkError::Malformed("a grant of more than was sent"));
@@ -175,9 +184,8 @@ impl<B: IoBuf> Link<B> {
             let next = self.outbox.borrow_mut().take();
             match next {
                 Some((head, body)) => writer.write(head, body).await.map_err(broken)?,
-                None => {
-                    race(filled, stored).await;
-                }
+                None if self.may_owe() => drop(race(filled, stored).await),
+                None => filled.await,
             }
         }
     }

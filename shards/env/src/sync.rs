@@ -11,6 +11,9 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+/// The largest number of waiting tasks for which a [`Notify`] keeps room while none waits.
+const WAITING_KEPT_MAX: usize = 4;
+
 /// Lets tasks wait until something changes. A task re-checks its condition after each wake-up.
 #[derive(Default)]
 pub struct Notify {
@@ -24,9 +27,15 @@ impl Notify {
     /// Wakes every task that waits now.
     pub fn notify_all(&self) {
         self.epoch.set(self.epoch.get() + 1);
-        let woken = std::mem::take(&mut *self.waiting.borrow_mut());
-        for (_, waker) in woken {
-            waker.wake();
+        if self.waiting.borrow().is_empty() {
+            return;
+        }
+        let mut woken = self.waiting.take();
+        woken.drain(..).for_each(|(_, waker)| waker.wake());
+        // Mostly the same few tasks wait again soon, and need no allocation then.
+        let mut waiting = self.waiting.borrow_mut();
+        if waiting.is_empty() && woken.capacity() <= WAITING_KEPT_MAX {
+            *waiting = woken;
         }
     }
 

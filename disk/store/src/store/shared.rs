@@ -46,21 +46,27 @@ impl SharedRecord {
         stria_wal::number_of(bytes)
     }
 
-    /// Decodes a record; `None` when it does not verify, or moves rows.
+    /// Whether a change has a body in extents.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn names_extents(&self) -> bool {
+        self.changes.iter().any(|change| matches!(change, Change::Put { body: NewBody::Extents(_), .. }))
+    }
+
+    /// Decodes a record; `None` when it does not verify, or moves rows. Inline bodies share the memory of `bytes`.
+    #[must_use]
+    pub fn decode(bytes: &Bytes) -> Option<Self> {
         let record = records(bytes).next()?.ok()?;
         let kept = match record.kind {
             RecordKind::Changes | RecordKind::Replicated => None,
             RecordKind::Epoch => Some(record.kept),
             RecordKind::Relocated => return None,
         };
-        let changes = record.changes().map(|change| change_of(&change)).collect::<Option<_>>()?;
+        let changes = record.changes().map(|change| change_of(bytes, &change)).collect::<Option<_>>()?;
         Some(Self { pg_seq: record.pg_seq, hlc: record.hlc, kept, changes })
     }
 }
 
-fn change_of(change: &stria_wal::Change<'_>) -> Option<Change> {
+fn change_of(record: &Bytes, change: &stria_wal::Change<'_>) -> Option<Change> {
     let key = change.key.into();
     if change.delete {
         return Some(Change::Delete { key });
@@ -73,7 +79,7 @@ fn change_of(change: &stria_wal::Change<'_>) -> Option<Change> {
             if InlineHeader::new(header.id, body) != header {
                 return None;
             }
-            NewBody::Inline { id: header.id, bytes: Bytes::copy_from_slice(body) }
+            NewBody::Inline { id: header.id, bytes: record.slice_ref(body) }
         }
         BodyKind::Extents => NewBody::Extents(Box::new(ExtentBody::decode(change.body)?)),
     };

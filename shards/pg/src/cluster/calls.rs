@@ -34,7 +34,7 @@ const CALL_NS_MAX: u64 = 30_000_000_000;
 const BODY_BYTES_PER_S_MIN: u64 = 8 << 20;
 /// Pause before a call is tried again while no news comes, nanoseconds.
 pub(crate) const RETRY_NS: u64 = 50_000_000;
-/// Shortest pause before a call is tried again, nanoseconds: each call that ends brings news, so news alone would have it tried without a rest.
+/// Shortest pause before a call is tried again, nanoseconds: news about other PGs would have it tried without a rest.
 const RETRY_NS_MIN: u64 = 5_000_000;
 
 /// Where calls for PGs run: on a core of this node, or at another node.
@@ -171,10 +171,16 @@ struct Entered<'a, E: Env> {
 
 impl<E: Env> Drop for Entered<'_, E> {
     fn drop(&mut self) {
+        // News wakes all calls that wait, so there is only some for those who wait for this.
+        let mut is_news = self.inner.lacked_record_room.take();
         for pg in self.pgs {
-            self.inner.members[pg].borrow_mut().running -= 1;
+            let mut member = self.inner.members[pg].borrow_mut();
+            member.running -= 1;
+            is_news |= !member.leads();
         }
-        self.inner.news.notify_all();
+        if is_news {
+            self.inner.news.notify_all();
+        }
     }
 }
 
@@ -301,6 +307,7 @@ impl<E: Env> Inner<E> {
                 };
                 return Ok(Entered { inner: self, pgs, epochs: pgs.iter().map(enter).collect() });
             }
+            self.lacked_record_room.set(self.lacked_record_room.get() || !pgs.iter().all(has_room));
             race(news, self.env.sleep(RETRY_NS)).await;
         }
     }

@@ -30,6 +30,8 @@ const NEEDED_AT_ONCE: usize = 16;
 const KEYS_PER_PAGE: usize = 1_000;
 /// Bytes of rows and their bodies after which they are written, before more are fetched.
 const BODIES_BYTES: u64 = 16 << 20;
+/// A row counts as so many bytes at least: each is a read at the other node, and at the pace of bytes alone small ones would take all its time.
+const ROW_BYTES_MIN: u64 = 16 << 10;
 /// Bytes of rows after which no more are sent at once.
 const ROWS_BYTES: usize = 512 << 10;
 /// Time after which no more are read for one message, nanoseconds: who asked would not wait for it.
@@ -414,7 +416,7 @@ impl<E: Env> Inner<E> {
                 }
                 let mut bytes = 0;
                 let is_enough = |row: &CopiedRow| {
-                    bytes += row.bytes();
+                    bytes += row.bytes().max(ROW_BYTES_MIN);
                     bytes >= BODIES_BYTES
                 };
                 let some = rows.iter().position(is_enough).map_or(rows.len(), |at| at + 1);

@@ -3,13 +3,14 @@
 //! Invariant: a primary counts on a grant for 2 s from the moment at which it asked; who gave it helps no successor for 4 s from the moment
 //! at which it answered. So no two primaries answer, whatever a message takes.
 
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use stria_base::PgId;
-use stria_env::{
-    Env,
-    sync::{join_all, race},
-};
+use stria_env::{Env, sync::race};
 use stria_store::Room;
 
 use super::{
@@ -87,8 +88,10 @@ impl<E: Env> Inner<E> {
         member.leads() && member.group.may_answer()
     }
 
-    /// Asks the members of all PGs in which this node leads for grants, again and again.
+    /// Asks the members of all PGs in which this node leads for grants, again and again. Each core is asked for itself: while one is silent, the grants
+    /// of the others must not run out.
     pub(super) async fn ask_for_grants(self: Rc<Self>) {
+        let unanswered: Rc<RefCell<BTreeSet<Place>>> = Rc::default();
         loop {
             let needed = self.needs_grants.notified();
             let mut asked: BTreeMap<Place, Vec<(PgId, u32)>> = BTreeMap::new();
@@ -104,8 +107,15 @@ impl<E: Env> Inner<E> {
                     }
                 }
             }
-            join_all(asked.into_iter().map(|(place, epochs)| self.ask_for(place, epochs))).await;
-            self.news.notify_all();
+            asked.retain(|place, _| unanswered.borrow_mut().insert(*place));
+            for (place, epochs) in asked {
+                let (inner, unanswered) = (self.clone(), unanswered.clone());
+                self.env.spawn(async move {
+                    inner.ask_for(place, epochs).await;
+                    unanswered.borrow_mut().remove(&place);
+                    inner.news.notify_all();
+                });
+            }
             let lacks = |pg: &PgId| self.members[pg].borrow().leads() && !self.may_answer(*pg);
             let rest_ns = if self.members.keys().any(lacks) { HURRY_NS } else { REST_NS };
             race(needed, self.env.sleep(rest_ns)).await;
@@ -119,7 +129,8 @@ impl<E: Env> Inner<E> {
             return self.links.drop_silent(place.node, asked_ns);
         };
         self.room.borrow_mut().insert(place, room);
-        for (pg, epoch) in epochs.into_iter().filter(|(pg, _)| granted.contains(pg)) {
+        // Both lists are in the order of the PGs.
+        for (pg, epoch) in epochs.into_iter().filter(|(pg, _)| granted.binary_search(pg).is_ok()) {
             let mut member = self.members[&pg].borrow_mut();
             if member.group.entry().epoch == epoch {
                 member.grants.insert(place.node, asked_ns + GRANT_NS);

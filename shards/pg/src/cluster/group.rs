@@ -366,7 +366,11 @@ impl<E: Env> Inner<E> {
                 }
                 let mut space = Vec::new();
                 let followed = async {
-                    let _in_place = self.fetch_bodies(from, pg, &mut record, &mut space).await?;
+                    // In a box, because every task that writes records would have room for it.
+                    let _in_place = match record.names_extents() {
+                        true => Box::pin(self.fetch_bodies(from, pg, &mut record, &mut space)).await?,
+                        false => Vec::new(),
+                    };
                     self.store().follow(pg, record).await
                 };
                 let followed = followed.await;

@@ -123,11 +123,13 @@ struct Inner<E: Env> {
     read_ns: RefCell<BTreeMap<NodeId, u64>>,
     /// Whether rows are being deleted that only other nodes store now.
     is_forgetting: Cell<bool>,
-    /// Rings when the map changes, when a PG begins or ceases to take calls, and when a grant comes.
+    /// Whether a call has found no room for its record since the last one ended.
+    lacked_record_room: Cell<bool>,
+    /// Rings when the map changes, when a PG begins or ceases to take calls, when a grant comes, and when a call ends that others wait for.
     news: Notify,
     /// Rings when the writes of some PG are done.
     idle: Notify,
-    /// Rings when the map has to hear of a PG at once. News would not do: each call that ends brings some.
+    /// Rings when the map has to hear of a PG at once.
     to_report: Notify,
     /// Rings when this node begins an epoch, so that it asks for grants at once.
     needs_grants: Notify,
@@ -179,6 +181,7 @@ impl<E: Env> Cluster<E> {
             to_copy: RefCell::default(),
             read_ns: RefCell::default(),
             is_forgetting: Cell::new(false),
+            lacked_record_room: Cell::new(false),
             news: Notify::default(),
             idle: Notify::default(),
             to_report: Notify::default(),

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Bits of a record's number that count within an epoch.
 const NTH_BITS: u32 = 40;
+/// The largest number of epochs of which a log knows where they end: it is part of each message with records. A node that has missed more compares its rows.
+const EPOCHS_MAX: usize = 8;
 
 /// Number of the `nth` record of an epoch. Record 0 is the epoch record, with which the epoch's primary begins.
 #[must_use]
@@ -66,6 +68,7 @@ impl Log {
             Some(last) if epoch_of(*last) == epoch_of(number) => *last = number,
             _ => self.0.push(number),
         }
+        self.0.drain(..self.0.len().saturating_sub(EPOCHS_MAX));
     }
 
     /// Drops the records behind the one with this number, which the log has; all when it is 0.
@@ -75,5 +78,21 @@ impl Log {
         if let Some(last) = self.0.last_mut() {
             *last = number;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_does_not_grow_with_its_epochs() {
+        let (mut log, mut earlier) = (Log::default(), Vec::new());
+        for epoch in 1..=100 {
+            (0..3).for_each(|nth| log.push(number(epoch, nth)));
+            earlier.push(log.clone());
+        }
+        assert_eq!((log.0.len(), log.last()), (EPOCHS_MAX, number(100, 2)));
+        assert_eq!((log.common(&earlier[92]), log.common(&earlier[91])), (number(93, 2), 0));
     }
 }
