@@ -38,10 +38,13 @@ const HELP: &str = "\
 stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
 
   crash [--kills N]   kill under load, restart, audit every acknowledged operation; with --nodes N as `cluster`
-  cluster [--nodes N] [--kills N | --cuts N | --slow | --grow [--objects N]] [--small]
+  cluster [--nodes N] [--kills N | --cuts N | --slow | --grow [--objects N] [--rebalance-rate SIZE]] [--small]
                       kill nodes under load, cut the network between them (needs root), or slow the disk of one (needs
                       FUSE), or let a store become a cluster whose nodes join and leave: what was answered must be at
                       every node, and no read may be stale; --small writes more and smaller objects
+  cluster --cost [--before PATH]
+                      processor time and wait for a PUT of 1 KiB, in a cluster and alone; with --before, of a server
+                      alone against that earlier program
   restart             fill a log with 1 GiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs

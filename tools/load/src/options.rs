@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub struct Options {
     /// The `stria` program under test.
     pub binary: PathBuf,
-    /// An earlier `stria` program, with which `index` compares `binary`.
+    /// An earlier `stria` program, with which `index` and `cluster --cost` compare `binary`.
     pub before: Option<PathBuf>,
     /// Number of objects in the store of `index` or `scale`, and in that which `cluster --grow` begins with.
     pub objects: u64,
@@ -31,6 +31,10 @@ pub struct Options {
     pub has_small_objects: bool,
     /// Whether `cluster` lets nodes join and leave instead.
     pub grows: bool,
+    /// How fast nodes of `cluster` copy what moves to them; `None` leaves it to them.
+    pub rebalance_rate: Option<String>,
+    /// Whether `cluster` tells what requests cost instead.
+    pub tells_cost: bool,
     /// How long `churn` and `container` put load on the server.
     pub seconds: u64,
     /// Requests a second that `churn` sends.
@@ -68,6 +72,8 @@ impl Options {
             has_slow_member: words.iter().any(|word| word == "--slow"),
             has_small_objects: words.iter().any(|word| word == "--small"),
             grows: words.iter().any(|word| word == "--grow"),
+            rebalance_rate: None,
+            tells_cost: words.iter().any(|word| word == "--cost"),
             seconds: 1800,
             rate: 100,
             seed,
@@ -77,7 +83,7 @@ impl Options {
             is_gate: words.iter().any(|word| word == "--gates"),
             is_behind_nginx: words.iter().any(|word| word == "--nginx"),
         };
-        const FLAGS: [&str; 6] = ["--quick", "--gates", "--nginx", "--slow", "--small", "--grow"];
+        const FLAGS: [&str; 7] = ["--quick", "--gates", "--nginx", "--slow", "--small", "--grow", "--cost"];
         let is_pair = |word: &&String| !FLAGS.contains(&word.as_str());
         let words: Vec<String> = words.iter().filter(is_pair).cloned().collect();
         for pair in words.chunks(2) {
@@ -89,6 +95,7 @@ impl Options {
                 "--object-bytes" => options.object_bytes = number()?,
                 "--memory" => options.memory.clone_from(value),
                 "--index-memory" => options.index_memory = Some(value.clone()),
+                "--rebalance-rate" => options.rebalance_rate = Some(value.clone()),
                 "--objects" => options.objects = number()?,
                 "--data" => options.data = value.into(),
                 "--kills" => options.kills = number()?,

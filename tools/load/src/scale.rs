@@ -17,8 +17,6 @@ use crate::{
 };
 
 const CONNECTIONS: u64 = 16;
-/// Length of a clock tick, the unit of CPU time in /proc, in microseconds.
-const TICK_US: f64 = 10_000.0;
 
 /// The command `scale`. It prints figures and always returns true.
 ///
@@ -104,13 +102,6 @@ fn start(what: &str, setup: &Setup, options: &Options, log: &std::path::Path) ->
     Ok(server)
 }
 
-fn cpu_ticks(server: &Server) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", server.pid())).unwrap_or_default();
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
-    let number = |at: usize| fields.get(at).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0);
-    number(11) + number(12)
-}
-
 fn phase(
     what: &str,
     setup: &Setup,
@@ -119,7 +110,7 @@ fn phase(
     count: u64,
     call: &(dyn Fn(&mut Client, &mut Random) -> io::Result<()> + Sync),
 ) -> io::Result<()> {
-    let (ticks, begun) = (cpu_ticks(server), Instant::now());
+    let (cpu_ns, begun) = (server.cpu_ns(), Instant::now());
     let outcome: io::Result<Vec<()>> = thread::scope(|scope| {
         let one = |connection: u64| {
             scope.spawn(move || {
@@ -132,7 +123,7 @@ fn phase(
         running.into_iter().map(|one| one.join().expect("a client does not panic")).collect()
     });
     outcome?;
-    let (seconds, cpu_us) = (begun.elapsed().as_secs_f64(), (cpu_ticks(server) - ticks) * TICK_US);
+    let (seconds, cpu_us) = (begun.elapsed().as_secs_f64(), (server.cpu_ns() - cpu_ns) as f64 / 1e3);
     println!(
         "scale: {what}: {:.1} us CPU each, {:.0} a second, {count} with {CONNECTIONS} connections",
         cpu_us / count as f64,

@@ -12,6 +12,9 @@ use std::{
 
 use crate::client::{ACCESS_KEY, Client, SECRET_KEY};
 
+/// Length of a clock tick, the unit of processor time in /proc, nanoseconds.
+const TICK_NS: u64 = 10_000_000;
+
 /// How a server is started.
 #[derive(Clone, Debug)]
 pub struct Setup {
@@ -205,6 +208,15 @@ impl Server {
         Command::new("kill").args(["-TERM", &self.pid().to_string()]).status()?;
         let status = self.child.wait()?;
         if status.success() { Ok(()) } else { Err(io::Error::other(format!("the stop failed: {status}"))) }
+    }
+
+    /// Processor time that the server has taken so far, nanoseconds: also that of threads which have ended, such as the kernel's workers for io_uring.
+    #[must_use]
+    pub fn cpu_ns(&self) -> u64 {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap_or_default();
+        // Behind the name, which may have spaces: proc_pid_stat(5), fields 14 and 15.
+        let times = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
+        times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * TICK_NS
     }
 
     /// A line of /proc/PID/status, in KiB: `VmRSS`, `VmHWM`.

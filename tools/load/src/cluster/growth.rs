@@ -7,7 +7,6 @@ use std::{
     io,
     net::SocketAddr,
     path::Path,
-    process::Command,
     sync::atomic::{AtomicU64, Ordering},
     thread,
     time::{Duration, Instant},
@@ -19,12 +18,7 @@ use super::{
     trial::{Report, end, under_load, waits},
 };
 use crate::{
-    client::{ACCESS_KEY, Client, SECRET_KEY},
-    faults::demand,
-    options::Options,
-    random::Random,
-    server::Setup,
-    worker::BUCKET,
+    client::Client, faults::demand, options::Options, random::Random, server::Setup, worker::BUCKET,
 };
 
 /// The bucket of the objects that are there before.
@@ -65,7 +59,11 @@ pub fn run(options: &Options) -> io::Result<bool> {
             Ok(())
         })?;
         let waited = waits(&record.history().writes[before..]);
-        report.say(&format!("{what:<22} {:.0} s; writes {waited}", took.as_secs_f64()));
+        report.say(&format!(
+            "{what:<22} {:.0} s; writes {waited}; memory {} MiB",
+            took.as_secs_f64(),
+            nodes.peak_kib() >> 10
+        ));
         io::Result::Ok(())
     };
     phase(&mut nodes, "one node", &|_| Ok(()))?;
@@ -80,7 +78,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         complete(nodes, 4)
     })?;
     phase(&mut nodes, "the second leaves", &|nodes| {
-        remove(&nodes.alone(0), 2)?;
+        nodes.order("remove-node", 2)?;
         nodes.wait_for_end(1)?;
         complete(nodes, 3)
     })?;
@@ -191,14 +189,4 @@ fn complete(nodes: &mut Nodes, count: usize) -> io::Result<()> {
         demand(begun.elapsed() < COPIES_MAX, || format!("copies are missing: {status}"))?;
         thread::sleep(Duration::from_millis(500));
     }
-}
-
-/// Removes a node from the cluster, with the command for operators.
-fn remove(by: &Setup, node: u8) -> io::Result<()> {
-    let mut command = Command::new(&by.binary);
-    command.args(["cluster", "remove-node", &node.to_string(), "--data"]).arg(&by.data);
-    command.args(["--admin-listen", &by.admin.to_string()]);
-    command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
-    let output = command.output()?;
-    demand(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())
 }

@@ -5,6 +5,7 @@
 //! nodes only from outside.
 
 mod clients;
+mod cost;
 mod growth;
 mod linearizable;
 mod network;
@@ -32,13 +33,16 @@ use crate::{options::Options, random::Random};
 /// Time between two outages, milliseconds.
 const CALM_MS: std::ops::Range<u64> = 2_000..6_000;
 
-/// The command `cluster [--nodes N] [--kills N | --cuts N | --slow | --grow]`. Returns whether nothing was found to be wrong.
+/// The command `cluster [--nodes N] [--kills N | --cuts N | --slow | --grow | --cost]`. Returns whether nothing was found to be wrong.
 ///
 /// # Errors
 /// When the cluster does not form.
 pub fn run(options: &Options) -> io::Result<bool> {
     if options.has_slow_member {
         return slow::run(options);
+    }
+    if options.tells_cost {
+        return cost::run(options);
     }
     if options.grows {
         return growth::run(options);

@@ -6,12 +6,13 @@ use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
 
 use crate::{
-    client::Client,
+    client::{ACCESS_KEY, Client, SECRET_KEY},
     faults::demand,
     limits::BUDGET,
     options::Options,
@@ -19,7 +20,7 @@ use crate::{
 };
 
 const SECRET: &str = "the-secret-of-a-cluster-that-is-only-tried";
-/// Data cores of each node.
+/// Data cores of each node, unless told otherwise.
 const CORES: u16 = 2;
 /// Longest time from the start of a node until it serves, while most of the others live.
 const START_MAX: Duration = Duration::from_secs(120);
@@ -60,6 +61,7 @@ struct Node {
 /// The nodes of a cluster; node `n` has the number `n + 1`.
 pub struct Nodes {
     nodes: Vec<Node>,
+    cores: u16,
     /// The most memory that any node has taken, as the kernel counts it, KiB.
     peak_kib: u64,
 }
@@ -73,6 +75,8 @@ impl Nodes {
             let (number, links) = (id.to_string(), place.links.to_string());
             let flags = ["--memory", BUDGET, "--node-id", &number, "--node-listen", &links];
             let flags = flags.into_iter().chain(["--seeds", &seeds, "--cluster-secret", SECRET]);
+            let flags =
+                flags.chain(options.rebalance_rate.iter().flat_map(|rate| ["--rebalance-rate", rate]));
             let setup = Setup {
                 binary: options.binary.clone(),
                 data: home.join(format!("node-{id}")),
@@ -83,7 +87,32 @@ impl Nodes {
             };
             Node { setup, log: home.join(format!("node-{id}.log")), server: None }
         };
-        Self { nodes: places.into_iter().zip(1..).map(node).collect(), peak_kib: 0 }
+        Self { nodes: places.into_iter().zip(1..).map(node).collect(), cores: CORES, peak_kib: 0 }
+    }
+
+    /// Gives each node so many data cores.
+    #[must_use]
+    pub fn with_cores(self, cores: u16) -> Self {
+        Self { cores, ..self }
+    }
+
+    /// The nodes that run.
+    pub fn servers(&self) -> impl Iterator<Item = &Server> {
+        self.nodes.iter().filter_map(|node| node.server.as_ref())
+    }
+
+    /// Gives an order about the node with this number, as operators do: `stria cluster ORDER NUMBER` at the first node.
+    ///
+    /// # Errors
+    /// When it is refused.
+    pub fn order(&self, order: &str, node: u8) -> io::Result<()> {
+        let by = &self.nodes[0].setup;
+        let mut command = Command::new(&by.binary);
+        command.args(["cluster", order, &node.to_string(), "--data"]).arg(&by.data);
+        command.args(["--admin-listen", &by.admin.to_string()]);
+        command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
+        let output = command.output()?;
+        demand(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
     /// Lets the first node have its data in another folder.
@@ -144,6 +173,19 @@ impl Nodes {
         Ok(String::from_utf8_lossy(&answer.body).into_owned())
     }
 
+    /// Waits until so many nodes are the primary of no placement group.
+    ///
+    /// # Errors
+    /// When that takes longer than [`START_MAX`].
+    pub fn wait_for_backups(&self, count: usize) -> io::Result<()> {
+        let begun = Instant::now();
+        while self.status(0)?.matches("\"primary_of\":0").count() < count {
+            demand(begun.elapsed() < START_MAX, || "nodes stay primaries".to_owned())?;
+            thread::sleep(10 * POLL);
+        }
+        Ok(())
+    }
+
     /// Starts all nodes, and returns how long it took until each of them served.
     ///
     /// # Errors
@@ -162,7 +204,7 @@ impl Nodes {
     pub fn start(&mut self, nth: usize) -> io::Result<()> {
         let node = &mut self.nodes[nth];
         assert!(node.server.is_none(), "node {} runs", nth + 1);
-        node.server = Some(node.setup.spawn(CORES, &node.log)?);
+        node.server = Some(node.setup.spawn(self.cores, &node.log)?);
         Ok(())
     }
 
@@ -206,8 +248,7 @@ impl Nodes {
     /// The most memory that any node has taken so far, KiB.
     #[must_use]
     pub fn peak_kib(&self) -> u64 {
-        let servers = self.nodes.iter().filter_map(|node| node.server.as_ref());
-        servers.map(|server| server.status_kib("VmHWM")).fold(self.peak_kib, u64::max)
+        self.servers().map(|server| server.status_kib("VmHWM")).fold(self.peak_kib, u64::max)
     }
 
     /// The errors in the logs of the nodes: each is something that a person has to look into.

@@ -3,7 +3,9 @@
 //! Invariant: after an outage all nodes serve again and every packet passes. The thread that drives the nodes.
 
 use std::{
-    io, thread,
+    io,
+    net::SocketAddr,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -11,13 +13,18 @@ use super::{
     network::{Network, Way},
     nodes::Nodes,
 };
-use crate::random::Random;
+use crate::{client::Client, random::Random, worker::BUCKET};
 
 /// Longest time that a node is dead, and that a cut lasts.
 const DEAD_MS_MAX: u64 = 12_000;
 const CUT_MS_MAX: u64 = 20_000;
 /// A node that is killed while it starts lives at most so long.
 const START_MS_MAX: u64 = 500;
+/// No takeover is over sooner than this after a death.
+const TAKEOVER_MIN: Duration = Duration::from_secs(1);
+/// Number of keys that are read while one node is dead, and the pause between two reads of each.
+const WATCHED_KEYS: usize = 16;
+const WATCH_PAUSE_MS: u64 = 50;
 
 /// An outage that is over.
 pub struct Outage {
@@ -52,6 +59,10 @@ pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
     dead.sort_unstable();
     dead.iter().try_for_each(|(_, nth)| nodes.kill(*nth))?;
     let (begun, mut kills) = (Instant::now(), count as u64);
+    let reads = match dead[..] {
+        [(after_ms, _)] => watch_reads(nodes.living()[0], Duration::from_millis(after_ms)),
+        _ => String::new(),
+    };
     for (after_ms, nth) in &dead {
         thread::sleep(Duration::from_millis(*after_ms).saturating_sub(begun.elapsed()));
         nodes.start(*nth)?;
@@ -66,7 +77,38 @@ pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
     let told = |(after_ms, nth): &(u64, usize)| {
         format!("{} dead for {:.1} s", name(*nth, leader), *after_ms as f64 / 1e3)
     };
-    Ok(Outage { what: dead.iter().map(told).collect::<Vec<_>>().join(", "), count: kills })
+    Ok(Outage { what: dead.iter().map(told).collect::<Vec<_>>().join(", ") + &reads, count: kills })
+}
+
+/// Reads keys again and again while a node is dead, each for itself. Says how many of them never waited for a takeover, and how long they waited at most.
+fn watch_reads(at: SocketAddr, time: Duration) -> String {
+    let begun = Instant::now();
+    let longest_wait = |key: usize| {
+        let (mut client, mut longest) = (Client::new(at).within(TAKEOVER_MIN), Duration::ZERO);
+        while begun.elapsed() + TAKEOVER_MIN < time {
+            let asked = Instant::now();
+            let answer = client.request("GET", &format!("/{BUCKET}/k{key}"), b"").ok()?;
+            [200, 404].contains(&answer.status).then_some(())?;
+            longest = longest.max(asked.elapsed());
+            pause(WATCH_PAUSE_MS);
+        }
+        Some(longest)
+    };
+    let served: Vec<Duration> = thread::scope(|scope| {
+        let threads: Vec<_> = (0..WATCHED_KEYS).map(|key| scope.spawn(move || longest_wait(key))).collect();
+        threads.into_iter().filter_map(|thread| thread.join().expect("no panic")).collect()
+    });
+    match served.iter().max().filter(|longest| !longest.is_zero()) {
+        Some(longest) => {
+            format!(
+                "; {} of {WATCHED_KEYS} keys read throughout, within {} ms",
+                served.len(),
+                longest.as_millis()
+            )
+        }
+        None if served.is_empty() => "; no key read throughout".to_owned(),
+        None => String::new(),
+    }
 }
 
 /// Drops packets between a node and another one or all others for a random time: in both directions or in one.

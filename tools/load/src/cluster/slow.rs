@@ -3,7 +3,10 @@
 //! Invariant: passes only when the slow member keeps to its memory budget, and all histories are linearizable; without FUSE it
 //! says that it was skipped. One thread drives.
 
-use std::{io, thread, time::Duration};
+use std::{
+    io, thread,
+    time::{Duration, Instant},
+};
 
 use super::{
     clients::Record,
@@ -34,13 +37,24 @@ pub fn run(options: &Options) -> io::Result<bool> {
         let (record, mut report) = (Record::new(options), Report::default());
         report.say(&format!("cluster: seed {}, node 1 slow, {}", options.seed, options.binary.display()));
         form(&mut nodes, &mut report)?;
-        under_load(&mut nodes, &record, options.seed, |_| {
-            for ms in CALLS_MS {
+        under_load(&mut nodes, &record, options.seed, |nodes| {
+            let mut tell = |what: &str, wait: &dyn Fn() -> io::Result<()>| {
+                let (before, begun) = (record.history().writes.len(), Instant::now());
+                wait()?;
+                let (history, seconds) = (record.history(), begun.elapsed().as_secs_f64());
+                let (count, waited) = (history.writes.len() - before, waits(&history.writes[before..]));
+                report.say(&format!("{what:<28} {seconds:>4.1} s, {count:>6} writes; {waited}"));
+                io::Result::Ok(())
+            };
+            for (nth, ms) in CALLS_MS.into_iter().enumerate() {
                 disk.set(&[Rule::new(On::Any, Fault::Slow(Duration::from_millis(ms)))]);
-                let before = record.history().writes.len();
-                thread::sleep(PHASE);
-                let waited = waits(&record.history().writes[before..]);
-                report.say(&format!("{ms:>3} ms a call {} calls; writes {waited}", disk.struck()));
+                if nth == 1 {
+                    tell("until it is primary of none", &|| nodes.wait_for_backups(1))?;
+                }
+                tell(&format!("{ms} ms a call"), &|| {
+                    thread::sleep(PHASE);
+                    Ok(())
+                })?;
             }
             disk.set(&[]);
             Ok(())

@@ -86,13 +86,13 @@ pub fn under_load(
     })
 }
 
-/// How long calls waited, in seconds.
+/// How long calls waited, in words.
 #[must_use]
 pub fn waits(waits: &[Wait]) -> String {
     let mut ns: Vec<u64> = waits.iter().map(|wait| wait.ended - wait.begun).collect();
     let [p50, p99, longest] =
-        [500, 990, 1000].map(|permille| percentile(&mut ns, permille).unwrap_or(0) as f64 / 1e9);
-    format!("p50 {p50:.3}, p99 {p99:.2}, longest {longest:.2} s")
+        [500, 990, 1000].map(|permille| percentile(&mut ns, permille).unwrap_or(0) as f64 / 1e6);
+    format!("p50 {p50:.1}, p99 {p99:.1}, longest {longest:.0} ms")
 }
 
 /// Asks every node for every key, stops the nodes, judges the history of each key and reports. What is needed to look into a
