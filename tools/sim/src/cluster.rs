@@ -37,6 +37,8 @@ const COUNTED_NS_MAX: u64 = 250_000_000;
 const DECISION_NS_MAX: u64 = 20_000_000;
 /// Pause before a core tells the map again how far it has come, nanoseconds.
 const REPORT_NS: u64 = 100_000_000;
+/// Period of scrubbing at nodes that hardly do any, nanoseconds: a day.
+const SCRUB_NS: u64 = 86_400_000_000_000;
 /// How much moves at once.
 const PACE: Pace = Pace { primaries: 2, copies: 2 };
 
@@ -76,6 +78,8 @@ pub struct Nodes {
     in_touch: Notify,
     /// Memory of a core for the newest records, bytes, of nodes that start from now on.
     pub record_bytes_max: Cell<usize>,
+    /// Whether nodes that start from now on read all that they store again and again.
+    pub scrubs: Cell<bool>,
 }
 
 /// Where a node takes links.
@@ -106,6 +110,7 @@ impl Nodes {
             network: SimNetwork::new(world.clone()),
             config,
             record_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
+            scrubs: Cell::new(true),
             world,
             up: machines.iter().map(|_| RefCell::default()).collect(),
             starts: machines.iter().map(|_| Cell::new(0)).collect(),
@@ -172,8 +177,10 @@ impl Nodes {
         let machine = Machine { node, joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
         let config = StoreConfig { cores: machine.cores(), ..self.config };
         let up = node::open(machine, config).await.expect("the node comes up");
+        let period_ns = if self.scrubs.get() { 0 } else { SCRUB_NS };
+        let scrubbing = ScrubConfig { deep_ns: period_ns, light_ns: period_ns, ..ScrubConfig::default() };
         for router in &up.routers {
-            Upkeep::new(router.clone()).start(ScrubConfig::default());
+            Upkeep::new(router.clone()).start(scrubbing);
             router.env().spawn(self.clone().report(node, router.clone()));
         }
         *self.up[nth].borrow_mut() = Some(up);
@@ -370,7 +377,8 @@ impl Nodes {
     /// Whether a node takes the calls for a placement group.
     #[must_use]
     pub fn leads(&self, node: u16, pg: PgId) -> bool {
-        self.routers(node).iter().any(|router| router.leads(pg))
+        let up = self.up[usize::from(node) - 1].borrow();
+        up.iter().flat_map(|up| &up.routers).any(|router| router.leads(pg))
     }
 
     /// Whether nodes learn that are to store placement groups.
@@ -442,7 +450,7 @@ impl Nodes {
                 env.sleep(COUNTED_NS_MAX).await;
                 return true;
             }
-            env.sleep(10_000_000).await;
+            env.sleep(LOOK_NS / 2).await;
         }
         false
     }

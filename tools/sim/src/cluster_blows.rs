@@ -2,7 +2,11 @@
 //!
 //! Invariant: each blow ends, and afterwards the node is up and in touch again. Runs on the simulator's thread.
 
-use std::{cell::Cell, pin::Pin, rc::Rc};
+use std::{
+    cell::{Cell, RefCell},
+    pin::Pin,
+    rc::Rc,
+};
 
 use stria_base::PgId;
 use stria_env::sync::{Notify, join_all, race};
@@ -17,9 +21,13 @@ use crate::{
 const SECOND_NS: u64 = 1_000_000_000;
 /// Longest wait for the moment at which a blow is to strike, nanoseconds.
 const MOMENT_NS_MAX: u64 = 8 * SECOND_NS;
+/// How long clients look closely after something has changed, nanoseconds.
+const CLOSE_NS: u64 = SECOND_NS / 5;
 
 /// How long a whole cluster may take until everything can be written again without one of its nodes, nanoseconds.
 const SERVICE_NS_MAX: u64 = 10 * SECOND_NS;
+/// How long a read may take of a group whose primary is well, nanoseconds: some round trips, and no wait for anything.
+const READ_NS_MAX: u64 = 25_000_000;
 /// How long the cluster may take until all members have all rows, seconds.
 pub(crate) const WHOLE_SECONDS: u64 = 60;
 
@@ -75,12 +83,14 @@ pub(crate) struct Blows {
     struck: Vec<Cell<bool>>,
     /// Rings when the first of two blows is to end before its time.
     relief: Notify,
+    /// Longest pause between two calls of those who look closely while nothing has changed for some time, nanoseconds.
+    look_ns_max: u64,
 }
 
 impl Blows {
-    pub(crate) fn new(nodes: Rc<Nodes>, clients: Rc<Clients>) -> Rc<Self> {
+    pub(crate) fn new(nodes: Rc<Nodes>, clients: Rc<Clients>, look_ns_max: u64) -> Rc<Self> {
         let struck = (0..nodes.count()).map(|_| Cell::new(false)).collect();
-        Rc::new(Self { nodes, clients, struck, relief: Notify::default() })
+        Rc::new(Self { nodes, clients, struck, relief: Notify::default(), look_ns_max })
     }
 
     fn world(&self) -> &Rc<World> {
@@ -214,9 +224,25 @@ impl Blows {
     async fn look(self: Rc<Self>, pg: PgId, is_over: Rc<Cell<bool>>) {
         let key = (0..KEYS).find(|key| pg_of(*key) == pg).expect("each has keys");
         let is_struck = |node: u16| self.struck[usize::from(node) - 1].get();
+        // Most mistakes show within moments after a node was struck, came back or began to lead.
+        let (known, changed_ns) = (RefCell::new(Vec::new()), Cell::new(0));
+        let pause = async |close_ns: u64| {
+            let until_ns = self.world().now_ns() + self.world().rng(|rng| rng.below(self.look_ns_max));
+            loop {
+                self.sleep(self.world().rng(|rng| rng.below(close_ns))).await;
+                let state = |node| (is_struck(node), self.nodes.leads(node, pg));
+                let now: Vec<_> = (1..=self.nodes.count()).map(state).collect();
+                if known.replace(now) != *known.borrow() {
+                    changed_ns.set(self.world().now_ns());
+                }
+                if !(changed_ns.get() + CLOSE_NS..until_ns).contains(&self.world().now_ns()) {
+                    break;
+                }
+            }
+        };
         let reads = async {
             while !is_over.get() {
-                self.sleep(self.world().rng(|rng| rng.below(SECOND_NS / 50))).await;
+                pause(SECOND_NS / 50).await;
                 let struck: Vec<u16> = (1..=self.nodes.count()).filter(|node| is_struck(*node)).collect();
                 let node = match &struck[..] {
                     [] => self.nodes.any(),
@@ -227,7 +253,7 @@ impl Blows {
         };
         let writes = async {
             while !is_over.get() {
-                self.sleep(self.world().rng(|rng| rng.below(SECOND_NS / 20))).await;
+                pause(SECOND_NS / 20).await;
                 let node = self.nodes.any();
                 if !is_struck(node) {
                     self.clients.write(node, key, 10 * SECOND_NS).await;
@@ -237,7 +263,7 @@ impl Blows {
         both(reads, writes).await;
     }
 
-    /// Lets a node of a whole cluster fall out for long: everything can be written again soon.
+    /// Lets a node of a whole cluster fall out for long: everything can be written again soon, and groups with another primary are read throughout.
     ///
     /// # Panics
     /// When something cannot.
@@ -256,7 +282,19 @@ impl Blows {
             panic!("key {key} cannot be written without node {node}{}", self.nodes.describe());
         };
         let writes = async { drop(join_all((0..u64::from(PGS)).map(write)).await) };
-        both(self.strike(node, blow, SERVICE_NS_MAX + SECOND_NS), writes).await;
+        // Of two members each needs the other one.
+        let is_spared =
+            |key: &u64| self.nodes.primary(pg_of(*key)) != node && self.nodes.members(pg_of(*key)).len() > 2;
+        let spared: Vec<u64> = (0..KEYS).filter(is_spared).collect();
+        let reads = async {
+            while self.world().now_ns() < until_ns && !spared.is_empty() {
+                self.sleep(self.world().rng(|rng| rng.below(4 * READ_NS_MAX))).await;
+                let (at, key) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&spared)));
+                let is_read = at == node || self.clients.read(at, key, READ_NS_MAX).await;
+                assert!(is_read, "key {key} waits for node {node}{}", self.nodes.describe());
+            }
+        };
+        both(self.strike(node, blow, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
     }
 
     /// Cuts the power of all nodes at once, and starts them again one after the other. Often one of them has a power supply of its own, and is out of

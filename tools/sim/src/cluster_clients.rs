@@ -27,7 +27,7 @@ use stria_store::NewBody;
 use crate::{
     cluster::Nodes,
     linearizable::{Call, Operation, check},
-    world::SimEnv,
+    world::{Rng, SimEnv},
 };
 
 /// Number of placement groups, and of keys, which are spread evenly over them.
@@ -35,6 +35,28 @@ pub(crate) const PGS: u16 = 6;
 pub(crate) const KEYS: u64 = 12;
 /// The longest time that a client waits for an answer, nanoseconds. Some wait for a small part of it.
 const PATIENCE_NS_MAX: u64 = 20_000_000_000;
+
+/// What clients write in one simulation. Most of the time that a simulation takes goes into copying bodies, and most mistakes need none that is large.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sizes {
+    /// One in so many bodies lies outside the log, and one in so many is passed on while it comes; 0 for none.
+    pub(crate) staged_one_in: u64,
+    pub(crate) passed_one_in: u64,
+}
+
+impl Sizes {
+    /// Many bodies of each kind.
+    pub(crate) const ALL: Self = Self { staged_one_in: 5, passed_one_in: 60 };
+
+    fn pick(self, rng: &mut Rng) -> u64 {
+        let mut strikes = |one_in| one_in > 0 && rng.chance(1, one_in);
+        match (strikes(self.passed_one_in), strikes(self.staged_one_in)) {
+            (true, _) => 1_100_000,
+            (_, true) => 40_000,
+            _ => *rng.pick(&[0, 100, 500, 500, 3_000]),
+        }
+    }
+}
 
 /// The placement group of a key.
 pub(crate) fn pg_of(key: u64) -> PgId {
@@ -115,10 +137,7 @@ pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, Engine
         }
         FoundBody::Parts => panic!("no parts were put"),
     };
-    assert!(
-        body.len() as u64 == bytes && body.iter().all(|byte| *byte == number as u8),
-        "write {number} of key {key}"
-    );
+    assert!(body == vec![number as u8; bytes as usize], "write {number} of key {key}");
     Ok(number)
 }
 
@@ -132,6 +151,7 @@ async fn unless_it_dies<T: 'static>(env: SimEnv, call: impl Future<Output = T> +
 /// What clients did to each key, and what they were told.
 pub(crate) struct Clients {
     nodes: Rc<Nodes>,
+    sizes: Sizes,
     /// The operations on each key. A value is the number of the write that made it, 0 where there is no object.
     histories: RefCell<BTreeMap<u64, Vec<Operation<u64>>>>,
     writes: Cell<u64>,
@@ -140,18 +160,27 @@ pub(crate) struct Clients {
     /// Rings when a write was answered.
     pub(crate) answered: Notify,
     pub(crate) are_over: Cell<bool>,
+    /// Each call has a reference to this while it runs, also when its client has given up.
+    running: Rc<()>,
 }
 
 impl Clients {
-    pub(crate) fn new(nodes: Rc<Nodes>) -> Rc<Self> {
+    pub(crate) fn new(nodes: Rc<Nodes>, sizes: Sizes) -> Rc<Self> {
         Rc::new(Self {
             nodes,
+            sizes,
             histories: RefCell::default(),
             writes: Cell::default(),
             acked: Cell::default(),
             answered: Notify::default(),
             are_over: Cell::default(),
+            running: Rc::default(),
         })
+    }
+
+    /// Whether a call still runs at some node.
+    pub(crate) fn are_calling(&self) -> bool {
+        Rc::strong_count(&self.running) > 1
     }
 
     /// Notes an operation that begins now. Returns its place in the history of the key.
@@ -176,21 +205,24 @@ impl Clients {
         patience_ns: u64,
         call: impl Future<Output = Result<T, EngineError>> + 'static,
     ) -> Option<T> {
-        let until_ns = self.nodes.world.now_ns() + patience_ns;
+        let (until_ns, running) = (self.nodes.world.now_ns() + patience_ns, self.running.clone());
+        let call = async move {
+            let _running = running;
+            call.await
+        };
         match race(unless_it_dies(env, call), self.nodes.world.sleep_until(until_ns)).await {
             Either::First(Some(Ok(answer))) => Some(answer),
             _ => None,
         }
     }
 
-    /// Reads a key through a node.
-    pub(crate) async fn read(&self, node: u16, key: u64, patience_ns: u64) {
-        let Some(router) = self.nodes.routers(node).pop() else { return };
+    /// Reads a key through a node. Returns whether that was answered.
+    pub(crate) async fn read(&self, node: u16, key: u64, patience_ns: u64) -> bool {
+        let Some(router) = self.nodes.routers(node).pop() else { return false };
         let nth = self.begin(key, Call::Read(0));
         let env = router.env().clone();
-        if let Some(found) = self.wait(env, patience_ns, async move { get(&router, key).await }).await {
-            self.end(key, nth, Call::Read(found));
-        }
+        let found = self.wait(env, patience_ns, async move { get(&router, key).await }).await;
+        found.map(|found| self.end(key, nth, Call::Read(found))).is_some()
     }
 
     /// Writes a key through a node, or deletes it. Returns whether that was answered.
@@ -202,9 +234,7 @@ impl Clients {
             let deleted = self.wait(env, patience_ns, async move { delete(&router, key).await }).await;
             deleted.map(|()| (nth, 0))
         } else {
-            let is_large = world.rng(|rng| rng.chance(1, 60));
-            let bytes =
-                world.rng(|rng| if is_large { 1_100_000 } else { *rng.pick(&[0, 500, 500, 5_000, 40_000]) });
+            let bytes = world.rng(|rng| self.sizes.pick(rng));
             let number = self.writes.get() + 1;
             self.writes.set(number);
             let nth = self.begin(key, Call::Write(number));

@@ -32,8 +32,9 @@ pub(crate) async fn compare(nodes: &Nodes, pg_count: u16) {
                 let [there, here] = [expected, &rows]
                     .map(|rows| rows.get(key).map(|(hlc, meta, body)| (hlc, meta, body.len())));
                 panic!(
-                    "placement group {}, key {key:?}: node {other} has {there:?}, node {node} has {here:?}",
-                    pg.0
+                    "placement group {}, key {key:?}: node {other} has {there:?}, node {node} has {here:?}{}",
+                    pg.0,
+                    nodes.describe()
                 );
             }
         }

@@ -7,17 +7,17 @@ use std::rc::Rc;
 
 use stria_base::MIB;
 use stria_placement::{Change, Duty, NodeId};
-use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
+use stria_store::{FlushMethod, Store, StoreConfig, SyncPolicy};
 
 use crate::{
     cluster::Nodes,
     cluster_blows::{Blows, WHOLE_SECONDS},
-    cluster_clients::{Clients, KEYS, PGS},
+    cluster_clients::{Clients, KEYS, PGS, Sizes},
     cluster_rows,
     node::{Machine, Starts},
     oplog,
     store_run::Outcome,
-    world::{Clock, NetFaults, SimDisk, SimEnv, World},
+    world::{Clock, NetFaults, Rng, SimDisk, SimEnv, World},
 };
 
 use stria_env::Env;
@@ -90,16 +90,12 @@ pub(crate) fn nodes_of(seed: u64, cores: u16, shape: Shape, segments: [u64; MACH
 /// When a promise is broken.
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
-    let shape = match seed % 8 {
-        3 => Shape::Witness,
-        6 => Shape::Alone,
-        _ => Shape::Three,
-    };
-    let nodes = nodes(seed, 1 + (seed % 2) as u16, shape);
+    let plan = Plan::of(seed);
+    let nodes = nodes(seed, plan.cores, plan.shape);
+    nodes.scrubs.set(plan.scrubs);
     let world = nodes.world.clone();
     let blows = ops.div_ceil(OPS_PER_BLOW);
-    let faults = Faults { is_network_bad: seed.is_multiple_of(2), nodes_change: seed.is_multiple_of(3) };
-    let acked = world.run(storm(nodes, faults, blows)).expect("it ends");
+    let acked = world.run(storm(nodes, plan, blows)).expect("it ends");
     let outcome = Outcome {
         trace: world.trace(),
         acked,
@@ -112,33 +108,88 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     outcome
 }
 
-/// What happens beside blows.
-#[derive(Clone, Copy)]
-struct Faults {
-    is_network_bad: bool,
-    /// Whether another node joins, and then one leaves.
-    nodes_change: bool,
+/// Which nodes come and go between the blows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turnover {
+    None,
+    /// Another node joins before the second blow, and a node leaves before the third.
+    Planned,
+    /// A node loses its drives for good before the second blow, and another one takes its place.
+    LostDrives,
 }
 
-/// Another node joins before the second blow, and a node leaves before the third.
-async fn change_nodes(nodes: &Rc<Nodes>, blow: u64) {
-    let world = &nodes.world;
-    match blow {
-        1 => {
-            oplog::record(world.now_ns(), "node joins", [u64::from(MACHINES), 0, 0, 0]);
-            nodes.start(MACHINES).await;
+/// What differs from seed to seed beside the blows. Each seed leaves most things out, so that those which remain meet more often (swarm testing; Groce and
+/// others, 2012).
+#[derive(Clone, Copy)]
+struct Plan {
+    shape: Shape,
+    cores: u16,
+    is_network_bad: bool,
+    turnover: Turnover,
+    sizes: Sizes,
+    scrubs: bool,
+    /// Longest pause of a client between two calls, nanoseconds.
+    pause_ns_max: u64,
+}
+
+impl Plan {
+    fn of(seed: u64) -> Self {
+        let mut rng = Rng::new(!seed);
+        let is_network_bad = rng.chance(1, 2);
+        Self {
+            shape: match rng.below(8) {
+                0 => Shape::Witness,
+                1 => Shape::Alone,
+                _ => Shape::Three,
+            },
+            cores: *rng.pick(&[1, 2]),
+            is_network_bad,
+            turnover: match rng.below(6) {
+                0 | 1 => Turnover::Planned,
+                // Drives are lost when all copies are complete, which they seldom are over a bad network.
+                2 | 3 if !is_network_bad => Turnover::LostDrives,
+                _ => Turnover::None,
+            },
+            sizes: match rng.below(64) {
+                0 => Sizes::ALL,
+                1..6 => Sizes { staged_one_in: 20, passed_one_in: 300 },
+                6..32 => Sizes { staged_one_in: 10, passed_one_in: 0 },
+                _ => Sizes { staged_one_in: 0, passed_one_in: 0 },
+            },
+            scrubs: rng.chance(1, 32),
+            pause_ns_max: match rng.below(64) {
+                0 => 30_000_000,
+                1..8 => 300_000_000,
+                8..32 => SECOND_NS,
+                _ => 3 * SECOND_NS,
+            },
         }
-        2 => {
-            let node = nodes.any();
-            oplog::record(world.now_ns(), "node leaves", [u64::from(node), 0, 0, 0]);
-            nodes.change(&Change::Assign(NodeId(node), Duty::Leaving));
-        }
-        _ => {}
+    }
+}
+
+/// Lets nodes come and go before the blow with this number.
+async fn change_nodes(nodes: &Rc<Nodes>, turnover: Turnover, blow: u64) {
+    let note = |what, node: u16| oplog::record(nodes.world.now_ns(), what, [u64::from(node), 0, 0, 0]);
+    let mut lost = None;
+    if (turnover, blow) == (Turnover::LostDrives, 1) {
+        assert!(nodes.become_whole(WHOLE_SECONDS).await, "no copy is complete{}", nodes.describe());
+        let node = *lost.insert(nodes.any());
+        note("node loses its drives", node);
+        nodes.kill(node, true);
+    }
+    if turnover != Turnover::None && blow == 1 {
+        note("node joins", MACHINES);
+        nodes.start(MACHINES).await;
+    }
+    let leaving = if (turnover, blow) == (Turnover::Planned, 2) { Some(nodes.any()) } else { lost };
+    if let Some(node) = leaving {
+        note("node leaves", node);
+        nodes.change(&Change::Assign(NodeId(node), Duty::Leaving));
     }
 }
 
 /// Strikes nodes under load and compares afterwards. Returns how many writes were answered.
-async fn storm(nodes: Rc<Nodes>, faults: Faults, blows: u64) -> u64 {
+async fn storm(nodes: Rc<Nodes>, plan: Plan, blows: u64) -> u64 {
     let world = nodes.world.clone();
     for node in 1..=MACHINES {
         let faster_permille = world.rng(|rng| *rng.pick(&[0, 0, 100, -100]));
@@ -148,43 +199,45 @@ async fn storm(nodes: Rc<Nodes>, faults: Faults, blows: u64) -> u64 {
     for node in 1..=NODES {
         nodes.start(node).await;
     }
-    if faults.is_network_bad {
+    if plan.is_network_bad {
         let faults = NetFaults { stall_one_in: 300, reset_one_in: 1_000, cut_one_in: 3_000 };
         nodes.network.set_faults(faults);
     }
-    let clients = Clients::new(nodes.clone());
-    let pause_ns_max = world.rng(|rng| *rng.pick(&[30_000_000, 300_000_000, 300_000_000, 1_000_000_000]));
+    let clients = Clients::new(nodes.clone(), plan.sizes);
     for _ in 0..CLIENTS {
-        world.spawn(clients.clone().work(pause_ns_max));
+        world.spawn(clients.clone().work(plan.pause_ns_max));
     }
     let env = SimEnv::new(world.clone(), 0);
-    let struck = Blows::new(nodes.clone(), clients.clone());
+    let struck = Blows::new(nodes.clone(), clients.clone(), plan.pause_ns_max / 10);
     for blow in 0..blows {
         env.sleep(world.rng(|rng| rng.below(4 * SECOND_NS))).await;
         assert!(nodes.record_bytes() < RECORD_BYTES_MAX, "records fill the memory");
-        if faults.nodes_change {
-            change_nodes(&nodes, blow).await;
-        }
+        change_nodes(&nodes, plan.turnover, blow).await;
         match world.rng(|rng| rng.below(10)) {
             0 => struck.black_out().await,
-            1 if !faults.is_network_bad => struck.fall_out().await,
+            1 if !plan.is_network_bad => struck.fall_out().await,
             _ => struck.fall().await,
         }
     }
     clients.are_over.set(true);
-    nodes.network.set_faults(NetFaults::default());
+    nodes.network.calm();
     drop(struck);
-    // Each client has a reference to them until its last call has ended.
-    while Rc::strong_count(&clients) > 1 {
+    // Each client has a reference to them until it has ended. A write that it gave up may still change rows.
+    while Rc::strong_count(&clients) > 1 || clients.are_calling() {
         env.sleep(SECOND_NS / 10).await;
     }
+    // So may one whose node has died, and that the network still has.
+    env.sleep(SECOND_NS).await;
     let is_whole = nodes.become_whole(WHOLE_SECONDS).await;
     assert!(is_whole, "not all members have all rows{}", nodes.describe());
     let serving: Vec<u16> = (1..=MACHINES).filter(|node| nodes.serves(*node)).collect();
     assert!(serving.len() >= usize::from(NODES));
     for node in serving {
+        let damage: Vec<_> = nodes.node(node).stores.iter().flat_map(Store::damage).collect();
+        assert!(damage.is_empty(), "scrubbing found damage at node {node}: {damage:?}");
         for key in 0..KEYS {
-            clients.read(node, key, 10 * SECOND_NS).await;
+            let is_read = clients.read(node, key, 10 * SECOND_NS).await;
+            assert!(is_read, "key {key} cannot be read at node {node}{}", nodes.describe());
         }
     }
     clients.judge();

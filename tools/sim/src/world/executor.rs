@@ -5,7 +5,8 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    cmp::Ordering as Order,
+    collections::{BTreeMap, BinaryHeap},
     future::Future,
     pin::Pin,
     rc::Rc,
@@ -17,7 +18,7 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-use stria_base::{CoreId, hash::hash64};
+use stria_base::CoreId;
 
 use super::{clock::Clock, env::SimBuf, rng::Rng};
 
@@ -53,6 +54,33 @@ struct Slot {
     owner: Option<(u16, CoreId)>,
 }
 
+/// A task that sleeps. The timer that is due first is the greatest; of those due at the same time, the one that was set first.
+struct Timer {
+    /// When it is due, nanoseconds, and its number.
+    due: (u64, u64),
+    waker: Waker,
+}
+
+impl Ord for Timer {
+    fn cmp(&self, other: &Self) -> Order {
+        other.due.cmp(&self.due)
+    }
+}
+
+impl PartialOrd for Timer {
+    fn partial_cmp(&self, other: &Self) -> Option<Order> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Timer {
+    fn eq(&self, other: &Self) -> bool {
+        self.due == other.due
+    }
+}
+
+impl Eq for Timer {}
+
 /// A simulated machine: clock, scheduler and random numbers of one simulation.
 pub struct World {
     rng: RefCell<Rng>,
@@ -70,7 +98,7 @@ pub struct World {
     ready: RefCell<Vec<usize>>,
     woken: mpsc::Receiver<usize>,
     wake: mpsc::Sender<usize>,
-    timers: RefCell<BTreeMap<(u64, u64), Waker>>,
+    timers: RefCell<BinaryHeap<Timer>>,
     next_timer: Cell<u64>,
     trace: Cell<u64>,
     steps: Cell<u64>,
@@ -135,7 +163,9 @@ impl World {
 
     /// Adds an event to the trace, the hash of all events. Equal seeds must give equal traces.
     pub fn note(&self, what: u64, value: u64) {
-        self.trace.set(hash64(self.trace.get() ^ what, &value.to_le_bytes()));
+        // Each step of a simulation comes here, so the mix is cheap. No part of it loses a bit.
+        let mix = |hash: u64, part: u64| (hash ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+        self.trace.set(mix(mix(self.trace.get(), what), value));
     }
 
     /// Hash of everything noted and scheduled so far.
@@ -224,11 +254,14 @@ impl World {
     pub async fn sleep_until(self: &Rc<Self>, at_ns: u64) {
         let number = self.next_timer.get();
         self.next_timer.set(number + 1);
+        let mut set_for = None;
         std::future::poll_fn(|context| {
             if self.now_ns() >= at_ns {
                 return Poll::Ready(());
             }
-            self.timers.borrow_mut().insert((at_ns, number), context.waker().clone());
+            if set_for.replace(context.waker().data()) != Some(context.waker().data()) {
+                self.timers.borrow_mut().push(Timer { due: (at_ns, number), waker: context.waker().clone() });
+            }
             Poll::Pending
         })
         .await;
@@ -329,7 +362,7 @@ impl World {
 
     /// Moves the clock to the earliest timer.
     fn advance(&self) -> bool {
-        let Some(((at_ns, _), waker)) = self.timers.borrow_mut().pop_first() else { return false };
+        let Some(Timer { due: (at_ns, _), waker }) = self.timers.borrow_mut().pop() else { return false };
         self.now_ns.set(at_ns.max(self.now_ns()));
         waker.wake();
         true

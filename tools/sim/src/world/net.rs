@@ -94,6 +94,13 @@ impl SimNetwork {
         self.faults.set(faults);
     }
 
+    /// Mends all cuts, and lets nothing go wrong any more.
+    pub fn calm(&self) {
+        self.faults.take();
+        self.cuts.take();
+        self.changed.notify_all();
+    }
+
     /// From now on all bytes take this much longer from node to node, nanoseconds.
     pub fn set_distance(&self, ns: u64) {
         self.distance_ns.set(ns);
