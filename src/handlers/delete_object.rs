@@ -72,8 +72,7 @@ impl Deletion {
         let Self { place, version, condition, mode, bypass, owner } = self;
         let pg = place.pg;
         match (mode, version) {
-            // In a bucket that never had versions the null version is the object itself.
-            (Versioning::Off, VersionSelector::Current | VersionSelector::Null) => {
+            (Versioning::Off, VersionSelector::Current) => {
                 state.call(pg, calls::DeleteObject { place, condition }).await
             }
             _ => {

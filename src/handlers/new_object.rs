@@ -141,9 +141,8 @@ async fn put_in(
     condition: WriteCondition,
 ) -> Result<Written, EngineError> {
     let (state, pg, room) = (request.state, place.pg, promised.as_ref().map(Room::id));
-    // The body may have taken long, and versioning may have been switched on since.
-    let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
-    let written = match now.as_deref().unwrap_or(bucket).settings.versioning {
+    // The body may have taken long. Should versioning have been switched on since, the engine knows.
+    let written = match bucket.settings.versioning {
         Versioning::Off => state.call(pg, calls::PutObject { place, meta, body, condition, room }).await?,
         mode => state.call(pg, calls::PutVersion { place, meta, body, condition, mode, room }).await?,
     };

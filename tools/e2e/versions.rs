@@ -1,6 +1,8 @@
 //! Versioning: every write makes a version; delete markers, null versions, reads and deletions of a version
 //! by its id, listings.
 
+use stria_s3::checksum::{Algorithm, Hasher};
+
 use crate::{client::*, server::Server};
 
 fn set(bucket: &str, status: &str) {
@@ -417,4 +419,47 @@ fn a_lock_ends() {
             other => panic!("{other} at {}, kept until {until}", now()),
         }
     }
+}
+
+/// A former bug: such requests went by the versioning of the moment at which their head came.
+#[test]
+fn requests_that_began_before_a_lock_do_not_remove_its_object() {
+    let with_md5 = |request: Request, text: &str| {
+        request.with("content-md5", &Hasher::of(Algorithm::Md5, text.as_bytes()).to_base64())
+    };
+    let bucket = bucket("locked-meanwhile");
+    let keys = ["deleted", "replaced"].map(|key| format!("{bucket}/{key}"));
+    keys.iter().for_each(|key| drop(put(key, "locked").expect(200)));
+    let id = post(&format!("{}?uploads", keys[1]), "").expect(200).element("UploadId").expect("an id");
+    let part = put(&format!("{}?partNumber=1&uploadId={id}", keys[1]), "other").expect(200);
+    let parts = format!(
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{}</ETag></Part></CompleteMultipartUpload>",
+        part.must("etag")
+    );
+    let list = "<Delete><Object><Key>deleted</Key></Object></Delete>";
+    let late = [
+        with_md5(post(&format!("{bucket}?delete"), list), list),
+        post(&format!("{}?uploadId={id}", keys[1]), parts),
+    ];
+    let late = late.map(|request| {
+        let ((head, body), mut connection) =
+            (request.unsigned("expect", "100-continue").parts(), Connection::open());
+        connection.write(&head);
+        connection.answer("POST").expect(100);
+        (connection, body)
+    });
+    set(&bucket, "Enabled");
+    let lock =
+        "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>";
+    with_md5(put(&format!("{bucket}?object-lock"), lock), lock).expect(200);
+    let hold = "<LegalHold><Status>ON</Status></LegalHold>";
+    keys.iter().for_each(|key| drop(with_md5(put(&format!("{key}?legal-hold"), hold), hold).expect(200)));
+    for (mut connection, body) in late {
+        connection.write(&body);
+        connection.answer("POST").expect(200);
+    }
+    for key in &keys {
+        assert_eq!(get(&format!("{key}?versionId=null")).expect(200).text(), "locked", "{key}");
+    }
+    assert_eq!((get(&keys[0]).send().status, get(&keys[1]).expect(200).text()), (404, "other".to_owned()));
 }

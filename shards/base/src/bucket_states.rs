@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{BucketId, FixedSet};
+use crate::{BucketId, FixedMap, FixedSet, Versioning};
 
 /// Whether a bucket takes writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub struct BucketStates {
     next: u64,
     open: FixedSet<BucketId>,
     deleting: BTreeSet<BucketId>,
+    /// The versioning of the buckets that have any.
+    versioned: FixedMap<BucketId, Versioning>,
 }
 
 impl BucketStates {
@@ -37,6 +39,18 @@ impl BucketStates {
             let _ = if is_deleting { states.deleting.insert(bucket) } else { states.open.insert(bucket) };
         }
         states
+    }
+
+    /// Adds the versioning of buckets.
+    #[must_use]
+    pub fn with_versioning(self, buckets: impl Iterator<Item = (BucketId, Versioning)>) -> Self {
+        Self { versioned: buckets.filter(|(_, mode)| *mode != Versioning::Off).collect(), ..self }
+    }
+
+    /// The versioning of a bucket; `Off` for one that is unknown.
+    #[must_use]
+    pub fn versioning(&self, bucket: BucketId) -> Versioning {
+        self.versioned.get(&bucket).copied().unwrap_or_default()
     }
 
     /// The state of one bucket. A bucket that is newer than these states is open: another core knew it first.

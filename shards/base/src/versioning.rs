@@ -13,3 +13,11 @@ pub enum Versioning {
     /// Every write replaces the null version; all other versions stay.
     Suspended,
 }
+
+impl Versioning {
+    /// Of two modes the one under which a write removes less.
+    #[must_use]
+    pub fn safer(self, other: Self) -> Self {
+        if self == Self::Off || other == Self::Enabled { other } else { self }
+    }
+}

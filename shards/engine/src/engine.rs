@@ -5,7 +5,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc};
 
-use stria_base::{BucketId, BucketState, BucketStates, DataId, FixedMap, PgId};
+use stria_base::{BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
 use stria_env::{Env, sync::Notify};
 use stria_store::{Change, Store, StoreError, Volumes};
 
@@ -205,6 +205,12 @@ impl<E: Env> Engine<E> {
 
     pub(crate) fn bucket_state(&self, bucket: BucketId) -> BucketState {
         self.0.bucket_states.borrow().of(bucket)
+    }
+
+    /// The versioning under which a write is made that was judged under `judged`. That may have been long ago, or at a node with an old state: then it must not
+    /// remove what the bucket keeps by now.
+    pub(crate) fn versioning(&self, bucket: BucketId, judged: Versioning) -> Versioning {
+        judged.safer(self.0.bucket_states.borrow().versioning(bucket))
     }
 
     /// Waits for the writes in flight to a bucket that takes no new ones.

@@ -45,6 +45,7 @@ pub enum Standing {
 impl<E: Env> Engine<E> {
     pub(crate) async fn expire(&self, call: Expire) -> Result<bool, EngineError> {
         let Expire { place, version, standing, mode } = call;
+        let mode = self.versioning(place.bucket, mode);
         let _in_flight = self.begin_write(place.bucket)?;
         let row_key = keys::object(place.bucket, &place.key);
         let _lock = self.lock_key(&row_key).await;
@@ -97,6 +98,7 @@ impl<E: Env> Engine<E> {
 
     /// Removes the object of a key without versions; false when a write came in between.
     async fn remove_plain(&self, place: &Place, current: Option<&Settled>) -> Result<bool, EngineError> {
+        self.check_removal(current.map(|row| &row.meta))?;
         let removal = Change::Delete { key: keys::object(place.bucket, &place.key) };
         let hlc = self.0.store.next_hlc();
         let Some(commit) = self.commit_on(place, current, vec![removal]).await? else { return Ok(false) };

@@ -127,6 +127,7 @@ impl<E: Env> Engine<E> {
         let upload_key = keys::upload(place.bucket, &place.key, id);
         let _upload_lock = self.lock_key(&upload_key).await;
         self.settle_parts(id).await;
+        let mode = self.versioning(place.bucket, mode);
         if mode != Versioning::Off {
             return self.complete_version(&place, id, parts, meta, (condition, mode), &room).await;
         }
@@ -141,6 +142,7 @@ impl<E: Env> Engine<E> {
         let verdict = condition.judge_upload(&upload, newest.meta.as_ref());
         Self::durable(&mut newest, verdict).await?;
         checked?;
+        self.check_removal(newest.meta.as_ref())?;
         room.claim(newest.meta.is_none())?;
         let hlc = self.0.store.next_hlc();
         meta.modified_ms = self.modified_ms(hlc);

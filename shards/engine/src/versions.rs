@@ -260,7 +260,7 @@ impl<E: Env> Engine<E> {
     }
 
     /// Refuses the removal of a version that its lock keeps.
-    fn check_lock(&self, meta: &ObjectMeta, bypass: bool) -> Result<(), EngineError> {
+    pub(crate) fn check_lock(&self, meta: &ObjectMeta, bypass: bool) -> Result<(), EngineError> {
         if meta.lock != Lock::default() && meta.lock.keeps(self.0.store.wall_ms(), bypass) {
             return Err(EngineError::Locked);
         }
@@ -298,6 +298,7 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn put_version(&self, call: PutVersion) -> Result<Written, EngineError> {
         let PutVersion { place, meta, body, condition, mode, room } = call;
+        let mode = self.versioning(place.bucket, mode);
         let room = self.write_in(room);
         let unused = match &body {
             NewBody::Extents(extents) => extents.extents.clone(),
@@ -347,6 +348,7 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn delete_version(&self, call: DeleteVersion) -> Result<Deleted, EngineError> {
         let DeleteVersion { place, condition, version, mode, bypass, owner } = call;
+        let mode = self.versioning(place.bucket, mode);
         let _in_flight = self.begin_write(place.bucket)?;
         let row_key = keys::object(place.bucket, &place.key);
         let _lock = self.lock_key(&row_key).await;

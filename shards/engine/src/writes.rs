@@ -8,15 +8,15 @@ use stria_store::{Change, Grant, NamedSpace, NewBody, Progress, RowView, StoreEr
 
 use crate::{
     calls::{
-        Allocate, AskProgress, DeleteObject, Deleted, IsEmpty, NameSpace, Place, PutObject, Release,
-        Relocate, Written,
+        Allocate, AskProgress, DeleteObject, DeleteVersion, Deleted, IsEmpty, NameSpace, Place, PutObject,
+        PutVersion, Release, Relocate, Written,
     },
     codec,
     engine::Engine,
     error::EngineError,
     events::{EventKind, StorageEvent},
     keys,
-    object::{ObjectMeta, PartTable},
+    object::{ObjectMeta, PartTable, VersionSelector, Versioning},
     precondition::WriteCondition,
     quota::Writing,
     reads::decode_row,
@@ -66,6 +66,10 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn put_object(&self, call: PutObject) -> Result<Written, EngineError> {
         let PutObject { place, meta, body, condition, room } = call;
+        let mode = self.versioning(place.bucket, Versioning::Off);
+        if mode != Versioning::Off {
+            return Box::pin(self.put_version(PutVersion { place, meta, body, condition, mode, room })).await;
+        }
         let room = self.write_in(room);
         let unused = match &body {
             NewBody::Extents(extents) => extents.extents.clone(),
@@ -92,6 +96,7 @@ impl<E: Env> Engine<E> {
         let _held = self.0.store.resolve(place.pg, &[&row_key]).await?;
         let mut newest = self.newest(place.pg, &row_key)?;
         Self::judge(&mut newest, condition).await?;
+        self.check_removal(newest.meta.as_ref())?;
         room.claim(newest.meta.is_none())?;
         let hlc = self.0.store.next_hlc();
         meta.modified_ms = self.modified_ms(hlc);
@@ -107,6 +112,11 @@ impl<E: Env> Engine<E> {
         }
         self.emit_created(place, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
+    }
+
+    /// Refuses to replace or remove a locked object as one without versions. The bucket has versions then, which this core did not know when the call began.
+    pub(crate) fn check_removal(&self, object: Option<&ObjectMeta>) -> Result<(), EngineError> {
+        object.map_or(Ok(()), |meta| self.check_lock(meta, false))
     }
 
     /// Drops the parts of the object that `newest` says was replaced or deleted, if it had any. Not to be called for the newest version of a key that
@@ -130,11 +140,18 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn delete_object(&self, call: DeleteObject) -> Result<Deleted, EngineError> {
         let DeleteObject { place, condition } = call;
+        let mode = self.versioning(place.bucket, Versioning::Off);
+        if mode != Versioning::Off {
+            let (version, owner) = (VersionSelector::Current, Box::default());
+            let call = DeleteVersion { place, condition, version, mode, bypass: false, owner };
+            return Box::pin(self.delete_version(call)).await;
+        }
         let _in_flight = self.begin_write(place.bucket)?;
         let row_key = keys::object(place.bucket, &place.key);
         let _held = self.0.store.resolve(place.pg, &[&row_key]).await?;
         let mut newest = self.newest(place.pg, &row_key)?;
         Self::judge(&mut newest, condition).await?;
+        self.check_removal(newest.meta.as_ref())?;
         let Some(meta) = newest.meta else {
             // The answer "no object" must hold after a crash: wait until the deletion before this one is durable.
             if let Some(ticket) = newest.pending {

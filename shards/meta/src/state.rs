@@ -348,25 +348,40 @@ impl Snapshot {
                 next.put(known.with(Record { quota: *quota, ..known.record.clone() }));
             }
             Command::SetConfig { bucket, id, config, value } => {
-                let known = self.bucket(bucket, *id)?;
-                let mut record = known.record.clone();
-                record.format = BUCKET_FORMAT;
-                match value {
-                    Some(value) => record.configs.insert(config.clone(), value.clone()),
-                    None => record.configs.remove(config),
-                };
-                value.as_ref().map_or(Ok(()), |_| self.check_room(&record))?;
-                let mut settings = known.settings.clone();
-                compile(&mut settings, bucket, config, value.as_deref());
-                let changed = Bucket { record, settings };
-                if let Some(conflict) = known.settings.conflict_with(&changed.settings) {
-                    return Err(MetaError::Conflict(conflict));
-                }
-                next.put(changed);
+                next.set_config((bucket, *id), config, value, compile)?;
             }
         }
         next.compile_quotas();
         Ok(next)
+    }
+
+    /// Sets a configuration of a bucket, or removes it.
+    fn set_config(
+        &mut self,
+        (bucket, id): (&str, BucketId),
+        config: &str,
+        value: &Option<String>,
+        compile: Compile,
+    ) -> Result<(), MetaError> {
+        let known = self.bucket(bucket, id)?.clone();
+        let mut record = known.record.clone();
+        record.format = BUCKET_FORMAT;
+        match value {
+            Some(value) => record.configs.insert(config.into(), value.clone()),
+            None => record.configs.remove(config),
+        };
+        value.as_ref().map_or(Ok(()), |_| self.check_room(&record))?;
+        let mut settings = known.settings.clone();
+        compile(&mut settings, bucket, config, value.as_deref());
+        if let Some(conflict) = known.settings.conflict_with(&settings) {
+            return Err(MetaError::Conflict(conflict));
+        }
+        let has_other_versioning = settings.versioning != known.settings.versioning;
+        self.put(Bucket { record, settings });
+        if has_other_versioning {
+            self.gather_states();
+        }
+        Ok(())
     }
 
     /// Refuses to remove an account that still owns buckets.
@@ -393,10 +408,11 @@ impl Snapshot {
         Arc::make_mut(&mut self.buckets).insert(bucket.name.clone(), Arc::new(bucket));
     }
 
-    /// Finds out which buckets take writes.
+    /// Finds out which buckets take writes, and which keep versions.
     pub(crate) fn gather_states(&mut self) {
         let buckets = self.buckets.values().map(|bucket| (bucket.bucket_id(), bucket.is_deleting));
-        self.states = Arc::new(BucketStates::new(self.next_bucket_id, buckets));
+        let modes = self.buckets.values().map(|bucket| (bucket.bucket_id(), bucket.settings.versioning));
+        self.states = Arc::new(BucketStates::new(self.next_bucket_id, buckets).with_versioning(modes));
     }
 
     /// Finds out which quotas hold for which buckets.
