@@ -33,7 +33,7 @@ services:
     ports: ["127.0.0.1:9002:9000", "127.0.0.1:8002:8080"]
     volumes: ["node2:/data"]
     networks: { stria: { ipv4_address: 10.5.0.6 } }
-  # For three nodes that store leave out STRIA_WITNESS, and name this one in nginx.conf too.
+  # For three nodes that store leave out STRIA_WITNESS before the first start, and name this one in nginx.conf too.
   witness:
     <<: *node
     environment: { <<: *options, STRIA_NODE_ID: 3, STRIA_WITNESS: "true" }

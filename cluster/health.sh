@@ -9,7 +9,7 @@ for node in node1 node2 witness; do
     status=$($compose exec -T "$node" stria cluster status 2>/dev/null) && break
 done
 if [ -z "$status" ]; then
-    echo "no node answers: cluster/start.sh starts them, '$compose logs' in cluster/ says why one ended" >&2
+    echo "no node serves: cluster/start.sh starts them, '$compose logs' in cluster/ says why one ended or what it waits for" >&2
     exit 1
 fi
 echo "$status"

@@ -37,7 +37,7 @@ use crate::{
     logs::Writers,
     metrics::{self, VolumeRoom},
     receipt::Receipt,
-    slots::{Patient, Slots},
+    slots::{Patient, Seat, Slots},
     top,
     watch::Watched,
 };
@@ -96,9 +96,11 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
         let client = peer.ip().to_canonical();
         let is_near =
             client.is_loopback() || stream.local_addr().is_ok_and(|here| here.ip().to_canonical() == client);
+        let seat = Seat::default();
+        let from = cluster::Client { is_near, seat: seat.clone() };
         let served = tokio::spawn(async move {
             let service =
-                service_fn(move |request| answer(request, questions.clone(), about.clone(), is_near));
+                service_fn(move |request| answer(request, questions.clone(), about.clone(), from.clone()));
             let connection = hyper::server::conn::http1::Builder::new()
                 .header_read_timeout(std::time::Duration::from_secs(10))
                 .timer(hyper_util::rt::TokioTimer::new())
@@ -106,16 +108,16 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
             // An error only means that a client of the admin port broke off: nothing to report.
             let _ = connection.await;
         });
-        slots.add(client, served.abort_handle());
+        slots.add(client, served.abort_handle(), seat);
     }
 }
 
-/// Answers a request; `is_near` says whether it comes from this machine.
+/// Answers a request.
 async fn answer(
     request: Request<hyper::body::Incoming>,
     questions: Questions,
     about: About,
-    is_near: bool,
+    from: cluster::Client,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let host = request.headers().get("host").map(|host| host.as_bytes());
     let (status, kind, body) = match (request.method(), request.uri().path()) {
@@ -141,7 +143,7 @@ async fn answer(
             wait(&questions.cores, &about, request.uri().query()).await
         }
         (_, path) if path.starts_with(cluster::PATH) => {
-            cluster::answer(&request, about.cluster.as_ref(), is_near).await
+            cluster::answer(&request, about.cluster.as_ref(), from).await
         }
         (&Method::GET, "/top" | "/usage") => {
             (StatusCode::FORBIDDEN, TEXT, format!("send the header {ADMIN_HEADER}\n"))

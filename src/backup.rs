@@ -144,7 +144,7 @@ impl Done {
         }
         if let Some((stored, all)) = self.part.filter(|(stored, all)| stored < all) {
             lines.push(format!(
-                "WARNING         this node stores {stored} of {all} placement groups: objects of the others are NOT in it"
+                "WARNING         this node is up to date in {stored} of {all} placement groups: of the others it has what it had when it last stored them, or NOTHING"
             ));
         }
         lines.push(match self.has_keys {

@@ -116,8 +116,9 @@ pub enum CoreMessage {
     Images(oneshot::Sender<Vec<VolumeImage>>),
     /// Tells the core that a volume is lost: what is written to the volume now would be gone after a restart.
     Lost(VolumeId),
-    /// Tells the core whether this node of a cluster is cut off from the others: it answers no clients then, because it could show them old states.
-    CutOff(bool),
+    /// Tells the core of a node of a cluster until when its state counts as current, monotonic nanoseconds. It answers no clients afterwards, because it
+    /// could judge them by buckets and keys of long ago.
+    CurrentUntil(u64),
     /// Tells the core to finish what is in flight, make it durable, and end.
     Stop,
     /// Tells the core that is stopping to cut off what is still in flight.
@@ -345,10 +346,10 @@ impl Cores {
         }
     }
 
-    /// Tells every core whether this node is cut off from its cluster.
-    pub async fn cut_off(&self, is_cut_off: bool) {
+    /// Tells every core until when its state counts as current, monotonic nanoseconds.
+    pub async fn current_until(&self, until_ns: u64) {
         for core in &self.0 {
-            core.send(CoreMessage::CutOff(is_cut_off)).await;
+            core.send(CoreMessage::CurrentUntil(until_ns)).await;
         }
     }
 

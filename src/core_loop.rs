@@ -27,10 +27,7 @@ use stria_md5lanes::Md5Lanes;
 use stria_meta::Snapshot;
 use stria_node::{Joining, Upkeep};
 use stria_pg::{Identity, Message};
-use stria_runtime::{
-    Backend, CHUNK_BYTES, Core, CoreConfig, InboxReceiver, MeshPort, RecvBufferConfig, SlabConfig,
-    TcpListener, TcpStream,
-};
+use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
 use stria_store::{FlushMethod, ReplayReport, ScrubConfig, Store};
 
@@ -42,12 +39,13 @@ use crate::{
     lifecycle,
     limits::rates::Purses,
     logs::CoreLogs,
+    memory::MemoryShares,
     metrics::Counters,
     real_env::{RealEnv, Router},
     real_net::RealNet,
-    shares::{Budgets, Shares},
+    shares::Shares,
     state::{ConnectionCount, CoreState, Shared},
-    volumes::{OpenError, StoreFiles, StoreMemory, VolumePath},
+    volumes::{OpenError, StoreFiles, VolumePath},
 };
 
 /// Everything that a core needs to start.
@@ -101,67 +99,6 @@ pub struct Ready {
     pub is_reading: bool,
 }
 
-/// Memory that a server needs before anybody uses it, bytes: code, tables, empty caches. Of a small budget it is a large part.
-const CODE_BYTES: u64 = 48 << 20;
-
-/// Changes that readers of feeds have still to get take at most this many bytes of a core's memory.
-const FEED_BYTES_MAX: usize = 64 << 20;
-
-/// How the memory budget is divided on one core, bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct MemoryShares {
-    /// Memory for I/O buffers, bytes.
-    pub slab: usize,
-    /// Number and size of the buffers into which all connections of the core receive.
-    pub receive: RecvBufferConfig,
-    /// Memory for the cache of bodies, bytes.
-    pub cache: usize,
-    /// Memory for the bodies of requests that are read whole, bytes.
-    pub bodies: usize,
-    /// Memory for rows, bytes.
-    pub index: usize,
-    /// Memory for changes that readers of feeds have still to get, bytes. It is part of `cache`, which gives up what they take.
-    pub feed: usize,
-}
-
-impl MemoryShares {
-    /// Memory of the store, bytes. Placement groups are paged an eighth below the limit at which writes that add rows are refused.
-    fn of_store(&self) -> StoreMemory {
-        StoreMemory { index: (self.index - self.index / 8) as u64, feed: self.feed as u64 }
-    }
-
-    /// Budgets for the memory that clients may hold. Of the I/O buffers a quarter stays for the log, the index and upkeep: at least
-    /// one chunk for each of the four other sizes of buffers, because a chunk that has begun with one size does not serve another.
-    fn budgets(&self) -> Budgets {
-        let chunks = (self.slab / CHUNK_BYTES).max(1);
-        let others = (chunks / 4).max(4).min(chunks - 1);
-        Budgets {
-            buffers: ((chunks - others) * CHUNK_BYTES) as u64,
-            bodies: self.bodies as u64,
-            lent: self.cache as u64,
-        }
-    }
-
-    /// The shares of one core, where `memory_bytes` is the budget of the whole process. 48 MiB, at most a quarter, and an eighth of the
-    /// rest are kept for code, stacks, connection state and the control thread; the others are for rows (`index_bytes`, half of the budget at most), I/O
-    /// buffers (a quarter), and for cached bodies and those of requests (an eighth).
-    #[must_use]
-    pub fn of(memory_bytes: u64, index_bytes: u64, cores: u16) -> Self {
-        let per_core = (memory_bytes - CODE_BYTES.min(memory_bytes / 4)) / u64::from(cores.max(1));
-        let (eighth, buffer_bytes) = ((per_core / 8) as usize, 16 << 10);
-        let count = (eighth / 8 / buffer_bytes).clamp(16, 1024);
-        let slab = (2 * eighth).min(1 << 30);
-        Self {
-            slab,
-            receive: RecvBufferConfig { count: count.next_power_of_two() as u16, bytes: buffer_bytes as u32 },
-            cache: eighth - eighth / 4,
-            bodies: eighth / 4,
-            index: (index_bytes / u64::from(cores.max(1))) as usize,
-            feed: (slab / 8).min(FEED_BYTES_MAX),
-        }
-    }
-}
-
 /// Runs one core on this thread until the process ends. An error that keeps the core from starting is sent to `start.ready`.
 /// Returns whether everything that this core acknowledged is on disk.
 ///
@@ -169,7 +106,10 @@ impl MemoryShares {
 /// When the reactor fails.
 pub fn run(start: Start) -> std::io::Result<bool> {
     let (ready, me) = (start.ready.clone(), start.core);
-    let shares = MemoryShares::of(start.config.memory_bytes, start.config.index_bytes, start.config.cores);
+    let mut shares =
+        MemoryShares::of(start.config.memory_bytes, start.config.index_bytes, start.config.cores);
+    // A member of a cluster keeps as much of the newest records for other nodes.
+    shares.cache -= if start.seat.is_some() { shares.feed } else { 0 };
     let config = CoreConfig {
         pin_cpu: start.pin_cpu,
         backend: match start.config.io_backend {
@@ -230,7 +170,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         counters: Counters::default(),
         events,
         stopping: Cell::new(false),
-        is_cut_off: Cell::new(false),
+        current_until_ns: Cell::new(u64::MAX),
         hurries: Cell::new(false),
         is_over: Cell::new(false),
         stop: Notify::default(),
@@ -251,6 +191,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     if is_in_cluster {
         // What other nodes changed since this one joined them comes with the first state that the control thread sends.
         is_fresh.await;
+        state.shared.lending_cores.fetch_add(1, Ordering::Relaxed);
     }
     accept(&state, &listener).await;
     match race(end(&state, drain_ns), turn_away(&state, &listener)).await {
@@ -474,7 +415,7 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
                 let _ = reply.send(state.router.engine().store().images());
             }
             CoreMessage::Lost(volume) => state.router.engine().store().lose(volume),
-            CoreMessage::CutOff(is_cut_off) => state.is_cut_off.set(is_cut_off),
+            CoreMessage::CurrentUntil(until_ns) => state.current_until_ns.set(until_ns),
             CoreMessage::Stop => state.begin_stop(),
             CoreMessage::StopNow => state.stop_now(),
         }
@@ -568,16 +509,21 @@ async fn turn_away(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible 
     }
 }
 
-/// Waits for connections to end, at most `drain_ns` nanoseconds, then makes everything durable and seals the log.
+/// Waits for connections to end, and for uploads that come through other nodes, at most `drain_ns` nanoseconds, then makes everything durable and seals the log.
 /// Returns whether everything acknowledged is durable.
 async fn end(state: &Rc<CoreState>, drain_ns: u64) -> bool {
-    let deadline = state.env.mono_ns() + drain_ns;
+    let (deadline, shared, mut lender) =
+        (state.env.mono_ns() + drain_ns, &state.shared, state.router.cluster());
     loop {
         let ended = state.stop.notified();
+        if lender.take_if(|cluster| !cluster.has_bodies_of_clients()).is_some() {
+            shared.lending_cores.fetch_sub(1, Ordering::Relaxed);
+        }
         // This core goes on until the connections of all cores have ended, because it still has to answer the calls of other
         // cores.
         let is_over = state.hurries.get() || state.env.mono_ns() >= deadline;
-        if state.shared.connections.load(Ordering::Relaxed) == 0 || is_over {
+        let counts = [&shared.connections, &shared.lending_cores];
+        if counts.iter().all(|count| count.load(Ordering::Relaxed) == 0) || is_over {
             break;
         }
         let _ = race(ended, state.env.sleep(20_000_000)).await;

@@ -161,17 +161,20 @@ fn admin_of(config: &Config, (pid, noted): (Option<u32>, Option<SocketAddr>)) ->
 }
 
 /// Address of the admin port of the server that holds the data directory, so that no command reaches another store. When
-/// nobody serves the data directory, or it is not on this machine, it is what the option `admin-listen` says.
+/// nobody serves the data directory, or it is not on this machine, it is what the option `admin-listen` says, unless only the directory was named.
 ///
 /// # Errors
 /// A text that says what to do, when another server than that of the data directory answers at this address.
 pub fn admin_port(config: &Config) -> Result<SocketAddr, String> {
     // A node that waits for its cluster has no store yet.
-    if !config.data.join("lock").exists() {
-        return Ok(config.admin_listen);
-    }
-    match DataDir::hold(&config.data) {
-        Err(DataDirError::Held { pid, admin, .. }) => admin_of(config, (pid, admin)),
+    match config.data.join("lock").exists().then(|| DataDir::hold(&config.data)) {
+        Some(Err(DataDirError::Held { pid, admin, .. })) => admin_of(config, (pid, admin)),
+        None | Some(Ok(_)) if config.given.contains("data") && !config.given.contains("admin-listen") => {
+            Err(format!(
+                "no server runs on {}: start it, give the data directory of one that runs, or name an admin port with --admin-listen",
+                config.data.display()
+            ))
+        }
         _ => Ok(config.admin_listen),
     }
 }

@@ -32,6 +32,7 @@ pub mod inspect;
 pub mod lifecycle;
 pub mod limits;
 pub mod logs;
+pub mod memory;
 pub mod metrics;
 pub mod offline;
 pub mod oidc;

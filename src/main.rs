@@ -69,6 +69,7 @@ fn main() -> ExitCode {
 fn serve(config: Config) -> Result<ExitCode, String> {
     start_log(config.log_level);
     abort_on_panic();
+    config.notes.iter().for_each(|note| tracing::warn!("{note}"));
     // Programs read standard output when the request log goes there.
     let mut say = if config.observe.takes_output() { complain } else { show };
     match serve::serve(config, &mut say) {
@@ -226,12 +227,14 @@ fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 }
 
 fn cluster_status(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+    const PATH: &str = "/cluster/status";
     let admin = info::admin_port(config)?;
-    let (code, said) =
-        admin_client::ask_status(admin, "GET", "/cluster/status").map_err(|error| error.to_string())?;
-    if code != 200 {
-        return Err(said.trim_end().to_owned());
-    }
+    let said = match admin_client::ask_status(admin, "GET", PATH).map_err(|error| error.to_string())? {
+        (200, said) => said,
+        // The node is on another machine.
+        (403, _) => order(config, "GET", PATH)?,
+        (_, why) => return Err(why.trim_end().to_owned()),
+    };
     let status: serde_json::Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
         true => show(&format!("{status:#}")),

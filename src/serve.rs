@@ -34,11 +34,12 @@ use crate::{
     config::{self, ClusterConfig, Config, IoBackend, SECRET_FILE, machine},
     conn::proxy::Proxies,
     control::{CONTROL_QUEUE, Control, Cores, Moment},
-    core_loop::{self, MemoryShares, Ready, Start},
+    core_loop::{self, Ready, Start},
     datadir::{self, Credentials, DataDir, DataDirError, STORE_FORMAT, StoreRecord, VolumeRecord},
     devices,
     identities::Fixed,
     logs::{Logs, Writers},
+    memory::MemoryShares,
     ports::bind,
     sealing::Keyring,
     state::Shared,
@@ -84,7 +85,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring)?;
     wait_for_last_writes(&volumes)?;
     let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
-    let common = Common::read(&directory, record.pg_count, keyring.ids())?;
+    let common = Common::read(&directory, record.pg_count, keyring.ids(), &credentials)?;
     let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, common)?;
     identities
         .join(&control_plane::first_account(&consensus, &identities.operator().principal.canonical_id)?);
@@ -478,6 +479,7 @@ fn shared(
         pg_count,
         bucket_pgs: bucket_pgs(config, pg_count),
         connections: AtomicU32::new(0),
+        lending_cores: AtomicU32::new(0),
         connections_max: config.connections_max,
         logs: logs.clone(),
         proxies: Proxies(config.trusted_proxies.clone()),

@@ -9,6 +9,7 @@ use std::{
     io,
     net::IpAddr,
     pin::Pin,
+    sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -16,6 +17,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
+    sync::{Semaphore, SemaphorePermit},
     task::AbortHandle,
     time::{Sleep, sleep},
 };
@@ -24,29 +26,45 @@ use crate::shares::client_of;
 
 /// Largest number of connections to one port that are served at once.
 const CONNECTIONS_MAX: usize = 64;
+/// Largest number of connections that have a [`Seat`] beside them: as many as a barrier has parties.
+const SEATS_MAX: usize = 1_000;
 /// A client that takes no byte of its answer for this long loses its connection.
 const WRITE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The connections that are served, oldest first: address of the client, and the handle that ends the connection's task.
 #[derive(Default)]
-pub struct Slots(Vec<(IpAddr, AbortHandle)>);
+pub struct Slots(Vec<(IpAddr, AbortHandle, Seat)>);
+
+/// What lets a connection stay although newer ones come. Clones belong to the same connection.
+#[derive(Clone, Default)]
+pub struct Seat(Arc<OnceLock<SemaphorePermit<'static>>>);
+
+impl Seat {
+    /// Lets the connection stay for as long as it lasts, and count no more. For clients that have proved who they are, and wait for something. Returns
+    /// false when too many do.
+    #[must_use]
+    pub fn take(&self) -> bool {
+        static SEATS: Semaphore = Semaphore::const_new(SEATS_MAX);
+        self.0.get().is_some() || SEATS.try_acquire().is_ok_and(|seat| self.0.set(seat).is_ok())
+    }
+}
 
 impl Slots {
     /// Adds a connection, ending another one when there are too many.
-    pub fn add(&mut self, client: IpAddr, served: AbortHandle) {
+    pub fn add(&mut self, client: IpAddr, served: AbortHandle, seat: Seat) {
         let client = client_of(Some(client));
-        self.0.retain(|(_, served)| !served.is_finished());
+        self.0.retain(|(_, served, seat)| !served.is_finished() && seat.0.get().is_none());
         if self.0.len() >= CONNECTIONS_MAX {
             let mut counts = BTreeMap::<IpAddr, usize>::new();
-            self.0.iter().for_each(|(client, _)| *counts.entry(*client).or_default() += 1);
+            self.0.iter().for_each(|(client, ..)| *counts.entry(*client).or_default() += 1);
             let most = counts.values().max().copied();
             // Of the clients that have most connections, the one with the oldest connection loses it: answers take
             // milliseconds, so an old connection is hardly in use.
-            if let Some(nth) = self.0.iter().position(|(client, _)| counts.get(client).copied() == most) {
+            if let Some(nth) = self.0.iter().position(|(client, ..)| counts.get(client).copied() == most) {
                 self.0.remove(nth).1.abort();
             }
         }
-        self.0.push((client, served));
+        self.0.push((client, served, seat));
     }
 }
 
@@ -127,9 +145,13 @@ mod tests {
         let mut slots = Slots::default();
         let address = |last: usize| IpAddr::from([192, 0, 2, last as u8]);
         for last in (0..CONNECTIONS_MAX).chain([200, 200, 201]) {
-            slots.add(address(last), tokio::spawn(std::future::pending::<()>()).abort_handle());
+            slots.add(
+                address(last),
+                tokio::spawn(std::future::pending::<()>()).abort_handle(),
+                Seat::default(),
+            );
         }
-        let served: Vec<IpAddr> = slots.0.iter().map(|(client, _)| *client).collect();
+        let served: Vec<IpAddr> = slots.0.iter().map(|(client, ..)| *client).collect();
         let expected: Vec<IpAddr> = (2..CONNECTIONS_MAX).chain([200, 201]).map(address).collect();
         assert_eq!(served, expected);
     }

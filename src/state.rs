@@ -73,6 +73,8 @@ pub struct Shared {
     pub bucket_pgs: u16,
     /// Number of open connections of all cores: one counter, touched when a connection comes and goes.
     pub connections: AtomicU32,
+    /// Number of cores that may still have bodies of which other nodes are in need.
+    pub lending_cores: AtomicU32,
     /// Largest number of client connections, over all cores.
     pub connections_max: u32,
     /// Where the lines of logs are handed over.
@@ -138,8 +140,8 @@ pub struct CoreState {
     pub events: CountingSink,
     /// Scrub passes an operator asked for.
     pub upkeep: Rc<Upkeep<RealEnv>>,
-    /// Whether this node of a cluster hears the others no more: what it knows may be old.
-    pub is_cut_off: Cell<bool>,
+    /// Until when the state of buckets and accounts counts as current, monotonic nanoseconds; for ever on a server on its own.
+    pub current_until_ns: Cell<u64>,
     /// Set when the process is to end.
     pub stopping: Cell<bool>,
     /// Set when the process is to end without waiting for requests under way.
@@ -157,6 +159,13 @@ pub struct CoreState {
 }
 
 impl CoreState {
+    /// Whether this node of a cluster has not heard the others for a while: what it knows may be old.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        let until_ns = self.current_until_ns.get();
+        until_ns != u64::MAX && self.env.mono_ns() >= until_ns
+    }
+
     /// The bucket with this name; `None` when there is none.
     #[must_use]
     pub fn bucket(&self, name: &str) -> Option<Arc<Bucket>> {

@@ -1,4 +1,4 @@
-//! `/cluster` on the admin port: the state of the cluster for anybody, changes and tokens for its root user, and locks for its clients.
+//! `/cluster` on the admin port: state, changes and tokens for the root user of the cluster, and locks for its clients.
 //!
 //! Invariant: a change is made once for each request that root signed ([`signed`]): whoever else reaches the port cannot take the cluster apart. A
 //! token does not leave the machine, because this port speaks plain HTTP. Runs on the control thread.
@@ -10,52 +10,71 @@ use stria_placement::{Change, Duty, NodeId};
 use stria_sigv4::{OneKey, Verified};
 
 use super::{TEXT, locks, signed::signer};
-use crate::cluster::status::Status;
+use crate::{cluster::status::Status, slots::Seat};
 
 /// Beginning of the paths of this module.
 pub const PATH: &str = "/cluster/";
 
+/// What is said to who asks for a page that is not there, and to who gives such an order.
+const PAGES: &str = "there are /cluster/status, /health, /leader, /nodes, /nodes/N, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage and /locks\n";
+const ORDERS: &str = "there are POST /cluster/join, /leave, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance and /rebalance/cancel, and DELETE /cluster/nodes/N\n";
+
 pub(super) type Answer = (StatusCode, &'static str, String);
+
+/// Where a request comes from.
+#[derive(Clone)]
+pub struct Client {
+    /// Whether that is this machine.
+    pub is_near: bool,
+    /// Keeps its connection while it waits.
+    pub seat: Seat,
+}
 
 /// An answer in JSON.
 pub(super) fn of_json(status: StatusCode, value: &Value) -> Answer {
     (status, "application/json", format!("{value}\n"))
 }
 
-/// Answers a request whose path begins with [`PATH`]. `cluster` is `None` for a server on its own; `is_near` says whether the request comes from
-/// this machine.
-pub async fn answer<B>(request: &Request<B>, cluster: Option<&Status>, is_near: bool) -> Answer {
+/// Answers a request whose path begins with [`PATH`]. `cluster` is `None` for a server on its own.
+pub async fn answer<B>(request: &Request<B>, cluster: Option<&Status>, from: Client) -> Answer {
+    let Client { is_near, seat } = from;
     let Some(cluster) = cluster else {
         let text = "this server is on its own: a cluster begins with --seeds, see docs/cluster.md\n";
         return (StatusCode::NOT_FOUND, TEXT, text.to_owned());
     };
     let rest = request.uri().path().strip_prefix(PATH).unwrap_or_default();
     if let Some(name) = rest.strip_prefix("locks") {
-        return locks::answer(request, cluster, name).await;
+        return locks::answer(request, cluster, name, &seat).await;
     }
-    if matches!(*request.method(), Method::GET | Method::HEAD) {
-        return page(&cluster.to_json(), rest).unwrap_or_else(|| {
-            let text =
-                "there are /cluster/status, /health, /leader, /nodes, /nodes/N, /maintenance and /locks\n";
-            (StatusCode::NOT_FOUND, TEXT, text.to_owned())
-        });
-    }
-    let wants_token = (request.method(), rest) == (&Method::POST, "token");
-    let change = order(request.method(), rest);
-    if !wants_token && change.is_none() {
-        let text = "there are POST /cluster/nodes/N/drain, /activate and /decommission, DELETE /cluster/nodes/N, POST /cluster/maintenance/enable and /disable, POST /cluster/rebalance, and POST /cluster/token\n";
-        return (StatusCode::NOT_FOUND, TEXT, text.to_owned());
-    }
-    let Some(signed) = signed_by_root(request, cluster) else {
-        let text = "sign this request with the root credentials: signature version 4, service stria\n";
-        return (StatusCode::FORBIDDEN, TEXT, text.to_owned());
+    let signed = signed_by_root(request, cluster);
+    let unsigned = || {
+        let text = "this request is not signed with the root credentials of this node (signature version 4, service stria)\n";
+        (StatusCode::FORBIDDEN, TEXT, text.to_owned())
     };
+    if matches!(*request.method(), Method::GET | Method::HEAD) {
+        if signed.is_none() && !is_open(rest, is_near) {
+            return unsigned();
+        }
+        let unknown = || (StatusCode::NOT_FOUND, TEXT, PAGES.to_owned());
+        return page(&cluster.to_json(), rest).unwrap_or_else(unknown);
+    }
+    let wants_token = request.method() == Method::POST && ["token", "join"].contains(&rest);
+    let change = order(request.method(), rest, cluster.node);
+    if !wants_token && change.is_none() {
+        return (StatusCode::NOT_FOUND, TEXT, ORDERS.to_owned());
+    }
+    let Some(signed) = signed else { return unsigned() };
     let Some(change) = change else { return token(&signed, cluster, is_near) };
     let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
     match cluster.change(signature, change).await {
         Ok(said) => (StatusCode::ACCEPTED, TEXT, said + "\n"),
         Err(why) => (StatusCode::CONFLICT, TEXT, why + "\n"),
     }
+}
+
+/// Whether a page is shown without a signature: to this machine, and its health to load balancers. The others name addresses of nodes.
+fn is_open(path: &str, is_near: bool) -> bool {
+    is_near || path == "health"
 }
 
 /// Answers with a token for new nodes.
@@ -81,6 +100,16 @@ fn page(status: &Value, path: &str) -> Option<Answer> {
         "maintenance" | "maintenance/status" => {
             of_json(StatusCode::OK, &json!({ "is_enabled": status["is_in_maintenance"] }))
         }
+        "rebalance/status" => {
+            let progress = pick(status, &["is_in_maintenance", "placement_groups_moving", "copies_missing"]);
+            of_json(StatusCode::OK, &with_nodes(progress, status, &["primary_of", "stores", "gets"]))
+        }
+        "metrics" => {
+            let both = json!({ "replication": replication(status), "storage": storage(status) });
+            of_json(StatusCode::OK, &both)
+        }
+        "metrics/replication" => of_json(StatusCode::OK, &replication(status)),
+        "metrics/storage" => of_json(StatusCode::OK, &storage(status)),
         "leader" => of_json(or_not_now(leader().is_some()), leader().unwrap_or(&Value::Null)),
         "health" => {
             let up = nodes().filter(|node| node["is_up"] == true).count();
@@ -95,16 +124,41 @@ fn page(status: &Value, path: &str) -> Option<Answer> {
             of_json(or_not_now(is_well), &health)
         }
         path => {
-            let id: u64 = path.strip_prefix("nodes/")?.parse().ok()?;
+            let id: u64 = path.trim_start_matches("metrics/").strip_prefix("nodes/")?.parse().ok()?;
             of_json(StatusCode::OK, nodes().find(|node| node["node"] == id)?)
         }
     })
 }
 
-/// The change that a request wants.
-fn order(method: &Method, path: &str) -> Option<Change> {
+/// The fields of an object that have these names.
+fn pick(object: &Value, names: &[&str]) -> Value {
+    names.iter().map(|name| (*name, object[name].clone())).collect()
+}
+
+/// Adds to a page these fields of each node.
+fn with_nodes(mut page: Value, status: &Value, names: &[&str]) -> Value {
+    let (nodes, names) = (status["nodes"].as_array().into_iter().flatten(), [&["node"], names].concat());
+    page["nodes"] = nodes.map(|node| pick(node, &names)).collect();
+    page
+}
+
+fn replication(status: &Value) -> Value {
+    let names = ["copies_needed", "copies_missing", "placement_groups", "placement_groups_without_primary"];
+    with_nodes(pick(status, &names), status, &["is_up", "primary_of", "gets", "lag_records"])
+}
+
+fn storage(status: &Value) -> Value {
+    let used =
+        status["nodes"].as_array().into_iter().flatten().filter_map(|node| node["used_bytes"].as_u64());
+    let page = json!({ "used_bytes": used.sum::<u64>() });
+    with_nodes(page, status, &["stores", "used_bytes", "is_full", "is_slow", "flush_ms"])
+}
+
+/// The change that a request to the node `asked` wants.
+fn order(method: &Method, path: &str, asked: NodeId) -> Option<Change> {
     match (method, path) {
-        (&Method::POST, "maintenance/enable") => return Some(Change::Rest(true)),
+        (&Method::POST, "leave") => return Some(Change::Assign(asked, Duty::Leaving)),
+        (&Method::POST, "maintenance/enable" | "rebalance/cancel") => return Some(Change::Rest(true)),
         (&Method::POST, "maintenance/disable" | "rebalance") => return Some(Change::Rest(false)),
         _ => {}
     }
@@ -131,10 +185,12 @@ mod tests {
 
     #[test]
     fn changes_are_named_by_method_and_path() {
+        let order = |method: &Method, path| order(method, path, NodeId(2));
         let assign = |node, duty| Some(Change::Assign(NodeId(node), duty));
         assert_eq!(order(&Method::POST, "nodes/3/drain"), assign(3, Duty::Drained));
         assert_eq!(order(&Method::POST, "nodes/3/activate"), assign(3, Duty::Active));
         assert_eq!(order(&Method::DELETE, "nodes/3"), assign(3, Duty::Leaving));
+        assert_eq!(order(&Method::POST, "leave"), assign(2, Duty::Leaving));
         assert_eq!(order(&Method::POST, "maintenance/enable"), Some(Change::Rest(true)));
         for (method, path) in
             [(Method::GET, "nodes/3"), (Method::POST, "nodes/x/drain"), (Method::DELETE, "nodes/")]
@@ -145,7 +201,7 @@ mod tests {
 
     #[test]
     fn parts_of_the_state_have_pages_of_their_own() {
-        let node = |id: u64, is_leader: bool| json!({ "node": id, "is_up": true, "is_leader": is_leader });
+        let node = |id: u64, is_leader: bool| json!({ "node": id, "is_up": true, "is_leader": is_leader, "used_bytes": 10 * id });
         let mut status = json!({
             "leader": 2,
             "placement_groups_without_primary": 0,
@@ -159,6 +215,11 @@ mod tests {
         );
         assert!(asked(&status, "nodes/1").is_some_and(|(_, text)| text.contains("\"node\":1")));
         assert_eq!((asked(&status, "nodes/7"), asked(&status, "x")), (None, None));
+        assert_eq!(asked(&status, "metrics/nodes/1"), asked(&status, "nodes/1"));
+        assert!(
+            asked(&status, "metrics/storage").is_some_and(|(_, text)| text.contains("\"used_bytes\":30"))
+        );
+        assert!(is_open("health", false) && is_open("nodes", true) && !is_open("nodes", false));
         assert_eq!(asked(&status, "health").map(|(code, _)| code), Some(200));
         status["placement_groups_without_primary"] = 3.into();
         assert_eq!(asked(&status, "health").map(|(code, _)| code), Some(503));

@@ -10,6 +10,11 @@ use std::{
     time::Duration,
 };
 
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::oneshot,
+};
+
 /// Starts that take less answer nobody before they are done: a first question then waits for its answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Pause between two looks for connections.
@@ -23,6 +28,30 @@ pub struct Early {
     listener: TcpListener,
     end: mpsc::Sender<()>,
     thread: thread::JoinHandle<()>,
+    /// While this is kept, a signal to stop ends the first process of a container.
+    _signals: Option<oneshot::Sender<()>>,
+}
+
+/// Ends the process at a signal to stop, until the answer is dropped. Others end without that; to the first process of a container the kernel gives only
+/// signals that it handles (pid_namespaces(7)).
+fn end_at_signals() -> std::io::Result<oneshot::Sender<()>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let (mut terminate, mut interrupt) = {
+        let _entered = runtime.enter();
+        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?)
+    };
+    let (end, ended) = oneshot::channel();
+    thread::Builder::new().name("signals".into()).spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                biased;
+                _ = ended => {}
+                _ = terminate.recv() => std::process::exit(0),
+                _ = interrupt.recv() => std::process::exit(0),
+            }
+        });
+    })?;
+    Ok(end)
 }
 
 impl Early {
@@ -46,7 +75,8 @@ impl Early {
                 let _ = client.and_then(|(client, _)| refuse(client));
             }
         })?;
-        Ok(Self { listener: port, end, thread })
+        let _signals = (std::process::id() == 1).then(end_at_signals).transpose()?;
+        Ok(Self { listener: port, end, thread, _signals })
     }
 
     /// The address of the port.

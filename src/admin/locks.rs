@@ -7,13 +7,14 @@
 //! GET    /cluster/locks[/NAME]                                                               who holds, who waits
 //! ```
 //!
-//! Invariant: names belong to the account whose access key signs. A request that waits holds no place of the metadata thread. Runs on the control
+//! Invariant: names belong to the account whose access key signs, and its users need a policy for them. A request that waits holds no place of the metadata thread. Runs on the control
 //! thread.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 use hyper::{Method, Request, StatusCode};
 use serde_json::{Value, json};
+use stria_iam::{Call, Context, Key, Principal};
 use stria_locks::{Change, Claim, Lock, Rule};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use tokio::time::timeout;
@@ -26,8 +27,13 @@ use super::{
 use crate::{
     cluster::status::{Status, undecided},
     identities::Identities,
+    slots::Seat,
 };
 
+/// What a policy has to allow, and what stands before the name of a lock in its resource.
+const ACTION: &str = "stria:UseLock";
+const RESOURCE: &str = "arn:stria:stria:::lock/";
+const PARAMETERS: [&str; 6] = ["owner", "lease", "wait", "slots", "parties", "account"];
 /// Lease of a claim that names none, and the shortest and the longest one, seconds.
 const LEASE_S: u64 = 30;
 const LEASES_S: std::ops::RangeInclusive<u64> = 1..=3_600;
@@ -41,8 +47,8 @@ fn says(status: StatusCode, why: impl std::fmt::Display) -> Answer {
 }
 
 /// Answers a request; `path` is what follows `/cluster/locks`.
-pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str) -> Answer {
-    let Some((account, is_operator)) = account_of(request, cluster) else {
+pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str, seat: &Seat) -> Answer {
+    let Some(principal) = principal_of(request, cluster) else {
         let text = "sign the request with an access key of the cluster: signature version 4, service stria";
         return says(StatusCode::FORBIDDEN, text);
     };
@@ -55,9 +61,26 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
     if !is_name(name) || parts.next().is_some() {
         return says(StatusCode::BAD_REQUEST, "a name has at most 128 letters, digits and -_.:");
     }
+    if !may_use(&principal, name) {
+        return says(
+            StatusCode::FORBIDDEN,
+            format!("{} needs {ACTION} for {RESOURCE}{name}", principal.arn()),
+        );
+    }
+    if !seat.take() {
+        return says(StatusCode::SERVICE_UNAVAILABLE, "too many wait at this node: ask another one");
+    }
+    let account = principal.account.as_deref().unwrap_or(&principal.canonical_id);
+    let is_operator = principal.is_operator;
     let query = Query(request.uri().query().unwrap_or_default());
+    if let Some(name) = query.unknown() {
+        return says(
+            StatusCode::BAD_REQUEST,
+            format!("there is no parameter {name}; there are {}", PARAMETERS.join(", ")),
+        );
+    }
     // The operator may look after the locks of others.
-    let account = query.get("account").filter(|_| is_operator).map_or(account, str::to_owned);
+    let account = query.get("account").filter(|_| is_operator).unwrap_or(account);
     let asked = Asked { cluster, name: format!("{account}/{name}") };
     let ticket = match ticket.map(str::parse) {
         None => None,
@@ -67,7 +90,7 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
         }
     };
     match (request.method(), name, ticket) {
-        (&Method::GET | &Method::HEAD, "", None) => asked.list(Some(&*account).filter(|_| !is_operator)),
+        (&Method::GET | &Method::HEAD, "", None) => asked.list(Some(account).filter(|_| !is_operator)),
         (&Method::GET | &Method::HEAD, _, None) => {
             let locks = cluster.state().locks.clone();
             match locks.get(&asked.name) {
@@ -91,15 +114,26 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
     }
 }
 
-/// The account whose access key signed a request, and whether that is the operator's; `None` when none did.
-fn account_of<B>(request: &Request<B>, cluster: &Status) -> Option<(String, bool)> {
+/// Whose access key signed a request; `None` when none did.
+fn principal_of<B>(request: &Request<B>, cluster: &Status) -> Option<Principal> {
     let identities = Identities::new(cluster.identities.clone(), cluster.state().accounts.clone());
     let verified = signer(request, &identities)?;
     let identity = identities.by_access_key(&verified.access_key)?;
     let is_valid = identity.expires_ms.is_none_or(|until_ms| now_unix_s() * 1_000 < until_ms);
-    let principal = &identity.principal;
-    let account = principal.account.as_deref().unwrap_or(&principal.canonical_id);
-    is_valid.then(|| (account.to_owned(), principal.is_operator))
+    is_valid.then(|| identity.principal.clone())
+}
+
+/// Whether the policies of a caller let him use a name; with an empty one, list all.
+fn may_use(principal: &Principal, name: &str) -> bool {
+    /// Requests about locks have no facts for conditions.
+    struct NoFacts;
+    impl Context for NoFacts {
+        fn values(&self, _: &Key) -> Vec<Cow<'_, str>> {
+            Vec::new()
+        }
+    }
+    let call = Call { action: ACTION, resource: &format!("{RESOURCE}{name}"), context: &NoFacts };
+    principal.rights.as_deref().is_none_or(|rights| rights.permit(false, &|policy| policy.judge_call(&call)))
 }
 
 /// The parameters of a request.
@@ -112,6 +146,12 @@ impl<'a> Query<'a> {
             .filter_map(|pair| pair.split_once('='))
             .find(|(key, _)| *key == name)
             .map(|(_, value)| value)
+    }
+
+    /// The first parameter that means nothing here.
+    fn unknown(&self) -> Option<&'a str> {
+        let mut names = self.0.split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name));
+        names.find(|name| !name.is_empty() && !PARAMETERS.contains(name))
     }
 
     fn seconds(&self, name: &str, default: u64, range: std::ops::RangeInclusive<u64>) -> Result<u64, String> {
@@ -250,5 +290,6 @@ mod tests {
         ] {
             claim(query).expect_err(query);
         }
+        assert_eq!([Query("leese=5&owner=x").unknown(), Query("owner=x").unknown()], [Some("leese"), None]);
     }
 }

@@ -33,6 +33,10 @@ pub struct Condition {
     pub behind: u64,
     /// Whether a core has no room for new objects.
     pub is_full: bool,
+    /// Bytes of the node's volumes that are in use.
+    pub used_bytes: u64,
+    /// How many records other members lack, of the placement groups that this one is primary of.
+    pub lag_records: u64,
 }
 
 impl Condition {
@@ -41,13 +45,20 @@ impl Condition {
         let lag = cluster.lag();
         let flush_us = store.flush_ns().map(|ns| ns / 1_000);
         let is_full = store.room() != Room::Data;
-        Self { flush_us, copying: lag.copying, behind: lag.behind, is_full }
+        Self {
+            flush_us,
+            copying: lag.copying,
+            behind: lag.behind,
+            is_full,
+            used_bytes: store.bytes_in_use(),
+            lag_records: lag.records,
+        }
     }
 }
 
 /// The condition of each data core of this node, its fields in their order. Clones are the same figures.
 #[derive(Clone)]
-pub struct Figures(Arc<[[AtomicU64; 4]]>);
+pub struct Figures(Arc<[[AtomicU64; 6]]>);
 
 impl Figures {
     pub(super) fn new(cores: u16) -> Self {
@@ -55,8 +66,9 @@ impl Figures {
     }
 
     /// Sets the condition of a core.
-    pub fn set(&self, core: CoreId, Condition { flush_us, copying, behind, is_full }: Condition) {
-        let figures = [flush_us.unwrap_or(0), copying, behind, u64::from(is_full)];
+    pub fn set(&self, core: CoreId, condition: Condition) {
+        let Condition { flush_us, copying, behind, is_full, used_bytes, lag_records } = condition;
+        let figures = [flush_us.unwrap_or(0), copying, behind, u64::from(is_full), used_bytes, lag_records];
         for (figure, now) in self.0[usize::from(core.0)].iter().zip(figures) {
             figure.store(now, Relaxed);
         }
@@ -70,6 +82,8 @@ impl Figures {
             copying: of_cores(1).sum(),
             behind: of_cores(2).sum(),
             is_full: of_cores(3).any(|is_full| is_full > 0),
+            used_bytes: of_cores(4).sum(),
+            lag_records: of_cores(5).sum(),
         }
     }
 }

@@ -115,10 +115,10 @@ impl fmt::Display for JoinError {
             ),
             Self::Keys(node) => write!(
                 f,
-                "node {node} has other encryption keys than this one, which has no objects yet: give all nodes the same option encryption-keys, or none of them, delete the data directory of the new node whose keys differ, such as one that started with another cluster secret before, and start it again"
+                "node {node} has other encryption keys than this one, which has no objects yet: delete the data directory of the new node, and start it again. It may have started before the server with objects, or with another cluster secret; the option encryption-keys is for all nodes or none"
             ),
             Self::OtherKeys => f.write_str(
-                "this node has other encryption keys than the rest of its cluster, which could not read what is encrypted here: copy encryption.keys of another node to this one, and leave the others as they are; to change the keys, stop all nodes, and give all of them the same file, old keys included",
+                "this node has other encryption keys than the rest of its cluster, which could not read what is encrypted here: copy encryption.keys of another node to this one, and leave the others as they are; to change the keys, stop all nodes, and give all of them the same file, old keys included. If its data directory was lost, replace the node instead",
             ),
             Self::Refused(why) => why.fmt(f),
         }
@@ -310,7 +310,7 @@ fn missing(new: &Newcomer<'_>, seen: &Seen) -> String {
             "a leader: most of the nodes that decide have to be up".into()
         }
         Some(_) if seen.peers.len() + 1 < new.seeds.len() => {
-            "a node for each of the seeds: two of them lead to the same one".into()
+            "a node for each of the seeds: two of them lead to the same one, or two nodes have the same --node-id".into()
         }
         Some(_) => "none; the node with the lowest number founds it".into(),
     }

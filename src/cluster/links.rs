@@ -65,6 +65,8 @@ pub(super) struct Introduction {
     pub pg_count: u16,
     /// Ids of the root keys of encryption.
     pub keys: Vec<String>,
+    /// Tells the node's root credentials from others; `None` while it has none.
+    pub root_mark: Option<u64>,
     /// Whether the node belongs to a cluster, or is about to found one alone.
     pub has_cluster: bool,
     /// Whether the cores of the node serve.
@@ -380,6 +382,13 @@ pub(super) fn check_cluster(other: &Introduction, me: &Me) -> io::Result<()> {
         let why =
             format!("node {} belongs to another cluster, or to one that was made anew since", other.node);
         return Err(io::Error::other(why));
+    }
+    // No refusal: they are changed on one node after the other.
+    if other.root_mark.is_some_and(|mark| mark != me.common.root_mark) {
+        let node = other.node;
+        tracing::warn!(
+            "node {node} has other root credentials than this one, so one of them refuses root: give all nodes the same"
+        );
     }
     Ok(())
 }

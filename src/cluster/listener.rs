@@ -25,7 +25,7 @@ use super::{
     links::{Introduction, check_cluster},
     welcome,
 };
-use crate::slots::Slots;
+use crate::slots::{Seat, Slots};
 
 /// Longest time until a connection has proved itself.
 const PROOF_WAIT: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ pub(super) async fn accept_all(listener: TcpListener, me: Rc<Me>) {
                         spawn_local(answer_all(node, link, me));
                     }
                 });
-                strangers.add(peer.ip(), proving.abort_handle());
+                strangers.add(peer.ip(), proving.abort_handle(), Seat::default());
             }
             Err(_) => sleep(ACCEPT_PAUSE).await,
         }

@@ -242,6 +242,7 @@ impl Me {
             incarnation: self.incarnation,
             pg_count: self.common.pg_count,
             keys: self.common.keys.clone(),
+            root_mark: Some(self.common.root_mark),
             has_cluster: lead.has_cluster() || self.founds,
             is_serving: self.is_serving(),
             condition: self.figures.all(),
@@ -352,6 +353,7 @@ impl Member {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime = runtime.map_err(ServeError::Reactor)?;
         runtime.block_on(formation::join(new, &links, &raft, &takes_part))?;
+        warn_of_other_duty(&raft, config);
         Ok(Self { seat, secret, raft, ends, is_replaced, links, _raft: raft_thread, _links: links_thread })
     }
 
@@ -377,6 +379,19 @@ impl Member {
         // The next primaries ask what this node has, and need not wait for the end of its grants then.
         sleep(links::BEAT * 2).await;
     }
+}
+
+/// Says so when the option `witness` is not what the node is: it counts only when a node comes for the first time.
+fn warn_of_other_duty(raft: &RaftNode, config: &ClusterConfig) {
+    let duty = raft.snapshots().borrow().cluster.nodes.get(&config.node).map(|node| node.duty);
+    let stays = match duty {
+        Some(Duty::Witness) if !config.is_witness => "a witness",
+        Some(Duty::Active | Duty::Drained) if config.is_witness => "one that stores",
+        _ => return,
+    };
+    tracing::warn!(
+        "this node stays {stays}, as at its first start: for another kind add a new node, and remove this one"
+    );
 }
 
 /// Runs the links of this node on a thread of their own. When it `broadcasts`, it looks for others in the local network too.

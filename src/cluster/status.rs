@@ -15,7 +15,9 @@ use std::{
 
 use serde_json::{Value, json};
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
-use stria_placement::{Change, ClusterMap, Duty, Entry, NodeId, WEIGHT, copies_needed, copies_wanted};
+use stria_placement::{
+    COPIES, Change, ClusterMap, Duty, Entry, NodeId, Refused, WEIGHT, copies_needed, copies_wanted,
+};
 use tokio::time::Instant;
 
 use super::{
@@ -29,7 +31,8 @@ use crate::{config::Secret, datadir::Credentials, identities::Fixed, tables::Tab
 /// Answers for the state of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Status {
-    pub(super) node: NodeId,
+    /// The node that is asked.
+    pub node: NodeId,
     /// The secret of the cluster, from which its tokens come.
     pub(super) secret: Secret,
     pub(super) links: Links,
@@ -101,9 +104,12 @@ impl Status {
     pub async fn change(&self, signature: String, change: Change) -> Result<String, String> {
         let next = match &change {
             Change::Rest(true) => {
-                "no placement group moves that does not have to, until maintenance is over".to_owned()
+                "no placement group moves that does not have to, until stria cluster resume".to_owned()
             }
             Change::Assign(node, Duty::Active) => format!("node {node} takes its part again"),
+            Change::Assign(node, Duty::Drained) if self.is_another_down(*node) => {
+                format!("node {node} gives its primaries to others. Do NOT stop it yet: another node is down")
+            }
             Change::Assign(node, Duty::Drained) => {
                 format!("node {node} gives its primaries to others, and can be stopped when it has none")
             }
@@ -118,16 +124,34 @@ impl Status {
         {
             let there = nodes.iter().filter(|(_, node)| node.duty != Duty::Removed);
             let there: Vec<String> = there.map(|(id, _)| id.to_string()).collect();
+            self.spend(signature).await;
             return Err(format!("there is no node {node}; there are {}", there.join(", ")));
         }
-        match self.raft.propose(Command::Cluster(Change::Order(signature, Box::new(change)))).await {
+        match self.raft.propose(Command::Cluster(Change::Order(signature.clone(), Box::new(change)))).await {
             Ok(_) => {
                 tracing::info!("root's order: {next}");
                 Ok(next)
             }
-            Err(ControlError::Refused(MetaError::Cluster(why))) => Err(why.to_string()),
+            Err(ControlError::Refused(MetaError::Cluster(why))) => {
+                if why != Refused::Repeated {
+                    self.spend(signature).await;
+                }
+                Err(why.to_string())
+            }
             Err(error) => Err(undecided(&error).into()),
         }
+    }
+
+    fn is_another_down(&self, than: NodeId) -> bool {
+        let map = self.state().cluster.clone();
+        map.nodes.iter().any(|(id, node)| *id != than && !node.is_up && node.duty != Duty::Removed)
+    }
+
+    /// Lets the signature of an order that was refused count as used: whoever overheard it could send it again when it would be obeyed.
+    async fn spend(&self, signature: String) {
+        let nothing = Box::new(Change::SetEntries(Vec::new()));
+        // Who cannot decide on this cannot obey either.
+        let _ = self.raft.propose(Command::Cluster(Change::Order(signature, nothing))).await;
     }
 }
 
@@ -159,7 +183,8 @@ fn of_map(
     let count = |of: &dyn Fn(&Entry) -> bool| map.pgs.iter().filter(|entry| of(entry)).count();
     let there = || map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed);
     let nodes = there().map(|(id, node)| {
-        let condition = conditions.get(id).copied().unwrap_or_default();
+        let heard = conditions.get(id);
+        let condition = heard.copied().unwrap_or_default();
         json!({
             "node": id.0,
             "address": node.address,
@@ -167,6 +192,8 @@ fn of_map(
             "is_slow": node.is_slow,
             "is_full": condition.is_full && node.duty != Duty::Witness,
             "flush_ms": condition.flush_us.map(|us| in_ms(Duration::from_micros(us))),
+            "used_bytes": heard.map(|condition| condition.used_bytes),
+            "lag_records": heard.map(|condition| condition.lag_records),
             "is_leader": leader == Some(*id),
             "cores": node.cores,
             "starts": node.incarnation,
@@ -189,6 +216,7 @@ fn of_map(
         "is_in_maintenance": map.rests,
         "copies_needed": copies_needed(map),
         "placement_groups": map.pgs.len(),
+        "placement_groups_moving": count(&|entry| !entry.learners.is_empty() || entry.heir.is_some()),
         "copies_missing": behind.max(missing as u64),
         "placement_groups_without_primary": map.pgs.iter().filter(|entry| !is_served(entry)).count(),
         "nodes": nodes.collect::<Vec<_>>(),
@@ -222,12 +250,7 @@ pub fn to_text(status: &Value) -> String {
         text.push_str(", which rest where they are: MAINTENANCE");
     }
     text.push('\n');
-    let full = nodes.iter().filter(|node| node["is_full"] == true).count();
-    if full > 0 {
-        let _ =
-            writeln!(text, "{full} of them FULL: new objects are refused (507); delete some, or add a node");
-    }
-    const COLUMNS: [&str; 11] = [
+    const COLUMNS: [&str; 12] = [
         "node",
         "state",
         "address",
@@ -236,6 +259,7 @@ pub fn to_text(status: &Value) -> String {
         "primary of",
         "stores",
         "gets",
+        "used bytes",
         "flush ms",
         "zone",
         "weight",
@@ -256,15 +280,31 @@ pub fn to_text(status: &Value) -> String {
         let fields = COLUMNS[2..shown].iter().map(|name| node[name.replace(' ', "_")].clone());
         table.push([node["node"].clone(), state.into()].into_iter().chain(fields).collect());
     }
-    let leaves = |node: &&Value| node["duty"] == "leaving" && node["stores"] != 0;
-    let stays = |node: &&Value| node["duty"] == "active" || node["duty"] == "drained";
+    text + &advice(status, nodes) + &table.to_text()
+}
+
+/// What a person has to do about the state, a line for each thing.
+fn advice(status: &Value, nodes: &[Value]) -> String {
+    let count = |of: &dyn Fn(&Value) -> bool| nodes.iter().filter(|node| of(node)).count();
+    let full = count(&|node| node["is_full"] == true);
+    let mut text = match full {
+        0 => String::new(),
+        _ => format!("{full} of them FULL: new objects are refused (507); delete some, or add a node\n"),
+    };
     let needed = status["copies_needed"].as_u64().unwrap_or_default() as usize;
-    if nodes.iter().any(|node| leaves(&node)) && nodes.iter().filter(stays).count() < needed {
-        text.push_str(
-            "a node that leaves is still needed: add one with a number of its own, and it takes its place\n",
-        );
-    }
-    text + &table.to_text()
+    let leaves = count(&|node| node["duty"] == "leaving" && node["stores"] != 0) > 0;
+    let is_unserved = status["placement_groups_without_primary"] != 0;
+    text.push_str(match () {
+        () if is_unserved && count(&|node| node["is_up"] == false) > 0 => {
+            "if that lasts, only nodes that are DOWN have the newest writes of these groups: start them again\n"
+        }
+        () if leaves && count(&|node| node["duty"] == "active" || node["duty"] == "drained") < needed => {
+            "a node that leaves is still needed: add one with a number of its own, and it takes its place\n"
+        }
+        () if nodes.len() < COPIES => "NO NODE MAY DIE yet: that takes three, see stria cluster token\n",
+        () => "",
+    });
+    text
 }
 
 /// A token and its use for people, from what the admin port answers.
@@ -313,7 +353,12 @@ mod tests {
             let node = Node { address, cores: 2, store, incarnation: 1, is_up, is_slow, ..Node::default() };
             map = map.apply(&Change::Greet(NodeId(id), node)).expect("new");
         }
-        let of = |flush_us, is_full| Condition { flush_us: Some(flush_us), is_full, ..Condition::default() };
+        let of = |flush_us, is_full| Condition {
+            flush_us: Some(flush_us),
+            is_full,
+            used_bytes: 3 << 30,
+            ..Condition::default()
+        };
         let conditions = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
         map = map.apply(&Change::SetEntries(first_entries(&map, 60))).expect("never refused");
         let status = of_map(&map, (NodeId(1), &conditions), Some(NodeId(3)));

@@ -109,6 +109,7 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
         let calm = !map.rests && now.duration_since(restless_at) >= CALM;
         let slow = slowness.judge(&map, &times, now);
         let change = next_change(&map, (&judged, &full), (nodes, me.common.pg_count), calm)
+            .or_else(|| removal(&map, &lead))
             .or_else(|| absence(&map, &mut silent, now).filter(|_| !map.rests))
             .or_else(|| slow.map(|(change, why)| (tracing::warn!("{why}"), change).1));
         if let Some(change) = change {
@@ -232,6 +233,16 @@ fn next_member_change(
     let is_heard =
         |id: &NodeId| lead.leader == Some(*id) || heard.get(id).is_some_and(|peer| !peer.is_silent(now));
     let is_up = |id: &&NodeId| map.nodes.get(id).is_some_and(|node| node.is_up && node.duty != Duty::Leaving);
+    if let Some(out) = lead.voters.iter().find(|id| has_left(map, **id)) {
+        let mut voters = &lead.voters - &[*out].into();
+        let has_room = voters.len().is_multiple_of(2);
+        voters.extend(lead.learners.iter().find(is_up).filter(|_| has_room));
+        // Until then it stays: with two that decide neither could die.
+        let are_enough = voters.len() >= lead.voters.len().min(COPIES);
+        if are_enough && 2 * voters.iter().filter(|id| is_heard(id)).count() > voters.len() {
+            return Some(MemberChange::Replace(voters));
+        }
+    }
     let is_even = lead.voters.len().is_multiple_of(2);
     // A dead node that others replace decides no more, where fewer have to live without its vote, or another one takes it.
     let is_gone = |id: &&NodeId| match map.nodes.get(id).map(|node| node.duty) {
@@ -294,12 +305,19 @@ fn next_change(
         }
     }
     let entries = due_beside(map, if is_calm { PACE } else { Pace::NONE }, full);
-    if !entries.is_empty() {
-        return Some(Change::SetEntries(entries));
-    }
-    let stores = |id: &NodeId| map.pgs.iter().any(|entry| entry.names(*id));
-    let gone = map.nodes.iter().find(|(id, node)| node.duty == Duty::Leaving && !stores(id));
-    gone.map(|(id, _)| Change::Assign(*id, Duty::Removed))
+    (!entries.is_empty()).then_some(Change::SetEntries(entries))
+}
+
+/// Whether a node is to leave, and stores nothing any more.
+fn has_left(map: &ClusterMap, id: NodeId) -> bool {
+    map.nodes.get(&id).is_some_and(|node| node.duty == Duty::Leaving)
+        && !map.pgs.iter().any(|entry| entry.names(id))
+}
+
+/// Removes a node that has left, once no majority needs it: it ends when it hears of that.
+fn removal(map: &ClusterMap, lead: &Lead) -> Option<Change> {
+    let gone = map.nodes.keys().find(|id| has_left(map, **id) && !lead.voters.contains(id));
+    gone.filter(|_| !lead.is_joint).map(|id| Change::Assign(*id, Duty::Removed))
 }
 
 #[cfg(test)]
@@ -416,6 +434,30 @@ mod tests {
             Some(MemberChange::Learn(NodeId(3))),
             "it started again"
         );
+    }
+
+    #[test]
+    fn who_leaves_ends_only_when_another_has_its_vote() {
+        let (now, ids) =
+            (Instant::now(), |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>());
+        let lead =
+            |voters, learners| Lead { voters: ids(voters), learners: ids(learners), ..Lead::default() };
+        let heard =
+            |all| ids(all).into_iter().map(|id| (id, Peer::for_test(id, BTreeSet::new(), now))).collect();
+        let mut map = cluster(&[(1, true), (2, false)]);
+        for (id, duty) in [(3, Duty::Leaving), (4, Duty::Active)] {
+            map.nodes.insert(NodeId(id), Node { is_up: true, duty, ..Node::default() });
+        }
+        let before = lead(&[1, 2, 3], &[4]);
+        assert_eq!(removal(&map, &before), None, "without it there would be no majority");
+        let replaced = Some(MemberChange::Replace(ids(&[1, 2, 4])));
+        assert_eq!(next_member_change(&map, &before, &heard(&[1, 3, 4]), now), replaced);
+        assert_eq!(
+            next_member_change(&map, &before, &heard(&[1, 3]), now),
+            None,
+            "the next ones could not decide"
+        );
+        assert_eq!(removal(&map, &lead(&[1, 2, 4], &[3])), Some(Change::Assign(NodeId(3), Duty::Removed)));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, io, time::Duration};
 
 use serde::{Deserialize, Serialize};
+use stria_base::hash::hash64;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -25,7 +26,7 @@ use super::{
 use crate::{
     admin::signed::now_unix_s,
     config::{ClusterConfig, Secret},
-    datadir::{DataDir, DataDirError, read_file},
+    datadir::{Credentials, DataDir, DataDirError, read_file},
     serve::ServeError,
 };
 
@@ -43,6 +44,9 @@ pub struct Common {
     pub pg_count: u16,
     /// Ids of the root keys of encryption.
     pub keys: Vec<String>,
+    /// Tells the root credentials of this node from others.
+    #[serde(skip)]
+    pub root_mark: u64,
     files: BTreeMap<String, String>,
 }
 
@@ -51,14 +55,20 @@ impl Common {
     ///
     /// # Errors
     /// When a file cannot be read.
-    pub fn read(directory: &DataDir, pg_count: u16, keys: Vec<String>) -> Result<Self, DataDirError> {
+    pub fn read(
+        directory: &DataDir,
+        pg_count: u16,
+        keys: Vec<String>,
+        root: &Credentials,
+    ) -> Result<Self, DataDirError> {
         let mut files = BTreeMap::new();
         for name in FILES {
             if let Some(text) = read_file(&directory.path().join(name))? {
                 files.insert(name.to_owned(), text);
             }
         }
-        Ok(Self { pg_count, keys, files })
+        let root_mark = hash64(hash64(0, root.access_key.as_bytes()), root.secret_key.0.as_bytes());
+        Ok(Self { pg_count, keys, root_mark, files })
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {

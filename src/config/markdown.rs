@@ -1,6 +1,9 @@
 //! Writes the text of docs/config.md from the option table.
 
-use super::table::{Kind, OPTIONS, Scope, env_name};
+use super::{
+    table::{Kind, OPTIONS, Scope, env_name},
+    variables::{Effect, VARIABLES},
+};
 
 /// The whole text of docs/config.md. `cargo xtask ci` fails when the file differs from it.
 #[must_use]
@@ -45,8 +48,25 @@ pub fn markdown() -> String {
             option.help
         ));
     }
-    page.push_str(IDENTITIES);
-    page
+    page + &variables() + IDENTITIES
+}
+
+fn variables() -> String {
+    let mut text = String::from(
+        "\n## Other variables of a cluster\n\n\
+         A node of a cluster also reads these, by which such deployments are commonly set up. A value that would weaken what the cluster promises ends the start.\n\n\
+         | variable | |\n|---|---|\n",
+    );
+    for (name, effect) in VARIABLES {
+        let effect = match effect {
+            Effect::Sets(option) => format!("`--{option}`"),
+            Effect::SetsPort(option) => format!("the port of `--{option}`"),
+            Effect::Is(words, why) => format!("`{}`: {why}", words.join("`, `")),
+            Effect::None(why) => format!("no effect, which the log says: {why}"),
+        };
+        text.push_str(&format!("| `{name}` | {effect} |\n"));
+    }
+    text
 }
 
 const IDENTITIES: &str = "

@@ -13,6 +13,7 @@ mod observe;
 mod resolve;
 pub mod table;
 mod values;
+mod variables;
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
@@ -101,6 +102,8 @@ pub enum LogLevel {
 pub struct Config {
     /// Names of the options that were given, by the file, the environment or a flag.
     pub given: BTreeSet<&'static str>,
+    /// What the log has to say of variables that have no effect, a line for each.
+    pub notes: Vec<String>,
     /// Path of the data directory.
     pub data: PathBuf,
     /// Raw block devices for the volumes of the store; when empty, a new store has its volumes as files in the data directory.

@@ -58,6 +58,15 @@ pub enum ConfigError {
         /// Advice on what value to give instead.
         wanted: String,
     },
+    /// A variable of the environment wants what a cluster does not do.
+    Variable {
+        /// Name of the variable.
+        name: &'static str,
+        /// The refused value.
+        value: String,
+        /// Why it is refused, and what to give instead.
+        wanted: String,
+    },
     /// An identity of the configuration file is incomplete, or has an access key, canonical id or e-mail address that
     /// belongs to another identity.
     Identity {
@@ -89,6 +98,7 @@ impl fmt::Display for ConfigError {
             Self::Value { option, source, value, wanted } => {
                 write!(f, "{option} = '{value}' (from {source}) is not valid: {wanted}")
             }
+            Self::Variable { name, value, wanted } => write!(f, "{name}={value} is refused: {wanted}"),
             Self::Identity { path, line, which, why } => {
                 write!(f, "{}, line {line}: {which}: {why}", path.display())
             }
@@ -182,7 +192,8 @@ pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Resu
             values.insert(option.name, raw);
         }
     }
-    Ok(Config { identities, ..build(&values)? })
+    let notes = super::variables::read(&mut values, env)?;
+    Ok(Config { identities, notes, ..build(&values)? })
 }
 
 fn split(option: &OptionRow, text: &str) -> Vec<String> {
@@ -351,6 +362,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
     };
     Ok(Config {
         given: values.keys().copied().collect(),
+        notes: Vec::new(),
         data: PathBuf::from(read.text("data").expect("it has a default").0),
         devices: read.many("device").into_iter().map(PathBuf::from).collect(),
         listen: read.address("listen")?,

@@ -198,6 +198,53 @@ fn a_cluster_is_refused_what_would_weaken_it() {
 }
 
 #[test]
+fn common_variables_of_clusters_are_options_or_refused() {
+    let node = [
+        ("NODE_ID", "2"),
+        ("CLUSTER_NODES", "a:1,b:1,c:1"),
+        ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef"),
+    ];
+    let with = |flags: &[&str], more: &[(&str, &str)]| from(flags, &[&node, more].concat());
+    let ports = [
+        ("STRIA_LISTEN", "0.0.0.0:9000"),
+        ("NODE_API_PORT", "9001"),
+        ("NODE_RPC_PORT", "7001"),
+        ("NODE_ADMIN_PORT", "8001"),
+    ];
+    let others = [
+        ("STORAGE_PATH", "/srv/s"),
+        ("NODE_ROLE", "Witness"),
+        ("DEFAULT_READ_CONSISTENCY", "QUORUM"),
+        ("CLUSTER_NAME", "x"),
+    ];
+    let config = with(&["--admin-listen", "127.0.0.1:81"], &[ports, others].concat()).expect("resolves");
+    let cluster = config.cluster.expect("is one");
+    let addresses = [config.listen, cluster.listen, config.admin_listen].map(|address| address.to_string());
+    assert_eq!(addresses, ["0.0.0.0:9001", "127.0.0.1:7001", "127.0.0.1:81"]);
+    assert_eq!((config.data.to_str(), cluster.is_witness, cluster.seeds.len()), (Some("/srv/s"), true, 3));
+    assert_eq!(config.notes, ["CLUSTER_NAME has no effect: nodes know their cluster by its secret"]);
+    for (name, value) in [
+        ("REPLICATION_FACTOR", "1"),
+        ("REPLICATION_STRATEGY", "async"),
+        ("DEFAULT_WRITE_CONSISTENCY", "ONE"),
+        ("DEFAULT_READ_CONSISTENCY", "eventual"),
+        ("ENABLE_TLS", "false"),
+        ("CLUSTER_ENABLED", "false"),
+        ("NODE_API_PORT", "http"),
+    ] {
+        let said = with(&[], &[(name, value)]).expect_err("is refused").to_string();
+        assert!(said.starts_with(&format!("{name}={value} is refused")) && said.contains("give "), "{said}");
+        assert!(from(&[], &[(name, value)]).expect("another program's variable").cluster.is_none());
+    }
+    assert!(
+        from(&[], &[("CLUSTER_ENABLED", "true")])
+            .expect_err("is refused")
+            .to_string()
+            .contains("CLUSTER_SEEDS")
+    );
+}
+
+#[test]
 fn a_token_leads_into_a_cluster_and_the_data_directory_keeps_its_secret() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let data = folder.path().to_str().expect("UTF-8");

@@ -8,12 +8,15 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 use stria_base::PgId;
 use stria_meta::{Command, Consensus, ControlError, Snapshot};
 use stria_placement::{Change, Progress, after};
+use stria_runtime::mono_ns;
 use tokio::{sync::watch, task::spawn_local, time::sleep};
 
 use super::Cores;
 
 /// Time between two looks whether this node is cut off.
-const CUT_LOOK: Duration = Duration::from_secs(1);
+const CUT_LOOK: Duration = Duration::from_millis(500);
+/// How long the state of the cores counts as current after such a look, nanoseconds.
+const CURRENT_NS: u64 = 4_000_000_000;
 
 /// Proposes changes, and knows which states the cores have.
 pub(super) struct Changes<C> {
@@ -32,8 +35,33 @@ impl<C: Consensus + 'static> Changes<C> {
         let published = reached.subscribe();
         tokio::spawn(publish(consensus.snapshots(), cores.clone(), reached));
         let consensus = Rc::new(consensus);
-        spawn_local(tell_of_cuts(consensus.clone(), cores.clone()));
-        Rc::new(Self { consensus, cores, published })
+        let changes = Rc::new(Self { consensus, cores, published });
+        if !changes.consensus.snapshots().borrow().cluster.nodes.is_empty() {
+            spawn_local(changes.clone().keep_current());
+        }
+        changes
+    }
+
+    /// Tells the cores again and again that their state is current, unless this node is cut off from its cluster. They stop by their own clock when they
+    /// hear nothing, as after a pause of the process: no flag that another thread sets would reach them before the requests that have waited.
+    async fn keep_current(self: Rc<Self>) {
+        let (mut until_ns, mut was_current) = (mono_ns() + CURRENT_NS, true);
+        loop {
+            let now_ns = mono_ns();
+            // What is heard right after a pause may be as old as the pause is long. A command that is applied here comes behind all that was decided before.
+            let barrier = async || self.make(Command::Cluster(Change::SetEntries(Vec::new()))).await.is_ok();
+            let is_current = self.consensus.is_current() && (now_ns < until_ns || barrier().await);
+            until_ns = if is_current { now_ns + CURRENT_NS } else { 0 };
+            self.cores.current_until(until_ns).await;
+            match (std::mem::replace(&mut was_current, is_current), is_current) {
+                (false, true) => tracing::info!("this node is part of the cluster again, and serves clients"),
+                (true, false) => {
+                    tracing::warn!("this node is cut off from the cluster: clients get 503 until it is not");
+                }
+                _ => {}
+            }
+            sleep(CUT_LOOK).await;
+        }
     }
 
     /// Prepares the cluster for the end of this process.
@@ -72,24 +100,6 @@ impl<C: Consensus + 'static> Changes<C> {
         if !entries.is_empty() {
             let _ = self.make(Command::Cluster(Change::SetEntries(entries))).await;
         }
-    }
-}
-
-/// Tells the cores when this node is cut off from its cluster, and when it is back.
-async fn tell_of_cuts(consensus: Rc<impl Consensus>, cores: Cores) {
-    let mut was_current = true;
-    loop {
-        sleep(CUT_LOOK).await;
-        let is_current = consensus.is_current();
-        if std::mem::replace(&mut was_current, is_current) == is_current {
-            continue;
-        }
-        if is_current {
-            tracing::info!("this node is part of the cluster again, and serves clients");
-        } else {
-            tracing::warn!("this node is cut off from the cluster: clients get 503 until it is not");
-        }
-        cores.cut_off(!is_current).await;
     }
 }
 

@@ -46,7 +46,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
     let (status, word) = match () {
         () if is_live => (200, "ok"),
         () if is_stopping => (503, "stopping"),
-        () if state.is_cut_off.get() => (503, "cut off"),
+        () if state.is_cut_off() => (503, "cut off"),
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),
         () if !state.shared.have_all_begun() => (503, "starting"),

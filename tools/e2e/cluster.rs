@@ -31,6 +31,14 @@ impl Nodes {
         Server::start_with(&self.folder.path().join(id.to_string()), &flags)
     }
 
+    /// Starts the first three nodes, and waits until they serve.
+    pub fn start_three(&self) -> [Server; 3] {
+        thread::scope(|scope| {
+            let starting = [1, 2, 3].map(|id| scope.spawn(move || self.start(id)));
+            starting.map(|started| started.join().expect("a node"))
+        })
+    }
+
     /// The first three nodes found the cluster. Another one names itself and those that it knows.
     fn flags(&self, id: usize) -> [String; 5] {
         let seeds: Vec<String> =
@@ -70,11 +78,7 @@ pub fn cluster(of: &Server, words: &[&str]) -> String {
 #[test]
 fn any_two_nodes_go_on_without_the_third() {
     let nodes = Nodes::new();
-    let [one, two, three] = thread::scope(|scope| {
-        let nodes = &nodes;
-        let starting = [1, 2, 3].map(|id| scope.spawn(move || nodes.start(id)));
-        starting.map(|started| started.join().expect("a node"))
-    });
+    let [one, two, three] = nodes.start_three();
     for (nth, node) in [&one, &two, &three].into_iter().enumerate() {
         put(&format!("/made-{nth}"), "").send_to(node.ports.s3).expect(200);
         for other in [&one, &two, &three] {
@@ -142,11 +146,7 @@ fn any_two_nodes_go_on_without_the_third() {
 #[test]
 fn who_ends_in_order_hands_over_and_who_is_cut_off_says_so() {
     let nodes = Nodes::new();
-    let [one, two, three] = thread::scope(|scope| {
-        let nodes = &nodes;
-        let starting = [1, 2, 3].map(|id| scope.spawn(move || nodes.start(id)));
-        starting.map(|started| started.join().expect("a node"))
-    });
+    let [one, two, three] = nodes.start_three();
     put("/bucket", "").send_to(one.ports.s3).expect(200);
     assert!(matches!(state_of(2, &one), (true, 10..)));
     two.stop();
@@ -226,7 +226,7 @@ fn a_store_with_objects_becomes_a_cluster() {
 }
 
 /// Asks the admin port of a node as root. Returns status and JSON of the answer.
-fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
+pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
     let address = ([127, 0, 0, 1], node.ports.admin).into();
     let (status, text) = admin_client::order(address, method, path, &root).expect("an answer");
@@ -236,11 +236,7 @@ fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
 #[test]
 fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
     let nodes = Nodes::new();
-    let [one, two, three] = thread::scope(|scope| {
-        let nodes = &nodes;
-        let starting = [1, 2, 3].map(|id| scope.spawn(move || nodes.start(id)));
-        starting.map(|started| started.join().expect("a node"))
-    });
+    let [one, two, three] = nodes.start_three();
     let (status, first) = ask(&one, "POST", "/cluster/locks/job?owner=a&lease=2");
     assert_eq!((status, &first["holds"]), (200, &true.into()));
     let (status, second) = ask(&two, "POST", "/cluster/locks/job?owner=b&lease=60");
@@ -256,10 +252,13 @@ fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
     let held =
         wait_for("its turn", || Some(ask(&others[0], "PUT", &path)).filter(|(status, _)| *status == 200));
     assert!(held.1["fence"].as_u64() > first["fence"].as_u64(), "{held:?}");
-    assert!(cluster(&others[1], &["locks"]).contains("job"));
+    wait_for("the other node", || cluster(&others[1], &["locks"]).contains("job").then_some(()));
     let released = ask(&others[1], "DELETE", &format!("/cluster/locks/job/{}", second["ticket"]));
-    assert_eq!((released.0, ask(&others[0], "GET", "/cluster/locks").1), (200, serde_json::json!([])));
-    assert!(cluster(&others[0], &["pause"]).contains("until maintenance is over"));
+    assert_eq!(released.0, 200);
+    wait_for("the release", || {
+        (ask(&others[0], "GET", "/cluster/locks").1 == serde_json::json!([])).then_some(())
+    });
+    assert!(cluster(&others[0], &["pause"]).contains("until stria cluster resume"));
     assert!(cluster(&others[1], &["status"]).contains("MAINTENANCE"));
 }
 
@@ -267,11 +266,7 @@ fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
 #[test]
 fn a_copy_of_a_node_does_not_take_its_place_and_serves_on_its_own() {
     let nodes = Nodes::new();
-    let [one, two, three] = thread::scope(|scope| {
-        let nodes = &nodes;
-        let starting = [1, 2, 3].map(|id| scope.spawn(move || nodes.start(id)));
-        starting.map(|started| started.join().expect("a node"))
-    });
+    let [one, two, three] = nodes.start_three();
     put("/copied", "").send_to(one.ports.s3).expect(200);
     put("/copied/before", "in the copy").send_to(two.ports.s3).expect(200);
     let folder = |name: &str| nodes.folder.path().join(name);

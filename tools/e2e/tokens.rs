@@ -5,7 +5,6 @@ use std::{
     net::TcpStream,
     os::unix::fs::PermissionsExt,
     sync::Arc,
-    thread,
     time::{Duration, SystemTime},
 };
 
@@ -67,17 +66,10 @@ fn prolonged(token: &str) -> String {
     format!("stria1-{}", text.trim_end_matches('='))
 }
 
-fn start_three(nodes: &Nodes) -> [Server; 3] {
-    thread::scope(|scope| {
-        let starting = [1, 2, 3].map(|id| scope.spawn(move || nodes.start(id)));
-        starting.map(|started| started.join().expect("a node"))
-    })
-}
-
 #[test]
 fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     let nodes = Nodes::new();
-    let [one, two, three] = start_three(&nodes);
+    let [one, two, three] = nodes.start_three();
     put("/joined", "").send_to(one.ports.s3).expect(200);
     put("/joined/before", "written before").send_to(two.ports.s3).expect(200);
     let address = ([127, 0, 0, 1], one.ports.admin).into();
@@ -118,7 +110,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
 #[test]
 fn a_token_opens_nothing_but_the_entrance_and_only_for_an_hour() {
     let nodes = Nodes::new();
-    let _servers = start_three(&nodes);
+    let _servers = nodes.start_three();
     let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
     let token = |secret: &Secret, until_s| Token::new(secret, until_s, vec![format!("127.0.0.1:{port}")]);
     let good = token(&secret, now_s() + 600);

@@ -98,7 +98,8 @@ pub(crate) fn negated_errno(result: isize) -> i32 {
 
 /// The current time of the monotonic clock in nanoseconds. It goes on while the machine is suspended: what another node promised for some seconds is over
 /// then.
-pub(crate) fn mono_ns() -> u64 {
+#[must_use]
+pub fn mono_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes one `timespec`, for which `time` has room.
     let rc = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };

@@ -54,6 +54,8 @@ pub struct Client {
     source: Option<IpAddr>,
     /// How long the client waits at most for the server to send or take bytes.
     patience: Duration,
+    /// The service for which requests are signed.
+    service: &'static str,
     stream: Option<TcpStream>,
 }
 
@@ -61,7 +63,13 @@ impl Client {
     /// A client of the server at this address, which need not run yet.
     #[must_use]
     pub fn new(address: SocketAddr) -> Self {
-        Self { address, source: None, patience: TIMEOUT, stream: None }
+        Self { address, source: None, patience: TIMEOUT, service: "s3", stream: None }
+    }
+
+    /// A client of the admin port at this address.
+    #[must_use]
+    pub fn of_admin(address: SocketAddr) -> Self {
+        Self { service: "stria", ..Self::new(address) }
     }
 
     /// Lets the client connect from another address of this machine, so that the server takes it for another
@@ -150,7 +158,7 @@ impl Client {
             access_key: ACCESS_KEY,
             secret: SECRET_KEY,
             region: "us-east-1",
-            service: "s3",
+            service: self.service,
             session_token: None,
         };
         let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());

@@ -5,8 +5,9 @@
 
 /// The figure follows a drive that becomes slower or faster within about this time, nanoseconds.
 const MEMORY_NS: u64 = 2_000_000_000;
-/// After this time without a frame the figure says nothing of the drive any more, nanoseconds.
-const STALE_NS: u64 = 10_000_000_000;
+/// After this time without a frame the figure says nothing of the drive any more, nanoseconds. One slow frame must not make a cluster call its node slow, which
+/// takes five seconds.
+const STALE_NS: u64 = 4_000_000_000;
 
 /// The times that frames took.
 #[derive(Default)]

@@ -110,7 +110,8 @@ impl<E: Env> Store<E> {
     }
 
     /// Bytes of this core's volumes that are in use.
-    pub(crate) fn bytes_in_use(&self) -> u64 {
+    #[must_use]
+    pub fn bytes_in_use(&self) -> u64 {
         self.0.mine.iter().map(|volume| volume.total_bytes() - volume.free_bytes()).sum()
     }
 

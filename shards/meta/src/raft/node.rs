@@ -43,6 +43,8 @@ const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
 const DECISION_WAIT: Duration = Duration::from_secs(10);
 /// Longest time that other nodes get to take a new state before the command that made it is answered.
 const REACH_WAIT: Duration = Duration::from_secs(4);
+/// The same for a lock, whose lease runs meanwhile. Only who looks at it on another node could see an older state.
+const LOCK_REACH_WAIT: Duration = Duration::from_millis(250);
 /// A node that has heard no leader for so long may have an old state: above the time of an election.
 const CURRENT_MAX: Duration = Duration::from_secs(8);
 /// Longest time between two looks at who leads.
@@ -80,6 +82,8 @@ pub enum MemberChange {
     Learn(NodeId),
     /// Nodes that get the log decide with the others. Without any, a change that is half done ends.
     Vote(Vec<NodeId>),
+    /// These nodes decide in place of those that do now, in one step. Who decides no more still gets the log.
+    Replace(BTreeSet<NodeId>),
     /// A node gets the log no more.
     Leave(NodeId),
 }
@@ -309,6 +313,9 @@ impl<T: Transport + Sync> Running<T> {
                 let change = ChangeMembers::AddVoterIds(nodes.into_iter().collect());
                 drop(self.raft.change_membership(change, true).await);
             }
+            Order::Change(MemberChange::Replace(voters)) => {
+                drop(self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await);
+            }
             Order::Change(MemberChange::Leave(node)) => {
                 let decides = self.node.lead.borrow().voters.contains(&node);
                 let nodes = [node].into();
@@ -324,9 +331,13 @@ impl<T: Transport + Sync> Running<T> {
 
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         let deadline = Instant::now() + DECISION_WAIT;
-        // No request rests on what the nodes themselves change of the map, so one that takes long to hear of it does not delay a takeover.
-        let is_awaited =
-            !matches!(&command, Command::Cluster(change) if !matches!(change, Change::Order(..)));
+        let reach_wait = match &command {
+            Command::Cluster(Change::Order(..)) => Some(REACH_WAIT),
+            // No request rests on what the nodes themselves change of the map, so one that takes long to hear of it does not delay a takeover.
+            Command::Cluster(_) => None,
+            Command::Lock { .. } => Some(LOCK_REACH_WAIT),
+            _ => Some(REACH_WAIT),
+        };
         let (number, outcome) = self.machine.expect();
         let proposal = Proposal { start: self.start, number, command };
         if !self.offer(&proposal, deadline).await {
@@ -338,8 +349,8 @@ impl<T: Transport + Sync> Running<T> {
         };
         // A refusal rests on the newest state, which the others must have too.
         let epoch = outcome.as_ref().map_or_else(|_| self.node.snapshots.borrow().epoch, |state| state.epoch);
-        if is_awaited {
-            self.reach_others(epoch).await;
+        if let Some(wait) = reach_wait {
+            self.reach_others(epoch, wait).await;
         }
         outcome
     }
@@ -391,9 +402,9 @@ impl<T: Transport + Sync> Running<T> {
         }
     }
 
-    /// Waits until every other node that can be reached has the state `epoch`, but not for ever. One that starts may serve before the map says that it
+    /// Waits until every other node that can be reached has the state `epoch`, at most for `wait`. One that starts may serve before the map says that it
     /// is up.
-    async fn reach_others(&self, epoch: u64) {
+    async fn reach_others(&self, epoch: u64, wait: Duration) {
         let map = self.node.snapshots.borrow().cluster.clone();
         let others = map.nodes.iter().filter(|(id, node)| node.duty != Duty::Removed && **id != self.start.0);
         let mut reached = JoinSet::new();
@@ -404,7 +415,7 @@ impl<T: Transport + Sync> Running<T> {
                 let _: Result<(), Lost> = network::ask(&transport, id, &Question::Reach(epoch)).await;
             });
         }
-        let _ = timeout(REACH_WAIT, async { while reached.join_next().await.is_some() {} }).await;
+        let _ = timeout(wait, async { while reached.join_next().await.is_some() {} }).await;
     }
 
     /// The answer to another node's question; `None` when the question is none of this release, or Raft has ended.

@@ -62,6 +62,8 @@ pub(super) struct Bodies<E: Env> {
     lanes: [(Rc<Semaphore>, Rc<Semaphore>); 2],
     /// Pins for readers at other nodes, and until when they last if that node does not give them back.
     pub(super) lent: RefCell<Vec<(u64, Pin)>>,
+    /// Until when another node may ask for a body that came here, or for more of one that it reads.
+    pub(super) wanted_until_ns: Cell<u64>,
     /// Reads of this node's drives that clients wait for no more.
     pub(super) late: Cell<usize>,
     /// Pins that readers of this core have at cores of other nodes.
@@ -79,6 +81,7 @@ impl<E: Env> Default for Bodies<E> {
             taken: Notify::default(),
             lanes: std::array::from_fn(|_| (Semaphore::new(1), Semaphore::new(COPIED_BYTES / 2))),
             lent: RefCell::default(),
+            wanted_until_ns: Cell::default(),
             late: Cell::default(),
             borrowed: RefCell::default(),
         }
@@ -282,6 +285,9 @@ impl<E: Env> Inner<E> {
     /// Ends a body of which all bytes have come, and keeps it for the record that will name it.
     pub(super) async fn end_body(&self, id: DataId) -> Answer {
         let coming = self.bodies.coming.borrow_mut().remove(&id);
+        if !self.bodies.passed.borrow().contains_key(&id) {
+            self.note_wanted();
+        }
         let answer = match coming {
             Some((_, Some(Coming { writer, relay }))) => {
                 relay.into_iter().for_each(Relay::end);

@@ -425,7 +425,9 @@ impl<E: Env> Inner<E> {
     /// Forgets what was still to be written after an error, and follows anew from what the log has: the protocol sees a node that was
     /// away.
     async fn begin_again(self: &Rc<Self>, pg: PgId, error: &StoreError) {
-        tracing::warn!("placement group {} does not follow: {error}; it tries again", pg.0);
+        if !self.store().is_stopping() {
+            tracing::warn!("placement group {} does not follow: {error}; it tries again", pg.0);
+        }
         self.members[&pg].borrow_mut().give_up(self.me.node);
         self.to_report.notify_all();
         self.env.sleep(RETRY_NS).await;

@@ -16,7 +16,22 @@ use super::{
 };
 use crate::protocol::NodeId;
 
+/// For so long after a body has come, or a piece of it was read, another node may ask for it, nanoseconds.
+const WANTED_NS: u64 = 1_000_000_000;
+/// An upload of which nothing has come for so long is not waited for, nanoseconds: the node that sent it may be dead.
+const UPLOAD_SILENCE_NS: u64 = 30_000_000_000;
+
 impl<E: Env> Cluster<E> {
+    /// Whether a client of another node still sends a body here, or that node needs one that lies here: an orderly end waits for that.
+    #[must_use]
+    pub fn has_bodies_of_clients(&self) -> bool {
+        let (bodies, now_ns) = (&self.0.bodies, self.0.env.mono_ns());
+        let comes = |(id, (until_ns, _)): (&DataId, &(u64, _))| {
+            !bodies.passed.borrow().contains_key(id) && now_ns + LOAN_NS < until_ns + UPLOAD_SILENCE_NS
+        };
+        now_ns < bodies.wanted_until_ns.get() || bodies.coming.borrow().iter().any(comes)
+    }
+
     /// Gives back a pin that another node has.
     pub(crate) async fn unpin(&self, lender: NodeId, pin: Pin) {
         let place = {
@@ -32,6 +47,11 @@ impl<E: Env> Cluster<E> {
 }
 
 impl<E: Env> Inner<E> {
+    /// Takes note that another node may ask for a body soon.
+    pub(super) fn note_wanted(&self) {
+        self.bodies.wanted_until_ns.set(self.env.mono_ns() + WANTED_NS);
+    }
+
     /// Remembers the pin of a reader of this core at another node.
     pub(super) fn borrow(&self, place: Place, pin: Pin) {
         self.bodies.borrowed.borrow_mut().push((place, pin));

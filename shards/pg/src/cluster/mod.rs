@@ -371,6 +371,7 @@ impl<E: Env> Serve for Inner<E> {
             Question::Rows(pg, keys) => self.rows(from, pg, keys).await,
             Question::Read(body, at, bytes) => {
                 self.read_ns.borrow_mut().insert(from, self.env.mono_ns());
+                self.note_wanted();
                 self.read_here(&body, at, bytes).await
             }
             Question::BeginBody(..) if !self.is_up(from) => Answer::Failed(StoreError::Deposed),

@@ -28,8 +28,8 @@ const FASTEST_PIECES_MAX: usize = 2;
 const MEMBER_PIECES_MAX: usize = 8;
 /// Longest wait for the fastest member, nanoseconds.
 const FASTEST_WAIT_NS_MAX: u64 = 2_000_000_000;
-/// Memory of a core for pieces on their way, bytes. When it is used up, bodies are copied later.
-const PASSING_BYTES_MAX: usize = 16 << 20;
+/// Bounds of a core's memory for pieces on their way, bytes: between them as much as for the newest records. When it is used up, bodies are copied later.
+const PASSING_BYTES: (usize, usize) = (4 << 20, 16 << 20);
 
 /// A body on its way to other members. It is given up there when this is dropped before [`Relay::end`].
 pub(crate) struct Relay<E: Env> {
@@ -37,8 +37,9 @@ pub(crate) struct Relay<E: Env> {
     ways: Vec<Rc<Way>>,
     /// Rings when a piece comes or has gone on any way, and at its end.
     news: Rc<Notify>,
-    /// Bytes of all pieces of this core that are on their way.
+    /// Bytes of all pieces of this core that are on their way, and the most that they may be.
     passing: Rc<Cell<usize>>,
+    bytes_max: usize,
 }
 
 /// The way to one member.
@@ -91,7 +92,8 @@ impl<E: Env> Cluster<E> {
     /// it later: it is small, memory is short, or no other member is up and fast.
     pub(crate) fn relay(&self, pg: PgId, id: DataId, bytes: Option<u64>) -> Option<Relay<E>> {
         let passing = &self.0.bodies.passing;
-        if bytes.is_some_and(|bytes| bytes < BODY_BYTES_MIN) || passing.get() > PASSING_BYTES_MAX / 2 {
+        let bytes_max = self.0.me.record_bytes_max.clamp(PASSING_BYTES.0, PASSING_BYTES.1);
+        if bytes.is_some_and(|bytes| bytes < BODY_BYTES_MIN) || passing.get() > bytes_max / 2 {
             return None;
         }
         let news = Rc::new(Notify::default());
@@ -109,7 +111,7 @@ impl<E: Env> Cluster<E> {
         };
         let ways: Vec<_> = entry.members.iter().filter(is_asked).map(begin).collect();
         let passing = passing.clone();
-        (!ways.is_empty()).then(|| Relay { env: self.0.env.clone(), ways, news, passing })
+        (!ways.is_empty()).then(|| Relay { env: self.0.env.clone(), ways, news, passing, bytes_max })
     }
 }
 
@@ -130,7 +132,7 @@ impl<E: Env> Relay<E> {
             }
             race(news, self.env.sleep(until_ns.saturating_sub(self.env.mono_ns()))).await;
         }
-        let has_room = self.passing.get() + bytes.len() <= PASSING_BYTES_MAX;
+        let has_room = self.passing.get() + bytes.len() <= self.bytes_max;
         let piece = Rc::new(Piece::new(Bytes::copy_from_slice(bytes), &self.passing));
         for way in open() {
             if has_room && way.pieces.borrow().len() < MEMBER_PIECES_MAX {

@@ -169,7 +169,7 @@ impl Nodes {
     /// # Errors
     /// When it does not answer.
     pub fn status(&self, nth: usize) -> io::Result<String> {
-        let answer = Client::new(self.nodes[nth].setup.admin).request("GET", "/cluster/status", b"")?;
+        let answer = Client::of_admin(self.nodes[nth].setup.admin).request("GET", "/cluster/status", b"")?;
         Ok(String::from_utf8_lossy(&answer.body).into_owned())
     }
 
@@ -268,7 +268,7 @@ impl Nodes {
             for (path, name) in
                 [("/cluster/status", "status"), ("/metrics", "metrics"), ("/health", "health")]
             {
-                let answer = Client::new(node.setup.admin).request("GET", path, b"");
+                let answer = Client::of_admin(node.setup.admin).request("GET", path, b"");
                 let page = answer.map_or_else(|error| error.to_string().into_bytes(), |answer| answer.body);
                 let _ = std::fs::write(home.join(format!("node-{id}-{name}.txt")), page);
             }
@@ -279,7 +279,8 @@ impl Nodes {
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let alive = self.nodes.iter().filter(|node| node.server.is_some());
-        let status = |node: &Node| Client::new(node.setup.admin).request("GET", "/cluster/status", b"").ok();
+        let status =
+            |node: &Node| Client::of_admin(node.setup.admin).request("GET", "/cluster/status", b"").ok();
         alive.filter_map(status).find_map(|answer| {
             let text = String::from_utf8_lossy(&answer.body).into_owned();
             let digits = text.split_once("\"leader\":")?.1.split([',', '}']).next()?;

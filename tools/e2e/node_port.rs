@@ -1,0 +1,77 @@
+//! Who is heard on the port for other nodes: only a node of the cluster, and only under its own number.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    sync::Arc,
+    time::Duration,
+};
+
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use stria::{
+    cluster::identity::{Identity, authority_key, name_of_any, of_newcomer},
+    config::Secret,
+};
+use stria_base::CoreId;
+use stria_env::net::Frame;
+use stria_pg::FORMS;
+use stria_placement::NodeId;
+use stria_rpc::frame::{Head, preamble};
+
+use crate::{
+    client::*,
+    cluster::{Nodes, SECRET},
+};
+
+/// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether anything is answered.
+fn is_answered(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8])>) -> bool {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connects");
+    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+    stream.write_all(clear).expect("sends");
+    let Some((settings, hidden)) = tls else { return stream.read_exact(&mut [0]).is_ok() };
+    let tls = ClientConnection::new(settings.clone(), name_of_any()).expect("settings");
+    let mut link = StreamOwned::new(tls, stream);
+    link.write_all(hidden).and_then(|()| link.flush()).and_then(|()| link.read_exact(&mut [0])).is_ok()
+}
+
+/// The bytes of a frame between data cores.
+fn frame(kind: u16, flags: u16, number: u32, message: &'static [u8]) -> Vec<u8> {
+    let frame = Frame { kind, flags, number, message: message.into(), attached: Vec::new() };
+    [&Head::of(&frame).encode(message)[..], message].concat()
+}
+
+#[test]
+fn only_a_node_is_heard_and_only_under_its_own_number() {
+    let nodes = Nodes::new();
+    let _servers = nodes.start_three();
+    let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
+    let two = Identity::new(NodeId(2), &secret);
+    // Whether the control thread and a data core answer who says that he is this node. The proof before TLS is that of a node, as if overheard.
+    let heard = |settings: &Arc<ClientConfig>, says: u16| {
+        let introduction = format!("{{\"node\":{says}}}").into_bytes();
+        let introduction = [&(introduction.len() as u32).to_le_bytes()[..], &[0; 5], &introduction].concat();
+        // A greeting, and a question for grants in no placement group.
+        let question = [frame(1, FORMS, says.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
+        let to_core = [&preamble(CoreId(0))[..], &two.proof_of(&preamble(CoreId(0)))].concat();
+        [(preamble(CoreId(u16::MAX)).to_vec(), introduction), (to_core, question)]
+            .map(|(clear, hidden)| is_answered(port, &clear, Some((settings, &hidden))))
+    };
+    assert_eq!(heard(&two.client, 2), [true; 2], "node 2");
+    assert_eq!(heard(&two.client, 3), [false; 2], "node 3 with the certificate of node 2");
+    // These trust the node, so that it is the node that refuses.
+    let with_certificate_of = |other: &ClientConfig| {
+        let mut settings = ClientConfig::clone(&two.client);
+        settings.client_auth_cert_resolver = other.client_auth_cert_resolver.clone();
+        // A session that is taken up again would count as that of node 2.
+        settings.resumption = rustls::client::Resumption::disabled();
+        Arc::new(settings)
+    };
+    let foreign = Identity::new(NodeId(2), &Secret("the-secret-of-some-other-cluster!".into()));
+    assert_eq!(heard(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
+    assert_eq!(
+        heard(&with_certificate_of(&of_newcomer(&authority_key(&secret))), 2),
+        [false; 2],
+        "no certificate"
+    );
+    assert!(!is_answered(port, &get("/").bytes(), None), "a signed request of a client");
+}
