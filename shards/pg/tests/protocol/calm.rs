@@ -32,21 +32,40 @@ impl Calm {
     /// Follows a group from `state` until it serves again: with all nodes, and without each one that others can replace. The error has the steps,
     /// and what is wrong in the end.
     pub fn serves(&mut self, model: &mut Model, state: &State) -> Result<(), Vec<String>> {
-        let all = model.bounds.nodes;
-        for dead in (0..=all).rev().filter(|dead| can_lose(model, state, *dead)).collect::<Vec<_>>() {
-            let mut rest = Rest { model, dead, steps: Vec::new() };
-            if let Err(error) = rest.follow(&mut self.0[dead], state) {
-                let steps = rest.steps;
-                let calm = if dead == all { String::new() } else { format!(", and node {dead} is dead") };
-                let calm = std::iter::once(format!("nothing fails from here on{calm}"));
-                return Err(calm
-                    .chain(steps.iter().map(|step| model.describe(step)))
-                    .chain([error])
-                    .collect());
-            }
-        }
-        Ok(())
+        (0..=model.bounds.nodes).rev().try_for_each(|dead| self.serves_without(model, state, dead))
     }
+
+    /// The same for one node that is dead; the number of nodes stands for none.
+    pub fn serves_without(
+        &mut self,
+        model: &mut Model,
+        state: &State,
+        dead: usize,
+    ) -> Result<(), Vec<String>> {
+        if !can_lose(model, state, dead) {
+            return Ok(());
+        }
+        let mut rest = Rest { model, dead, steps: Vec::new() };
+        let Err(error) = rest.begin(&mut self.0[dead], state) else { return Ok(()) };
+        let steps = rest.steps;
+        let calm =
+            if dead == model.bounds.nodes { String::new() } else { format!(", and node {dead} is dead") };
+        let calm = std::iter::once(format!("nothing fails from here on{calm}"));
+        Err(calm.chain(steps.iter().map(|step| model.describe(step))).chain([error]).collect())
+    }
+}
+
+/// All that [`Calm::serves_without`] depends on of the node `at`: what becomes of it at rest, and what `can_lose` asks.
+pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, bool, u64) {
+    if at == dead {
+        return (NONE, false, 0);
+    }
+    let newest = *model.world(state).entries.last().expect("there is one");
+    let forgets = (dead < model.bounds.nodes).then_some(Happens::Forget(dead as u8));
+    let step = |state, happens| model.at(&state, at, happens).unwrap_or(state);
+    let rested = forgets.into_iter().chain([Happens::Rest(newest)]).fold(*state, step);
+    let group = &model.node(state, at).group;
+    (rested.nodes[at], group.is_whole(), group.log().last())
 }
 
 /// Whether a group can serve without the node `dead`: enough of those who served last live, and one that has all rows has no less than they.
@@ -69,7 +88,8 @@ struct Rest<'a> {
 }
 
 impl Rest<'_> {
-    fn follow(&mut self, known: &mut FixedSet<State>, state: &State) -> Result<(), String> {
+    /// Follows a group with the learners that it has, with each of them alone, and with none.
+    fn begin(&mut self, known: &mut FixedSet<State>, state: &State) -> Result<(), String> {
         let newest = self.newest(state);
         let mut state = *state;
         if self.dead < self.model.bounds.nodes {
@@ -78,7 +98,21 @@ impl Rest<'_> {
                 state = self.model.at(&state, at, Happens::Forget(self.dead as u8)).unwrap_or(state);
             }
         }
-        let (mut state, mut passed) = (self.rest(&state, newest), Vec::new());
+        let state = self.rest(&state, newest);
+        self.follow(known, state)?;
+        let entry = self.model.newest(&state).clone();
+        let alone = entry.learners.iter().filter(|_| entry.learners.len() > 1).map(|id| vec![*id]);
+        for learners in alone.chain((!entry.learners.is_empty()).then(Vec::new)) {
+            let fewer = self.model.keep_entry(Entry { learners, ..Entry::clone(&entry) });
+            self.steps = vec![Step::World(Turn::Named(fewer))];
+            let state = self.rest(&state, fewer);
+            self.follow(known, state)?;
+        }
+        Ok(())
+    }
+
+    fn follow(&mut self, known: &mut FixedSet<State>, mut state: State) -> Result<(), String> {
+        let mut passed = Vec::new();
         while !known.contains(&state) {
             if passed.len() > EPOCHS_MAX {
                 return Err(format!("no rest after {EPOCHS_MAX} epochs"));
@@ -220,7 +254,8 @@ fn due_between(model: &Model, state: &State, at: usize, from: usize) -> Vec<Happ
     let (facts, other) = (model.facts(state, at), model.facts(state, from));
     let letter = other.letters[at];
     let hears = (letter != NONE && other.epoch == facts.epoch).then_some(Happens::Hear(letter));
-    let fetches = (usize::from(facts.wants) == from).then_some(Happens::Fetch(state.nodes[from]));
-    let copies = facts.is_partial.then_some(Happens::BeginToCopy(state.nodes[from]));
+    let (records, rows) = (other.records[at], other.rows[at]);
+    let fetches = (usize::from(facts.wants) == from && records != NONE).then_some(Happens::Fetch(records));
+    let copies = (facts.is_partial && rows != NONE).then_some(Happens::BeginToCopy(rows));
     hears.into_iter().chain(fetches).chain(copies).collect()
 }

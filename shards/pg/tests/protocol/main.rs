@@ -4,19 +4,22 @@
 //! made up. What a client was told stays true, no two primaries answer, and from every state a group serves again once nothing fails.
 
 mod calm;
+mod closure;
 mod explore;
+mod kept;
 mod model;
+mod next;
 mod node;
+mod sets;
 mod step;
+mod whole;
 
 use explore::{Explored, explore, wander};
 use model::Bounds;
 use node::Fault;
 
-/// How many states of each larger setting a test explores, unless the environment variable `STRIA_PROTOCOL_STATES` says otherwise.
+/// How many states of each setting a test explores one by one, unless the environment variable `STRIA_PROTOCOL_STATES` says otherwise.
 const STATES: usize = 400_000;
-/// More than the settings have that a test explores whole.
-const STATES_OF_WHOLE: usize = 5_000_000;
 /// How many walks a test makes.
 const WALKS: u64 = 100;
 
@@ -39,13 +42,16 @@ const TAKEOVER: Bounds = Bounds {
 /// Two takeovers, one after the other or at the same time.
 const TWO: Bounds = Bounds { epochs: 3, ..TAKEOVER };
 
-/// What is explored, and whether as a whole every time. With `STRIA_PROTOCOL_SETTING` a test explores only the one of that name.
-const SETTINGS: [(&str, bool, Bounds); 16] = [
+/// What is explored, and whether as a whole every time. With `STRIA_PROTOCOL_SETTING` a test explores only the one of that name, and that as a
+/// whole unless it has links.
+const SETTINGS: [(&str, bool, Bounds); 18] = [
     ("takeover", true, TAKEOVER),
     ("two-takeovers", true, TWO),
-    ("a-copy", false, Bounds { writes: 0, restarts: 1, any_members: true, copies: true, ..TAKEOVER }),
-    ("restart", false, Bounds { restarts: 1, ..TAKEOVER }),
-    ("members", false, Bounds { any_members: true, ..TAKEOVER }),
+    ("restart", true, Bounds { restarts: 1, ..TAKEOVER }),
+    ("members", true, Bounds { any_members: true, ..TAKEOVER }),
+    ("learners", true, Bounds { writes: 0, any_members: true, copies: true, ..TAKEOVER }),
+    ("copies", true, Bounds { any_members: true, copies: true, ..TAKEOVER }),
+    ("a-copy", true, Bounds { writes: 0, restarts: 1, any_members: true, copies: true, ..TAKEOVER }),
     ("links", false, Bounds { has_links: true, ..TAKEOVER }),
     ("A", false, Bounds { any_members: true, ..TWO }),
     ("B", false, Bounds { restarts: 1, ..TWO }),
@@ -62,15 +68,28 @@ const SETTINGS: [(&str, bool, Bounds); 16] = [
 #[test]
 fn no_order_of_events_breaks_a_promise() {
     let wanted = std::env::var("STRIA_PROTOCOL_SETTING").ok();
-    for (name, is_whole, bounds) in SETTINGS {
-        if wanted.as_ref().is_some_and(|wanted| wanted != name) {
-            continue;
-        }
-        let states_max = if is_whole { STATES_OF_WHOLE } else { states_max() };
-        let Explored { states, is_all, broken } = explore(bounds, states_max, 1);
+    let settings =
+        || SETTINGS.into_iter().filter(|(name, ..)| wanted.as_ref().is_none_or(|wanted| wanted == name));
+    // One by one comes first, because that tells the shortest way to a broken promise.
+    let mut counted = Vec::new();
+    for (name, _, bounds) in settings() {
+        let Explored { states, is_all, broken } = explore(bounds, states_max(), 1);
         assert!(broken.is_none(), "{name}: {:#?}", broken.unwrap_or_default());
-        println!("{name}: {states} states{}", if is_all { ", all there are" } else { "" });
-        assert!(is_all || !is_whole, "{name}: there are more");
+        println!("{name}: {states} states one by one{}", if is_all { ", all there are" } else { "" });
+        counted.push(is_all.then_some(states as u64));
+    }
+    assert!(!counted.is_empty(), "no setting is called {wanted:?}");
+    for ((name, is_whole, bounds), counted) in settings().zip(counted) {
+        if (is_whole || wanted.is_some()) && !bounds.has_links {
+            let states = whole::explore(bounds).unwrap_or_else(|broken| {
+                panic!("{name}, to which more STRIA_PROTOCOL_STATES show the way: {broken:#?}")
+            });
+            println!("{name}: {states} states in sets, all there are");
+            assert!(
+                counted.is_none_or(|counted| counted == states),
+                "{name}: both ways find the same states"
+            );
+        }
     }
 }
 
@@ -93,9 +112,12 @@ fn long_runs_keep_the_promises() {
 #[test]
 fn broken_surroundings_are_noticed() {
     let takeover = Bounds { fault: Fault::GrantsEndEarly, ..TAKEOVER };
-    assert!(explore(takeover, STATES_OF_WHOLE, usize::MAX).broken.is_some(), "two primaries answer");
+    assert!(explore(takeover, STATES, usize::MAX).broken.is_some(), "two primaries answer");
+    assert!(whole::explore(takeover).is_err(), "two primaries answer");
     for fault in [Fault::ServedEarly, Fault::EpochFirst, Fault::PartialForgotten] {
         let found = wander(long_run(true, fault), 10 * WALKS, 400);
         assert!(found.is_some(), "{fault:?}");
+        let all = Bounds { restarts: 1, any_members: true, copies: true, fault, ..TAKEOVER };
+        assert!(whole::explore(all).is_err(), "{fault:?}, in sets");
     }
 }

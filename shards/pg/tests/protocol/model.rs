@@ -1,4 +1,4 @@
-//! Several nodes, the links between them and the cluster's metadata: every state, and all that can happen next.
+//! Several nodes, the links between them and the cluster's metadata: every state, and what becomes of it in a step.
 //!
 //! Invariant: a [`State`] is a row of small numbers, each of which stands for one value that the [`Model`] has kept. Equal states are equal rows,
 //! so none is taken for another, and millions of them have room. A link has at most one message, and a grant is a token that ends at any
@@ -8,17 +8,24 @@
 //! - An epoch that no node knows of changes nothing. So the metadata names it when the first node learns of it.
 //! - An epoch that every node has passed is forgotten, unless one may still start anew.
 //! - A primary counts on a grant until the node knows that gave it that it is over: with fewer grants it could only do less.
-//! - Only the primary of an epoch looks at who served before and who learns. So only it is told.
+//! - Nobody grants in the last epoch, where no later primary waits for that. Its primary has to be right as if it had all grants.
+//! - Only the primary of an epoch looks at more of its entry than who is primary. So only it is told.
 //! - Members hear which records count only where others copy their rows.
+//! - Where nodes learn, all that are no members do from the beginning of an epoch: a learner to which nothing is sent is like a node that is
+//!   none. That the group serves again is also demanded with each of them alone as learner, and with none.
+//! - Whether the primary before has stopped matters only until the new one has begun, and the next epoch sets it anew. So who begins is told that
+//!   it has.
+//! - How far a copy has come is forgotten once it is complete. That number only forbids copies that reach less far, and the log does so now.
 
-use std::{hash::Hash, rc::Rc};
+use std::rc::Rc;
 
 use stria_base::FixedMap;
 use stria_pg::protocol::{Entry, NodeId};
 
 use crate::{
     calm,
-    node::{Event, Fault, Letter, Node, Writes},
+    kept::Kept,
+    node::{Event, Fault, Letter, Node, Shown, Writes},
     step::{Happens, Step, Turn},
 };
 
@@ -43,30 +50,14 @@ pub struct Bounds {
     pub fault: Fault,
 }
 
-/// Every value once, with a number.
-struct Kept<T> {
-    all: Vec<Rc<T>>,
-    numbers: FixedMap<Rc<T>, u32>,
-}
-
-impl<T: Eq + Hash> Kept<T> {
-    fn new() -> Self {
-        Self { all: Vec::new(), numbers: FixedMap::default() }
-    }
-
-    /// The number of a value, and whether it is new.
-    fn keep(&mut self, value: T) -> (u32, bool) {
-        if let Some(number) = self.numbers.get(&value) {
-            return (*number, false);
-        }
-        let (number, value) = (self.all.len() as u32, Rc::new(value));
-        self.all.push(value.clone());
-        self.numbers.insert(value, number);
-        (number, true)
-    }
-
-    fn get(&self, number: u32) -> &Rc<T> {
-        &self.all[number as usize]
+impl Bounds {
+    /// The members, as bits, and the primary that an epoch can have.
+    pub fn choices(self) -> impl Iterator<Item = (u8, u8)> {
+        let (count, all) = (self.nodes as u8, (1_u8 << self.nodes) - 1);
+        let primaries = move |members: u8| {
+            (0..count).filter(move |at| members >> at & 1 == 1).map(move |at| (members, at))
+        };
+        (if self.any_members { 1 } else { all }..=all).flat_map(primaries)
     }
 }
 
@@ -95,7 +86,7 @@ pub struct World {
     pub writes: u8,
     pub restarts: u8,
     /// The message from node `a` to node `b`, at `a * nodes + b`.
-    links: Vec<u32>,
+    pub links: Vec<u32>,
 }
 
 /// What is often asked of a node.
@@ -105,21 +96,37 @@ pub struct Facts {
     pub epoch: u32,
     /// What it has to say to each node.
     pub letters: [u32; NODES_MAX],
+    /// The records that each node can fetch here, and the rows that each can copy.
+    pub records: [u32; NODES_MAX],
+    pub rows: [u32; NODES_MAX],
+    pub incarnation: u8,
+    /// A number that most steps raise.
+    pub progress: u64,
     pub committed: Writes,
     pub counts_on: u8,
     /// The node whose log or rows it wants, or `u8::MAX`.
     pub wants: u8,
     /// Whom it would give a grant, or `u8::MAX`.
-    grants_to: u8,
+    pub grants_to: u8,
     pub takes_calls: bool,
-    begins: bool,
-    needs_grants: bool,
+    pub begins: bool,
+    pub needs_grants: bool,
     pub may_answer: bool,
-    wants_served: bool,
+    pub wants_served: bool,
     pub is_partial: bool,
-    is_sealing: bool,
+    pub is_sealing: bool,
     pub is_writing: bool,
     pub is_copying: bool,
+}
+
+/// All that [`Model::show`] looks at of a node.
+#[derive(PartialEq, Eq, Hash)]
+pub struct View {
+    epoch: u32,
+    /// The writes that it tells clients of, if it does.
+    pub tells: Option<Writes>,
+    lacks_rows: bool,
+    may_answer: bool,
 }
 
 pub struct Model {
@@ -130,9 +137,10 @@ pub struct Model {
     /// Each entry as all but its primary are told.
     outlines: Vec<u32>,
     letters: Kept<Letter>,
+    shown: Kept<Shown>,
     worlds: Kept<World>,
-    /// What became of a node after an event; `NONE` if that was impossible.
-    changed: FixedMap<(u32, Happens), u32>,
+    /// What became of each node after an event; `NONE` if that was impossible.
+    changed: Vec<FixedMap<Happens, u32>>,
     turned: FixedMap<(u32, Turn), u32>,
 }
 
@@ -146,8 +154,9 @@ impl Model {
             entries: Kept::new(),
             outlines: Vec::new(),
             letters: Kept::new(),
+            shown: Kept::new(),
             worlds: Kept::new(),
-            changed: FixedMap::default(),
+            changed: Vec::new(),
             turned: FixedMap::default(),
         };
         let all: Vec<NodeId> = (0..bounds.nodes as u16).map(NodeId).collect();
@@ -162,13 +171,29 @@ impl Model {
         }
         let first = calm::settle(&mut model, first);
         assert!(model.facts(&first, 0).takes_calls, "the first epoch begins");
-        model.changed.clear();
+        model.changed.iter_mut().for_each(FixedMap::clear);
         model.bounds.fault = bounds.fault;
         (model, first)
     }
 
     pub fn facts(&self, state: &State, at: usize) -> Facts {
         self.facts[state.nodes[at] as usize]
+    }
+
+    pub fn facts_of(&self, node: u32) -> &Facts {
+        &self.facts[node as usize]
+    }
+
+    pub fn entry(&self, entry: u32) -> &Entry {
+        self.entries.get(entry)
+    }
+
+    pub fn letter(&self, letter: u32) -> &Letter {
+        self.letters.get(letter)
+    }
+
+    pub fn shown(&self, shown: u32) -> &Shown {
+        self.shown.get(shown)
     }
 
     pub fn node(&self, state: &State, at: usize) -> &Rc<Node> {
@@ -185,8 +210,7 @@ impl Model {
     }
 
     pub fn keep_entry(&mut self, entry: Entry) -> u32 {
-        let outline =
-            Entry { served: entry.members.clone(), learners: Vec::new(), heir: None, ..entry.clone() };
+        let outline = Entry { epoch: entry.epoch, primary: entry.primary, ..Entry::default() };
         let (number, is_new) = self.entries.keep(entry);
         if is_new {
             self.outlines.push(number);
@@ -196,14 +220,14 @@ impl Model {
     }
 
     /// What a node is told of an entry.
-    fn told(&self, at: usize, entry: u32) -> u32 {
+    pub fn told(&self, at: usize, entry: u32) -> u32 {
         let is_primary = usize::from(self.entries.get(entry).primary.0) == at;
         if is_primary { entry } else { self.outlines[entry as usize] }
     }
 
     /// How many different nodes there were.
     pub fn nodes_count(&self) -> usize {
-        self.nodes.all.len()
+        self.nodes.len()
     }
 
     fn keep(&mut self, node: Node) -> u32 {
@@ -211,16 +235,24 @@ impl Model {
         if is_new {
             let node = self.nodes.get(number).clone();
             let group = &node.group;
-            let mut letters = [NONE; NODES_MAX];
-            for (to, letter) in letters.iter_mut().enumerate().take(self.bounds.nodes) {
-                let said = node.letter_for(NodeId(to as u16), self.bounds.copies);
-                *letter = said.map_or(NONE, |said| self.letters.keep(said).0);
+            let [mut letters, mut records, mut rows] = [[NONE; NODES_MAX]; 3];
+            for to in (0..self.bounds.nodes).filter(|to| *to != usize::from(node.me.0)) {
+                let id = NodeId(to as u16);
+                let said = node.letter_for(id, self.bounds.copies);
+                letters[to] = said.map_or(NONE, |said| self.letters.keep(said).0);
+                records[to] = node.records_for(id).map_or(NONE, |shown| self.shown.keep(shown).0);
+                rows[to] = node.rows_for(id).map_or(NONE, |shown| self.shown.keep(shown).0);
             }
             let Entry { epoch, primary, .. } = *group.entry();
             let grants = group.clone().grant(primary, epoch) && primary != node.me;
+            self.changed.push(FixedMap::default());
             self.facts.push(Facts {
                 epoch,
                 letters,
+                records,
+                rows,
+                incarnation: node.incarnation as u8,
+                progress: node.progress(),
                 committed: node.committed(),
                 counts_on: node.counts_on,
                 wants: group.wants_log().map_or(u8::MAX, |(from, _)| from.0 as u8),
@@ -256,15 +288,15 @@ impl Model {
     }
 
     /// What becomes of a node after an event; `NONE` when that is impossible.
-    fn after(&mut self, before: u32, happens: Happens) -> u32 {
-        if let Some(after) = self.changed.get(&(before, happens)) {
+    pub fn after(&mut self, before: u32, happens: Happens) -> u32 {
+        if let Some(after) = self.changed[before as usize].get(&happens) {
             return *after;
         }
         let after = match happens {
             Happens::Rest(entry) => self.rest(before, entry),
             _ => self.change(before, happens),
         };
-        self.changed.insert((before, happens), after);
+        self.changed[before as usize].insert(happens, after);
         after
     }
 
@@ -290,8 +322,8 @@ impl Model {
             Happens::GrantsAreOver => Event::GrantsAreOver,
             Happens::Hear(letter) => Event::Hear(self.letters.get(letter)),
             Happens::Forget(of) => Event::Forget(id(of)),
-            Happens::Fetch(from) => Event::Fetch(self.nodes.get(from)),
-            Happens::BeginToCopy(from) => Event::BeginToCopy(self.nodes.get(from)),
+            Happens::Fetch(from) => Event::Fetch(self.shown.get(from)),
+            Happens::BeginToCopy(from) => Event::BeginToCopy(self.shown.get(from)),
             Happens::Copied => Event::Copied,
             Happens::TakeWrite(write) => Event::TakeWrite(write),
             Happens::Restart => Event::Restart,
@@ -332,12 +364,10 @@ impl Model {
                 let served = if is_early { &members } else { &before.served }.clone();
                 let (epoch, primary, incarnation) =
                     (epoch.into(), NodeId(primary.into()), incarnation.into());
-                let entry = Entry { epoch, primary, incarnation, members, served, ..Entry::default() };
+                let learns = |id: &NodeId| self.bounds.copies && !members.contains(id);
+                let learners = (0..self.bounds.nodes as u16).map(NodeId).filter(learns).collect();
+                let entry = Entry { epoch, primary, incarnation, members, served, learners, heir: None };
                 world.entries.insert(place, self.keep_entry(entry));
-            }
-            Turn::Learns(node) => {
-                entry.learners.push(NodeId(node.into()));
-                world.entries[newest] = self.keep_entry(entry);
             }
             Turn::Served => {
                 entry.served.clone_from(&entry.members);
@@ -358,145 +388,14 @@ impl Model {
         }
     }
 
-    /// Everything that can happen next.
-    pub fn steps(&mut self, state: &State, next: &mut Vec<(Step, State)>) {
-        let world = self.world(state).clone();
-        let count = self.bounds.nodes;
-        for at in 0..count {
-            self.learn(state, &world, at, next);
-            self.steps_of(state, &world, at, next);
-            for to in (0..count).filter(|to| *to != at) {
-                self.steps_between(state, &world, (at, to), next);
-            }
-        }
-        let newest = self.newest(state).clone();
-        if self.bounds.copies && newest.learners.is_empty() {
-            for node in (0..count as u16).filter(|node| !newest.members.contains(&NodeId(*node))) {
-                let turn = Turn::Learns(node as u8);
-                next.push((Step::World(turn), self.turn(state, turn)));
-            }
-        }
-    }
-
-    /// A node learns of an epoch, which is named only now if no other node knows it.
-    fn learn(&mut self, state: &State, world: &World, at: usize, next: &mut Vec<(Step, State)>) {
-        let known = self.facts(state, at).epoch;
-        for epoch in known.max(1)..=self.bounds.epochs {
-            let named = world.entries.iter().find(|entry| self.entries.get(**entry).epoch == epoch);
-            if let Some(entry) = named {
-                let happens = Happens::Learn(self.told(at, *entry));
-                next.extend(self.at(state, at, happens).map(|after| (Step::Node(at, happens), after)));
-                continue;
-            }
-            let count = self.bounds.nodes;
-            for members in 1..1_u8 << count {
-                if !self.bounds.any_members && members.count_ones() < count as u32 {
-                    continue;
-                }
-                for primary in (0..count).filter(|at| members >> at & 1 == 1) {
-                    // Its primary may have started anew since.
-                    for incarnation in 1..=self.node(state, primary).incarnation as u8 {
-                        let (epoch, primary) = (epoch as u8, primary as u8);
-                        let after = self.turn(state, Turn::Epoch { epoch, primary, members, incarnation });
-                        let is_it = |entry: &&u32| self.entries.get(**entry).epoch == epoch.into();
-                        let entry = *self.world(&after).entries.iter().find(is_it).expect("it was named");
-                        let happens = Happens::Learn(self.told(at, entry));
-                        next.extend(
-                            self.at(&after, at, happens).map(|after| (Step::Node(at, happens), after)),
-                        );
-                    }
-                }
-            }
-        }
-    }
-
-    /// The state once all grants of a node are over.
-    fn end_grants(&mut self, state: &State, of: usize) -> State {
-        let mut state = *state;
-        for primary in 0..self.bounds.nodes {
-            if self.facts(&state, primary).counts_on >> of & 1 == 1
-                && self.bounds.fault != Fault::GrantsEndEarly
-            {
-                state = self.at(&state, primary, Happens::GrantIsOver(of as u8)).unwrap_or(state);
-            }
-        }
-        self.at(&state, of, Happens::GrantsAreOver).unwrap_or(state)
-    }
-
-    fn steps_of(&mut self, state: &State, world: &World, at: usize, next: &mut Vec<(Step, State)>) {
-        let facts = self.facts(state, at);
-        let mut happens = |model: &mut Self, happens| {
-            next.extend(model.at(state, at, happens).map(|after| (Step::Node(at, happens), after)));
-        };
-        if facts.is_writing {
-            happens(self, Happens::Flush);
-        }
-        if facts.is_copying {
-            happens(self, Happens::Copied);
-        }
-        next.push((Step::Node(at, Happens::GrantsAreOver), self.end_grants(state, at)));
-        if facts.takes_calls && world.writes < self.bounds.writes {
-            let happens = Happens::TakeWrite(world.writes + 1);
-            let after = self.at(state, at, happens).map(|after| self.turn(&after, Turn::Wrote));
-            next.extend(after.map(|after| (Step::Node(at, happens), after)));
-        }
-        if world.restarts < self.bounds.restarts {
-            let after = self.at(state, at, Happens::Restart).map(|after| self.turn(&after, Turn::Restarted));
-            next.extend(after.map(|after| (Step::Node(at, Happens::Restart), after)));
-        }
-        if facts.wants_served && facts.epoch == self.newest(state).epoch {
-            next.push((Step::World(Turn::Served), self.turn(state, Turn::Served)));
-        }
-    }
-
-    fn steps_between(
-        &mut self,
-        state: &State,
-        world: &World,
-        (at, to): (usize, usize),
-        next: &mut Vec<(Step, State)>,
-    ) {
-        let (facts, other) = (self.facts(state, at), self.facts(state, to));
-        let letter = facts.letters[to];
-        if let Some(sent) = world.links.get(at * self.bounds.nodes + to).copied() {
-            let link = (at * self.bounds.nodes + to) as u8;
-            if letter != NONE && letter != sent {
-                let turn = Turn::Sent { link, letter };
-                next.push((Step::World(turn), self.turn(state, turn)));
-            }
-            if sent != NONE && self.letters.get(sent).message.epoch() <= other.epoch {
-                let after = self.at(state, to, Happens::Hear(sent)).unwrap_or(*state);
-                next.push((Step::Node(to, Happens::Hear(sent)), self.turn(&after, Turn::Received(link))));
-            }
-        } else if letter != NONE && facts.epoch == other.epoch {
-            let happens = Happens::Hear(letter);
-            next.extend(self.at(state, to, happens).map(|after| (Step::Node(to, happens), after)));
-        }
-        let mut happens = |model: &mut Self, happens| {
-            next.extend(model.at(state, at, happens).map(|after| (Step::Node(at, happens), after)));
-        };
-        if facts.is_sealing {
-            happens(self, Happens::Forget(to as u8));
-        }
-        if self.bounds.copies {
-            happens(self, Happens::BeginToCopy(state.nodes[to]));
-        }
-        if usize::from(facts.wants) == to {
-            happens(self, Happens::Fetch(state.nodes[to]));
-        }
-        if facts.needs_grants && facts.counts_on >> to & 1 == 0 {
-            next.extend(self.grant(state, to, at).map(|after| (Step::Grant { by: to, to: at }, after)));
-        }
-    }
-
-    /// The state after a node granted something to the primary that it knows, if that is `to`.
-    pub fn grant(&mut self, state: &State, by: usize, to: usize) -> Option<State> {
-        let (granting, primary) = (self.facts(state, by), self.facts(state, to));
-        if usize::from(granting.grants_to) != to || granting.epoch != primary.epoch {
-            return None;
-        }
-        let after = self.at(state, by, Happens::Grant).unwrap_or(*state);
-        self.at(&after, to, Happens::Granted(by as u8))
+    /// What the demands look at of a node.
+    pub fn view(&self, node: u32) -> View {
+        let Facts { epoch, takes_calls, begins, is_partial, committed, may_answer, .. } =
+            *self.facts_of(node);
+        let may_answer = may_answer || takes_calls && epoch == self.bounds.epochs;
+        // A new primary answers what waited in the epoch before.
+        let tells = (takes_calls || begins || may_answer).then_some(committed);
+        View { epoch, tells, lacks_rows: tells.is_some() && is_partial, may_answer }
     }
 
     /// Tells clients what primaries have committed. The error says what must not happen.
@@ -504,12 +403,10 @@ impl Model {
         let known = self.world(state).seen;
         let mut seen = known;
         for at in 0..self.bounds.nodes {
-            let Facts { takes_calls, begins, is_partial, committed, .. } = self.facts(state, at);
-            // A new primary answers what waited in the epoch before.
-            if !takes_calls && !begins {
+            let View { tells: Some(committed), lacks_rows, .. } = self.view(state.nodes[at]) else {
                 continue;
-            }
-            if is_partial {
+            };
+            if lacks_rows {
                 return Err(format!("{at} takes calls, and lacks rows"));
             }
             if !committed.agrees(seen) {
@@ -520,8 +417,8 @@ impl Model {
             }
         }
         let lacks = |at: &usize| {
-            let Facts { may_answer, committed, .. } = self.facts(state, *at);
-            may_answer && committed.len() < seen.len()
+            let View { may_answer, tells, .. } = self.view(state.nodes[*at]);
+            may_answer && tells.is_some_and(|committed| committed.len() < seen.len())
         };
         match (0..self.bounds.nodes).find(lacks) {
             Some(at) => Err(format!("{at} answers, and lacks some of the writes {seen:?}")),
@@ -551,10 +448,10 @@ impl Model {
                 format!("{at} hears from {}: {message:?}", from.0)
             }
             Step::Node(at, Happens::Fetch(from)) => {
-                format!("{at} fetches the log of {}", self.nodes.get(*from).me.0)
+                format!("{at} fetches the log of {}", self.shown.get(*from).from.0)
             }
             Step::Node(at, Happens::BeginToCopy(from)) => {
-                format!("{at} begins to copy the rows of {}", self.nodes.get(*from).me.0)
+                format!("{at} begins to copy the rows of {}", self.shown.get(*from).from.0)
             }
             Step::Node(at, happens) => format!("{at}: {happens:?}"),
             Step::World(Turn::Named(entry)) => format!("the metadata names {:?}", self.entries.get(*entry)),

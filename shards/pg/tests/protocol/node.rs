@@ -74,6 +74,16 @@ pub struct Letter {
     pub records: Vec<Record>,
 }
 
+/// What one node lets another one fetch or copy: all that the other one gets to see of it.
+#[derive(PartialEq, Eq, Hash)]
+pub struct Shown {
+    pub from: NodeId,
+    /// The epoch that the other node has to be in.
+    pub epoch: u32,
+    log: Log,
+    records: Vec<Record>,
+}
+
 /// What can happen to one node.
 pub enum Event<'a> {
     Learn(&'a Entry),
@@ -83,8 +93,8 @@ pub enum Event<'a> {
     /// The new primary loses the answer of a node.
     Forget(NodeId),
     /// The new primary fetches the records that it lacks.
-    Fetch(&'a Node),
-    BeginToCopy(&'a Node),
+    Fetch(&'a Shown),
+    BeginToCopy(&'a Shown),
     Copied,
     TakeWrite(u8),
     Restart,
@@ -104,7 +114,7 @@ pub struct Node {
     pub under_way: VecDeque<Item>,
     /// Whether rows are missing, which the drive knows too.
     pub is_partial: bool,
-    /// The highest number of a copied row, whether its copy was completed or not: no lower ones can be written after it.
+    /// The highest number of a row of copies that were not completed: no lower ones can be written after it.
     pub copied_upto: u64,
     /// The log of the node whose rows are being copied, as it was when that began.
     pub copying: Option<(Log, Vec<Record>)>,
@@ -165,6 +175,25 @@ impl Node {
         writes
     }
 
+    /// A number that most steps raise. It only decides in which order states are explored.
+    pub fn progress(&self) -> u64 {
+        let group = &self.group;
+        let short = |number: u64| u64::from(epoch_of(number)) * 16 + number % 16;
+        let held = (0..4).map(|node| short(group.held_by(NodeId(node)))).sum::<u64>() / 4;
+        let role = u64::from(group.needs_grants()) + u64::from(group.takes_calls());
+        let parts = [
+            group.entry().epoch.into(),
+            role,
+            short(group.log().last()),
+            self.all().1.into(),
+            255 - self.under_way.len() as u64,
+            held,
+            short(group.committed()),
+            short(self.copied_upto),
+        ];
+        parts.into_iter().fold(0, |all, part| all << 8 | part & 255)
+    }
+
     /// What this node has to say to another one now, with `tells_committed` also which records count.
     pub fn letter_for(&self, to: NodeId, tells_committed: bool) -> Option<Letter> {
         let mut message = self.group.message_for(to)?;
@@ -178,6 +207,18 @@ impl Node {
 
     /// Lets something happen. Returns whether it can.
     pub fn change(&mut self, event: &Event<'_>, fault: Fault) -> bool {
+        let had_begun = self.group.needs_grants();
+        let can = self.undergo(event, fault);
+        if !had_begun && self.group.needs_grants() {
+            // So two that differ only in whether they heard of the primary before are the same.
+            let (epoch, log) = (self.group.entry().epoch, Log::default());
+            let stopped = Message::Sealed { epoch, log, is_whole: false, served_in: epoch - 1 };
+            assert!(self.group.receive(self.me, &stopped).is_empty(), "a late answer changes nothing");
+        }
+        can
+    }
+
+    fn undergo(&mut self, event: &Event<'_>, fault: Fault) -> bool {
         let (writes, records) = match event {
             Event::Learn(entry) => {
                 if self.group.entry().epoch != entry.epoch {
@@ -199,7 +240,7 @@ impl Node {
             Event::BeginToCopy(from) => return self.begin_to_copy(from),
             Event::Copied => {
                 let Some((log, records)) = self.copying.take() else { return false };
-                (self.stable, self.is_partial) = (records, false);
+                (self.stable, self.is_partial, self.copied_upto) = (records, false, 0);
                 (self.group.copied(log), &[][..])
             }
             Event::TakeWrite(write) => {
@@ -251,47 +292,54 @@ impl Node {
         }
     }
 
-    fn fetch(&mut self, from: &Self, fault: Fault) -> bool {
-        let Some((_, log)) = self.group.wants_log().filter(|(node, _)| *node == from.me) else {
-            return false;
-        };
-        let (log, (mut records, promise)) = (log.clone(), from.all());
-        let end = records.iter().position(|(number, _)| *number == log.last());
-        let Some(end) = end.filter(|_| promise == self.group.entry().epoch) else { return false };
-        records.truncate(end + 1);
+    /// The records that `to` can fetch here as the new primary of the epoch that this node has promised.
+    pub fn records_for(&self, to: NodeId) -> Option<Shown> {
+        let ((records, promise), entry) = (self.all(), self.group.entry());
+        let may_be_primary = entry.epoch != promise || entry.primary == to;
+        may_be_primary.then(|| Shown { from: self.me, epoch: promise, log: Log::default(), records })
+    }
+
+    fn fetch(&mut self, shown: &Shown, fault: Fault) -> bool {
+        // A node that lacks rows copies them instead, as in `cluster::copying`.
+        let wanted = self.group.wants_log().filter(|(node, _)| *node == shown.from && self.group.is_whole());
+        let Some((_, log)) = wanted else { return false };
+        let log = log.clone();
+        let end = shown.records.iter().position(|(number, _)| *number == log.last());
+        let Some(end) = end.filter(|_| shown.epoch == self.group.entry().epoch) else { return false };
         let writes = self.group.fetched(&log);
-        self.write(writes, &records, fault);
+        self.write(writes, &shown.records[..=end], fault);
         true
     }
 
-    fn begin_to_copy(&mut self, from: &Self) -> bool {
-        let Some(log) = self.rows_of(from) else { return false };
-        let mut records = from.all().0;
-        records.retain(|(number, _)| *number <= log.last());
-        self.group.begin_copying();
-        self.copied_upto = log.last();
-        (self.is_partial, self.copying) = (true, Some((log, records)));
-        true
-    }
-
-    /// The log up to which `other` shows its rows, if this node may copy them: from its primary, or as a new primary from a node that waits for
-    /// it.
-    fn rows_of(&self, other: &Self) -> Option<Log> {
-        let (mine, theirs) = (self.group.entry(), other.group.entry());
-        let is_primary = mine.primary == other.me && mine.epoch == theirs.epoch;
-        let shows_all =
-            other.group.waits_for(self.me) || other.group.begins() && theirs.members.contains(&self.me);
-        let mut log = other.group.log().clone();
+    /// The rows that `to` can copy here: from its primary, or as a new primary from a node that waits for it.
+    pub fn rows_for(&self, to: NodeId) -> Option<Shown> {
+        let (group, entry) = (&self.group, self.group.entry());
+        let shows_all = group.waits_for(to) || group.begins() && entry.members.contains(&to);
+        let mut log = group.log().clone();
         if !shows_all {
-            let visible = other.group.visible();
-            if !is_primary || !log.has(visible) {
+            if entry.primary != self.me || !log.has(group.visible()) {
                 return None;
             }
-            log.cut(visible);
+            log.cut(group.visible());
         }
-        let is_as_far = log.last() >= self.group.log().last().max(self.copied_upto) && log.last() > 0;
+        let mut records = self.all().0;
+        records.retain(|(number, _)| *number <= log.last());
+        let epoch = entry.epoch;
+        (group.is_whole() && log.last() > 0).then_some(Shown { from: self.me, epoch, log, records })
+    }
+
+    fn begin_to_copy(&mut self, Shown { epoch, log, records, .. }: &Shown) -> bool {
+        // Only a node that knows the same epoch is answered, as in `cluster`.
+        let is_shown = self.group.entry().epoch == *epoch;
+        let is_as_far = log.last() >= self.group.log().last().max(self.copied_upto);
         let can_begin = self.copying.is_none() && self.under_way.is_empty() && !self.group.needs_grants();
-        (other.group.is_whole() && is_as_far && can_begin).then_some(log)
+        if !(is_shown && is_as_far && can_begin) {
+            return false;
+        }
+        self.group.begin_copying();
+        self.copied_upto = log.last();
+        (self.is_partial, self.copying) = (true, Some((log.clone(), records.clone())));
+        true
     }
 
     fn restart(&mut self, fault: Fault) {

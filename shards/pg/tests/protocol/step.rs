@@ -3,7 +3,7 @@
 use crate::node::Writes;
 
 /// An [`Event`](crate::node::Event) at one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Happens {
     Learn(u32),
     Flush,
@@ -32,7 +32,6 @@ pub enum Turn {
         members: u8,
         incarnation: u8,
     },
-    Learns(u8),
     Served,
     Wrote,
     Restarted,
