@@ -332,7 +332,16 @@ impl Model {
             Happens::GrantIsOver(from) => Event::GrantIsOver(id(from)),
             Happens::Rest(_) => unreachable!("several events"),
         };
-        if node.change(&event, self.bounds.fault) { self.keep(node) } else { NONE }
+        if !node.change(&event, self.bounds.fault) {
+            return NONE;
+        }
+        if let Event::Hear(Letter { message, .. }) = event {
+            // Otherwise there might be no end of different nodes, and of the memory that a set of them takes.
+            let mut again = node.clone();
+            again.change(&event, self.bounds.fault);
+            assert!(again == node, "{message:?} changes {:?} when it comes once more", node.group);
+        }
+        self.keep(node)
     }
 
     /// The state after something changed beside the nodes.
