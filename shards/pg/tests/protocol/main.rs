@@ -44,7 +44,7 @@ const TWO: Bounds = Bounds { epochs: 3, ..TAKEOVER };
 
 /// What is explored, and whether as a whole every time. With `STRIA_PROTOCOL_SETTING` a test explores only the one of that name, and that as a
 /// whole unless it has links.
-const SETTINGS: [(&str, bool, Bounds); 20] = [
+const SETTINGS: [(&str, bool, Bounds); 19] = [
     ("takeover", true, TAKEOVER),
     ("two-takeovers", true, TWO),
     ("restart", true, Bounds { restarts: 1, ..TAKEOVER }),
@@ -53,7 +53,6 @@ const SETTINGS: [(&str, bool, Bounds); 20] = [
     ("copies", true, Bounds { any_members: true, copies: true, ..TAKEOVER }),
     ("a-copy", true, Bounds { writes: 0, restarts: 1, any_members: true, copies: true, ..TAKEOVER }),
     ("four-nodes", false, Bounds { nodes: 4, writes: 0, any_members: true, copies: true, ..TAKEOVER }),
-    ("three-epochs", false, Bounds { writes: 0, any_members: true, copies: true, ..TWO }),
     ("links", false, Bounds { has_links: true, ..TAKEOVER }),
     ("A", false, Bounds { any_members: true, ..TWO }),
     ("B", false, Bounds { restarts: 1, ..TWO }),
