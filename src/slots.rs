@@ -40,12 +40,12 @@ pub struct Slots(Vec<(IpAddr, AbortHandle, Seat)>);
 pub struct Seat(Arc<OnceLock<SemaphorePermit<'static>>>);
 
 impl Seat {
-    /// Lets the connection stay for as long as it lasts, and count no more. For clients that have proved who they are, and wait for something. Returns
-    /// false when too many do.
-    #[must_use]
-    pub fn take(&self) -> bool {
+    /// Lets the connection stay for as long as it lasts, and count no more, unless too many do. For clients that have proved who they are, and wait for
+    /// something.
+    pub fn take(&self) {
         static SEATS: Semaphore = Semaphore::const_new(SEATS_MAX);
-        self.0.get().is_some() || SEATS.try_acquire().is_ok_and(|seat| self.0.set(seat).is_ok())
+        // A second seat of the connection is given back.
+        let _ = SEATS.try_acquire().map(|seat| self.0.set(seat));
     }
 }
 

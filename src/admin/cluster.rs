@@ -17,7 +17,7 @@ pub const PATH: &str = "/cluster/";
 
 /// What is said to who asks for a page that is not there, and to who gives such an order.
 const PAGES: &str = "there are /cluster/status, /health, /leader, /nodes, /nodes/N, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage and /locks\n";
-const ORDERS: &str = "there are POST /cluster/join, /leave, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance and /rebalance/cancel, and DELETE /cluster/nodes/N\n";
+const ORDERS: &str = "there are POST /cluster/join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance and /rebalance/cancel, and DELETE /cluster/nodes/N\n";
 
 pub(super) type Answer = (StatusCode, &'static str, String);
 
@@ -59,7 +59,7 @@ pub async fn answer<B>(request: &Request<B>, cluster: Option<&Status>, from: Cli
         return page(&cluster.to_json(), rest).unwrap_or_else(unknown);
     }
     let wants_token = request.method() == Method::POST && ["token", "join"].contains(&rest);
-    let change = order(request.method(), rest, cluster.node);
+    let change = order(request.method(), rest, request.uri().query());
     if !wants_token && change.is_none() {
         return (StatusCode::NOT_FOUND, TEXT, ORDERS.to_owned());
     }
@@ -154,10 +154,13 @@ fn storage(status: &Value) -> Value {
     with_nodes(page, status, &["stores", "used_bytes", "is_full", "is_slow", "flush_ms"])
 }
 
-/// The change that a request to the node `asked` wants.
-fn order(method: &Method, path: &str, asked: NodeId) -> Option<Change> {
+/// The change that a request wants. It names its node: a signature does not say to which one it is sent.
+fn order(method: &Method, path: &str, query: Option<&str>) -> Option<Change> {
     match (method, path) {
-        (&Method::POST, "leave") => return Some(Change::Assign(asked, Duty::Leaving)),
+        (&Method::POST, "leave") => {
+            let node = query?.strip_prefix("node=")?.parse().ok()?;
+            return Some(Change::Assign(NodeId(node), Duty::Leaving));
+        }
         (&Method::POST, "maintenance/enable" | "rebalance/cancel") => return Some(Change::Rest(true)),
         (&Method::POST, "maintenance/disable" | "rebalance") => return Some(Change::Rest(false)),
         _ => {}
@@ -185,7 +188,7 @@ mod tests {
 
     #[test]
     fn changes_are_named_by_method_and_path() {
-        let order = |method: &Method, path| order(method, path, NodeId(2));
+        let order = |method: &Method, path| order(method, path, Some("node=2"));
         let assign = |node, duty| Some(Change::Assign(NodeId(node), duty));
         assert_eq!(order(&Method::POST, "nodes/3/drain"), assign(3, Duty::Drained));
         assert_eq!(order(&Method::POST, "nodes/3/activate"), assign(3, Duty::Active));

@@ -67,9 +67,6 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
             format!("{} needs {ACTION} for {RESOURCE}{name}", principal.arn()),
         );
     }
-    if !seat.take() {
-        return says(StatusCode::SERVICE_UNAVAILABLE, "too many wait at this node: ask another one");
-    }
     let account = principal.account.as_deref().unwrap_or(&principal.canonical_id);
     let is_operator = principal.is_operator;
     let query = Query(request.uri().query().unwrap_or_default());
@@ -78,6 +75,9 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
             StatusCode::BAD_REQUEST,
             format!("there is no parameter {name}; there are {}", PARAMETERS.join(", ")),
         );
+    }
+    if query.get("wait").is_some() {
+        seat.take();
     }
     // The operator may look after the locks of others.
     let account = query.get("account").filter(|_| is_operator).unwrap_or(account);

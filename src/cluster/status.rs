@@ -31,8 +31,7 @@ use crate::{config::Secret, datadir::Credentials, identities::Fixed, tables::Tab
 /// Answers for the state of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Status {
-    /// The node that is asked.
-    pub node: NodeId,
+    pub(super) node: NodeId,
     /// The secret of the cluster, from which its tokens come.
     pub(super) secret: Secret,
     pub(super) links: Links,
@@ -365,11 +364,12 @@ mod tests {
         expect![[r#"
             2 of 3 nodes are up; node 3 leads; 60 placement groups, 20 THAT NOBODY CAN SERVE
             1 of them FULL: new objects are refused (507); delete some, or add a node
+            if that lasts, only nodes that are DOWN have the newest writes of these groups: start them again
             nodes
-              node  state  address        cores  starts  primary of  stores  gets  flush ms
-                 1  FULL   10.0.0.1:7000      2       1          20      60     0       0.8
-                 2  DOWN   10.0.0.2:7000      2       1          20      60     0         -
-                 3  slow   10.0.0.3:7000      2       1          20      60     0      60.0
+              node  state  address        cores  starts  primary of  stores  gets  used bytes  flush ms
+                 1  FULL   10.0.0.1:7000      2       1          20      60     0       3 GiB       0.8
+                 2  DOWN   10.0.0.2:7000      2       1          20      60     0           -         -
+                 3  slow   10.0.0.3:7000      2       1          20      60     0       3 GiB      60.0
         "#]]
         .assert_eq(&to_text(&status));
         assert!(to_text(&of_map(&map, (NodeId(1), &conditions), None)).contains("NO LEADER"));

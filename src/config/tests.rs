@@ -217,7 +217,11 @@ fn common_variables_of_clusters_are_options_or_refused() {
         ("DEFAULT_READ_CONSISTENCY", "QUORUM"),
         ("CLUSTER_NAME", "x"),
     ];
-    let config = with(&["--admin-listen", "127.0.0.1:81"], &[ports, others].concat()).expect("resolves");
+    let config = with(
+        &["--admin-listen", "127.0.0.1:81"],
+        &[&ports[..], &others, &[("STRIA_DATA", "/data")]].concat(),
+    )
+    .expect("resolves");
     let cluster = config.cluster.expect("is one");
     let addresses = [config.listen, cluster.listen, config.admin_listen].map(|address| address.to_string());
     assert_eq!(addresses, ["0.0.0.0:9001", "127.0.0.1:7001", "127.0.0.1:81"]);

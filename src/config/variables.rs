@@ -13,7 +13,7 @@ use super::{
 
 /// What a variable does.
 pub(super) enum Effect {
-    /// Sets this option, unless that was given by its own name.
+    /// Sets this option, unless a flag gives it.
     Sets(&'static str),
     /// Sets the port of this option's address, unless a flag gives that.
     SetsPort(&'static str),
@@ -101,7 +101,8 @@ pub(super) fn read(
     let env = |name: &str| env(name).filter(|text| !text.is_empty());
     let is =
         |name: &str, words: &[&str]| env(name).is_some_and(|text| words.contains(&&*text.to_lowercase()));
-    let has_joined = env(DATA).is_some_and(|data| Path::new(&data).join(SECRET_FILE).exists());
+    let has_secret = |data: &str| Path::new(data).join(SECRET_FILE).exists();
+    let has_joined = env(DATA).is_some_and(|data| has_secret(&data)) || has_secret(value_of(values, "data"));
     let is_led = values.contains_key("seeds") || values.contains_key("cluster-token") || has_joined;
     let is_named = values.contains_key("node-id") && env("CLUSTER_NODES").is_some();
     if !is_led && !is_named {
@@ -114,12 +115,14 @@ pub(super) fn read(
         let raw = |text: String| Raw { values: vec![text], source: (*name).to_owned() };
         let refused = |wanted| ConfigError::Variable { name, value: value.clone(), wanted };
         match effect {
-            Effect::Sets(option) => drop(values.entry(option).or_insert_with(|| raw(value))),
-            Effect::SetsPort(option)
+            // The image sets options by their own variables, so these have to win.
+            Effect::Sets(option) | Effect::SetsPort(option)
                 if values.get(option).is_some_and(|given| given.source.starts_with("--")) => {}
+            Effect::Sets(option) => drop(values.insert(option, raw(value))),
             Effect::SetsPort(option) => {
                 let port: u16 = value.parse().map_err(|_| refused("give the number of a port".to_owned()))?;
-                values.insert(option, raw(format!("{}:{port}", host_of(values, option))));
+                let host = value_of(values, option).rsplit_once(':').map_or("", |(host, _)| host);
+                values.insert(option, raw(format!("{host}:{port}")));
             }
             Effect::Is(words, _) if is(name, words) => {}
             Effect::Is(words, why) => {
@@ -134,10 +137,13 @@ pub(super) fn read(
     Ok(notes)
 }
 
-/// The host in the address that an option has so far.
-fn host_of<'a>(values: &'a Values, option: &str) -> &'a str {
+/// The value that an option has so far.
+fn value_of<'a>(values: &'a Values, option: &str) -> &'a str {
     let default = || OPTIONS.iter().find(|row| row.name == option).map(|row| row.default);
-    let address =
-        values.get(option).and_then(|given| given.values.last()).map(String::as_str).or_else(default);
-    address.and_then(|address| address.rsplit_once(':')).map_or("", |(host, _)| host)
+    values
+        .get(option)
+        .and_then(|given| given.values.last())
+        .map(String::as_str)
+        .or_else(default)
+        .unwrap_or_default()
 }

@@ -30,7 +30,9 @@ pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let deleted = call.run(request.state).await?;
     Ok(request.to.empty(204, |out| {
         let id = deleted.version.map(versions::print).or(wanted.version_id);
-        if let Some(id) = id.filter(|_| bucket.settings.versioning != Versioning::Off) {
+        if let Some(id) =
+            id.filter(|_| bucket.settings.versioning != Versioning::Off || deleted.is_delete_marker)
+        {
             field(out, "x-amz-version-id", id.as_bytes());
         }
         if deleted.is_delete_marker {

@@ -1,10 +1,6 @@
 //! The S3 operation DeleteObjects.
 
-use stria_engine::{
-    calls::Deleted,
-    object::{VersionSelector, Versioning},
-    precondition::WriteCondition,
-};
+use stria_engine::{calls::Deleted, object::VersionSelector, precondition::WriteCondition};
 use stria_env::{Env, sync::oneshot};
 use stria_s3::{
     ErrorCode, S3Error,
@@ -67,11 +63,10 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             Err(error) => Err(error),
         });
     }
-    let has_versions = bucket.settings.versioning != Versioning::Off;
     let markers: Vec<Option<String>> = results
         .iter()
         .map(|result| {
-            let deleted = result.as_ref().ok().filter(|deleted| deleted.is_delete_marker && has_versions);
+            let deleted = result.as_ref().ok().filter(|deleted| deleted.is_delete_marker);
             deleted.and_then(|deleted| deleted.version).map(versions::print)
         })
         .collect();

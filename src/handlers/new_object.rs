@@ -121,8 +121,8 @@ impl<'r> Made<'r> {
     /// Writes the header lines that every answer about a new object has.
     pub fn write(&self, out: &mut response::Head<'_>) {
         // While versioning is suspended a write replaces the null version, and S3 does not name that version in the answer.
-        if let Some(version) = self.version.filter(|_| self.bucket.settings.versioning == Versioning::Enabled)
-        {
+        let is_enabled = self.bucket.settings.versioning == Versioning::Enabled;
+        if let Some(version) = self.version.filter(|version| is_enabled || !version.is_null) {
             field(out, "x-amz-version-id", versions::print(version).as_bytes());
         }
         encryption::write(out, &self.meta.seal, self.key);
@@ -141,8 +141,9 @@ async fn put_in(
     condition: WriteCondition,
 ) -> Result<Written, EngineError> {
     let (state, pg, room) = (request.state, place.pg, promised.as_ref().map(Room::id));
-    // The body may have taken long. Should versioning have been switched on since, the engine knows.
-    let written = match bucket.settings.versioning {
+    // The body may have taken long, and versioning may have been switched on since. The owner core looks too, but may be of a node that does not know yet.
+    let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
+    let written = match now.as_deref().unwrap_or(bucket).settings.versioning {
         Versioning::Off => state.call(pg, calls::PutObject { place, meta, body, condition, room }).await?,
         mode => state.call(pg, calls::PutVersion { place, meta, body, condition, mode, room }).await?,
     };

@@ -456,7 +456,10 @@ fn requests_that_began_before_a_lock_do_not_remove_its_object() {
     keys.iter().for_each(|key| drop(with_md5(put(&format!("{key}?legal-hold"), hold), hold).expect(200)));
     for (mut connection, body) in late {
         connection.write(&body);
-        connection.answer("POST").expect(200);
+        let answer = connection.answer("POST").expect(200);
+        assert!(
+            answer.header("x-amz-version-id").is_some() || answer.element("DeleteMarkerVersionId").is_some()
+        );
     }
     for key in &keys {
         assert_eq!(get(&format!("{key}?versionId=null")).expect(200).text(), "locked", "{key}");

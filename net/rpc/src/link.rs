@@ -184,7 +184,9 @@ impl<B: IoBuf> Link<B> {
             let next = self.outbox.borrow_mut().take();
             match next {
                 Some((head, body)) => writer.write(head, body).await.map_err(broken)?,
-                None if self.may_owe() => drop(race(filled, stored).await),
+                None if self.may_owe() => {
+                    race(filled, stored).await;
+                }
                 None => filled.await,
             }
         }

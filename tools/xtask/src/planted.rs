@@ -24,8 +24,6 @@ use crate::{
 
 /// The simulator must notice a planted bug within this many seeds.
 const SEEDS_MAX: u32 = 200;
-/// And a bug of the cluster within this many: each of these seeds takes as long as fifty others.
-const CLUSTER_SEEDS_MAX: u32 = 30;
 /// Number of patches that are built and judged at the same time.
 const WORKERS: usize = 2;
 /// Number of seeds that run at the same time for one of them.
@@ -191,10 +189,7 @@ impl Place {
         let built = succeeds(&mut self.cargo("build"));
         built.then(|| match self.judge {
             Judge::Seeds => {
-                let seeds = |workload| {
-                    let max = if workload == "cluster" { CLUSTER_SEEDS_MAX } else { SEEDS_MAX };
-                    simulate(&simulator, workload, 0..max)
-                };
+                let seeds = |workload| simulate(&simulator, workload, 0..SEEDS_MAX);
                 let again = known().get(name).and_then(|at| self.again(at));
                 if name.starts_with("cluster-") {
                     return again

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a command takes effect once, although it may be offered several times: see `taken`.
 
-use std::{collections::BTreeSet, io, rc::Rc, sync::Arc, thread, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, io, rc::Rc, sync::Arc, thread, time::Duration};
 
 use openraft::{
     ChangeMembers, Config, Raft, SnapshotPolicy,
@@ -338,12 +338,19 @@ impl<T: Transport + Sync> Running<T> {
             Command::Lock { .. } => Some(LOCK_REACH_WAIT),
             _ => Some(REACH_WAIT),
         };
-        let (number, outcome) = self.machine.expect();
+        let (number, mut outcome) = self.machine.expect();
         let proposal = Proposal { start: self.start, number, command };
         if !self.offer(&proposal, deadline).await {
             return Err(ControlError::Unavailable);
         }
-        let outcome = match timeout_at(deadline, outcome).await {
+        let decided = async {
+            tokio::select! {
+                outcome = &mut outcome => outcome,
+                // What a node has judged of others is not worth repeating to the next leader.
+                never = self.offer_again(&proposal, deadline), if reach_wait.is_some() => match never {},
+            }
+        };
+        let outcome = match timeout_at(deadline, decided).await {
             Ok(Ok(outcome)) => outcome.map_err(ControlError::Refused),
             Ok(Err(_)) | Err(_) => return Err(ControlError::Undecided),
         };
@@ -392,6 +399,16 @@ impl<T: Transport + Sync> Running<T> {
             }
         }
         false
+    }
+
+    /// Offers a proposal to each new leader: the one before may have ended with it.
+    async fn offer_again(&self, proposal: &Proposal, deadline: Instant) -> Infallible {
+        let mut lead = self.node.lead.clone();
+        lead.mark_unchanged();
+        while lead.changed().await.is_ok() {
+            self.offer(proposal, deadline).await;
+        }
+        std::future::pending().await
     }
 
     async fn offer_here(&self, proposal: Proposal) -> Offered {

@@ -107,6 +107,8 @@ pub(super) struct Coming<E: Env> {
     pub(super) writer: BodyWriter<E>,
     /// The way on to the other members, at the primary.
     relay: Option<Relay<E>>,
+    /// The node whose client sends the body; `None` when the primary passes it on.
+    pub(super) client_at: Option<NodeId>,
 }
 
 /// How far a body has been given to the members of its PG.
@@ -182,13 +184,18 @@ impl<E: Env> Remote<E> {
 
 impl<E: Env> Inner<E> {
     /// Begins a body that a client sent to another node.
-    pub(super) fn begin_body(self: &Rc<Self>, (pg, id): (PgId, DataId), bytes: Option<u64>) -> Answer {
+    pub(super) fn begin_body(
+        self: &Rc<Self>,
+        from: NodeId,
+        (pg, id): (PgId, DataId),
+        bytes: Option<u64>,
+    ) -> Answer {
         if !self.members.get(&pg).is_some_and(|member| member.borrow().leads()) {
             return Answer::Failed(StoreError::Deposed);
         }
         let writer = BodyWriter::new(self.engine.volumes().clone(), id, bytes);
         let relay = Cluster(self.clone()).relay(pg, id, bytes);
-        self.wait_for_more(id, Coming { writer, relay });
+        self.wait_for_more(id, Coming { writer, relay, client_at: Some(from) });
         Answer::Done
     }
 
@@ -209,7 +216,7 @@ impl<E: Env> Inner<E> {
         }
         self.bodies.passed.borrow_mut().insert(id, (from, self.env.mono_ns() + PASSED_NS));
         let writer = BodyWriter::new(self.engine.volumes().clone(), id, bytes);
-        self.wait_for_more(id, Coming { writer, relay: None });
+        self.wait_for_more(id, Coming { writer, relay: None, client_at: None });
         Answer::Done
     }
 
@@ -289,7 +296,7 @@ impl<E: Env> Inner<E> {
             self.note_wanted();
         }
         let answer = match coming {
-            Some((_, Some(Coming { writer, relay }))) => {
+            Some((_, Some(Coming { writer, relay, .. }))) => {
                 relay.into_iter().for_each(Relay::end);
                 match self.finish_body(writer).await {
                     Ok(body) => {

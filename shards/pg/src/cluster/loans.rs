@@ -10,7 +10,7 @@ use stria_env::Env;
 
 use super::{
     Cluster, Inner,
-    bodies::{ANSWER_NS_MAX, LOAN_NS},
+    bodies::{ANSWER_NS_MAX, Coming, LOAN_NS},
     links::Place,
     message::{Answer, Question},
 };
@@ -18,7 +18,7 @@ use crate::protocol::NodeId;
 
 /// For so long after a body has come, or a piece of it was read, another node may ask for it, nanoseconds.
 const WANTED_NS: u64 = 1_000_000_000;
-/// An upload of which nothing has come for so long is not waited for, nanoseconds: the node that sent it may be dead.
+/// An upload of which nothing has come for so long is not waited for, nanoseconds: the node that sent it may have started anew.
 const UPLOAD_SILENCE_NS: u64 = 30_000_000_000;
 
 impl<E: Env> Cluster<E> {
@@ -26,10 +26,11 @@ impl<E: Env> Cluster<E> {
     #[must_use]
     pub fn has_bodies_of_clients(&self) -> bool {
         let (bodies, now_ns) = (&self.0.bodies, self.0.env.mono_ns());
-        let comes = |(id, (until_ns, _)): (&DataId, &(u64, _))| {
-            !bodies.passed.borrow().contains_key(id) && now_ns + LOAN_NS < until_ns + UPLOAD_SILENCE_NS
+        let comes = |(until_ns, coming): &(u64, Option<Coming<E>>)| {
+            let is_sent = |coming: &Coming<E>| coming.client_at.is_some_and(|node| self.0.is_up(node));
+            coming.as_ref().is_none_or(is_sent) && now_ns + LOAN_NS < until_ns + UPLOAD_SILENCE_NS
         };
-        now_ns < bodies.wanted_until_ns.get() || bodies.coming.borrow().iter().any(comes)
+        now_ns < bodies.wanted_until_ns.get() || bodies.coming.borrow().values().any(comes)
     }
 
     /// Gives back a pin that another node has.

@@ -375,7 +375,7 @@ impl<E: Env> Serve for Inner<E> {
                 self.read_here(&body, at, bytes).await
             }
             Question::BeginBody(..) if !self.is_up(from) => Answer::Failed(StoreError::Deposed),
-            Question::BeginBody(pg, id, bytes) => self.begin_body((pg, id), bytes),
+            Question::BeginBody(pg, id, bytes) => self.begin_body(from, (pg, id), bytes),
             Question::PassBody(pg, id, bytes) => self.begin_passed(from, (pg, id), bytes),
             Question::Piece(id, bytes) => self.add_piece(id, &bytes).await,
             Question::EndBody(id) => self.end_body(id).await,
