@@ -362,6 +362,12 @@ impl Nodes {
         self.has(node) && self.up[usize::from(node) - 1].borrow().is_some()
     }
 
+    /// Whether the map says of each node that it is up.
+    #[must_use]
+    pub fn are_all_up(&self) -> bool {
+        self.map.borrow().nodes.values().all(|node| node.is_up)
+    }
+
     /// The node that is the primary of a placement group in its newest epoch.
     #[must_use]
     pub fn primary(&self, pg: PgId) -> u16 {

@@ -172,6 +172,12 @@ async fn change_nodes(nodes: &Rc<Nodes>, turnover: Turnover, blow: u64) {
     let note = |what, node: u16| oplog::record(nodes.world.now_ns(), what, [u64::from(node), 0, 0, 0]);
     let mut lost = None;
     if (turnover, blow) == (Turnover::LostDrives, 1) {
+        // Beside a witness, one node has the only copy for as long as the other counts as down.
+        let until_ns = nodes.world.now_ns() + WHOLE_SECONDS * SECOND_NS;
+        while !nodes.are_all_up() {
+            assert!(nodes.world.now_ns() < until_ns, "a node stays down{}", nodes.describe());
+            nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 10).await;
+        }
         assert!(nodes.become_whole(WHOLE_SECONDS).await, "no copy is complete{}", nodes.describe());
         let node = *lost.insert(nodes.any());
         note("node loses its drives", node);
