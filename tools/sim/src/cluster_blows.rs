@@ -304,6 +304,9 @@ impl Blows {
         let spared = Some(self.nodes.primary(pg)).filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
         let is_over = Rc::new(Cell::new(false));
         self.world().spawn(self.clone().look(pg, is_over.clone()));
+        if let Some(primary) = spared.filter(|_| self.world().rng(|rng| rng.chance(2, 3))) {
+            self.write_with_slow_members(pg, primary).await;
+        }
         let most_ns = self.world().rng(|rng| *rng.pick(&[SECOND_NS / 5, 3 * SECOND_NS]));
         let strikes = (1..=self.nodes.count()).map(|node| {
             let ns = self.world().rng(|rng| rng.below(most_ns));
@@ -314,6 +317,15 @@ impl Blows {
         });
         join_all(strikes).await;
         is_over.set(true);
+    }
+
+    /// Writes the keys of a placement group while the drives of all nodes but `primary` are slow: what they acknowledged too early is not flushed on return.
+    async fn write_with_slow_members(&self, pg: PgId, primary: u16) {
+        let others = || (1..=self.nodes.count()).filter(|node| *node != primary);
+        others().for_each(|node| self.nodes.slow_down(node, 300));
+        let keys = (0..KEYS).filter(|key| pg_of(*key) == pg);
+        join_all(keys.map(|key| self.clients.write(primary, key, SECOND_NS))).await;
+        others().for_each(|node| self.nodes.slow_down(node, 1));
     }
 }
 
