@@ -283,9 +283,9 @@ fn a_token_of_a_provider_gives_the_role_that_trusts_it() {
     role.ask(&role.token("eve", "app", 600)).expect_error(403, "AccessDenied");
     role.ask(&role.token("ann", "other", 600)).expect_error(400, "InvalidIdentityToken");
     role.ask(&role.token("ann", "app", -600)).expect_error(400, "ExpiredTokenException");
-    let last = if good.ends_with('A') { 'B' } else { 'A' };
-    role.ask(&format!("{}{last}{}", &good[..good.len() - 9], &good[good.len() - 8..]))
-        .expect_error(400, "InvalidIdentityToken");
+    let (signed, signature) = good.rsplit_once('.').expect("a token has three parts");
+    let other = if signature.starts_with('A') { 'B' } else { 'A' };
+    role.ask(&format!("{signed}.{other}{}", &signature[1..])).expect_error(400, "InvalidIdentityToken");
     role.ask("nonsense").expect_error(400, "InvalidIdentityToken");
 }
 
