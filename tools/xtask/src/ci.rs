@@ -58,11 +58,17 @@ const STEPS: &[Step] = &[
     step("simulator", 180, || {
         succeeds(&mut simulator::start(TESTED, &["--seeds", "0..2000", "--jobs", "2"]))
     }),
-    step("simulator, cluster", 400, || {
+    step("simulator, cluster", 320, || {
         let arguments = ["--workload", "cluster", "--seeds", "0..300", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
     step("kills", 40, || succeeds(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
+    step("kills of a cluster's nodes", 40, || {
+        succeeds(&mut load::start(TESTED, "cluster", &["--kills", "3"]))
+    }),
+    step("cuts between a cluster's nodes", 40, || {
+        succeeds(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))
+    }),
     step("crash states", 150, || {
         succeeds(&mut simulator::start(TESTED, &["--crash-states", "ci", "--jobs", "2"]))
     }),
@@ -155,15 +161,22 @@ pub fn run(only: &[String]) -> ExitCode {
         .collect();
     for step in &failed {
         let log = log(step);
-        println!("\n== {}, the end of {}", step.name, log.display());
+        println!("\n== {}, from {}", step.name, log.display());
         let text = fs::read(&log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(TAIL_LINES)..].iter().for_each(|line| println!("{line}"));
+        telling(&text).iter().for_each(|line| println!("{line}"));
     }
     println!("\n{:>5} s of at most 1800 on two cores without neighbours", begun.elapsed().as_secs());
     println!("\n{} passed, {} failed", chosen.len() - failed.len(), failed.len());
     exit(failed.is_empty() && !chosen.is_empty())
+}
+
+/// The lines of a failed step's output that say why: what the first failed test printed, or else the last ones.
+fn telling(output: &str) -> Vec<&str> {
+    let lines: Vec<&str> = output.lines().collect();
+    let failures = lines.iter().position(|line| *line == "failures:");
+    let first = failures.unwrap_or(lines.len().saturating_sub(TAIL_LINES));
+    lines.into_iter().skip(first).take(TAIL_LINES).collect()
 }
 
 fn chosen(only: &[String]) -> Vec<&'static Step> {
@@ -286,6 +299,13 @@ mod tests {
         assert_eq!(next(&steps, &states), Ok(Some(at("tests"))), "to fail at once");
         states[at("tests")] = State::Failed;
         assert_eq!(next(&steps, &states), Ok(None));
+    }
+
+    #[test]
+    fn a_failed_test_is_not_hidden_by_suites_that_ran_after_it() {
+        let passed = "test result: ok\n".repeat(2 * TAIL_LINES);
+        assert_eq!(telling(&format!("{passed}failures:\nwhy\n{passed}"))[1], "why");
+        assert_eq!(telling(&format!("{passed}why")).last(), Some(&"why"));
     }
 
     #[test]

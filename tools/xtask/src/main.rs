@@ -37,13 +37,14 @@ cargo xtask COMMAND
   loom [NAME]        every interleaving of what cores share, then planted wrong orderings: each has to be seen
   tidy               house rules: headers, lengths, floors, documents that name code, planted bugs that still fit
   clients            real S3 clients against a server: [NAME...] [--binary PATH | --endpoint URL] [--quick] [--tls] [--write]
-                     [--install]
+                     [--install] [--cluster]
   conformance        the documented rules of S3 [--endpoint URL --access-key K --secret-key S] [--filter AREA|CASE]
                      [--junit FILE] [--json FILE] [--binary PATH] [--list]
   mutate-s3 [NAME]   breaks rules of S3 in the server, one at a time: the conformance suite has to see each
   crash              kill the server under load, restart, audit what it acknowledged
                      [--kills N] [--binary PATH] [--seed S] [--data DIR]; with --nodes 3 it is a cluster, of which nodes are
-                     killed, cut off from each other [--cuts N] (needs root) or have a slow disk [--slow] (needs FUSE)
+                     killed, cut off from each other [--cuts N] (needs root) or have a slow disk [--slow] (needs FUSE);
+                     others join and leave [--grow], or its writes are measured [--cost | --far]
   restart            time the replay of 1 GiB of log [--binary PATH] (meaningful for a release build)
   index              time starts of a store of 1,000,000 objects [--objects N] [--binary PATH]
   churn              overwrites and deletions at 80 % full, for 30 minutes [--seconds N] [--rate OPS]

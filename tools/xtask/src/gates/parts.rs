@@ -113,6 +113,18 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "nodes join and leave",
+        seconds: 300,
+        work: Work::Alone(|_| judge("cluster", &["--grow", "--objects", "100000"])),
+        ..SERVER
+    },
+    Part {
+        name: "nodes far from each other",
+        seconds: 90,
+        work: Work::Alone(|_| judge("cluster", &["--far"])),
+        ..SERVER
+    },
+    Part {
         name: "planted bugs",
         units: || planted::patches().iter().map(|patch| copies::name(patch)).collect(),
         seconds: 300,
@@ -133,8 +145,8 @@ pub const PARTS: &[Part] = &[
         packages: &["stria"],
         folders: &["tools/clients", "tools/clients-rust"],
         units: || {
-            let over_tls = ["protection --tls", "aws-sdk-js --tls"].map(str::to_owned);
-            clients::names().map(str::to_owned).chain(over_tls).collect()
+            let others = ["protection --tls", "aws-sdk-js --tls", "--cluster"].map(str::to_owned);
+            clients::names().map(str::to_owned).chain(others).collect()
         },
         seconds: 300,
         work: Work::Alone(|names| {
@@ -208,7 +220,8 @@ pub const PARTS: &[Part] = &[
         name: "conformance",
         packages: &["stria", "stria-conformance"],
         folders: &["tools/conformance/cases"],
-        work: Work::Alone(|_| succeeds(&mut conformance::start(RELEASED, &[]))),
+        units: || ["1", "3"].map(str::to_owned).into(),
+        work: Work::Alone(|nodes| succeeds(&mut conformance::start(RELEASED, &["--nodes", nodes]))),
         ..SERVER
     },
     Part { name: "raw devices", work: Work::Alone(|_| judge("devices", &[])), ..SERVER },
