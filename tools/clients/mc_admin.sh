@@ -39,7 +39,8 @@ alias_of() { m alias set "$1" "$STRIA_ENDPOINT" "$2" "$3" --api S3v4 --path on >
 alias_of root "$AWS_ACCESS_KEY_ID" "$AWS_SECRET_ACCESS_KEY" || fail "alias: $(cat "$dir/mca.out")"
 m mb "root/$bucket" >"$dir/mca.out"
 echo text | m pipe "root/$bucket/key" >"$dir/mca.out"
-says "info" "1 Bucket" a info root
+# Other clients may have left buckets.
+says "info" " $(m ls root | wc -l) Bucket" a info root
 says "info --json" '"mode": *"online"' a info root --json
 
 # Users

@@ -6,12 +6,13 @@
 //! afterwards.
 
 mod page;
+mod process;
 mod programs;
 mod server;
 
 use std::{
     io::Read,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
     time::Instant,
 };
@@ -137,6 +138,8 @@ struct Options {
     write: bool,
     /// Whether the clients use HTTPS, with the certificate of the end-to-end tests.
     tls: bool,
+    /// Whether the server is a cluster of three nodes, of which each request goes to the next.
+    cluster: bool,
     /// Whether the clients are only installed, and nothing is tested.
     install: bool,
 }
@@ -170,6 +173,7 @@ fn parse(arguments: &[String]) -> Result<Options, String> {
             "--quick" => options.quick = true,
             "--write" => options.write = true,
             "--tls" => options.tls = true,
+            "--cluster" => options.cluster = true,
             "--install" => options.install = true,
             name if CLIENTS.iter().any(|client| client.name == name) => options.only.push(name.to_owned()),
             other => {
@@ -178,9 +182,12 @@ fn parse(arguments: &[String]) -> Result<Options, String> {
             }
         }
     }
-    if options.write && (options.quick || options.tls) {
+    if options.write && (options.quick || options.tls || options.cluster) {
+        return Err("the page shows whole runs of one server over plain HTTP: --write goes without --quick, --tls and --cluster".into());
+    }
+    if options.cluster && (options.tls || options.endpoint.is_some()) {
         return Err(
-            "the page shows whole runs over plain HTTP: --write goes without --quick and --tls".into()
+            "--cluster starts its own nodes, with plain HTTP: it goes without --tls and --endpoint".into()
         );
     }
     Ok(options)
@@ -204,17 +211,7 @@ fn run_clients(options: &Options) -> Result<bool, String> {
         wanted.for_each(|client| drop(places.start_of(&client.program, &client.source)));
         return Ok(true);
     }
-    let server = match (&options.endpoint, &options.binary) {
-        (Some(endpoint), _) => Server::running(endpoint, &folder)?,
-        (None, Some(path)) => {
-            let path = path.canonicalize().map_err(|error| format!("{}: {error}", path.display()))?;
-            Server::start(Command::new(path), &folder, options.tls)?
-        }
-        (None, None) => {
-            let programs = Programs::build(Profile::Dev).ok_or("the server does not build")?;
-            Server::start(Command::new(programs.path("stria")), &folder, options.tls)?
-        }
-    };
+    let server = start(options, &folder)?;
     let mut rows = Vec::new();
     for client in wanted {
         println!("== {}", client.name);
@@ -233,6 +230,21 @@ fn run_clients(options: &Options) -> Result<bool, String> {
     let stale = page::stale(&rows)?;
     stale.iter().for_each(|line| println!("{line}"));
     Ok(passed && stale.is_empty())
+}
+
+/// Starts the server that the options name, with its files below `folder`.
+fn start(options: &Options, folder: &Path) -> Result<Server, String> {
+    let program = match (&options.endpoint, &options.binary) {
+        (Some(endpoint), _) => return Server::running(endpoint, folder),
+        (None, Some(path)) => path.canonicalize().map_err(|error| format!("{}: {error}", path.display()))?,
+        (None, None) => {
+            Programs::build(Profile::Dev).ok_or("the server does not build")?.path("stria").into()
+        }
+    };
+    match options.cluster {
+        true => Server::start_cluster(&program, folder),
+        false => Server::start(Command::new(program), folder, options.tls),
+    }
 }
 
 fn run_one(client: &'static Client, places: &Places, server: &Server, quick: bool) -> Row {

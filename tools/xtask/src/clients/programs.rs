@@ -251,7 +251,7 @@ fn go_pin(name: &str) -> Option<(String, String)> {
 }
 
 /// Checks that a Debian package is installed, and installs it if that is possible.
-fn debian(package: &str, binary: &str) -> Result<(), &'static str> {
+pub fn debian(package: &str, binary: &str) -> Result<(), &'static str> {
     let is_there = || ["/usr/bin", "/usr/sbin"].iter().any(|folder| Path::new(folder).join(binary).exists());
     let is_root = || output(&mut command("id", &["-u"])).is_some_and(|id| id.trim() == "0");
     let mut install = command("apt-get", &["install", "-y", "-q", "--no-install-recommends", package]);

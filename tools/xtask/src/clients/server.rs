@@ -1,4 +1,4 @@
-//! The server that the clients are tested with.
+//! The server that the clients are tested with, or three nodes behind nginx.
 //!
 //! Invariant: it has an empty store, ports and credentials of its own; the tests pass only if it stops in time and
 //! has logged no error.
@@ -6,22 +6,20 @@
 use std::{
     net::TcpListener,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    thread::sleep,
-    time::{Duration, Instant},
+    process::Command,
 };
 
-use crate::run::{command, output, top};
+use super::{process::Process, programs::debian};
+use crate::run::top;
 
 const REGION: &str = "us-east-1";
-/// The server zero-fills its volumes at the first start.
-const START_SECONDS_MAX: u64 = 120;
-const STOP_SECONDS_MAX: u64 = 40;
+/// Words of the last line that a server prints at its start. It listens earlier, before it handles signals.
+const READY: &str = "ready after";
 
 /// A server with an empty store, its own ports and credentials; or one that runs already.
 pub struct Server {
-    /// The process; `None` when somebody else started it.
-    child: Option<Child>,
+    /// Its processes, in the order of their start; none when somebody else started it.
+    processes: Vec<Process>,
     /// Folder of the server's data, its log, and files that the clients need for a while.
     pub folder: PathBuf,
     endpoint: String,
@@ -38,65 +36,72 @@ impl Server {
         let read =
             |name| std::env::var(name).map_err(|_| format!("--endpoint needs {name} in the environment"));
         let credentials = [read("AWS_ACCESS_KEY_ID")?, read("AWS_SECRET_ACCESS_KEY")?];
-        Ok(Self { child: None, folder, endpoint: endpoint.into(), credentials, authority: None })
+        Ok(Self { processes: Vec::new(), folder, endpoint: endpoint.into(), credentials, authority: None })
     }
 
     /// Starts a server whose files lie below `folder`, and waits until it serves; an error is a message for
     /// the user.
     pub fn start(mut start: Command, folder: &Path, tls: bool) -> Result<Self, String> {
-        let folder = folder.join("run");
-        let _ = std::fs::remove_dir_all(&folder);
-        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let (listen, admin) = (free_port()?, free_port()?);
-        let secret = format!("clients-{:x}-{listen}", std::process::id());
-        let log = std::fs::File::create(folder.join("server.log")).map_err(|error| error.to_string())?;
-        let errors = log.try_clone().map_err(|error| error.to_string())?;
-        start.arg("serve").arg("--data").arg(folder.join("data"));
-        start.args([
-            "--listen",
-            &format!("127.0.0.1:{listen}"),
-            "--admin-listen",
-            &format!("127.0.0.1:{admin}"),
-        ]);
-        start.args(["--memory", "1G", "--region", REGION]);
-        start.args(["--kms-key", "clients", "--ssec-over-http", "true"]);
-        start.env("STRIA_ROOT_ACCESS_KEY", "clients").env("STRIA_ROOT_SECRET_KEY", &secret);
+        let [listen, admin] = free_ports()?;
+        let mut server = Self::empty(folder, listen, tls)?;
+        server.serve(&mut start, "data", [listen, admin]);
         let certificates = top().join("tools/e2e/fixtures/tls");
         if tls {
             start.arg("--tls-cert").arg(certificates.join("first.pem"));
             start.arg("--tls-key").arg(certificates.join("first.key"));
+            server.authority = Some(certificates.join("authority.pem"));
         }
-        let scheme = if tls { "https" } else { "http" };
-        let authority = tls.then(|| certificates.join("authority.pem"));
-        let child = start.stdin(Stdio::null()).stdout(log).stderr(errors).spawn();
-        let child = child.map_err(|error| format!("{}: {error}", start.get_program().display()))?;
-        let (endpoint, credentials) = (format!("{scheme}://127.0.0.1:{listen}"), ["clients".into(), secret]);
-        let mut server = Self { child: Some(child), folder, endpoint, credentials, authority };
-        server.wait_ready(listen)?;
+        let mut process = Process::spawn(&mut start, server.folder.join("server.log"))?;
+        process.wait_ready(READY, listen)?;
+        server.processes.push(process);
         Ok(server)
     }
 
-    fn wait_ready(&mut self, port: u16) -> Result<(), String> {
-        let deadline = Instant::now() + Duration::from_secs(START_SECONDS_MAX);
-        while Instant::now() < deadline {
-            if let Some(Ok(Some(status))) = self.child.as_mut().map(Child::try_wait) {
-                return Err(format!("the server ended at its start ({status}):\n{}", self.log()));
-            }
-            // The server listens before it handles signals, so this waits for the last line of what it prints
-            // at the start.
-            let is_told = self.log().contains("ready after");
-            if is_told && std::net::TcpStream::connect(("127.0.0.1", port)).is_ok() {
-                return Ok(());
-            }
-            sleep(Duration::from_millis(50));
+    /// As [`Server::start`], but three nodes of `program`, and nginx, which sends each request to the next of them.
+    pub fn start_cluster(program: &Path, folder: &Path) -> Result<Self, String> {
+        debian("nginx", "nginx").map_err(|why| format!("nginx: {why}"))?;
+        let [front, ports @ ..] = free_ports::<10>()?;
+        let (mut server, (nodes, _)) = (Self::empty(folder, front, false)?, ports.as_chunks::<3>());
+        let seeds: Vec<String> = nodes.iter().map(|[.., links]| format!("127.0.0.1:{links}")).collect();
+        for (([listen, admin, _], links), id) in nodes.iter().zip(&seeds).zip(1..) {
+            let mut start = Command::new(program);
+            server.serve(&mut start, &format!("node-{id}"), [*listen, *admin]);
+            start.args(["--node-id", &format!("{id}"), "--node-listen", links, "--seeds", &seeds.join(",")]);
+            start.args(["--cluster-secret", "the-secret-of-a-cluster-that-is-only-tried"]);
+            server.processes.push(Process::spawn(&mut start, server.folder.join(format!("node-{id}.log")))?);
         }
-        self.kill();
-        Err(format!("the server was not ready within {START_SECONDS_MAX} s:\n{}", self.log()))
+        for (process, [listen, ..]) in server.processes.iter_mut().zip(nodes) {
+            process.wait_ready(READY, *listen)?;
+        }
+        let mut nginx = nginx(&server.folder, front, nodes.iter().map(|[listen, ..]| *listen))?;
+        nginx.wait_ready("", front)?;
+        server.processes.push(nginx);
+        Ok(server)
+    }
+
+    /// Prepares an empty folder and credentials for a server that clients will reach at `port`.
+    fn empty(folder: &Path, port: u16, tls: bool) -> Result<Self, String> {
+        let folder = folder.join("run");
+        let _ = std::fs::remove_dir_all(&folder);
+        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        let endpoint = format!("{}://127.0.0.1:{port}", if tls { "https" } else { "http" });
+        let credentials = ["clients".into(), format!("clients-{:x}-{port}", std::process::id())];
+        Ok(Self { processes: Vec::new(), folder, endpoint, credentials, authority: None })
+    }
+
+    /// Adds what a server and a node have in common to their command line.
+    fn serve(&self, start: &mut Command, data: &str, ports: [u16; 2]) {
+        let [listen, admin] = ports.map(|port| format!("127.0.0.1:{port}"));
+        start.arg("serve").arg("--data").arg(self.folder.join(data));
+        start.args(["--listen", &listen, "--admin-listen", &admin, "--memory", "1G", "--region", REGION]);
+        start.args(["--kms-key", "clients", "--ssec-over-http", "true"]);
+        start.env("STRIA_ROOT_ACCESS_KEY", &self.credentials[0]);
+        start.env("STRIA_ROOT_SECRET_KEY", &self.credentials[1]);
     }
 
     /// What the server has printed.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.join("server.log")).unwrap_or_default()
+        self.processes.iter().map(Process::log).collect()
     }
 
     /// Sets what a client's program needs to reach the server.
@@ -127,50 +132,38 @@ impl Server {
         }
     }
 
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // An error says that it has ended.
-            let _ = child.kill();
-            let _ = child.wait();
+    /// Stops all processes, see [`Process::stop`], and removes their data.
+    pub fn stop(self) -> Result<(), String> {
+        if !self.processes.is_empty() {
+            self.processes.into_iter().rev().try_for_each(Process::stop)?;
+            let _ = std::fs::remove_dir_all(&self.folder);
         }
-    }
-
-    /// Stops the server with SIGTERM, as an operator does. It must end in time and have logged no error.
-    pub fn stop(mut self) -> Result<(), String> {
-        let Some(mut child) = self.child.take() else { return Ok(()) };
-        if let Ok(Some(status)) = child.try_wait() {
-            return Err(format!("it ended while clients ran ({status}):\n{}", self.log()));
-        }
-        let _ = output(&mut command("kill", &["-TERM", &child.id().to_string()]));
-        let deadline = Instant::now() + Duration::from_secs(STOP_SECONDS_MAX);
-        let status = loop {
-            match child.try_wait() {
-                Ok(Some(status)) => break status,
-                _ if Instant::now() >= deadline => {
-                    self.child = Some(child);
-                    self.kill();
-                    return Err(format!("it did not end within {STOP_SECONDS_MAX} s of SIGTERM"));
-                }
-                _ => sleep(Duration::from_millis(50)),
-            }
-        };
-        let log = self.log();
-        if !status.success() || log.lines().any(|line| line.contains(" ERROR ")) {
-            return Err(format!("it ended with {status} and logged:\n{log}"));
-        }
-        let _ = std::fs::remove_dir_all(&self.folder);
         Ok(())
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
-    }
+/// Starts nginx as docs/proxies.md configures it, on the port `front` and with a server on each of the ports `behind`.
+fn nginx(folder: &Path, front: u16, behind: impl Iterator<Item = u16>) -> Result<Process, String> {
+    let site = std::fs::read_to_string(top().join("docs/proxies/nginx.conf")).unwrap_or_default();
+    // A node that fails is not passed over: the clients have to see it.
+    let servers: String = behind.map(|port| format!("server 127.0.0.1:{port} max_fails=0;")).collect();
+    let site = site.replace("server 127.0.0.1:9000;", &servers);
+    let site = site.replace("listen 8000;", &format!("listen 127.0.0.1:{front}; proxy_next_upstream off;"));
+    let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let paths = kinds.map(|kind| format!("{kind}_temp_path {kind};")).concat();
+    let whole = format!(
+        "daemon off; master_process off; pid pid; error_log stderr; events {{}} http {{ access_log off; {paths} {site} }}"
+    );
+    std::fs::write(folder.join("nginx.conf"), whole).map_err(|error| error.to_string())?;
+    let mut start = Command::new("/usr/sbin/nginx");
+    Process::spawn(start.arg("-p").arg(folder).args(["-c", "nginx.conf"]), folder.join("nginx.log"))
 }
 
-/// A port on which nobody listens now.
-fn free_port() -> Result<u16, String> {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).and_then(|listener| listener.local_addr());
-    listener.map(|address| address.port()).map_err(|error| format!("no free port: {error}"))
+/// Different ports on which nobody listens now.
+fn free_ports<const COUNT: usize>() -> Result<[u16; COUNT], String> {
+    // All are held until the last one is found.
+    let held = [(); COUNT].map(|()| TcpListener::bind(("127.0.0.1", 0)));
+    let port = |listener: &TcpListener| listener.local_addr().ok().map(|address| address.port());
+    let ports: Vec<u16> = held.iter().flatten().filter_map(port).collect();
+    ports.try_into().map_err(|_| "no free port".to_owned())
 }
