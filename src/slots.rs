@@ -9,7 +9,7 @@ use std::{
     io,
     net::IpAddr,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{Arc, MutexGuard, OnceLock},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -17,7 +17,6 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
-    sync::{Semaphore, SemaphorePermit},
     task::AbortHandle,
     time::{Sleep, sleep},
 };
@@ -26,8 +25,9 @@ use crate::shares::client_of;
 
 /// Largest number of connections to one port that are served at once.
 const CONNECTIONS_MAX: usize = 64;
-/// Largest number of connections that have a [`Seat`] beside them: as many as a barrier has parties.
-const SEATS_MAX: usize = 1_000;
+/// Largest number of connections that have a [`Seat`] beside them. One account gets half of those that the others leave: alone, as many as a barrier
+/// has parties.
+const SEATS_MAX: usize = 2_000;
 /// A client that takes no byte of its answer for this long loses its connection.
 const WRITE_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -37,15 +37,44 @@ pub struct Slots(Vec<(IpAddr, AbortHandle, Seat)>);
 
 /// What lets a connection stay although newer ones come. Clones belong to the same connection.
 #[derive(Clone, Default)]
-pub struct Seat(Arc<OnceLock<SemaphorePermit<'static>>>);
+pub struct Seat(Arc<OnceLock<Taken>>);
 
 impl Seat {
-    /// Lets the connection stay for as long as it lasts, and count no more, unless too many do. For clients that have proved who they are, and wait for
-    /// something.
-    pub fn take(&self) {
-        static SEATS: Semaphore = Semaphore::const_new(SEATS_MAX);
+    /// Lets the connection stay for as long as it lasts, and count no more, unless too many of this account do. For clients that have proved who they are,
+    /// and wait for something.
+    pub fn take(&self, account: &str) {
         // A second seat of the connection is given back.
-        let _ = SEATS.try_acquire().map(|seat| self.0.set(seat));
+        let _ = Taken::new(account).map(|seat| self.0.set(seat));
+    }
+}
+
+/// The number of seats of each account that has any.
+#[expect(clippy::disallowed_types, reason = "no data core counts seats")]
+fn seats() -> MutexGuard<'static, BTreeMap<String, usize>> {
+    static SEATS: std::sync::Mutex<BTreeMap<String, usize>> = std::sync::Mutex::new(BTreeMap::new());
+    SEATS.lock().expect("nothing panics while it counts")
+}
+
+/// A seat of this account, which is given back when dropped.
+struct Taken(String);
+
+impl Taken {
+    /// Takes a seat; `None` when the account has as many as are free.
+    fn new(account: &str) -> Option<Self> {
+        let mut seats = seats();
+        let free = SEATS_MAX - seats.values().sum::<usize>();
+        (seats.get(account).copied().unwrap_or(0) < free).then(|| {
+            *seats.entry(account.to_owned()).or_default() += 1;
+            Self(account.to_owned())
+        })
+    }
+}
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        let mut seats = seats();
+        seats.entry(self.0.clone()).and_modify(|count| *count -= 1);
+        seats.retain(|_, count| *count > 0);
     }
 }
 
@@ -138,6 +167,15 @@ impl AsyncWrite for Patient {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_account_leaves_seats_to_others() {
+        let take_all = |account| std::iter::from_fn(|| Taken::new(account)).collect::<Vec<_>>();
+        let (first, second) = (take_all("first"), take_all("second"));
+        assert_eq!((first.len(), second.len()), (1_000, 500));
+        drop((first, second));
+        assert!(seats().is_empty());
+    }
 
     /// A former bug: when all clients had one connection each, that of the highest address was ended, though it was the newest.
     #[tokio::test]

@@ -77,7 +77,7 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
         );
     }
     if query.get("wait").is_some() {
-        seat.take();
+        seat.take(account);
     }
     // The operator may look after the locks of others.
     let account = query.get("account").filter(|_| is_operator).unwrap_or(account);
