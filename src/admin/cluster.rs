@@ -5,7 +5,9 @@
 
 use hyper::{Method, Request, StatusCode};
 use serde_json::{Value, json};
-use stria_base::date::parse_basic;
+use stria_base::{date::parse_basic, ids::pg_of};
+use stria_http::Query;
+use stria_meta::Snapshot;
 use stria_placement::{Change, Duty, NodeId};
 use stria_sigv4::{OneKey, Verified};
 
@@ -16,7 +18,7 @@ use crate::{cluster::status::Status, slots::Seat};
 pub const PATH: &str = "/cluster/";
 
 /// What is said to who asks for a page that is not there, and to who gives such an order.
-const PAGES: &str = "there are /cluster/status, /health, /leader, /nodes, /nodes/N, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage and /locks\n";
+const PAGES: &str = "there are /cluster/status, /health, /leader, /nodes, /nodes/N, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage and /locks\n";
 const ORDERS: &str = "there are POST /cluster/join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance and /rebalance/cancel, and DELETE /cluster/nodes/N\n";
 
 pub(super) type Answer = (StatusCode, &'static str, String);
@@ -55,6 +57,12 @@ pub async fn answer<B>(request: &Request<B>, cluster: Option<&Status>, from: Cli
         if signed.is_none() && !is_open(rest, is_near) {
             return unsigned();
         }
+        if rest == "placement" {
+            return placement(
+                &cluster.state(),
+                Query::new(request.uri().query().unwrap_or_default().as_bytes()),
+            );
+        }
         let unknown = || (StatusCode::NOT_FOUND, TEXT, PAGES.to_owned());
         return page(&cluster.to_json(), rest).unwrap_or_else(unknown);
     }
@@ -88,9 +96,43 @@ fn token(signed: &Verified, cluster: &Status, is_near: bool) -> Answer {
     of_json(StatusCode::OK, &cluster.token(signed_at_s))
 }
 
+/// Says to which PG a key belongs and which nodes store that, whether the key exists or not.
+fn placement(state: &Snapshot, query: Query<'_>) -> Answer {
+    let (Ok(Some(bucket)), Ok(Some(key))) = (query.get("bucket"), query.get("key")) else {
+        let text = "name an object: /cluster/placement?bucket=NAME&key=KEY, both percent-encoded\n";
+        return (StatusCode::BAD_REQUEST, TEXT, text.to_owned());
+    };
+    let Some(bucket) = state.buckets.get(&*String::from_utf8_lossy(&bucket)) else {
+        return (StatusCode::NOT_FOUND, TEXT, "there is no such bucket\n".to_owned());
+    };
+    let pg_count = state.cluster.pgs.len() as u16;
+    if pg_count < bucket.pgs {
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            TEXT,
+            "the cluster is being founded: ask again\n".to_owned(),
+        );
+    }
+    let pg = pg_of(bucket.bucket_id(), &key, bucket.pgs, pg_count);
+    let entry = &state.cluster.pgs[usize::from(pg.0)];
+    let page = json!({
+        "placement_group": pg.0,
+        "epoch": entry.epoch,
+        "primary": entry.primary,
+        "members": entry.members,
+        "learners": entry.learners,
+    });
+    of_json(StatusCode::OK, &page)
+}
+
+/// What the state says of each node.
+fn nodes_of(status: &Value) -> impl Iterator<Item = &Value> {
+    status["nodes"].as_array().into_iter().flatten()
+}
+
 /// The part of the state that a path names; `None` when there is no such part.
 fn page(status: &Value, path: &str) -> Option<Answer> {
-    let nodes = || status["nodes"].as_array().into_iter().flatten();
+    let nodes = || nodes_of(status);
     let leader = || nodes().find(|node| node["is_leader"] == true);
     let is_well = status["leader"].is_u64() && status["placement_groups_without_primary"] == 0;
     let or_not_now = |is_well| if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -137,8 +179,8 @@ fn pick(object: &Value, names: &[&str]) -> Value {
 
 /// Adds to a page these fields of each node.
 fn with_nodes(mut page: Value, status: &Value, names: &[&str]) -> Value {
-    let (nodes, names) = (status["nodes"].as_array().into_iter().flatten(), [&["node"], names].concat());
-    page["nodes"] = nodes.map(|node| pick(node, &names)).collect();
+    let names = [&["node"], names].concat();
+    page["nodes"] = nodes_of(status).map(|node| pick(node, &names)).collect();
     page
 }
 
@@ -148,8 +190,7 @@ fn replication(status: &Value) -> Value {
 }
 
 fn storage(status: &Value) -> Value {
-    let used =
-        status["nodes"].as_array().into_iter().flatten().filter_map(|node| node["used_bytes"].as_u64());
+    let used = nodes_of(status).filter_map(|node| node["used_bytes"].as_u64());
     let page = json!({ "used_bytes": used.sum::<u64>() });
     with_nodes(page, status, &["stores", "used_bytes", "is_full", "is_slow", "flush_ms"])
 }

@@ -32,7 +32,7 @@ const MAGIC: [u8; 8] = *b"stria/b1";
 const MESSAGE_BYTES: usize = 11;
 const DATAGRAM_BYTES: usize = MESSAGE_BYTES + 32;
 /// Time between two questions of a node that misses others.
-const ASK: Duration = Duration::from_secs(1);
+pub(super) const ASK: Duration = Duration::from_secs(1);
 /// How often a new node asks before it takes the others for new too, and how long it waits for answers each time.
 const FIRST_ASKS: (usize, Duration) = (3, Duration::from_millis(200));
 
@@ -130,14 +130,18 @@ pub(super) async fn find(listen: SocketAddr, secret: &Secret) -> io::Result<Vec<
     Ok(found.into_iter().collect())
 }
 
-/// Answers other nodes for ever, and asks for them while this one has no cluster or hears nobody.
+/// Whether this node has to look for others: it has no cluster, or hears nobody.
+pub(super) fn misses_others(me: &Me) -> bool {
+    !me.raft.lead().borrow().has_cluster() || me.links.heard().is_empty()
+}
+
+/// Answers other nodes for ever, and asks for them while this one misses them.
 pub(super) async fn run(beacon: Beacon, me: Rc<Me>) {
     let mut asks = interval(ASK);
     loop {
         tokio::select! {
             _ = asks.tick() => {
-                let has_cluster = me.raft.lead().borrow().has_cluster();
-                if !has_cluster || me.links.heard().is_empty() {
+                if misses_others(&me) {
                     beacon.ask().await;
                 }
             }

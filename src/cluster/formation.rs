@@ -3,7 +3,7 @@
 //! ```text
 //! a store had data it founds the cluster alone, the others are new nodes ────────────┐
 //! empty nodes      all seeds answer, none has a cluster ──► the lowest id founds it ─┤
-//!                  or all founders are heard by broadcast ──► node 1 founds it ──────┤
+//!                  or all founders are found by a search ───► node 1 founds it ──────┤
 //! a new node       the leader answers, and gives it the log ─────────────────────────┤
 //! a node returns   its log says that it has one ─────────────────────────────────────┤
 //!                                                            Greet ◄─────────────────┘
@@ -132,7 +132,7 @@ pub(super) struct Newcomer<'a> {
     pub id: NodeId,
     pub node: Node,
     pub seeds: &'a [String],
-    /// The nodes 1 to this number found the cluster, and find each other by broadcast; `None` when the seeds name those that found it.
+    /// The nodes 1 to this number found the cluster, and find each other by broadcast or DNS; `None` when the seeds name those that found it.
     pub founders: Option<u16>,
     pub pg_count: u16,
     /// Ids of the root keys of encryption.
@@ -259,7 +259,7 @@ fn members_to_found(new: &Newcomer<'_>, seen: &Seen, now: Instant) -> Option<BTr
     (!is_founded && ids.len() >= wanted && ids.first() == Some(&new.id)).then_some(ids)
 }
 
-/// Whether all seeds have answered, of which one leads to this node itself; or all founders, and whoever else is heard by broadcast: one of them
+/// Whether all seeds have answered, of which one leads to this node itself; or all founders, and whoever else was found: one of them
 /// may have the number of another.
 fn have_answered(new: &Newcomer<'_>, seen: &Seen) -> bool {
     let leads_here = |seed: &String| seen.leads_here.contains(seed);

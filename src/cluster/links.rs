@@ -45,7 +45,7 @@ pub(super) const BEAT: Duration = Duration::from_millis(500);
 pub(super) const SILENCE: Duration = Duration::from_secs(2);
 /// Pause before a link is opened again.
 const RECONNECT: Duration = Duration::from_millis(300);
-/// An address that was heard by broadcast is believed for so long.
+/// An address that was found by broadcast or DNS is believed for so long.
 const FOUND_LIFE: Duration = Duration::from_secs(5);
 /// The largest number of such addresses: anybody can repeat a broadcast from many.
 const FOUND_MAX: usize = 256;
@@ -125,7 +125,7 @@ pub(super) struct Seen {
     pub address: Option<SocketAddr>,
     /// The addresses at which a node has answered since the start.
     pub answered: BTreeSet<String>,
-    /// Where nodes may be that were heard by broadcast, and when.
+    /// Where nodes may be that were found by broadcast or DNS, and when.
     pub found: BTreeMap<String, Instant>,
     /// Where nodes want to be reached that have opened a link to this one.
     guests: BTreeMap<NodeId, String>,
@@ -315,6 +315,7 @@ impl Links {
         let (questions, mut queue) = mpsc::channel(QUEUE);
         let node = introduction.node;
         self.hear(introduction, address, questions.clone());
+        let own = link.get_ref().0.local_addr().ok().and_then(|here| listens_at(me.listen, here.ip()));
         let (mut reader, mut writer) = split(link);
         let waiting = RefCell::new(BTreeMap::new());
         let writing = async {
@@ -346,6 +347,10 @@ impl Links {
                     Ok(introduction)
                         if introduction.node == node && check_cluster(&introduction, me).is_ok() =>
                     {
+                        // The cluster may have been founded after the link was opened.
+                        if introduction.has_cluster && self.0.borrow().listens_at.is_none() {
+                            self.0.send_modify(|seen| seen.listens_at.clone_from(&own));
+                        }
                         self.hear(introduction, address, questions.clone())
                     }
                     _ => return,

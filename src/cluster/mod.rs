@@ -17,6 +17,7 @@ pub mod identity;
 mod leases;
 mod links;
 mod listener;
+mod names;
 mod partings;
 mod slowness;
 pub mod status;
@@ -63,7 +64,7 @@ use self::{
     welcome::Common,
 };
 use crate::{
-    config::{ClusterConfig, Secret},
+    config::{ClusterConfig, Search, Secret},
     datadir::{self, Credentials, DataDir, DataDirError},
     identities::Fixed,
     serve::ServeError,
@@ -330,9 +331,8 @@ impl Member {
         };
         let seeds = config.seeds.clone();
         let founders = if record.founds { 1 } else { config.founders.map_or(seeds.len(), usize::from) };
-        let broadcasts = config.founders.is_some();
         let links_thread =
-            run_links(me, listener, (seeds, founders), broadcasts).map_err(ServeError::Reactor)?;
+            run_links(me, listener, (seeds, founders), config.search.clone()).map_err(ServeError::Reactor)?;
         let (store_id, incarnation) = (record.store.clone(), record.incarnation);
         let duty = if config.is_witness { Duty::Witness } else { Duty::Active };
         let (zone, weight, lives) = (config.zone.clone(), config.weight, record.lives.clone());
@@ -394,12 +394,12 @@ fn warn_of_other_duty(raft: &RaftNode, config: &ClusterConfig) {
     );
 }
 
-/// Runs the links of this node on a thread of their own. When it `broadcasts`, it looks for others in the local network too.
+/// Runs the links of this node on a thread of their own. It looks for others too, as `search` says.
 fn run_links(
     me: impl FnOnce() -> Me + Send + 'static,
     listener: TcpListener,
     (seeds, founders): (Vec<String>, usize),
-    broadcasts: bool,
+    search: Option<Search>,
 ) -> io::Result<LinksThread> {
     listener.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -408,11 +408,13 @@ fn run_links(
         let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
         let me = Rc::new(me());
         spawn_local(listener::accept_all(listener, me.clone()));
-        if broadcasts {
-            match Beacon::new(me.listen, &me.secret) {
+        match search {
+            Some(Search::Broadcast) => match Beacon::new(me.listen, &me.secret) {
                 Ok(beacon) => drop(spawn_local(discovery::run(beacon, me.clone()))),
                 Err(error) => tracing::error!("other nodes cannot find this one by broadcast: {error}"),
-            }
+            },
+            Some(Search::Name(name)) => drop(spawn_local(names::run(name, me.clone()))),
+            None => {}
         }
         let supervisor = supervisor::run(me.clone(), founders);
         spawn_local(me.links.clone().keep_all(seeds, me));

@@ -21,11 +21,12 @@ use super::{
     frames::{self, HEAD_BYTES, Kind, Message},
     identity::{self, Identity},
     links::{self, Introduction},
+    names,
     token::{self, Refusal, SHOWN_BYTES, Token},
 };
 use crate::{
     admin::signed::now_unix_s,
-    config::{ClusterConfig, Secret},
+    config::{ClusterConfig, Search, Secret},
     datadir::{Credentials, DataDir, DataDirError, read_file},
     serve::ServeError,
 };
@@ -89,7 +90,7 @@ impl Common {
     }
 }
 
-/// Asks all seeds, and whoever is found by broadcast; `None` when none of them belongs to a cluster yet.
+/// Asks all seeds, and whoever is found by broadcast or DNS; `None` when none of them belongs to a cluster yet.
 ///
 /// # Errors
 /// When the system gives no event loop, or another program uses the port for broadcasts.
@@ -99,7 +100,10 @@ pub fn ask(config: &ClusterConfig) -> Result<Option<Common>, ServeError> {
         let identity = Identity::new(config.node, config.secret());
         let mut asking = JoinSet::new();
         let mut seeds = config.seeds.clone();
-        if config.founders.is_some() {
+        if let Some(Search::Name(name)) = &config.search {
+            // A name may get its addresses only when the nodes run.
+            seeds.extend(names::find(name, config.listen).await.unwrap_or_default());
+        } else if config.search == Some(Search::Broadcast) {
             let found = discovery::find(config.listen, config.secret()).await;
             let (option, address) = ("node-listen", config.listen);
             seeds.extend(found.map_err(|error| ServeError::Bind { option, address, error, holder: None })?);

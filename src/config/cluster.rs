@@ -18,8 +18,19 @@ pub const SECRET_FILE: &str = "cluster.secret";
 const NODES_MIN: usize = 3;
 /// What stands for the seeds when nodes are to find each other in their local network; `:N` follows.
 const BROADCAST: &str = "broadcast";
+/// The same when they find each other by a name; `:N:NAME` follows.
+const DNS: &str = "dns";
 /// Shortest secret of a cluster, bytes: whoever reaches the node port can try out secrets without end.
 const SECRET_BYTES_MIN: usize = 32;
+
+/// How nodes find each other whose addresses nobody lists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Search {
+    /// By broadcast in their local network.
+    Broadcast,
+    /// By this name in DNS, which has the addresses of all of them.
+    Name(String),
+}
 
 /// What a node has to know to be part of a cluster.
 #[derive(Clone, Debug)]
@@ -29,8 +40,10 @@ pub struct ClusterConfig {
     /// Where nodes of the cluster take links of others: `HOST:PORT` each. Without a token this node is one of them; none are needed once the node
     /// has served and its data directory has the secret.
     pub seeds: Vec<String>,
-    /// The nodes 1 to this number found the cluster, and all find each other by broadcast; `None` when seeds name them.
+    /// The nodes 1 to this number found the cluster, whose addresses are searched for; `None` when seeds name them.
     pub founders: Option<u16>,
+    /// How they are searched for; `None` when seeds name them.
+    pub search: Option<Search>,
     /// Address on which this node takes links of others.
     pub listen: SocketAddr,
     /// Whether the node stores nothing when it comes for the first time.
@@ -68,7 +81,7 @@ impl ClusterConfig {
 /// The first value that is missing or wrong.
 pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig>, ConfigError> {
     let token = token(read)?;
-    let founders = founders(read)?;
+    let (founders, search) = founders(read)?.unzip();
     let seeds = if founders.is_some() { Vec::new() } else { seeds(read, token.as_ref())? };
     let kept = PathBuf::from(read.text("data").expect("it has a default").0).join(SECRET_FILE);
     let number = read.text("node-id");
@@ -97,14 +110,13 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
     }
     let bootstraps = read.bool("bootstrap")?;
     if (bootstraps || founders.is_some()) && token.is_some() {
-        let why =
-            "a token leads into a cluster that is there: leave it out, or bootstrap and seeds by broadcast";
+        let why = "a token leads into a cluster that is there: leave it out, or bootstrap and seeds by broadcast or DNS";
         return Err(ConfigError::Cluster(why));
     }
     let node = NodeId(read.count("node-id")? as u16);
     // The others would not wait for a founder with another number, and found a cluster beside it.
     if bootstraps && founders.is_some_and(|founders| node.0 > founders) {
-        let why = "with seeds by broadcast the nodes 1 to N found the cluster: give the server with objects --node-id 1";
+        let why = "with seeds by broadcast or DNS the nodes 1 to N found the cluster: give the server with objects --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
     let (secret, secret_file) = secret(read, kept, token.as_ref())?;
@@ -112,7 +124,8 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         node,
         seeds,
         founders,
-        listen: listen(read, founders.is_some(), token.as_ref())?,
+        listen: listen(read, search.as_ref(), token.as_ref())?,
+        search,
         is_witness: read.bool("witness")?,
         zone: read.text("zone").map(|(zone, _)| zone).unwrap_or_default(),
         weight: read.count("weight")? as u16,
@@ -132,18 +145,22 @@ fn token(read: &Reader<'_>) -> Result<Option<Token>, ConfigError> {
     Token::parse(&text).map_or_else(wrong, |token| Ok(Some(token)))
 }
 
-/// The address of the node port. One that only this machine reaches is refused when the nodes of the token are on others; by broadcast, when
+/// The address of the node port. One that only this machine reaches is refused when the nodes of the token are on others; when they are searched for, when
 /// nobody asked for it.
-fn listen(read: &Reader<'_>, broadcasts: bool, token: Option<&Token>) -> Result<SocketAddr, ConfigError> {
+fn listen(
+    read: &Reader<'_>,
+    search: Option<&Search>,
+    token: Option<&Token>,
+) -> Result<SocketAddr, ConfigError> {
     const NAME: &str = "node-listen";
     let address = read.address(NAME)?;
     let given = read.text(NAME).expect("it has a default");
-    if broadcasts && address.is_ipv6() && !address.ip().is_unspecified() {
+    if search == Some(&Search::Broadcast) && address.is_ipv6() && !address.ip().is_unspecified() {
         return Reader::wrong(NAME, given, "IPv6 has no broadcasts: give an address of IPv4".to_owned());
     }
     let is_here = |node: &String| node.parse().is_ok_and(|node: SocketAddr| node.ip().is_loopback());
     let is_apart = token.is_some_and(|token| !token.nodes.iter().any(is_here));
-    if address.ip().is_loopback() && (is_apart || broadcasts && given.1 == DEFAULT) {
+    if address.ip().is_loopback() && (is_apart || search.is_some() && given.1 == DEFAULT) {
         let wanted =
             "the other nodes do not reach this machine there: give 0.0.0.0:7000, or an address of its own";
         return Reader::wrong(NAME, given, wanted.to_owned());
@@ -159,18 +176,27 @@ fn given_seeds(read: &Reader<'_>) -> (Vec<String>, String) {
     (texts.filter(|text| !text.is_empty()).collect(), source)
 }
 
-/// How many nodes found the cluster, when they find each other by broadcast.
-fn founders(read: &Reader<'_>) -> Result<Option<u16>, ConfigError> {
+/// How many nodes found the cluster and how they find each other; `None` when the seeds are their addresses.
+fn founders(read: &Reader<'_>) -> Result<Option<(u16, Search)>, ConfigError> {
     let (seeds, source) = given_seeds(read);
-    if !seeds.iter().any(|seed| seed.split(':').next() == Some(BROADCAST)) {
-        return Ok(None);
-    }
-    let number = |seed: &String| seed.split_once(':')?.1.parse().ok();
-    match &seeds[..] {
-        [only] if number(only).is_some_and(|number| usize::from(number) >= NODES_MIN) => Ok(number(only)),
-        _ => {
+    let search = |seed: &String| match seed.split(':').collect::<Vec<_>>()[..] {
+        [BROADCAST, number] => Some(number.parse().ok().zip(Some(Search::Broadcast))),
+        [DNS, number, name] if !name.is_empty() => {
+            Some(number.parse().ok().zip(Some(Search::Name(name.into()))))
+        }
+        // A machine may be called like this.
+        [DNS, port] if port.parse::<u16>().is_ok() && seeds.len() > 1 => None,
+        [BROADCAST | DNS, ..] => Some(None),
+        _ => None,
+    };
+    match seeds.iter().find_map(search) {
+        None => Ok(None),
+        Some(Some((number, search))) if seeds.len() == 1 && usize::from(number) >= NODES_MIN => {
+            Ok(Some((number, search)))
+        }
+        Some(_) => {
             let wanted = format!(
-                "give {BROADCAST}:{NODES_MIN} and nothing else when the nodes 1 to {NODES_MIN} are to found the cluster, or a greater number"
+                "give {BROADCAST}:{NODES_MIN} or {DNS}:{NODES_MIN}:NAME and nothing else when the nodes 1 to {NODES_MIN} are to found the cluster, or a greater number"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
@@ -195,7 +221,7 @@ fn seeds(read: &Reader<'_>, token: Option<&Token>) -> Result<Vec<String>, Config
     }
     if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(NODES_MIN) {
         let wanted = format!(
-            "give {NODES_MIN} or more different nodes, this one too: fewer could not go on when one of them dies"
+            "give {NODES_MIN} or more different nodes, this one too: fewer could not go on when one of them dies; for one name with the addresses of all, give {DNS}:{NODES_MIN}:NAME"
         );
         return Reader::wrong(NAME, (seeds.join(","), source), wanted);
     }

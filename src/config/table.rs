@@ -359,7 +359,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "HOST:PORT,...",
             Kind::Texts,
             "",
-            "Where all nodes of the cluster take links of others, this one too; broadcast:N when the nodes 1 to N found it and find each other in the local network; without seeds the server is on its own",
+            "Where all nodes of the cluster take links of others, this one too; broadcast:N when the nodes 1 to N found it and find each other in the local network, dns:N:NAME when that name has their addresses; without seeds the server is on its own",
         )
     },
     row(

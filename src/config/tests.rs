@@ -186,6 +186,8 @@ fn a_cluster_is_refused_what_would_weaken_it() {
         (&["--node-id", "2", "--seeds", "a:1,b:1,a:1"], &[secret], "3 or more"),
         (&["--node-id", "2", "--seeds", "a,b,c"], &[secret], "host:port"),
         (&["--node-id", "2", "--seeds", "broadcast"], &[secret], "broadcast:3"),
+        (&["--node-id", "2", "--seeds", "dns:all"], &[secret], "dns:3:NAME"),
+        (&["--node-id", "2", "--seeds", "all:7000"], &[secret], "dns:3:NAME"),
         (&["--node-id", "2", "--seeds", "broadcast:2"], &[secret], "broadcast:3"),
         (&["--node-id", "2", "--seeds", "broadcast:3,a:1"], &[secret], "broadcast:3"),
         (&["--node-id", "2", "--seeds", "broadcast:3"], &[secret], "give 0.0.0.0:7000"),

@@ -67,6 +67,13 @@ fn state_of(id: usize, asked: &Server) -> (bool, u64) {
     (node["is_up"] == true, node["primary_of"].as_u64().expect("a number"))
 }
 
+/// The primary of a key of the bucket `made-0`, as `asked` sees it.
+fn primary_of(key: u32, asked: &Server) -> u64 {
+    let place = |query: &str| ask(asked, "GET", &format!("/cluster/placement?{query}"));
+    assert_eq!((place("bucket=made-0").0, place("bucket=none&key=k").0), (400, 404));
+    place(&format!("bucket=made-0&key={key}")).1["primary"].as_u64().expect("a number")
+}
+
 /// Runs `stria cluster` beside the server of a data directory. Returns what it says.
 pub fn cluster(of: &Server, words: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
@@ -89,6 +96,7 @@ fn any_two_nodes_go_on_without_the_third() {
     put("/made-0/small", "some bytes").send_to(two.ports.s3).expect(200);
     put("/made-0/large", large.as_str()).send_to(two.ports.s3).expect(200);
     assert!(matches!(state_of(2, &one), (true, 10..)));
+    let of_two = (0..100).find(|key| primary_of(*key, &one) == 2).expect("each node answers for some keys");
     two.signal("KILL");
     drop(two);
     for node in [&one, &three] {
@@ -101,6 +109,7 @@ fn any_two_nodes_go_on_without_the_third() {
     put("/without-two", "").send_to(three.ports.s3).expect(200);
     head("/without-two").send_to(one.ports.s3).expect(200);
     wait_for("other primaries", || (state_of(2, &one) == (false, 0)).then_some(()));
+    assert_ne!(primary_of(of_two, &one), 2);
     let said = cluster(&one, &["status"]);
     assert!(said.contains("2 of 3 nodes are up") && said.contains("DOWN"), "{said}");
 
@@ -320,37 +329,4 @@ fn a_store_does_not_change_between_a_cluster_and_its_own() {
         .expect("written");
     assert!(refused_with(&data, &[]).contains("--seeds"));
     assert!(refused_with(&data, &flags).contains("--node-id 2"));
-}
-
-/// The nodes lie on addresses of their own that only this machine has, as in a network of their own, and share the number of a port.
-#[test]
-fn nodes_find_each_other_by_broadcast() {
-    let (nodes, port) = (Nodes::new(), Ports::free().s3);
-    let start = |id: usize| {
-        let flags = [
-            format!("--node-id={id}"),
-            format!("--node-listen=127.0.0.{id}:{port}"),
-            "--seeds=broadcast:3".to_owned(),
-            format!("--cluster-secret={SECRET}"),
-            "--pg-count=64".to_owned(),
-        ];
-        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags)
-    };
-    // The fourth node is none of those that found the cluster, and waits for them.
-    let [one, two, three, four] = thread::scope(|scope| {
-        let start = &start;
-        let starting = [4, 3, 2, 1].map(|id| scope.spawn(move || start(id)));
-        let mut started = starting.map(|started| started.join().expect("a node"));
-        started.reverse();
-        started
-    });
-    put("/heard", "").send_to(one.ports.s3).expect(200);
-    put("/heard/all", "by all").send_to(four.ports.s3).expect(200);
-    assert_eq!(get("/heard/all").send_to(two.ports.s3).expect(200).text(), "by all");
-    drop(four);
-    three.stop();
-    let three = start(3);
-    wait_for("its return", || state_of(3, &one).0.then_some(()));
-    assert_eq!(get("/heard/all").send_to(three.ports.s3).expect(200).text(), "by all");
 }

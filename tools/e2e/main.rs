@@ -21,6 +21,7 @@ mod cluster_edges;
 mod conditionals;
 mod copy;
 mod deletion;
+mod discovery;
 mod edges;
 mod encryption;
 mod errors;

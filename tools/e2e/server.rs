@@ -180,6 +180,15 @@ impl Server {
         Self::run(ports, data, terminal.stdin(Stdio::null()).stdout(Stdio::null()))
     }
 
+    /// Starts a server through a command that becomes the server after it has prepared its process.
+    pub fn start_through(through: &[&str], data: &Path, flags: &[&str]) -> Self {
+        let (ports, mut whole) = (Ports::free(), Command::new(through[0]));
+        let server = command(ports, data);
+        whole.args(&through[1..]).arg(server.get_program()).args(server.get_args()).args(flags);
+        whole.envs(server.get_envs().map(|(name, value)| (name, value.expect("set, not removed"))));
+        Self::run(ports, data, whole.stdout(Stdio::null()).stderr(Stdio::null()))
+    }
+
     fn start_so(ports: Ports, data: &Path, flags: &[&str]) -> Self {
         Self::start_as(ports, data, flags, [Stdio::null(), Stdio::null()])
     }
