@@ -45,6 +45,7 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   cluster --cost [--before PATH]
                       processor time and wait for a PUT of 1 KiB, in a cluster and alone; with --before, of a server
                       alone against that earlier program
+  cluster --far       wait for a PUT of 1 KiB with up to 10 ms between the nodes: one round trip more than alone (needs root)
   restart             fill a log with 1 GiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs

@@ -35,6 +35,8 @@ pub struct Options {
     pub rebalance_rate: Option<String>,
     /// Whether `cluster` tells what requests cost instead.
     pub tells_cost: bool,
+    /// Whether `cluster` tells how long writes wait when its nodes are far from each other.
+    pub is_far: bool,
     /// How long `churn` and `container` put load on the server.
     pub seconds: u64,
     /// Requests a second that `churn` sends.
@@ -74,6 +76,7 @@ impl Options {
             grows: words.iter().any(|word| word == "--grow"),
             rebalance_rate: None,
             tells_cost: words.iter().any(|word| word == "--cost"),
+            is_far: words.iter().any(|word| word == "--far"),
             seconds: 1800,
             rate: 100,
             seed,
@@ -83,7 +86,8 @@ impl Options {
             is_gate: words.iter().any(|word| word == "--gates"),
             is_behind_nginx: words.iter().any(|word| word == "--nginx"),
         };
-        const FLAGS: [&str; 7] = ["--quick", "--gates", "--nginx", "--slow", "--small", "--grow", "--cost"];
+        const FLAGS: [&str; 8] =
+            ["--quick", "--gates", "--nginx", "--slow", "--small", "--grow", "--cost", "--far"];
         let is_pair = |word: &&String| !FLAGS.contains(&word.as_str());
         let words: Vec<String> = words.iter().filter(is_pair).cloned().collect();
         for pair in words.chunks(2) {

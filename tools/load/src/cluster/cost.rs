@@ -11,6 +11,7 @@ use std::{
 };
 
 use super::{
+    distance,
     nodes::{Nodes, Place},
     trial::{Report, form},
 };
@@ -23,28 +24,29 @@ use crate::{
     worker::BUCKET,
 };
 
-const BODY: [u8; 1024] = [b'x'; 1024];
+pub const BODY: [u8; 1024] = [b'x'; 1024];
 /// Number of keys that each connection writes, one after the other.
 const KEYS: u64 = 100;
 /// With how many connections at once a cluster is tried, and how often with each.
 const CONNECTIONS: [usize; 3] = [1, 16, 64];
-const ROUNDS: usize = 5;
+pub const ROUNDS: usize = 5;
 /// The same for two programs that are compared.
 const COMPARED_CONNECTIONS: usize = 16;
 const COMPARED_ROUNDS: usize = 30;
 /// How long requests are sent in each round.
-const ROUND: Duration = Duration::from_secs(1);
+pub const ROUND: Duration = Duration::from_secs(1);
 
 /// What one round of requests took.
-struct Round {
+pub struct Round {
     /// Processor time of each server that was watched, for each request, nanoseconds.
-    cpu_ns: Vec<u64>,
+    pub cpu_ns: Vec<u64>,
     /// The median wait, nanoseconds.
-    wait_ns: u64,
-    per_s: u64,
+    pub wait_ns: u64,
+    /// Requests a second.
+    pub per_s: u64,
 }
 
-/// The command `cluster --cost [--before PATH]`. Returns true.
+/// The commands `cluster --cost [--before PATH]` and `cluster --far`. Returns true.
 ///
 /// # Errors
 /// When a server does not start, or refuses a request.
@@ -53,6 +55,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     std::fs::create_dir_all(&home)?;
     match &options.before {
         Some(before) => compare([before, before, &options.binary], &home, &mut report)?,
+        None if options.is_far => distance::tell(options, &home, &mut report)?,
         None => in_cluster(options, &home, &mut report)?,
     }
     std::fs::write(home.with_extension("txt"), report.text())?;
@@ -63,10 +66,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
 /// Writes through the one node that is the primary of all placement groups, in turn with a server on its own.
 fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let places = (1..=3).map(Place::on_loopback).collect::<io::Result<_>>()?;
-    let mut nodes = Nodes::new(options, home, places).with_cores(1);
-    form(&mut nodes, report)?;
-    (2..=3).try_for_each(|node| nodes.order("drain", node))?;
-    nodes.wait_for_backups(2)?;
+    let mut nodes = form_with_one_primary(Nodes::new(options, home, places), report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
     let servers: Vec<&Server> = nodes.servers().collect();
     for connections in CONNECTIONS {
@@ -88,6 +88,15 @@ fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result
         ));
     }
     nodes.stop()
+}
+
+/// Forms a cluster of three nodes with one data core each, of which the first is the primary of all placement groups.
+pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<Nodes> {
+    let mut nodes = nodes.with_cores(1);
+    form(&mut nodes, report)?;
+    (2..=3).try_for_each(|node| nodes.order("drain", node))?;
+    nodes.wait_for_backups(2)?;
+    Ok(nodes)
 }
 
 /// Sends the same requests to servers on their own, in turn. The first two programs are the same one: they show how much rounds differ anyway.
@@ -117,7 +126,7 @@ fn compare(programs: [&Path; 3], home: &Path, report: &mut Report) -> io::Result
 }
 
 /// Starts a server on its own, and makes the bucket.
-fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAddr)> {
+pub fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAddr)> {
     let setup = Setup { flags: ["--memory", "1G"].map(str::to_owned).to_vec(), ..Setup::new(program, data)? };
     let (server, _) = setup.start(1, &data.with_extension("log"))?;
     let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
@@ -125,12 +134,13 @@ fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAddr)> 
     Ok((server, setup.listen))
 }
 
-fn median(rounds: &[Round], of: &dyn Fn(&Round) -> u64) -> u64 {
+/// The median of one figure of all rounds.
+pub fn median<R>(rounds: &[R], of: &dyn Fn(&R) -> u64) -> u64 {
     percentile(&mut rounds.iter().map(of).collect::<Vec<_>>(), 500).unwrap_or(0)
 }
 
 /// Sends requests for a while, through each connection one after the other.
-fn round(method: &str, at: SocketAddr, connections: usize, watched: &[&Server]) -> io::Result<Round> {
+pub fn round(method: &str, at: SocketAddr, connections: usize, watched: &[&Server]) -> io::Result<Round> {
     let body: &[u8] = if method == "PUT" { &BODY } else { b"" };
     let before: Vec<u64> = watched.iter().map(|server| server.cpu_ns()).collect();
     let begun = Instant::now();

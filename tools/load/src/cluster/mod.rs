@@ -6,11 +6,13 @@
 
 mod clients;
 mod cost;
+mod distance;
 mod growth;
 mod linearizable;
 mod network;
 mod nodes;
 mod outages;
+mod relay;
 mod slow;
 mod trial;
 mod verdict;
@@ -33,7 +35,7 @@ use crate::{options::Options, random::Random};
 /// Time between two outages, milliseconds.
 const CALM_MS: std::ops::Range<u64> = 2_000..6_000;
 
-/// The command `cluster [--nodes N] [--kills N | --cuts N | --slow | --grow | --cost]`. Returns whether nothing was found to be wrong.
+/// The command `cluster [--nodes N] [--kills N | --cuts N | --slow | --grow | --cost | --far]`. Returns whether nothing was found to be wrong.
 ///
 /// # Errors
 /// When the cluster does not form.
@@ -41,7 +43,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     if options.has_slow_member {
         return slow::run(options);
     }
-    if options.tells_cost {
+    if options.tells_cost || options.is_far {
         return cost::run(options);
     }
     if options.grows {
@@ -52,12 +54,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let count = options.nodes.max(3);
     let network = match options.cuts {
         0 => None,
-        _ => match Network::new(count) {
-            Ok(network) => Some(network),
-            Err(why) => {
-                println!("cluster: SKIPPED, this machine makes no network namespaces ({why})");
-                return Ok(true);
-            }
+        _ => match Network::unless_refused(count) {
+            None => return Ok(true),
+            network => network,
         },
     };
     let places = match &network {

@@ -1,4 +1,4 @@
-//! A network of namespaces, one for each node, whose packets can be dropped.
+//! A network of namespaces, one for each node, whose packets can be dropped or delayed.
 //!
 //! ```text
 //! clients ── bridge ──┬── node 1   10.77.0.1
@@ -19,7 +19,10 @@ use std::{
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::nodes::Place;
+use super::{nodes::Place, relay::Relay};
+
+/// The address of the clients.
+pub const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
 /// Packets from the first node to the second one, both by their numbers from 0.
 pub type Way = (usize, usize);
@@ -36,11 +39,15 @@ fn address(nth: usize) -> Ipv4Addr {
 
 impl Network {
     /// Makes the namespaces, and takes this thread into that of the clients. Threads and processes that it starts from then on are
-    /// there too.
-    ///
-    /// # Errors
-    /// When this machine makes no namespaces, or this user may not.
-    pub fn new(nodes: u8) -> io::Result<Self> {
+    /// there too. When this machine makes no namespaces, or this user may not, it says that the test is skipped.
+    #[must_use]
+    pub fn unless_refused(nodes: u8) -> Option<Self> {
+        let skip =
+            |why: &io::Error| println!("cluster: SKIPPED, this machine makes no network namespaces ({why})");
+        Self::new(nodes).inspect_err(skip).ok()
+    }
+
+    fn new(nodes: u8) -> io::Result<Self> {
         // Whoever finds one can tell by the number of the process whether it is in use.
         let names = (0..=nodes).map(|nth| format!("stria-load-{}-{nth}", std::process::id())).collect();
         // Made first, so that a failure in between leaves nothing behind.
@@ -51,7 +58,8 @@ impl Network {
         let clients = File::open(format!("/run/netns/{}", network.names[0]))?;
         move_into_link_name_space(clients.as_fd(), Some(LinkNameSpaceType::Network))?;
         run("ip", "link add name bridge type bridge")?;
-        run("ip", "address add 10.77.0.254/24 dev bridge")?;
+        run("ip", &format!("address add {CLIENTS}/24 dev bridge"))?;
+        run("ip", "link set lo up")?;
         run("ip", "link set bridge up")?;
         for (nth, name) in network.names[1..].iter().enumerate() {
             run("ip", &format!("link add node{nth} type veth peer name bridge netns {name}"))?;
@@ -73,6 +81,22 @@ impl Network {
             Place { listen: port(9000), admin: port(8080), links: port(7000), through }
         };
         self.names[1..].iter().enumerate().map(place).collect()
+    }
+
+    /// Leads all links that nodes open from now on through a relay. Clients reach the nodes without it.
+    ///
+    /// # Errors
+    /// When the rules are refused.
+    pub fn lead_through(&self, relay: &Relay) -> io::Result<()> {
+        let mut rules =
+            "add table ip far ; add chain ip far output { type nat hook output priority 0 ; }".to_owned();
+        for Place { links, .. } in self.places() {
+            let (ip, port, instead) = (links.ip(), links.port(), relay.open(CLIENTS, links)?);
+            rules += &format!(" ; add rule ip far output ip daddr {ip} tcp dport {port} dnat to {instead}");
+        }
+        self.names[1..]
+            .iter()
+            .try_for_each(|name| run("nsenter", &format!("--net=/run/netns/{name} nft {rules}")))
     }
 
     /// Drops all packets that go these ways from now on, and no others.

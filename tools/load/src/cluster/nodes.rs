@@ -17,6 +17,7 @@ use crate::{
     limits::BUDGET,
     options::Options,
     server::{Server, Setup, free_ports},
+    worker::BUCKET,
 };
 
 const SECRET: &str = "the-secret-of-a-cluster-that-is-only-tried";
@@ -278,12 +279,22 @@ impl Nodes {
     /// Which node leads Raft, as the first node that answers knows it.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
+        self.node_named("/cluster/status", "leader")
+    }
+
+    /// Which node is the primary of a key of [`BUCKET`], as the first node that answers knows it.
+    #[must_use]
+    pub fn primary_of(&self, key: &str) -> Option<usize> {
+        self.node_named(&format!("/cluster/placement?bucket={BUCKET}&key={key}"), "primary")
+    }
+
+    /// The node that a field of a page of the admin port names.
+    fn node_named(&self, page: &str, field: &str) -> Option<usize> {
         let alive = self.nodes.iter().filter(|node| node.server.is_some());
-        let status =
-            |node: &Node| Client::of_admin(node.setup.admin).request("GET", "/cluster/status", b"").ok();
-        alive.filter_map(status).find_map(|answer| {
+        let ask = |node: &Node| Client::of_admin(node.setup.admin).request("GET", page, b"").ok();
+        alive.filter_map(ask).find_map(|answer| {
             let text = String::from_utf8_lossy(&answer.body).into_owned();
-            let digits = text.split_once("\"leader\":")?.1.split([',', '}']).next()?;
+            let digits = text.split_once(&format!("\"{field}\":"))?.1.split([',', '}']).next()?;
             digits.parse::<usize>().ok()?.checked_sub(1)
         })
     }

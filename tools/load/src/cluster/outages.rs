@@ -3,9 +3,7 @@
 //! Invariant: after an outage all nodes serve again and every packet passes. The thread that drives the nodes.
 
 use std::{
-    io,
-    net::SocketAddr,
-    thread,
+    io, thread,
     time::{Duration, Instant},
 };
 
@@ -60,7 +58,7 @@ pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
     dead.iter().try_for_each(|(_, nth)| nodes.kill(*nth))?;
     let (begun, mut kills) = (Instant::now(), count as u64);
     let reads = match dead[..] {
-        [(after_ms, _)] => watch_reads(nodes.living()[0], Duration::from_millis(after_ms)),
+        [(after_ms, nth)] => watch_reads(nodes, nth, Duration::from_millis(after_ms)),
         _ => String::new(),
     };
     for (after_ms, nth) in &dead {
@@ -80,9 +78,12 @@ pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
     Ok(Outage { what: dead.iter().map(told).collect::<Vec<_>>().join(", ") + &reads, count: kills })
 }
 
-/// Reads keys again and again while a node is dead, each for itself. Says how many of them never waited for a takeover, and how long they waited at most.
-fn watch_reads(at: SocketAddr, time: Duration) -> String {
-    let begun = Instant::now();
+/// Reads keys again and again while the node `dead` is dead, each for itself, and only those whose primary is another node. Says how many of them never waited
+/// for a takeover, and how long they waited at most.
+fn watch_reads(nodes: &Nodes, dead: usize, time: Duration) -> String {
+    let (begun, at) = (Instant::now(), nodes.living()[0]);
+    let of_others = |key: &usize| nodes.primary_of(&format!("k{key}")) != Some(dead);
+    let keys: Vec<usize> = (0..WATCHED_KEYS).filter(of_others).collect();
     let longest_wait = |key: usize| {
         let (mut client, mut longest) = (Client::new(at).within(TAKEOVER_MIN), Duration::ZERO);
         while begun.elapsed() + TAKEOVER_MIN < time {
@@ -95,19 +96,16 @@ fn watch_reads(at: SocketAddr, time: Duration) -> String {
         Some(longest)
     };
     let served: Vec<Duration> = thread::scope(|scope| {
-        let threads: Vec<_> = (0..WATCHED_KEYS).map(|key| scope.spawn(move || longest_wait(key))).collect();
+        let threads: Vec<_> = keys.iter().map(|key| scope.spawn(move || longest_wait(*key))).collect();
         threads.into_iter().filter_map(|thread| thread.join().expect("no panic")).collect()
     });
-    match served.iter().max().filter(|longest| !longest.is_zero()) {
-        Some(longest) => {
-            format!(
-                "; {} of {WATCHED_KEYS} keys read throughout, within {} ms",
-                served.len(),
-                longest.as_millis()
-            )
+    match served.iter().max().map(Duration::as_millis) {
+        _ if keys.is_empty() => "; it was the primary of all watched keys".to_owned(),
+        _ if time <= TAKEOVER_MIN => String::new(),
+        longest => {
+            let (served, keys, ms) = (served.len(), keys.len(), longest.unwrap_or(0));
+            format!("; {served} of {keys} keys of other primaries read throughout, within {ms} ms")
         }
-        None if served.is_empty() => "; no key read throughout".to_owned(),
-        None => String::new(),
     }
 }
 

@@ -1,0 +1,93 @@
+//! How long a small write waits when the nodes are far from each other, beside a server on its own and a round trip of the same distance.
+//!
+//! Invariant: passes only when at the largest distance a write waits one round trip longer than alone, not none and not two. One thread drives.
+
+use std::{
+    io::{self, Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
+    path::Path,
+    thread,
+    time::Instant,
+};
+
+use super::{
+    cost::{BODY, ROUND, ROUNDS, form_with_one_primary, median, round, start_alone},
+    network::{CLIENTS, Network},
+    nodes::Nodes,
+    relay::Relay,
+    trial::Report,
+};
+use crate::{faults::demand, options::Options, percentile::percentile, server::Server};
+
+/// The delays that are tried, in each direction, microseconds.
+const ONE_WAY_US: [u64; 4] = [0, 500, 2_000, 10_000];
+/// With how many connections at once the largest distance is tried too.
+const MANY_CONNECTIONS: usize = 256;
+
+/// Writes through the primary of all placement groups, one request after the other, at each distance.
+///
+/// # Errors
+/// When a server refuses a request, or a write does not take one round trip.
+pub fn tell(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
+    let (Some(network), relay) = (Network::unless_refused(3), Relay::default()) else { return Ok(()) };
+    network.lead_through(&relay)?;
+    let mut nodes = form_with_one_primary(Nodes::new(options, home, network.places()), report)?;
+    let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
+    let echo = relay.open(CLIENTS, start_echo()?)?;
+    let mut round_trips = 0.0;
+    for one_way_us in ONE_WAY_US {
+        relay.delay(one_way_us);
+        let mut waits_ns = Vec::new();
+        for _ in 0..ROUNDS {
+            let put = |at| round("PUT", at, 1, &[]).map(|round| round.wait_ns);
+            waits_ns.push([put(nodes.endpoints()[0])?, put(at)?, round_trip_ns(echo)?]);
+        }
+        let [three, one, trip] = [0, 1, 2].map(|nth| median(&waits_ns, &|waits| waits[nth]) as f64 / 1e3);
+        round_trips = (three - one) / trip;
+        report.say(&format!(
+            "{one_way_us:>6} us each way: p50 {three:.0} us, alone {one:.0}, a round trip {trip:.0}; {round_trips:.2} round trips more, {:.0} us beyond one",
+            three - one - trip
+        ));
+    }
+    tell_of_batches(&nodes, report)?;
+    alone.stop()?;
+    nodes.stop()?;
+    demand(round_trips.round() == 1.0, || format!("a write takes {round_trips:.2} round trips"))
+}
+
+/// Tells what a write costs a backup when many come at once: at a distance they gather, so that few wake-ups and flushes are left in that figure.
+fn tell_of_batches(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
+    let backups: Vec<&Server> = nodes.servers().skip(1).collect();
+    let rounds = (0..ROUNDS).map(|_| round("PUT", nodes.endpoints()[0], MANY_CONNECTIONS, &backups));
+    let rounds: Vec<_> = rounds.collect::<io::Result<_>>()?;
+    let us = median(&rounds, &|round| (round.cpu_ns[0] + round.cpu_ns[1]) / 2) as f64 / 1e3;
+    let per_s = median(&rounds, &|round| round.per_s);
+    report.say(&format!("{MANY_CONNECTIONS} connections at that distance: processor time of a backup {us:.1} us; {per_s} a second"));
+    Ok(())
+}
+
+/// Sends back what comes, for one connection after the other, as long as the process lasts.
+fn start_echo() -> io::Result<SocketAddr> {
+    let listener = TcpListener::bind((CLIENTS, 0))?;
+    let address = listener.local_addr()?;
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let _ = stream.set_nodelay(true).and_then(|()| io::copy(&mut &stream, &mut &stream));
+        }
+    });
+    Ok(address)
+}
+
+/// The median time until a body has come back from an echo, nanoseconds.
+fn round_trip_ns(echo: SocketAddr) -> io::Result<u64> {
+    let (mut stream, mut body, mut waits) = (TcpStream::connect(echo)?, BODY, Vec::new());
+    stream.set_nodelay(true)?;
+    let begun = Instant::now();
+    while begun.elapsed() < ROUND {
+        let sent = Instant::now();
+        stream.write_all(&body)?;
+        stream.read_exact(&mut body)?;
+        waits.push(sent.elapsed().as_nanos() as u64);
+    }
+    Ok(percentile(&mut waits, 500).unwrap_or(0))
+}

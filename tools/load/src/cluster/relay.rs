@@ -1,0 +1,75 @@
+//! Distance between nodes: a relay that passes bytes of TCP connections on late.
+//!
+//! Invariant: bytes keep their order, and the delay does not limit how many are under way. Four threads for each connection; listeners last
+//! as long as the process.
+
+use std::{
+    io::{self, Read, Write},
+    net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+        mpsc,
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Bytes that are read at once.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// Ports that lead to other addresses, all with the same delay.
+#[derive(Clone, Default)]
+pub struct Relay {
+    one_way_us: Arc<AtomicU64>,
+}
+
+impl Relay {
+    /// Delays all bytes that come from now on by so many microseconds, in each direction.
+    pub fn delay(&self, one_way_us: u64) {
+        self.one_way_us.store(one_way_us, Ordering::Relaxed);
+    }
+
+    /// Opens a port of `ip` whose connections lead to `to`, and returns its address.
+    ///
+    /// # Errors
+    /// When no port is free.
+    pub fn open(&self, ip: Ipv4Addr, to: SocketAddr) -> io::Result<SocketAddr> {
+        let (listener, relay) = (TcpListener::bind((ip, 0))?, self.clone());
+        let address = listener.local_addr()?;
+        thread::spawn(move || {
+            for near in listener.incoming().flatten() {
+                // After an error the connection is closed, and whoever opened it tries again.
+                let _ = TcpStream::connect(to).and_then(|far| relay.join(near, far));
+            }
+        });
+        Ok(address)
+    }
+
+    fn join(&self, near: TcpStream, far: TcpStream) -> io::Result<()> {
+        self.pass(near.try_clone()?, far.try_clone()?)?;
+        self.pass(far, near)
+    }
+
+    fn pass(&self, mut from: TcpStream, mut to: TcpStream) -> io::Result<()> {
+        to.set_nodelay(true)?;
+        let ((sent, under_way), one_way_us) = (mpsc::channel(), self.one_way_us.clone());
+        thread::spawn(move || {
+            let mut piece = vec![0; PIECE_BYTES];
+            while let Ok(bytes @ 1..) = from.read(&mut piece) {
+                let due = Instant::now() + Duration::from_micros(one_way_us.load(Ordering::Relaxed));
+                if sent.send((due, piece[..bytes].to_vec())).is_err() {
+                    return;
+                }
+            }
+        });
+        thread::spawn(move || {
+            let _ = under_way.into_iter().try_for_each(|(due, piece): (Instant, Vec<u8>)| {
+                thread::sleep(due.saturating_duration_since(Instant::now()));
+                to.write_all(&piece)
+            });
+            let _ = to.shutdown(Shutdown::Both);
+        });
+        Ok(())
+    }
+}
