@@ -6,6 +6,7 @@ use stria_base::PgId;
 use stria_engine::EngineError;
 use stria_env::{Env, sync::join_all};
 use stria_pg::BodyFan;
+use stria_placement::{Change, Duty, NodeId};
 use stria_store::StoreError;
 
 use crate::{
@@ -48,6 +49,33 @@ fn what_one_node_was_told_all_nodes_know() {
             }
         }
         assert!(nodes.become_whole(10).await, "all members have all rows");
+    });
+}
+
+/// Only the first two nodes have the objects. The first is replaced by a fourth, and the second dies as soon as the map says so: the two that are left are a
+/// majority.
+#[test]
+fn a_new_member_counts_only_with_what_its_predecessor_had() {
+    on_three(nodes(1, 2, Shape::Three), async |nodes| {
+        nodes.kill(3, false);
+        for key in 0..KEYS {
+            put(&nodes.routers(1)[0], key, key + 1, 100).await.expect("two nodes are up");
+        }
+        nodes.cut_links(3, true, true);
+        nodes.start(3).await;
+        nodes.start(4).await;
+        nodes.change(&Change::Assign(NodeId(1), Duty::Leaving));
+        let until_ns = nodes.world.now_ns() + 60 * SECOND_NS;
+        while (0..PGS).all(|pg| nodes.members(PgId(pg)).contains(&1)) {
+            assert!(nodes.world.now_ns() < until_ns, "the first node is replaced{}", nodes.describe());
+            nodes.world.sleep_until(nodes.world.now_ns() + 100_000).await;
+        }
+        nodes.kill(2, false);
+        nodes.cut_links(3, false, true);
+        nodes.world.sleep_until(nodes.world.now_ns() + 20 * SECOND_NS).await;
+        for key in 0..KEYS {
+            assert_eq!(get(&nodes.routers(4)[0], key).await.expect("one node is dead"), key + 1, "key {key}");
+        }
     });
 }
 
