@@ -64,7 +64,7 @@ use self::{
     welcome::Common,
 };
 use crate::{
-    config::{ClusterConfig, Search, Secret},
+    config::{ClusterConfig, Discovery, Secret},
     datadir::{self, Credentials, DataDir, DataDirError},
     identities::Fixed,
     serve::ServeError,
@@ -126,7 +126,7 @@ pub fn begin(directory: &DataDir, config: Option<&ClusterConfig>) -> Result<Opti
         }
     };
     // Only a node that has served knows the others from the map.
-    let is_told = config.is_none_or(|config| !config.seeds.is_empty() || config.founders.is_some());
+    let is_told = config.is_none_or(|config| !config.seeds.is_empty() || config.search.is_some());
     if !is_told && (record.founds || directory.store()?.is_none()) {
         return Err(JoinError::NoAddresses.into());
     }
@@ -330,9 +330,10 @@ impl Member {
             }
         };
         let seeds = config.seeds.clone();
-        let founders = if record.founds { 1 } else { config.founders.map_or(seeds.len(), usize::from) };
+        let (searched, discovery) = config.search.clone().map(|search| (search.founders, search.by)).unzip();
+        let founders = if record.founds { 1 } else { searched.map_or(seeds.len(), usize::from) };
         let links_thread =
-            run_links(me, listener, (seeds, founders), config.search.clone()).map_err(ServeError::Reactor)?;
+            run_links(me, listener, (seeds, founders), discovery).map_err(ServeError::Reactor)?;
         let (store_id, incarnation) = (record.store.clone(), record.incarnation);
         let duty = if config.is_witness { Duty::Witness } else { Duty::Active };
         let (zone, weight, lives) = (config.zone.clone(), config.weight, record.lives.clone());
@@ -348,7 +349,7 @@ impl Member {
             ..Node::default()
         };
         let founds = record.founds;
-        let (id, seeds, founders) = (record.node, &config.seeds[..], config.founders);
+        let (id, seeds, founders) = (record.node, &config.seeds[..], searched);
         let new = Newcomer { id, node, seeds, founders, pg_count, keys: &keys, founds };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime = runtime.map_err(ServeError::Reactor)?;
@@ -394,12 +395,12 @@ fn warn_of_other_duty(raft: &RaftNode, config: &ClusterConfig) {
     );
 }
 
-/// Runs the links of this node on a thread of their own. It looks for others too, as `search` says.
+/// Runs the links of this node on a thread of their own. It looks for others too, where `by` says.
 fn run_links(
     me: impl FnOnce() -> Me + Send + 'static,
     listener: TcpListener,
     (seeds, founders): (Vec<String>, usize),
-    search: Option<Search>,
+    by: Option<Discovery>,
 ) -> io::Result<LinksThread> {
     listener.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -408,12 +409,12 @@ fn run_links(
         let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
         let me = Rc::new(me());
         spawn_local(listener::accept_all(listener, me.clone()));
-        match search {
-            Some(Search::Broadcast) => match Beacon::new(me.listen, &me.secret) {
+        match by {
+            Some(Discovery::Broadcast) => match Beacon::new(me.listen, &me.secret) {
                 Ok(beacon) => drop(spawn_local(discovery::run(beacon, me.clone()))),
                 Err(error) => tracing::error!("other nodes cannot find this one by broadcast: {error}"),
             },
-            Some(Search::Name(name)) => drop(spawn_local(names::run(name, me.clone()))),
+            Some(Discovery::Name(name)) => drop(spawn_local(names::run(name, me.clone()))),
             None => {}
         }
         let supervisor = supervisor::run(me.clone(), founders);

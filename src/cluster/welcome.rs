@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     admin::signed::now_unix_s,
-    config::{ClusterConfig, Search, Secret},
+    config::{ClusterConfig, Discovery, Secret},
     datadir::{Credentials, DataDir, DataDirError, read_file},
     serve::ServeError,
 };
@@ -100,13 +100,22 @@ pub fn ask(config: &ClusterConfig) -> Result<Option<Common>, ServeError> {
         let identity = Identity::new(config.node, config.secret());
         let mut asking = JoinSet::new();
         let mut seeds = config.seeds.clone();
-        if let Some(Search::Name(name)) = &config.search {
+        match config.search.as_ref().map(|search| &search.by) {
             // A name may get its addresses only when the nodes run.
-            seeds.extend(names::find(name, config.listen).await.unwrap_or_default());
-        } else if config.search == Some(Search::Broadcast) {
-            let found = discovery::find(config.listen, config.secret()).await;
-            let (option, address) = ("node-listen", config.listen);
-            seeds.extend(found.map_err(|error| ServeError::Bind { option, address, error, holder: None })?);
+            Some(Discovery::Name(name)) => {
+                seeds.extend(names::find(name, config.listen).await.unwrap_or_default())
+            }
+            Some(Discovery::Broadcast) => {
+                let found = discovery::find(config.listen, config.secret()).await;
+                let (option, address) = ("node-listen", config.listen);
+                seeds.extend(found.map_err(|error| ServeError::Bind {
+                    option,
+                    address,
+                    error,
+                    holder: None,
+                })?);
+            }
+            None => {}
         }
         for seed in seeds {
             let identity = identity.clone();

@@ -24,11 +24,20 @@ const DNS: &str = "dns";
 const SECRET_BYTES_MIN: usize = 32;
 
 /// How nodes find each other whose addresses nobody lists.
+#[derive(Clone, Debug)]
+pub struct Search {
+    /// The nodes 1 to this number found the cluster.
+    pub founders: u16,
+    /// Where their addresses come from.
+    pub by: Discovery,
+}
+
+/// Where the addresses of a [`Search`] come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Search {
-    /// By broadcast in their local network.
+pub enum Discovery {
+    /// Broadcasts in the local network.
     Broadcast,
-    /// By this name in DNS, which has the addresses of all of them.
+    /// This name in DNS, which has the addresses of all nodes.
     Name(String),
 }
 
@@ -40,9 +49,7 @@ pub struct ClusterConfig {
     /// Where nodes of the cluster take links of others: `HOST:PORT` each. Without a token this node is one of them; none are needed once the node
     /// has served and its data directory has the secret.
     pub seeds: Vec<String>,
-    /// The nodes 1 to this number found the cluster, whose addresses are searched for; `None` when seeds name them.
-    pub founders: Option<u16>,
-    /// How they are searched for; `None` when seeds name them.
+    /// How the other nodes are searched for; `None` when seeds name them.
     pub search: Option<Search>,
     /// Address on which this node takes links of others.
     pub listen: SocketAddr,
@@ -81,11 +88,11 @@ impl ClusterConfig {
 /// The first value that is missing or wrong.
 pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig>, ConfigError> {
     let token = token(read)?;
-    let (founders, search) = founders(read)?.unzip();
-    let seeds = if founders.is_some() { Vec::new() } else { seeds(read, token.as_ref())? };
+    let search = search(read)?;
+    let seeds = if search.is_some() { Vec::new() } else { seeds(read, token.as_ref())? };
     let kept = PathBuf::from(read.text("data").expect("it has a default").0).join(SECRET_FILE);
     let number = read.text("node-id");
-    if seeds.is_empty() && founders.is_none() && token.is_none() && !(number.is_some() && kept.exists()) {
+    if seeds.is_empty() && search.is_none() && token.is_none() && !(number.is_some() && kept.exists()) {
         let is_given = |name| read.text(name).is_some_and(|(text, _)| !text.is_empty());
         let is_meant = number.is_some() && (is_given("cluster-secret") || is_given("cluster-secret-file"));
         // Other software sets variables of the name NODE_ID too.
@@ -109,13 +116,13 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         return Err(ConfigError::Cluster(why));
     }
     let bootstraps = read.bool("bootstrap")?;
-    if (bootstraps || founders.is_some()) && token.is_some() {
+    if (bootstraps || search.is_some()) && token.is_some() {
         let why = "a token leads into a cluster that is there: leave it out, or bootstrap and seeds by broadcast or DNS";
         return Err(ConfigError::Cluster(why));
     }
     let node = NodeId(read.count("node-id")? as u16);
     // The others would not wait for a founder with another number, and found a cluster beside it.
-    if bootstraps && founders.is_some_and(|founders| node.0 > founders) {
+    if bootstraps && search.as_ref().is_some_and(|search| node.0 > search.founders) {
         let why = "with seeds by broadcast or DNS the nodes 1 to N found the cluster: give the server with objects --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
@@ -123,7 +130,6 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
     Ok(Some(ClusterConfig {
         node,
         seeds,
-        founders,
         listen: listen(read, search.as_ref(), token.as_ref())?,
         search,
         is_witness: read.bool("witness")?,
@@ -155,7 +161,8 @@ fn listen(
     const NAME: &str = "node-listen";
     let address = read.address(NAME)?;
     let given = read.text(NAME).expect("it has a default");
-    if search == Some(&Search::Broadcast) && address.is_ipv6() && !address.ip().is_unspecified() {
+    let broadcasts = search.is_some_and(|search| search.by == Discovery::Broadcast);
+    if broadcasts && address.is_ipv6() && !address.ip().is_unspecified() {
         return Reader::wrong(NAME, given, "IPv6 has no broadcasts: give an address of IPv4".to_owned());
     }
     let is_here = |node: &String| node.parse().is_ok_and(|node: SocketAddr| node.ip().is_loopback());
@@ -176,31 +183,36 @@ fn given_seeds(read: &Reader<'_>) -> (Vec<String>, String) {
     (texts.filter(|text| !text.is_empty()).collect(), source)
 }
 
-/// How many nodes found the cluster and how they find each other; `None` when the seeds are their addresses.
-fn founders(read: &Reader<'_>) -> Result<Option<(u16, Search)>, ConfigError> {
+/// The search that the seeds ask for; `None` when they are addresses.
+fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
     let (seeds, source) = given_seeds(read);
-    let search = |seed: &String| match seed.split(':').collect::<Vec<_>>()[..] {
-        [BROADCAST, number] => Some(number.parse().ok().zip(Some(Search::Broadcast))),
-        [DNS, number, name] if !name.is_empty() => {
-            Some(number.parse().ok().zip(Some(Search::Name(name.into()))))
-        }
-        // A machine may be called like this.
-        [DNS, port] if port.parse::<u16>().is_ok() && seeds.len() > 1 => None,
-        [BROADCAST | DNS, ..] => Some(None),
-        _ => None,
+    let is_search = |seed: &String| match seed.split_once(':').unwrap_or((seed, "")) {
+        // In a list of addresses a machine may be called like this.
+        (DNS, rest) => seeds.len() == 1 || rest.parse::<u16>().is_err(),
+        (first, _) => first == BROADCAST,
     };
-    match seeds.iter().find_map(search) {
-        None => Ok(None),
-        Some(Some((number, search))) if seeds.len() == 1 && usize::from(number) >= NODES_MIN => {
-            Ok(Some((number, search)))
-        }
-        Some(_) => {
+    if !seeds.iter().any(is_search) {
+        return Ok(None);
+    }
+    match parse_search(&seeds[0]) {
+        Some(search) if seeds.len() == 1 && usize::from(search.founders) >= NODES_MIN => Ok(Some(search)),
+        _ => {
             let wanted = format!(
                 "give {BROADCAST}:{NODES_MIN} or {DNS}:{NODES_MIN}:NAME and nothing else when the nodes 1 to {NODES_MIN} are to found the cluster, or a greater number"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
     }
+}
+
+/// Reads `broadcast:N` or `dns:N:NAME`.
+fn parse_search(seed: &str) -> Option<Search> {
+    let (founders, by) = match seed.split(':').collect::<Vec<_>>()[..] {
+        [BROADCAST, founders] => (founders, Discovery::Broadcast),
+        [DNS, founders, name] if !name.is_empty() => (founders, Discovery::Name(name.into())),
+        _ => return None,
+    };
+    Some(Search { founders: founders.parse().ok()?, by })
 }
 
 /// The seeds of the options, and those of a token.

@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
 use stria_iam::Network;
 
-pub use cluster::{ClusterConfig, SECRET_FILE, Search};
+pub use cluster::{ClusterConfig, Discovery, SECRET_FILE, Search};
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
 pub use observe::{AuditLog, ObserveConfig};
