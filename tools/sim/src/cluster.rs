@@ -153,6 +153,10 @@ impl Nodes {
     pub async fn start(self: &Rc<Self>, node: u16) {
         let nth = usize::from(node) - 1;
         self.hearing(node).await;
+        if self.starts[nth].get() > 0 && !self.has(node) {
+            // It was removed while it waited for the metadata, which refuses it now.
+            return;
+        }
         self.heard_ns[nth].set(self.world.now_ns());
         self.starts[nth].set(self.starts[nth].get() + 1);
         let (incarnation, network) = (self.starts[nth].get(), self.network.clone());
