@@ -1,6 +1,6 @@
 //! What a small write costs in a cluster, beside a server on its own; and what requests cost such a server, beside an earlier program.
 //!
-//! Invariant: only processor time and waits are told, and nothing is demanded of them. Each server has one data core. One thread drives.
+//! Invariant: only processor time and waits are told, and nothing is demanded of them here; `distance` has a demand of its own. Each server has one data core. One thread drives.
 
 use std::{
     io,
@@ -49,7 +49,7 @@ pub struct Round {
 /// The commands `cluster --cost [--before PATH]` and `cluster --far`. Returns true.
 ///
 /// # Errors
-/// When a server does not start, or refuses a request.
+/// When a server does not start or refuses a request, and those of [`distance::tell`].
 pub fn run(options: &Options) -> io::Result<bool> {
     let (home, mut report) = (options.data.join(format!("cluster-cost-{}", options.seed)), Report::default());
     std::fs::create_dir_all(&home)?;
