@@ -19,6 +19,7 @@ use stria_placement::{Change, ClusterMap, Duty, Node as Entry, NodeId, Pace, aft
 use stria_store::{ScrubConfig, StoreConfig};
 
 use crate::{
+    cluster_watch::Watch,
     node::{self, Machine, Node},
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
@@ -33,12 +34,15 @@ const NEWS_NS_MAX: u64 = 50_000_000;
 const RECONNECT_NS_MAX: u64 = 1_000_000_000;
 /// Longest time until members know that the last records count, nanoseconds.
 const COUNTED_NS_MAX: u64 = 250_000_000;
-/// Longest time until a change of the map is decided, nanoseconds.
+/// Longest time until a change of the map is decided, nanoseconds; the second one while the metadata is slow.
 const DECISION_NS_MAX: u64 = 20_000_000;
+const SLOW_DECISION_NS_MAX: u64 = 1_000_000_000;
 /// Pause before a core tells the map again how far it has come, nanoseconds.
 const REPORT_NS: u64 = 100_000_000;
 /// Period of scrubbing at nodes that hardly do any, nanoseconds: a day.
 const SCRUB_NS: u64 = 86_400_000_000_000;
+/// Shortest pause between two checks of the protocol's invariants, nanoseconds.
+const WATCH_NS: u64 = 200_000;
 /// How much moves at once.
 const PACE: Pace = Pace { primaries: 2, copies: 2 };
 
@@ -80,6 +84,9 @@ pub struct Nodes {
     pub record_bytes_max: Cell<usize>,
     /// Whether nodes that start from now on read all that they store again and again.
     pub scrubs: Cell<bool>,
+    /// Longest time until a change of the map is decided, nanoseconds.
+    decision_ns_max: Cell<u64>,
+    watch: Watch,
 }
 
 /// Where a node takes links.
@@ -111,6 +118,8 @@ impl Nodes {
             config,
             record_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             scrubs: Cell::new(true),
+            decision_ns_max: Cell::new(DECISION_NS_MAX),
+            watch: Watch::new(machines.len(), config.pg_count),
             world,
             up: machines.iter().map(|_| RefCell::default()).collect(),
             starts: machines.iter().map(|_| Cell::new(0)).collect(),
@@ -122,7 +131,30 @@ impl Nodes {
             map: RefCell::new(Arc::new(map)),
         });
         nodes.world.spawn(nodes.clone().supervise());
+        let (watched, due_ns) = (Rc::downgrade(&nodes), Cell::new(0));
+        nodes.world.watch(move || {
+            if let Some(nodes) = watched.upgrade().filter(|nodes| nodes.world.now_ns() >= due_ns.get()) {
+                due_ns.set(nodes.world.now_ns() + WATCH_NS);
+                nodes.check();
+            }
+        });
         nodes
+    }
+
+    /// Checks the invariants of the protocol.
+    fn check(&self) {
+        let looked = self.watch.look(&self.map.borrow(), &self.up);
+        looked.unwrap_or_else(|broken| panic!("{broken}{}", self.describe()));
+    }
+
+    /// Waits until some node enters another phase of the protocol in a placement group. Returns the node.
+    pub async fn turn(&self, pg: PgId) -> u16 {
+        self.watch.turn(pg).await
+    }
+
+    /// Lets the metadata take long for each decision from now on, as while it elects a leader, or no more.
+    pub fn slow_metadata(&self, is_slow: bool) {
+        self.decision_ns_max.set(if is_slow { SLOW_DECISION_NS_MAX } else { DECISION_NS_MAX });
     }
 
     /// Number of nodes.
@@ -210,6 +242,8 @@ impl Nodes {
     /// Ends the process of a node, or cuts its power.
     pub fn kill(self: &Rc<Self>, node: u16, is_power_cut: bool) {
         let nth = usize::from(node) - 1;
+        // What it has on stable media now is remembered while it is down.
+        self.check();
         drop(self.up[nth].borrow_mut().take());
         self.world.kill(node);
         self.network.leave(address(node));
@@ -282,7 +316,7 @@ impl Nodes {
     /// Proposes entries of placement groups. Until that is decided, the map may change in other ways.
     async fn propose(self: &Rc<Self>, entries: Vec<(u16, stria_placement::Entry)>) {
         if !entries.is_empty() {
-            let late_ns = self.world.rng(|rng| rng.below(DECISION_NS_MAX));
+            let late_ns = self.world.rng(|rng| rng.below(self.decision_ns_max.get()));
             self.world.sleep_until(self.world.now_ns() + late_ns).await;
             self.change(&Change::SetEntries(entries));
         }
@@ -391,10 +425,10 @@ impl Nodes {
         up.iter().flat_map(|up| &up.routers).any(|router| router.leads(pg))
     }
 
-    /// Whether nodes learn that are to store placement groups.
+    /// Whether nodes learn that are to store a placement group.
     #[must_use]
-    pub fn moves(&self) -> bool {
-        self.map.borrow().pgs.iter().any(|entry| !entry.learners.is_empty())
+    pub fn moves(&self, pg: PgId) -> bool {
+        self.map.borrow().entry(pg).is_some_and(|entry| !entry.learners.is_empty())
     }
 
     /// Whether all placement groups are where they should be, have a primary that takes calls, and all members have all its rows.

@@ -9,11 +9,11 @@ use std::{
 };
 
 use stria_base::PgId;
-use stria_env::sync::{Notify, join_all, race};
+use stria_env::sync::{Either, Notify, join_all, race};
 
 use crate::{
-    cluster::{Nodes, Touch},
-    cluster_clients::{Clients, KEYS, PGS, pg_of},
+    cluster::{Nodes, Touch, address},
+    cluster_clients::{Clients, KEYS, PGS, delete, get, pg_of, put},
     oplog,
     world::World,
 };
@@ -21,6 +21,8 @@ use crate::{
 const SECOND_NS: u64 = 1_000_000_000;
 /// Longest wait for the moment at which a blow is to strike, nanoseconds.
 const MOMENT_NS_MAX: u64 = 8 * SECOND_NS;
+/// The largest number of blows in a flurry.
+const FLURRY_BLOWS: u64 = 5;
 /// How long clients look closely after something has changed, nanoseconds.
 const CLOSE_NS: u64 = SECOND_NS / 5;
 
@@ -182,9 +184,41 @@ impl Blows {
         is_over.set(true);
     }
 
+    /// Strikes the primary of a placement group, and then nodes at the very moments at which one of them enters another phase there. Meanwhile the metadata
+    /// may be slow, and two nodes may not reach each other.
+    pub(crate) async fn flurry(self: &Rc<Self>) {
+        let learnt = (0..PGS).map(PgId).find(|pg| self.nodes.moves(*pg));
+        let (pg, is_over) = (learnt.unwrap_or_else(|| self.any_pg()), Rc::new(Cell::new(false)));
+        self.world().spawn(self.clone().look(pg, is_over.clone()));
+        self.nodes.slow_metadata(self.world().rng(|rng| rng.chance(1, 3)));
+        let ends = [address(self.nodes.any()), address(self.nodes.any())];
+        let ways = [(ends[0], ends[1]), (ends[1], ends[0])].into_iter().filter(|(from, to)| from != to);
+        ways.clone().for_each(|(from, to)| self.nodes.network.cut(from, to));
+        let strike = async |nth: u64| {
+            let mut turned = self.nodes.primary(pg);
+            let turns = self.world().rng(|rng| rng.below(3 * nth + 1)) + u64::from(learnt.is_some());
+            for _ in 0..turns {
+                let Either::First(node) = race(self.nodes.turn(pg), self.sleep(MOMENT_NS_MAX)).await else {
+                    return;
+                };
+                turned = node;
+            }
+            let nodes = [turned, self.nodes.primary(pg), self.nodes.any()];
+            let (node, blow) = self.world().rng(|rng| (*rng.pick(&nodes), *rng.pick(&BLOWS)));
+            if self.world().rng(|rng| rng.chance(1, 3)) {
+                self.relief.notify_all();
+            }
+            self.strike(node, blow, self.duration()).await;
+        };
+        join_all((0..FLURRY_BLOWS).map(strike)).await;
+        ways.for_each(|(from, to)| self.nodes.network.mend(from, to));
+        self.nodes.slow_metadata(false);
+        is_over.set(true);
+    }
+
     /// While nodes come and go, waits until a placement group gets other members, and returns it.
     async fn moving_pg(&self) -> Option<PgId> {
-        if !self.nodes.moves() || self.world().rng(|rng| rng.chance(1, 4)) {
+        if !(0..PGS).any(|pg| self.nodes.moves(PgId(pg))) || self.world().rng(|rng| rng.chance(1, 4)) {
             return None;
         }
         let members = || (0..PGS).map(|pg| self.nodes.members(PgId(pg)));
@@ -295,6 +329,38 @@ impl Blows {
             }
         };
         both(self.strike(node, blow, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
+    }
+
+    /// Writes objects to a whole cluster until a drive is full, and lets a node fall out: all objects can be read and deleted without it.
+    ///
+    /// # Panics
+    /// When one cannot.
+    pub(crate) async fn fill_up(&self) {
+        assert!(self.nodes.become_whole(WHOLE_SECONDS).await, "no copy is complete{}", self.nodes.describe());
+        // Keys of one placement group that clients do not use, and of which no versions are kept.
+        let (first, bytes) = self.world().rng(|rng| (rng.below(3), rng.between(20_000, 200_000)));
+        let key = |number: u64| first + number * KEYS;
+        let mut count = 0;
+        while put(&self.nodes.routers(self.nodes.any())[0], key(count + 1), count + 1, bytes).await.is_ok() {
+            count += 1;
+        }
+        let (node, blow) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&SILENCES)));
+        let empty = async {
+            self.sleep(SERVICE_NS_MAX).await;
+            let router = self.nodes.routers(if node == 1 { 2 } else { 1 }).remove(0);
+            for number in 1..=count {
+                let found = get(&router, key(number)).await;
+                let deleted = delete(&router, key(number)).await;
+                let is_well = found.as_ref().is_ok_and(|found| *found == number) && deleted.is_ok();
+                assert!(
+                    is_well,
+                    "object {number} on a full drive: {found:?}, {deleted:?}{}",
+                    self.nodes.describe()
+                );
+            }
+            self.relief.notify_all();
+        };
+        both(self.strike(node, blow, WHOLE_SECONDS * SECOND_NS), empty).await;
     }
 
     /// Cuts the power of all nodes at once, and starts them again one after the other. Often one of them has a power supply of its own, and is out of

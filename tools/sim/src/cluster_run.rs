@@ -26,6 +26,9 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// Number of nodes at first, and of machines: another node may join.
 const NODES: u16 = 3;
 const MACHINES: u16 = 4;
+/// Number of segments of a drive, and of a small one.
+const SEGMENTS: u64 = 200;
+const SEGMENTS_FEW: u64 = 20;
 /// Number of clients.
 const CLIENTS: u64 = 12;
 /// Number of operations asked for, for each blow.
@@ -44,12 +47,14 @@ pub(crate) enum Shape {
     Alone,
 }
 
-/// Nodes on machines of their own, with `cores` cores and as many drives each, in some clusters up to three. None is up.
+/// As [`nodes_of`], with large drives.
+#[cfg(test)]
 pub(crate) fn nodes(seed: u64, cores: u16, shape: Shape) -> Rc<Nodes> {
-    nodes_of(seed, cores, shape, [200; MACHINES as usize])
+    nodes_of(seed, cores, shape, [SEGMENTS; MACHINES as usize])
 }
 
-/// As [`nodes`], whose drives have this many segments of 2 MiB on each machine.
+/// Nodes on machines of their own, with `cores` cores and as many drives each, in some clusters up to three. The drives of each machine have
+/// `segments` of 2 MiB. No node is up.
 pub(crate) fn nodes_of(seed: u64, cores: u16, shape: Shape, segments: [u64; MACHINES as usize]) -> Rc<Nodes> {
     let world = World::new(seed);
     let is_mixed = world.rng(|rng| rng.chance(1, 4));
@@ -91,7 +96,8 @@ pub(crate) fn nodes_of(seed: u64, cores: u16, shape: Shape, segments: [u64; MACH
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
     let plan = Plan::of(seed);
-    let nodes = nodes(seed, plan.cores, plan.shape);
+    let segments = std::array::from_fn(|nth| if plan.small == Some(nth) { SEGMENTS_FEW } else { SEGMENTS });
+    let nodes = nodes_of(seed, plan.cores, plan.shape, segments);
     nodes.scrubs.set(plan.scrubs);
     let world = nodes.world.clone();
     let blows = ops.div_ceil(OPS_PER_BLOW);
@@ -130,13 +136,15 @@ struct Plan {
     scrubs: bool,
     /// Longest pause of a client between two calls, nanoseconds.
     pause_ns_max: u64,
+    /// The machine whose drives are small, counted from 0: they are filled before the first blow.
+    small: Option<usize>,
 }
 
 impl Plan {
     fn of(seed: u64) -> Self {
         let mut rng = Rng::new(!seed);
         let is_network_bad = rng.chance(1, 2);
-        Self {
+        let plan = Self {
             shape: match rng.below(8) {
                 0 => Shape::Witness,
                 1 => Shape::Alone,
@@ -163,7 +171,11 @@ impl Plan {
                 8..32 => SECOND_NS,
                 _ => 3 * SECOND_NS,
             },
-        }
+            small: None,
+        };
+        let is_calm = plan.shape == Shape::Three && !is_network_bad && plan.sizes.passed_one_in == 0;
+        let small = (is_calm && rng.chance(1, 5)).then(|| rng.below(u64::from(NODES)) as usize);
+        Self { small, ..plan }
     }
 }
 
@@ -210,11 +222,14 @@ async fn storm(nodes: Rc<Nodes>, plan: Plan, blows: u64) -> u64 {
         nodes.network.set_faults(faults);
     }
     let clients = Clients::new(nodes.clone(), plan.sizes);
+    let env = SimEnv::new(world.clone(), 0);
+    let struck = Blows::new(nodes.clone(), clients.clone(), plan.pause_ns_max / 10);
+    if plan.small.is_some() {
+        struck.fill_up().await;
+    }
     for _ in 0..CLIENTS {
         world.spawn(clients.clone().work(plan.pause_ns_max));
     }
-    let env = SimEnv::new(world.clone(), 0);
-    let struck = Blows::new(nodes.clone(), clients.clone(), plan.pause_ns_max / 10);
     for blow in 0..blows {
         env.sleep(world.rng(|rng| rng.below(4 * SECOND_NS))).await;
         assert!(nodes.record_bytes() < RECORD_BYTES_MAX, "records fill the memory");
@@ -222,6 +237,7 @@ async fn storm(nodes: Rc<Nodes>, plan: Plan, blows: u64) -> u64 {
         match world.rng(|rng| rng.below(10)) {
             0 => struck.black_out().await,
             1 if !plan.is_network_bad => struck.fall_out().await,
+            2..6 => struck.flurry().await,
             _ => struck.fall().await,
         }
     }

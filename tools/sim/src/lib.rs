@@ -17,6 +17,7 @@ mod cluster_blows;
 mod cluster_clients;
 mod cluster_rows;
 pub mod cluster_run;
+mod cluster_watch;
 mod commits;
 pub mod crash;
 pub mod cuts;

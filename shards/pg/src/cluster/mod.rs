@@ -51,6 +51,7 @@ pub(crate) use self::{
     calls::{PATIENCE_NS, RETRY_NS},
     relay::Relay,
 };
+use crate::protocol::Group;
 
 /// Longest pause between two looks for what the map has to hear, nanoseconds.
 const REPORT_NS: u64 = 200_000_000;
@@ -261,6 +262,15 @@ impl<E: Env> Cluster<E> {
             store.published_seq(pg),
             store.last_record(pg)
         )
+    }
+
+    /// Shows the protocol's state of a PG to a check of its invariants, without the grants that are over by now.
+    ///
+    /// # Panics
+    /// When this core does not own the PG.
+    pub fn inspect<T>(&self, pg: PgId, check: impl FnOnce(&Group) -> T) -> T {
+        self.0.may_answer(pg);
+        check(&self.0.members[&pg].borrow().group)
     }
 
     /// How far this node and the others are behind in the PGs of this core.

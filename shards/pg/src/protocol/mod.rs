@@ -399,6 +399,12 @@ impl Group {
         self.committed.min(self.flushed)
     }
 
+    /// Whether this node acts as the primary of the newest epoch that it knows of, also while it seals.
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        self.role != Role::Member
+    }
+
     /// Whether this node takes calls: it is primary of the newest epoch that it knows of, and has begun that.
     #[must_use]
     pub fn takes_calls(&self) -> bool {

@@ -2,49 +2,21 @@
 //!
 //! Invariant: only processor time and waits are told, and nothing is demanded of them here; `distance` has a demand of its own. Each server has one data core. One thread drives.
 
-use std::{
-    io,
-    net::SocketAddr,
-    path::Path,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{io, path::Path};
 
 use super::{
     distance,
     nodes::{Nodes, Place},
-    trial::{Report, form},
+    rounds::{ROUNDS, Round, form_with_one_primary, median, round, start_alone},
+    trial::Report,
 };
-use crate::{
-    client::Client,
-    faults::demand,
-    options::Options,
-    percentile::percentile,
-    server::{Server, Setup},
-    worker::BUCKET,
-};
+use crate::{options::Options, percentile::percentile, server::Server};
 
-pub const BODY: [u8; 1024] = [b'x'; 1024];
-/// Number of keys that each connection writes, one after the other.
-const KEYS: u64 = 100;
-/// With how many connections at once a cluster is tried, and how often with each.
+/// With how many connections at once a cluster is tried.
 const CONNECTIONS: [usize; 3] = [1, 16, 64];
-pub const ROUNDS: usize = 5;
-/// The same for two programs that are compared.
+/// With how many connections two programs are compared, and how often.
 const COMPARED_CONNECTIONS: usize = 16;
 const COMPARED_ROUNDS: usize = 30;
-/// How long requests are sent in each round.
-pub const ROUND: Duration = Duration::from_secs(1);
-
-/// What one round of requests took.
-pub struct Round {
-    /// Processor time of each server that was watched, for each request, nanoseconds.
-    pub cpu_ns: Vec<u64>,
-    /// The median wait, nanoseconds.
-    pub wait_ns: u64,
-    /// Requests a second.
-    pub per_s: u64,
-}
 
 /// The commands `cluster --cost [--before PATH]` and `cluster --far`. Returns true.
 ///
@@ -90,15 +62,6 @@ fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result
     nodes.stop()
 }
 
-/// Forms a cluster of three nodes with one data core each, of which the first is the primary of all placement groups.
-pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<Nodes> {
-    let mut nodes = nodes.with_cores(1);
-    form(&mut nodes, report)?;
-    (2..=3).try_for_each(|node| nodes.order("drain", node))?;
-    nodes.wait_for_backups(2)?;
-    Ok(nodes)
-}
-
 /// Sends the same requests to servers on their own, in turn. The first two programs are the same one: they show how much rounds differ anyway.
 fn compare(programs: [&Path; 3], home: &Path, report: &mut Report) -> io::Result<()> {
     let start = |(nth, program)| start_alone(program, &home.join(format!("alone-{nth}")));
@@ -123,51 +86,4 @@ fn compare(programs: [&Path; 3], home: &Path, report: &mut Report) -> io::Result
         }
     }
     servers.into_iter().try_for_each(|(server, _)| server.stop())
-}
-
-/// Starts a server on its own, and makes the bucket.
-pub fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAddr)> {
-    let setup = Setup { flags: ["--memory", "1G"].map(str::to_owned).to_vec(), ..Setup::new(program, data)? };
-    let (server, _) = setup.start(1, &data.with_extension("log"))?;
-    let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
-    demand(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
-    Ok((server, setup.listen))
-}
-
-/// The median of one figure of all rounds.
-pub fn median<R>(rounds: &[R], of: &dyn Fn(&R) -> u64) -> u64 {
-    percentile(&mut rounds.iter().map(of).collect::<Vec<_>>(), 500).unwrap_or(0)
-}
-
-/// Sends requests for a while, through each connection one after the other.
-pub fn round(method: &str, at: SocketAddr, connections: usize, watched: &[&Server]) -> io::Result<Round> {
-    let body: &[u8] = if method == "PUT" { &BODY } else { b"" };
-    let before: Vec<u64> = watched.iter().map(|server| server.cpu_ns()).collect();
-    let begun = Instant::now();
-    let send = |connection: usize| {
-        let (mut client, mut waits) = (Client::new(at), Vec::new());
-        // What is read was written before.
-        while begun.elapsed() < ROUND || (waits.len() as u64) < KEYS {
-            let (key, asked) = (waits.len() as u64 % KEYS, Instant::now());
-            let answer = client.request(method, &format!("/{BUCKET}/{connection}-{key}"), body)?;
-            demand(answer.is_success(), || format!("{method}: {}", answer.status))?;
-            waits.push(asked.elapsed().as_nanos() as u64);
-        }
-        Ok(waits)
-    };
-    let waits: io::Result<Vec<Vec<u64>>> = thread::scope(|scope| {
-        let threads: Vec<_> = (0..connections).map(|nth| scope.spawn(move || send(nth))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
-    });
-    let mut waits = waits?.concat();
-    let count = waits.len() as u64;
-    Ok(Round {
-        cpu_ns: watched
-            .iter()
-            .zip(before)
-            .map(|(server, before)| (server.cpu_ns() - before) / count)
-            .collect(),
-        wait_ns: percentile(&mut waits, 500).unwrap_or(0),
-        per_s: (count as f64 / begun.elapsed().as_secs_f64()) as u64,
-    })
 }

@@ -11,10 +11,10 @@ use std::{
 };
 
 use super::{
-    cost::{BODY, ROUND, ROUNDS, form_with_one_primary, median, round, start_alone},
     network::{CLIENTS, Network},
     nodes::Nodes,
     relay::Relay,
+    rounds::{BODY, ROUND, ROUNDS, form_with_one_primary, median, round, start_alone},
     trial::Report,
 };
 use crate::{faults::demand, options::Options, percentile::percentile, server::Server};

@@ -13,6 +13,7 @@ mod network;
 mod nodes;
 mod outages;
 mod relay;
+mod rounds;
 mod slow;
 mod trial;
 mod verdict;

@@ -102,6 +102,8 @@ pub struct World {
     next_timer: Cell<u64>,
     trace: Cell<u64>,
     steps: Cell<u64>,
+    /// Called whenever no task is ready, before the clock moves.
+    watcher: RefCell<Option<Box<dyn Fn()>>>,
 }
 
 impl World {
@@ -127,6 +129,7 @@ impl World {
             next_timer: Cell::new(0),
             trace: Cell::new(seed),
             steps: Cell::new(0),
+            watcher: RefCell::default(),
         })
     }
 
@@ -290,6 +293,11 @@ impl World {
         result.take()
     }
 
+    /// Calls `watcher` from now on whenever no task is ready, before the clock moves.
+    pub fn watch(&self, watcher: impl Fn() + 'static) {
+        self.watcher.replace(Some(Box::new(watcher)));
+    }
+
     /// Sets the clocks of a node, before it starts.
     pub fn set_clock(&self, node: u16, clock: Clock) {
         self.clocks.borrow_mut().insert(node, clock);
@@ -362,6 +370,9 @@ impl World {
 
     /// Moves the clock to the earliest timer.
     fn advance(&self) -> bool {
+        if let Some(watcher) = &*self.watcher.borrow() {
+            watcher();
+        }
         let Some(Timer { due: (at_ns, _), waker }) = self.timers.borrow_mut().pop() else { return false };
         self.now_ns.set(at_ns.max(self.now_ns()));
         waker.wake();
