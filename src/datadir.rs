@@ -315,6 +315,19 @@ impl DataDir {
         self.replace(name, &bytes, 0o644)
     }
 
+    /// Removes the file `name` of the data directory, durably, if it is there.
+    ///
+    /// # Errors
+    /// When it cannot be removed.
+    pub fn remove(&self, name: &str) -> Result<(), DataDirError> {
+        let path = self.path.join(name);
+        let removed = fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", &path)(error)),
+            _ => Ok(()),
+        }
+    }
+
     /// Writes a file whole or not at all: a crash leaves the old one or the new one.
     fn replace(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), DataDirError> {
         let (path, temporary) = (self.path.join(name), self.path.join(format!("{name}.new")));

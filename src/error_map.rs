@@ -63,7 +63,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
         StoreError::NoBuffer | StoreError::Deposed => ErrorCode::SlowDown.into(),
         StoreError::Full { volume } => S3Error::new(
             ErrorCode::InsufficientStorage,
-            "A volume of this server has no room for new data. Delete objects, or free space on its file system.",
+            "A volume has no room for new data. Delete objects, or free space on its file system; in a cluster, stria cluster status says which node is FULL.",
         )
         .with("Volume", volume.0.to_string().as_bytes()),
         StoreError::Failed => S3Error::new(

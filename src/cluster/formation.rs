@@ -16,7 +16,7 @@
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
-use stria_placement::{Change, Node, NodeId, Refused};
+use stria_placement::{Change, Duty, Node, NodeId, Refused};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -34,6 +34,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// Time between two messages about what a start waits for.
 const NOTICE: Duration = Duration::from_secs(10);
+/// The largest number of nodes and addresses that such a message names.
+const NAMED_MAX: usize = 16;
 
 /// Why a node cannot be part of its cluster. Each error prints as one line with the remedy.
 #[derive(Debug)]
@@ -176,7 +178,9 @@ pub(super) async fn join(
             if let Some((id, _)) = seen.peers.iter().find(|(_, peer)| peer.introduction.has_cluster) {
                 return Err(JoinError::HasCluster(*id));
             }
-            if have_answered(&new, &seen) || started.elapsed() >= ANSWER_WAIT {
+            // Nobody could answer before he was found.
+            let asked_at = if new.founders.is_some() { seen.searched_at } else { Some(started) };
+            if asked_at.is_some_and(|at| have_answered(&new, &seen) || at.elapsed() >= ANSWER_WAIT) {
                 takes_part.send_replace(true);
                 raft.found([new.id].into()).await;
             }
@@ -190,7 +194,10 @@ pub(super) async fn join(
             }
         }
         notices.say(|| {
-            format!("the cluster begins when all its nodes answer; missing: {}", missing(&new, &seen))
+            let missing = missing(&new, &seen, &absent(&new, &seen).collect::<Vec<_>>());
+            let as_told =
+                new.founders.map(|last| format!(", 1 to {last} as --seeds says")).unwrap_or_default();
+            format!("the cluster begins when all its nodes answer{as_told}; missing: {missing}")
         });
         sleep(PAUSE).await;
     }
@@ -295,11 +302,17 @@ fn has_met_all(new: &Newcomer<'_>, seen: &Seen) -> Result<bool, JoinError> {
     Ok(is_new || have_answered(new, seen))
 }
 
-fn missing(new: &Newcomer<'_>, seen: &Seen) -> String {
+/// What a start waits for, for people: these nodes, and addresses that do not answer.
+fn missing(new: &Newcomer<'_>, seen: &Seen, awaited: &[NodeId]) -> String {
     let trouble = |seed: &String| Some(format!("{seed} ({})", seen.troubles.get(seed)?));
     let troubles = new.seeds.iter().chain(seen.found.keys()).filter_map(trouble);
-    let silent = absent(new, seen).map(|id| format!("node {id}"));
-    let missing: Vec<String> = silent.chain(troubles).collect();
+    let silent = awaited.iter().map(|id| format!("node {id}"));
+    let mut missing: Vec<String> =
+        seen.search_trouble.iter().cloned().chain(silent).chain(troubles).collect();
+    if missing.len() > NAMED_MAX {
+        let more = missing.drain(NAMED_MAX..).count();
+        missing.push(format!("and {more} more"));
+    }
     match seen.own_seed {
         _ if !missing.is_empty() => missing.join(", "),
         None => "this node itself: none of the seeds leads here, see --node-listen".into(),
@@ -340,10 +353,11 @@ async fn greet(
             }
         }
         notices.say(|| {
-            format!(
-                "this node serves when a majority of the cluster answers; missing: {}",
-                missing(&new, &links.seen())
-            )
+            let (map, heard) = (raft.snapshots().borrow().cluster.clone(), links.heard());
+            let stays = map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed).map(|(id, _)| *id);
+            let awaited: Vec<NodeId> = stays.filter(|id| *id != new.id && !heard.contains(id)).collect();
+            let missing = missing(&new, &links.seen(), &awaited);
+            format!("this node serves when a majority of the cluster answers; missing: {missing}")
         });
         sleep(PAUSE).await;
     }

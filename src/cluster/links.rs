@@ -48,7 +48,9 @@ const RECONNECT: Duration = Duration::from_millis(300);
 /// An address that was found by broadcast or DNS is believed for so long.
 const FOUND_LIFE: Duration = Duration::from_secs(5);
 /// The largest number of such addresses: anybody can repeat a broadcast from many.
-const FOUND_MAX: usize = 256;
+pub(super) const FOUND_MAX: usize = 256;
+/// The kind of the error of a link to a node that has the secret, and belongs to another cluster.
+const OTHER_CLUSTER: io::ErrorKind = io::ErrorKind::AlreadyExists;
 /// The largest number of questions that wait for a link.
 const QUEUE: usize = 256;
 
@@ -62,6 +64,8 @@ pub(super) struct Introduction {
     /// Random number of the process.
     pub process: u64,
     pub incarnation: u64,
+    /// Identity of the node's store; empty while it has none.
+    pub store: String,
     pub pg_count: u16,
     /// Ids of the root keys of encryption.
     pub keys: Vec<String>,
@@ -79,7 +83,7 @@ pub(super) struct Introduction {
     pub voters: Option<BTreeSet<NodeId>>,
     /// The seed that leads to the node.
     pub seed: Option<String>,
-    /// Where whoever opened the link reached the other node; `None` in the other direction.
+    /// When a link is opened: where it leads, as the sender sees that. Behind NAT the two ends see different addresses.
     pub reached_at: Option<SocketAddr>,
     /// All nodes that this one knows from the map.
     pub nodes: BTreeMap<NodeId, Node>,
@@ -127,10 +131,31 @@ pub(super) struct Seen {
     pub answered: BTreeSet<String>,
     /// Where nodes may be that were found by broadcast or DNS, and when.
     pub found: BTreeMap<String, Instant>,
+    /// When the first search by broadcast began, or the first one in DNS ended; `None` before, and without a search.
+    pub searched_at: Option<Instant>,
+    /// Why the last search found nothing, for people.
+    pub search_trouble: Option<String>,
     /// Where nodes want to be reached that have opened a link to this one.
     guests: BTreeMap<NodeId, String>,
     /// Why there is no link to a seed, for people.
     pub troubles: BTreeMap<String, String>,
+}
+
+impl Seen {
+    fn note_answer(&mut self, address: &str) {
+        self.answered.insert(address.to_owned());
+        self.troubles.remove(address);
+    }
+
+    /// Takes note of what a node says over a link, from which this one concludes that it takes links at `own`. The start sees at the same time that
+    /// an address has answered, and what.
+    fn hear(&mut self, peer: Peer, own: Option<&String>) {
+        if peer.introduction.has_cluster && self.listens_at.is_none() {
+            self.listens_at = own.cloned();
+        }
+        self.note_answer(&peer.address);
+        self.peers.insert(peer.introduction.node, peer);
+    }
 }
 
 struct Question {
@@ -192,11 +217,19 @@ impl Links {
     /// Takes note of an address at which a node may be.
     pub(super) fn find(&self, address: String) {
         self.0.send_modify(|seen| {
-            seen.found.retain(|_, heard_at| heard_at.elapsed() < FOUND_LIFE);
-            if seen.found.len() < FOUND_MAX {
+            if seen.found.len() < FOUND_MAX || seen.found.contains_key(&address) {
                 seen.found.insert(address, Instant::now());
             }
         });
+    }
+
+    /// Takes note that what a search finds is known from now on, or why it finds nothing. Returns the trouble of the search before.
+    pub(super) fn note_search(&self, mut trouble: Option<String>) -> Option<String> {
+        self.0.send_modify(|seen| {
+            seen.searched_at.get_or_insert_with(Instant::now);
+            std::mem::swap(&mut seen.search_trouble, &mut trouble);
+        });
+        trouble
     }
 
     /// Keeps links to the seeds, to the nodes of the map, and to those that have opened a link to this one, for ever.
@@ -218,10 +251,10 @@ impl Links {
             wanted
                 .extend(told.into_iter().filter(|node| node.duty != Duty::Removed).map(|node| node.address));
             let is_removed = |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.duty == Duty::Removed);
+            self.0.send_modify(|seen| seen.found.retain(|_, heard_at| heard_at.elapsed() < FOUND_LIFE));
             let seen = self.seen();
             wanted.extend(seen.guests.into_iter().filter(|(id, _)| !is_removed(id)).map(|(_, at)| at));
-            let found = seen.found.into_iter().filter(|(_, heard_at)| heard_at.elapsed() < FOUND_LIFE);
-            wanted.extend(found.map(|(address, _)| address));
+            wanted.extend(seen.found.into_keys());
             // The seeds of a token name only other nodes.
             wanted.extend(seen.listens_at.filter(|_| seen.own_seed.is_none()));
             kept.retain(|address, link| {
@@ -248,37 +281,45 @@ impl Links {
 
     /// Keeps a link to the node at `address`, for ever; ends when that is this node itself.
     async fn keep(self, address: String, me: Rc<Me>) {
+        let mut is_told = false;
         loop {
             let trouble = match self.open(&address, &me).await {
                 Ok(Some(link)) => {
-                    self.0.send_modify(|seen| {
-                        seen.answered.insert(address.clone());
-                        seen.troubles.remove(&address);
-                    });
                     let node = link.0.node;
-                    if self.has_other_link(node, &address) {
+                    if self.other_link(node, &address).is_some() {
+                        self.0.send_modify(|seen| seen.note_answer(&address));
                         drop(link);
                     } else {
                         self.run(&address, link, &me).await;
                     }
-                    while self.has_other_link(node, &address) {
+                    while self.other_link(node, &address).is_some() {
                         sleep(SILENCE).await;
                     }
                     "the link broke".to_owned()
                 }
                 Ok(None) => return,
                 Err(error) if is_of_other_cluster(&error) => "it has another cluster secret".to_owned(),
-                Err(error) => error.to_string(),
+                Err(error) => {
+                    // Clients of both would see different objects, and nothing else tells of it.
+                    if error.kind() == OTHER_CLUSTER && !std::mem::replace(&mut is_told, true) {
+                        tracing::warn!(
+                            "{address}: {error}; it is not part of this one, so keep clients away from it"
+                        );
+                    }
+                    error.to_string()
+                }
             };
             self.0.send_modify(|seen| drop(seen.troubles.insert(address.clone(), trouble)));
             sleep(RECONNECT).await;
         }
     }
 
-    /// Whether there is a link to a node by another address.
-    fn has_other_link(&self, node: NodeId, address: &str) -> bool {
+    /// Another address by which there is a link to a node, and the process that answers there.
+    fn other_link(&self, node: NodeId, address: &str) -> Option<(String, u64)> {
         let seen = self.0.borrow();
-        seen.peers.get(&node).is_some_and(|peer| peer.address != address && !peer.questions.is_closed())
+        let peer =
+            seen.peers.get(&node).filter(|peer| peer.address != address && !peer.questions.is_closed())?;
+        Some((peer.address.clone(), peer.introduction.process))
     }
 
     /// Opens a link and learns whose it is. When it leads to this process, that is noted.
@@ -301,9 +342,12 @@ impl Links {
                 let why = format!("it has node-id {} too: give each node its own", introduction.node);
                 return Err(io::Error::other(why));
             }
-            if introduction.has_cluster {
-                let here = link.get_ref().0.local_addr()?.ip();
-                self.0.send_modify(|seen| seen.listens_at = listens_at(me.listen, here));
+            // Only one of the two would be heard, and the other one may know why this node must not take part.
+            let other = self.other_link(introduction.node, address);
+            if let Some((other, _)) = other.filter(|(_, process)| *process != introduction.process) {
+                let why =
+                    format!("it has node-id {}, as {other} has: give each node its own", introduction.node);
+                return Err(io::Error::other(why));
             }
             Ok(Some((introduction, link)))
         };
@@ -314,8 +358,13 @@ impl Links {
     async fn run(&self, address: &str, (introduction, link): (Introduction, TlsStream<TcpStream>), me: &Me) {
         let (questions, mut queue) = mpsc::channel(QUEUE);
         let node = introduction.node;
-        self.hear(introduction, address, questions.clone());
         let own = link.get_ref().0.local_addr().ok().and_then(|here| listens_at(me.listen, here.ip()));
+        let hear = |introduction| {
+            let (address, questions) = (address.to_owned(), questions.clone());
+            let peer = Peer { introduction, heard_at: Instant::now(), address, questions };
+            self.0.send_modify(|seen| seen.hear(peer, own.as_ref()));
+        };
+        hear(introduction);
         let (mut reader, mut writer) = split(link);
         let waiting = RefCell::new(BTreeMap::new());
         let writing = async {
@@ -347,11 +396,7 @@ impl Links {
                     Ok(introduction)
                         if introduction.node == node && check_cluster(&introduction, me).is_ok() =>
                     {
-                        // The cluster may have been founded after the link was opened.
-                        if introduction.has_cluster && self.0.borrow().listens_at.is_none() {
-                            self.0.send_modify(|seen| seen.listens_at.clone_from(&own));
-                        }
-                        self.hear(introduction, address, questions.clone())
+                        hear(introduction)
                     }
                     _ => return,
                 }
@@ -360,15 +405,10 @@ impl Links {
         // Each of the three ends when the link is broken. Whoever waits for an answer hears that none comes.
         tokio::select! { () = writing => {}, () = reading => {}, () = beating => {} }
     }
-
-    fn hear(&self, introduction: Introduction, address: &str, questions: mpsc::Sender<Question>) {
-        let peer = Peer { heard_at: Instant::now(), address: address.to_owned(), questions, introduction };
-        self.0.send_modify(|seen| drop(seen.peers.insert(peer.introduction.node, peer)));
-    }
 }
 
 /// Refuses the link to a node of a release that talks otherwise, and to one of another cluster that has the same secret: one of the two was made anew. Its
-/// elections would count here.
+/// elections would count here. Also to a node that has lost its store: it would vote without what it acknowledged.
 ///
 /// # Errors
 /// When the forms differ, or both know a node by the same number and mean different stores.
@@ -381,12 +421,10 @@ pub(super) fn check_cluster(other: &Introduction, me: &Me) -> io::Result<()> {
         return Err(io::Error::other(why));
     }
     let map = me.raft.snapshots().borrow().cluster.clone();
-    let differs =
-        |(id, node): (&NodeId, &Node)| other.nodes.get(id).is_some_and(|known| known.store != node.store);
-    if map.nodes.iter().any(differs) {
+    if other.means_other_stores(&map.nodes) {
         let why =
             format!("node {} belongs to another cluster, or to one that was made anew since", other.node);
-        return Err(io::Error::other(why));
+        return Err(io::Error::new(OTHER_CLUSTER, why));
     }
     // No refusal: they are changed on one node after the other.
     if other.root_mark.is_some_and(|mark| mark != me.common.root_mark) {
@@ -402,6 +440,13 @@ impl Introduction {
     /// What a node says of itself before it has a store.
     pub fn of_stranger(node: NodeId) -> Self {
         Self { node, forms: FORMS, ..Self::default() }
+    }
+
+    /// Whether the node has another store than `nodes` say, or knows one of them by another.
+    fn means_other_stores(&self, nodes: &BTreeMap<NodeId, Node>) -> bool {
+        let own = Some((&self.node, &self.store)).filter(|_| !self.store.is_empty());
+        let mut stores = self.nodes.iter().map(|(id, node)| (id, &node.store)).chain(own);
+        stores.any(|(id, store)| nodes.get(id).is_some_and(|node| node.store != *store))
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -439,12 +484,17 @@ pub(super) async fn connect(
 
 /// Says who this node is, and hears who the other one is.
 async fn introduce(link: &mut TlsStream<TcpStream>, me: &Me) -> io::Result<Introduction> {
-    let introduction = Introduction { reached_at: link.get_ref().0.peer_addr().ok(), ..me.introduction() };
+    let dialled = link.get_ref().0.peer_addr()?;
+    let introduction = Introduction { reached_at: Some(dialled), ..me.introduction() };
     let message = Message { number: 0, kind: Kind::Introduce, body: introduction.encode() };
     frames::write(link, &message).await?;
     let answer = frames::read(link).await?;
     let introduction: Introduction = serde_json::from_slice(&answer.body)?;
     check_cluster(&introduction, me)?;
+    if let Some(taken) = introduction.reached_at.filter(|taken| !me.accepts_way(dialled, *taken)) {
+        let why = format!("it passes links on to {taken}: through NAT or a proxy give --seeds as a list");
+        return Err(io::Error::other(why));
+    }
     if !identity::is_of(link.get_ref().1.peer_certificates(), introduction.node) {
         let why = format!("it calls itself node {}, and its certificate says otherwise", introduction.node);
         return Err(io::Error::other(why));
@@ -455,6 +505,17 @@ async fn introduce(link: &mut TlsStream<TcpStream>, me: &Me) -> io::Result<Intro
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_empty_node_is_not_taken_for_the_one_whose_number_it_has() {
+        let known = BTreeMap::from([(NodeId(1), Node { store: "old".into(), ..Node::default() })]);
+        let says =
+            |id, store: &str| Introduction { store: store.into(), ..Introduction::of_stranger(NodeId(id)) };
+        assert!(says(1, "new").means_other_stores(&known));
+        for welcome in [says(1, "old"), says(1, ""), says(2, "new")] {
+            assert!(!welcome.means_other_stores(&known), "{welcome:?}");
+        }
+    }
 
     #[test]
     fn a_node_concludes_where_others_reach_it() {

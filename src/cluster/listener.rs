@@ -73,11 +73,14 @@ async fn greet(mut stream: TcpStream, me: &Me) -> io::Result<Option<(NodeId, Tls
     }
     let mut link = TlsAcceptor::from(me.identity.server.clone()).accept(stream).await?;
     let first = frames::read(&mut link).await?;
-    let introduction: Introduction = serde_json::from_slice(&first.body)?;
+    let mut introduction: Introduction = serde_json::from_slice(&first.body)?;
+    let here = link.get_ref().0.local_addr()?;
+    introduction.reached_at = introduction.reached_at.filter(|at| me.accepts_way(*at, here));
     if !identity::is_of(link.get_ref().1.peer_certificates(), introduction.node) {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    frames::write(&mut link, &Message { body: me.introduction().encode(), ..first }).await?;
+    let answer = Introduction { reached_at: Some(here), ..me.introduction() };
+    frames::write(&mut link, &Message { body: answer.encode(), ..first }).await?;
     // By the answer the other node finds out by itself why the link ends.
     check_cluster(&introduction, me)?;
     if introduction.process != me.process {

@@ -48,6 +48,7 @@ use stria_node::hex;
 use stria_pg::FORMS;
 use stria_placement::{Change, Duty, Node, NodeId};
 use stria_runtime::Inbox;
+use stria_sse::RootKeys;
 use tokio::{
     sync::{oneshot, watch},
     task::{LocalSet, spawn_local},
@@ -99,6 +100,9 @@ pub struct NodeRecord {
     /// Random numbers of this start, which comes last, and of those before it of which the cluster may not have heard.
     #[serde(default)]
     pub lives: Vec<u64>,
+    /// Id of the root key that follows from the cluster's secret, as the last start was given that.
+    #[serde(default)]
+    pub derived_key: String,
 }
 
 /// Finds out which start of which node this is, and keeps it; `None` for a server on its own.
@@ -122,13 +126,26 @@ pub fn begin(directory: &DataDir, config: Option<&ClusterConfig>) -> Result<Opti
             }
             // A copy of a node that founds another cluster is told from the node by that.
             let store = format!("{:032x}", datadir::random_uuid());
-            NodeRecord { node: config.node, incarnation: 1, store, founds, lives: Vec::new() }
+            NodeRecord {
+                node: config.node,
+                incarnation: 1,
+                store,
+                founds,
+                lives: Vec::new(),
+                derived_key: String::new(),
+            }
         }
     };
     // Only a node that has served knows the others from the map.
     let is_told = config.is_none_or(|config| !config.seeds.is_empty() || config.search.is_some());
     if !is_told && (record.founds || directory.store()?.is_none()) {
         return Err(JoinError::NoAddresses.into());
+    }
+    if let Some(secret) = config.and_then(|config| config.secret.as_ref()) {
+        let before = std::mem::replace(&mut record.derived_key, key_ids(&encryption_key(secret)));
+        if before != record.derived_key && directory.store()?.is_none() {
+            welcome::forget_derived(directory, &before)?;
+        }
     }
     // The first one is what the cluster heard last for certain.
     if record.lives.len() >= LIVES_MAX {
@@ -190,6 +207,12 @@ pub fn encryption_key(secret: &Secret) -> Zeroizing<String> {
     Zeroizing::new(hex(&identity::derive(secret, b"encryption at rest")[..]))
 }
 
+/// The ids of the root keys in the text of a file of keys, with commas between them; empty when it is no such file.
+fn key_ids(text: &str) -> String {
+    let keys = RootKeys::parse(text).unwrap_or_default();
+    keys.ids().map(|id| id.to_string()).collect::<Vec<_>>().join(",")
+}
+
 /// What a data core needs to know to store placement groups together with cores of other nodes.
 #[derive(Clone)]
 pub struct Seat {
@@ -210,8 +233,12 @@ struct Me {
     secret: Secret,
     /// Where this node takes links.
     listen: SocketAddr,
+    /// Whether nodes are found by broadcast or DNS, where anybody may name addresses.
+    searches: bool,
     process: u64,
     incarnation: u64,
+    /// Identity of this node's store.
+    store: String,
     common: Common,
     raft: RaftNode,
     links: Links,
@@ -232,6 +259,13 @@ impl Me {
         *self.raft.published().borrow() != u64::MAX && !self.ends.load(Ordering::Relaxed)
     }
 
+    /// Whether a link will do that was opened to `dialled`, and taken on `taken`. A search may lead to a stranger who passes bytes on: his address would
+    /// get into the map, and all would depend on him.
+    fn accepts_way(&self, dialled: SocketAddr, taken: SocketAddr) -> bool {
+        let plain = |at: SocketAddr| (at.ip().to_canonical(), at.port());
+        !self.searches || plain(dialled) == plain(taken)
+    }
+
     fn introduction(&self) -> Introduction {
         let map = self.raft.snapshots().borrow().cluster.clone();
         let lead = self.raft.lead().borrow().clone();
@@ -241,6 +275,7 @@ impl Me {
             forms: FORMS,
             process: self.process,
             incarnation: self.incarnation,
+            store: self.store.clone(),
             pg_count: self.common.pg_count,
             keys: self.common.keys.clone(),
             root_mark: Some(self.common.root_mark),
@@ -312,13 +347,16 @@ impl Member {
             let (links, secret) = (links.clone(), secret.clone());
             let (takes_part, founds, ends) = (may_answer, record.founds, ends.clone());
             let (figures, is_replaced) = (seat.figures.clone(), is_replaced.clone());
+            let (searches, store) = (config.search.is_some(), record.store.clone());
             move || Me {
                 cores,
                 identity,
                 secret,
                 listen,
+                searches,
                 process,
                 incarnation,
+                store,
                 common,
                 raft,
                 links,
@@ -334,20 +372,7 @@ impl Member {
         let founders = if record.founds { 1 } else { searched.map_or(seeds.len(), usize::from) };
         let links_thread =
             run_links(me, listener, (seeds, founders), discovery).map_err(ServeError::Reactor)?;
-        let (store_id, incarnation) = (record.store.clone(), record.incarnation);
-        let duty = if config.is_witness { Duty::Witness } else { Duty::Active };
-        let (zone, weight, lives) = (config.zone.clone(), config.weight, record.lives.clone());
-        let node = Node {
-            cores,
-            store: store_id,
-            incarnation,
-            is_up: true,
-            duty,
-            zone,
-            weight,
-            lives,
-            ..Node::default()
-        };
+        let node = as_node(record, config, cores);
         let founds = record.founds;
         let (id, seeds, founders) = (record.node, &config.seeds[..], searched);
         let new = Newcomer { id, node, seeds, founders, pg_count, keys: &keys, founds };
@@ -379,6 +404,21 @@ impl Member {
         let _ = states.wait_for(|state| !leads(state)).await;
         // The next primaries ask what this node has, and need not wait for the end of its grants then.
         sleep(links::BEAT * 2).await;
+    }
+}
+
+/// What the map is to say of this start of the node, but for its address.
+fn as_node(record: &NodeRecord, config: &ClusterConfig, cores: u16) -> Node {
+    Node {
+        cores,
+        store: record.store.clone(),
+        incarnation: record.incarnation,
+        is_up: true,
+        duty: if config.is_witness { Duty::Witness } else { Duty::Active },
+        zone: config.zone.clone(),
+        weight: config.weight,
+        lives: record.lives.clone(),
+        ..Node::default()
     }
 }
 
@@ -427,8 +467,15 @@ fn run_links(
         }
     };
     let thread = thread::Builder::new().name("links".into());
-    let thread = thread.spawn(move || LocalSet::new().block_on(&runtime, run()))?;
+    let thread = thread.spawn(move || run_to_end(runtime, run()))?;
     Ok(LinksThread { end: Some(end), thread: Some(thread) })
+}
+
+/// Runs `work` and ends the event loop, without waiting for lookups in DNS: one may take a minute, and cannot be interrupted.
+fn run_to_end<T>(runtime: tokio::runtime::Runtime, work: impl Future<Output = T>) -> T {
+    let outcome = LocalSet::new().block_on(&runtime, work);
+    runtime.shutdown_background();
+    outcome
 }
 
 /// Decides on changes of buckets, accounts and the map: alone, or with the other nodes.

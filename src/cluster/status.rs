@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
 use stria_placement::{
     COPIES, Change, ClusterMap, Duty, Entry, NodeId, Refused, WEIGHT, copies_needed, copies_wanted,
+    still_to_move,
 };
 use tokio::time::Instant;
 
@@ -216,6 +217,7 @@ fn of_map(
         "copies_needed": copies_needed(map),
         "placement_groups": map.pgs.len(),
         "placement_groups_moving": count(&|entry| !entry.learners.is_empty() || entry.heir.is_some()),
+        "placement_groups_to_move": still_to_move(map),
         "copies_missing": behind.max(missing as u64),
         "placement_groups_without_primary": map.pgs.iter().filter(|entry| !is_served(entry)).count(),
         "nodes": nodes.collect::<Vec<_>>(),
@@ -244,6 +246,9 @@ pub fn to_text(status: &Value) -> String {
         0 if up == nodes.len() => text.push_str(", all copies complete"),
         0 => {}
         missing => drop(write!(text, ", {missing} copies not complete")),
+    }
+    if let Some(count @ 1..) = status["placement_groups_to_move"].as_u64() {
+        let _ = write!(text, ", {count} groups still to move");
     }
     if status["is_in_maintenance"] == true {
         text.push_str(", which rest where they are: MAINTENANCE");

@@ -15,13 +15,15 @@ use tokio::{
     time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
+use zeroize::Zeroizing;
 
 use super::{
     CONTROL, ENTRANCE, JoinError, Me, discovery,
     frames::{self, HEAD_BYTES, Kind, Message},
     identity::{self, Identity},
+    key_ids,
     links::{self, Introduction},
-    names,
+    names, run_to_end,
     token::{self, Refusal, SHOWN_BYTES, Token},
 };
 use crate::{
@@ -31,10 +33,13 @@ use crate::{
     serve::ServeError,
 };
 
-/// Files of the data directory that are the same on all nodes: root credentials, keys of encryption, ids of owners.
-const FILES: [&str; 3] = ["credentials.json", "encryption.keys", "owners.json"];
+/// Files of the data directory that are the same on all nodes: root credentials, ids of owners, keys of encryption. The keys are removed last.
+const FILES: [&str; 3] = ["credentials.json", "owners.json", KEYS_FILE];
+const KEYS_FILE: &str = "encryption.keys";
 /// Longest wait for the seeds: a new cluster begins that much later.
 const WAIT: Duration = Duration::from_millis(1_500);
+/// Longest wait for DNS.
+const LOOKUP_WAIT: Duration = Duration::from_secs(10);
 /// Longest wait for a node to which a token is shown.
 const TOKEN_WAIT: Duration = Duration::from_secs(5);
 
@@ -90,20 +95,34 @@ impl Common {
     }
 }
 
+/// Removes these files from the data directory of a node that never served, if it made them from a secret that has been corrected since: the one whose
+/// root key has the id `derived_key`. With them it would be refused. Keys that somebody put there stay.
+///
+/// # Errors
+/// When a file cannot be read or removed.
+pub(super) fn forget_derived(directory: &DataDir, derived_key: &str) -> Result<(), DataDirError> {
+    let keys = read_file(&directory.path().join(KEYS_FILE))?.map(Zeroizing::new);
+    if derived_key.is_empty() || keys.is_none_or(|keys| key_ids(&keys) != derived_key) {
+        return Ok(());
+    }
+    FILES.into_iter().try_for_each(|name| directory.remove(name))
+}
+
 /// Asks all seeds, and whoever is found by broadcast or DNS; `None` when none of them belongs to a cluster yet.
 ///
 /// # Errors
 /// When the system gives no event loop, or another program uses the port for broadcasts.
 pub fn ask(config: &ClusterConfig) -> Result<Option<Common>, ServeError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(ServeError::Reactor)?.block_on(async {
+    run_to_end(runtime.map_err(ServeError::Reactor)?, async {
         let identity = Identity::new(config.node, config.secret());
         let mut asking = JoinSet::new();
         let mut seeds = config.seeds.clone();
         match config.search.as_ref().map(|search| &search.by) {
             // A name may get its addresses only when the nodes run.
             Some(Discovery::Name(name)) => {
-                seeds.extend(names::find(name, config.listen).await.unwrap_or_default())
+                let found = timeout(LOOKUP_WAIT, names::find(name, config.listen)).await;
+                seeds.extend(found.into_iter().flatten().flatten());
             }
             Some(Discovery::Broadcast) => {
                 let found = discovery::find(config.listen, config.secret()).await;
@@ -185,7 +204,7 @@ pub(super) async fn admit(stream: TcpStream, me: &Me) -> io::Result<()> {
 pub fn redeem(config: &ClusterConfig) -> Result<Option<(Secret, Common)>, ServeError> {
     let (None, Some(token)) = (&config.secret, &config.token) else { return Ok(None) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(ServeError::Reactor)?.block_on(async {
+    run_to_end(runtime.map_err(ServeError::Reactor)?, async {
         let mut asking = JoinSet::new();
         for node in config.seeds.clone() {
             let token = token.clone();

@@ -198,7 +198,7 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         Some(search) if seeds.len() == 1 && usize::from(search.founders) >= NODES_MIN => Ok(Some(search)),
         _ => {
             let wanted = format!(
-                "give {BROADCAST}:{NODES_MIN} or {DNS}:{NODES_MIN}:NAME and nothing else when the nodes 1 to {NODES_MIN} are to found the cluster, or a greater number"
+                "give {BROADCAST}:{NODES_MIN} or {DNS}:{NODES_MIN}:NAME and nothing else when the nodes 1 to {NODES_MIN} are to found the cluster, or a greater number; the port is that of node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }

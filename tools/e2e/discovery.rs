@@ -1,13 +1,31 @@
 //! Nodes that find each other without a list of their addresses. They lie on addresses of their own that only this machine has, as in a network of their
 //! own, and share the number of a port.
 
-use std::{path::Path, process::Command, thread, time::Duration};
+use std::{
+    io,
+    net::{Shutdown, TcpListener, TcpStream},
+    path::Path,
+    process::Command,
+    thread,
+    time::Duration,
+};
 
 use crate::{
     client::*,
     cluster::{SECRET, node},
-    server::{Ports, Server},
+    server::{Ports, Server, command},
 };
+
+/// The options of a node that takes links on `127.0.0.last:port`.
+fn flags(id: usize, (last, port): (usize, u16), seeds: &str) -> [String; 5] {
+    [
+        format!("--node-id={id}"),
+        format!("--node-listen=127.0.0.{last}:{port}"),
+        format!("--seeds={seeds}"),
+        format!("--cluster-secret={SECRET}"),
+        "--pg-count=64".to_owned(),
+    ]
+}
 
 /// Starts four nodes with these seeds, by `start`: they have to form one cluster, into which a node returns.
 fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) {
@@ -15,13 +33,7 @@ fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) 
     let start = |id: usize| {
         // The fourth node meets the others before they have a cluster.
         thread::sleep(Duration::from_secs(if id == 3 { 2 } else { 0 }));
-        let flags = [
-            format!("--node-id={id}"),
-            format!("--node-listen=127.0.0.{id}:{port}"),
-            format!("--seeds={seeds}"),
-            format!("--cluster-secret={SECRET}"),
-            "--pg-count=64".to_owned(),
-        ];
+        let flags = flags(id, (id, port), seeds);
         start(&folder.path().join(id.to_string()), &flags.each_ref().map(String::as_str))
     };
     // The fourth node is none of those that found the cluster, and waits for them.
@@ -47,15 +59,125 @@ fn nodes_find_each_other_by_broadcast() {
     form_a_cluster("broadcast:3", Server::start_with);
 }
 
-/// Each node has mounts of its own, in which a file of the test stands for DNS. The name does not have the address of the fourth node.
+/// Nodes with mounts of their own, in which files of the test stand for DNS: it has the name `all`.
+struct Names {
+    folder: tempfile::TempDir,
+    port: u16,
+}
+
+impl Names {
+    /// `None` for a user who may not mount.
+    fn new() -> Option<Self> {
+        let may =
+            Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|ended| ended.success());
+        if !may {
+            println!("SKIPPED: this user may not mount");
+        }
+        may.then(|| Self { folder: tempfile::tempdir().expect("a directory"), port: Ports::free().s3 })
+    }
+
+    /// From now on the name has these addresses `127.0.0.N` for all that look through `view`.
+    fn show(&self, view: &str, addresses: &[usize]) {
+        let lines: String = addresses.iter().map(|last| format!("127.0.0.{last} all\n")).collect();
+        std::fs::write(self.folder.path().join(view), lines + "::1 all\n").expect("written");
+    }
+
+    fn start_with(&self, view: &str, data: &Path, flags: &[&str]) -> Server {
+        let mount = r#"mount --bind "$0" /etc/hosts && RESOLV_MULTI=on exec "$@""#;
+        let hosts = self.folder.path().join(view);
+        Server::start_through(
+            &["unshare", "--mount", "sh", "-c", mount, hosts.to_str().expect("UTF-8")],
+            data,
+            flags,
+        )
+    }
+
+    /// Starts nodes at the same time, each by its number, address and view, and waits until they serve. `meanwhile` is called when they have looked
+    /// for each other for some seconds.
+    fn start<const N: usize>(
+        &self,
+        nodes: [(usize, usize, &str); N],
+        meanwhile: impl FnOnce(),
+    ) -> [Server; N] {
+        let start = |(id, last, view): (usize, usize, &str)| {
+            let flags = flags(id, (last, self.port), "dns:3:all");
+            self.start_with(
+                view,
+                &self.folder.path().join(id.to_string()),
+                &flags.each_ref().map(String::as_str),
+            )
+        };
+        thread::scope(|scope| {
+            let starting = nodes.map(|node| scope.spawn(move || start(node)));
+            thread::sleep(Duration::from_secs(4));
+            meanwhile();
+            starting.map(|started| started.join().expect("a node"))
+        })
+    }
+}
+
+/// The name does not have the address of the fourth node.
 #[test]
 fn nodes_find_each_other_by_one_name() {
-    let hosts = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(&hosts, "127.0.0.1 all\n127.0.0.2 all\n127.0.0.3 all\n::1 all\n").expect("written");
-    let mount = r#"mount --bind "$0" /etc/hosts && RESOLV_MULTI=on exec "$@""#;
-    let through = ["unshare", "--mount", "sh", "-c", mount, hosts.path().to_str().expect("UTF-8")];
-    if !Command::new(through[0]).args(&through[1..]).arg("true").status().is_ok_and(|ended| ended.success()) {
-        return println!("SKIPPED: this user may not mount");
+    let Some(names) = Names::new() else { return };
+    names.show("dns", &[1, 2, 3]);
+    form_a_cluster("dns:3:all", |data, flags| names.start_with("dns", data, flags));
+}
+
+/// Passes connections on for as long as the tests run.
+fn relay(from: (&str, u16), to: (String, u16)) {
+    let listener = TcpListener::bind(from).expect("a free port");
+    let pass = |mut from: TcpStream, mut to: TcpStream| {
+        thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)))
+    };
+    thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let Ok(far) = TcpStream::connect(&to) else { continue };
+            pass(near.try_clone().expect("a descriptor"), far.try_clone().expect("a descriptor"));
+            pass(far, near);
+        }
+    });
+}
+
+#[test]
+fn a_stranger_whom_the_name_leads_to_does_not_get_into_the_map() {
+    let Some(names) = Names::new() else { return };
+    for id in 1..=3 {
+        relay((&format!("127.0.0.1{id}"), names.port), (format!("127.0.0.{id}"), names.port));
     }
-    form_a_cluster("dns:3:all", |data, flags| Server::start_through(&through, data, flags));
+    names.show("dns", &[11, 12, 13]);
+    let nodes = names.start([1, 2, 3].map(|id| (id, id, "dns")), || names.show("dns", &[1, 2, 3]));
+    for id in 1..=3 {
+        assert_eq!(node(id, &nodes[0])["address"], format!("127.0.0.{id}:{}", names.port));
+    }
+}
+
+#[test]
+fn nodes_that_moved_and_met_in_pairs_look_for_the_rest() {
+    let Some(names) = Names::new() else { return };
+    names.show("dns", &[1, 2, 3, 4]);
+    drop(names.start([1, 2, 3, 4].map(|id| (id, id, "dns")), || {}));
+    names.show("left", &[11, 12]);
+    names.show("right", &[13, 14]);
+    let moved = [(1, 11, "left"), (2, 12, "left"), (3, 13, "right"), (4, 14, "right")];
+    let nodes = names.start(moved, || names.show("left", &[11, 12, 13, 14]));
+    put("/moved", "").send_to(nodes[3].ports.s3).expect(200);
+}
+
+#[test]
+fn a_secret_that_was_wrong_at_first_leaves_nothing_behind() {
+    let (folder, port) = (tempfile::tempdir().expect("a directory"), Ports::free().s3);
+    let data = |id: usize| folder.path().join(id.to_string());
+    let mut wrong = flags(3, (3, port), "broadcast:3");
+    wrong[3].push('x');
+    let mut waiting = command(Ports::free(), &data(3)).args(wrong).spawn().expect("a node");
+    wait_for("its keys", || data(3).join("encryption.keys").exists().then_some(()));
+    waiting.kill().and_then(|()| waiting.wait()).expect("it ends");
+    let start = |id| {
+        Server::start_with(&data(id), &flags(id, (id, port), "broadcast:3").each_ref().map(String::as_str))
+    };
+    let nodes = thread::scope(|scope| {
+        [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|started| started.join().expect("a node"))
+    });
+    put("/corrected", "").send_to(nodes[2].ports.s3).expect(200);
 }

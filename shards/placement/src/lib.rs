@@ -8,5 +8,6 @@ mod plan;
 
 pub use map::{Change, ClusterMap, Duty, Entry, Node, NodeId, Refused, WEIGHT};
 pub use plan::{
-    COPIES, Pace, Progress, after, copies_needed, copies_wanted, due, due_beside, first_entries, should_store,
+    COPIES, Pace, Progress, after, copies_needed, copies_wanted, due, due_beside, first_entries,
+    should_store, still_to_move,
 };

@@ -207,7 +207,7 @@ impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::AnotherStore => {
-                "the cluster knows this node id with another data directory: give the node its old one. If that is lost, start with an id that no node had (stria cluster token names one), and remove the old id (stria cluster remove-node)"
+                "the cluster knows this node id with another data directory: give the node its old one. If that is lost, empty this one, start with an id that no node had (stria cluster token names one), and remove the old id (stria cluster remove-node)"
             }
             Self::OldStart => {
                 "the cluster knows a later start of this node: its data directory is an old copy, or another process uses its id"

@@ -101,6 +101,15 @@ pub fn should_store(map: &ClusterMap, pg: PgId, members: &[NodeId], node: NodeId
     wanted(map, pg.0, members).contains(&node)
 }
 
+/// Number of PGs that a living node should store and does not yet, whether or not it has begun to copy them.
+#[must_use]
+pub fn still_to_move(map: &ClusterMap) -> usize {
+    let lacks = |pg, entry: &Entry| {
+        wanted(map, pg, &entry.members).iter().any(|id| is_up(map, id) && !entry.members.contains(id))
+    };
+    (0..).zip(&map.pgs).filter(|(pg, entry)| lacks(*pg, entry)).count()
+}
+
 /// Which of these members should be the primary, `wanted` being the nodes that should store the PG; `None` when none of them lives.
 fn primary_of(map: &ClusterMap, members: &[NodeId], wanted: &[NodeId]) -> Option<NodeId> {
     let living =

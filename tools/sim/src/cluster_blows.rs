@@ -340,14 +340,26 @@ impl Blows {
         // Keys of one placement group that clients do not use, and of which no versions are kept.
         let (first, bytes) = self.world().rng(|rng| (rng.below(3), rng.between(20_000, 200_000)));
         let key = |number: u64| first + number * KEYS;
-        let mut count = 0;
-        while put(&self.nodes.routers(self.nodes.any())[0], key(count + 1), count + 1, bytes).await.is_ok() {
-            count += 1;
-        }
+        let fill = async |at: u16, mut count: u64, most: u64| {
+            while count < most
+                && put(&self.nodes.routers(at)[0], key(count + 1), count + 1, bytes).await.is_ok()
+            {
+                count += 1;
+            }
+            count
+        };
+        let count = fill(self.nodes.any(), 0, u64::MAX).await;
         let (node, blow) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&SILENCES)));
+        let other = if node == 1 { 2 } else { 1 };
         let empty = async {
             self.sleep(SERVICE_NS_MAX).await;
-            let router = self.nodes.routers(if node == 1 { 2 } else { 1 }).remove(0);
+            // Without the node that is full the others take more. It may return before that is deleted, and has no room for it.
+            let more = fill(other, count, count + count / 4).await;
+            if more > count && self.world().rng(|rng| rng.chance(2, 3)) {
+                self.relief.notify_all();
+                self.sleep(SERVICE_NS_MAX).await;
+            }
+            let (router, count) = (self.nodes.routers(other).remove(0), more);
             for number in 1..=count {
                 let found = get(&router, key(number)).await;
                 let deleted = delete(&router, key(number)).await;

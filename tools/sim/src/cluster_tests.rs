@@ -259,6 +259,35 @@ fn one_full_node_and_a_dead_one_leave_everything_readable() {
     });
 }
 
+/// The records that would make room come behind those for which there is none.
+#[test]
+fn a_full_node_that_was_away_gets_the_deletions() {
+    let nodes = nodes_of(2, 1, Shape::Three, [60, 60, 20, 60]);
+    nodes.record_bytes_max.set(1 << 20);
+    on_three(nodes, async |nodes| {
+        let (key, router) = (|nth: u64| 12 * nth, nodes.routers(1).remove(0));
+        let pause = async |seconds| nodes.world.sleep_until(nodes.world.now_ns() + seconds * SECOND_NS).await;
+        let mut count = 0;
+        while put(&router, key(count), 1, 100_000).await.is_ok() {
+            count += 1;
+        }
+        nodes.kill(3, false);
+        pause(10).await;
+        for nth in count..count + count / 2 {
+            put(&router, key(nth), 1, 100_000).await.expect("the others have room");
+        }
+        nodes.start(3).await;
+        pause(10).await;
+        let cluster = nodes.routers(3)[0].cluster().cloned().expect("it joined");
+        assert!(cluster.lag().copying > 0, "it says that it lacks something");
+        for nth in 0..count {
+            delete(&router, key(nth)).await.expect("deletions go on");
+        }
+        assert!(nodes.become_whole(60).await, "there is room for the rest{}", nodes.describe());
+        put(&router, key(0), 2, 100_000).await.expect("and for more");
+    });
+}
+
 /// Several calls find the links to a node broken and open them again, when the node falls silent: none of them waits for longer than a takeover.
 #[test]
 fn whoever_asks_a_silent_node_is_told() {

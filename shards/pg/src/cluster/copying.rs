@@ -12,12 +12,10 @@ use std::{
 use bytes::Bytes;
 use stria_base::{PgId, hash::hash64};
 use stria_env::Env;
-use stria_placement::copies_needed;
 use stria_store::{Change, NewBody, RowView, SharedRecord, StoreError};
 
 use super::{
     Inner,
-    group::Member,
     lessons::Lesson,
     message::{Answer, CopiedBody, CopiedRow, GroupNote, KeyPage, Question},
 };
@@ -27,7 +25,7 @@ use crate::protocol::{Entry, Log, NodeId, epoch_of, number};
 const COPIES_AT_ONCE: usize = 4;
 const NEEDED_AT_ONCE: usize = 16;
 /// Keys in a page of the comparison.
-const KEYS_PER_PAGE: usize = 1_000;
+pub(super) const KEYS_PER_PAGE: usize = 1_000;
 /// Bytes of rows and their bodies after which they are written, before more are fetched.
 const BODIES_BYTES: u64 = 16 << 20;
 /// A row counts as so many bytes at least: each is a read at the other node, and at the pace of bytes alone small ones would take all its time.
@@ -40,12 +38,8 @@ const ROWS_NS: u64 = 1_000_000_000;
 const ANSWER_NS_MAX: u64 = 10_000_000_000;
 /// Pause before the next attempt, nanoseconds.
 const RETRY_NS: u64 = 100_000_000;
-/// How long rows of a PG are kept that the map does not name this node for, nanoseconds: the primary may know sooner that it does again.
-const FORGET_AFTER_NS: u64 = 10_000_000_000;
-/// Pause before the next attempt to copy rows for which there was no room, nanoseconds.
-const ROOM_RETRY_NS: u64 = 2_000_000_000;
-/// Pause before the next attempt to delete them, nanoseconds.
-const FORGET_RETRY_NS: u64 = 10_000_000_000;
+/// Shortest and longest pause before the next attempt to copy rows for which there was no room, nanoseconds: as long as the last one took.
+const ROOM_RETRY_NS: (u64, u64) = (2_000_000_000, 30_000_000_000);
 
 /// Whether the first of these records behind the last `common` one comes before `last`, the last record of the log here, which does not count: then
 /// rows have to be compared.
@@ -82,7 +76,7 @@ impl<E: Env> Inner<E> {
     }
 
     /// Follows the primary again, which has to repeat what it said meanwhile: nothing of it was taken.
-    fn caught_up(self: &Rc<Self>, pg: PgId) {
+    pub(super) fn caught_up(self: &Rc<Self>, pg: PgId) {
         self.members[&pg].borrow_mut().is_catching_up = false;
         self.ask_primary(pg);
         self.write(pg, Vec::new(), &[]);
@@ -196,10 +190,14 @@ impl<E: Env> Inner<E> {
             self.copying.set(running + 1);
             let inner = self.clone();
             self.env.spawn(async move {
+                let begun_ns = inner.env.mono_ns();
                 if let Err(error) = inner.copy(pg, from).await {
                     tracing::info!("rows of placement group {} are not copied yet: {error}", pg.0);
                     let is_full = matches!(error, StoreError::Full { .. });
-                    inner.env.sleep(if is_full { ROOM_RETRY_NS } else { RETRY_NS }).await;
+                    // A node that stays full would keep the primary comparing all the time.
+                    let (least_ns, most_ns) = ROOM_RETRY_NS;
+                    let room_ns = (inner.env.mono_ns() - begun_ns).clamp(least_ns, most_ns);
+                    inner.env.sleep(if is_full { room_ns } else { RETRY_NS }).await;
                 }
                 inner.copying.set(inner.copying.get() - 1);
                 inner.caught_up(pg);
@@ -231,14 +229,23 @@ impl<E: Env> Inner<E> {
             self.members[&pg].borrow_mut().group.begin_copying();
             self.store().set_partial(pg, None).await?;
             let mut after: Option<Box<[u8]>> = None;
+            // Without room the comparison goes on: what is gone on later pages makes some.
+            let mut room = Ok(());
             loop {
-                self.copy_page((pg, epoch), from, reached, after.as_deref(), &page).await?;
+                let wanted = self.compare_page(pg, reached, after.as_deref(), &page).await?;
+                if room.is_ok() {
+                    match self.copy_keys((pg, epoch), from, reached, wanted).await {
+                        full @ Err(StoreError::Full { .. }) => room = full,
+                        copied => copied?,
+                    }
+                }
                 if !page.more {
                     break;
                 }
                 after = page.rows.last().map(|(key, _)| key.clone());
                 page = self.ask_keys((pg, epoch), from, after.clone()).await?;
             }
+            room?;
             self.store().set_partial(pg, Some(reached)).await
         };
         let copied = copied.await;
@@ -256,89 +263,6 @@ impl<E: Env> Inner<E> {
         self.go_on_writing(pg);
         self.write(pg, writes, &[]);
         copied
-    }
-
-    /// Deletes the rows of a PG that only other nodes store now, if there is one: one at a time.
-    pub(super) fn forget_what_others_store(self: &Rc<Self>, now_ns: u64) {
-        let enough = copies_needed(&self.map.borrow());
-        let is_foreign = |pg: PgId, member: &Member| {
-            let entry = member.group.entry();
-            // While others have too few copies, this node is about to get its part again, and compares what it has.
-            let is_settled =
-                entry.epoch > 0 && entry.served == entry.members && entry.members.len() >= enough;
-            let is_old = member.named_ns.is_some_and(|at_ns| now_ns >= at_ns + FORGET_AFTER_NS);
-            let is_idle = is_settled && is_old && !member.is_catching_up && !entry.names(self.me.node);
-            // Records that never counted would keep the log from being cleaned.
-            let has_open =
-                !self.store().is_partial(pg) && self.store().last_record(pg) > self.store().counted(pg);
-            is_idle && (has_open || !self.gets_back(pg))
-        };
-        let mut members = self.members.iter();
-        let Some((pg, member)) = members.find(|(pg, member)| is_foreign(**pg, &member.borrow())) else {
-            return;
-        };
-        if self.is_forgetting.replace(true) {
-            return;
-        }
-        member.borrow_mut().is_catching_up = true;
-        let (inner, pg) = (self.clone(), *pg);
-        self.env.spawn(async move {
-            let forgotten = inner.forget(pg).await;
-            if let Err(error) = &forgotten {
-                tracing::info!(
-                    "rows of placement group {} that others store are not deleted yet: {error}",
-                    pg.0
-                );
-                inner.env.sleep(FORGET_RETRY_NS).await;
-            }
-            // After an error it is the turn of others.
-            let is_due_again = forgotten.is_err() || inner.gets_back(pg);
-            inner.members[&pg].borrow_mut().named_ns = is_due_again.then(|| inner.env.mono_ns());
-            inner.is_forgetting.set(false);
-            inner.caught_up(pg);
-        });
-    }
-
-    async fn forget(self: &Rc<Self>, pg: PgId) -> Result<(), StoreError> {
-        let mut is_stopped = false;
-        let forgotten = async {
-            while !self.members[&pg].borrow().group.entry().names(self.me.node) {
-                let mut keys: Vec<Box<[u8]>> = Vec::new();
-                let scan = self.store().scan_rows(pg, Bound::Unbounded, |key, _| {
-                    keys.push(key.into());
-                    if keys.len() < KEYS_PER_PAGE {
-                        ControlFlow::Continue(())
-                    } else {
-                        ControlFlow::Break(())
-                    }
-                });
-                scan.await?;
-                // Records that never counted would keep the log from being cleaned.
-                let has_open = self.store().last_record(pg) > self.store().counted(pg);
-                if keys.is_empty() && (is_stopped || !has_open) {
-                    break;
-                }
-                if !is_stopped {
-                    self.stop_writing(pg).await;
-                    is_stopped = true;
-                    // Should this node store the PG again, it copies all rows.
-                    self.members[&pg].borrow_mut().group.begin_copying();
-                    self.store().set_partial(pg, None).await?;
-                    if self.gets_back(pg) {
-                        break;
-                    }
-                }
-                let (last, hlc) = (self.store().last_record(pg), self.store().next_hlc());
-                let gone = keys.into_iter().map(|key| (Change::Delete { key }, hlc)).collect();
-                self.store().copy_rows(pg, last, gone).await?;
-            }
-            Ok(())
-        };
-        let forgotten = forgotten.await;
-        if is_stopped {
-            self.go_on_writing(pg);
-        }
-        forgotten
     }
 
     async fn ask_keys(
@@ -372,15 +296,14 @@ impl<E: Env> Inner<E> {
         }
     }
 
-    /// Makes the rows between two keys those of another node.
-    async fn copy_page(
-        self: &Rc<Self>,
-        (pg, epoch): (PgId, u32),
-        from: NodeId,
+    /// Deletes the rows between two keys that another node does not have. Returns the keys whose rows differ, or are missing here.
+    async fn compare_page(
+        &self,
+        pg: PgId,
         reached: u64,
         after: Option<&[u8]>,
         page: &KeyPage,
-    ) -> Result<(), StoreError> {
+    ) -> Result<BTreeSet<Box<[u8]>>, StoreError> {
         let last = page.rows.last().filter(|_| page.more).map(|(key, _)| key);
         let mut here: BTreeMap<Box<[u8]>, u64> = BTreeMap::new();
         let scan = self.store().scan_rows(pg, after.map_or(Bound::Unbounded, Bound::Excluded), |key, row| {
@@ -404,6 +327,17 @@ impl<E: Env> Inner<E> {
             let some = gone.by_ref().take(KEYS_PER_PAGE).collect();
             self.store().copy_rows(pg, reached, some).await?;
         }
+        Ok(wanted)
+    }
+
+    /// Makes the rows of these keys those of another node.
+    async fn copy_keys(
+        self: &Rc<Self>,
+        (pg, epoch): (PgId, u32),
+        from: NodeId,
+        reached: u64,
+        mut wanted: BTreeSet<Box<[u8]>>,
+    ) -> Result<(), StoreError> {
         while !wanted.is_empty() {
             let keys = wanted.iter().cloned().collect();
             let Answer::Rows(1.., mut rows) = self.ask(from, pg, &Question::Rows(pg, keys)).await? else {

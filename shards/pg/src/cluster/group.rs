@@ -27,6 +27,8 @@ use crate::protocol::{Entry, Flushed, Group, Log, Message, NodeId, Write, number
 
 /// Pause before a PG whose log could not be written tries to follow again, nanoseconds.
 const RETRY_NS: u64 = 1_000_000_000;
+/// How often a record may find no room before rows are compared instead: cleaning may have needed a moment.
+const NO_ROOM_TIMES: u32 = 3;
 
 /// Something to be written for a PG.
 pub(super) enum Step {
@@ -55,6 +57,8 @@ pub(super) struct Member {
     pub(super) given_up: (u32, Option<NodeId>),
     /// A record with a body that could not be read at another node, and how often that was tried.
     pub(super) unreadable: (u64, u32),
+    /// The last record before one that found no room, and how often that happened there.
+    no_room: (u64, u32),
     /// How far rows were shown to a node that copies them, although their records may not count.
     pub(super) shown: u64,
     /// As new primary: who copies its rows.
@@ -91,6 +95,7 @@ impl Member {
             named_ns: Some(now_ns),
             given_up: (0, None),
             unreadable: (0, 0),
+            no_room: (0, 0),
             // After a start all rows are visible that the log has.
             shown: last,
             lessons: Lessons::default(),
@@ -121,6 +126,11 @@ impl Member {
 
     pub(super) fn leads(&self) -> bool {
         self.leads
+    }
+
+    /// Whether the next record has found no room again and again.
+    fn is_stuck_without_room(&self) -> bool {
+        self.no_room.0 == self.group.log().last() && self.no_room.1 >= NO_ROOM_TIMES
     }
 
     /// Whether a node may copy rows from here, see [`Lessons::admits`].
@@ -446,6 +456,9 @@ impl<E: Env> Inner<E> {
             (member.running, member.is_working) = (before.running, true);
             (member.is_catching_up, member.given_up) = (before.is_catching_up, before.given_up);
             member.unreadable = before.unreadable;
+            if matches!(error, StoreError::Full { .. }) {
+                member.no_room = (last, if before.no_room.0 == last { before.no_room.1 + 1 } else { 1 });
+            }
             before.group.entry().clone()
         };
         // The primary of this epoch is another node or nobody: a start of the process that gave up an epoch does not serve in it.
@@ -521,6 +534,11 @@ impl<E: Env> Inner<E> {
         let is_passed = common >= after && is_passed(group.log().last(), common, &records);
         if !group.is_whole() || (has_more && (common < self.store().counted(pg) || is_passed)) {
             // Records that do not count are visible here.
+            drop(member);
+            return self.copy_from(pg, from, committed);
+        }
+        if member.is_stuck_without_room() && committed > group.log().last() {
+            // Deletions that would make room may come behind that record, and a comparison begins with them. Others have what counts.
             drop(member);
             return self.copy_from(pg, from, committed);
         }

@@ -7,6 +7,7 @@ mod bodies;
 mod calls;
 mod copying;
 mod damaged;
+mod forgetting;
 mod grants;
 mod group;
 mod incoming;

@@ -1,0 +1,106 @@
+//! Deletes the rows of PGs that have moved to other nodes.
+//!
+//! Invariant: a PG is marked as partial before its first row is deleted, so this node copies all rows should it store the PG again. Runs on the owner
+//! core, for one PG at a time.
+
+use std::{
+    ops::{Bound, ControlFlow},
+    rc::Rc,
+};
+
+use stria_base::PgId;
+use stria_env::Env;
+use stria_placement::copies_needed;
+use stria_store::{Change, StoreError};
+
+use super::{Inner, copying::KEYS_PER_PAGE, group::Member};
+
+/// How long rows of a PG are kept that the map does not name this node for, nanoseconds: the primary may know sooner that it does again.
+const FORGET_AFTER_NS: u64 = 10_000_000_000;
+/// Pause before the next attempt to delete them, nanoseconds.
+const FORGET_RETRY_NS: u64 = 10_000_000_000;
+
+impl<E: Env> Inner<E> {
+    /// Deletes the rows of a PG that only other nodes store now, if there is one: one at a time.
+    pub(super) fn forget_what_others_store(self: &Rc<Self>, now_ns: u64) {
+        let enough = copies_needed(&self.map.borrow());
+        let is_foreign = |pg: PgId, member: &Member| {
+            let entry = member.group.entry();
+            // While others have too few copies, this node is about to get its part again, and compares what it has.
+            let is_settled =
+                entry.epoch > 0 && entry.served == entry.members && entry.members.len() >= enough;
+            let is_old = member.named_ns.is_some_and(|at_ns| now_ns >= at_ns + FORGET_AFTER_NS);
+            let is_idle = is_settled && is_old && !member.is_catching_up && !entry.names(self.me.node);
+            // Records that never counted would keep the log from being cleaned.
+            let has_open =
+                !self.store().is_partial(pg) && self.store().last_record(pg) > self.store().counted(pg);
+            is_idle && (has_open || !self.gets_back(pg))
+        };
+        let mut members = self.members.iter();
+        let Some((pg, member)) = members.find(|(pg, member)| is_foreign(**pg, &member.borrow())) else {
+            return;
+        };
+        if self.is_forgetting.replace(true) {
+            return;
+        }
+        member.borrow_mut().is_catching_up = true;
+        let (inner, pg) = (self.clone(), *pg);
+        self.env.spawn(async move {
+            let forgotten = inner.forget(pg).await;
+            if let Err(error) = &forgotten {
+                tracing::info!(
+                    "rows of placement group {} that others store are not deleted yet: {error}",
+                    pg.0
+                );
+                inner.env.sleep(FORGET_RETRY_NS).await;
+            }
+            // After an error it is the turn of others.
+            let is_due_again = forgotten.is_err() || inner.gets_back(pg);
+            inner.members[&pg].borrow_mut().named_ns = is_due_again.then(|| inner.env.mono_ns());
+            inner.is_forgetting.set(false);
+            inner.caught_up(pg);
+        });
+    }
+
+    async fn forget(self: &Rc<Self>, pg: PgId) -> Result<(), StoreError> {
+        let mut is_stopped = false;
+        let forgotten = async {
+            while !self.members[&pg].borrow().group.entry().names(self.me.node) {
+                let mut keys: Vec<Box<[u8]>> = Vec::new();
+                let scan = self.store().scan_rows(pg, Bound::Unbounded, |key, _| {
+                    keys.push(key.into());
+                    if keys.len() < KEYS_PER_PAGE {
+                        ControlFlow::Continue(())
+                    } else {
+                        ControlFlow::Break(())
+                    }
+                });
+                scan.await?;
+                // Records that never counted would keep the log from being cleaned.
+                let has_open = self.store().last_record(pg) > self.store().counted(pg);
+                if keys.is_empty() && (is_stopped || !has_open) {
+                    break;
+                }
+                if !is_stopped {
+                    self.stop_writing(pg).await;
+                    is_stopped = true;
+                    // Should this node store the PG again, it copies all rows.
+                    self.members[&pg].borrow_mut().group.begin_copying();
+                    self.store().set_partial(pg, None).await?;
+                    if self.gets_back(pg) {
+                        break;
+                    }
+                }
+                let (last, hlc) = (self.store().last_record(pg), self.store().next_hlc());
+                let gone = keys.into_iter().map(|key| (Change::Delete { key }, hlc)).collect();
+                self.store().copy_rows(pg, last, gone).await?;
+            }
+            Ok(())
+        };
+        let forgotten = forgotten.await;
+        if is_stopped {
+            self.go_on_writing(pg);
+        }
+        forgotten
+    }
+}
