@@ -81,6 +81,8 @@ pub(super) struct Introduction {
     pub hears: BTreeSet<NodeId>,
     /// Of the leader that a majority hears: the nodes that decide with it.
     pub voters: Option<BTreeSet<NodeId>>,
+    /// Whether the node finds others by broadcast or DNS.
+    pub searches: bool,
     /// The seed that leads to the node.
     pub seed: Option<String>,
     /// When a link is opened: where it leads, as the sender sees that. Behind NAT the two ends see different addresses.
@@ -422,8 +424,10 @@ pub(super) fn check_cluster(other: &Introduction, me: &Me) -> io::Result<()> {
     }
     let map = me.raft.snapshots().borrow().cluster.clone();
     if other.means_other_stores(&map.nodes) {
-        let why =
-            format!("node {} belongs to another cluster, or to one that was made anew since", other.node);
+        let why = format!(
+            "node {} has lost its data directory, or belongs to another cluster or to one that was made anew since",
+            other.node
+        );
         return Err(io::Error::new(OTHER_CLUSTER, why));
     }
     // No refusal: they are changed on one node after the other.
@@ -470,6 +474,13 @@ fn listens_at(listen: SocketAddr, here: IpAddr) -> Option<String> {
     (here.is_loopback() || !address.ip().is_loopback()).then(|| address.to_string())
 }
 
+/// Whether a link that was opened to `dialled` was taken there. A search may lead to a stranger who passes bytes on: his address would get into the map, and
+/// all would depend on him.
+pub(super) fn is_direct(dialled: SocketAddr, taken: SocketAddr) -> bool {
+    let plain = |at: SocketAddr| (at.ip().to_canonical(), at.port());
+    plain(dialled) == plain(taken)
+}
+
 /// Opens a connection to a node, for what `core` says: one of its cores, or [`CONTROL`] and its like.
 pub(super) async fn connect(
     address: &str,
@@ -491,7 +502,7 @@ async fn introduce(link: &mut TlsStream<TcpStream>, me: &Me) -> io::Result<Intro
     let answer = frames::read(link).await?;
     let introduction: Introduction = serde_json::from_slice(&answer.body)?;
     check_cluster(&introduction, me)?;
-    if let Some(taken) = introduction.reached_at.filter(|taken| !me.accepts_way(dialled, *taken)) {
+    if let Some(taken) = introduction.reached_at.filter(|taken| me.searches && !is_direct(dialled, *taken)) {
         let why = format!("it passes links on to {taken}: through NAT or a proxy give --seeds as a list");
         return Err(io::Error::other(why));
     }

@@ -22,7 +22,7 @@ use super::{
     CONTROL, ENTRANCE, Me,
     frames::{self, Kind, Message},
     identity::{self, PROOF_BYTES},
-    links::{Introduction, check_cluster},
+    links::{Introduction, check_cluster, is_direct},
     welcome,
 };
 use crate::slots::{Seat, Slots};
@@ -75,7 +75,8 @@ async fn greet(mut stream: TcpStream, me: &Me) -> io::Result<Option<(NodeId, Tls
     let first = frames::read(&mut link).await?;
     let mut introduction: Introduction = serde_json::from_slice(&first.body)?;
     let here = link.get_ref().0.local_addr()?;
-    introduction.reached_at = introduction.reached_at.filter(|at| me.accepts_way(*at, here));
+    let searches = me.searches || introduction.searches;
+    introduction.reached_at = introduction.reached_at.filter(|at| !searches || is_direct(*at, here));
     if !identity::is_of(link.get_ref().1.peer_certificates(), introduction.node) {
         return Err(io::ErrorKind::PermissionDenied.into());
     }

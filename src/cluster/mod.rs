@@ -48,7 +48,6 @@ use stria_node::hex;
 use stria_pg::FORMS;
 use stria_placement::{Change, Duty, Node, NodeId};
 use stria_runtime::Inbox;
-use stria_sse::RootKeys;
 use tokio::{
     sync::{oneshot, watch},
     task::{LocalSet, spawn_local},
@@ -62,7 +61,7 @@ use self::{
     identity::Identity,
     links::{Introduction, Links},
     status::Status,
-    welcome::Common,
+    welcome::{Common, Derived},
 };
 use crate::{
     config::{ClusterConfig, Discovery, Secret},
@@ -100,9 +99,9 @@ pub struct NodeRecord {
     /// Random numbers of this start, which comes last, and of those before it of which the cluster may not have heard.
     #[serde(default)]
     pub lives: Vec<u64>,
-    /// Id of the root key that follows from the cluster's secret, as the last start was given that.
+    /// What follows from the cluster's secret, as the last start was given that.
     #[serde(default)]
-    pub derived_key: String,
+    pub derived: Derived,
 }
 
 /// Finds out which start of which node this is, and keeps it; `None` for a server on its own.
@@ -132,7 +131,7 @@ pub fn begin(directory: &DataDir, config: Option<&ClusterConfig>) -> Result<Opti
                 store,
                 founds,
                 lives: Vec::new(),
-                derived_key: String::new(),
+                derived: Derived::default(),
             }
         }
     };
@@ -142,9 +141,9 @@ pub fn begin(directory: &DataDir, config: Option<&ClusterConfig>) -> Result<Opti
         return Err(JoinError::NoAddresses.into());
     }
     if let Some(secret) = config.and_then(|config| config.secret.as_ref()) {
-        let before = std::mem::replace(&mut record.derived_key, key_ids(&encryption_key(secret)));
-        if before != record.derived_key && directory.store()?.is_none() {
-            welcome::forget_derived(directory, &before)?;
+        let before = std::mem::replace(&mut record.derived, Derived::of(secret));
+        if before != record.derived && directory.store()?.is_none() {
+            before.forget(directory)?;
         }
     }
     // The first one is what the cluster heard last for certain.
@@ -207,12 +206,6 @@ pub fn encryption_key(secret: &Secret) -> Zeroizing<String> {
     Zeroizing::new(hex(&identity::derive(secret, b"encryption at rest")[..]))
 }
 
-/// The ids of the root keys in the text of a file of keys, with commas between them; empty when it is no such file.
-fn key_ids(text: &str) -> String {
-    let keys = RootKeys::parse(text).unwrap_or_default();
-    keys.ids().map(|id| id.to_string()).collect::<Vec<_>>().join(",")
-}
-
 /// What a data core needs to know to store placement groups together with cores of other nodes.
 #[derive(Clone)]
 pub struct Seat {
@@ -259,13 +252,6 @@ impl Me {
         *self.raft.published().borrow() != u64::MAX && !self.ends.load(Ordering::Relaxed)
     }
 
-    /// Whether a link will do that was opened to `dialled`, and taken on `taken`. A search may lead to a stranger who passes bytes on: his address would
-    /// get into the map, and all would depend on him.
-    fn accepts_way(&self, dialled: SocketAddr, taken: SocketAddr) -> bool {
-        let plain = |at: SocketAddr| (at.ip().to_canonical(), at.port());
-        !self.searches || plain(dialled) == plain(taken)
-    }
-
     fn introduction(&self) -> Introduction {
         let map = self.raft.snapshots().borrow().cluster.clone();
         let lead = self.raft.lead().borrow().clone();
@@ -276,6 +262,7 @@ impl Me {
             process: self.process,
             incarnation: self.incarnation,
             store: self.store.clone(),
+            searches: self.searches,
             pg_count: self.common.pg_count,
             keys: self.common.keys.clone(),
             root_mark: Some(self.common.root_mark),

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, io, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use stria_base::hash::hash64;
+use stria_sse::RootKeys;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -18,10 +19,9 @@ use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
 use super::{
-    CONTROL, ENTRANCE, JoinError, Me, discovery,
+    CONTROL, ENTRANCE, JoinError, Me, credentials, discovery, encryption_key,
     frames::{self, HEAD_BYTES, Kind, Message},
     identity::{self, Identity},
-    key_ids,
     links::{self, Introduction},
     names, run_to_end,
     token::{self, Refusal, SHOWN_BYTES, Token},
@@ -29,13 +29,12 @@ use super::{
 use crate::{
     admin::signed::now_unix_s,
     config::{ClusterConfig, Discovery, Secret},
-    datadir::{Credentials, DataDir, DataDirError, read_file},
+    datadir::{Credentials, DataDir, DataDirError, read_credentials, read_file},
     serve::ServeError,
 };
 
-/// Files of the data directory that are the same on all nodes: root credentials, ids of owners, keys of encryption. The keys are removed last.
-const FILES: [&str; 3] = ["credentials.json", "owners.json", KEYS_FILE];
-const KEYS_FILE: &str = "encryption.keys";
+/// Files of the data directory that are the same on all nodes: root credentials, keys of encryption, ids of owners.
+const FILES: [&str; 3] = ["credentials.json", "encryption.keys", "owners.json"];
 /// Longest wait for the seeds: a new cluster begins that much later.
 const WAIT: Duration = Duration::from_millis(1_500);
 /// Longest wait for DNS.
@@ -95,17 +94,42 @@ impl Common {
     }
 }
 
-/// Removes these files from the data directory of a node that never served, if it made them from a secret that has been corrected since: the one whose
-/// root key has the id `derived_key`. With them it would be refused. Keys that somebody put there stay.
-///
-/// # Errors
-/// When a file cannot be read or removed.
-pub(super) fn forget_derived(directory: &DataDir, derived_key: &str) -> Result<(), DataDirError> {
-    let keys = read_file(&directory.path().join(KEYS_FILE))?.map(Zeroizing::new);
-    if derived_key.is_empty() || keys.is_none_or(|keys| key_ids(&keys) != derived_key) {
-        return Ok(());
+/// Tells the files that a node makes from a secret of its cluster from those that somebody put there.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Derived {
+    access_key: String,
+    /// Id of the root key of encryption.
+    key_id: String,
+}
+
+impl Derived {
+    pub(super) fn of(secret: &Secret) -> Self {
+        let key_id = only_key_id(&encryption_key(secret)).expect("a derived key is one");
+        Self { access_key: credentials(secret).access_key, key_id }
     }
-    FILES.into_iter().try_for_each(|name| directory.remove(name))
+
+    /// Removes these files from the data directory of a node that never served, because its secret has been corrected since: with them it would be refused.
+    ///
+    /// # Errors
+    /// When a file cannot be read or removed.
+    pub(super) fn forget(&self, directory: &DataDir) -> Result<(), DataDirError> {
+        let [credentials, keys, owners] = FILES;
+        if read_credentials(directory.path())?.is_some_and(|kept| kept.access_key == self.access_key) {
+            directory.remove(owners)?;
+            directory.remove(credentials)?;
+        }
+        let text = read_file(&directory.path().join(keys))?.map(Zeroizing::new);
+        if text.is_some_and(|text| only_key_id(&text).as_ref() == Some(&self.key_id)) {
+            directory.remove(keys)?;
+        }
+        Ok(())
+    }
+}
+
+/// The id of the root key in the text of a file of keys; `None` unless it has exactly one.
+fn only_key_id(text: &str) -> Option<String> {
+    let keys = RootKeys::parse(text).ok().filter(|keys| keys.ids().count() == 1)?;
+    keys.current().map(|id| id.to_string())
 }
 
 /// Asks all seeds, and whoever is found by broadcast or DNS; `None` when none of them belongs to a cluster yet.

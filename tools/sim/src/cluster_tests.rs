@@ -259,33 +259,50 @@ fn one_full_node_and_a_dead_one_leave_everything_readable() {
     });
 }
 
-/// The records that would make room come behind those for which there is none.
-#[test]
-fn a_full_node_that_was_away_gets_the_deletions() {
-    let nodes = nodes_of(2, 1, Shape::Three, [60, 60, 20, 60]);
+/// Fills the small drive of `full`, writes half as much again while that node is away, and deletes the first objects when it is back.
+fn return_without_room(nodes: Rc<Nodes>, full: u16, bytes: u64) {
     nodes.record_bytes_max.set(1 << 20);
-    on_three(nodes, async |nodes| {
+    on_three(nodes, async move |nodes| {
         let (key, router) = (|nth: u64| 12 * nth, nodes.routers(1).remove(0));
         let pause = async |seconds| nodes.world.sleep_until(nodes.world.now_ns() + seconds * SECOND_NS).await;
         let mut count = 0;
-        while put(&router, key(count), 1, 100_000).await.is_ok() {
+        while put(&router, key(count), 1, bytes).await.is_ok() {
             count += 1;
         }
-        nodes.kill(3, false);
+        nodes.kill(full, false);
         pause(10).await;
         for nth in count..count + count / 2 {
-            put(&router, key(nth), 1, 100_000).await.expect("the others have room");
+            put(&router, key(nth), 1, bytes).await.expect("the others have room");
         }
-        nodes.start(3).await;
+        nodes.start(full).await;
         pause(10).await;
-        let cluster = nodes.routers(3)[0].cluster().cloned().expect("it joined");
+        let cluster = nodes.routers(full)[0].cluster().cloned().expect("it joined");
         assert!(cluster.lag().copying > 0, "it says that it lacks something");
         for nth in 0..count {
             delete(&router, key(nth)).await.expect("deletions go on");
         }
-        assert!(nodes.become_whole(60).await, "there is room for the rest{}", nodes.describe());
-        put(&router, key(0), 2, 100_000).await.expect("and for more");
+        assert!(nodes.become_whole(120).await, "there is room for the rest{}", nodes.describe());
+        pause(10).await;
+        put(&router, key(0), 2, bytes).await.expect("and for more");
     });
+}
+
+/// The records that would make room come behind those for which there is none.
+#[test]
+fn a_full_node_that_was_away_gets_the_deletions() {
+    return_without_room(nodes_of(2, 1, Shape::Three, [60, 60, 20, 60]), 3, 100_000);
+}
+
+/// Small bodies lie in the log, and would take the room that deletions and cleaning need.
+#[test]
+fn a_full_node_keeps_room_for_deletions_while_it_catches_up() {
+    return_without_room(nodes_of(2, 1, Shape::Three, [60, 60, 20, 60]), 3, 16_000);
+}
+
+/// It lacks a few records only. As one of two members it would keep the other one from serving.
+#[test]
+fn a_full_node_beside_a_witness_stays_a_learner() {
+    return_without_room(nodes_of(2, 1, Shape::Witness, [60, 20, 60, 60]), 2, 100_000);
 }
 
 /// Several calls find the links to a node broken and open them again, when the node falls silent: none of them waits for longer than a takeover.

@@ -58,15 +58,15 @@ const STEPS: &[Step] = &[
     step("simulator", 180, || {
         succeeds(&mut simulator::start(TESTED, &["--seeds", "0..2000", "--jobs", "2"]))
     }),
-    step("simulator, cluster", 320, || {
+    step("simulator, cluster", 270, || {
         let arguments = ["--workload", "cluster", "--seeds", "0..300", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
     step("kills", 40, || succeeds(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
-    step("kills of a cluster's nodes", 40, || {
+    step("kills of a cluster's nodes", 70, || {
         succeeds(&mut load::start(TESTED, "cluster", &["--kills", "3"]))
     }),
-    step("cuts between a cluster's nodes", 40, || {
+    step("cuts between a cluster's nodes", 60, || {
         succeeds(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))
     }),
     step("crash states", 150, || {

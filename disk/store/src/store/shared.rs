@@ -160,6 +160,19 @@ impl<E: Env> Store<E> {
         self.sequence(pg, (record.pg_seq, record.hlc), Origin::Followed, record.changes).map(drop)
     }
 
+    /// Refuses changes that other nodes have made without this one, when they would take the room that is kept for deletions and cleaning. Those that
+    /// wait for this node may use it: their primary hears that it is short, and takes no more.
+    ///
+    /// # Errors
+    /// `Full`.
+    pub fn check_catching_up<'a>(
+        &self,
+        mut changes: impl Iterator<Item = &'a Change>,
+    ) -> Result<(), StoreError> {
+        let adds = changes.any(|change| matches!(change, Change::Put { .. }));
+        if adds && !self.log_takes_rows() { Err(self.full()) } else { Ok(()) }
+    }
+
     fn check_follower(&self) -> Result<(), StoreError> {
         self.check_started()?;
         match self.is_failed() || self.is_stopping() {
@@ -246,6 +259,7 @@ impl<E: Env> Store<E> {
         rows: Vec<(Change, Hlc)>,
     ) -> Result<(), StoreError> {
         self.check_follower()?;
+        self.check_catching_up(rows.iter().map(|(change, _)| change))?;
         assert!(self.is_partial(pg), "a PG says that it is partial before rows are copied");
         if rows.is_empty() {
             // A record without changes is a mark, and would say that nothing is missing.

@@ -59,6 +59,8 @@ pub(super) struct Member {
     pub(super) unreadable: (u64, u32),
     /// The last record before one that found no room, and how often that happened there.
     no_room: (u64, u32),
+    /// As primary: the record that learners and the heir have to reach before the map hears that they follow; `None` when they have.
+    goal: Option<u64>,
     /// How far rows were shown to a node that copies them, although their records may not count.
     pub(super) shown: u64,
     /// As new primary: who copies its rows.
@@ -96,6 +98,7 @@ impl Member {
             given_up: (0, None),
             unreadable: (0, 0),
             no_room: (0, 0),
+            goal: None,
             // After a start all rows are visible that the log has.
             shown: last,
             lessons: Lessons::default(),
@@ -112,7 +115,7 @@ impl Member {
             self.told.clear();
             self.said.clear();
             self.grants.clear();
-            self.lessons = Lessons::default();
+            (self.lessons, self.goal) = (Lessons::default(), None);
         }
         self.group.learn(entry)
     }
@@ -157,7 +160,7 @@ impl Member {
     }
 
     /// What the map has to hear of this node's epoch; `None` when there is nothing.
-    pub(super) fn progress(&self) -> Option<Progress> {
+    pub(super) fn progress(&mut self) -> Option<Progress> {
         let (given_up, best) = self.given_up;
         if given_up == self.group.entry().epoch && given_up > 0 {
             return Some(Progress::GivenUp(best));
@@ -168,7 +171,14 @@ impl Member {
         if self.group.wants_served() {
             return Some(Progress::Begun);
         }
-        Some(self.group.followers()).filter(|nodes| !nodes.is_empty()).map(Progress::Followed)
+        let followers = self.group.followers();
+        // One that lacks a few records only may have no room for the next: it has to come as far as the log is now.
+        let goal = self.goal.take().unwrap_or(self.group.log().last());
+        if followers.iter().any(|node| self.group.held_by(*node) < goal) {
+            self.goal = Some(goal);
+            return None;
+        }
+        Some(followers).filter(|nodes| !nodes.is_empty()).map(Progress::Followed)
     }
 
     pub(super) fn describe(&self) -> String {
@@ -373,6 +383,9 @@ impl<E: Env> Inner<E> {
                 let mut record = SharedRecord::decode(&record).ok_or(StoreError::Unanswered)?;
                 if let Some(kept) = record.kept {
                     self.records.borrow_mut().cut(pg, kept);
+                }
+                if record.pg_seq <= self.members[&pg].borrow().group.committed() {
+                    self.store().check_catching_up(record.changes.iter())?;
                 }
                 let mut space = Vec::new();
                 let followed = async {

@@ -241,7 +241,7 @@ impl<E: Env> Cluster<E> {
         loop {
             let due_now = self.0.to_report.notified();
             let due = self.0.members.iter().filter_map(|(pg, member)| {
-                let member = member.borrow();
+                let mut member = member.borrow_mut();
                 Some((*pg, member.group.entry().epoch, member.progress()?))
             });
             let due: Vec<_> = due.collect();
