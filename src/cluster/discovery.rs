@@ -21,7 +21,6 @@ use std::{
 use aws_lc_rs::hmac;
 use socket2::{Domain, Socket, Type};
 use stria_meta::Consensus;
-use stria_placement::{Duty, Node, NodeId};
 use tokio::{
     net::UdpSocket,
     time::{interval, sleep, timeout},
@@ -134,11 +133,10 @@ pub(super) async fn find(listen: SocketAddr, secret: &Secret) -> io::Result<Vec<
 
 /// Whether this node has to look for others: it has no cluster, hears nobody, or does not hear a node of the map, which may have moved.
 pub(super) fn misses_others(me: &Me) -> bool {
-    let (heard, map) = (me.links.heard(), me.raft.snapshots().borrow().cluster.clone());
-    let is_missed = |(id, node): (&NodeId, &Node)| {
-        *id != me.identity.node && node.duty != Duty::Removed && !heard.contains(id)
-    };
-    !me.raft.lead().borrow().has_cluster() || heard.is_empty() || map.nodes.iter().any(is_missed)
+    let map = me.raft.snapshots().borrow().cluster.clone();
+    !me.raft.lead().borrow().has_cluster()
+        || me.links.heard().is_empty()
+        || !me.links.unheard(&map, me.identity.node).is_empty()
 }
 
 /// Answers other nodes for ever, and asks for them while this one misses them.

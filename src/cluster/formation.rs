@@ -16,7 +16,7 @@
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
-use stria_placement::{Change, Duty, Node, NodeId, Refused};
+use stria_placement::{Change, Node, NodeId, Refused};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -353,10 +353,8 @@ async fn greet(
             }
         }
         notices.say(|| {
-            let (map, heard) = (raft.snapshots().borrow().cluster.clone(), links.heard());
-            let stays = map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed).map(|(id, _)| *id);
-            let awaited: Vec<NodeId> = stays.filter(|id| *id != new.id && !heard.contains(id)).collect();
-            let missing = missing(&new, &links.seen(), &awaited);
+            let map = raft.snapshots().borrow().cluster.clone();
+            let missing = missing(&new, &links.seen(), &links.unheard(&map, new.id));
             format!("this node serves when a majority of the cluster answers; missing: {missing}")
         });
         sleep(PAUSE).await;

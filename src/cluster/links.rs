@@ -21,7 +21,7 @@ use stria_meta::{
     raft::{Lost, Transport},
 };
 use stria_pg::FORMS;
-use stria_placement::{Duty, Node, NodeId};
+use stria_placement::{ClusterMap, Duty, Node, NodeId};
 use stria_rpc::frame::preamble;
 use tokio::{
     io::split,
@@ -200,6 +200,13 @@ impl Links {
     pub(super) fn heard(&self) -> BTreeSet<NodeId> {
         let now = Instant::now();
         self.0.borrow().peers.iter().filter(|(_, peer)| !peer.is_silent(now)).map(|(id, _)| *id).collect()
+    }
+
+    /// The nodes of the map that do not answer, leaving out `me` and those that were removed.
+    pub(super) fn unheard(&self, map: &ClusterMap, me: NodeId) -> Vec<NodeId> {
+        let heard = self.heard();
+        let stays = map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed).map(|(id, _)| *id);
+        stays.filter(|id| *id != me && !heard.contains(id)).collect()
     }
 
     /// Takes note of a node that has opened a link to this one, or says over it who it is.

@@ -168,8 +168,8 @@ pub fn note_joined(directory: &DataDir, mut record: NodeRecord) -> Result<(), Se
 ///
 /// # Errors
 /// When the file cannot be removed.
-pub fn forget_node(directory: &DataDir) -> io::Result<()> {
-    std::fs::remove_file(directory.path().join(FILE))
+pub fn forget_node(directory: &DataDir) -> Result<(), DataDirError> {
+    directory.remove(FILE)
 }
 
 /// The node to which the store in a data directory belongs; `None` for a server on its own.
