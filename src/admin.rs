@@ -69,6 +69,8 @@ pub struct About {
     pub is_stopping: Arc<AtomicBool>,
     /// Whether the database of buckets was removed or unmounted while the server runs.
     pub is_database_lost: Arc<AtomicBool>,
+    /// Starts a verification of the metadata store.
+    pub scrub_metadata: Arc<tokio::sync::Notify>,
     /// The token that a request for `/metrics` has to bring; `None` when it needs none.
     pub metrics_token: Option<Secret>,
     /// The files of the store.
@@ -151,8 +153,8 @@ async fn answer(
         (&Method::POST, path) if ORDERS.contains(&path) && !request.headers().contains_key(ADMIN_HEADER) => {
             (StatusCode::FORBIDDEN, TEXT, format!("send the header {ADMIN_HEADER}\n"))
         }
-        (&Method::POST, "/scrub/light") => begin_scrub(&questions.cores, Pass::Light).await,
-        (&Method::POST, "/scrub/deep") => begin_scrub(&questions.cores, Pass::Deep).await,
+        (&Method::POST, "/scrub/light") => begin_scrub(&questions.cores, &about, Pass::Light).await,
+        (&Method::POST, "/scrub/deep") => begin_scrub(&questions.cores, &about, Pass::Deep).await,
         (&Method::POST, "/backup") => backup::begin(&questions.cores).await,
         (&Method::POST, "/backup/renew") => {
             backup::go_on(&questions.cores, QuarantineStep::Renew, request.uri().query()).await
@@ -253,6 +255,7 @@ async fn health(cores: &Questions, about: &About) -> (StatusCode, &'static str, 
         _ if about.cluster.as_ref().is_some_and(Status::is_cut_off) => {
             (StatusCode::SERVICE_UNAVAILABLE, "cut off")
         }
+        _ if crate::cluster::clock::is_wrong() => (StatusCode::SERVICE_UNAVAILABLE, "wrong clock"),
         // A core that still reads its index serves reads, but no writes yet, so the server does not count as healthy.
         (true, _) if !reading.is_empty() => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
         (true, 0) if !full.is_empty() => (StatusCode::SERVICE_UNAVAILABLE, "full"),
@@ -279,7 +282,8 @@ async fn health(cores: &Questions, about: &About) -> (StatusCode, &'static str, 
     (status, "application/json", format!("{body}\n"))
 }
 
-async fn begin_scrub(cores: &Cores, pass: Pass) -> (StatusCode, &'static str, String) {
+async fn begin_scrub(cores: &Cores, about: &About, pass: Pass) -> (StatusCode, &'static str, String) {
+    about.scrub_metadata.notify_one();
     cores.scrub(pass).await;
     (StatusCode::ACCEPTED, TEXT, "begun; `stria scrub` says how far it is\n".to_owned())
 }

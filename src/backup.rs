@@ -180,6 +180,7 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done,
         Ok(directory) => {
             let (_, paths) = serve::kept_store(&directory)?;
             wait_for_last_writes(&paths)?;
+            crate::offline::verified_buckets(data)?;
             let part = copy_meta(&directory.meta_path()?, &target)?;
             let images = images(&paths)?;
             copy(data, &target, &images, &mut copier, None)?;

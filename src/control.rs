@@ -11,7 +11,7 @@ use std::{
         Arc,
         atomic::{AtomicU32, Ordering},
     },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use rustls::ServerConfig;
@@ -24,7 +24,7 @@ use stria_placement::Progress;
 use stria_runtime::{Inbox, InboxFull};
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
-    task::{JoinSet, LocalSet},
+    task::{JoinSet, LocalSet, spawn_local},
 };
 
 use stria_store::{Damage, NoQuarantine, VolumeImage};
@@ -42,6 +42,9 @@ use crate::{
 };
 
 mod changes;
+mod lease;
+
+pub use lease::MetadataLease;
 
 /// Largest number of requests of data cores that wait for the control thread.
 pub const CONTROL_QUEUE: usize = 1024;
@@ -116,9 +119,6 @@ pub enum CoreMessage {
     Images(oneshot::Sender<Vec<VolumeImage>>),
     /// Tells the core that a volume is lost: what is written to the volume now would be gone after a restart.
     Lost(VolumeId),
-    /// Tells the core of a node of a cluster until when its state counts as current, monotonic nanoseconds. It answers no clients afterwards, because it
-    /// could judge them by buckets and keys of long ago.
-    CurrentUntil(u64),
     /// Tells the core to finish what is in flight, make it durable, and end.
     Stop,
     /// Tells the core that is stopping to cut off what is still in flight.
@@ -346,13 +346,6 @@ impl Cores {
         }
     }
 
-    /// Tells every core until when its state counts as current, monotonic nanoseconds.
-    pub async fn current_until(&self, until_ns: u64) {
-        for core in &self.0 {
-            core.send(CoreMessage::CurrentUntil(until_ns)).await;
-        }
-    }
-
     /// Tells every core to end once the requests under way are answered. Returns how many these are.
     pub async fn stop(&self) -> u64 {
         for core in &self.0 {
@@ -423,12 +416,15 @@ impl<C: Consensus + 'static> Control<C> {
         let listener = tokio::net::TcpListener::from_std(self.admin)?;
         let (is_lost, is_stopping) = (self.about.is_database_lost.clone(), self.shared.is_stopping.clone());
         let is_in_cluster = self.about.cluster.is_some();
+        let changes = Changes::start(self.consensus, self.cores.clone(), self.shared.lease.clone());
+        spawn_local(changes.clone().keep_scrubbing(self.about.scrub_metadata.clone(), is_lost.clone()));
+        // A node that reports itself ready should not fail its first health check.
+        self.shared.lease.wait(tokio::time::sleep).await;
         tokio::spawn(crate::admin::serve(listener, self.cores.clone(), self.about));
         if let Some(files) = self.certificate {
             tokio::spawn(renew(files, self.cores.clone()));
         }
         tokio::spawn(watch::run(self.watched, self.cores.clone(), is_lost.clone()));
-        let changes = Changes::start(self.consensus, self.cores.clone());
         let (verifier, mut under_way, mut ending) = (Verifier::default(), JoinSet::new(), JoinSet::new());
         tell(Moment::Ready);
         loop {
@@ -448,7 +444,10 @@ impl<C: Consensus + 'static> Control<C> {
                     Some(ControlRequest::Change { .. }) if is_lost.load(Ordering::Relaxed) => {}
                     Some(request) => answer(&changes, &mut under_way, &verifier, request)?,
                     // Every core has ended.
-                    None => return Ok(()),
+                    None => {
+                        changes.release_lease().await;
+                        return Ok(());
+                    }
                 },
                 Some(_) = under_way.join_next() => {}
                 Some(Ok(count)) = ending.join_next() => tell(Moment::Stopping(count)),
@@ -480,7 +479,7 @@ impl<C: Consensus + 'static> Control<C> {
 /// turn to other nodes; zero without a load balancer, or outside a cluster.
 fn notice(shared: &Shared, is_in_cluster: bool) -> Duration {
     let asked_at = Duration::from_millis(shared.health_asked_ms.load(Ordering::Relaxed));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = Duration::from_millis(crate::cluster::clock::now_ms());
     if is_in_cluster && now < asked_at + HEALTH_CHECK_PAUSE_MAX { NOTICE } else { Duration::ZERO }
 }
 

@@ -6,7 +6,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
     convert::Infallible,
     future::Future,
     net::SocketAddr,
@@ -16,7 +15,7 @@ use std::{
 };
 
 use rustls::ServerConfig;
-use stria_base::{BucketId, CoreId};
+use stria_base::CoreId;
 use stria_engine::{Engine, EngineConfig, events::CountingSink};
 use stria_env::{
     Env,
@@ -24,7 +23,7 @@ use stria_env::{
 };
 use stria_http::date::DateCache;
 use stria_md5lanes::Md5Lanes;
-use stria_meta::Snapshot;
+use stria_meta::{Command, Snapshot};
 use stria_node::{Joining, Upkeep};
 use stria_pg::{Identity, Message};
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
@@ -139,7 +138,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let store = StoreFiles { identity: start.identity, volumes: start.volumes, may_miss: start.may_miss };
     let is_in_cluster = seat.is_some();
     let joining = seat.map(|seat| joining(seat, &env, &config, shares.feed, &snapshot));
-    let state = (snapshot.clone(), joining);
+    let state = (snapshot.clone(), joining, control.clone());
     let opened = match open_core(&router, &config, &shared, store, state, shares).await {
         Ok(opened) => opened,
         Err(error) => {
@@ -170,7 +169,6 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         counters: Counters::default(),
         events,
         stopping: Cell::new(false),
-        current_until_ns: Cell::new(u64::MAX),
         hurries: Cell::new(false),
         is_over: Cell::new(false),
         stop: Notify::default(),
@@ -256,7 +254,7 @@ async fn open_core(
     config: &Config,
     shared: &Arc<Shared>,
     store: StoreFiles,
-    state: (Arc<Snapshot>, Option<Joining<RealEnv>>),
+    state: (Arc<Snapshot>, Option<Joining<RealEnv>>, ControlSender),
     shares: MemoryShares,
 ) -> Result<OpenCore<impl Future<Output = Result<ReplayReport, OpenError>> + use<>>, OpenError> {
     let (env, named) = (router.env(), |error| OpenError::of(error, &store.volumes));
@@ -264,6 +262,8 @@ async fn open_core(
     let engine_config = EngineConfig { cache_bytes_max: shares.cache, index_bytes_max: shares.index };
     let events = CountingSink::default();
     router.attach(Engine::new(opened.store, opened.volumes, engine_config, Box::new(events.clone())));
+    // No deletion is under way here yet, so there is nothing to purge.
+    let _ = router.engine().set_bucket_states(&state.0.states);
     let mut how = Ready {
         report: opened.report,
         uring: !matches!(env.runtime().backend(), stria_runtime::ActiveBackend::Epoll),
@@ -290,7 +290,7 @@ async fn open_core(
 /// those that accept writes.
 async fn begin_writes(
     router: Router,
-    (snapshot, joining): (Arc<Snapshot>, Option<Joining<RealEnv>>),
+    (snapshot, joining, control): (Arc<Snapshot>, Option<Joining<RealEnv>>, ControlSender),
     shared: Arc<Shared>,
     volumes: Vec<VolumePath>,
 ) -> Result<ReplayReport, OpenError> {
@@ -300,8 +300,15 @@ async fn begin_writes(
     if is_alone {
         stria_node::settle_for_what_is_here(engine.store()).await;
     }
-    let known: BTreeSet<BucketId> = snapshot.buckets.values().map(|bucket| bucket.bucket_id()).collect();
-    engine.sweep(|bucket| known.contains(&bucket)).await?;
+    if let Some(last) = engine.sweep().await?.filter(|last| last.0 >= snapshot.next_bucket_id) {
+        tracing::warn!(
+            bucket_id = last.0,
+            "the volumes have objects of a bucket that is newer than the metadata; keeping them"
+        );
+        // This precedes every CreateBucket in the queue, because writes wait for all cores.
+        let (command, reply) = (Command::SkipBucketIds { last }, tokio::sync::oneshot::channel().0);
+        let _ = control.send(ControlRequest::Change { command, reply }).await;
+    }
     shared.cores_begun.fetch_add(1, Ordering::Release);
     Ok(report)
 }
@@ -415,7 +422,6 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
                 let _ = reply.send(state.router.engine().store().images());
             }
             CoreMessage::Lost(volume) => state.router.engine().store().lose(volume),
-            CoreMessage::CurrentUntil(until_ns) => state.current_until_ns.set(until_ns),
             CoreMessage::Stop => state.begin_stop(),
             CoreMessage::StopNow => state.stop_now(),
         }

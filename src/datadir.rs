@@ -31,6 +31,8 @@ pub use error::DataDirError;
 
 /// Name of the file that says that a directory is an unfinished backup.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
+/// Name of the directory of the metadata store.
+pub const META: &str = "meta";
 /// First word of the line in the lock file that has the address of the admin port.
 const ADMIN: &str = "admin ";
 /// Newest format of store.json that this release knows.
@@ -88,11 +90,11 @@ pub struct Credentials {
 /// Folder of the database of buckets of the store in the data directory `data`, which another process may hold.
 ///
 /// # Errors
-/// When there is a store, and its database is gone: a new one would name no bucket, and the next start would delete all objects.
+/// When there is a store, and its database is gone: a new one would name no bucket, and would reuse their ids.
 pub fn meta_path(data: &Path) -> Result<PathBuf, DataDirError> {
-    let folder = data.join("meta");
-    let file = folder.join("data.mdb");
-    if data.join("store.json").exists() && !file.exists() {
+    let folder = data.join(META);
+    let file = folder.join(stria_meta::DATA_FILE);
+    if data.join("store.json").exists() && !file.metadata().is_ok_and(|found| found.len() > 0) {
         return Err(DataDirError::MetaGone { path: file });
     }
     Ok(folder)

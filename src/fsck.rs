@@ -99,7 +99,13 @@ struct Store {
 /// # Errors
 /// When the store cannot be read at all; damage that is found is no error, but part of the findings.
 pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
-    let mut opened = offline::hold(&config.data)?;
+    let mut opened = offline::hold_volumes(&config.data)?;
+    let (buckets, meta_damage) = match offline::verified_buckets(&config.data) {
+        Err(ServeError::Meta(error)) if error.is_corruption() => {
+            (BTreeMap::new(), Some(ServeError::Meta(error)))
+        }
+        verified => (verified?, None),
+    };
     if !options.accept_loss.is_empty() {
         cluster::may_forget(&config.data)?;
     }
@@ -110,9 +116,9 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
         uuid: opened.uuid(),
         pg_count: opened.record.as_ref().map_or(0, |record| record.pg_count),
         paths: std::mem::take(&mut opened.paths),
-        buckets: std::mem::take(&mut opened.buckets),
+        buckets,
     };
-    let findings = on_core(async move |env| {
+    let mut findings = on_core(async move |env| {
         let found = check(&env, &store, &options).await?;
         if !options.repairs || found.repairable.is_empty() {
             return Ok(found);
@@ -121,9 +127,12 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
         // The store is checked again, to find the damage that the repair left.
         let options = Options { accept_loss: Vec::new(), ..options };
         Ok(Findings { repaired, ..check(&env, &store, &options).await? })
-    });
+    })?;
     drop(opened);
-    findings
+    if let Some(error) = meta_damage {
+        findings.add(error.to_string().replace('\n', "; "));
+    }
+    Ok(findings)
 }
 
 async fn repair(

@@ -104,7 +104,7 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
         );
     }
     let meta = open_meta(&directory.meta_path()?)?;
-    line("buckets", meta.snapshot().buckets.len().to_string());
+    line("buckets", meta.snapshot().buckets.size().to_string());
     for bucket in meta.snapshot().buckets.values() {
         line(&format!("  {}", bucket.name), String::new());
     }

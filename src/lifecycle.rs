@@ -23,6 +23,7 @@ use stria_env::{Env, sync::join_all};
 use stria_meta::{Bucket, Snapshot};
 
 use crate::{
+    cluster::clock,
     config::Config,
     handlers::{stored_class, wire_class},
     state::CoreState,
@@ -85,6 +86,9 @@ pub async fn run(state: Rc<CoreState>, config: Arc<Config>) {
     let mut quiet: Option<(Arc<Snapshot>, Range<u64>)> = None;
     while !state.stopping.get() {
         state.env.sleep(REST_NS).await;
+        if !may_expire(&state) {
+            continue;
+        }
         let (now_ms, snapshot) = (state.now_ms(), state.snapshot.borrow().clone());
         if quiet.as_ref().is_some_and(|(seen, holds)| Arc::ptr_eq(seen, &snapshot) && holds.contains(&now_ms))
         {
@@ -109,6 +113,12 @@ pub async fn run(state: Rc<CoreState>, config: Arc<Config>) {
         let to_ms = done.values().map(|done| done.holds.end).min().unwrap_or(u64::MAX);
         quiet = Some((snapshot, from_ms..to_ms));
     }
+}
+
+/// Whether this node may act on lifecycle rules. Without its metadata lease the rules may have been
+/// removed, and a node with a wrong clock leaves expiry to the others.
+fn may_expire(state: &CoreState) -> bool {
+    state.shared.lease.is_valid() && !clock::is_wrong()
 }
 
 /// A version of a key, and whether it is current, noncurrent or a delete marker without older versions.
@@ -225,7 +235,12 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the bucket still has the lifecycle rules that this pass applies; false too when the process is stopping.
+    /// A pass that may not continue counts as failed, so that it is repeated.
     fn holds(&self) -> bool {
+        if !may_expire(self.state) {
+            self.note(Err(EngineError::Unreachable));
+            return false;
+        }
         let bucket = self.state.bucket(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id);
         let rules = bucket.as_ref().and_then(|bucket| bucket.settings.lifecycle.as_ref());
         !self.state.stopping.get() && rules == Some(self.rules)
@@ -297,6 +312,8 @@ impl<'a> Pass<'a> {
             verdict = self.judge(seen, Some(&TagSet::decode(&found.meta.tags)));
         }
         match verdict {
+            // The rules may have changed while the page was listed.
+            _ if !self.holds() => {}
             Verdict::Stays => {}
             Verdict::Goes => {
                 let (standing, deed) = match seen.standing {
@@ -337,7 +354,10 @@ impl<'a> Pass<'a> {
                     .abort(key, begun_ms, self.day_ms)
                     .is_some_and(|(due_ms, _)| due_ms <= self.begun_ms)
             };
-            let due = page.uploads.iter().filter(|upload| is_due(&upload.key, upload.meta.modified_ms));
+            let due = page
+                .uploads
+                .iter()
+                .filter(|upload| is_due(&upload.key, upload.meta.modified_ms) && self.holds());
             let aborts = due.map(async |upload| {
                 let key = bytes::Bytes::copy_from_slice(&upload.key);
                 let upload = UploadPlace { place: Place { pg, bucket, key }, id: upload.id };

@@ -15,6 +15,7 @@ use std::{
 
 use stria_base::{BucketId, CoreId, VolumeId};
 use stria_engine::keys;
+use stria_meta::{MetaStore, MetaStoreError};
 use stria_runtime::{CoreConfig, SlabConfig, run};
 use stria_store::{
     FlushMethod, PgState, Progress as CheckpointProgress, Replayed, Store, StoreConfig, StoreError,
@@ -76,6 +77,27 @@ impl Opened {
 /// # Errors
 /// When another process serves the directory, or it holds no store.
 pub fn hold(data: &Path) -> Result<Opened, ServeError> {
+    let mut opened = hold_volumes(data)?;
+    opened.buckets = verified_buckets(data)?;
+    Ok(opened)
+}
+
+/// Verifies the metadata store of a data directory that this process holds. Returns the names of the
+/// buckets by their ids.
+///
+/// # Errors
+/// When the metadata store is missing or corrupt.
+pub fn verified_buckets(data: &Path) -> Result<BTreeMap<u64, String>, ServeError> {
+    let meta = datadir::meta_path(data)?;
+    MetaStore::verify_pages(&meta)?;
+    buckets(&meta)
+}
+
+/// Does the same as [`hold`] without reading the metadata store, so that no bucket has a name.
+///
+/// # Errors
+/// As [`hold`].
+pub fn hold_volumes(data: &Path) -> Result<Opened, ServeError> {
     if data.join(INCOMPLETE).exists() {
         return Err(DataDirError::Incomplete { path: data.to_owned() }.into());
     }
@@ -85,7 +107,7 @@ pub fn hold(data: &Path) -> Result<Opened, ServeError> {
     }
     let directory = DataDir::hold(data)?;
     let (record, paths) = kept_store(&directory)?;
-    let buckets = buckets(&directory.meta_path()?)?;
+    let buckets = BTreeMap::new();
     Ok(Opened { directory: Some(directory), record: Some(record), paths, buckets, served_by: None })
 }
 
@@ -281,11 +303,6 @@ pub fn shown(paths: &[VolumePath], volume: VolumeId) -> PathBuf {
 ///
 /// # Errors
 /// When the metadata store fails.
-pub fn open_meta(path: &std::path::Path) -> Result<stria_meta::MetaStore, stria_meta::MetaStoreError> {
-    stria_meta::MetaStore::open(
-        path,
-        stria_s3::config::settings::compile,
-        &|_| None,
-        stria_accounts::Opener::default(),
-    )
+pub fn open_meta(path: &Path) -> Result<MetaStore, MetaStoreError> {
+    MetaStore::open_to_read(path, stria_s3::config::settings::compile)
 }

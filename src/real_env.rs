@@ -60,12 +60,8 @@ impl Env for RealEnv {
         self.core.mono_ns()
     }
 
-    #[expect(clippy::disallowed_methods, reason = "this is the adapter that reads the wall clock")]
     fn wall_ms(&self) -> u64 {
-        // A clock set before 1970 reads as 1970: time stamps are then wrong, as the clock is.
-        std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .map_or(0, |elapsed| elapsed.as_millis() as u64)
+        crate::cluster::clock::now_ms()
     }
 
     fn random(&self) -> u64 {

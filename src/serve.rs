@@ -33,7 +33,7 @@ use crate::{
     cluster::{self, NodeRecord, Seat, welcome::Common},
     config::{self, ClusterConfig, Config, IoBackend, SECRET_FILE, machine},
     conn::proxy::Proxies,
-    control::{CONTROL_QUEUE, Control, Cores, Moment},
+    control::{CONTROL_QUEUE, Control, Cores, MetadataLease, Moment},
     core_loop::{self, Ready, Start},
     datadir::{self, Credentials, DataDir, DataDirError, STORE_FORMAT, StoreRecord, VolumeRecord},
     devices,
@@ -93,7 +93,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let config = Arc::new(config);
     warn_of_open_secrets(&config, directory.path());
     let lost_keys = keyring.note(&mut record.encryption_keys);
-    let shared = Arc::new(shared(&config, &logs.writers, identities, keyring, record.pg_count));
+    let shared =
+        Arc::new(shared(&config, &logs.writers, identities, keyring, record.pg_count, consensus.lease()));
     unsettle(&config, &directory, &mut record, &volumes)?;
     directory.begin_serving(admin.address().unwrap_or(config.admin_listen))?;
     let state = (consensus.snapshots().borrow().clone(), tls);
@@ -203,6 +204,7 @@ fn about(
         ),
         is_stopping: shared.is_stopping.clone(),
         is_database_lost: Arc::default(),
+        scrub_metadata: Arc::default(),
         metrics_token: config.observe.metrics_token.clone(),
         watched,
         logs: shared.logs.clone(),
@@ -463,6 +465,7 @@ fn shared(
     identities: Fixed,
     keyring: Arc<Keyring>,
     pg_count: u16,
+    lease: MetadataLease,
 ) -> Shared {
     Shared {
         region: config.region.clone(),
@@ -489,6 +492,7 @@ fn shared(
         cores_begun: AtomicU16::new(0),
         is_stopping: Arc::default(),
         health_asked_ms: AtomicU64::new(0),
+        lease,
     }
 }
 

@@ -17,7 +17,7 @@ use stria_engine::{EngineError, Operation, events::CountingSink};
 use stria_env::{Env, sync::Notify};
 use stria_http::{Head, date::DateCache};
 use stria_md5lanes::Md5Lanes;
-use stria_meta::{Bucket, Command, ControlError, MetaError, Snapshot};
+use stria_meta::{Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot};
 use stria_node::Upkeep;
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, RouteConfig, S3Error};
@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     conn::proxy::Proxies,
-    control::{ControlRequest, ControlSender},
+    control::{ControlRequest, ControlSender, MetadataLease},
     identities::{Fixed, Identities},
     limits::rates::Purses,
     logs::{CoreLogs, Writers},
@@ -93,6 +93,8 @@ pub struct Shared {
     pub is_stopping: Arc<AtomicBool>,
     /// When the S3 port answered the last health check, milliseconds since 1970; 0 before the first one.
     pub health_asked_ms: AtomicU64,
+    /// The lease on the state of buckets and accounts.
+    pub lease: MetadataLease,
 }
 
 impl Shared {
@@ -140,8 +142,6 @@ pub struct CoreState {
     pub events: CountingSink,
     /// Scrub passes an operator asked for.
     pub upkeep: Rc<Upkeep<RealEnv>>,
-    /// Until when the state of buckets and accounts counts as current, monotonic nanoseconds; for ever on a server on its own.
-    pub current_until_ns: Cell<u64>,
     /// Set when the process is to end.
     pub stopping: Cell<bool>,
     /// Set when the process is to end without waiting for requests under way.
@@ -159,11 +159,10 @@ pub struct CoreState {
 }
 
 impl CoreState {
-    /// Whether this node of a cluster has not heard the others for a while: what it knows may be old.
-    #[must_use]
-    pub fn is_cut_off(&self) -> bool {
-        let until_ns = self.current_until_ns.get();
-        until_ns != u64::MAX && self.env.mono_ns() >= until_ns
+    /// Whether this core's state includes every acknowledged change. Waits briefly for a lease that
+    /// has just expired.
+    pub async fn has_lease(&self) -> bool {
+        self.shared.lease.wait(|pause| self.env.sleep(pause.as_nanos() as u64)).await
     }
 
     /// The bucket with this name; `None` when there is none.
@@ -257,9 +256,19 @@ impl CoreState {
     /// Has the control thread make a change at once, whose turn it may be.
     ///
     /// # Errors
-    /// `SlowDown` when too many changes wait already.
+    /// `SlowDown` when too many changes wait already, `InsufficientStorage` when a node's file system
+    /// is full, and `InvalidArgument` for a command that cannot be stored.
     pub async fn propose(&self, command: Command) -> Result<Changed, S3Error> {
-        self.question(|reply| ControlRequest::Change { command, reply }).await
+        match self.question(|reply| ControlRequest::Change { command, reply }).await? {
+            Err(ControlError::Store(MetaStoreError::Full)) => Err(S3Error::new(
+                ErrorCode::InsufficientStorage,
+                "The file system with the metadata is full. Free some space; in a cluster, stria cluster status names the node.",
+            )),
+            Err(ControlError::Refused(MetaError::Invalid(why))) => {
+                Err(S3Error::new(ErrorCode::InvalidArgument, why))
+            }
+            changed => Ok(changed),
+        }
     }
 
     /// Asks the control thread for something that takes long, and waits for the answer as [`Self::change`] does. The answer comes
@@ -296,25 +305,22 @@ impl CoreState {
     /// Changes an account or a quota. Every core has the change before this returns.
     ///
     /// # Errors
-    /// As [`Self::change`]. Within, why the change was refused, or a text for the client that says why it was not made.
+    /// As [`Self::change`], and `ServiceUnavailable` if the change could not be committed. The inner
+    /// error says why the change was refused.
     pub async fn change_meta(
         &self,
         asker: Asker<'_>,
         command: Command,
-    ) -> Result<Result<(), Result<MetaError, &'static str>>, S3Error> {
-        Ok(match self.change(asker, command).await? {
-            Ok(_) => Ok(()),
-            Err(ControlError::Refused(refusal)) => Err(Ok(refusal)),
-            Err(error) => {
-                tracing::error!("an account or quota was not changed: {error:?}");
-                Err(Err(match error {
-                    ControlError::Undecided => {
-                        "The cluster did not decide in time, and may make the change yet. Look before you repeat it."
-                    }
-                    _ => "The server could not store the change. Nothing changed.",
-                }))
+    ) -> Result<Result<(), MetaError>, S3Error> {
+        let text = match self.change(asker, command).await? {
+            Ok(_) => return Ok(Ok(())),
+            Err(ControlError::Refused(refusal)) => return Ok(Err(refusal)),
+            Err(ControlError::Undecided) => {
+                "The cluster did not decide in time, and may make the change yet. Look before you repeat it."
             }
-        })
+            Err(_) => "The server could not store the change. Nothing changed.",
+        };
+        Err(S3Error::new(ErrorCode::ServiceUnavailable, text))
     }
 
     /// Runs a call on the owner core of `pg`. A request counts the time as spent in storage.

@@ -205,6 +205,9 @@ impl Asked<'_> {
             Err(ControlError::Refused(MetaError::Lock(why @ stria_locks::Refused::NoSuchClaim))) => {
                 return says(StatusCode::NOT_FOUND, why);
             }
+            Err(ControlError::Refused(why @ MetaError::Invalid(_))) => {
+                return says(StatusCode::BAD_REQUEST, why);
+            }
             Err(ControlError::Refused(why)) => return says(StatusCode::CONFLICT, why),
             Err(error) => return says(StatusCode::SERVICE_UNAVAILABLE, undecided(&error)),
         };

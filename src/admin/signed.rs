@@ -2,8 +2,6 @@
 //!
 //! Invariant: a request counts as somebody's only with a signature in its head; presigned URLs lie in too many logs. Runs on the control thread.
 
-use std::time::SystemTime;
-
 use hyper::Request;
 use stria_sigv4::{Authenticated, KeyCache, RegionPolicy, SecretSource, Verified, VerifyOptions, verify};
 
@@ -12,7 +10,7 @@ pub const SERVICE: &str = "stria";
 
 /// Seconds since 1970.
 pub fn now_unix_s() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs())
+    crate::cluster::clock::now_ms() / 1_000
 }
 
 /// Who signed a request, less than a quarter of an hour ago, with one of these secrets; `None` when nobody did.

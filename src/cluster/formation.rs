@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    Links,
+    Links, clock,
     links::{Introduction, Seen},
     token::Refusal,
 };
@@ -202,8 +202,30 @@ pub(super) async fn join(
         sleep(PAUSE).await;
     }
     takes_part.send_replace(true);
-    let (id, pg_count) = (new.id, new.pg_count);
-    greet(new, links, raft, &mut notices).await?;
+    register(new, links, raft, &mut notices).await
+}
+
+/// Registers this start of a node that is a member of Raft, and waits until it may serve.
+async fn register(
+    new: Newcomer<'_>,
+    links: &Links,
+    raft: &RaftNode,
+    notices: &mut Notices,
+) -> Result<Arc<Snapshot>, JoinError> {
+    let (id, pg_count, lead) = (new.id, new.pg_count, raft.lead());
+    while lead.borrow().is_recovering {
+        notices
+            .say(|| "this node recovers its metadata when a majority of the other nodes has a leader".into());
+        sleep(PAUSE).await;
+    }
+    greet(new, links, raft, notices).await?;
+    while !clock::update(id, &links.seen().peers, &lead.borrow().voters.clone()) {
+        notices.say(|| {
+            "this node serves when the clocks of a majority of the nodes agree; synchronize them with NTP"
+                .into()
+        });
+        sleep(PAUSE).await;
+    }
     let snapshots = raft.snapshots();
     let state = loop {
         let state = snapshots.borrow().clone();

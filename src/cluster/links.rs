@@ -18,11 +18,12 @@ use serde::{Deserialize, Serialize};
 use stria_base::CoreId;
 use stria_meta::{
     Consensus,
-    raft::{Lost, Transport},
+    raft::{Lost, StateDigests, Transport},
 };
 use stria_pg::FORMS;
 use stria_placement::{ClusterMap, Duty, Node, NodeId};
 use stria_rpc::frame::preamble;
+use stria_runtime::mono_ns;
 use tokio::{
     io::split,
     net::TcpStream,
@@ -34,6 +35,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
     CONTROL, Me,
+    clock::ClockOffset,
     figures::Condition,
     frames::{self, Kind, Message},
     identity,
@@ -77,6 +79,14 @@ pub(super) struct Introduction {
     pub is_serving: bool,
     #[serde(flatten)]
     pub condition: Condition,
+    /// The node's own wall clock, in milliseconds since 1970.
+    pub clock_ms: Option<u64>,
+    /// The cluster time as the node knows it, in milliseconds since 1970.
+    pub cluster_time_ms: Option<u64>,
+    /// Digests of the node's metadata.
+    pub digests: StateDigests,
+    /// Whether the file system with the node's metadata is full.
+    pub is_metadata_full: bool,
     /// The nodes that answer this one over links that it opened.
     pub hears: BTreeSet<NodeId>,
     /// Of the leader that a majority hears: the nodes that decide with it.
@@ -96,6 +106,10 @@ pub(super) struct Introduction {
 pub(super) struct Peer {
     pub introduction: Introduction,
     pub heard_at: Instant,
+    /// The node's wall clock; `None` if the heartbeat took too long to tell.
+    pub clock: Option<ClockOffset>,
+    /// The cluster time as the node knows it; `None` in that case too.
+    pub cluster_time: Option<ClockOffset>,
     /// Where the link leads, as this node was told.
     address: String,
     questions: mpsc::Sender<Question>,
@@ -110,7 +124,8 @@ impl Peer {
     #[cfg(test)]
     pub(super) fn for_test(node: NodeId, hears: BTreeSet<NodeId>, heard_at: Instant) -> Self {
         let introduction = Introduction { node, hears, ..Introduction::default() };
-        Self { introduction, heard_at, address: String::new(), questions: mpsc::channel(1).0 }
+        let (address, questions) = (String::new(), mpsc::channel(1).0);
+        Self { introduction, heard_at, clock: None, cluster_time: None, address, questions }
     }
 }
 
@@ -125,8 +140,6 @@ pub(super) struct Seen {
     pub leads_here: BTreeSet<String>,
     /// Where this node takes links, as it concludes from those that it opened to a cluster; `None` while it knows nothing of that.
     listens_at: Option<String>,
-    /// Which nodes said over links of their own that they lead and a majority hears them, and when.
-    leaders: BTreeMap<NodeId, Instant>,
     /// Where other nodes reach this one. What its own name means to a machine may be something else to others.
     pub address: Option<SocketAddr>,
     /// The addresses at which a node has answered since the start.
@@ -176,11 +189,13 @@ impl Transport for Links {
         ask(&link.ok_or(Lost::Unsent)?, Kind::Raft, question).await
     }
 
-    fn hears_majority(&self, leader: NodeId) -> bool {
-        let (seen, now) = (self.0.borrow(), Instant::now());
-        let peer = seen.peers.get(&leader).filter(|peer| !peer.is_silent(now));
-        peer.is_some_and(|peer| peer.introduction.voters.is_some())
-            || seen.leaders.get(&leader).is_some_and(|said_at| now.duration_since(*said_at) < SILENCE)
+    fn peers(&self) -> Vec<NodeId> {
+        self.heard().into_iter().collect()
+    }
+
+    fn is_any_peer_full(&self) -> bool {
+        let now = Instant::now();
+        self.0.borrow().peers.values().any(|peer| !peer.is_silent(now) && peer.introduction.is_metadata_full)
     }
 }
 
@@ -213,10 +228,6 @@ impl Links {
     pub(super) fn meet(&self, guest: &Introduction) {
         self.0.send_modify(|seen| {
             seen.address = guest.reached_at.or(seen.address);
-            match guest.voters {
-                Some(_) => drop(seen.leaders.insert(guest.node, Instant::now())),
-                None => drop(seen.leaders.remove(&guest.node)),
-            }
             if let Some(seed) = &guest.seed {
                 seen.guests.insert(guest.node, seed.clone());
             }
@@ -292,6 +303,7 @@ impl Links {
     async fn keep(self, address: String, me: Rc<Me>) {
         let mut is_told = false;
         loop {
+            let opened_ns = mono_ns();
             let trouble = match self.open(&address, &me).await {
                 Ok(Some(link)) => {
                     let node = link.0.node;
@@ -299,7 +311,7 @@ impl Links {
                         self.0.send_modify(|seen| seen.note_answer(&address));
                         drop(link);
                     } else {
-                        self.run(&address, link, &me).await;
+                        self.run(&address, link, opened_ns, &me).await;
                     }
                     while self.other_link(node, &address).is_some() {
                         sleep(SILENCE).await;
@@ -363,17 +375,28 @@ impl Links {
         timeout(SILENCE, opening).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Brings questions over a link until it breaks.
-    async fn run(&self, address: &str, (introduction, link): (Introduction, TlsStream<TcpStream>), me: &Me) {
+    /// Brings questions over a link until it breaks. The link was opened at the monotonic time `opened_ns`.
+    async fn run(
+        &self,
+        address: &str,
+        (introduction, link): (Introduction, TlsStream<TcpStream>),
+        opened_ns: u64,
+        me: &Me,
+    ) {
         let (questions, mut queue) = mpsc::channel(QUEUE);
         let node = introduction.node;
         let own = link.get_ref().0.local_addr().ok().and_then(|here| listens_at(me.listen, here.ip()));
-        let hear = |introduction| {
+        let hear = |introduction: Introduction, asked_ns: u64| {
+            // After a pause of this process the response may be arbitrarily old.
+            let is_fresh = Duration::from_nanos(mono_ns() - asked_ns) <= SILENCE;
+            let offset = |reading: Option<u64>| reading.filter(|_| is_fresh).map(ClockOffset::of);
+            let (clock, cluster_time) = (offset(introduction.clock_ms), offset(introduction.cluster_time_ms));
             let (address, questions) = (address.to_owned(), questions.clone());
-            let peer = Peer { introduction, heard_at: Instant::now(), address, questions };
+            let peer =
+                Peer { introduction, heard_at: Instant::now(), clock, cluster_time, address, questions };
             self.0.send_modify(|seen| seen.hear(peer, own.as_ref()));
         };
-        hear(introduction);
+        hear(introduction, opened_ns);
         let (mut reader, mut writer) = split(link);
         let waiting = RefCell::new(BTreeMap::new());
         let writing = async {
@@ -397,7 +420,7 @@ impl Links {
         let beating = async {
             loop {
                 sleep(BEAT).await;
-                let body = me.introduction().encode();
+                let (body, asked_ns) = (me.introduction().encode(), mono_ns());
                 let Ok(Ok(answer)) = timeout(SILENCE, ask(&questions, Kind::Introduce, body)).await else {
                     return;
                 };
@@ -405,7 +428,7 @@ impl Links {
                     Ok(introduction)
                         if introduction.node == node && check_cluster(&introduction, me).is_ok() =>
                     {
-                        hear(introduction)
+                        hear(introduction, asked_ns)
                     }
                     _ => return,
                 }

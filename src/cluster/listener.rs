@@ -116,18 +116,17 @@ async fn answer_all(node: NodeId, link: TlsStream<TcpStream>, me: Rc<Me>) {
                         {
                             me.links.meet(&said);
                         }
-                        Some(me.introduction().encode())
+                        me.introduction().encode()
                     }
-                    Kind::Welcome if me.introduction().has_cluster => Some(me.common.encode()),
-                    Kind::Welcome => Some(Vec::new()),
-                    Kind::Raft if *me.takes_part.borrow() => me.raft.answer(question.body).await,
-                    Kind::Raft => None,
+                    Kind::Welcome if me.introduction().has_cluster => me.common.encode(),
+                    Kind::Welcome => Vec::new(),
+                    Kind::Raft if *me.takes_part.borrow() => {
+                        me.raft.answer(question.body).await.unwrap_or_default()
+                    }
+                    // An empty response makes the other node try again instead of waiting for a timeout.
+                    Kind::Raft => Vec::new(),
                 };
-                // The other node stops waiting by itself when there is no answer.
-                if let Some(body) = body {
-                    let _ =
-                        answers.send(Message { body, number: question.number, kind: question.kind }).await;
-                }
+                let _ = answers.send(Message { body, number: question.number, kind: question.kind }).await;
                 drop(place);
             });
         }

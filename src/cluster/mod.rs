@@ -9,11 +9,14 @@
 //! Invariant: a node serves only after the cluster knows this start of its process, by an incarnation that is on stable media before
 //! any other node hears of it.
 
+pub mod clock;
+mod control_plane;
 mod discovery;
 mod figures;
 mod formation;
 mod frames;
 pub mod identity;
+pub mod integrity;
 mod leases;
 mod links;
 mod listener;
@@ -29,21 +32,18 @@ use std::{
     io,
     net::{SocketAddr, TcpListener},
     os::fd::OwnedFd,
-    path::Path,
+    path::{Path, PathBuf},
     rc::Rc,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
 use stria_base::CoreId;
-use stria_meta::{
-    Command, Consensus, ControlError, MetaStore, RaftNode, SingleNode, Snapshot, raft::RaftThread,
-};
+use stria_meta::{Command, Consensus, MetaStore, RaftNode, Snapshot, raft::RaftThread};
 use stria_node::hex;
 use stria_pg::FORMS;
 use stria_placement::{Change, Duty, Node, NodeId};
@@ -51,7 +51,7 @@ use stria_runtime::Inbox;
 use tokio::{
     sync::{oneshot, watch},
     task::{LocalSet, spawn_local},
-    time::{sleep, timeout},
+    time::sleep,
 };
 use zeroize::Zeroizing;
 
@@ -60,16 +60,16 @@ use self::{
     formation::Newcomer,
     identity::Identity,
     links::{Introduction, Links},
-    status::Status,
     welcome::{Common, Derived},
 };
 use crate::{
     config::{ClusterConfig, Discovery, Secret},
+    control::MetadataLease,
     datadir::{self, Credentials, DataDir, DataDirError},
-    identities::Fixed,
     serve::ServeError,
 };
 
+pub use control_plane::ControlPlane;
 pub use figures::{Condition, Figures};
 pub use formation::JoinError;
 
@@ -79,8 +79,6 @@ const CONTROL: CoreId = CoreId(u16::MAX);
 pub const ENTRANCE: CoreId = CoreId(u16::MAX - 1);
 /// File of the data directory that says which node of a cluster this is. A backup does not have it: it is no node.
 pub const FILE: &str = "node.json";
-/// Longest time that an orderly end waits for others to take over.
-const STEP_BACK_MAX: Duration = Duration::from_secs(6);
 /// The largest number of starts in a row that never met the cluster and are remembered.
 const LIVES_MAX: usize = 1_000;
 
@@ -241,8 +239,9 @@ struct Me {
     founds: bool,
     /// Whether the process is about to end.
     ends: Arc<AtomicBool>,
-    /// Whether others have taken the place of this node although it lives.
-    is_replaced: Arc<AtomicBool>,
+    lease: MetadataLease,
+    /// The directory of the metadata store.
+    meta_path: PathBuf,
     figures: Figures,
 }
 
@@ -269,6 +268,10 @@ impl Me {
             has_cluster: lead.has_cluster() || self.founds,
             is_serving: self.is_serving(),
             condition: self.figures.all(),
+            clock_ms: Some(clock::local_ms()),
+            cluster_time_ms: clock::cluster_ms(),
+            digests: self.raft.digests(),
+            is_metadata_full: lead.is_disk_full,
             hears: self.links.heard(),
             voters: leads.then_some(lead.voters),
             seed: self.links.seen().own_seed.map(|(seed, _)| seed),
@@ -284,7 +287,7 @@ pub struct Member {
     secret: Secret,
     raft: RaftNode,
     ends: Arc<AtomicBool>,
-    is_replaced: Arc<AtomicBool>,
+    lease: MetadataLease,
     links: Links,
     _links: LinksThread,
     _raft: RaftThread,
@@ -312,7 +315,7 @@ impl Member {
     pub fn join(
         config: &ClusterConfig,
         (record, common, cores): (&NodeRecord, Common, u16),
-        meta: MetaStore,
+        (meta, meta_path): (MetaStore, PathBuf),
         (listener, data_cores): (TcpListener, Vec<Inbox<OwnedFd>>),
     ) -> Result<Self, ServeError> {
         let links = Links::default();
@@ -327,13 +330,13 @@ impl Member {
             figures: Figures::new(cores),
         };
         let (pg_count, keys) = (common.pg_count, common.keys.clone());
-        let (ends, is_replaced) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+        let (ends, lease) = (Arc::<AtomicBool>::default(), MetadataLease::new(Some(record.node)));
         let me = {
             let (raft, identity, cores) = (raft.clone(), seat.identity.clone(), data_cores);
             let (process, incarnation) = (datadir::random_uuid() as u64, record.incarnation);
             let (links, secret) = (links.clone(), secret.clone());
             let (takes_part, founds, ends) = (may_answer, record.founds, ends.clone());
-            let (figures, is_replaced) = (seat.figures.clone(), is_replaced.clone());
+            let (figures, lease) = (seat.figures.clone(), lease.clone());
             let (searches, store) = (config.search.is_some(), record.store.clone());
             move || Me {
                 cores,
@@ -350,7 +353,8 @@ impl Member {
                 takes_part,
                 founds,
                 ends,
-                is_replaced,
+                lease,
+                meta_path,
                 figures,
             }
         };
@@ -367,7 +371,7 @@ impl Member {
         let runtime = runtime.map_err(ServeError::Reactor)?;
         runtime.block_on(formation::join(new, &links, &raft, &takes_part))?;
         warn_of_other_duty(&raft, config);
-        Ok(Self { seat, secret, raft, ends, is_replaced, links, _raft: raft_thread, _links: links_thread })
+        Ok(Self { seat, secret, raft, ends, lease, links, _raft: raft_thread, _links: links_thread })
     }
 
     /// Lets other nodes take over what this one leads, while it can still tell them what it has: after a death they wait for seconds.
@@ -445,12 +449,17 @@ fn run_links(
             None => {}
         }
         let supervisor = supervisor::run(me.clone(), founders);
-        spawn_local(me.links.clone().keep_all(seeds, me));
+        spawn_local(me.links.clone().keep_all(seeds, me.clone()));
         // The sender is dropped when the server ends.
         tokio::select! {
             _ = ended => {}
             // Without Raft this node would serve an old state for ever.
             () = supervisor => std::process::exit(1),
+            why = integrity::monitor(&me) => {
+                let error = integrity::restart_to_recover(&me.meta_path, &why);
+                tracing::error!(%error, "cannot restart; start this node again");
+                std::process::exit(1)
+            }
         }
     };
     let thread = thread::Builder::new().name("links".into());
@@ -463,91 +472,6 @@ fn run_to_end<T>(runtime: tokio::runtime::Runtime, work: impl Future<Output = T>
     let outcome = LocalSet::new().block_on(&runtime, work);
     runtime.shutdown_background();
     outcome
-}
-
-/// Decides on changes of buckets, accounts and the map: alone, or with the other nodes.
-pub enum ControlPlane {
-    /// The server is on its own.
-    Single(SingleNode),
-    /// The server is a node of a cluster.
-    Cluster(Box<Member>),
-}
-
-impl ControlPlane {
-    /// Who answers for the state of the cluster, and changes it for `root`; `None` without one.
-    #[must_use]
-    pub fn status(&self, root: &Credentials, identities: &Arc<Fixed>) -> Option<Status> {
-        match self {
-            Self::Single(_) => None,
-            Self::Cluster(member) => Some(Status {
-                node: member.seat.identity.node,
-                secret: member.secret.clone(),
-                raft: member.raft.clone(),
-                links: member.links.clone(),
-                is_replaced: member.is_replaced.clone(),
-                figures: member.seat.figures.clone(),
-                root: Arc::new(root.clone()),
-                identities: identities.clone(),
-            }),
-        }
-    }
-
-    /// What the data cores need to know of the cluster; `None` without one.
-    #[must_use]
-    pub fn seat(&self) -> Option<Seat> {
-        match self {
-            Self::Single(_) => None,
-            Self::Cluster(member) => Some(member.seat.clone()),
-        }
-    }
-
-    /// Whether it is this node that makes the first account: of a cluster only the one with the lowest id, or there would be several.
-    #[must_use]
-    pub fn makes_first_account(&self) -> bool {
-        match self {
-            Self::Single(_) => true,
-            Self::Cluster(member) => {
-                let map = member.raft.snapshots().borrow().cluster.clone();
-                map.nodes.keys().next() == Some(&member.seat.identity.node)
-            }
-        }
-    }
-}
-
-impl Consensus for ControlPlane {
-    async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
-        match self {
-            Self::Single(node) => node.propose(command).await,
-            Self::Cluster(member) => member.raft.propose(command).await,
-        }
-    }
-
-    fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
-        match self {
-            Self::Single(node) => node.snapshots(),
-            Self::Cluster(member) => member.raft.snapshots(),
-        }
-    }
-
-    fn published(&self) -> watch::Sender<u64> {
-        match self {
-            Self::Single(node) => node.published(),
-            Self::Cluster(member) => member.raft.published(),
-        }
-    }
-
-    fn is_current(&self) -> bool {
-        match self {
-            Self::Single(node) => node.is_current(),
-            Self::Cluster(member) => member.raft.is_current() && !member.is_replaced.load(Ordering::Relaxed),
-        }
-    }
-
-    async fn step_back(&self) {
-        if let Self::Cluster(member) = self {
-            let _ = timeout(STEP_BACK_MAX, member.step_back()).await;
-        }
-    }
 }
 
 impl From<JoinError> for ServeError {

@@ -3,18 +3,10 @@
 //! Invariant: JSON and text say the same. The state is that of the map, which every node has; who leads, and without a leader
 //! who is up, is what this node knows.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Write,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt::Write, sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
-use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
+use stria_meta::{Command, Consensus, ControlError, MetaError, MetaStoreError, RaftNode, Snapshot};
 use stria_placement::{
     COPIES, Change, ClusterMap, Duty, Entry, NodeId, Refused, WEIGHT, copies_needed, copies_wanted,
     still_to_move,
@@ -22,12 +14,13 @@ use stria_placement::{
 use tokio::time::Instant;
 
 use super::{
+    clock,
     figures::{Condition, Figures, conditions},
     links::Links,
     slowness::in_ms,
     token::{self, Token},
 };
-use crate::{config::Secret, datadir::Credentials, identities::Fixed, tables::Table};
+use crate::{config::Secret, control::MetadataLease, datadir::Credentials, identities::Fixed, tables::Table};
 
 /// Answers for the state of the cluster. Cheap to clone.
 #[derive(Clone)]
@@ -36,7 +29,8 @@ pub struct Status {
     /// The secret of the cluster, from which its tokens come.
     pub(super) secret: Secret,
     pub(super) links: Links,
-    pub(super) is_replaced: Arc<AtomicBool>,
+    /// The lease without which this node's state may be stale.
+    pub lease: MetadataLease,
     pub(super) figures: Figures,
     /// Who decides on changes.
     pub raft: RaftNode,
@@ -52,7 +46,7 @@ impl Status {
     pub fn to_json(&self) -> Value {
         let mut map = self.raft.snapshots().borrow().cluster.clone();
         let peers = self.links.seen().peers;
-        if !self.raft.is_current() {
+        if !self.lease.has_quorum() {
             // Without a leader nobody changes the map: what this node hears itself is newer.
             let now = Instant::now();
             let is_heard = |id| peers.get(&id).is_some_and(|peer| !peer.is_silent(now));
@@ -61,14 +55,25 @@ impl Status {
             }
         }
         // Who is cut off may know a leader of before.
-        let leader = self.raft.lead().borrow().leader.filter(|_| self.raft.is_current());
-        of_map(&map, (self.node, &conditions(&peers, (self.node, &self.figures))), leader)
+        let leader = self.raft.lead().borrow().leader.filter(|_| self.lease.has_quorum());
+        let mut conditions = conditions(&peers, (self.node, &self.figures));
+        for (id, condition) in &mut conditions {
+            let own = || self.raft.lead().borrow().is_disk_full;
+            condition.is_full |= peers.get(id).map_or_else(own, |peer| peer.introduction.is_metadata_full);
+        }
+        let mut status = of_map(&map, (self.node, &conditions), leader);
+        let errors_ms = clock::errors_ms(self.node, &peers);
+        for node in status["nodes"].as_array_mut().into_iter().flatten() {
+            let error_ms = node["node"].as_u64().and_then(|id| errors_ms.get(&NodeId(id as u16)));
+            node["clock_offset_seconds"] = json!(error_ms.map(|ms| *ms as f64 / 1e3));
+        }
+        status
     }
 
     /// Whether clients of this node hear 503, because it is cut off from the others or they have taken its place.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
-        !self.raft.is_current() || self.is_replaced.load(Ordering::Relaxed)
+        !self.lease.is_worth_waiting_for()
     }
 
     /// The state of buckets, accounts, locks and the map as this node knows it now.
@@ -161,6 +166,7 @@ pub fn undecided(error: &ControlError) -> &'static str {
         ControlError::Undecided => {
             "the cluster did not decide in time, and may make the change yet: look before you repeat it"
         }
+        ControlError::Store(MetaStoreError::Full) => "the file system of a node is full: free some space",
         _ => "the cluster cannot decide now: ask again when a majority of its nodes meets",
     }
 }
@@ -190,6 +196,7 @@ fn of_map(
             "address": node.address,
             "is_up": node.is_up,
             "is_slow": node.is_slow,
+            "has_wrong_clock": node.has_wrong_clock,
             "is_full": condition.is_full && node.duty != Duty::Witness,
             "flush_ms": condition.flush_us.map(|us| in_ms(Duration::from_micros(us))),
             "used_bytes": heard.map(|condition| condition.used_bytes),
@@ -274,6 +281,7 @@ pub fn to_text(status: &Value) -> String {
     let mut table = Table::new("nodes", &COLUMNS[..shown]);
     for node in nodes {
         let state = match (node["is_up"] == true, node["duty"].as_str().unwrap_or_default()) {
+            (true, _) if node["has_wrong_clock"] == true => "WRONG CLOCK".to_owned(),
             (true, "active") if node["is_full"] == true => "FULL".to_owned(),
             (true, "active") if node["is_slow"] == true => "slow".to_owned(),
             (true, "active") => "up".to_owned(),
@@ -295,6 +303,15 @@ fn advice(status: &Value, nodes: &[Value]) -> String {
         0 => String::new(),
         _ => format!("{full} of them FULL: new objects are refused (507); delete some, or add a node\n"),
     };
+    for node in nodes.iter().filter(|node| node["has_wrong_clock"] == true) {
+        let Some(offset) = node["clock_offset_seconds"].as_f64() else { continue };
+        let (id, direction) = (&node["node"], if offset > 0.0 { "ahead of" } else { "behind" });
+        let _ = writeln!(
+            text,
+            "the clock of node {id} is {:.0} s {direction} the cluster: synchronize it with NTP",
+            offset.abs()
+        );
+    }
     let needed = status["copies_needed"].as_u64().unwrap_or_default() as usize;
     let leaves = count(&|node| node["duty"] == "leaving" && node["stores"] != 0) > 0;
     let is_unserved = status["placement_groups_without_primary"] != 0;

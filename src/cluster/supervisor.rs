@@ -7,14 +7,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     rc::Rc,
-    sync::atomic::Ordering,
     time::Duration,
 };
 
 use stria_base::{BucketId, BucketState};
 use stria_meta::{
     Command, Consensus, Snapshot,
-    raft::{Lead, MemberChange},
+    raft::{Lead, MemberChange, RaftFailure},
 };
 use stria_placement::{COPIES, Change, ClusterMap, Duty, Node, NodeId, Pace, due_beside, first_entries};
 use tokio::{
@@ -23,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    Me,
+    Me, clock,
     figures::{Full, conditions, flush_times},
     leases::Leases,
     links::{Peer, SILENCE},
@@ -34,8 +33,6 @@ use crate::handlers::delete_bucket::DELETION_NS_MAX;
 
 /// Time between two looks at all nodes.
 const LOOK: Duration = Duration::from_millis(250);
-/// A node that works and is called silent for so long sends its clients elsewhere: it may not reach those that have taken its place.
-const REPLACED: Duration = Duration::from_secs(4);
 /// For so long no node may have come or gone before anything moves that does not have to: a node that comes and goes would take its PGs along
 /// each time.
 const CALM: Duration = Duration::from_secs(10);
@@ -53,8 +50,7 @@ const _: () = assert!(DELETION_MAX.as_nanos() as u64 > 2 * DELETION_NS_MAX);
 /// Supervises the cluster until Raft fails on this node. A new cluster has its first map when `nodes` nodes are there.
 pub(super) async fn run(me: Rc<Me>, nodes: usize) {
     let (started, mut looks) = (Instant::now(), interval(LOOK));
-    let (mut restless_at, mut reached_at, mut deletions, mut out_at) =
-        (started, started, BTreeMap::new(), None);
+    let (mut restless_at, mut reached_at, mut deletions) = (started, started, BTreeMap::new());
     let (mut up, mut silent, mut leases) = (BTreeSet::new(), BTreeMap::new(), Leases::default());
     let (mut slowness, mut partings, mut full) = (Slowness::default(), Partings::default(), Full::default());
     loop {
@@ -73,7 +69,6 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
         if let Some(change) = other_address(&map, me.identity.node, seen.address) {
             let _ = me.raft.propose(Command::Cluster(change)).await;
         }
-        out_at = note_place(&me, &map, out_at, now);
         if lead.leader != Some(me.identity.node) {
             deletions.clear();
             silent.clear();
@@ -108,7 +103,8 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
         let judged = map.nodes.iter().map(|(id, node)| (*id, judge(id, node))).collect();
         let calm = !map.rests && now.duration_since(restless_at) >= CALM;
         let slow = slowness.judge(&map, &times, now);
-        let change = next_change(&map, (&judged, &full), (nodes, me.common.pg_count), calm)
+        let change = clock::next_change(&map, &clock::errors_ms(me.identity.node, &heard))
+            .or_else(|| next_change(&map, (&judged, &full), (nodes, me.common.pg_count), calm))
             .or_else(|| removal(&map, &lead))
             .or_else(|| absence(&map, &mut silent, now).filter(|_| !map.rests))
             .or_else(|| slow.map(|(change, why)| (tracing::warn!("{why}"), change).1));
@@ -134,28 +130,22 @@ fn tell(map: &ClusterMap, change: &Change) {
         Change::Hear { node, is_up: true, .. } => tracing::info!("node {node} is up"),
         Change::Hear { node, .. } if map.nodes[node].ends => tracing::info!("node {node} has ended"),
         Change::Hear { node, .. } => tracing::warn!("node {node} is silent"),
+        Change::Clock { node, is_wrong: true, .. } => {
+            tracing::warn!(%node, "a node's clock is wrong; moving its primaries")
+        }
+        Change::Clock { node, .. } => tracing::info!(%node, "a node's clock is right again"),
         Change::Assign(node, Duty::Removed) => tracing::info!("node {node} has left the cluster"),
         _ => {}
     }
 }
 
-/// Takes note whether others have taken the place of this node although it works. `out_at` says since when the map calls it silent; returns the same as of
-/// now.
-fn note_place(me: &Me, map: &ClusterMap, out_at: Option<Instant>, now: Instant) -> Option<Instant> {
-    let is_out = me.is_serving() && map.nodes.get(&me.identity.node).is_some_and(|node| !node.is_up);
-    let out_at = out_at.or(Some(now)).filter(|_| is_out);
-    let is_replaced = out_at.is_some_and(|since| now.duration_since(since) >= REPLACED);
-    me.is_replaced.store(is_replaced, Ordering::Relaxed);
-    out_at
-}
-
 /// Why this node cannot go on; `None` while it can.
 fn end_of(me: &Me, lead: &Lead, heard: &BTreeMap<NodeId, Peer>) -> Option<String> {
-    if let Some(failure) = &lead.failure {
+    if let Some(RaftFailure::Storage(failure)) = &lead.failure {
         let why = "this node leaves the cluster, because its log of buckets and accounts failed";
         return Some(format!("{why}: {failure}; mend the drive and start again"));
     }
-    let is_removed = !me.raft.is_current() && is_removed(heard, me.identity.node);
+    let is_removed = !me.lease.has_quorum() && is_removed(heard, me.identity.node);
     let why = "this node was removed from the cluster, which has all its objects: its data directory can be deleted";
     is_removed.then(|| why.to_owned())
 }

@@ -141,7 +141,7 @@ async fn answer(
     is_late: bool,
 ) -> Next {
     let error = match head {
-        Ok(head) if !is_late && !state.is_cut_off() || handlers::is_health_check(head) => {
+        Ok(head) if handlers::is_health_check(state, head) || !is_late && state.has_lease().await => {
             return serve_request(state, input, head).await;
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),

@@ -3,20 +3,28 @@
 //! Invariant: an answer comes when every core has the state on which it rests. That holds for refusals too: who hears that a bucket
 //! exists finds it on whichever core he looks. Runs on the control thread.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use stria_base::PgId;
-use stria_meta::{Command, Consensus, ControlError, Snapshot};
+use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot};
 use stria_placement::{Change, Progress, after};
-use stria_runtime::mono_ns;
-use tokio::{sync::watch, task::spawn_local, time::sleep};
+use tokio::{
+    sync::{Notify, watch},
+    task::spawn_local,
+    time::timeout,
+};
 
-use super::Cores;
+use super::{Cores, MetadataLease};
 
-/// Time between two looks whether this node is cut off.
-const CUT_LOOK: Duration = Duration::from_millis(500);
-/// How long the state of the cores counts as current after such a look, nanoseconds.
-const CURRENT_NS: u64 = 4_000_000_000;
+/// Longest time between two verifications of the stored state.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Proposes changes, and knows which states the cores have.
 pub(super) struct Changes<C> {
@@ -29,39 +37,33 @@ pub(super) struct Changes<C> {
 impl<C: Consensus + 'static> Changes<C> {
     /// Begins to give every new state to the cores, and the one that `consensus` has now: other nodes may have changed it since the cores
     /// started.
-    pub fn start(consensus: C, cores: Cores) -> Rc<Self> {
+    pub fn start(consensus: C, cores: Cores, lease: MetadataLease) -> Rc<Self> {
         let reached = consensus.published();
         reached.send_replace(0);
         let published = reached.subscribe();
         tokio::spawn(publish(consensus.snapshots(), cores.clone(), reached));
         let consensus = Rc::new(consensus);
-        let changes = Rc::new(Self { consensus, cores, published });
-        if !changes.consensus.snapshots().borrow().cluster.nodes.is_empty() {
-            spawn_local(changes.clone().keep_current());
-        }
+        let changes = Rc::new(Self { consensus: consensus.clone(), cores, published });
+        lease.begin_serving();
+        spawn_local(async move { lease.keep_renewed(&*consensus).await });
         changes
     }
 
-    /// Tells the cores again and again that their state is current, unless this node is cut off from its cluster. They stop by their own clock when they
-    /// hear nothing, as after a pause of the process: no flag that another thread sets would reach them before the requests that have waited.
-    async fn keep_current(self: Rc<Self>) {
-        let (mut until_ns, mut was_current) = (mono_ns() + CURRENT_NS, true);
+    /// Verifies the stored state every hour, and whenever `requested` is notified. Sets `is_lost` if
+    /// it is corrupt beyond repair.
+    pub async fn keep_scrubbing(self: Rc<Self>, requested: Arc<Notify>, is_lost: Arc<AtomicBool>) {
         loop {
-            let now_ns = mono_ns();
-            // What is heard right after a pause may be as old as the pause is long. A command that is applied here comes behind all that was decided before.
-            let barrier = async || self.make(Command::Cluster(Change::SetEntries(Vec::new()))).await.is_ok();
-            let is_current = self.consensus.is_current() && (now_ns < until_ns || barrier().await);
-            until_ns = if is_current { now_ns + CURRENT_NS } else { 0 };
-            self.cores.current_until(until_ns).await;
-            match (std::mem::replace(&mut was_current, is_current), is_current) {
-                (false, true) => tracing::info!("this node is part of the cluster again, and serves clients"),
-                (true, false) => {
-                    tracing::warn!("this node is cut off from the cluster: clients get 503 until it is not");
-                }
-                _ => {}
+            let _ = timeout(SCRUB_INTERVAL, requested.notified()).await;
+            if let Err(ControlError::Store(error)) = self.consensus.scrub().await {
+                tracing::error!(%error, "scrubbing the metadata failed");
+                is_lost.fetch_or(error.is_corruption(), Ordering::Relaxed);
             }
-            sleep(CUT_LOOK).await;
         }
+    }
+
+    /// Tells the other nodes that this process serves no more requests.
+    pub async fn release_lease(&self) {
+        self.consensus.release_lease().await;
     }
 
     /// Prepares the cluster for the end of this process.
@@ -80,7 +82,9 @@ impl<C: Consensus + 'static> Changes<C> {
     /// See [`ControlError`]: nothing changed.
     pub async fn make(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         let outcome = self.consensus.propose(command).await;
-        if let Err(ControlError::Store(error)) = &outcome {
+        if let Err(ControlError::Store(error)) = &outcome
+            && !matches!(error, MetaStoreError::Full)
+        {
             tracing::error!("{error}");
         }
         let epoch = match &outcome {
@@ -131,7 +135,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let node = SingleNode::start(open_meta(folder.path()).expect("opens")).expect("a thread");
         let (core, messages) = stria_runtime::inbox(4);
-        let changes = Changes::start(node, Cores::new(vec![core]));
+        let changes = Changes::start(node, Cores::new(vec![core]), MetadataLease::new(None));
         tokio::task::yield_now().await;
         let Some(CoreMessage::Snapshot(_, taken)) = messages.try_recv() else {
             panic!("the core gets the state of now")

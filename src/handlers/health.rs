@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use stria_http::{Head, Method};
 
 use crate::{
+    cluster::clock,
     conn::reply::{Reply, ReplyTo},
     state::CoreState,
 };
@@ -15,9 +16,14 @@ use crate::{
 /// A name that no new bucket may have: MinIO's paths for health checks begin with it.
 pub const RESERVED_BUCKET: &str = "minio";
 
-/// Whether the path of a request is that of a health check.
-pub fn is_health_check(head: &Head) -> bool {
-    matches!(head.path(), b"/-/health" | b"/minio/health/live" | b"/minio/health/ready")
+/// Whether a request is a health check, which needs no metadata lease, and not one for an object.
+pub fn is_health_check(state: &CoreState, head: &Head) -> bool {
+    let is_path = match head.path() {
+        b"/-/health" => true,
+        b"/minio/health/live" | b"/minio/health/ready" => state.bucket(RESERVED_BUCKET).is_none(),
+        _ => false,
+    };
+    is_path && matches!(head.method(), Method::Get | Method::Head) && !is_key(state, head)
 }
 
 /// Whether the path of a request is a key of the bucket in its host name (virtual-host style), whatever else it could mean.
@@ -27,26 +33,18 @@ pub fn is_key(state: &CoreState, head: &Head) -> bool {
 
 /// The answer to a health check; `None` for any other request.
 pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Reply> {
-    let is_live = match head.path() {
-        b"/-/health" => false,
-        b"/minio/health/live" | b"/minio/health/ready" if state.bucket(RESERVED_BUCKET).is_some() => {
-            return None;
-        }
-        b"/minio/health/live" => true,
-        b"/minio/health/ready" => false,
-        _ => return None,
-    };
-    let is_read = matches!(head.method(), Method::Get | Method::Head);
-    if !is_read || is_key(state, head) {
+    if !is_health_check(state, head) {
         return None;
     }
+    let is_live = head.path() == b"/minio/health/live";
     state.shared.health_asked_ms.store(state.now_ms(), Ordering::Relaxed);
     let is_stopping = state.stopping.get() || state.shared.is_stopping.load(Ordering::Relaxed);
     let store = state.router.engine().store().stats();
     let (status, word) = match () {
         () if is_live => (200, "ok"),
         () if is_stopping => (503, "stopping"),
-        () if state.is_cut_off() => (503, "cut off"),
+        () if !state.shared.lease.is_worth_waiting_for() => (503, "cut off"),
+        () if clock::is_wrong() => (503, "wrong clock"),
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),
         () if !state.shared.have_all_begun() => (503, "starting"),

@@ -152,11 +152,8 @@ impl Asked<'_> {
         let asker = Asker { holder: self.to.holder, head: self.head, signer: Some(&signer) };
         match self.state.change_meta(asker, command).await? {
             Ok(()) => Ok(reply),
-            Err(Ok(MetaError::Account(refusal))) => Err(ApiError::from(refusal).into()),
-            Err(why) => {
-                let text = why.err().unwrap_or("The server refused the change.");
-                Err(ApiError::new(Code::Internal, text).into())
-            }
+            Err(MetaError::Account(refusal)) => Err(ApiError::from(refusal).into()),
+            Err(why) => Err(ApiError::new(Code::Internal, why.to_string()).into()),
         }
     }
 

@@ -114,14 +114,11 @@ async fn answer(request: &Request<'_>, form: &[u8]) -> Outcome {
 pub async fn change(request: &Request<'_>, command: Command) -> Result<Result<(), ApiError>, Failure> {
     match request.state.change_meta(request.asker(), command).await? {
         Ok(()) => Ok(Ok(())),
-        Err(Ok(MetaError::Account(refusal))) => Ok(Err(refusal.into())),
-        Err(Ok(MetaError::NoSuchBucket)) => {
+        Err(MetaError::Account(refusal)) => Ok(Err(refusal.into())),
+        Err(MetaError::NoSuchBucket) => {
             Ok(Err(ApiError::new(Code::NoSuchEntity, "The bucket cannot be found.".to_owned())))
         }
-        Err(why) => {
-            let text = why.err().unwrap_or("The server refused the change.");
-            Ok(Err(ApiError::new(Code::ServiceFailure, text.to_owned())))
-        }
+        Err(why) => Ok(Err(ApiError::new(Code::ServiceFailure, why.to_string()))),
     }
 }
 

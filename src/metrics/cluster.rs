@@ -33,6 +33,11 @@ pub fn cluster(out: &mut String, status: &Value) {
             "1 while the node's drives are much slower than those of others, which are primary in its place.",
             "is_slow",
         ),
+        (
+            "stria_cluster_node_clock_wrong",
+            "1 while the node's wall clock is far from that of the majority.",
+            "has_wrong_clock",
+        ),
         ("stria_cluster_node_primaries", "Placement groups whose primary the node is.", "primary_of"),
         ("stria_cluster_node_placement_groups", "Placement groups that the node stores.", "stores"),
         ("stria_cluster_node_learning", "Placement groups that the node gets copies of.", "gets"),
@@ -40,6 +45,13 @@ pub fn cluster(out: &mut String, status: &Value) {
         begin(out, name, help, "gauge");
         for node in status["nodes"].as_array().into_iter().flatten() {
             let _ = writeln!(out, "{name}{{node=\"{}\"}} {}", node["node"], number(&node[field]));
+        }
+    }
+    let name = "stria_cluster_node_clock_offset_seconds";
+    begin(out, name, "How far the wall clock of a reachable node is ahead of that of the majority.", "gauge");
+    for node in status["nodes"].as_array().into_iter().flatten() {
+        if let Some(offset) = node["clock_offset_seconds"].as_f64() {
+            let _ = writeln!(out, "{name}{{node=\"{}\"}} {offset}", node["node"]);
         }
     }
 }

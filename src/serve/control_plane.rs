@@ -2,21 +2,21 @@
 //!
 //! Invariant: when the cores start, the cluster knows this node, and there is an account. Runs on the main thread, which waits.
 
-use std::{
-    net::TcpListener,
-    os::fd::OwnedFd,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
 
 use stria_accounts::{Change, Opener};
-use stria_meta::{Command, Consensus, ControlError, MetaStore, MetaStoreError, SingleNode, Snapshot};
+use stria_meta::{
+    Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot,
+};
 use stria_runtime::Inbox;
 use stria_s3::config::settings::compile;
 
 use super::ServeError;
 use crate::{
-    cluster::{ControlPlane, JoinError, Member, NodeRecord, forget_node, note_joined, welcome::Common},
+    cluster::{
+        ControlPlane, JoinError, Member, NodeRecord, clock, forget_node, integrity, note_joined,
+        welcome::Common,
+    },
     config::Config,
     datadir::{self, Credentials, DataDir},
     identities::Fixed,
@@ -39,8 +39,32 @@ pub(super) fn open(
     let keyring = keyring.clone();
     let opener = Opener::new(move |key| keyring.open_secret(&key.id, &key.sealed));
     let owner_of = |owner: &str| identities.canonical_owner(owner);
-    let meta = MetaStore::open(&directory.meta_path()?, compile, &owner_of, opener)?;
+    let open = |path: &Path| MetaStore::open(path, compile, &owner_of, opener.clone());
+    let meta = match config.cluster.is_some() && directory.store()?.is_some() {
+        true => open_or_recover(&directory.path().join(datadir::META), open)?,
+        false => open(&directory.meta_path()?)?,
+    };
     Ok((identities, meta))
+}
+
+/// Opens the store of a node that has served before. A corrupt or missing store is replaced with an
+/// empty one, which the node fills from the other nodes before it votes or serves.
+fn open_or_recover(
+    path: &Path,
+    open: impl Fn(&Path) -> Result<MetaStore, MetaStoreError>,
+) -> Result<MetaStore, MetaStoreError> {
+    let meta = match open(path) {
+        Err(error) if error.is_corruption() => {
+            integrity::set_aside(path, &error.to_string())?;
+            open(path)?
+        }
+        opened => opened?,
+    };
+    // A store that has served has at least its first account.
+    if meta.snapshot().epoch == 0 {
+        RaftNode::prepare_recovery(&meta)?;
+    }
+    Ok(meta)
 }
 
 /// Starts whoever decides on changes: this server alone, or the cluster that it joins. `links` takes connections of other nodes.
@@ -53,6 +77,7 @@ pub(super) fn start(
 ) -> Result<ControlPlane, ServeError> {
     match (&config.cluster, node) {
         (Some(cluster), Some((node, links))) => {
+            let meta = (meta, directory.meta_path()?);
             let joined = Member::join(cluster, (&node, common, config.cores), meta, (links, cores));
             if let Err(ServeError::Join(JoinError::HasCluster(_))) = &joined {
                 // Should this fail, the next start says that the store belongs to a cluster.
@@ -106,7 +131,7 @@ pub(super) fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Res
 
 fn create_account(canonical_id: &str) -> Command {
     let account = format!("{:012}", datadir::random_uuid() % 900_000_000_000 + 100_000_000_000);
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64);
+    let now_ms = clock::now_ms();
     let change = Change::CreateAccount {
         name: "main".into(),
         canonical_id: canonical_id.into(),

@@ -12,6 +12,8 @@ use crate::{
     volumes::OpenError,
 };
 
+const CORRUPT_METADATA_HINT: &str = "a node of a cluster recovers its metadata from the others when it starts; for a standalone server, restore meta/ from a backup, which leaves the objects in place";
+
 /// Why the server does not start. Each error prints as one line with the remedy.
 #[derive(Debug)]
 pub enum ServeError {
@@ -147,6 +149,7 @@ impl std::fmt::Display for ServeError {
             Self::NotFound(what) => f.write_str(what),
             Self::NoBucket(name) => write!(f, "no bucket {name}: `stria info` lists the buckets of a data directory; a volume alone does not know their names"),
             Self::DataDir(error) => write!(f, "{error}"),
+            Self::Meta(error) if error.is_corruption() => write!(f, "{error}\nhint: {CORRUPT_METADATA_HINT}"),
             Self::Meta(error) => write!(f, "{error}"),
             Self::Tls(error) => write!(f, "{error}"),
             Self::Join(error) => write!(f, "{error}"),

@@ -1,11 +1,16 @@
-//! Which buckets take writes.
+//! Which buckets accept writes, and which were deleted.
 //!
-//! Invariant: the answer depends on one state of the control plane alone, so cores that have the same state agree. Ids of buckets
-//! rise and are never reused, so an id below the next one that is not here was deleted. Any core may read it.
+//! A bucket is [`BucketState::Gone`] only if it has a tombstone, which the committed end of its
+//! deletion creates. An id that the control plane merely does not know is open, so a lost or stale
+//! record never causes rows to be purged. Bucket ids are never reused, and adjacent tombstones are
+//! merged into ranges, so there is at most one more range than there are live buckets.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
-use crate::{BucketId, FixedMap, FixedSet, Versioning};
+use crate::{BucketId, FixedMap, Versioning};
 
 /// Whether a bucket takes writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,37 +19,54 @@ pub enum BucketState {
     Open,
     /// The bucket is being deleted: it takes no writes until that has ended, and may be open again then.
     Deleting,
-    /// The bucket was deleted.
+    /// The bucket was deleted, and its remaining rows may be purged.
     Gone,
 }
 
-/// The states of all buckets. Immutable; shared by all cores.
+/// The states of all buckets. All cores share one immutable value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketStates {
-    next: u64,
-    open: FixedSet<BucketId>,
+    /// The first and the last id of each range of deleted buckets.
+    tombstones: BTreeMap<u64, u64>,
     deleting: BTreeSet<BucketId>,
     /// The versioning of the buckets that have any.
     versioned: FixedMap<BucketId, Versioning>,
 }
 
 impl BucketStates {
-    /// Gathers the states of all buckets. `next` is the id that the next bucket gets; `buckets` says of each whether it is being
-    /// deleted.
-    #[must_use]
-    pub fn new(next: u64, buckets: impl Iterator<Item = (BucketId, bool)>) -> Self {
-        let mut states = Self { next, ..Self::default() };
-        for (bucket, is_deleting) in buckets {
-            assert!(bucket.0 < next, "bucket {} has an id that was not given out yet", bucket.0);
-            let _ = if is_deleting { states.deleting.insert(bucket) } else { states.open.insert(bucket) };
+    /// Records the state of a bucket. A tombstone is permanent.
+    pub fn set(&mut self, bucket: BucketId, state: BucketState) {
+        self.deleting.remove(&bucket);
+        match state {
+            BucketState::Open => {}
+            BucketState::Deleting => drop(self.deleting.insert(bucket)),
+            BucketState::Gone => {
+                self.versioned.remove(&bucket);
+                self.add_tombstones(bucket.0..=bucket.0);
+            }
         }
-        states
     }
 
-    /// Adds the versioning of buckets.
+    /// Records the versioning of a bucket.
+    pub fn set_versioning(&mut self, bucket: BucketId, mode: Versioning) {
+        match mode {
+            Versioning::Off => self.versioned.remove(&bucket),
+            _ => self.versioned.insert(bucket, mode),
+        };
+    }
+
+    /// Adds tombstones for a range of ids, none of which has one yet.
+    pub fn add_tombstones(&mut self, ids: RangeInclusive<u64>) {
+        let (first, last) = ids.into_inner();
+        let following = last.checked_add(1).and_then(|next| self.tombstones.remove(&next));
+        let preceding = self.tombstones.range(..first).next_back().filter(|(_, end)| **end == first - 1);
+        self.tombstones.insert(preceding.map_or(first, |(start, _)| *start), following.unwrap_or(last));
+    }
+
+    /// The first and the last id of each range of deleted buckets.
     #[must_use]
-    pub fn with_versioning(self, buckets: impl Iterator<Item = (BucketId, Versioning)>) -> Self {
-        Self { versioned: buckets.filter(|(_, mode)| *mode != Versioning::Off).collect(), ..self }
+    pub fn tombstones(&self) -> &BTreeMap<u64, u64> {
+        &self.tombstones
     }
 
     /// The versioning of a bucket; `Off` for one that is unknown.
@@ -53,15 +75,15 @@ impl BucketStates {
         self.versioned.get(&bucket).copied().unwrap_or_default()
     }
 
-    /// The state of one bucket. A bucket that is newer than these states is open: another core knew it first.
+    /// The state of one bucket. An unknown bucket is open: another core may know it already.
     #[must_use]
     pub fn of(&self, bucket: BucketId) -> BucketState {
-        if self.open.contains(&bucket) || bucket.0 >= self.next {
-            BucketState::Open
+        if self.tombstones.range(..=bucket.0).next_back().is_some_and(|(_, last)| bucket.0 <= *last) {
+            BucketState::Gone
         } else if self.deleting.contains(&bucket) {
             BucketState::Deleting
         } else {
-            BucketState::Gone
+            BucketState::Open
         }
     }
 
@@ -73,17 +95,23 @@ impl BucketStates {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{BucketState::*, *};
 
     #[test]
-    fn a_bucket_is_open_until_it_is_deleted() {
-        let states = BucketStates::new(3, [(BucketId(0), false), (BucketId(2), true)].into_iter());
-        let found = [0, 1, 2, 3].map(|id| states.of(BucketId(id)));
-        assert_eq!(
-            found,
-            [BucketState::Open, BucketState::Gone, BucketState::Deleting, BucketState::Open],
-            "the last one is newer than the states"
-        );
-        assert_eq!(BucketStates::default().of(BucketId(7)), BucketState::Open);
+    fn only_a_tombstone_makes_a_bucket_gone() {
+        let mut states = BucketStates::default();
+        states.set(BucketId(1), Gone);
+        states.set(BucketId(2), Deleting);
+        assert_eq!([0, 1, 2, 3].map(|id| states.of(BucketId(id))), [Open, Gone, Deleting, Open]);
+    }
+
+    #[test]
+    fn adjacent_tombstones_merge() {
+        let mut states = BucketStates::default();
+        for id in [0, 2, 5, 1, 4] {
+            states.set(BucketId(id), Gone);
+        }
+        assert_eq!(*states.tombstones(), BTreeMap::from([(0, 2), (4, 5)]));
+        assert_eq!(states.of(BucketId(3)), Open);
     }
 }

@@ -247,17 +247,20 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// Drops rows of buckets that are no more (`exists` is false) and part rows that belong to neither an upload nor an
-    /// object: what an interrupted deletion left. To be called once, before the first request.
+    /// Drops what an interrupted deletion left: rows of buckets with a tombstone, and part rows that
+    /// belong to neither an upload nor an object. To be called once, before the first request.
+    /// Returns the highest id of a bucket that had rows.
     ///
     /// # Errors
     /// When the log fails or a run cannot be read.
-    pub async fn sweep(&self, exists: impl Fn(BucketId) -> bool) -> Result<(), StoreError> {
+    pub async fn sweep(&self) -> Result<Option<BucketId>, StoreError> {
+        let mut highest = None;
         for pg in self.0.store.led_pgs() {
-            let dead = self.garbage(pg, &exists).await?;
+            let (dead, last_bucket) = self.garbage(pg).await?;
             self.drop_rows(pg, &dead, &|| true).await?;
+            highest = highest.max(last_bucket);
         }
-        Ok(())
+        Ok(highest)
     }
 
     /// Does the same as [`Engine::sweep`] for one PG, which takes no requests yet. Nothing is dropped any more when `is_wanted` says so: what looked
@@ -266,7 +269,7 @@ impl<E: Env> Engine<E> {
     /// # Errors
     /// As [`Engine::sweep`].
     pub async fn sweep_pg(&self, pg: PgId, is_wanted: impl Fn() -> bool) -> Result<(), StoreError> {
-        let dead = self.garbage(pg, &|bucket| self.bucket_state(bucket) != BucketState::Gone).await?;
+        let (dead, _) = self.garbage(pg).await?;
         self.drop_rows(pg, &dead, &is_wanted).await
     }
 
@@ -289,14 +292,11 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// Row keys of rows to drop in a PG: those of buckets that are no more, and parts without an owner. A bucket without parts
-    /// costs two seeks.
-    async fn garbage(
-        &self,
-        pg: PgId,
-        exists: &impl Fn(BucketId) -> bool,
-    ) -> Result<Vec<Box<[u8]>>, StoreError> {
-        let mut dead = Vec::new();
+    /// The keys of rows to drop in a PG, and the last bucket with rows there. Rows are dropped if their
+    /// bucket has a tombstone, or if they are parts without an owner. A bucket without parts costs two seeks.
+    async fn garbage(&self, pg: PgId) -> Result<(Vec<Box<[u8]>>, Option<BucketId>), StoreError> {
+        let exists = |bucket| self.bucket_state(bucket) != BucketState::Gone;
+        let (mut dead, mut last_bucket) = (Vec::new(), None);
         let mut from = Some(0u64);
         while let Some(first) = from {
             let row = self.row_from(pg, &first.to_be_bytes()).await?;
@@ -305,9 +305,9 @@ impl<E: Env> Engine<E> {
             if !exists(bucket) || part.is_some_and(|row| keys::part_of(bucket, &row).is_some()) {
                 self.garbage_of(pg, bucket, exists(bucket), &mut dead).await?;
             }
-            from = bucket.0.checked_add(1);
+            (last_bucket, from) = (Some(bucket), bucket.0.checked_add(1));
         }
-        Ok(dead)
+        Ok((dead, last_bucket))
     }
 
     /// The least row key of a PG that is not below `from`; `None` when there is none.

@@ -39,8 +39,22 @@ pub trait Consensus {
     /// Commands of other nodes are answered when it has come that far here.
     fn published(&self) -> watch::Sender<u64>;
 
-    /// Whether the state here is at most some seconds old: `false` while this node is cut off from those that decide, and while its own drive hangs.
-    fn is_current(&self) -> bool;
+    /// Returns a state that includes every command that any node had acknowledged when the call
+    /// began; `None` if no quorum confirms one in time. See [`raft::LEASE`](crate::raft::LEASE).
+    fn confirmed_state(&self) -> impl Future<Output = Option<Arc<Snapshot>>>;
+
+    /// Verifies the stored state. A standalone server rewrites corrupt records from memory. A node
+    /// of a cluster stops its Raft instance, and has to recover the state from the other nodes.
+    ///
+    /// # Errors
+    /// [`ControlError::Store`] if the store is corrupt and was not repaired.
+    fn scrub(&self) -> impl Future<Output = Result<(), ControlError>>;
+
+    /// Tells the other nodes that this process serves no more requests, so that their changes need
+    /// not wait for its lease to expire.
+    fn release_lease(&self) -> impl Future<Output = ()> {
+        async {}
+    }
 
     /// Prepares for an orderly end: nobody should have to wait for this process when it is gone. Takes some seconds at most.
     fn step_back(&self) -> impl Future<Output = ()> {

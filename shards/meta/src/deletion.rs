@@ -1,7 +1,7 @@
 //! The deletion of a bucket, in two commands.
 //!
 //! ```text
-//! open ── BeginDeletion ──► being deleted ── EndDeletion, the bucket was empty ──► gone
+//! open ── BeginDeletion ──► being deleted ── EndDeletion, the bucket was empty ──► tombstone
 //!   ▲                              │
 //!   └──── EndDeletion, it was not ─┘
 //! ```
@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use stria_base::BucketId;
+use stria_base::{BucketId, BucketState};
 
 use crate::state::{MetaError, Record, Snapshot};
 
@@ -23,7 +23,6 @@ impl Snapshot {
             return Err(MetaError::BeingDeleted);
         }
         self.put(known.with(Record { is_deleting: true, ..known.record().clone() }));
-        self.gather_states();
         Ok(())
     }
 
@@ -34,19 +33,20 @@ impl Snapshot {
             return Err(MetaError::NotBeingDeleted);
         }
         if is_gone {
-            Arc::make_mut(&mut self.buckets).remove(name);
+            self.remove(name);
+            Arc::make_mut(&mut self.states).set(id, BucketState::Gone);
+            if self.quotas.of_bucket.contains_key(&id) {
+                self.compile_quotas();
+            }
         } else {
             self.put(known.with(Record { is_deleting: false, ..known.record().clone() }));
         }
-        self.gather_states();
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use stria_base::BucketState;
-
     use super::*;
     use crate::Command;
 
@@ -74,7 +74,7 @@ mod tests {
         let again = run(&deleting, &end(id, false)).expect("it is being deleted");
         assert_eq!((again.states.of(id), &again.buckets), (BucketState::Open, &open.buckets));
         let gone = run(&deleting, &end(id, true)).expect("it is being deleted");
-        assert_eq!((gone.states.of(id), gone.buckets.len()), (BucketState::Gone, 0));
+        assert_eq!((gone.states.of(id), gone.buckets.size()), (BucketState::Gone, 0));
 
         let next = run(&gone, &create).expect("the name is free again");
         assert_ne!(next.buckets["a"].bucket_id(), id, "ids are not reused");

@@ -8,17 +8,22 @@
 //! thread; snapshots are read by every core. Deliberately absent: object rows, sockets, anything a request waits for other than
 //! changes of buckets and accounts.
 
-mod cluster_records;
 mod consensus;
+mod database;
 mod deletion;
+mod error;
 mod quotas;
 pub mod raft;
+mod records;
 mod single_node;
 pub mod state;
 pub mod store;
+mod validate;
 
 pub use consensus::{Consensus, ControlError};
+pub use database::DATA_FILE;
+pub use error::MetaStoreError;
 pub use raft::RaftNode;
 pub use single_node::SingleNode;
 pub use state::{Bucket, CLOSED_CONFIGS, Command, Compile, MetaError, Record, Snapshot};
-pub use store::{MetaStore, MetaStoreError};
+pub use store::MetaStore;

@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use stria_accounts::{Accounts, Kind, Quota};
 use stria_base::Quotas;
 
-use crate::state::Bucket;
+use crate::state::Buckets;
 
 /// Finds the quotas of all buckets, users and accounts.
-pub(crate) fn compile(buckets: &BTreeMap<String, Arc<Bucket>>, accounts: &Accounts) -> Quotas {
+pub(crate) fn compile(buckets: &Buckets, accounts: &Accounts) -> Quotas {
     let mut quotas = Quotas::default();
     let mut set = |arn: String, quota: Quota| -> Arc<str> {
         let arn: Arc<str> = arn.into();

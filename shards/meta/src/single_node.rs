@@ -7,7 +7,7 @@ use std::{io, sync::Arc, thread};
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::{Command, Consensus, ControlError, MetaStore, Snapshot};
+use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapshot};
 
 /// The largest number of commands that wait for the thread; further ones wait for room.
 const QUEUE: usize = 64;
@@ -15,15 +15,15 @@ const QUEUE: usize = 64;
 /// configurations would delay every request otherwise.
 const NICENESS: i32 = 10;
 
-struct Proposal {
-    command: Command,
-    outcome: oneshot::Sender<Result<Arc<Snapshot>, ControlError>>,
+enum StoreRequest {
+    Apply(Command, oneshot::Sender<Result<Arc<Snapshot>, ControlError>>),
+    Scrub(oneshot::Sender<Result<(), ControlError>>),
 }
 
 /// Applies commands on a thread of its own. Dropping it waits until the commands in the queue are applied.
 pub struct SingleNode {
     // Fields are dropped in this order: the thread ends when the queue is closed and empty.
-    proposals: mpsc::Sender<Proposal>,
+    requests: mpsc::Sender<StoreRequest>,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     _thread: Joined,
 }
@@ -43,28 +43,38 @@ impl SingleNode {
     /// # Errors
     /// When the system gives no thread.
     pub fn start(store: MetaStore) -> io::Result<Self> {
-        let (proposals, queue) = mpsc::channel(QUEUE);
+        let (requests, queue) = mpsc::channel(QUEUE);
         let (newest, snapshots) = watch::channel(store.snapshot());
         let thread = thread::Builder::new().name("metadata".into());
         let thread = thread.spawn(move || decide(store, queue, &newest))?;
-        Ok(Self { proposals, snapshots, _thread: Joined(Some(thread)) })
+        Ok(Self { requests, snapshots, _thread: Joined(Some(thread)) })
+    }
+
+    async fn call<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<Result<T, ControlError>>) -> StoreRequest,
+    ) -> Result<T, ControlError> {
+        let (sender, response) = oneshot::channel();
+        self.requests.send(request(sender)).await.map_err(|_| ControlError::Unavailable)?;
+        response.await.unwrap_or(Err(ControlError::Unavailable))
     }
 }
 
 impl Consensus for SingleNode {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
-        let (outcome, decided) = oneshot::channel();
-        let sent = self.proposals.send(Proposal { command, outcome }).await;
-        sent.map_err(|_| ControlError::Unavailable)?;
-        decided.await.unwrap_or(Err(ControlError::Unavailable))
+        self.call(|outcome| StoreRequest::Apply(command, outcome)).await
     }
 
     fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.snapshots.clone()
     }
 
-    fn is_current(&self) -> bool {
-        true
+    async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
+        Some(self.snapshots.borrow().clone())
+    }
+
+    async fn scrub(&self) -> Result<(), ControlError> {
+        self.call(StoreRequest::Scrub).await
     }
 
     fn published(&self) -> watch::Sender<u64> {
@@ -73,20 +83,39 @@ impl Consensus for SingleNode {
     }
 }
 
-fn decide(mut store: MetaStore, mut queue: mpsc::Receiver<Proposal>, newest: &watch::Sender<Arc<Snapshot>>) {
+fn decide(
+    mut store: MetaStore,
+    mut queue: mpsc::Receiver<StoreRequest>,
+    newest: &watch::Sender<Arc<Snapshot>>,
+) {
     // Where a sandbox forbids it, the thread only takes more than its share.
     let _ = rustix::process::nice(NICENESS);
-    while let Some(Proposal { command, outcome }) = queue.blocking_recv() {
-        let applied = match store.apply(&command) {
-            Ok(applied) => applied.map_err(ControlError::Refused),
-            Err(error) => Err(ControlError::Store(error)),
-        };
-        if let Ok(snapshot) = &applied {
-            newest.send_replace(snapshot.clone());
+    // Nobody waits for a response any more when the server stops.
+    while let Some(request) = queue.blocking_recv() {
+        match request {
+            StoreRequest::Apply(command, outcome) => {
+                let applied = apply(&mut store, &command);
+                if let Ok(snapshot) = &applied {
+                    newest.send_replace(snapshot.clone());
+                }
+                let _ = outcome.send(applied);
+            }
+            StoreRequest::Scrub(done) => {
+                let scrubbed = store.scrub().map_err(ControlError::Store);
+                if let Ok(Some(error)) = &scrubbed {
+                    tracing::warn!(%error, "rewrote the metadata from memory; check the drive");
+                }
+                let _ = done.send(scrubbed.map(drop));
+            }
         }
-        // Nobody waits for the outcome any more when the server stops.
-        let _ = outcome.send(applied);
     }
+}
+
+fn apply(store: &mut MetaStore, command: &Command) -> Result<Arc<Snapshot>, ControlError> {
+    if command.may_add_state() && !store.database().has_space() {
+        return Err(ControlError::Store(MetaStoreError::Full));
+    }
+    store.apply(command).map_err(ControlError::Store)?.map_err(ControlError::Refused)
 }
 
 #[cfg(test)]
@@ -117,11 +146,10 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let node = SingleNode::start(open(directory.path())).expect("a thread");
         for nth in 0..QUEUE / 2 {
-            let proposal =
-                Proposal { command: Command::create(&format!("b{nth}"), "o"), outcome: oneshot::channel().0 };
-            node.proposals.try_send(proposal).unwrap_or_else(|_| panic!("there is room"));
+            let request = StoreRequest::Apply(Command::create(&format!("b{nth}"), "o"), oneshot::channel().0);
+            node.requests.try_send(request).unwrap_or_else(|_| panic!("there is room"));
         }
         drop(node);
-        assert_eq!(open(directory.path()).snapshot().buckets.len(), QUEUE / 2);
+        assert_eq!(open(directory.path()).snapshot().buckets.size(), QUEUE / 2);
     }
 }

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
+use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 use stria_accounts::{Accounts, Change, Quota, Refusal};
 use stria_base::{
-    BucketId, BucketStates, ErrorClass, Quotas,
+    BucketId, BucketState, BucketStates, ErrorClass, Quotas,
     limits::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX},
 };
 use stria_bucket::{BucketView, Settings, settings::Conflict};
@@ -201,6 +202,13 @@ pub enum Command {
         /// The limit; `None` removes it.
         quota: Option<Quota>,
     },
+    /// Makes sure that no new bucket gets an id up to `last`, because rows with that id exist. This
+    /// is needed only when the metadata is older than the volumes, as after a partial restore.
+    SkipBucketIds {
+        /// The highest id that is in use.
+        #[serde(with = "PlainId")]
+        last: BucketId,
+    },
     /// Changes an account: its users, groups, policies or access keys.
     Account(Box<stria_accounts::Command>),
     /// Changes the map of the cluster.
@@ -240,6 +248,8 @@ pub enum MetaError {
     Cluster(stria_placement::Refused),
     /// The locks of clients do not allow the change.
     Lock(stria_locks::Refused),
+    /// The command cannot be stored or applied in any state; the text says why.
+    Invalid(&'static str),
 }
 
 impl MetaError {
@@ -265,12 +275,23 @@ impl std::fmt::Display for MetaError {
             Self::Account(refusal) => refusal.fmt(f),
             Self::Cluster(refusal) => refusal.fmt(f),
             Self::Lock(refusal) => refusal.fmt(f),
+            Self::Invalid(why) => f.write_str(why),
             Self::Conflict(conflict) => write!(f, "other settings of the bucket exclude it: {conflict:?}"),
         }
     }
 }
 
 impl std::error::Error for MetaError {}
+
+/// All buckets by name. A change copies only the path to one entry, however many buckets exist.
+pub type Buckets = RedBlackTreeMapSync<String, Arc<Bucket>>;
+
+/// What the buckets of one owner count towards the limits of an account.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OwnerUsage {
+    buckets: usize,
+    config_bytes: usize,
+}
 
 /// The state of the control plane at one epoch. Immutable; shared by all cores.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -279,9 +300,11 @@ pub struct Snapshot {
     pub epoch: u64,
     /// The id that the next bucket gets. It never goes back, so ids are never reused.
     pub next_bucket_id: u64,
-    /// All buckets by their names. The same map as in the snapshot before unless a bucket changed.
-    pub buckets: Arc<BTreeMap<String, Arc<Bucket>>>,
-    /// Which buckets take writes. The same as in the snapshot before unless a bucket was made, or its deletion began or ended.
+    /// All buckets by their names.
+    pub buckets: Buckets,
+    /// The usage of each canonical id that owns buckets.
+    pub usage: RedBlackTreeMapSync<String, OwnerUsage>,
+    /// Which buckets take writes, keep versions, or were deleted.
     pub states: Arc<BucketStates>,
     /// All accounts with their users, policies and access keys.
     pub accounts: Arc<Accounts>,
@@ -299,21 +322,22 @@ impl Snapshot {
     /// # Errors
     /// Why the command was refused; the state is unchanged then.
     pub fn apply(&self, command: &Command, compile: Compile) -> Result<Self, MetaError> {
+        command.validate()?;
         let mut next = self.clone();
         next.epoch += 1;
         match command {
             Command::Account(command) => {
                 self.check_owns_nothing(command)?;
                 next.accounts = Arc::new(self.accounts.apply(command).map_err(MetaError::Account)?);
+                next.compile_quotas();
             }
             Command::CreateBucket { name, owner, region, pgs, configs, maker, now_ms } => {
                 if let Some(bucket) = self.buckets.get(name) {
                     return Err(MetaError::BucketExists { owner: bucket.owner.clone() });
                 }
-                if self.buckets.values().filter(|bucket| bucket.owner == *owner).count() >= BUCKETS_MAX {
+                if self.usage_of(owner).buckets >= BUCKETS_MAX {
                     return Err(MetaError::TooManyBuckets);
                 }
-                assert!(pgs.is_power_of_two(), "the configuration validates {pgs}");
                 let record = Record {
                     format: BUCKET_FORMAT,
                     is_deleting: false,
@@ -328,9 +352,15 @@ impl Snapshot {
                     quota: None,
                 };
                 self.check_room(&record)?;
-                next.next_bucket_id += 1;
+                next.next_bucket_id = id_after(record.bucket_id())?;
                 next.put(Bucket::new(record, compile));
-                next.gather_states();
+                // Without any quota the new bucket counts towards none, and the pass is saved.
+                if !next.quotas.limits.is_empty() {
+                    next.compile_quotas();
+                }
+            }
+            Command::SkipBucketIds { last } => {
+                next.next_bucket_id = self.next_bucket_id.max(id_after(*last)?)
             }
             Command::Cluster(change) => {
                 let map = self.cluster.apply(change).map_err(MetaError::Cluster)?;
@@ -346,12 +376,12 @@ impl Snapshot {
             Command::SetQuota { bucket, id, quota } => {
                 let known = self.bucket(bucket, *id)?;
                 next.put(known.with(Record { quota: *quota, ..known.record.clone() }));
+                next.compile_quotas();
             }
             Command::SetConfig { bucket, id, config, value } => {
                 next.set_config((bucket, *id), config, value, compile)?;
             }
         }
-        next.compile_quotas();
         Ok(next)
     }
 
@@ -376,11 +406,7 @@ impl Snapshot {
         if let Some(conflict) = known.settings.conflict_with(&settings) {
             return Err(MetaError::Conflict(conflict));
         }
-        let has_other_versioning = settings.versioning != known.settings.versioning;
         self.put(Bucket { record, settings });
-        if has_other_versioning {
-            self.gather_states();
-        }
         Ok(())
     }
 
@@ -404,15 +430,38 @@ impl Snapshot {
         known.ok_or(MetaError::NoSuchBucket)
     }
 
-    pub(crate) fn put(&mut self, bucket: Bucket) {
-        Arc::make_mut(&mut self.buckets).insert(bucket.name.clone(), Arc::new(bucket));
+    fn usage_of(&self, owner: &str) -> OwnerUsage {
+        self.usage.get(owner).copied().unwrap_or_default()
     }
 
-    /// Finds out which buckets take writes, and which keep versions.
-    pub(crate) fn gather_states(&mut self) {
-        let buckets = self.buckets.values().map(|bucket| (bucket.bucket_id(), bucket.is_deleting));
-        let modes = self.buckets.values().map(|bucket| (bucket.bucket_id(), bucket.settings.versioning));
-        self.states = Arc::new(BucketStates::new(self.next_bucket_id, buckets).with_versioning(modes));
+    /// Adds or replaces a bucket, and updates what is derived from it except the quotas.
+    pub(crate) fn put(&mut self, bucket: Bucket) {
+        self.remove(&bucket.name);
+        let mut usage = self.usage_of(&bucket.owner);
+        usage.buckets += 1;
+        usage.config_bytes += bucket.config_bytes();
+        self.usage.insert_mut(bucket.owner.clone(), usage);
+        let (id, versioning) = (bucket.bucket_id(), bucket.settings.versioning);
+        let state = if bucket.is_deleting { BucketState::Deleting } else { BucketState::Open };
+        if (self.states.of(id), self.states.versioning(id)) != (state, versioning) {
+            let states = Arc::make_mut(&mut self.states);
+            states.set(id, state);
+            states.set_versioning(id, versioning);
+        }
+        self.buckets.insert_mut(bucket.name.clone(), Arc::new(bucket));
+    }
+
+    /// Removes a bucket, if it exists, without a tombstone.
+    pub(crate) fn remove(&mut self, name: &str) {
+        let Some(bucket) = self.buckets.get(name).cloned() else { return };
+        self.buckets.remove_mut(name);
+        let mut usage = self.usage_of(&bucket.owner);
+        usage.buckets -= 1;
+        usage.config_bytes -= bucket.config_bytes();
+        match usage.buckets {
+            0 => drop(self.usage.remove_mut(&bucket.owner)),
+            _ => self.usage.insert_mut(bucket.owner.clone(), usage),
+        }
     }
 
     /// Finds out which quotas hold for which buckets.
@@ -426,13 +475,17 @@ impl Snapshot {
     /// Whether the configurations of a record have room in its bucket and in its account.
     fn check_room(&self, record: &Record) -> Result<(), MetaError> {
         let bytes = record.config_bytes();
-        let others = self.buckets.values().filter(|b| b.owner == record.owner && b.name != record.name);
-        let all_bytes = bytes + others.map(|bucket| bucket.config_bytes()).sum::<usize>();
+        let replaced = self.buckets.get(&record.name).map_or(0, |bucket| bucket.config_bytes());
+        let all_bytes = self.usage_of(&record.owner).config_bytes - replaced + bytes;
         let has_room = record.configs.len() <= CONFIGS_MAX
             && bytes <= BUCKET_CONFIG_BYTES_MAX
             && all_bytes <= ACCOUNT_CONFIG_BYTES_MAX;
         if has_room { Ok(()) } else { Err(MetaError::TooManyConfigs) }
     }
+}
+
+fn id_after(bucket: BucketId) -> Result<u64, MetaError> {
+    bucket.0.checked_add(1).ok_or(MetaError::Invalid("no bucket id is left"))
 }
 
 #[cfg(test)]
@@ -452,143 +505,4 @@ impl Command {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Compiles only the settings on which these tests depend: versioning and object lock.
-    fn compile(settings: &mut Settings, _: &str, name: &str, stored: Option<&str>) {
-        use stria_base::Versioning::{Enabled, Off};
-        match name {
-            "versioning" => settings.versioning = if stored.is_some() { Enabled } else { Off },
-            "lock" => settings.lock = stored.map(|_| Default::default()),
-            _ => {}
-        }
-    }
-
-    /// One command of each kind. The test of `stria-accounts` has the changes of accounts.
-    fn commands() -> [Command; 8] {
-        let (name, id) = ("a\u{e9}".to_owned(), BucketId(u64::MAX));
-        let change =
-            Change::CreateKey(stria_accounts::AccessKey { sealed: "0a+/=".into(), ..Default::default() });
-        let mut create = Command::create(&name, "root");
-        if let Command::CreateBucket { configs, .. } = &mut create {
-            configs.insert("cors".into(), "<a>\"\n</a>".into());
-        }
-        [
-            create,
-            Command::BeginDeletion { name: name.clone(), id },
-            Command::EndDeletion { name: name.clone(), id, is_gone: true },
-            Command::SetConfig { bucket: name.clone(), id, config: "acl".into(), value: None },
-            Command::SetQuota { bucket: name, id, quota: Some(Quota { bytes: None, objects: Some(1) }) },
-            Command::Account(Box::new(stria_accounts::Command { account: "1".into(), change })),
-            Command::Cluster(stria_placement::Change::SetEntries(Vec::new())),
-            Command::Lock { name: "1/a".into(), change: stria_locks::Change::Expire(7, u64::MAX) },
-        ]
-    }
-
-    #[test]
-    fn every_command_survives_a_round_trip() {
-        let kind = |command: &Command| match command {
-            Command::CreateBucket { .. } => 0,
-            Command::BeginDeletion { .. } => 1,
-            Command::EndDeletion { .. } => 2,
-            Command::SetConfig { .. } => 3,
-            Command::SetQuota { .. } => 4,
-            Command::Account(_) => 5,
-            Command::Cluster(_) => 6,
-            Command::Lock { .. } => 7,
-        };
-        assert_eq!(commands().each_ref().map(kind), [0, 1, 2, 3, 4, 5, 6, 7], "one of each kind");
-        for command in commands() {
-            let text = serde_json::to_vec(&command).expect("encodes");
-            assert_eq!(serde_json::from_slice::<Command>(&text).expect("decodes"), command);
-        }
-    }
-
-    #[test]
-    fn configurations_belong_to_one_incarnation() {
-        let one =
-            Snapshot::default().apply(&Command::create("a", "root"), compile).expect("the name is free");
-        let set = |id, config: &str, value: Option<&str>| Command::SetConfig {
-            bucket: "a".into(),
-            id,
-            config: config.into(),
-            value: value.map(str::to_owned),
-        };
-        let id = one.buckets["a"].bucket_id();
-        let two = one.apply(&set(id, "cors", Some("x")), compile).expect("set");
-        assert_eq!(two.buckets["a"].configs.get("cors").map(String::as_str), Some("x"));
-        assert!(one.buckets["a"].configs.is_empty(), "a snapshot never changes");
-        assert_eq!(two.apply(&set(BucketId(99), "cors", None), compile), Err(MetaError::NoSuchBucket));
-        let three = two.apply(&set(id, "cors", None), compile).expect("removed");
-        assert!(three.buckets["a"].configs.is_empty());
-        let mut full = three;
-        for n in 0..CONFIGS_MAX {
-            full = full.apply(&set(id, &format!("metrics/{n}"), Some("")), compile).expect("room");
-        }
-        assert_eq!(full.apply(&set(id, "cors", Some("")), compile), Err(MetaError::TooManyConfigs));
-    }
-
-    /// A configuration is compiled when it is stored, and the others of its bucket stay as they are; a request finds all
-    /// compiled.
-    #[test]
-    fn a_change_compiles_one_document() {
-        thread_local! { static COMPILED: std::cell::RefCell<Vec<String>> = const { std::cell::RefCell::new(Vec::new()) }; }
-        fn counting(settings: &mut Settings, bucket: &str, name: &str, stored: Option<&str>) {
-            COMPILED.with_borrow_mut(|all| all.push(format!("{bucket}: {name}")));
-            compile(settings, bucket, name, stored);
-        }
-        let mut state = Snapshot::default();
-        for name in ["a", "b"] {
-            state = state.apply(&Command::create(name, "root"), counting).expect("the name is free");
-        }
-        let id = state.buckets["a"].bucket_id();
-        for config in ["versioning", "lock", "cors"] {
-            let (bucket, config) = ("a".to_owned(), config.to_owned());
-            let set = Command::SetConfig { bucket, id, config, value: Some("x".into()) };
-            state = state.apply(&set, counting).expect("set");
-        }
-        assert_eq!(COMPILED.take(), ["a: versioning", "a: lock", "a: cors"]);
-        let changed = &state.buckets["a"];
-        assert!(changed.settings.lock.is_some());
-        assert_eq!(**changed, Bucket::new(changed.record.clone(), compile), "as after a restart");
-    }
-
-    #[test]
-    fn quotas_belong_to_an_account() {
-        let mut full = Snapshot::default();
-        let mut make = |name: String, owner: &str, text: &str| {
-            let mut create = Command::create(&name, owner);
-            if let Command::CreateBucket { configs, .. } = &mut create {
-                configs.insert("cors".into(), text.into());
-            }
-            full.apply(&create, compile).map(|next| full = next).map_err(|error| error.to_string())
-        };
-        let text = "x".repeat(BUCKET_CONFIG_BYTES_MAX - 4);
-        assert!(make("big".into(), "bob", &format!("{text}x")).is_err(), "too much for one bucket");
-        let room = ACCOUNT_CONFIG_BYTES_MAX / BUCKET_CONFIG_BYTES_MAX;
-        for n in 0..room {
-            make(format!("bob-{n}"), "bob", &text).expect("room");
-        }
-        assert!(make("bob-more".into(), "bob", "x").is_err(), "too much for one account");
-        make("alice".into(), "alice", &text).expect("her room is her own");
-    }
-
-    #[test]
-    fn settings_that_exclude_each_other_cannot_meet() {
-        let set = |config: &str, value: Option<&str>| Command::SetConfig {
-            bucket: "a".into(),
-            id: BucketId(0),
-            config: config.into(),
-            value: value.map(str::to_owned),
-        };
-        let one =
-            Snapshot::default().apply(&Command::create("a", "root"), compile).expect("the name is free");
-        let refused = one.apply(&set("lock", Some("")), compile);
-        assert_eq!(refused, Err(MetaError::Conflict(Conflict::LockWithoutVersions)));
-        let two = one.apply(&set("versioning", Some("")), compile).expect("set");
-        let three = two.apply(&set("lock", Some("")), compile).expect("set");
-        let refused = three.apply(&set("versioning", None), compile);
-        assert_eq!(refused, Err(MetaError::Conflict(Conflict::LockWithVersionsSuspended)));
-    }
-}
+mod tests;

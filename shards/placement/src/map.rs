@@ -54,6 +54,10 @@ pub struct Node {
     /// lives. A start of its process begins without that.
     #[serde(default)]
     pub is_slow: bool,
+    /// Whether the node's wall clock is far from that of the majority. Like a slow node, it stores PGs
+    /// and is primary of none while another member lives.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_wrong_clock: bool,
     /// Whether the node is about to end in order: others take its place, and it still passes on what its clients ask.
     #[serde(default)]
     pub ends: bool,
@@ -74,7 +78,7 @@ pub struct Node {
 impl Node {
     /// Whether the node should be primary of PGs, if it is up.
     pub(crate) fn may_lead(&self) -> bool {
-        self.duty == Duty::Active && !self.is_slow
+        self.duty == Duty::Active && !self.is_slow && !self.has_wrong_clock
     }
 
     /// Whether a later start of a known node may take its place: one that has all that the known start had.
@@ -168,6 +172,15 @@ pub enum Change {
         incarnation: u64,
         /// Whether they are.
         is_slow: bool,
+    },
+    /// A node's wall clock is far from that of the majority, or no longer.
+    Clock {
+        /// The node.
+        node: NodeId,
+        /// The incarnation whose clock was measured.
+        incarnation: u64,
+        /// Whether the clock is wrong.
+        is_wrong: bool,
     },
     /// A change that the operator signed, with his signature.
     Order(String, Box<Change>),
@@ -289,6 +302,9 @@ impl ClusterMap {
             Change::Slow { node, incarnation, is_slow } => {
                 next.start_of(*node, *incarnation)?.is_slow = *is_slow;
             }
+            Change::Clock { node, incarnation, is_wrong } => {
+                next.start_of(*node, *incarnation)?.has_wrong_clock = *is_wrong;
+            }
             Change::End { node, incarnation } => {
                 let known = next.start_of(*node, *incarnation)?;
                 (known.is_up, known.ends) = (false, true);
@@ -300,32 +316,7 @@ impl ClusterMap {
                     known.duty = Duty::Active;
                 }
             }
-            Change::Assign(id, duty) => {
-                let node = next.nodes.get_mut(id).ok_or(Refused::NoSuchNode)?;
-                if node.duty == Duty::Removed {
-                    return Err(Refused::Removed);
-                }
-                if node.duty == Duty::Witness && ![Duty::Leaving, Duty::Removed].contains(duty) {
-                    return Err(Refused::Witness);
-                }
-                let stays = |node: &&Node| !matches!(node.duty, Duty::Leaving | Duty::Removed);
-                if node.duty == Duty::Witness && self.nodes.values().filter(stays).count() == crate::COPIES {
-                    return Err(Refused::Needed);
-                }
-                if *duty == Duty::Removed && self.pgs.iter().any(|entry| entry.names(*id)) {
-                    return Err(Refused::Stores);
-                }
-                // Whoever led before may have judged so of an older map.
-                let is_outdated = match duty {
-                    Duty::Absent => node.is_up || node.duty != Duty::Active,
-                    Duty::Removed => node.duty != Duty::Leaving,
-                    _ => false,
-                };
-                if is_outdated {
-                    return Err(Refused::Outdated);
-                }
-                node.duty = *duty;
-            }
+            Change::Assign(id, duty) => next.assign(*id, *duty)?,
             Change::SetEntries(entries) => {
                 for (pg, entry) in entries {
                     next.set(usize::from(*pg), entry);
@@ -333,6 +324,34 @@ impl ClusterMap {
             }
         }
         Ok(next)
+    }
+
+    fn assign(&mut self, id: NodeId, duty: Duty) -> Result<(), Refused> {
+        let node = self.nodes.get(&id).ok_or(Refused::NoSuchNode)?;
+        if node.duty == Duty::Removed {
+            return Err(Refused::Removed);
+        }
+        if node.duty == Duty::Witness && ![Duty::Leaving, Duty::Removed].contains(&duty) {
+            return Err(Refused::Witness);
+        }
+        let stays = |node: &&Node| !matches!(node.duty, Duty::Leaving | Duty::Removed);
+        if node.duty == Duty::Witness && self.nodes.values().filter(stays).count() == crate::COPIES {
+            return Err(Refused::Needed);
+        }
+        if duty == Duty::Removed && self.pgs.iter().any(|entry| entry.names(id)) {
+            return Err(Refused::Stores);
+        }
+        // Whoever led before may have judged so of an older map.
+        let is_outdated = match duty {
+            Duty::Absent => node.is_up || node.duty != Duty::Active,
+            Duty::Removed => node.duty != Duty::Leaving,
+            _ => false,
+        };
+        if is_outdated {
+            return Err(Refused::Outdated);
+        }
+        self.nodes.entry(id).and_modify(|node| node.duty = duty);
+        Ok(())
     }
 
     /// The node, if this is the newest start of its process.
@@ -346,7 +365,7 @@ impl ClusterMap {
             self.pgs.resize_with(pg + 1, Arc::default);
         }
         let known = &mut self.pgs[pg];
-        if entry.epoch == known.epoch + 1 {
+        if known.epoch.checked_add(1) == Some(entry.epoch) {
             // Whoever proposed this may not have known that the members serve, and then those who served before lack what was answered since.
             let served = if known.served.is_empty() { &entry.served } else { &known.served };
             *known = Arc::new(Entry { served: served.clone(), ..entry.clone() });

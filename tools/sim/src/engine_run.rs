@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::{BucketId, BucketStates, ids::pg_in_bucket};
+use stria_base::{BucketId, BucketState, BucketStates, ids::pg_in_bucket};
 use stria_engine::{
     Engine, EngineConfig, StorageEvent,
     calls::{IsEmpty, List, Operation},
@@ -166,7 +166,7 @@ fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<Engin
     let sweeping = life.clone();
     let swept = machine.world.run(async move {
         for engine in &sweeping.engines {
-            engine.sweep(|_| true).await?;
+            engine.sweep().await?;
         }
         Ok::<(), stria_store::StoreError>(())
     });
@@ -311,9 +311,11 @@ fn check_events(life: &EngineLife) {
 async fn purge(life: &Rc<EngineLife>) {
     let bucket = BUCKETS[1];
     let holds = life.model.borrow().objects.keys().any(|(b, _)| *b == bucket);
-    let (other, next) = ((BUCKETS[0], false), bucket.0 + 1);
-    let deleting = Arc::new(BucketStates::new(next, [other, (bucket, true)].into_iter()));
-    let gone = Arc::new(BucketStates::new(next, [other].into_iter()));
+    let [deleting, gone] = [BucketState::Deleting, BucketState::Gone].map(|state| {
+        let mut states = BucketStates::default();
+        states.set(bucket, state);
+        Arc::new(states)
+    });
     let mut empty = true;
     for engine in &life.engines {
         assert!(engine.set_bucket_states(&deleting).is_empty(), "no bucket is gone yet");

@@ -30,7 +30,7 @@ fn outlives(object: Box<[u8]>) -> bool {
         let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: 1 << 30 };
         let sink = Box::new(CollectingSink::default());
         let engine = Engine::new(store.clone(), node.volumes[0].clone(), config, sink);
-        engine.sweep(|_| true).await?;
+        engine.sweep().await?;
         let mut is_there = false;
         let looked = store.scan_rows(pg, Bound::Included(&part), |key, _| {
             is_there = *key == *part;

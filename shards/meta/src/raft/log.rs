@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! database log    index u64 big-endian → CRC32C u32 little-endian, entry in JSON
-//! database raft   vote, purged, applied → CRC32C u32 little-endian, record in JSON
+//! database raft   vote, purged, applied, recovering → CRC32C u32 little-endian, record in JSON
 //! ```
 //!
 //! Invariant: what a call wrote is on stable media when the call returns, and a record whose checksum is wrong ends Raft on this node,
@@ -10,14 +10,11 @@
 
 use std::{
     fmt::Debug,
-    ops::{Range, RangeBounds},
+    ops::{Bound, Range, RangeBounds},
+    time::Duration,
 };
 
-use heed::{
-    Database, Env, RwTxn,
-    byteorder::BigEndian,
-    types::{Bytes, Str, U64},
-};
+use heed::{byteorder::BigEndian, types::U64};
 use openraft::{
     LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote,
     storage::{LogFlushed, RaftLogStorage},
@@ -27,13 +24,15 @@ use stria_base::checksum::crc32c;
 use stria_placement::NodeId;
 
 use super::{Entry, Types};
-use crate::MetaStoreError;
+use crate::{
+    MetaStoreError,
+    database::{Database, Table, Write},
+};
 
 type Storage<T> = Result<T, StorageError<NodeId>>;
 
-/// Names of the databases.
-const LOG: &str = "log";
-const RECORDS: &str = "raft";
+/// Pause before a write is repeated that failed because the disk is full.
+const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 const CRC_BYTES: usize = 4;
 /// Bytes of entries in one message: it has to arrive before the leader sends the same again.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -42,26 +41,22 @@ const PURGED_KEY: &str = "purged";
 
 /// The databases of Raft.
 #[derive(Clone)]
-pub(crate) struct Log {
-    env: Env,
-    entries: Database<U64<BigEndian>, Bytes>,
-    records: Database<Str, Bytes>,
-}
+pub(crate) struct Log(pub Database);
 
 /// The stored form of a value.
-fn sealed(value: &impl Serialize) -> Result<Vec<u8>, MetaStoreError> {
+fn sealed(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![0; CRC_BYTES];
-    serde_json::to_writer(&mut bytes, value)?;
+    serde_json::to_writer(&mut bytes, value).expect("records have string or integer keys");
     let crc = crc32c(&bytes[CRC_BYTES..]);
     bytes[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
-    Ok(bytes)
+    bytes
 }
 
 /// The value of a stored form whose checksum is right.
 fn opened<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MetaStoreError> {
     match bytes.split_first_chunk() {
         Some((crc, text)) if u32::from_le_bytes(*crc) == crc32c(text) => Ok(serde_json::from_slice(text)?),
-        _ => Err(MetaStoreError::Checksum),
+        _ => Err(MetaStoreError::Corrupt("checksum mismatch in a Raft record".into())),
     }
 }
 
@@ -70,56 +65,55 @@ pub(super) fn failed(error: impl Into<MetaStoreError>) -> StorageError<NodeId> {
     StorageIOError::write(&error.into()).into()
 }
 
+/// Repeats `write` for as long as the disk is full, which requires that the reserve is used up too.
+/// The node stalls as with a hung drive, and continues by itself when space is freed.
+pub(super) async fn retry_while_full(mut write: impl FnMut() -> Result<(), MetaStoreError>) -> Storage<()> {
+    let mut written = write();
+    if matches!(written, Err(MetaStoreError::Full)) {
+        tracing::error!("the file system with the metadata is full; this node pauses until space is freed");
+    }
+    while matches!(written, Err(MetaStoreError::Full)) {
+        tokio::time::sleep(FULL_DISK_RETRY).await;
+        written = write();
+    }
+    written.map_err(failed)
+}
+
+/// Stores one of Raft's records.
+pub(super) fn put(key: &str, record: &impl Serialize) -> Write {
+    Write::Record(Table::Raft, key.into(), Some(sealed(record)))
+}
+
+fn key_of(index: u64) -> Vec<u8> {
+    index.to_be_bytes().into()
+}
+
 impl Log {
-    /// Removes all that the databases of an environment have, if it has them.
-    pub fn clear(env: &Env, txn: &mut RwTxn<'_>) -> Result<(), MetaStoreError> {
-        for name in [LOG, RECORDS] {
-            if let Some(database) = env.open_database::<Bytes, Bytes>(txn, Some(name))? {
-                database.clear(txn)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Opens or makes the databases.
-    pub fn open(env: &Env) -> Result<Self, MetaStoreError> {
-        let mut txn = env.write_txn()?;
-        let entries = env.create_database(&mut txn, Some(LOG))?;
-        let records = env.create_database(&mut txn, Some(RECORDS))?;
-        txn.commit()?;
-        Ok(Self { env: env.clone(), entries, records })
-    }
-
     /// Reads a record; `None` when there is none.
     pub fn record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, MetaStoreError> {
-        let txn = self.env.read_txn()?;
-        self.records.get(&txn, key)?.map(opened).transpose()
+        let txn = self.0.read()?;
+        self.0.table(Table::Raft).get(&txn, key.as_bytes())?.map(opened).transpose()
     }
 
-    /// Writes a record within a transaction.
-    pub fn put(&self, txn: &mut RwTxn<'_>, key: &str, record: &impl Serialize) -> Result<(), MetaStoreError> {
-        Ok(self.records.put(txn, key, &sealed(record)?)?)
+    /// Applies `writes` in one synced transaction.
+    pub async fn write(&self, writes: &[Write]) -> Storage<()> {
+        retry_while_full(|| self.0.write(writes)).await
     }
 
-    fn write(
-        &self,
-        write: impl FnOnce(&mut RwTxn<'_>) -> Result<(), MetaStoreError>,
-    ) -> Result<(), MetaStoreError> {
-        let mut txn = self.env.write_txn()?;
-        write(&mut txn)?;
-        Ok(txn.commit()?)
+    fn entries(&self) -> heed::Database<U64<BigEndian>, heed::types::Bytes> {
+        self.0.table(Table::Log).remap_key_type()
     }
 
     fn read(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, MetaStoreError> {
-        let txn = self.env.read_txn()?;
-        self.entries.range(&txn, &range)?.map(|entry| opened(entry?.1)).collect()
+        let txn = self.0.read()?;
+        self.entries().range(&txn, &range)?.map(|entry| opened(entry?.1)).collect()
     }
 
     /// Reads the first entries of a range, at least one: no more than fit into [`MESSAGE_BYTES`] after that.
     fn read_some(&self, range: Range<u64>) -> Result<Vec<Entry>, MetaStoreError> {
-        let txn = self.env.read_txn()?;
+        let txn = self.0.read()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for entry in self.entries.range(&txn, &range)? {
+        for entry in self.entries().range(&txn, &range)? {
             let (_, entry) = entry?;
             bytes += entry.len();
             if bytes > MESSAGE_BYTES && !entries.is_empty() {
@@ -130,10 +124,11 @@ impl Log {
         Ok(entries)
     }
 
-    fn ends(&self) -> Result<LogState<Types>, MetaStoreError> {
+    /// The positions of the last purged and the last stored entry.
+    pub fn ends(&self) -> Result<LogState<Types>, MetaStoreError> {
         let purged: Option<LogId<NodeId>> = self.record(PURGED_KEY)?;
-        let txn = self.env.read_txn()?;
-        let last = self.entries.last(&txn)?.map(|(_, entry)| opened::<Entry>(entry)).transpose()?;
+        let txn = self.0.read()?;
+        let last = self.entries().last(&txn)?.map(|(_, entry)| opened::<Entry>(entry)).transpose()?;
         let last_log_id = last.map(|entry| entry.log_id).or(purged);
         Ok(LogState { last_purged_log_id: purged, last_log_id })
     }
@@ -164,7 +159,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Storage<()> {
-        self.write(|txn| self.put(txn, VOTE_KEY, vote)).map_err(failed)
+        self.write(&[put(VOTE_KEY, vote)]).await
     }
 
     async fn read_vote(&mut self) -> Storage<Option<Vote<NodeId>>> {
@@ -176,31 +171,20 @@ impl RaftLogStorage<Types> for Log {
         entries: I,
         flushed: LogFlushed<Types>,
     ) -> Storage<()> {
-        self.write(|txn| {
-            for entry in entries {
-                self.entries.put(txn, &entry.log_id.index, &sealed(&entry)?)?;
-            }
-            Ok(())
-        })
-        .map_err(failed)?;
+        let record =
+            |entry: Entry| Write::Record(Table::Log, key_of(entry.log_id.index), Some(sealed(&entry)));
+        self.write(&entries.into_iter().map(record).collect::<Vec<_>>()).await?;
         flushed.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, from: LogId<NodeId>) -> Storage<()> {
-        self.write(|txn| {
-            self.entries.delete_range(txn, &(from.index..))?;
-            Ok(())
-        })
-        .map_err(failed)
+        self.write(&[Write::DeleteRange(Table::Log, Bound::Included(key_of(from.index)), Bound::Unbounded)])
+            .await
     }
 
     async fn purge(&mut self, upto: LogId<NodeId>) -> Storage<()> {
-        self.write(|txn| {
-            self.put(txn, PURGED_KEY, &upto)?;
-            self.entries.delete_range(txn, &(..=upto.index))?;
-            Ok(())
-        })
-        .map_err(failed)
+        let delete = Write::DeleteRange(Table::Log, Bound::Unbounded, Bound::Included(key_of(upto.index)));
+        self.write(&[put(PURGED_KEY, &upto), delete]).await
     }
 }

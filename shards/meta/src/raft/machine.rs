@@ -21,14 +21,32 @@ use tokio::sync::{oneshot, watch};
 
 use super::{
     Entry, Proposal, Types,
-    log::{Log, failed},
+    lease::LeaseHolders,
+    log::{self, Log, failed, retry_while_full},
     taken::Taken,
 };
-use crate::{MetaStore, MetaStoreError, Snapshot, store::Outcome};
+use crate::{
+    MetaStore, MetaStoreError, Snapshot,
+    store::{Outcome, Transaction},
+};
 
 type Storage<T> = Result<T, StorageError<NodeId>>;
 
 const APPLIED_KEY: &str = "applied";
+/// Every node computes a digest at log indexes that are multiples of this, however it batches entries.
+const CHECKPOINT_ENTRIES: u64 = 64;
+
+/// The digest of a node's replicated state after it applied the log up to `index`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StateDigest {
+    /// Index of the last applied log entry.
+    pub index: u64,
+    /// Hash of all records of the state.
+    pub hash: u64,
+}
+
+/// A node's digests at its last checkpoint and now. The first lets nodes compare under constant load.
+pub type StateDigests = [Option<StateDigest>; 2];
 
 /// Up to where the log is applied, and the members of the cluster as of then.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -45,8 +63,9 @@ struct Inner {
     store: RefCell<MetaStore>,
     applied: RefCell<Applied>,
     taken: RefCell<Taken>,
-    log: Log,
     newest: watch::Sender<Arc<Snapshot>>,
+    digests: watch::Sender<StateDigests>,
+    lease_holders: RefCell<LeaseHolders>,
     /// The start of this process, and who waits for which of its proposals.
     start: (NodeId, u64),
     waiting: RefCell<BTreeMap<u64, oneshot::Sender<Outcome>>>,
@@ -57,23 +76,32 @@ impl Machine {
     /// Takes over the opened state. `start` is the node's id and the incarnation of its process.
     pub fn new(
         store: MetaStore,
-        log: Log,
         start: (NodeId, u64),
         newest: watch::Sender<Arc<Snapshot>>,
+        digests: watch::Sender<StateDigests>,
     ) -> Result<Self, MetaStoreError> {
-        let applied = RefCell::new(log.record(APPLIED_KEY)?.unwrap_or_default());
-        let taken = RefCell::new(Taken::read(&store)?);
+        let applied = RefCell::new(Log(store.database().clone()).record(APPLIED_KEY)?.unwrap_or_default());
+        let taken = RefCell::new(Taken::read(store.database())?);
+        let lease_holders = RefCell::new(LeaseHolders::new(&store.snapshot().cluster));
         let (waiting, next_number) = (RefCell::default(), Cell::new(0));
-        Ok(Self(Rc::new(Inner {
+        let machine = Self(Rc::new(Inner {
             store: RefCell::new(store),
             applied,
             taken,
-            log,
             newest,
+            digests,
+            lease_holders,
             start,
             waiting,
             next_number,
-        })))
+        }));
+        machine.publish()?;
+        Ok(machine)
+    }
+
+    /// What this node knows about the leases of the others.
+    pub fn lease_holders(&self) -> &RefCell<LeaseHolders> {
+        &self.0.lease_holders
     }
 
     /// A number for a proposal of this node, and what becomes of it once it is applied here.
@@ -87,7 +115,14 @@ impl Machine {
         (number, outcome)
     }
 
-    fn apply_entries(&self, entries: &[Entry]) -> Result<(), MetaStoreError> {
+    async fn commit(&self, mut transaction: Transaction, applied: Applied) -> Storage<()> {
+        transaction.writes.push(log::put(APPLIED_KEY, &applied));
+        retry_while_full(|| self.0.store.borrow_mut().commit(&transaction)).await?;
+        self.0.applied.replace(applied);
+        self.publish().map_err(failed)
+    }
+
+    async fn apply_entries(&self, entries: &[Entry]) -> Storage<()> {
         let (mut applied, mut taken) = (self.0.applied.borrow().clone(), self.0.taken.borrow().clone());
         let (mut proposals, mut repeated) = (Vec::new(), Vec::new());
         for entry in entries {
@@ -102,14 +137,13 @@ impl Machine {
             }
         }
         let commands = proposals.iter().map(|proposal| &proposal.command);
-        let header = self.0.store.borrow().header();
-        let outcomes = self.0.store.borrow_mut().apply_all(commands, |txn| {
-            self.0.log.put(txn, APPLIED_KEY, &applied)?;
-            taken.write(header, txn)?;
-            Ok(true)
-        })?;
-        (*self.0.applied.borrow_mut(), *self.0.taken.borrow_mut()) = (applied, taken);
-        self.publish();
+        let (mut transaction, outcomes) = self.0.store.borrow().evaluate(commands);
+        transaction.writes.push(taken.record());
+        self.commit(transaction, applied).await?;
+        self.0.taken.replace(taken);
+        for state in outcomes.iter().flatten() {
+            self.0.lease_holders.borrow_mut().observe(&state.cluster);
+        }
         for (proposal, outcome) in proposals.into_iter().zip(outcomes) {
             if let Some(waiting) = self.waiting_for(proposal) {
                 // Whoever proposed the command may have given up.
@@ -127,13 +161,23 @@ impl Machine {
         is_own.then(|| self.0.waiting.borrow_mut().remove(&proposal.number)).flatten()
     }
 
-    fn publish(&self) {
+    fn publish(&self) -> Result<(), MetaStoreError> {
+        if let Some(LogId { index, .. }) = self.0.applied.borrow().last {
+            let digest = Some(StateDigest { index, hash: self.0.store.borrow().database().digest()? });
+            self.0.digests.send_modify(|[checkpoint, latest]| {
+                *latest = digest;
+                if index.is_multiple_of(CHECKPOINT_ENTRIES) {
+                    *checkpoint = digest;
+                }
+            });
+        }
         let snapshot = self.0.store.borrow().snapshot();
         self.0.newest.send_if_modified(|newest| {
             let is_new = !Arc::ptr_eq(newest, &snapshot);
             *newest = snapshot;
             is_new
         });
+        Ok(())
     }
 
     fn snapshot_meta(&self) -> SnapshotMeta<NodeId, ()> {
@@ -165,7 +209,9 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn apply<I: IntoIterator<Item = Entry>>(&mut self, entries: I) -> Storage<Vec<()>> {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.apply_entries(&entries).map_err(failed)?;
+        for batch in entries.split_inclusive(|entry| entry.log_id.index.is_multiple_of(CHECKPOINT_ENTRIES)) {
+            self.apply_entries(batch).await?;
+        }
         Ok(vec![(); entries.len()])
     }
 
@@ -183,15 +229,11 @@ impl RaftStateMachine<Types> for Machine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Storage<()> {
         let applied = Applied { last: meta.last_log_id, members: meta.last_membership.clone() };
-        let imported = self
-            .0
-            .store
-            .borrow_mut()
-            .import(snapshot.get_ref(), |txn| self.0.log.put(txn, APPLIED_KEY, &applied));
-        imported.map_err(failed)?;
-        self.0.applied.replace(applied);
-        self.0.taken.replace(Taken::read(&self.0.store.borrow()).map_err(failed)?);
-        self.publish();
+        let transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(failed)?;
+        self.commit(transaction, applied).await?;
+        let store = self.0.store.borrow();
+        self.0.taken.replace(Taken::read(store.database()).map_err(failed)?);
+        self.0.lease_holders.replace(LeaseHolders::new(&store.snapshot().cluster));
         Ok(())
     }
 

@@ -4,11 +4,14 @@
 //! is cut off confirms nothing. Raft runs on the thread "metadata", which alone touches LMDB and blocks for its syncs; links to other
 //! nodes are somebody else's ([`Transport`]).
 
-pub(crate) mod log;
+mod lease;
+mod log;
 mod machine;
 mod network;
 mod node;
+mod recovery;
 mod taken;
+mod worker;
 
 use std::io::Cursor;
 
@@ -16,8 +19,10 @@ use stria_placement::NodeId;
 
 use crate::Command;
 
+pub use lease::{LEASE, may_hold_lease};
+pub use machine::{StateDigest, StateDigests};
 pub use network::{Lost, Transport};
-pub use node::{Lead, MemberChange, RaftNode, RaftThread};
+pub use node::{Lead, MemberChange, RaftFailure, RaftNode, RaftThread};
 
 openraft::declare_raft_types!(
     /// The types with which openraft works here.

@@ -45,8 +45,11 @@ pub trait Transport: Clone + Send + 'static {
     /// See [`Lost`].
     fn ask(&self, node: NodeId, question: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, Lost>>;
 
-    /// Whether a node leads and a majority hears it, as it said lately itself.
-    fn hears_majority(&self, leader: NodeId) -> bool;
+    /// The other nodes that are reachable now.
+    fn peers(&self) -> Vec<NodeId>;
+
+    /// Whether a reachable node reports that the file system with its metadata is full.
+    fn is_any_peer_full(&self) -> bool;
 }
 
 /// A question of one metadata thread to another.
@@ -62,6 +65,16 @@ pub(super) enum Question {
     Propose(Proposal),
     /// Answered as soon as the node and its cores have the state with this epoch.
     Reach(u64),
+    /// Asks the leader for the epoch of a state that includes every committed command. The response
+    /// is `None` if the node does not lead or no quorum confirms it.
+    ReadIndex,
+    /// Announces that this incarnation of a node serves no more requests.
+    ReleaseLease(NodeId, u64),
+    /// Asks the leader to commit an empty command for a recovering node. The response is its log id,
+    /// or `None` as for `ReadIndex`.
+    Recover,
+    /// Asks a voter to start an election, because the leader is shutting down.
+    Campaign,
 }
 
 /// What a node did with a command that it was offered.
@@ -71,8 +84,8 @@ pub(super) enum Offered {
     Committed,
     /// The node does not lead: the command is not in the log.
     NotLeader,
-    /// Raft has ended on the node. The command may be in the log.
-    Ended,
+    /// The command may or may not be in the log: Raft has ended on the node, or no response came.
+    Unknown,
 }
 
 /// Asks a question and decodes the answer.

@@ -7,15 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use heed::{
-    Database, RwTxn,
-    types::{Bytes, Str},
-};
 use serde::{Deserialize, Serialize};
 use stria_placement::NodeId;
 
 use super::Proposal;
-use crate::{MetaStore, MetaStoreError};
+use crate::{
+    MetaStoreError,
+    database::{Database, Table, Write},
+    records,
+};
 
 const KEY: &str = "proposals";
 /// The largest number of proposals of one node that are known one by one: more than wait for a leader at the same time.
@@ -37,15 +37,15 @@ struct OfStart {
 
 impl Taken {
     /// Reads the proposals that the state was made of.
-    pub fn read(store: &MetaStore) -> Result<Self, MetaStoreError> {
-        let txn = store.env().read_txn()?;
-        let record = store.header().get(&txn, KEY)?;
+    pub fn read(database: &Database) -> Result<Self, MetaStoreError> {
+        let txn = database.read()?;
+        let record = database.table(Table::Header).get(&txn, KEY.as_bytes())?;
         Ok(record.map(serde_json::from_slice).transpose()?.unwrap_or_default())
     }
 
-    /// Writes the proposals into the database of the state's header.
-    pub fn write(&self, header: Database<Str, Bytes>, txn: &mut RwTxn<'_>) -> Result<(), MetaStoreError> {
-        Ok(header.put(txn, KEY, &serde_json::to_vec(self)?)?)
+    /// The record that stores the proposals.
+    pub fn record(&self) -> Write {
+        records::json(Table::Header, KEY, Some(self))
     }
 
     /// Takes a proposal. Returns whether it may take effect: not a second time, and not when its node has started again since.

@@ -11,10 +11,10 @@ use stria_accounts::Opener;
 use stria_placement::{Change, Node, NodeId};
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
-use super::{Lost, MemberChange, Proposal, RaftNode, RaftThread, Transport, network::Question};
+use super::{LEASE, Lost, MemberChange, Proposal, RaftNode, RaftThread, Transport, network::Question};
 use crate::{Command, Consensus, ControlError, MetaError, MetaStore, Snapshot};
 
 const NODES: [u16; 3] = [1, 2, 3];
@@ -24,13 +24,15 @@ const NODES: [u16; 3] = [1, 2, 3];
 struct Net {
     nodes: BTreeMap<NodeId, RaftNode>,
     cut_off: Option<NodeId>,
+    /// How many of the next forwarded proposals get lost, as in a restart of the leader.
+    proposals_to_lose: u32,
 }
 
 /// The links of one node.
 #[derive(Clone)]
 struct Links {
     from: NodeId,
-    net: watch::Receiver<Net>,
+    net: watch::Sender<Net>,
 }
 
 impl Links {
@@ -42,12 +44,21 @@ impl Links {
 
 impl Transport for Links {
     async fn ask(&self, node: NodeId, question: Vec<u8>) -> Result<Vec<u8>, Lost> {
+        if question.starts_with(b"{\"Propose\"") && self.net.borrow().proposals_to_lose > 0 {
+            self.net.send_modify(|net| net.proposals_to_lose -= 1);
+            return Err(Lost::Unanswered);
+        }
         let answer = self.reach(node).ok_or(Lost::Unsent)?.answer(question).await;
         answer.filter(|_| self.reach(node).is_some()).ok_or(Lost::Unanswered)
     }
 
-    fn hears_majority(&self, leader: NodeId) -> bool {
-        self.reach(leader).is_some_and(|node| node.lead().borrow().leader == Some(leader))
+    fn peers(&self) -> Vec<NodeId> {
+        let nodes: Vec<NodeId> = self.net.borrow().nodes.keys().copied().collect();
+        nodes.into_iter().filter(|node| *node != self.from && self.reach(*node).is_some()).collect()
+    }
+
+    fn is_any_peer_full(&self) -> bool {
+        false
     }
 }
 
@@ -81,7 +92,7 @@ impl Cluster {
     fn start(&mut self, id: u16) {
         self.incarnation += 1;
         let store = MetaStore::open(self.folders[&id].path(), |_, _, _, _| {}, &|_| None, Opener::default());
-        let links = Links { from: NodeId(id), net: self.net.subscribe() };
+        let links = Links { from: NodeId(id), net: self.net.clone() };
         let started = RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links);
         let (node, thread) = started.expect("starts");
         self.threads.insert(id, thread);
@@ -155,7 +166,7 @@ async fn the_cluster_goes_on_without_its_leader_which_returns() {
         cluster.stop(dead);
         let living: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
         let silent = Change::Hear { node: NodeId(dead), incarnation: 1, is_up: false };
-        let node = cluster.node(living[0]);
+        let node = cluster.node(cluster.leader(&living).await);
         node.propose(Command::Cluster(silent)).await.expect("a majority is there");
         let mut last = None;
         for nth in 0..commands {
@@ -210,7 +221,7 @@ async fn another_node_takes_the_place_of_a_dead_one() {
     cluster.stop(other);
     cluster.leader(&[leader, 4]).await;
     let made = cluster.create(4, "after").await.expect("two of three are a majority");
-    assert_eq!(made.buckets.len(), 61);
+    assert_eq!(made.buckets.size(), 61);
 }
 
 #[tokio::test]
@@ -251,8 +262,7 @@ async fn a_store_that_left_its_cluster_founds_another() {
     cluster.incarnation = 0;
     cluster.start(1);
     cluster.node(1).found([NodeId(1)].into()).await;
-    let made = timeout(Duration::from_secs(5), cluster.create(1, "b")).await.expect("in time");
-    assert_eq!(made.expect("made").buckets.len(), 2);
+    assert_eq!(cluster.create(1, "b").await.expect("made").buckets.size(), 2);
 }
 
 #[tokio::test]
@@ -276,6 +286,78 @@ async fn a_leader_that_is_cut_off_confirms_nothing() {
             assert!(matches!(other, Err(ControlError::Undecided | ControlError::Unavailable)), "{other:?}")
         }
     }
+}
+
+#[tokio::test]
+async fn a_partitioned_node_confirms_no_stale_state() {
+    let cluster = Cluster::form().await;
+    let leader = cluster.leader(&NODES).await;
+    let follower = leader % 3 + 1;
+    cluster.net.send_modify(|net| net.cut_off = Some(NodeId(follower)));
+    let lease_end = Instant::now() + LEASE;
+    let made = cluster.create(leader, "a").await.expect("two of three are a majority");
+    assert!(
+        Instant::now() >= lease_end,
+        "the change was acknowledged while the follower may have had a lease"
+    );
+    assert_eq!(cluster.node(follower).confirmed_state().await, None);
+    cluster.net.send_modify(|net| net.cut_off = None);
+    let confirmed = eventually(async || cluster.node(follower).confirmed_state().await).await;
+    assert!(confirmed.epoch >= made.epoch);
+}
+
+#[tokio::test]
+async fn a_proposal_that_the_leader_lost_is_sent_again() {
+    let cluster = Cluster::form().await;
+    let follower = cluster.leader(&NODES).await % 3 + 1;
+    cluster.net.send_modify(|net| net.proposals_to_lose = 1);
+    cluster.create(follower, "a").await.expect("the second attempt arrives");
+    assert_eq!(cluster.net.borrow().proposals_to_lose, 0);
+}
+
+#[tokio::test]
+async fn a_stopping_leader_hands_over() {
+    let cluster = Cluster::form().await;
+    let old = cluster.leader(&NODES).await;
+    cluster.node(old).transfer_leadership().await;
+    let is_replaced = async || (cluster.leader(&NODES).await != old).then_some(());
+    eventually(is_replaced).await;
+}
+
+#[tokio::test]
+async fn a_node_that_lost_its_state_votes_only_after_it_has_recovered() {
+    let mut cluster = Cluster::form().await;
+    // Node 3 misses a command that only nodes 1 and 2 have. Then node 2 loses its store, and node 1 stops.
+    cluster.stop(3);
+    let made = cluster.create(1, "a").await.expect("two of three are a majority");
+    [1, 2].into_iter().for_each(|id| cluster.stop(id));
+    cluster.folders.insert(2, tempfile::tempdir().expect("a temporary directory"));
+    let empty = MetaStore::open(cluster.folders[&2].path(), |_, _, _, _| {}, &|_| None, Opener::default());
+    RaftNode::prepare_recovery(&empty.expect("opens")).expect("written");
+    [2, 3].into_iter().for_each(|id| cluster.start(id));
+    assert!(cluster.create(3, "b").await.is_err(), "a quorum without the command has committed another");
+    assert!(cluster.node(2).lead().borrow().is_recovering);
+
+    cluster.start(1);
+    eventually(async || (!cluster.node(2).lead().borrow().is_recovering).then_some(())).await;
+    assert_eq!(cluster.node(2).snapshots().borrow().buckets["a"], made.buckets["a"]);
+    let digest = |id| cluster.node(id).digests()[1];
+    eventually(async || (digest(1) == digest(2) && digest(2) == digest(3)).then_some(())).await;
+    cluster.stop(1);
+    cluster.leader(&[2, 3]).await;
+}
+
+/// Repeats `attempt` until it gives a value, for a minute at most.
+async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
+    let repeated = async {
+        loop {
+            match attempt().await {
+                Some(value) => return value,
+                None => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(Duration::from_secs(60), repeated).await.expect("in time")
 }
 
 /// Another crate of the workspace could switch on the feature `single-term-leader` of openraft. Votes of one term for different nodes would

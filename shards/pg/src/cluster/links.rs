@@ -25,7 +25,7 @@ use crate::protocol::NodeId;
 
 /// Number of the forms in which nodes talk to each other and keep what they have in common: questions, calls of data cores, commands, the map. A
 /// change of any of them raises it. Nodes with different numbers would misunderstand each other, and refuse their links.
-pub const FORMS: u16 = 7;
+pub const FORMS: u16 = 8;
 
 /// The first frame of a link, whose number is the node that opened it, and whose flags are its [`FORMS`].
 const HELLO: u16 = 1;

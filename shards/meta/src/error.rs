@@ -1,0 +1,66 @@
+//! Errors of the metadata store.
+
+use std::io;
+
+use stria_base::ErrorClass;
+
+/// Why the state of the control plane could not be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum MetaStoreError {
+    /// LMDB failed.
+    #[error("the metadata store failed: {0}")]
+    Lmdb(#[source] heed::Error),
+    /// The file system failed.
+    #[error("cannot access the metadata directory: {0}")]
+    Io(#[from] io::Error),
+    /// The file system of this node, or of another node of the cluster, has no free space.
+    #[error("the file system with the metadata store is full")]
+    Full,
+    /// Stored state failed verification; the text says where.
+    #[error("the metadata store is corrupt: {0}")]
+    Corrupt(String),
+    /// A stored record cannot be decoded.
+    #[error("the metadata store is corrupt: cannot decode a record: {0}")]
+    Record(#[from] serde_json::Error),
+    /// A newer release wrote a record.
+    #[error("the metadata is of format {found}, this release knows up to {newest}: start the newer release")]
+    NewerFormat {
+        /// The format version of the record.
+        found: u16,
+        /// The newest format version of such records that this release knows.
+        newest: u16,
+    },
+    /// Raft cannot start from the stored log.
+    #[error("the cluster's log cannot be used: {0}")]
+    Raft(String),
+}
+
+impl MetaStoreError {
+    /// The class of the error, which says what can be done about it.
+    #[must_use]
+    pub fn class(&self) -> ErrorClass {
+        match self {
+            Self::Lmdb(_) | Self::Io(_) | Self::Full => ErrorClass::Retry,
+            Self::Corrupt(_) | Self::Record(_) | Self::Raft(_) => ErrorClass::Corrupt,
+            Self::NewerFormat { .. } => ErrorClass::Client,
+        }
+    }
+
+    /// Whether the stored state is corrupt and must not be used.
+    #[must_use]
+    pub fn is_corruption(&self) -> bool {
+        self.class() == ErrorClass::Corrupt
+    }
+}
+
+impl From<heed::Error> for MetaStoreError {
+    fn from(error: heed::Error) -> Self {
+        use heed::MdbError::{Corrupted, Incompatible, Invalid, PageNotFound, VersionMismatch};
+        match error {
+            heed::Error::Mdb(Corrupted | Incompatible | Invalid | PageNotFound | VersionMismatch) => {
+                Self::Corrupt(error.to_string())
+            }
+            _ => Self::Lmdb(error),
+        }
+    }
+}

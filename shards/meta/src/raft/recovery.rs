@@ -1,0 +1,93 @@
+//! Recovery of a node whose metadata store was corrupt, and which restarts with an empty one.
+//!
+//! The node has forgotten its vote and the log entries that it acknowledged. If it took part in Raft
+//! at once, it could elect a leader that lacks committed entries, or help a deposed leader to commit.
+//! It therefore follows the recovery protocol of Viewstamped Replication (Liskov and Cowling, 2012,
+//! section 4.3):
+//!
+//! 1. It answers no Raft request, and asks the leader to commit an empty command. That commit proves
+//!    that a quorum without this node follows the leader. Its log id is the *barrier*.
+//! 2. It accepts a snapshot and entries from that leader or a later one, but does not vote.
+//! 3. Once it has applied the barrier, it has everything that it could have acknowledged before, and
+//!    votes again.
+//!
+//! A durable flag makes a node that restarts in between begin again at step 1.
+
+use std::cell::Cell;
+
+use openraft::{LogId, Vote};
+use stria_placement::NodeId;
+
+use super::log::{self, Log};
+use crate::{
+    MetaStore, MetaStoreError,
+    database::{Table, Write},
+};
+
+const RECOVERING_KEY: &str = "recovering";
+
+/// How far a node's recovery has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RecoveryStep {
+    AwaitingBarrier,
+    CatchingUp(LogId<NodeId>),
+    Done,
+}
+
+/// Decides which Raft requests a node may answer.
+pub(super) struct Recovery(Cell<RecoveryStep>);
+
+impl Recovery {
+    /// Durably marks an empty store as that of a node that has lost its state.
+    pub fn begin(store: &MetaStore) -> Result<(), MetaStoreError> {
+        store.database().write(&[log::put(RECOVERING_KEY, &true)])
+    }
+
+    /// Reads whether the node is recovering.
+    pub fn load(log: &Log) -> Result<Self, MetaStoreError> {
+        let is_recovering = log.record(RECOVERING_KEY)?.unwrap_or(false);
+        Ok(Self(Cell::new(if is_recovering { RecoveryStep::AwaitingBarrier } else { RecoveryStep::Done })))
+    }
+
+    /// Whether the node may vote and campaign.
+    pub fn is_done(&self) -> bool {
+        self.0.get() == RecoveryStep::Done
+    }
+
+    /// Whether the node may accept entries or a snapshot from the leader with this vote.
+    pub fn may_follow(&self, leader: &Vote<NodeId>) -> bool {
+        match self.0.get() {
+            RecoveryStep::AwaitingBarrier => false,
+            RecoveryStep::CatchingUp(barrier) => leader.leader_id >= barrier.leader_id,
+            RecoveryStep::Done => true,
+        }
+    }
+
+    /// Ends step 1.
+    pub fn set_barrier(&self, barrier: LogId<NodeId>) {
+        self.0.set(RecoveryStep::CatchingUp(barrier));
+    }
+
+    /// Ends step 2, after the barrier was applied. If the flag cannot be removed, the next start
+    /// repeats the recovery, which is harmless.
+    pub async fn finish(&self, log: &Log) {
+        let _ = log.write(&[Write::Record(Table::Raft, RECOVERING_KEY.into(), None)]).await;
+        self.0.set(RecoveryStep::Done);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+
+    #[test]
+    fn a_recovering_node_follows_no_deposed_leader() {
+        let recovery = Recovery(Cell::new(RecoveryStep::AwaitingBarrier));
+        let follows = || [4, 5, 6].map(|term| recovery.may_follow(&Vote::new_committed(term, NodeId(1))));
+        assert_eq!(follows(), [false; 3]);
+        recovery.set_barrier(LogId::new(CommittedLeaderId::new(5, NodeId(1)), 100));
+        assert_eq!((follows(), recovery.is_done()), ([false, true, true], false));
+    }
+}

@@ -1,0 +1,449 @@
+//! The task that runs Raft on the metadata thread: proposals, requests of other nodes, recovery.
+//!
+//! A proposal is sent to the current leader again and again until one reports its commit, because a
+//! leader may lose it in a restart or an election. It still takes effect once; see `taken`.
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use openraft::{ChangeMembers, Config, LogId, Raft, SnapshotPolicy};
+use serde::de::DeserializeOwned;
+use stria_placement::{Change, NodeId};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    task::{JoinSet, spawn_local},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use super::{
+    Lead, MemberChange, Proposal, RaftFailure, RaftNode, StateDigests, Types,
+    lease::{LEASE, LEASE_EXPIRY},
+    log::Log,
+    machine::Machine,
+    network::{self, Lost, Network, Offered, Question, Transport},
+    node::Order,
+    recovery::Recovery,
+};
+use crate::{Command, ControlError, MetaStore, MetaStoreError, Snapshot};
+
+/// Time between two heartbeats of the leader. A member has so long to sync what it got, or gets it again.
+const HEARTBEAT_MS: u64 = 250;
+/// Bounds of the time without a heartbeat after which a node wants to lead. A sync that takes longer costs a leader.
+const ELECTION_MS: (u64, u64) = (800, 1_600);
+/// Longest time that a piece of a snapshot, and the installation after the last one, may take.
+const SNAPSHOT_PIECE_MS: u64 = 10_000;
+/// Length of a piece of a snapshot, bytes; JSON makes up to four times as many of them.
+const SNAPSHOT_PIECE_BYTES: u64 = 512 << 10;
+/// The largest number of log entries in one message: a few of them can have a mebibyte each.
+const ENTRIES_MAX: u64 = 16;
+/// After so many entries the log is cut, and a node that lacks more than the last [`ENTRIES_KEPT`] gets a snapshot.
+const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
+const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
+/// Longest time until a command is decided: above that of an election.
+const DECISION_WAIT: Duration = Duration::from_secs(10);
+/// Longest wait for other nodes to see a change of a client's lock, whose lease runs meanwhile.
+const LOCK_REACH_WAIT: Duration = Duration::from_millis(250);
+/// Longest wait for the leader's response before a request is sent again.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest time between two updates of [`Lead`].
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause before a request to another node is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Time that the successor of a stopping leader gets for each attempt to win an election.
+const CAMPAIGN_WAIT: Duration = Duration::from_millis(400);
+/// Longest wait for another node in the last steps of a shutdown.
+const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
+
+fn config() -> Config {
+    Config {
+        cluster_name: "stria".into(),
+        heartbeat_interval: HEARTBEAT_MS,
+        election_timeout_min: ELECTION_MS.0,
+        election_timeout_max: ELECTION_MS.1,
+        install_snapshot_timeout: SNAPSHOT_PIECE_MS,
+        snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,
+        max_payload_entries: ENTRIES_MAX,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_UNTIL_SNAPSHOT),
+        replication_lag_threshold: ENTRIES_UNTIL_SNAPSHOT,
+        max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+        ..Config::default()
+    }
+}
+
+/// The channels through which the worker publishes its state to [`RaftNode`]s.
+pub(super) struct Publishers {
+    pub snapshots: watch::Sender<Arc<Snapshot>>,
+    pub digests: watch::Sender<StateDigests>,
+    pub lead: watch::Sender<Lead>,
+}
+
+/// A node's Raft instance, with everything that its tasks share.
+pub(super) struct RaftWorker<T> {
+    raft: Raft<Types>,
+    log: Log,
+    machine: Machine,
+    recovery: Recovery,
+    transport: T,
+    /// This node's id and the incarnation of its process.
+    start: (NodeId, u64),
+    node: RaftNode,
+    lead: watch::Sender<Lead>,
+}
+
+/// A command that changes nothing.
+fn no_op() -> Command {
+    Command::Cluster(Change::SetEntries(Vec::new()))
+}
+
+impl<T: Transport + Sync> RaftWorker<T> {
+    pub async fn start(
+        store: MetaStore,
+        start: (NodeId, u64),
+        transport: T,
+        Publishers { snapshots, digests, lead }: Publishers,
+        node: RaftNode,
+    ) -> Result<Rc<Self>, MetaStoreError> {
+        let log = Log(store.database().clone());
+        let recovery = Recovery::load(&log)?;
+        let machine = Machine::new(store, start, snapshots, digests)?;
+        let config = Config { enable_elect: recovery.is_done(), ..config() };
+        let config = Arc::new(config.validate().expect("the constants fit each other"));
+        let raft = Raft::new(start.0, config, Network(transport.clone()), log.clone(), machine.clone()).await;
+        let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
+        lead.send_modify(|lead| lead.is_recovering = !recovery.is_done());
+        Ok(Rc::new(Self { raft, log, machine, recovery, transport, start, node, lead }))
+    }
+
+    /// Executes orders until `ended` fires or Raft fails.
+    pub async fn run(self: Rc<Self>, mut queue: mpsc::Receiver<Order>, mut ended: oneshot::Receiver<()>) {
+        if !self.recovery.is_done() {
+            spawn_local(self.clone().recover());
+        }
+        let mut metrics = self.raft.metrics();
+        while self.publish_lead() {
+            tokio::select! {
+                order = queue.recv() => match order {
+                    Some(order) => drop(spawn_local(self.clone().execute(order))),
+                    None => break,
+                },
+                changed = metrics.changed() => if changed.is_err() {
+                    self.publish_lead();
+                    break;
+                },
+                () = sleep(STATUS_INTERVAL) => {}
+                _ = &mut ended => break,
+            }
+        }
+        // Raft may have ended by itself, or may be waiting for space on a full disk.
+        let _ = timeout(SHUTDOWN_WAIT, self.raft.shutdown()).await;
+    }
+
+    /// Publishes the state of Raft. Returns `false` if it has failed.
+    fn publish_lead(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let has_quorum = metrics.millis_since_quorum_ack.is_none_or(|ms| ms <= ELECTION_MS.1);
+        let members = metrics.membership_config.membership();
+        let fatal = metrics.running_state.as_ref().err().map(|fatal| match self.log.0.verify() {
+            Err(error) if error.is_corruption() => RaftFailure::Corrupt(error.to_string()),
+            _ => RaftFailure::Storage(fatal.to_string()),
+        });
+        let lead = Lead {
+            voters: members.voter_ids().collect(),
+            learners: members.learner_ids().collect(),
+            is_joint: members.get_joint_config().len() > 1,
+            leader: metrics.current_leader.filter(|leader| *leader != self.start.0 || has_quorum),
+            is_recovering: !self.recovery.is_done(),
+            is_disk_full: !self.log.0.has_space(),
+            failure: self.lead.borrow().failure.clone().or(fatal),
+        };
+        let is_running = lead.failure.is_none();
+        if *self.lead.borrow() != lead {
+            self.lead.send_replace(lead);
+        }
+        is_running
+    }
+
+    async fn execute(self: Rc<Self>, order: Order) {
+        match order {
+            Order::Propose(command, outcome) => drop(outcome.send(self.propose(command).await)),
+            Order::Answer(question, answer) => {
+                if let Some(text) = self.answer(&question).await {
+                    let _ = answer.send(text);
+                }
+            }
+            Order::Confirm(state) => drop(state.send(self.confirmed_state().await)),
+            Order::Scrub(done) => {
+                let verified = self.log.0.verify();
+                if let Some(error) = verified.as_ref().err().filter(|error| error.is_corruption()) {
+                    self.lead
+                        .send_modify(|lead| lead.failure = Some(RaftFailure::Corrupt(error.to_string())));
+                }
+                let _ = done.send(verified);
+            }
+            Order::TransferLeadership(_done) => self.transfer_leadership().await,
+            Order::ReleaseLease(_done) => self.release_lease().await,
+            // It is refused when there is a cluster, which is as good.
+            Order::Found(members) => drop(self.raft.initialize(members).await),
+            Order::Change(MemberChange::Learn(node)) => {
+                // The supervisor asks again until the node is a learner.
+                if self.purge_log_start().await {
+                    drop(self.raft.add_learner(node, (), false).await);
+                }
+            }
+            Order::Change(MemberChange::Vote(nodes)) => {
+                let change = ChangeMembers::AddVoterIds(nodes.into_iter().collect());
+                drop(self.raft.change_membership(change, true).await);
+            }
+            Order::Change(MemberChange::Replace(voters)) => {
+                drop(self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await);
+            }
+            Order::Change(MemberChange::Leave(node)) => {
+                let decides = self.node.lead.borrow().voters.contains(&node);
+                let nodes = [node].into();
+                let change = if decides {
+                    ChangeMembers::RemoveVoters(nodes)
+                } else {
+                    ChangeMembers::RemoveNodes(nodes)
+                };
+                drop(self.raft.change_membership(change, false).await);
+            }
+        }
+    }
+
+    /// Sends a request to another node; `None` if no response arrives within [`LEADER_TIMEOUT`].
+    async fn call<R: DeserializeOwned>(&self, node: NodeId, request: &Question) -> Option<R> {
+        timeout(LEADER_TIMEOUT, network::ask(&self.transport, node, request)).await.ok()?.ok()
+    }
+
+    async fn propose(self: &Rc<Self>, command: Command) -> Result<Arc<Snapshot>, ControlError> {
+        command.check_transferable().map_err(ControlError::Refused)?;
+        if command.may_add_state() && (!self.log.0.has_space() || self.transport.is_any_peer_full()) {
+            return Err(ControlError::Store(MetaStoreError::Full));
+        }
+        let (deadline, mut may_be_logged) = (Instant::now() + DECISION_WAIT, false);
+        let propagation_wait = match &command {
+            Command::Cluster(Change::Order(..)) => LEASE_EXPIRY,
+            // No client waits for the changes that nodes make to the map, and a failover must not
+            // wait for the failed node.
+            Command::Cluster(_) => Duration::ZERO,
+            Command::Lock { .. } => LOCK_REACH_WAIT,
+            _ => LEASE_EXPIRY,
+        };
+        let (number, outcome) = self.machine.expect();
+        let proposal = Proposal { start: self.start, number, command };
+        let applied = async {
+            tokio::select! {
+                biased;
+                outcome = outcome => outcome.ok(),
+                () = self.submit(&proposal, &mut may_be_logged) => None,
+            }
+        };
+        let Ok(Some(outcome)) = timeout_at(deadline, applied).await else {
+            return Err(if may_be_logged { ControlError::Undecided } else { ControlError::Unavailable });
+        };
+        if !propagation_wait.is_zero() {
+            // A refusal rests on the newest state, which the other nodes must have too.
+            let state = outcome.as_ref().map_or_else(|_| self.node.snapshots.borrow().clone(), Arc::clone);
+            let _ = timeout(propagation_wait, self.propagate(&state)).await;
+        }
+        outcome.map_err(ControlError::Refused)
+    }
+
+    /// Sends a proposal to the leader until it is committed, and then waits for ever. Sets
+    /// `may_be_logged` once a leader may have received it.
+    async fn submit(&self, proposal: &Proposal, may_be_logged: &mut bool) {
+        // The supervisor's view of other nodes is out of date after a failed attempt.
+        let is_repeatable = !matches!(proposal.command, Command::Cluster(Change::Hear { .. }));
+        loop {
+            let was_logged = *may_be_logged;
+            let offered = match self.raft.current_leader().await {
+                None => Offered::NotLeader,
+                Some(leader) => {
+                    *may_be_logged = true;
+                    self.offer(leader, proposal).await
+                }
+            };
+            match offered {
+                Offered::Committed => std::future::pending().await,
+                Offered::Unknown if !is_repeatable => return,
+                Offered::Unknown => {}
+                Offered::NotLeader => *may_be_logged = was_logged,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn offer(&self, leader: NodeId, proposal: &Proposal) -> Offered {
+        if leader == self.start.0 {
+            return self.offer_here(proposal.clone()).await;
+        }
+        let (request, mut lead) = (Question::Propose(proposal.clone()), self.lead.subscribe());
+        tokio::select! {
+            response = network::ask(&self.transport, leader, &request) => match response {
+                Ok(offered) => offered,
+                Err(Lost::Unsent) => Offered::NotLeader,
+                Err(Lost::Unanswered) => Offered::Unknown,
+            },
+            _ = lead.wait_for(|lead| lead.leader.is_some_and(|other| other != leader)) => Offered::Unknown,
+        }
+    }
+
+    async fn offer_here(&self, proposal: Proposal) -> Offered {
+        match self.raft.client_write(proposal).await {
+            Ok(_) => Offered::Committed,
+            // The successor of a deposed leader may still commit the entry.
+            Err(_) => Offered::Unknown,
+        }
+    }
+
+    /// Waits until no other node can serve a request from a state older than `state`; see `lease`.
+    async fn propagate(self: &Rc<Self>, state: &Snapshot) {
+        let (committed, request) = (Instant::now(), Rc::new(Question::Reach(state.epoch)));
+        let mut waits = JoinSet::new();
+        for node in state.cluster.nodes.keys().copied().filter(|node| *node != self.start.0) {
+            let (this, request) = (self.clone(), request.clone());
+            waits.spawn_local(async move {
+                let expiry = || this.machine.lease_holders().borrow().expiry(node, committed);
+                while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
+                    match timeout_at(expiry, network::ask(&this.transport, node, &request)).await {
+                        Ok(Err(_)) => sleep(RETRY_PAUSE).await,
+                        Ok(Ok(())) | Err(_) => return,
+                    }
+                }
+            });
+        }
+        waits.join_all().await;
+    }
+
+    /// As leader, returns the epoch of a state that includes every committed command.
+    async fn read_index(&self) -> Option<u64> {
+        // A leader that restarted within its term does not know its commit index until a quorum has
+        // responded, so the end of its log stands in for that index.
+        let last = self.log.ends().ok()?.last_log_id.map(|last| last.index);
+        self.raft.get_read_log_id().await.ok()?;
+        self.raft.wait(Some(LEADER_TIMEOUT)).applied_index_at_least(last, "read index").await.ok()?;
+        Some(self.node.snapshots.borrow().epoch)
+    }
+
+    async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
+        let (leader, mut lead) = (self.raft.current_leader().await?, self.lead.subscribe());
+        let epoch = tokio::select! {
+            epoch = self.read_index(), if leader == self.start.0 => epoch?,
+            epoch = self.call::<Option<u64>>(leader, &Question::ReadIndex), if leader != self.start.0 => epoch??,
+            _ = lead.wait_for(|lead| lead.leader.is_some_and(|other| other != leader)) => return None,
+        };
+        let mut states = self.node.snapshots.clone();
+        let state = timeout(LEASE, states.wait_for(|state| state.epoch >= epoch)).await;
+        Some(state.ok()?.ok()?.clone())
+    }
+
+    async fn release_lease(self: &Rc<Self>) {
+        let mut calls = JoinSet::new();
+        for node in self.transport.peers() {
+            let (this, request) = (self.clone(), Question::ReleaseLease(self.start.0, self.start.1));
+            calls.spawn_local(async move { this.call::<()>(node, &request).await });
+        }
+        let _ = timeout(SHUTDOWN_WAIT, calls.join_all()).await;
+    }
+
+    /// As leader, makes the most advanced reachable voter start elections until it has taken over.
+    ///
+    /// openraft has no leadership transfer. Followers refuse to vote shortly after a heartbeat, so
+    /// with three voters this node's vote decides at once, and with more it takes that long.
+    async fn transfer_leadership(&self) {
+        let deadline = Instant::now() + Duration::from_millis(2 * ELECTION_MS.1);
+        let (metrics, peers) = (self.raft.metrics().borrow().clone(), self.transport.peers());
+        let progress = metrics.replication.into_iter().flatten();
+        let voters = progress.filter(|(id, _)| peers.contains(id) && self.lead.borrow().voters.contains(id));
+        let Some((successor, _)) = voters.max_by_key(|(_, matched)| *matched) else { return };
+        let mut lead = self.lead.subscribe();
+        while Instant::now() < deadline && self.call::<()>(successor, &Question::Campaign).await.is_some() {
+            let replaced = lead.wait_for(|lead| lead.leader.is_some_and(|leader| leader != self.start.0));
+            if timeout(CAMPAIGN_WAIT, replaced).await.is_ok() {
+                return tracing::info!("transferred Raft leadership before shutting down");
+            }
+        }
+    }
+
+    /// Works towards purging the start of the log. Returns `true` once it is gone, so that an empty
+    /// node gets a snapshot: the log lacks whatever a store held before it became a cluster.
+    async fn purge_log_start(&self) -> bool {
+        let (snapshot, purged) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.snapshot, metrics.purged)
+        };
+        match (purged, snapshot) {
+            (Some(_), _) => {}
+            (None, Some(upto)) => drop(self.raft.trigger().purge_log(upto.index).await),
+            (None, None) => drop(self.raft.trigger().snapshot().await),
+        }
+        purged.is_some()
+    }
+
+    /// As leader, commits the barrier for a recovering node; see `recovery`.
+    async fn commit_barrier(&self) -> Option<LogId<NodeId>> {
+        if self.lead.borrow().leader != Some(self.start.0) || !self.purge_log_start().await {
+            return None;
+        }
+        let proposal = Proposal { start: self.start, number: self.machine.expect().0, command: no_op() };
+        Some(self.raft.client_write(proposal).await.ok()?.log_id)
+    }
+
+    /// Recovers this node's state from the leader; see `recovery`.
+    async fn recover(self: Rc<Self>) {
+        let barrier: LogId<NodeId> = 'barrier: loop {
+            for node in self.transport.peers() {
+                if let Some(Some(barrier)) = self.call(node, &Question::Recover).await {
+                    break 'barrier barrier;
+                }
+            }
+            sleep(Duration::from_millis(HEARTBEAT_MS)).await;
+        };
+        self.recovery.set_barrier(barrier);
+        if self.raft.wait(None).applied_index_at_least(Some(barrier.index), "recovery").await.is_ok() {
+            self.recovery.finish(&self.log).await;
+            self.raft.runtime_config().elect(true);
+            self.publish_lead();
+            tracing::info!(index = barrier.index, "recovered the metadata from the other nodes");
+        }
+    }
+
+    /// The response to another node's request; `None` if this node cannot or may not respond.
+    async fn answer(&self, question: &[u8]) -> Option<Vec<u8>> {
+        let encoded = match serde_json::from_slice(question).ok()? {
+            Question::Append(request) if self.recovery.may_follow(&request.vote) => {
+                serde_json::to_vec(&self.raft.append_entries(request).await)
+            }
+            Question::Install(request) if self.recovery.may_follow(&request.vote) => {
+                serde_json::to_vec(&self.raft.install_snapshot(request).await)
+            }
+            // A recovering node serves no clients.
+            Question::Reach(_) if !self.recovery.is_done() => serde_json::to_vec(&()),
+            Question::Append(_) | Question::Install(_) => return None,
+            _ if !self.recovery.is_done() => return None,
+            Question::Vote(request) => serde_json::to_vec(&self.raft.vote(request).await),
+            Question::Propose(_) if self.raft.current_leader().await != Some(self.start.0) => {
+                serde_json::to_vec(&Offered::NotLeader)
+            }
+            Question::Propose(proposal) => serde_json::to_vec(&self.offer_here(proposal).await),
+            Question::Reach(epoch) => {
+                let (mut snapshots, mut published) =
+                    (self.node.snapshots.clone(), self.node.published.subscribe());
+                let reached = async {
+                    snapshots.wait_for(|state| state.epoch >= epoch).await.ok()?;
+                    published.wait_for(|reached| *reached >= epoch).await.ok().map(|_| ())
+                };
+                serde_json::to_vec(&timeout(LEASE_EXPIRY, reached).await.ok()??)
+            }
+            Question::ReadIndex => serde_json::to_vec(&self.read_index().await),
+            Question::ReleaseLease(node, incarnation) => {
+                self.machine.lease_holders().borrow_mut().release(node, incarnation);
+                serde_json::to_vec(&())
+            }
+            Question::Recover => serde_json::to_vec(&self.commit_barrier().await),
+            Question::Campaign => serde_json::to_vec(&self.raft.trigger().elect().await.ok()?),
+        };
+        Some(encoded.expect("answers have keys that JSON knows"))
+    }
+}

@@ -1,0 +1,196 @@
+//! The mapping between a [`Snapshot`] and its JSON records in LMDB.
+//!
+//! ```text
+//! header     header, deleted/FIRST-BUCKET-ID (the value is the last id of the range), proposals
+//! buckets    NAME
+//! accounts   ACCOUNT, ACCOUNT/KIND/NAME
+//! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0
+//! ```
+//!
+//! A command writes only the records that it changed. Nodes compare a digest of these records, so
+//! the same commands must produce the same bytes on every node.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use stria_accounts::{Accounts, Opener};
+use stria_base::BucketStates;
+use stria_locks::Locks;
+use stria_placement::{ClusterMap, NodeId};
+
+use crate::{
+    MetaStoreError,
+    database::{Table, Write},
+    state::{BUCKET_FORMAT, Bucket, Command, Compile, Record, Snapshot},
+};
+
+/// The format in the header. Format 5 added checksums and tombstones; earlier releases would not
+/// maintain them, and refuse it.
+pub(crate) const FORMAT: u16 = 5;
+pub(crate) const HEADER_KEY: &str = "header";
+const TOMBSTONES: &str = "deleted/";
+const LOCK: &str = "lock/";
+
+/// The keys and values of each table in [`Table::STATE`].
+pub(crate) type StateRecords<'r> = [Vec<(&'r str, &'r [u8])>; Table::STATE.len()];
+
+/// The record with the format and the counters of the state.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub format: u16,
+    pub epoch: u64,
+    pub next_bucket_id: u64,
+}
+
+/// Stores `value` as JSON under `key`, or deletes the key if there is no value.
+pub(crate) fn json(table: Table, key: impl Into<String>, value: Option<&impl Serialize>) -> Write {
+    let value = value.map(|value| serde_json::to_vec(value).expect("records have string or integer keys"));
+    Write::Record(table, key.into().into_bytes(), value)
+}
+
+/// The header record of `state`.
+pub(crate) fn header(state: &Snapshot) -> Write {
+    let header = Header { format: FORMAT, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
+    json(Table::Header, HEADER_KEY, Some(&header))
+}
+
+/// The record of the bucket `name`, or its deletion if `state` has no such bucket.
+pub(crate) fn bucket(state: &Snapshot, name: &str) -> Write {
+    json(Table::Buckets, name, state.buckets.get(name).map(|bucket| bucket.record()))
+}
+
+fn lock(state: &Snapshot, name: &str) -> Write {
+    json(Table::Cluster, format!("{LOCK}{name}"), state.locks.get(name))
+}
+
+/// The records that `command` changed when it turned `before` into `next`, except the header.
+pub(crate) fn changed(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<Write> {
+    match command {
+        Command::Account(_) => accounts(&before.accounts, &next.accounts),
+        Command::Cluster(_) => cluster_map(&before.cluster, &next.cluster),
+        Command::Lock { name, .. } => vec![lock(next, name)],
+        Command::SkipBucketIds { .. } => Vec::new(),
+        Command::EndDeletion { name, .. } => {
+            let mut writes = tombstones(&before.states, &next.states);
+            writes.push(bucket(next, name));
+            writes
+        }
+        Command::CreateBucket { name, .. }
+        | Command::BeginDeletion { name, .. }
+        | Command::SetConfig { bucket: name, .. }
+        | Command::SetQuota { bucket: name, .. } => vec![bucket(next, name)],
+    }
+}
+
+/// All records of `state`.
+pub(crate) fn all(state: &Snapshot) -> Vec<Write> {
+    let empty = Snapshot::default();
+    let mut writes = vec![header(state)];
+    writes.extend(tombstones(&empty.states, &state.states));
+    writes.extend(state.buckets.keys().map(|name| bucket(state, name)));
+    writes.extend(accounts(&empty.accounts, &state.accounts));
+    writes.extend(cluster_map(&empty.cluster, &state.cluster));
+    writes.extend(state.locks.all().map(|(name, _)| lock(state, name)));
+    writes
+}
+
+fn accounts(before: &Accounts, next: &Accounts) -> Vec<Write> {
+    let changed = next.changed_since(before).into_iter();
+    changed.map(|(key, value)| Write::Record(Table::Accounts, key.into_bytes(), value)).collect()
+}
+
+fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<Write> {
+    let (before, next) = (before.tombstones(), next.tombstones());
+    let merged = before.keys().filter(|first| !next.contains_key(first));
+    let changed = next.keys().filter(|first| before.get(first) != next.get(first));
+    let record = |first| json(Table::Header, format!("{TOMBSTONES}{first}"), next.get(first));
+    merged.chain(changed).map(record).collect()
+}
+
+/// The records in which two maps differ. A map never loses a node or a PG.
+fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<Write> {
+    let nodes = next.nodes.iter().filter(|(id, node)| before.nodes.get(id) != Some(node));
+    let pgs = next.pgs.iter().enumerate().filter(|(pg, entry)| before.pgs.get(*pg) != Some(entry));
+    let mut writes = Vec::new();
+    writes.extend(nodes.map(|(id, node)| json(Table::Cluster, format!("node/{id}"), Some(node))));
+    writes.extend(pgs.map(|(pg, entry)| json(Table::Cluster, format!("pg/{pg}"), Some(entry))));
+    if before.rests != next.rests {
+        writes.push(json(Table::Cluster, "rest/0", Some(&next.rests)));
+    }
+    if before.orders != next.orders {
+        writes.push(json(Table::Cluster, "orders/0", Some(&next.orders)));
+    }
+    writes
+}
+
+/// Finds the header among the records; an empty store has the default one.
+pub(crate) fn read_header(records: &StateRecords<'_>) -> Result<Header, MetaStoreError> {
+    let header = records[Table::Header as usize].iter().find(|(key, _)| *key == HEADER_KEY);
+    Ok(header.map(|(_, value)| serde_json::from_slice(value)).transpose()?.unwrap_or_default())
+}
+
+/// Builds the state from its records. `owner_of` maps the owner in a bucket record to a canonical id.
+pub(crate) fn load(
+    records: &StateRecords<'_>,
+    compile: Compile,
+    opener: Opener,
+    owner_of: &dyn Fn(&str) -> Option<String>,
+) -> Result<Snapshot, MetaStoreError> {
+    let header = read_header(records)?;
+    check_format(header.format, FORMAT)?;
+    let [headers, buckets, accounts, cluster] = records;
+    let (map, locks) = load_cluster(cluster)?;
+    let mut state = Snapshot {
+        epoch: header.epoch,
+        next_bucket_id: header.next_bucket_id,
+        accounts: Arc::new(Accounts::load(accounts.iter().copied(), opener)?),
+        cluster: Arc::new(map),
+        locks: Arc::new(locks),
+        ..Snapshot::default()
+    };
+    for (key, last) in headers {
+        if let Some(first) = key.strip_prefix(TOMBSTONES) {
+            let ids = serde_json::from_str(first)?..=serde_json::from_slice(last)?;
+            Arc::make_mut(&mut state.states).add_tombstones(ids);
+        }
+    }
+    // Stores of earlier releases have no checksums, so implausible ids are the only evidence there.
+    let mut names_by_id = BTreeMap::new();
+    for (name, value) in buckets {
+        let record: Record = serde_json::from_slice(value)?;
+        check_format(record.format, BUCKET_FORMAT)?;
+        if record.id >= header.next_bucket_id || names_by_id.insert(record.id, name).is_some() {
+            return Err(MetaStoreError::Corrupt(format!("bucket {name} has an invalid id")));
+        }
+        let mut record = record.upgraded();
+        record.owner = owner_of(&record.owner).unwrap_or(record.owner);
+        state.put(Bucket::new(record, compile));
+    }
+    state.compile_quotas();
+    Ok(state)
+}
+
+fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaStoreError> {
+    let (mut map, mut locks) = (ClusterMap::default(), Vec::new());
+    for (key, value) in records {
+        match key.split_once('/') {
+            Some(("lock", name)) => locks.push((name.to_owned(), serde_json::from_slice(value)?)),
+            Some(("node", id)) => {
+                map.nodes.insert(NodeId(serde_json::from_str(id)?), serde_json::from_slice(value)?);
+            }
+            Some(("pg", number)) => {
+                let pg = usize::from(serde_json::from_str::<u16>(number)?);
+                map.pgs.resize_with(map.pgs.len().max(pg + 1), Arc::default);
+                map.pgs[pg] = serde_json::from_slice(value)?;
+            }
+            Some(("orders", _)) => map.orders = serde_json::from_slice(value)?,
+            Some(("rest", _)) => map.rests = serde_json::from_slice(value)?,
+            _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
+        }
+    }
+    Ok((map, Locks::load(locks.into_iter())))
+}
+
+fn check_format(found: u16, newest: u16) -> Result<(), MetaStoreError> {
+    if found > newest { Err(MetaStoreError::NewerFormat { found, newest }) } else { Ok(()) }
+}

@@ -1,0 +1,304 @@
+//! Tests of the metadata store: persistence, upgrades, and the detection of corruption.
+
+#![expect(clippy::disallowed_methods, reason = "the tests damage files directly")]
+
+use std::{fs::File, ops::Bound, os::unix::fs::FileExt};
+
+use stria_base::{BucketId, BucketState};
+use stria_placement::{Change, ClusterMap, Entry, Node, NodeId};
+use tempfile::TempDir;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::*;
+use crate::state::{BUCKET_FORMAT, BUCKET_FORMAT_WITH_ACLS, CLOSED_CONFIGS, Record};
+
+pub(super) fn open(directory: &Path) -> Result<MetaStore, MetaStoreError> {
+    MetaStore::open(directory, |_, _, _, _| {}, &|_| None, Opener::default())
+}
+
+/// A directory in memory if there is one, because these tests sync thousands of times.
+pub(super) fn scratch() -> TempDir {
+    let is_large = |found: rustix::fs::StatVfs| found.f_bavail * found.f_frsize > 512 << 20;
+    let in_memory = rustix::fs::statvfs("/dev/shm").is_ok_and(is_large);
+    if in_memory { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() }.expect("a directory")
+}
+
+fn run(store: &mut MetaStore, command: &Command) -> Arc<Snapshot> {
+    store.apply(command).expect("durable").expect("accepted")
+}
+
+fn delete(store: &mut MetaStore, name: &str) {
+    let (name, id) = (name.to_owned(), store.snapshot().buckets[name].bucket_id());
+    run(store, &Command::BeginDeletion { name: name.clone(), id });
+    run(store, &Command::EndDeletion { name, id, is_gone: true });
+}
+
+/// Changes the stored record of a bucket, and leaves its checksum as it was.
+fn corrupt_bucket(store: &MetaStore, name: &str, change: impl FnOnce(&mut Record)) {
+    let mut record = store.current.buckets[name].record().clone();
+    change(&mut record);
+    store.database.corrupt(Table::Buckets, name, Some(&serde_json::to_vec(&record).expect("encodes")));
+}
+
+/// Turns a store into one of the release before checksums.
+fn downgrade(store: MetaStore) {
+    let Snapshot { epoch, next_bucket_id, .. } = *store.current;
+    let header = records::Header { format: BUCKET_FORMAT, epoch, next_bucket_id };
+    store
+        .database
+        .write(&[records::json(Table::Header, records::HEADER_KEY, Some(&header))])
+        .expect("written");
+    store.database.remove_checksums();
+}
+
+fn with_buckets(directory: &TempDir, names: &[&str]) -> MetaStore {
+    let mut store = open(directory.path()).expect("opens");
+    names.iter().for_each(|name| drop(run(&mut store, &Command::create(name, "o"))));
+    store
+}
+
+fn is_corrupt(directory: &TempDir) -> bool {
+    open(directory.path()).is_err_and(|error| error.is_corruption())
+}
+
+#[test]
+fn commands_survive_reopening() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let before = {
+        let mut store = open(directory.path()).expect("opens");
+        store.apply(&Command::create("a", "o")).expect("durable").expect("accepted");
+        store.apply(&Command::create("b", "o")).expect("durable").expect("accepted");
+        store.apply(&Command::create("c", "o")).expect("durable").expect("accepted");
+        for (name, id) in [("a", 0), ("c", 2)] {
+            let begin = Command::BeginDeletion { name: name.into(), id: BucketId(id) };
+            store.apply(&begin).expect("durable").expect("accepted");
+        }
+        let end = Command::EndDeletion { name: "a".into(), id: BucketId(0), is_gone: true };
+        store.apply(&end).expect("durable").expect("accepted");
+        let set = Command::SetConfig {
+            bucket: "b".into(),
+            id: BucketId(1),
+            config: "cors".into(),
+            value: Some("<CORSRule></CORSRule>".into()),
+        };
+        store.apply(&set).expect("durable").expect("accepted");
+        let quota = Some(stria_accounts::Quota { bytes: Some(1), objects: None });
+        let set = Command::SetQuota { bucket: "b".into(), id: BucketId(1), quota };
+        store.apply(&set).expect("durable").expect("accepted")
+    };
+    let after = open(directory.path()).expect("opens again").snapshot();
+    assert_eq!(before, after);
+    assert_eq!(after.next_bucket_id, 3);
+    let names = after.buckets.values().map(|bucket| (&*bucket.name, bucket.is_deleting));
+    assert_eq!(names.collect::<Vec<_>>(), [("b", false), ("c", true)]);
+}
+
+#[test]
+fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let open = || open(directory.path());
+    let before = {
+        let mut store = open().expect("opens");
+        assert_eq!(*store.snapshot().cluster, ClusterMap::default());
+        let mut apply = |command: Command| store.apply(&command).expect("durable").expect("accepted");
+        for id in [1, 12] {
+            let (address, store) = (format!("node-{id}:7000"), id.to_string());
+            let node = Node { address, cores: 2, store, incarnation: 1, is_up: true, ..Node::default() };
+            apply(Command::Cluster(Change::Greet(NodeId(id), node)));
+        }
+        let entry = |epoch| Entry { epoch, members: vec![NodeId(1)], ..Entry::default() };
+        let set = |entries| Command::Cluster(Change::SetEntries(entries));
+        apply(set((0..12).map(|pg| (pg, entry(1))).collect()));
+        let map = apply(set(vec![(10, entry(2))])).cluster.clone();
+        assert!(Arc::ptr_eq(&map, &apply(set(vec![(10, entry(9))])).cluster), "nothing changed");
+        assert!(Arc::ptr_eq(&map, &apply(Command::create("a", "o")).cluster));
+        let claim = |owner: &str| Command::Lock {
+            name: "1/a".into(),
+            change: stria_locks::Change::Claim {
+                rule: stria_locks::Rule::Slots(1),
+                owner: owner.into(),
+                lease_ms: 1_000,
+            },
+        };
+        let first = apply(claim("x")).epoch;
+        apply(claim("y"));
+        apply(Command::Lock { name: "1/a".into(), change: stria_locks::Change::Release(first) });
+        map
+    };
+    let again = open().expect("opens again");
+    let lock = again.snapshot().locks.get("1/a").cloned().expect("it is claimed");
+    assert_eq!(lock.holders().map(|claim| &*claim.owner).collect::<Vec<_>>(), ["y"]);
+    drop(again);
+    assert_eq!(open().expect("opens again").snapshot().cluster, before);
+    assert_eq!((before.nodes.len(), before.pgs.len(), before.pgs[10].epoch), (2, 12, 2));
+}
+
+#[test]
+fn a_record_of_a_newer_release_is_refused() {
+    let directory = scratch();
+    let store = with_buckets(&directory, &["a"]);
+    corrupt_bucket(&store, "a", |record| record.format = BUCKET_FORMAT + 1);
+    downgrade(store);
+    let opened = open(directory.path());
+    assert!(matches!(opened, Err(MetaStoreError::NewerFormat { found, .. }) if found == BUCKET_FORMAT + 1));
+}
+
+#[test]
+fn a_bucket_from_before_access_control_lists_stays_closed() {
+    let directory = scratch();
+    let store = with_buckets(&directory, &["a"]);
+    corrupt_bucket(&store, "a", |record| record.format = BUCKET_FORMAT_WITH_ACLS - 1);
+    downgrade(store);
+    let configs = open(directory.path()).expect("opens").snapshot().buckets["a"].configs.clone();
+    assert_eq!(configs.len(), CLOSED_CONFIGS.len());
+    assert!(configs["ownershipControls"].contains("BucketOwnerEnforced"));
+}
+
+#[test]
+fn changed_and_lost_records_are_detected() {
+    let corruptions: [fn(&MetaStore); 4] = [
+        |store| corrupt_bucket(store, "a", |record| record.pgs = 8),
+        |store| store.database.corrupt(Table::Buckets, "a", None),
+        |store| store.database.corrupt(Table::Header, records::HEADER_KEY, None),
+        |store| store.database.remove_checksums(),
+    ];
+    for corrupt in corruptions {
+        let directory = scratch();
+        let store = with_buckets(&directory, &["a", "b"]);
+        corrupt(&store);
+        assert!(store.export().is_err_and(|error| error.is_corruption()), "corruption must not spread");
+        drop(store);
+        assert!(is_corrupt(&directory));
+    }
+}
+
+#[test]
+fn a_scrub_rewrites_corrupt_records_from_memory() {
+    let directory = scratch();
+    let mut store = with_buckets(&directory, &["a", "b", "c"]);
+    delete(&mut store, "b");
+    assert!(store.scrub().expect("readable").is_none());
+    corrupt_bucket(&store, "a", |record| record.id = 2);
+    assert!(store.scrub().expect("repaired").is_some());
+    let before = store.snapshot();
+    drop(store);
+    assert_eq!(open(directory.path()).expect("opens").snapshot(), before);
+}
+
+#[test]
+fn an_upgrade_makes_no_tombstone_of_a_missing_record() {
+    let directory = scratch();
+    let store = with_buckets(&directory, &["a", "b"]);
+    store.database.corrupt(Table::Buckets, "a", None);
+    downgrade(store);
+    let store = open(directory.path()).expect("nothing shows the loss");
+    assert_eq!(store.snapshot().states.of(BucketId(0)), BucketState::Open);
+    corrupt_bucket(&store, "b", |record| record.pgs = 8);
+    drop(store);
+    assert!(is_corrupt(&directory), "the upgrade added checksums");
+}
+
+#[test]
+fn nodes_with_the_same_state_have_the_same_digest() {
+    let (one, other) = (scratch(), scratch());
+    let (mut leader, mut follower) = (with_buckets(&one, &["a", "b"]), with_buckets(&other, &["x"]));
+    let digest = |store: &MetaStore| store.database.digest().expect("readable");
+    assert_ne!(digest(&leader), digest(&follower));
+    let imported = follower.import(&leader.export().expect("sound")).expect("decodes");
+    follower.commit(&imported).expect("written");
+    delete(&mut leader, "a");
+    delete(&mut follower, "a");
+    assert_eq!((digest(&leader), leader.snapshot()), (digest(&follower), follower.snapshot()));
+}
+
+fn random(counter: u64, bound: u64) -> u64 {
+    xxh3_64(&counter.to_le_bytes()) % bound
+}
+
+/// One step of a history with page splits, merges, overflow values and purges of the log.
+fn churn(store: &mut MetaStore, step: u64) {
+    let name = format!("bucket-{}", random(step, 100));
+    match store.snapshot().buckets.get(&name).map(|bucket| bucket.bucket_id()) {
+        None => drop(run(store, &Command::create(&name, "o"))),
+        Some(_) if step.is_multiple_of(3) => delete(store, &name),
+        Some(id) => {
+            let bytes = random(!step, if step.is_multiple_of(7) { 9_000 } else { 300 });
+            let value = Some("x".repeat(bytes as usize));
+            run(store, &Command::SetConfig { bucket: name, id, config: "cors".into(), value });
+        }
+    }
+    let key = |index: u64| index.to_be_bytes().to_vec();
+    let mut writes = vec![Write::Record(Table::Log, key(step), Some(vec![7; random(step, 700) as usize]))];
+    if step.is_multiple_of(100) {
+        let kept = key(step.saturating_sub(20));
+        writes.push(Write::DeleteRange(Table::Log, Bound::Unbounded, Bound::Excluded(kept)));
+    }
+    store.database.write(&writes).expect("written");
+}
+
+#[test]
+fn verification_accepts_every_state_that_lmdb_writes() {
+    let (directory, copy) = (scratch(), scratch());
+    let mut store = open(directory.path()).expect("opens");
+    let mut churn_and_verify = |steps: std::ops::Range<u64>| {
+        for step in steps {
+            churn(&mut store, step);
+            store.database.verify().unwrap_or_else(|error| panic!("step {step}: {error}"));
+        }
+        store.database.clone()
+    };
+    // While a reader such as a backup is open, the free list grows to several pages.
+    let database = churn_and_verify(0..200);
+    let reader = database.read().expect("a transaction");
+    std::thread::scope(|scope| drop(scope.spawn(|| churn_and_verify(200..350))));
+    drop(reader);
+    churn_and_verify(350..700);
+    store.copy_to(copy.path()).expect("copied");
+    assert_eq!(open(copy.path()).expect("the compacted copy opens").snapshot(), store.snapshot());
+}
+
+fn log_of(store: &MetaStore) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let txn = store.database.read().expect("a transaction");
+    let records = store.database.table(Table::Log).iter(&txn).expect("readable");
+    records.map(|record| record.map(|(key, value)| (key.into(), value.into())).expect("readable")).collect()
+}
+
+/// Flips single bits of a store. Each flip must be detected when the store is opened, or else leave
+/// the state as it was and let later writes succeed. `STRIA_TEST_BIT_FLIPS` sets the number of
+/// random positions in the whole file, and in page headers. The meta pages are covered completely.
+#[test]
+fn every_flipped_bit_is_detected_or_harmless() {
+    let (original, damaged) = (scratch(), scratch());
+    let mut store = open(original.path()).expect("opens");
+    (0..250).for_each(|step| churn(&mut store, step));
+    let (state, log) = (store.snapshot(), log_of(&store));
+    drop(store);
+    let bytes = std::fs::read(original.path().join(DATA_FILE)).expect("readable");
+    let flips = std::env::var("STRIA_TEST_BIT_FLIPS").map_or(1_000, |count| count.parse().expect("a number"));
+    let page_bits = 8 * u64::from(u16::from_le_bytes([bytes[40], bytes[41]]));
+    let file_bits = 8 * bytes.len() as u64;
+    let anywhere = (0..flips).map(|nth| random(nth, file_bits));
+    let in_page_headers =
+        (0..flips).map(|nth| random(nth, file_bits / page_bits) * page_bits + random(!nth, 256));
+    let in_meta_pages = (0..152 * 8).flat_map(|bit| [bit, page_bits + bit]);
+    let (mut detected, mut harmless) = (0, 0);
+    for bit in anywhere.chain(in_page_headers).chain(in_meta_pages) {
+        let file = File::create(damaged.path().join(DATA_FILE)).expect("created");
+        file.write_all_at(&bytes, 0).expect("written");
+        file.write_all_at(&[bytes[bit as usize / 8] ^ 1 << (bit % 8)], bit / 8).expect("written");
+        match open(damaged.path()) {
+            Err(error) => {
+                assert!(error.is_corruption(), "bit {bit}: {error}");
+                detected += 1;
+            }
+            Ok(mut store) => {
+                assert!(store.snapshot() == state && log_of(&store) == log, "bit {bit} changed the state");
+                (299..301).for_each(|step| churn(&mut store, step));
+                store.database.verify().unwrap_or_else(|error| panic!("bit {bit}: {error}"));
+                harmless += 1;
+            }
+        }
+    }
+    println!("{detected} flips detected, {harmless} harmless, in a file of {} bytes", bytes.len());
+    assert!(detected > flips / 2 && harmless > 0);
+}

@@ -1,0 +1,89 @@
+//! Checks of commands that do not depend on the state.
+//!
+//! Every node applies a committed command, and applies it again after a restart if it failed. A
+//! command that panics or cannot be stored would therefore stop the whole cluster for good. The API
+//! layers validate their input; these checks make the state machine safe even if one of them does not.
+
+use stria_accounts::Change;
+use stria_base::MIB;
+use stria_locks::Rule;
+
+use crate::{Command, MetaError};
+
+/// The longest encoded command. A bucket's configurations at their limit fit, fully escaped.
+const COMMAND_BYTES_MAX: usize = 7 * MIB as usize;
+
+impl Command {
+    /// Refuses a command that the state machine cannot apply. Runs on every node.
+    pub(crate) fn validate(&self) -> Result<(), MetaError> {
+        match self {
+            Self::CreateBucket { pgs, .. } if !pgs.is_power_of_two() => {
+                Err(MetaError::Invalid("the number of placement groups is no power of two"))
+            }
+            Self::Lock { change: stria_locks::Change::Claim { rule: Rule::Parties(0), .. }, .. } => {
+                Err(MetaError::Invalid("a barrier needs at least one party"))
+            }
+            // The slash separates the account from the rest of a record's key.
+            Self::Account(command) if command.account.contains('/') => {
+                Err(MetaError::Invalid("an account id contains a slash"))
+            }
+            Self::Account(command) => validate_account_change(&command.change),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a command that other nodes could not receive or decode. Runs before it is proposed.
+    pub(crate) fn check_transferable(&self) -> Result<(), MetaError> {
+        // Messages nest the command a few levels deep, which counts towards the decoder's limit.
+        type Nested<T> = [[[[[[[[T; 1]; 1]; 1]; 1]; 1]; 1]; 1]; 1];
+        let nested: Nested<&Self> = [[[[[[[[self]]]]]]]];
+        let encoded = serde_json::to_vec(&nested).ok().filter(|encoded| encoded.len() <= COMMAND_BYTES_MAX);
+        let decoded = encoded.and_then(|encoded| serde_json::from_slice::<Nested<Self>>(&encoded).ok());
+        decoded.map(drop).ok_or(MetaError::Invalid("the change is too large"))
+    }
+
+    /// Whether the command can make the state larger. Such commands are refused on a full disk.
+    pub(crate) fn may_add_state(&self) -> bool {
+        match self {
+            Self::CreateBucket { .. } => true,
+            Self::SetConfig { value, .. } => value.is_some(),
+            Self::Lock { change, .. } => matches!(change, stria_locks::Change::Claim { .. }),
+            Self::Account(command) => may_add_account_state(&command.change),
+            Self::BeginDeletion { .. }
+            | Self::EndDeletion { .. }
+            | Self::SetQuota { .. }
+            | Self::SkipBucketIds { .. }
+            | Self::Cluster(_) => false,
+        }
+    }
+}
+
+fn validate_account_change(change: &Change) -> Result<(), MetaError> {
+    match change {
+        Change::All(changes) => changes.iter().try_for_each(validate_account_change),
+        Change::ReplaceKey { seen, key } if seen.id != key.id => {
+            Err(MetaError::Invalid("an access key cannot change its id"))
+        }
+        Change::CreatePolicy(policy) if !policy.versions.contains_key(&policy.default) || policy.next > 2 => {
+            Err(MetaError::Invalid("a new policy has invalid version numbers"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn may_add_account_state(change: &Change) -> bool {
+    match change {
+        Change::All(changes) => changes.iter().any(may_add_account_state),
+        Change::SetInline { document, .. } => document.is_some(),
+        Change::SetAttached { is_attached: adds, .. } | Change::SetMember { is_member: adds, .. } => *adds,
+        Change::DeleteAccount
+        | Change::Delete(..)
+        | Change::DeleteProvider(_)
+        | Change::DeletePolicy(_)
+        | Change::DeleteVersion { .. }
+        | Change::DeleteKey(_)
+        | Change::SetActive { .. }
+        | Change::SetDisabled { .. } => false,
+        _ => true,
+    }
+}
