@@ -33,8 +33,21 @@ impl Nodes {
 
     /// Starts the first three nodes, and waits until they serve.
     pub fn start_three(&self) -> [Server; 3] {
+        self.start_three_with(|id| self.start(id))
+    }
+
+    /// Starts a node through a command that becomes the server after it has prepared its process.
+    pub fn start_through(&self, through: &[&str], id: usize) -> Server {
+        let flags = self.flags(id);
+        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        Server::start_through(through, &self.folder.path().join(id.to_string()), &flags)
+    }
+
+    /// Starts the first three nodes at the same time, each by calling `start` with its id.
+    pub fn start_three_with(&self, start: impl Fn(usize) -> Server + Sync) -> [Server; 3] {
         thread::scope(|scope| {
-            let starting = [1, 2, 3].map(|id| scope.spawn(move || self.start(id)));
+            let start = &start;
+            let starting = [1, 2, 3].map(|id| scope.spawn(move || start(id)));
             starting.map(|started| started.join().expect("a node"))
         })
     }

@@ -19,6 +19,7 @@ mod client;
 mod cluster;
 mod cluster_edges;
 mod conditionals;
+mod control_plane;
 mod copy;
 mod deletion;
 mod discovery;
