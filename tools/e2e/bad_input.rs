@@ -234,16 +234,19 @@ fn clients_that_leave() {
     let target = bucket("leavers") + "/key";
     let data = body(4 << 20, 1);
     put(&target, data.clone()).payload(Payload::Unsigned).expect(200);
+    // Abandoned requests use up their client's share of memory until the server notices, and that
+    // client's next request gets SlowDown. They must not come from the address of all other tests.
+    let connect = || Connection::open_from([127, 0, 0, 77].into(), crate::server::shared());
     let leavers: Vec<_> = (0..8)
         .map(|i| {
             let target = target.clone();
             thread::spawn(move || {
                 for _ in 0..5 {
-                    let mut reader = Connection::open();
+                    let mut reader = connect();
                     reader.write(&get(&target).bytes());
                     drop(reader);
                     let bytes = put(&format!("{target}{i}"), body(1 << 20, 1)).bytes();
-                    let mut writer = Connection::open();
+                    let mut writer = connect();
                     writer.write(&bytes[..bytes.len() / 2]);
                 }
             })

@@ -31,7 +31,7 @@ pub fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = found() {
             return found;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "no {what} after 30 s");
+        assert!(begun.elapsed() < TIMEOUT, "no {what} after {TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -437,6 +437,11 @@ impl Connection {
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => false,
             Err(error) => panic!("no answer: {error}"),
         }
+    }
+
+    /// Waits until the first bytes of a response have arrived, without consuming them.
+    pub fn wait_for_response(&self) {
+        self.stream.peek(&mut [0]).expect("a response");
     }
 
     /// Reads the next answer, to a request of this method; the test fails if the server closes the connection

@@ -30,8 +30,6 @@ fn a_node_that_wakes_does_not_go_by_what_it_knew() {
     three.signal("STOP");
     let deletion = crate::users::iam(&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0));
     wait_for("the deletion", || [200, 404].contains(&deletion.send_to(port).status).then_some(()));
-    // Longer than a node may go by what it knows.
-    thread::sleep(Duration::from_secs(5));
     connections.iter_mut().for_each(|connection| connection.write(&head("/docs").by(ann.0, ann.1).bytes()));
     three.signal("CONT");
     for mut connection in connections {

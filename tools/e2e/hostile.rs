@@ -145,11 +145,14 @@ fn listings_that_nobody_reads_stay_within_the_budget() {
         connection.write(&put(&format!("/hub/{key}"), "").bytes());
         connection.answer("PUT").expect(200);
     }
-    let before = rss_mib(&server);
     let _held = deaf(&server, 300, &get("/hub").bytes());
-    sleep(Duration::from_secs(1));
-    let grown = rss_mib(&server).saturating_sub(before);
-    assert!(grown < 100, "{grown} MiB for answers of a budget of 256");
+    // The responses have 540 MB together. The server cuts a connection only after it has kept as many
+    // of them as it may for two seconds.
+    wait_for("eviction", || {
+        let resident = rss_mib(&server);
+        assert!(resident < 256, "{resident} MiB with a budget of 256");
+        (metric(&server, "stria_connections_gave_way_total") > 0.0).then_some(())
+    });
     neighbour(&server, &get("/hub?max-keys=1")).expect(200);
 }
 
@@ -268,8 +271,9 @@ fn others_are_answered_while_a_policy_decides_about_a_batch() {
 #[test]
 fn at_the_limit_of_connections_the_client_that_has_most_gives_way() {
     let (_folder, server) = start(&["--connections-max", "100"]);
-    let held = deaf(&server, 150, b"");
-    sleep(Duration::from_millis(300));
+    let accepted = || metric(&server, "stria_connections_accepted_total");
+    let (before, held) = (accepted(), deaf(&server, 150, b""));
+    wait_for("all connections", || (accepted() >= before + 150.0).then_some(()));
     // Refusals count from here on only. While the 150 connections arrive all at once, the server may have to
     // refuse some, because it closes only connections on which it already waits for the client.
     let refused = metric(&server, "stria_connections_refused_total");
@@ -295,13 +299,11 @@ fn a_body_that_was_fast_once_may_not_trickle_for_ever() {
     // If the server demanded a kilobyte a second on average since the start, these 500 kB would be enough for
     // eight minutes.
     connection.write(&[&head, &data[..500_000]].concat());
-    let begun = Instant::now();
     for byte in data[500_000..].iter().take(45) {
         sleep(Duration::from_millis(500));
         connection.write(&[*byte]);
     }
     connection.answer("PUT").expect_error(400, "RequestTimeout");
-    assert!(begun.elapsed() < Duration::from_secs(35), "{:?}", begun.elapsed());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::{path::Path, time::Duration};
 
 use crate::{
     client::*,
+    operator::half_sent,
     server::{Ports, Server, command, refused},
 };
 
@@ -67,25 +68,29 @@ fn a_kill_keeps_what_was_acknowledged() {
 #[test]
 fn sigterm_lets_a_request_in_flight_end() {
     let folder = tempfile::tempdir().expect("a directory");
-    let mut server = Server::start(folder.path());
+    let (directory, log) = (folder.path().join("data"), folder.path().join("log"));
+    let mut server = Server::start_logged(&directory, &log);
     let port = server.ports.s3;
     put("/flight", "").send_to(port).expect(200);
     let data = body(3 << 20, 1);
-    let (head, framed) = put("/flight/key", data.clone()).payload(Payload::Unsigned).parts();
-    let (mut connection, mut idle) = (Connection::open_to(port), Connection::open_to(port));
-    connection.write(&head);
-    connection.write(&framed[..1 << 20]);
-    std::thread::sleep(Duration::from_millis(300));
+    let mut idle = Connection::open_to(port);
+    idle.write(&head("/flight").bytes());
+    idle.answer("HEAD").expect(200);
+    let (mut connection, rest) =
+        half_sent(&server, &put("/flight/key", data.clone()).payload(Payload::Unsigned));
     server.signal("TERM");
-    std::thread::sleep(Duration::from_millis(300));
     assert!(idle.is_closed(), "an idle connection closes at once");
-    connection.write(&framed[1 << 20..]);
+    // Each core learns of the stop by itself. This line is printed when all have.
+    wait_for("the stop", || {
+        std::fs::read_to_string(&log).expect("a log").contains("stopping:").then_some(())
+    });
+    connection.write(&rest);
     let answer = connection.answer("PUT").expect(200);
     assert_eq!(answer.header("x-amz-request-id").map(str::len), Some(16));
     assert_eq!(answer.must("connection"), "close");
     assert!(connection.is_closed());
     assert!(server.wait().success());
-    let server = Server::start(folder.path());
+    let server = Server::start(&directory);
     get("/flight/key").send_to(server.ports.s3).expect(200).expect_body(&data);
 }
 

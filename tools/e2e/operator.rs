@@ -48,7 +48,7 @@ fn under_way(server: &Server) -> usize {
 
 /// Sends a request without the second half of its body, and waits until the server works on it. Returns the
 /// connection and the missing half.
-fn half_sent(server: &Server, request: &Request) -> (Connection, Vec<u8>) {
+pub fn half_sent(server: &Server, request: &Request) -> (Connection, Vec<u8>) {
     let ((head, body), mut connection) = (request.parts(), Connection::open_to(server.ports.s3));
     let (first, rest) = body.split_at(body.len() / 2);
     connection.write(&head);
@@ -146,27 +146,17 @@ fn a_stop_lets_copies_end_and_loses_none() {
     }
 }
 
-/// A former bug: copies went on after the time that requests get to end, and the stop had to share the drives with them.
 #[test]
 fn a_stop_ends_copies_that_take_too_long() {
-    const DRAIN: Duration = Duration::from_secs(1);
-    /// Time for the rest of a stop. With copies beside it, it took 0.7 s at least, on the same machine that needed 0.2 s else.
-    const REST_MAX: Duration = Duration::from_millis(500);
     let folder = tempfile::tempdir().expect("a directory");
     let data = body(COPIED_BYTES, 1);
-    let stop = || {
-        let mut server = Server::start_with(folder.path(), &["--drain", "1s"]);
-        put("/kept", "").send_to(server.ports.s3).expect(200);
-        put("/kept/from", data.clone()).send_to(server.ports.s3).expect(200);
-        let _copies = copies_under_way(&server, 24, 12);
-        let begun = Instant::now();
-        server.signal("TERM");
-        assert!(server.wait().success());
-        begun.elapsed()
-    };
-    // Other tests may keep the machine busy during one stop, but hardly during three.
-    let took: Vec<Duration> = (0..3).map(|_| stop()).collect();
-    assert!(took.iter().any(|took| *took < DRAIN + REST_MAX), "{took:?}");
+    let mut server = Server::start_with(folder.path(), &["--drain", "0s"]);
+    put("/kept", "").send_to(server.ports.s3).expect(200);
+    put("/kept/from", data.clone()).send_to(server.ports.s3).expect(200);
+    let (mut copies, _) = copies_under_way(&server, 24, 12);
+    server.signal("TERM");
+    assert!(server.wait().success());
+    assert!(copies.iter_mut().any(|(_, copy)| copy.try_answer("PUT").is_none()), "the stop waited for all");
     let server = Server::start(folder.path());
     get("/kept/from").send_to(server.ports.s3).expect(200).expect_body(&data);
 }

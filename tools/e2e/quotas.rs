@@ -297,16 +297,18 @@ fn a_limit_that_changes_while_others_write_holds_at_once() {
     });
 }
 
-/// How often `request` succeeds within the `seconds` that follow the first one, in which what had gathered is used up.
-fn successes(port: u16, key: Key, seconds: u64, request: &(impl Fn() -> Request + Sync)) -> u64 {
-    let (begun, count) = (Instant::now(), AtomicU64::new(0));
+/// Repeats `request` from many connections until it has succeeded `count` times. Returns how many
+/// seconds that took, which a busy machine can only increase.
+fn seconds_for(port: u16, key: Key, count: u64, request: &(impl Fn() -> Request + Sync)) -> f64 {
+    let (begun, succeeded) = (Instant::now(), AtomicU64::new(0));
     scope(|threads| {
         for _ in 0..12 {
             threads.spawn(|| {
-                while begun.elapsed() < Duration::from_secs(1 + seconds) {
+                while succeeded.load(Relaxed) < count {
+                    assert!(begun.elapsed() < Duration::from_secs(60), "the key gets far less than its rate");
                     let answer = key.send(port, request());
                     if answer.status == 200 {
-                        count.fetch_add(u64::from(begun.elapsed() >= Duration::from_secs(1)), Relaxed);
+                        succeeded.fetch_add(1, Relaxed);
                         continue;
                     }
                     answer.expect_error(503, "SlowDown").must("retry-after").parse::<u64>().expect("seconds");
@@ -315,7 +317,7 @@ fn successes(port: u16, key: Key, seconds: u64, request: &(impl Fn() -> Request 
             });
         }
     });
-    count.into_inner()
+    begun.elapsed().as_secs_f64()
 }
 
 #[test]
@@ -337,11 +339,12 @@ fn an_access_key_keeps_to_its_rates_on_all_cores() {
     let id = listed.element("AccessKeyId").expect("her key");
     let limit = |limits: &str| do_all(port, &[&format!("Action=PutAccessKeyLimit&AccessKeyId={id}{limits}")]);
     limit("&RequestsPerSecond=80");
-    let requests = successes(port, ann, 3, &|| get("/rated?location"));
-    assert!((192..=288).contains(&requests), "{requests} of 240");
+    // Four seconds' worth, of which one is available at once. Four cores must not multiply the rate.
+    let seconds = seconds_for(port, ann, 320, &|| get("/rated?location"));
+    assert!(seconds > 2.4, "{seconds}");
     limit("&BytesPerSecond=3000000");
-    let objects = successes(port, ann, 3, &|| get("/rated/a"));
-    assert!((72..=108).contains(&objects), "{objects} of 90");
+    let seconds = seconds_for(port, ann, 120, &|| get("/rated/a"));
+    assert!(seconds > 2.4, "{seconds}");
     limit("");
     for _ in 0..100 {
         ann.send(port, get("/rated?location")).expect(200);

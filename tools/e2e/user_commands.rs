@@ -158,7 +158,7 @@ fn keys_with_an_end_and_with_fewer_rights() {
     let first = shell.send(short, get("/docs/k"));
     // A busy machine may have spent the life of the key before the request was sent.
     assert!(first.status == 200 || made.elapsed() > Duration::from_secs(3), "{}", first.text());
-    std::thread::sleep(Duration::from_secs(5).saturating_sub(made.elapsed()));
+    wait_for("expiry of the key", || (shell.send(short, get("/docs/k")).status != 200).then_some(()));
     assert!(shell.send(short, get("/docs/k")).expect(403).text().contains("expired"));
     assert!(shell.run(&["key", "list"]).contains("expired"));
     shell.run(&["key", "disable", narrow.0]);

@@ -1,8 +1,6 @@
 //! HTTP/1.1 as clients speak it: keep-alive, pipelining, 100-continue, early answers, virtual hosts (B-09 and
 //! B-10 in docs/features.md).
 
-use std::{thread::sleep, time::Duration};
-
 use crate::{client::*, server::DOMAIN};
 
 #[test]
@@ -121,9 +119,11 @@ fn close_when_asked() {
 fn a_slow_reader_gets_everything() {
     let (target, data) = (bucket("slow-reader") + "/key", body(8 << 20, 1));
     put(&target, data.clone()).payload(Payload::Unsigned).expect(200);
-    let mut connections: Vec<Connection> = (0..8).map(|_| Connection::open()).collect();
+    // The readers hold buffers, so they must not count as the same client as the other tests.
+    let connect = |_| Connection::open_from([127, 0, 0, 78].into(), crate::server::shared());
+    let mut connections: Vec<Connection> = (0..8).map(connect).collect();
     connections.iter_mut().for_each(|connection| connection.write(&get(&target).bytes()));
-    sleep(Duration::from_millis(500));
+    connections.iter().for_each(Connection::wait_for_response);
     put(&target, "replaced while they read").expect(200);
     for mut connection in connections {
         connection.answer("GET").expect(200).expect_body(&data);
