@@ -43,9 +43,14 @@ const SECRET: &str = "0123456789012345678901234567890123456789";
 const OWNER: &str = "c0";
 
 /// The facts to which the conditions of the policies refer.
-struct Facts;
+#[derive(Default)]
+struct Facts(stria_iam::Budget);
 
 impl Context for Facts {
+    fn budget(&self) -> &stria_iam::Budget {
+        &self.0
+    }
+
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
         match key {
             Key::SourceIp => vec!["192.0.2.7".into()],
@@ -150,7 +155,6 @@ fn rights(identities: &Identities, head: &Head) {
         refuses_v2: false,
     };
     let want = Want { actions: &[Action::GetObject], needs: Needs::Object(Permission::Read) };
-    let ask = Ask { want, key: Some("folder/key"), is_version: false, context: &Facts };
     let bucket = BucketView { name: "docs", owner: OWNER, settings: &settings };
     let mut sign_in = || match verify(&mut cache, identities, head, &options) {
         Ok(Authenticated::Signed(verified)) => {
@@ -160,6 +164,7 @@ fn rights(identities: &Identities, head: &Head) {
     };
     // The server asks twice: before it looks the object up, and with the object's own list.
     let judge = |signer: &Identity| {
+        let ask = Ask { want, key: Some("folder/key"), is_version: false, context: &Facts::default() };
         let first = decide(Some(&signer.principal), &bucket, &ask, None);
         let second = decide(Some(&signer.principal), &bucket, &ask, Some(None));
         assert_eq!((first, second), (Decision::Later, Decision::Allowed));

@@ -7,7 +7,7 @@
 pub mod backup;
 mod cluster;
 pub mod early;
-mod locks;
+pub mod locks;
 mod questions;
 pub mod signed;
 
@@ -29,6 +29,7 @@ use stria_node::{Pass, describe, hex};
 use stria_store::Damage;
 use subtle::ConstantTimeEq;
 
+pub use self::cluster::Answer;
 use self::questions::Questions;
 use crate::{
     cluster::status::Status,
@@ -99,7 +100,7 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
         let is_near =
             client.is_loopback() || stream.local_addr().is_ok_and(|here| here.ip().to_canonical() == client);
         let seat = Seat::default();
-        let from = cluster::Client { is_near, seat: seat.clone() };
+        let from = cluster::Client { is_near, address: client, seat: seat.clone() };
         let served = tokio::spawn(async move {
             let service =
                 service_fn(move |request| answer(request, questions.clone(), about.clone(), from.clone()));
@@ -144,6 +145,9 @@ async fn answer(
         (&Method::GET | &Method::HEAD, "/wait") => {
             wait(&questions.cores, &about, request.uri().query()).await
         }
+        (_, path) if path.starts_with(locks::PATH) => {
+            locks::answer(&request, about.cluster.as_ref(), &questions.cores, from.address, &from.seat).await
+        }
         (_, path) if path.starts_with(cluster::PATH) => {
             cluster::answer(&request, about.cluster.as_ref(), from).await
         }
@@ -173,6 +177,10 @@ async fn answer(
             (StatusCode::NOT_FOUND, TEXT, text.to_owned())
         }
     };
+    Ok(response(status, kind, body))
+}
+
+fn response(status: StatusCode, kind: &'static str, body: String) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = status;
     if status == StatusCode::UNAUTHORIZED {
@@ -183,7 +191,7 @@ async fn answer(
     response
         .headers_mut()
         .insert("x-content-type-options", hyper::header::HeaderValue::from_static("nosniff"));
-    Ok(response)
+    response
 }
 
 /// Whether a request brings the wanted token, if one is wanted. How long this takes says nothing of the token but its length.

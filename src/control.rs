@@ -30,7 +30,10 @@ use tokio::{
 use stria_store::{Damage, NoQuarantine, VolumeImage};
 
 use self::changes::Changes;
+pub use self::locks::LockAuthorization;
 use crate::{
+    admin::locks::{LockRequest, execute_for_core},
+    cluster::status::Status,
     hot_keys::HotKey,
     logs,
     metrics::{BucketsReport, CoreReport},
@@ -43,6 +46,7 @@ use crate::{
 
 mod changes;
 mod lease;
+mod locks;
 
 pub use lease::MetadataLease;
 
@@ -75,6 +79,13 @@ pub enum ControlRequest {
     },
     /// Does something that takes long, away from the data cores. One such work runs at a time.
     Aside(Box<dyn FnOnce() + Send>),
+    /// Executes an authorized request of the lock API.
+    Lock {
+        /// The request.
+        request: LockRequest,
+        /// Receives the response.
+        reply: oneshot::Sender<crate::admin::Answer>,
+    },
     /// Asks for the figures of all cores.
     Figures(oneshot::Sender<Result<Figures, ControlError>>),
 }
@@ -117,6 +128,8 @@ pub enum CoreMessage {
     Quarantine(QuarantineStep, u64, oneshot::Sender<Result<(), NoQuarantine>>),
     /// Asks what a backup has to copy of each of the core's volumes (its image).
     Images(oneshot::Sender<Vec<VolumeImage>>),
+    /// Asks the core to authorize a lock request that arrived on the admin port.
+    AuthorizeLock(Box<LockAuthorization>),
     /// Tells the core that a volume is lost: what is written to the volume now would be gone after a restart.
     Lost(VolumeId),
     /// Tells the core to finish what is in flight, make it durable, and end.
@@ -415,7 +428,8 @@ impl<C: Consensus + 'static> Control<C> {
         self.admin.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(self.admin)?;
         let (is_lost, is_stopping) = (self.about.is_database_lost.clone(), self.shared.is_stopping.clone());
-        let is_in_cluster = self.about.cluster.is_some();
+        let cluster = self.about.cluster.clone();
+        let is_in_cluster = cluster.is_some();
         let changes = Changes::start(self.consensus, self.cores.clone(), self.shared.lease.clone());
         spawn_local(changes.clone().keep_scrubbing(self.about.scrub_metadata.clone(), is_lost.clone()));
         // A node that reports itself ready should not fail its first health check.
@@ -442,7 +456,7 @@ impl<C: Consensus + 'static> Control<C> {
                     // The database of buckets is lost: a request to change it is dropped, and so answered with 503, because the
                     // change would be gone after a restart.
                     Some(ControlRequest::Change { .. }) if is_lost.load(Ordering::Relaxed) => {}
-                    Some(request) => answer(&changes, &mut under_way, &verifier, request)?,
+                    Some(request) => answer(&changes, &mut under_way, &verifier, cluster.as_ref(), request)?,
                     // Every core has ended.
                     None => {
                         changes.release_lease().await;
@@ -511,6 +525,7 @@ fn answer<C: Consensus + 'static>(
     changes: &Rc<Changes<C>>,
     under_way: &mut JoinSet<()>,
     verifier: &Verifier,
+    cluster: Option<&Status>,
     request: ControlRequest,
 ) -> std::io::Result<()> {
     match request {
@@ -537,6 +552,10 @@ fn answer<C: Consensus + 'static>(
                 // Who asked for the work notices when it ends without a result.
                 let _ = tokio::task::spawn_blocking(work).await;
             });
+        }
+        ControlRequest::Lock { request, reply } => {
+            let cluster = cluster.cloned();
+            tokio::spawn(async move { drop(reply.send(execute_for_core(&request, cluster.as_ref()).await)) });
         }
         ControlRequest::Figures(reply) => {
             let cores = changes.cores().clone();

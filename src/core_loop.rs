@@ -421,6 +421,7 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
             CoreMessage::Images(reply) => {
                 let _ = reply.send(state.router.engine().store().images());
             }
+            CoreMessage::AuthorizeLock(request) => state.env.spawn(request.run(state.clone())),
             CoreMessage::Lost(volume) => state.router.engine().store().lose(volume),
             CoreMessage::Stop => state.begin_stop(),
             CoreMessage::StopNow => state.stop_now(),

@@ -132,6 +132,14 @@ impl Identities {
         self.session.as_deref().filter(|(identity, _)| *identity.principal.access_key == *access_key)
     }
 
+    /// Returns an estimate of the memory of the session's principal and policies, in bytes.
+    #[must_use]
+    pub fn session_bytes(&self) -> usize {
+        let Some((identity, _)) = self.session.as_deref() else { return 0 };
+        let limits = identity.principal.rights.iter().flat_map(|rights| rights.limits.iter().flatten());
+        identity.principal.memory_bytes() + limits.map(|policy| policy.memory_bytes()).sum::<usize>()
+    }
+
     /// The accounts with their users, policies and access keys.
     #[must_use]
     pub fn accounts(&self) -> &Arc<Accounts> {

@@ -104,7 +104,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     directory.keep_store(&record)?;
     let watched = Arc::new(Watched::all(&volumes, &directory.meta_path()?));
     let about = About {
-        cluster: consensus.status(&credentials, &shared.identities),
+        cluster: consensus.status(&credentials),
         ..about(&config, (started, ready[0].listen), &shared, watched.clone())
     };
     let control = Control {

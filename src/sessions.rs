@@ -12,6 +12,8 @@ use crate::{identities::Identities, sealing::Keyring};
 
 /// Most tokens that a core keeps; with its identity, a token takes a few KiB.
 const TOKENS_MAX: usize = 512;
+/// Memory that the compiled session policies and principals of those tokens may take, in bytes.
+const COMPILED_BYTES_MAX: usize = 2 << 20;
 
 /// The tokens that a core has opened, by their hashes, each with the identities that its requests see.
 #[derive(Default)]
@@ -34,7 +36,8 @@ impl Sessions {
         }
         let open = || all.with_session(&keyring.open_session(token)?, token).map(Rc::new);
         let Some(identities) = open() else { return all.clone() };
-        if self.0.len() >= TOKENS_MAX {
+        let compiled_bytes: usize = self.0.values().map(|(_, known)| known.session_bytes()).sum();
+        if self.0.len() >= TOKENS_MAX || compiled_bytes >= COMPILED_BYTES_MAX {
             self.0.clear();
         }
         self.0.insert(hash, (token.into(), identities.clone()));

@@ -46,6 +46,12 @@ impl Seat {
         // A second seat of the connection is given back.
         let _ = Taken::new(account).map(|seat| self.0.set(seat));
     }
+
+    /// Returns whether [`Self::take`] found a free seat.
+    #[must_use]
+    pub fn is_taken(&self) -> bool {
+        self.0.get().is_some()
+    }
 }
 
 /// The number of seats of each account that has any.

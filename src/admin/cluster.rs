@@ -11,7 +11,7 @@ use stria_meta::Snapshot;
 use stria_placement::{Change, Duty, NodeId};
 use stria_sigv4::{OneKey, Verified};
 
-use super::{TEXT, locks, signed::signer};
+use super::{TEXT, signed::signer};
 use crate::{cluster::status::Status, slots::Seat};
 
 /// Beginning of the paths of this module.
@@ -21,13 +21,16 @@ pub const PATH: &str = "/cluster/";
 const PAGES: &str = "there are /cluster/status, /health, /leader, /nodes, /nodes/N, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage and /locks\n";
 const ORDERS: &str = "there are POST /cluster/join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance and /rebalance/cancel, and DELETE /cluster/nodes/N\n";
 
-pub(super) type Answer = (StatusCode, &'static str, String);
+/// The status, content type and body of a response.
+pub type Answer = (StatusCode, &'static str, String);
 
 /// Where a request comes from.
 #[derive(Clone)]
 pub struct Client {
     /// Whether that is this machine.
     pub is_near: bool,
+    /// The address of the connection's other end.
+    pub address: std::net::IpAddr,
     /// Keeps its connection while it waits.
     pub seat: Seat,
 }
@@ -39,15 +42,12 @@ pub(super) fn of_json(status: StatusCode, value: &Value) -> Answer {
 
 /// Answers a request whose path begins with [`PATH`]. `cluster` is `None` for a server on its own.
 pub async fn answer<B>(request: &Request<B>, cluster: Option<&Status>, from: Client) -> Answer {
-    let Client { is_near, seat } = from;
+    let Client { is_near, .. } = from;
     let Some(cluster) = cluster else {
         let text = "this server is on its own: a cluster begins with --seeds, see docs/cluster.md\n";
         return (StatusCode::NOT_FOUND, TEXT, text.to_owned());
     };
     let rest = request.uri().path().strip_prefix(PATH).unwrap_or_default();
-    if let Some(name) = rest.strip_prefix("locks") {
-        return locks::answer(request, cluster, name, &seat).await;
-    }
     let signed = signed_by_root(request, cluster);
     let unsigned = || {
         let text = "this request is not signed with the root credentials of this node (signature version 4, service stria)\n";

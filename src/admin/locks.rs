@@ -1,4 +1,5 @@
-//! `/cluster/locks` on the admin port: locks, semaphores and barriers for clients of the cluster.
+//! Locks, semaphores and barriers for clients of the cluster: `/-/locks` on the S3 port, and
+//! `/cluster/locks` on the admin port. A data core authorizes each request (`handlers::locks`).
 //!
 //! ```text
 //! POST   /cluster/locks/NAME?owner=WHO[&slots=N|&parties=N][&lease=SECONDS][&wait=SECONDS]   claims the name
@@ -10,11 +11,11 @@
 //! Invariant: names belong to the account whose access key signs, and its users need a policy for them. A request that waits holds no place of the metadata thread. Runs on the control
 //! thread.
 
-use std::{borrow::Cow, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
-use hyper::{Method, Request, StatusCode};
+use hyper::{Request, StatusCode};
 use serde_json::{Value, json};
-use stria_iam::{Call, Context, Key, Principal};
+use stria_http::Method;
 use stria_locks::{Change, Claim, Lock, Rule};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use tokio::time::timeout;
@@ -22,17 +23,16 @@ use tokio::time::timeout;
 use super::{
     TEXT,
     cluster::{Answer, of_json},
-    signed::{now_unix_s, signer},
+    signed::head_of,
 };
 use crate::{
     cluster::status::{Status, undecided},
-    identities::Identities,
+    control::Cores,
     slots::Seat,
 };
 
-/// What a policy has to allow, and what stands before the name of a lock in its resource.
-const ACTION: &str = "stria:UseLock";
-const RESOURCE: &str = "arn:stria:stria:::lock/";
+/// The path of the lock API on the admin port.
+pub(super) const PATH: &str = "/cluster/locks";
 const PARAMETERS: [&str; 6] = ["owner", "lease", "wait", "slots", "parties", "account"];
 /// Lease of a claim that names none, and the shortest and the longest one, seconds.
 const LEASE_S: u64 = 30;
@@ -46,12 +46,59 @@ fn says(status: StatusCode, why: impl std::fmt::Display) -> Answer {
     (status, TEXT, format!("{why}\n"))
 }
 
-/// Answers a request; `path` is what follows `/cluster/locks`.
-pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str, seat: &Seat) -> Answer {
-    let Some(principal) = principal_of(request, cluster) else {
-        let text = "sign the request with an access key of the cluster: signature version 4, service stria";
-        return says(StatusCode::FORBIDDEN, text);
+/// An authorized request of the lock API.
+pub struct LockRequest {
+    /// The HTTP method.
+    pub method: Method,
+    /// The part of the path that follows `/locks`.
+    pub path: String,
+    /// The query string.
+    pub query: String,
+    /// The account of the caller, to which the lock names belong.
+    pub account: String,
+    /// Whether the caller is the operator, who may name other accounts.
+    pub is_operator: bool,
+}
+
+/// Answers a request to the admin port from the address `peer`.
+pub(super) async fn answer<B>(
+    request: &Request<B>,
+    cluster: Option<&Status>,
+    cores: &Cores,
+    peer: IpAddr,
+    seat: &Seat,
+) -> Answer {
+    let path =
+        request.uri().path().strip_prefix(PATH).filter(|rest| rest.is_empty() || rest.starts_with('/'));
+    let Some((head, path)) = head_of(request).zip(path) else {
+        return says(StatusCode::BAD_REQUEST, "the request is malformed");
     };
+    match cores.authorize_lock(head, path.to_owned(), peer).await {
+        Ok(request) => execute(&request, cluster, seat).await,
+        Err(error) => {
+            says(StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN), error.message())
+        }
+    }
+}
+
+/// Executes a request from the S3 port. Each one takes a seat, which bounds their number.
+pub async fn execute_for_core(request: &LockRequest, cluster: Option<&Status>) -> Answer {
+    let seat = Seat::default();
+    seat.take(&request.account);
+    if !seat.is_taken() {
+        return says(StatusCode::SERVICE_UNAVAILABLE, "too many lock requests are in progress");
+    }
+    execute(request, cluster, &seat).await
+}
+
+async fn execute(request: &LockRequest, cluster: Option<&Status>, seat: &Seat) -> Answer {
+    let Some(cluster) = cluster else {
+        return says(
+            StatusCode::NOT_FOUND,
+            "locks need a cluster, and this server is standalone: see docs/cluster.md",
+        );
+    };
+    let path = &request.path;
     let mut parts = path.split('/').skip(1);
     let (name, ticket) = (parts.next().unwrap_or_default(), parts.next());
     let is_name = |name: &str| {
@@ -61,22 +108,14 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
     if !is_name(name) || parts.next().is_some() {
         return says(StatusCode::BAD_REQUEST, "a name has at most 128 letters, digits and -_.:");
     }
-    if !may_use(&principal, name) {
-        return says(
-            StatusCode::FORBIDDEN,
-            format!("{} needs {ACTION} for {RESOURCE}{name}", principal.arn()),
-        );
-    }
-    let account = principal.account.as_deref().unwrap_or(&principal.canonical_id);
-    let is_operator = principal.is_operator;
-    let query = Query(request.uri().query().unwrap_or_default());
+    let (account, is_operator, query) = (&*request.account, request.is_operator, Query(&request.query));
     if let Some(name) = query.unknown() {
         return says(
             StatusCode::BAD_REQUEST,
             format!("there is no parameter {name}; there are {}", PARAMETERS.join(", ")),
         );
     }
-    if query.get("wait").is_some() {
+    if query.get("wait").is_some() && !seat.is_taken() {
         seat.take(account);
     }
     // The operator may look after the locks of others.
@@ -89,51 +128,29 @@ pub(super) async fn answer<B>(request: &Request<B>, cluster: &Status, path: &str
             return says(StatusCode::BAD_REQUEST, "a ticket is the number that a claim was answered with");
         }
     };
-    match (request.method(), name, ticket) {
-        (&Method::GET | &Method::HEAD, "", None) => asked.list(Some(account).filter(|_| !is_operator)),
-        (&Method::GET | &Method::HEAD, _, None) => {
+    match (request.method, name, ticket) {
+        (Method::Get | Method::Head, "", None) => asked.list(Some(account).filter(|_| !is_operator)),
+        (Method::Get | Method::Head, _, None) => {
             let locks = cluster.state().locks.clone();
             match locks.get(&asked.name) {
                 Some(lock) => of_json(StatusCode::OK, &lock_json(name, lock)),
                 None => says(StatusCode::NOT_FOUND, "nobody claims this name"),
             }
         }
-        (&Method::POST, name, None) if !name.is_empty() => match query.claim() {
+        (Method::Post, name, None) if !name.is_empty() => match query.claim() {
             Ok((claim, wait)) => asked.change(claim, None, wait).await,
             Err(why) => says(StatusCode::BAD_REQUEST, why),
         },
-        (&Method::PUT, _, Some(ticket)) => match query.seconds("wait", 0, 0..=WAIT_S_MAX) {
+        (Method::Put, _, Some(ticket)) => match query.seconds("wait", 0, 0..=WAIT_S_MAX) {
             Ok(wait) => asked.change(Change::Renew(ticket), Some(ticket), wait).await,
             Err(why) => says(StatusCode::BAD_REQUEST, why),
         },
-        (&Method::DELETE, _, Some(ticket)) => asked.change(Change::Release(ticket), Some(ticket), 0).await,
+        (Method::Delete, _, Some(ticket)) => asked.change(Change::Release(ticket), Some(ticket), 0).await,
         _ => says(
             StatusCode::METHOD_NOT_ALLOWED,
             "there are GET /cluster/locks, POST /cluster/locks/NAME, and PUT and DELETE /cluster/locks/NAME/TICKET",
         ),
     }
-}
-
-/// Whose access key signed a request; `None` when none did.
-fn principal_of<B>(request: &Request<B>, cluster: &Status) -> Option<Principal> {
-    let identities = Identities::new(cluster.identities.clone(), cluster.state().accounts.clone());
-    let verified = signer(request, &identities)?;
-    let identity = identities.by_access_key(&verified.access_key)?;
-    let is_valid = identity.expires_ms.is_none_or(|until_ms| now_unix_s() * 1_000 < until_ms);
-    is_valid.then(|| identity.principal.clone())
-}
-
-/// Whether the policies of a caller let him use a name; with an empty one, list all.
-fn may_use(principal: &Principal, name: &str) -> bool {
-    /// Requests about locks have no facts for conditions.
-    struct NoFacts;
-    impl Context for NoFacts {
-        fn values(&self, _: &Key) -> Vec<Cow<'_, str>> {
-            Vec::new()
-        }
-    }
-    let call = Call { action: ACTION, resource: &format!("{RESOURCE}{name}"), context: &NoFacts };
-    principal.rights.as_deref().is_none_or(|rights| rights.permit(false, &|policy| policy.judge_call(&call)))
 }
 
 /// The parameters of a request.

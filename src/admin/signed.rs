@@ -13,15 +13,20 @@ pub fn now_unix_s() -> u64 {
     crate::cluster::clock::now_ms() / 1_000
 }
 
-/// Who signed a request, less than a quarter of an hour ago, with one of these secrets; `None` when nobody did.
-pub fn signer<B>(request: &Request<B>, secrets: &dyn SecretSource) -> Option<Verified> {
+/// Converts a request to the form in which signatures are verified; `None` if it is malformed.
+pub fn head_of<B>(request: &Request<B>) -> Option<stria_http::Head> {
     let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
     let mut head = format!("{} {target} HTTP/1.1\r\n", request.method()).into_bytes();
     for (name, value) in request.headers() {
         head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }
     head.extend(b"\r\n");
-    let (head, _) = stria_http::head::parse(&head).ok()??;
+    Some(stria_http::head::parse(&head).ok()??.0)
+}
+
+/// Who signed a request, less than a quarter of an hour ago, with one of these secrets; `None` when nobody did.
+pub fn signer<B>(request: &Request<B>, secrets: &dyn SecretSource) -> Option<Verified> {
+    let head = head_of(request)?;
     let options = VerifyOptions {
         now_unix_s: now_unix_s(),
         region: RegionPolicy::Any,

@@ -6,7 +6,7 @@ use stria_meta::{Command, Consensus, ControlError, SingleNode, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
 use super::{Member, Seat, status::Status};
-use crate::{control::MetadataLease, datadir::Credentials, identities::Fixed};
+use crate::{control::MetadataLease, datadir::Credentials};
 
 /// Longest time that a graceful shutdown waits for other nodes to take over primaries.
 const STEP_BACK_MAX: Duration = Duration::from_secs(6);
@@ -22,7 +22,7 @@ pub enum ControlPlane {
 impl ControlPlane {
     /// Who answers for the state of the cluster, and changes it for `root`; `None` without one.
     #[must_use]
-    pub fn status(&self, root: &Credentials, identities: &Arc<Fixed>) -> Option<Status> {
+    pub fn status(&self, root: &Credentials) -> Option<Status> {
         match self {
             Self::Single(_) => None,
             Self::Cluster(member) => Some(Status {
@@ -33,7 +33,6 @@ impl ControlPlane {
                 lease: member.lease.clone(),
                 figures: member.seat.figures.clone(),
                 root: Arc::new(root.clone()),
-                identities: identities.clone(),
             }),
         }
     }

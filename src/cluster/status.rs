@@ -20,7 +20,7 @@ use super::{
     slowness::in_ms,
     token::{self, Token},
 };
-use crate::{config::Secret, control::MetadataLease, datadir::Credentials, identities::Fixed, tables::Table};
+use crate::{config::Secret, control::MetadataLease, datadir::Credentials, tables::Table};
 
 /// Answers for the state of the cluster. Cheap to clone.
 #[derive(Clone)]
@@ -36,8 +36,6 @@ pub struct Status {
     pub raft: RaftNode,
     /// Whose signature a change needs.
     pub root: Arc<Credentials>,
-    /// The identities that the start of this node fixed, who may use locks beside those of accounts.
-    pub identities: Arc<Fixed>,
 }
 
 impl Status {

@@ -54,6 +54,13 @@ impl Wire {
         }
     }
 
+    /// Returns the TLS version as policies write it; `None` for plain HTTP.
+    pub fn tls_version(&self) -> Option<&'static str> {
+        let Self::Tls(session) = self else { return None };
+        let is_latest = session.tls.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_3);
+        Some(if is_latest { "1.3" } else { "1.2" })
+    }
+
     fn stream(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => stream,

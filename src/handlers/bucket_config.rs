@@ -10,10 +10,10 @@ use stria_bucket::settings::Conflict;
 use stria_meta::{Bucket, Command, ControlError, MetaError};
 use stria_s3::{
     ErrorCode, S3Error,
-    config::{Action, Kind, replication, tree::Element},
+    config::{Action, Kind, replication, tags, tree::Element},
 };
 
-use super::{Request, lifecycle, store_body::read_document, unset};
+use super::{Request, door, lifecycle, store_body::read_document, unset};
 use crate::conn::{body::Body, failure::Failure, reply::Reply};
 
 /// Largest number of configurations on one page of a listing, as in S3.
@@ -108,6 +108,12 @@ fn check_here(
             }
         }
         "lifecycle" => lifecycle::check(request),
+        "tagging" => {
+            // Policies may have conditions on the tags, which are known only now.
+            let tags = tags::of(document, tags::BUCKET_TAGS_MAX)?;
+            let request = &Request { tags: Some(&tags), ..*request };
+            door::check(request, bucket, door::want::of(request.route.op()), &door::Target::BUCKET)
+        }
         "replication" => check_replication(request, document),
         "accelerate" if bucket.name.contains('.') => {
             let message =

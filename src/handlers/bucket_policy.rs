@@ -3,7 +3,7 @@
 //! Invariant: a stored policy compiles, names known principals only, and is returned byte for byte. Runs on the accepting core.
 
 use stria_bucket::{Ask, decide::would_say};
-use stria_iam::{Policy, PolicyError, Verdict};
+use stria_iam::{Policy, PolicyError, Verdict, join_bindings, split_bindings};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, config::settings::POLICY, response::policy_status};
 
@@ -44,11 +44,11 @@ pub async fn bucket_policy(request: &Request<'_>, body: &mut Body<'_>) -> Result
         policy_status(&mut out, policy.is_public());
         return Ok(request.to.xml(200, out));
     }
-    let text = bucket.configs.get(POLICY).cloned().unwrap_or_default();
+    let text = bucket.configs.get(POLICY).map_or("", |stored| split_bindings(stored).0).to_owned();
     Ok(request.to.bytes(200, Some("application/json"), text.into_bytes().into(), |_| {}))
 }
 
-/// Checks a new policy and returns its text.
+/// Checks a new policy and returns its stored form, with the unique IDs of the principals it names.
 fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<String, S3Error> {
     let policy = Policy::parse(&document, &bucket.name).map_err(|error| malformed(&error))?;
     if let Some(nobody) = policy.principals().find(|principal| !request.identities.know(principal)) {
@@ -62,14 +62,15 @@ fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<St
         want: want::of(Op::PutBucketPolicy),
         key: None,
         is_version: false,
-        context: &Facts { request, bucket: Some(bucket), target: &Target::BUCKET, are_tags_known: true },
+        context: &Facts { request, bucket: Some(bucket), target: &Target::BUCKET, has_body_values: true },
     };
     let locks_out = would_say(&policy, request.principal(), &bucket.view(), &ask) == Verdict::Denied;
     if locks_out && request.head.get(CONFIRM_HEADER) != Some(b"true") {
         let message = "With this policy you could not change the policy any more. Send x-amz-confirm-remove-self-bucket-access: true to do it all the same.";
         return Err(S3Error::new(ErrorCode::InvalidRequest, message));
     }
-    String::from_utf8(document).map_err(|_| malformed(&PolicyError::NoJson))
+    let text = String::from_utf8(document).map_err(|_| malformed(&PolicyError::NoJson))?;
+    Ok(join_bindings(text, &request.identities.accounts().principal_ids(&policy)))
 }
 
 fn malformed(error: &PolicyError) -> S3Error {

@@ -55,7 +55,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     if copies_tags && !found.meta.tags.is_empty() {
         let version = versions::parse(wanted.source.version_id.as_deref())?;
         let source =
-            Target { key: Some(&wanted.source.key), version, object: Some(&found.meta), if_match: None };
+            Target { key: Some(&wanted.source.key), version, object: Some(&found.meta), ..Target::BUCKET };
         check(request, &source_bucket, want::READ_TAGS, &source)?;
     }
     // The tags of the copy are known only once the source was found. Copied tags are authorised as if the request had

@@ -17,7 +17,7 @@ use stria_s3::{
 
 use super::{
     Request, bucket_config,
-    door::{Target, check, want},
+    door::{Target, check, check_creation, want},
     health::RESERVED_BUCKET,
     object_lock,
     store_body::read_document,
@@ -34,6 +34,9 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
     let Request { state, head, route, .. } = request;
     let xml = read_document(request, body).await?;
     let wanted = CreateBucket::parse(head, &xml)?;
+    // Policies may have conditions on the location and the tags, which are known only now.
+    let location = wanted.location.as_deref().map(|location| (stria_iam::Key::LocationConstraint, location));
+    check_creation(&Request { tags: Some(&wanted.tags), ..*request }, Some(location.as_slice()))?;
     let name = route.bucket().to_owned();
     let region = wanted.location.clone().unwrap_or_else(|| state.shared.region.clone());
     if region != state.shared.region && !region::is_known(&region) {

@@ -1,5 +1,6 @@
 //! The S3 operation DeleteObjects.
 
+use stria_accounts::Identity;
 use stria_engine::{calls::Deleted, object::VersionSelector, precondition::WriteCondition};
 use stria_env::{Env, sync::oneshot};
 use stria_s3::{
@@ -31,6 +32,8 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let has_trailer = request.payload.has_trailer();
     let wanted = DeleteObjects::parse(request.head, &xml, has_trailer, &|name| body.trailer(name))?;
     let bucket = request.bucket()?;
+    let signer = signer_for_batch(request, &bucket.name, &wanted.entries);
+    let request = &Request { signer: signer.as_ref().or(request.signer), ..*request };
     let mut waiting = Vec::with_capacity(wanted.entries.len());
     let mut since_ns = request.state.env.mono_ns();
     for entry in &wanted.entries {
@@ -43,7 +46,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
         }
         let checked = checked(entry).and_then(|(version, condition)| {
             let if_match = entry.conditions.if_match.as_ref();
-            let target = Target { key: Some(&entry.key), version, object: None, if_match };
+            let target = Target { key: Some(&entry.key), version, if_match, ..Target::BUCKET };
             check_deletes(request, bucket, &target, if_match)?;
             Ok((version, condition, object_lock::bypasses(request, bucket, &target)))
         });
@@ -81,6 +84,20 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let mut out = Vec::with_capacity(64 * results.len() + 256);
     write_outcomes(&mut out, outcomes, wanted.quiet);
     Ok(request.to.xml(200, out))
+}
+
+/// Returns the signer without the policies that cannot apply to any key of the batch, because all
+/// keys share one evaluation budget. Returns `None` if the signer has no policies.
+fn signer_for_batch(request: &Request<'_>, bucket: &str, entries: &[DeleteEntry]) -> Option<Identity> {
+    let (signer, first) = (request.signer?, &entries.first()?.key);
+    let rights = signer.principal.rights.as_ref()?;
+    let shared = |bytes, entry: &DeleteEntry| {
+        first.bytes().zip(entry.key.bytes()).take(bytes).take_while(|(one, other)| one == other).count()
+    };
+    let prefix = (0..=entries.iter().fold(first.len(), shared)).rev().find_map(|end| first.get(..end))?;
+    let mut narrowed = signer.clone();
+    narrowed.principal.rights = Some(rights.below(&format!("{bucket}/{prefix}"), request.budget).into());
+    Some(narrowed)
 }
 
 fn checked(entry: &DeleteEntry) -> Result<(VersionSelector, WriteCondition), S3Error> {

@@ -8,10 +8,11 @@ use stria_s3::{
     response::{BucketEntry, list_buckets as write_buckets},
 };
 
-use super::Request;
+use super::{Request, door};
 use crate::conn::{failure::Failure, reply::Reply};
 
-/// Answers with the buckets of the caller's account, in order of their names; the operator sees all.
+/// Answers with the buckets of the caller's account, in order of their names; the operator sees all. A caller
+/// with MinIO policies may see only some of them.
 pub fn list_buckets(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = ListBuckets::parse(request.route)?;
     let asking = request.signer()?;
@@ -31,7 +32,14 @@ pub fn list_buckets(request: &Request<'_>) -> Result<Reply, Failure> {
                     .is_none_or(|name| region::full_name(&bucket.region) == name)
         },
     );
-    let mut buckets: Vec<_> = owned.take(page_max.saturating_add(1)).collect();
+    let sees_all = door::may_list_all_buckets(request)?;
+    let owned = owned.take_while(|_| !request.budget.is_exhausted());
+    let visible = owned.filter(|bucket| sees_all || door::may_see_bucket(request, &bucket.name));
+    let mut buckets: Vec<_> = visible.take(page_max.saturating_add(1)).collect();
+    let is_narrowed = wanted.prefix.is_some() || wanted.continuation_token.is_some();
+    if !sees_all && (request.budget.is_exhausted() || (buckets.is_empty() && !is_narrowed)) {
+        return Err(door::denied(request).into());
+    }
     let more = buckets.len() > page_max;
     buckets.truncate(page_max);
     let next = buckets.last().filter(|_| more).map(|bucket| bucket.name.clone());

@@ -7,19 +7,21 @@
 use std::{net::IpAddr, rc::Rc};
 
 use stria_accounts::{Identity, Quota};
+use stria_bucket::decide::owns;
 use stria_http::{Head, Method, Query};
+use stria_iam::Budget;
 use stria_madmin::{
     Answer, ApiError, BucketFigures, BucketQuota, Call, Code, Figures, Needs, PREFIX, Plan, Unreadable,
     VolumeFigures, open, seal,
 };
 use stria_meta::{Command, MetaError};
-use stria_s3::{ErrorCode, Op, Route, S3Error};
+use stria_s3::{ErrorCode, Op, S3Error};
 use stria_sigv4::PayloadMode;
 use zeroize::Zeroizing;
 
 use super::{
-    Outcome, Request,
-    door::{self, Target, facts::Facts},
+    Outcome,
+    door::{self, caller::CallerContext},
     health, refused,
     store_body::read_admin_call,
 };
@@ -34,6 +36,7 @@ use crate::{
     },
     control::ControlRequest,
     datadir::random_text,
+    limits::rates,
     metrics::{bucket_sums, rooms},
     phases::Phase,
     sessions::token_of,
@@ -91,10 +94,9 @@ pub async fn handle(
 ) -> Outcome {
     // For logs and figures the call is one of many to a query API; its name is noted beside that.
     *operation = Some(Op::QueryApi);
-    let query = Query::new(head.query());
-    let route = Route { operation: Op::QueryApi.row(), bucket: None, key: None, query, virtual_host: false };
     state.env.stopwatch().enter(Phase::Work);
-    let asked = Asked { state, head, to, route: &route, peer: input.peer() };
+    let (peer, tls_version) = (input.peer(), input.wire.tls_version());
+    let asked = Asked { state, head, to, peer, tls_version, budget: &Budget::default() };
     let mut body = body_of(state, input, head, None);
     let reply = match asked.answer(&mut body).await {
         Ok(reply) => reply,
@@ -110,12 +112,19 @@ struct Asked<'a> {
     state: &'a Rc<CoreState>,
     head: &'a Head,
     to: &'a ReplyTo<'a>,
-    route: &'a Route<'a>,
     peer: Option<IpAddr>,
+    tls_version: Option<&'static str>,
+    budget: &'a Budget,
 }
 
 impl Asked<'_> {
     async fn answer(&self, body: &mut Body<'_>) -> Result<Reply, Refused> {
+        // Every signed request counts against its key's rate, also one that is then refused.
+        let identities = self.state.identities_with(token_of(self.head).as_deref());
+        let (signer, _) = door::admit_call(self.state, &identities, self.head, "s3")?;
+        self.to.note(|subject| subject.signed_by(signer));
+        rates::admit(self.state, Some(signer), body).await?;
+        drop(identities);
         let (secret, payload, needs) =
             self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
         let (mut text, mut figures) = (Zeroizing::<Vec<u8>>::default(), Figures::default());
@@ -139,6 +148,7 @@ impl Asked<'_> {
             Answer::Done => self.json(200, Vec::new()),
             Answer::NoContent => self.to.empty(204, |_| {}),
             Answer::Json(value) => self.json(200, value.to_string().into_bytes()),
+            Answer::JsonText(text) => self.json(200, text.into_bytes()),
             Answer::Sealed(value) => {
                 let text = Zeroizing::new(value.to_string());
                 let sealed = self.aside(move || seal(&secret, text.as_bytes())).await?;
@@ -170,43 +180,32 @@ impl Asked<'_> {
         &self,
         then: impl FnOnce(&Identity, PayloadMode, Call<'_>) -> Result<T, ApiError>,
     ) -> Result<T, Refused> {
-        let Self { state, head, to, route, peer } = *self;
+        let Self { state, head, to, peer, tls_version, budget } = *self;
+        let query = Query::new(head.query());
         let identities = state.identities_with(token_of(head).as_deref());
         let identities = &*identities;
-        let (signer, payload) = door::admit_admin_call(state, identities, head)?;
+        let (signer, payload) = door::admit_call(state, identities, head, "s3")?;
         let path = String::from_utf8_lossy(&head.path()[PREFIX.len()..]);
         to.note(|subject| {
             subject.signed_by(signer);
             let name = path.split_once('/').map_or(&*path, |(_, name)| name);
-            subject.calls(name, &route.query, head.method() == Method::Get);
+            subject.calls(name, &query, head.method() == Method::Get);
         });
-        let (named_bucket, tags) = (None, None);
-        let request = &Request {
-            state,
-            head,
-            route,
-            payload,
-            to,
-            identities,
-            signer: Some(signer),
-            named_bucket,
-            tags,
-            peer,
-        };
+        let principal = Some(&signer.principal);
         let call = stria_madmin::Request {
             method: head.method(),
             path: &path,
-            query: route.query,
+            query,
             signer,
             operator: &identities.operator().principal,
-            context: &Facts { request, bucket: None, target: &Target::BUCKET, are_tags_known: true },
+            context: &CallerContext { state, head, principal, peer, tls_version, budget },
             accounts: identities.accounts(),
             now_ms: state.now_ms(),
             random: &random_text,
             seal: &|key, secret| state.shared.keyring.seal_secret(key, secret),
             is_fixed: &|key| identities.is_fixed(key),
             quota_of: &|name| {
-                let bucket = state.bucket(name).filter(|bucket| request.owns(bucket))?;
+                let bucket = state.bucket(name).filter(|bucket| owns(principal, &bucket.owner))?;
                 Some(bucket.quota.and_then(|quota| quota.bytes))
             },
         };

@@ -28,6 +28,7 @@ mod list_buckets;
 mod list_multipart_uploads;
 mod list_objects;
 mod list_parts;
+pub mod locks;
 mod minio_admin;
 mod new_object;
 mod object_lock;
@@ -58,7 +59,7 @@ use stria_http::{
     Head, Method,
     percent::{Keep, encode},
 };
-use stria_iam::Principal;
+use stria_iam::{Budget, Principal};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, Route, S3Error, State, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
@@ -119,6 +120,10 @@ pub struct Request<'a> {
     pub tags: Option<&'a TagSet>,
     /// Address of the client; `None` when it is not known.
     pub peer: Option<IpAddr>,
+    /// TLS version of the connection; `None` for plain HTTP.
+    pub tls_version: Option<&'static str>,
+    /// The budget that all policy evaluations of the request share.
+    pub budget: &'a Budget,
 }
 
 impl Request<'_> {
@@ -261,6 +266,9 @@ pub async fn handle(
         let done = body_of(state, input, head, None).drain().await;
         return Outcome::Reply(reply, done);
     }
+    if let Some(path) = locks::path_of(state, head) {
+        return Box::pin(locks::handle(state, input, (head, path), to, operation)).await;
+    }
     if minio_admin::is_call(state, head) {
         return Box::pin(minio_admin::handle(state, input, head, to, operation)).await;
     }
@@ -285,9 +293,8 @@ pub async fn handle(
         Err(error) => return refused(&mut body_of(state, input, head, None), refusal(error.into())).await,
     };
     signer.iter().for_each(|identity| to.note(|subject| subject.signed_by(identity)));
-    let peer = input.peer();
+    let (peer, tls_version, budget) = (input.peer(), input.wire.tls_version(), &Budget::default());
     let mut body = body_of(state, input, head, aws);
-    let named_bucket = bucket.as_ref();
     let request = Request {
         state,
         head,
@@ -296,9 +303,11 @@ pub async fn handle(
         to,
         identities: &identities,
         signer,
-        named_bucket,
+        named_bucket: bucket.as_ref(),
         tags: None,
         peer,
+        tls_version,
+        budget,
     };
     match dispatch(&request, &mut body).await {
         Ok(mut reply) => {

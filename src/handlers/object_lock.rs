@@ -10,6 +10,7 @@ use stria_engine::{
     object::ObjectMeta,
 };
 use stria_http::response;
+use stria_iam::Key;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, Op, S3Error,
@@ -22,7 +23,7 @@ use stria_s3::{
 
 use super::{
     Request,
-    door::{Target, check, find, find_version, want},
+    door::{Target, check, facts::remaining_days, find, find_version, want},
     name_key,
     store_body::read_document,
     versions,
@@ -104,14 +105,29 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
     let version = versions::wanted(request)?;
     let place = request.place(bucket);
     let (found, _) = find_version(request, bucket, version, false).await?;
-    let judged = found.meta.acl;
+    let target = Target { version, object: Some(&found.meta), ..Target::of(request) };
+    // Policies may have conditions on the new lock, which is known only now.
+    let check_with = |values: &[(Key, &str)]| {
+        check(request, bucket, want::of(request.route.op()), &Target { values: Some(values), ..target })
+    };
+    let (judged, now_ms) = (found.meta.acl.clone(), request.state.now_ms());
     let amendment = match request.route.op() {
         Op::PutObjectRetention => {
-            let retention = parse_retention(&xml, request.state.now_ms())?.map(stored);
-            let bypass = bypasses(request, bucket, &Target::of(request));
-            Amendment::Retention { judged, retention, bypass }
+            let retention = parse_retention(&xml, now_ms)?;
+            let texts = retention.map(|it| (it.mode.name(), iso(&it), remaining_days(it.until_ms, now_ms)));
+            let values = texts.as_ref().map(|(mode, until, days)| {
+                [(Key::LockMode, *mode), (Key::LockRetainUntil, &**until), (Key::LockRemainingDays, &**days)]
+            });
+            let values = values.as_ref().map_or(&[][..], |values| values);
+            check_with(values)?;
+            let bypass = bypasses(request, bucket, &Target { values: Some(values), ..Target::of(request) });
+            Amendment::Retention { judged, retention: retention.map(stored), bypass }
         }
-        _ => Amendment::Hold { judged, on: parse_hold(&xml)? },
+        _ => {
+            let on = parse_hold(&xml)?;
+            check_with(&[(Key::LegalHold, hold_word(on))])?;
+            Amendment::Hold { judged, on }
+        }
     };
     let change = Amend { place: place.clone(), version, amendment };
     let changed = request.state.call(place.pg, change).await;

@@ -13,12 +13,7 @@ use stria_iam_api::{
 use stria_meta::{Command, MetaError, Snapshot};
 use stria_s3::{ErrorCode, config::settings::POLICY};
 
-use super::{
-    Request,
-    door::{self, Target, facts::Facts},
-    quotas,
-    store_body::read_form,
-};
+use super::{Request, door, quotas, store_body::read_form};
 use crate::{
     conn::{body::Body, failure::Failure, reply::Reply},
     control::ControlRequest,
@@ -66,7 +61,7 @@ struct BucketsNow<'a>(&'a Snapshot);
 impl Buckets for BucketsNow<'_> {
     fn find(&self, name: &str) -> Option<KnownBucket<'_>> {
         let bucket = self.0.buckets.get(name)?;
-        let policy = bucket.configs.get(POLICY).map_or("", String::as_str);
+        let policy = bucket.configs.get(POLICY).map_or("", |stored| stria_iam::split_bindings(stored).0);
         Some(KnownBucket { view: bucket.view(), policy })
     }
 }
@@ -84,7 +79,7 @@ fn with_asked<T>(
         form: Query::new(form),
         principal,
         secret_mark: request.signer.map(Identity::secret_mark).unwrap_or_default(),
-        context: &Facts { request, bucket: None, target: &Target::BUCKET, are_tags_known: true },
+        context: &door::caller_context(request),
         accounts: identities.accounts(),
         now_ms: state.now_ms(),
         random: &random_text,

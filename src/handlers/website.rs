@@ -58,6 +58,8 @@ pub async fn handle(
         named_bucket: found.as_ref(),
         tags: None,
         peer: input.peer(),
+        tls_version: input.wire.tls_version(),
+        budget: &stria_iam::Budget::default(),
     };
     let answered = visit(&request).await;
     let mut body = body_of(state, input, head, None);

@@ -58,6 +58,15 @@ pub async fn admit(
     Box::pin(admit_limited(state, signer.principal.permanent_key(), rate, body)).await
 }
 
+/// Counts a request that has no body worth pacing.
+///
+/// # Errors
+/// `SlowDown` when the key has made more requests than it may.
+pub async fn count(state: &CoreState, signer: &Identity) -> Result<(), S3Error> {
+    let Some(per_second) = signer.rate.and_then(|rate| rate.requests) else { return Ok(()) };
+    count_request(state, signer.principal.permanent_key(), per_second).await
+}
+
 async fn admit_limited(
     state: &Rc<CoreState>,
     key: &str,

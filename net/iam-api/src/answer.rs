@@ -25,6 +25,18 @@ pub enum Node {
     Fields(Vec<(&'static str, Node)>),
 }
 
+impl Node {
+    /// Returns an estimate of the node's size in XML, in bytes, without escapes.
+    pub fn bytes(&self) -> usize {
+        32 + match self {
+            Self::Text(text) => text.len(),
+            Self::Time(_) => 0,
+            Self::List(all) | Self::Entries(all) => all.iter().map(Self::bytes).sum(),
+            Self::Fields(fields) => fields.iter().map(|(_, node)| node.bytes()).sum(),
+        }
+    }
+}
+
 impl From<&str> for Node {
     fn from(text: &str) -> Self {
         Self::Text(text.to_owned())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stria_accounts::{Change, Entity, Kind};
+use stria_accounts::{Change, Entity, GROUPS_PER_USER_MAX, Kind};
 
 use crate::{
     Asking, Plan,
@@ -193,6 +193,12 @@ impl Asking<'_> {
 
     pub fn set_member(&self, is_member: bool) -> Result<Plan, ApiError> {
         let (group, user) = (self.named(Kind::Group)?.name.clone(), self.form.name("UserName")?);
+        let name = self.account.entity(Kind::User, &user).map_or("", |user| &user.name);
+        let others = self.account.groups_of(name).filter(|other| other.name != group);
+        if is_member && others.count() >= GROUPS_PER_USER_MAX {
+            let text = format!("Cannot exceed quota for GroupsPerUser: {GROUPS_PER_USER_MAX}");
+            return Err(ApiError::new(Code::LimitExceeded, text));
+        }
         Ok(self.changes(Change::SetMember { group, user, is_member }, Answer::EMPTY))
     }
 

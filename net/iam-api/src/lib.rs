@@ -20,12 +20,13 @@ mod simulate;
 mod sts;
 mod web_identity;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use stria_accounts::{Account, Accounts, Change, Command, Entity, Kind, TemporaryKey};
 use stria_http::Query;
-use stria_iam::{Call, Context, Principal, PrincipalPattern};
+use stria_iam::{Call, Context, ImplicitGrant, Key, Principal, PrincipalPattern, ServiceContext};
 
+use self::form::Form;
 pub use self::{
     answer::{Answer, write_answer},
     error::{ApiError, Code, write_error},
@@ -33,7 +34,6 @@ pub use self::{
     simulate::{Buckets, KnownBucket},
     web_identity::{Claims, Visitor, is_web_identity},
 };
-use self::{form::Form, sts::Facts};
 
 /// A signed request to IAM or STS, and what is needed to answer it.
 pub struct Request<'a> {
@@ -243,7 +243,13 @@ pub fn plan(request: &Request<'_>) -> Result<Plan, ApiError> {
         let text = "The caller belongs to the configuration file, not to an account with users. Use the root user's access key.";
         ApiError::new(Code::AccessDenied, text.to_owned())
     })?;
-    planner(&Asking { request, form, action, account })
+    let asking = Asking { request, form, action, account };
+    // Some operations need no permission, so the type of credentials is checked here for all.
+    if !principal.credentials_permit(&asking.policy_action()) {
+        let text = format!("Cannot call {action} with session credentials");
+        return Err(ApiError::new(Code::AccessDenied, text));
+    }
+    planner(&asking)
 }
 
 impl Asking<'_> {
@@ -254,8 +260,8 @@ impl Asking<'_> {
 
     /// What conditions of policies may ask about an operation: the policies that it names, and tags and boundary of `entity`, which it
     /// is about.
-    fn facts(&self, entity: Option<&Arc<Entity>>) -> Result<Facts<'_>, ApiError> {
-        let mut more = BTreeMap::new();
+    fn facts(&self, entity: Option<&Arc<Entity>>) -> Result<ServiceContext<'_>, ApiError> {
+        let mut more = entity.map(|entity| entity.condition_values()).unwrap_or_default();
         let mut add = |name: String, value: Option<String>| {
             more.extend(value.map(|value| (name, vec![value])));
         };
@@ -263,32 +269,34 @@ impl Asking<'_> {
         if self.action.starts_with("Attach") || self.action.starts_with("Detach") {
             add("iam:policyarn".to_owned(), self.form.get("PolicyArn")?);
         }
-        add("iam:permissionsboundary".to_owned(), entity.and_then(|entity| entity.boundary.clone()));
         if SET_BOUNDARY.contains(&self.action) {
             add("iam:permissionsboundary".to_owned(), self.form.get("PermissionsBoundary")?);
         }
+        let mut tag_keys = Vec::new();
         if SET_TAGS.contains(&self.action) {
             for (key, value) in self.form.tags()? {
-                add(format!("aws:requesttag/{}", key.to_lowercase()), Some(value));
+                add(format!("{}{}", Key::REQUEST_TAG_PREFIX, key.to_lowercase()), Some(value));
+                tag_keys.push(key);
             }
+        } else if self.action.starts_with("Untag") {
+            tag_keys = self.form.members("TagKeys")?;
         }
-        for (key, value) in entity.into_iter().flat_map(|entity| &entity.tags) {
-            for service in ["iam", "aws"] {
-                add(format!("{service}:resourcetag/{}", key.to_lowercase()), Some(value.clone()));
-            }
-        }
-        Ok(Facts { all: self.request.context, more })
+        more.insert(Key::TAG_KEYS.to_owned(), tag_keys);
+        Ok(ServiceContext { base: self.request.context, values: more })
+    }
+
+    /// Returns the operation's action as policies name it.
+    fn policy_action(&self) -> String {
+        let service = if answer::is_of_sts(self.action) { "sts" } else { "iam" };
+        format!("{service}:{}", self.action)
     }
 
     /// Does the same as [`Self::check`] for an operation on `entity`.
     fn check_on(&self, resource: &str, entity: Option<&Arc<Entity>>) -> Result<(), ApiError> {
-        let principal = self.request.principal;
-        let service = if answer::is_of_sts(self.action) { "sts" } else { "iam" };
-        let action = format!("{service}:{}", self.action);
-        let Some(rights) = principal.rights.as_deref() else { return Ok(()) };
+        let action = self.policy_action();
         let facts = self.facts(entity)?;
         let call = Call { action: &action, resource, context: &facts };
-        if rights.permit(false, &|policy| policy.judge_call(&call)) {
+        if self.request.principal.is_authorized(&call, ImplicitGrant::None) {
             return Ok(());
         }
         Err(self.denied(&action, resource))

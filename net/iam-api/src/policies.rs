@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use stria_accounts::{
-    BUILTIN_POLICIES, Change, Document, Entity, Kind, ManagedPolicy, PolicyVersion, builtin_arn,
+    ATTACHED_MAX, BUILTIN_POLICIES, Change, Document, Entity, Kind, ManagedPolicy, PolicyVersion, builtin_arn,
 };
 
 use crate::{
@@ -199,7 +199,12 @@ impl Asking<'_> {
     }
 
     pub fn set_attached(&self, kind: Kind, is_attached: bool) -> Result<Plan, ApiError> {
-        let (name, arn) = (self.named(kind)?.name.clone(), self.form.needed("PolicyArn")?);
+        let entity = self.named(kind)?;
+        let (name, arn) = (entity.name.clone(), self.form.needed("PolicyArn")?);
+        if is_attached && entity.attached.len() >= ATTACHED_MAX && !entity.attached.contains(&arn) {
+            let text = format!("Cannot exceed quota for PoliciesPerEntity: {ATTACHED_MAX}");
+            return Err(ApiError::new(Code::LimitExceeded, text));
+        }
         Ok(self.changes(Change::SetAttached { kind, name, arn, is_attached }, Answer::EMPTY))
     }
 

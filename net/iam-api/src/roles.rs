@@ -1,9 +1,6 @@
 //! Operations on roles that users and groups do not have.
 
-use std::collections::BTreeMap;
-
 use stria_accounts::{Change, Document, Kind, RoleTerms};
-use stria_iam::PrincipalPattern;
 
 use crate::{
     Asking, Plan,
@@ -23,7 +20,7 @@ impl Asking<'_> {
     pub fn terms(&self) -> Result<RoleTerms, ApiError> {
         let trust = self.trust("AssumeRolePolicyDocument")?;
         Ok(RoleTerms {
-            users: self.users(&trust),
+            users: self.request.accounts.principal_ids(trust.policy()),
             trust,
             session_s_max: self.form.number(
                 "MaxSessionDuration",
@@ -42,18 +39,6 @@ impl Asking<'_> {
             return Err(ApiError::new(Code::MalformedPolicyDocument, text));
         }
         Ok(document)
-    }
-
-    /// Ids of the users that a trust policy names, by the names it has for them.
-    fn users(&self, trust: &Document) -> BTreeMap<String, String> {
-        let named = trust.policy().principals().filter_map(|principal| match principal {
-            PrincipalPattern::User { account, name } => {
-                let user = self.request.accounts.account(account)?.entity(Kind::User, name)?;
-                Some((principal.to_string(), user.id.clone()))
-            }
-            _ => None,
-        });
-        named.collect()
     }
 
     fn description(&self) -> Result<Option<String>, ApiError> {
@@ -88,7 +73,7 @@ impl Asking<'_> {
 
     pub fn update_trust(&self) -> Result<Plan, ApiError> {
         let ((role, terms), trust) = (self.role()?, self.trust("PolicyDocument")?);
-        let terms = RoleTerms { users: self.users(&trust), trust, ..terms };
+        let terms = RoleTerms { users: self.request.accounts.principal_ids(trust.policy()), trust, ..terms };
         Ok(self.changes(Change::SetTerms { role, terms }, Answer::EMPTY))
     }
 }

@@ -5,7 +5,13 @@
 //! SimulatePrincipalPolicy, unlike in AWS, where the caller has to send it. Source: IAM API reference, "SimulatePrincipalPolicy" and
 //! "EvaluationResult".
 
-use std::{borrow::Cow, cell::RefCell, collections::BTreeSet, slice, sync::Arc};
+use std::{
+    borrow::Cow,
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    slice,
+    sync::Arc,
+};
 
 use stria_accounts::{AccessKey, Entity, Grant, Kind, builtin_arn};
 use stria_bucket::{
@@ -13,7 +19,8 @@ use stria_bucket::{
     decide::{decide, may},
 };
 use stria_iam::{
-    Action, Call, Context, Key, Policy, Principal, Question, Rights, Session, Verdict, statement_ranges,
+    Action, Budget, Call, Context, ImplicitGrant, Key, Policy, Principal, Question, Rights, STEPS_MAX,
+    Session, Verdict, statement_ranges,
 };
 
 use crate::{
@@ -24,6 +31,18 @@ use crate::{
 
 /// Most combinations of an action and a resource that one answer judges: each costs as much as the judgement of a request.
 const RESULTS_MAX: usize = 100;
+/// A page ends once its results have taken this many steps, or this many bytes. Each result has a
+/// whole budget, so that it gets the decision that a real request would get.
+const PAGE_STEPS_MAX: usize = STEPS_MAX / 3;
+const PAGE_BYTES_MAX: usize = 128 << 10;
+/// Most matched statements that one result lists, and the size after which it lists no more.
+const STATEMENTS_MAX: usize = 32;
+const STATEMENT_BYTES_MAX: usize = 32 << 10;
+/// Steps charged for each byte of a document that is scanned for its statements, or compiled.
+const SCAN_STEPS: usize = 10;
+const COMPILE_STEPS: usize = 50;
+/// Most context entries of a request.
+const ENTRIES_MAX: usize = 100;
 
 /// A bucket of this store, as simulations need it.
 pub struct KnownBucket<'a> {
@@ -74,7 +93,8 @@ struct Scene {
 
 /// The facts of the simulated request: those that the form gives, and those that follow from the caller and the time.
 struct Given<'a> {
-    entries: Vec<(Key, Vec<String>)>,
+    entries: &'a [(Key, Vec<String>)],
+    budget: Budget,
     principal: &'a Principal,
     /// Facts of the request that asks for the simulation.
     asking: &'a dyn Context,
@@ -83,7 +103,12 @@ struct Given<'a> {
 }
 
 impl Context for Given<'_> {
+    fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
+        self.budget.spend(200 + 4 * self.entries.len());
         if let Some((_, values)) = self.entries.iter().find(|(known, _)| known == key) {
             return values.iter().map(|value| Cow::Borrowed(value.as_str())).collect();
         }
@@ -98,6 +123,10 @@ impl Context for Given<'_> {
             Key::PrincipalType if principal.role_session().is_some() => "AssumedRole".into(),
             Key::PrincipalType => "User".into(),
             Key::UserName if is_user(principal) => (&*principal.name).into(),
+            Key::Groups if is_user(principal) => {
+                let groups = principal.rights.iter().flat_map(|rights| &rights.groups);
+                return groups.map(|name| Cow::Borrowed(&**name)).collect();
+            }
             Key::PrincipalTag(wanted) if !principal.name.is_empty() => {
                 let tags = principal.tags.iter().filter(|(tag, _)| tag == wanted);
                 return tags.map(|(_, value)| Cow::Borrowed(&**value)).collect();
@@ -144,14 +173,14 @@ impl Source {
             Some(arn) if arn.starts_with("arn:aws:iam::aws:") => (name.clone(), "aws-managed"),
             Some(_) => (name.clone(), "user-managed"),
         };
-        let (text, policy) = (grant.document.text().into(), grant.document.policy().clone());
+        let (text, policy) = (grant.document.shared_text(), grant.document.policy().clone());
         Self { id, kind, name, holder: Some((of, holder)), text, policy }
     }
 
     /// The policy of an access key; `None` when the key may do everything that its user may.
     fn of_key(key: &AccessKey) -> Option<Self> {
         let document = key.policy.as_ref()?;
-        let (text, policy) = (document.text().into(), document.policy().clone());
+        let (text, policy) = (document.shared_text(), document.policy().clone());
         let (id, name) = (format!("key_{}", key.id), String::new());
         Some(Self { id, kind: "none", name, holder: Some(("key", key.id.clone())), text, policy })
     }
@@ -174,8 +203,12 @@ impl Source {
         texts.into_iter().enumerate().map(read).collect()
     }
 
-    /// What an answer says of each of these statements.
-    fn shown(&self, numbers: &[usize]) -> Vec<Node> {
+    /// Adds to `shown` what an answer says of each of these statements, while there is room.
+    fn show(&self, numbers: &[usize], budget: &Budget, shown: &mut Vec<Node>) {
+        if numbers.is_empty() {
+            return;
+        }
+        budget.spend(SCAN_STEPS * self.text.len());
         let ranges = statement_ranges(&self.text);
         let one = |number: &usize| {
             let range = ranges.get(*number).cloned().unwrap_or_default();
@@ -197,8 +230,20 @@ impl Source {
                 ("Statement", self.text[range].into()),
             ])
         };
-        numbers.iter().map(one).collect()
+        for number in numbers {
+            if is_full(shown) {
+                break;
+            }
+            budget.spend(2 * self.text.len());
+            shown.push(one(number));
+        }
     }
+}
+
+/// Returns whether a result has no room for more matched statements.
+fn is_full(statements: &[Node]) -> bool {
+    statements.len() >= STATEMENTS_MAX
+        || statements.iter().map(Node::bytes).sum::<usize>() >= STATEMENT_BYTES_MAX
 }
 
 /// One combination of an action and a resource, while it is judged.
@@ -244,9 +289,8 @@ impl<'a> Judged<'a> {
 
     fn by_call(&'a self) -> Finding<'a> {
         let call = Call { action: self.action, resource: self.resource, context: self.context };
-        let permits = |rights: &Arc<Rights>| rights.permit(false, &|policy| policy.judge_call(&call));
         Finding {
-            is_permitted: self.scene.principal.rights.as_ref().is_some_and(permits),
+            is_permitted: self.scene.principal.is_authorized(&call, ImplicitGrant::None),
             is_elsewhere: false,
             judge: Box::new(move |policy| policy.judge_call(&call)),
             statements: Box::new(move |policy, allows| policy.statements_about_call(&call, allows)),
@@ -259,13 +303,24 @@ impl<'a> Judged<'a> {
             (of_bucket.into_iter(), &self.scene.policies);
         let all = granted.iter().chain(boundary).chain(of_key).chain(of_bucket.clone());
         let granting = granted.iter().chain(of_bucket);
-        let statements =
-            |source: &Source, allows| source.shown(&(finding.statements)(&source.policy, allows));
-        let denials: Vec<Node> = all.flat_map(|source| statements(source, false)).collect();
+        let budget = &self.context.budget;
+        let is_too_complex = budget.is_exhausted();
+        let statements = |sources: &mut dyn Iterator<Item = &Source>, allows| {
+            let mut shown = Vec::new();
+            for source in sources {
+                if is_full(&shown) || budget.is_exhausted() {
+                    break;
+                }
+                source.show(&(finding.statements)(&source.policy, allows), budget, &mut shown);
+            }
+            shown
+        };
+        let is_denied = |source: &Source| (finding.judge)(&source.policy) == Verdict::Denied;
         let (decision, matched) = match finding.is_permitted {
-            true => ("allowed", granting.flat_map(|source| statements(source, true)).collect()),
-            false if denials.is_empty() => ("implicitDeny", denials),
-            false => ("explicitDeny", denials),
+            true => ("allowed", statements(&mut granting.clone(), true)),
+            false if is_too_complex => ("explicitDeny", Vec::new()),
+            false if all.clone().any(is_denied) => ("explicitDeny", statements(&mut all.clone(), false)),
+            false => ("implicitDeny", Vec::new()),
         };
         let allows = |source: &Source| (finding.judge)(&source.policy) == Verdict::Allowed;
         let missing = self.context.missing.take().into_iter().map(Node::from).collect();
@@ -360,7 +415,7 @@ impl Asking<'_> {
             kind: "aws-managed",
             name: name.to_owned(),
             holder: Some(("root", self.account.record.name.clone())),
-            text: document.text().into(),
+            text: document.shared_text(),
             policy: document.policy().clone(),
         }
     }
@@ -397,6 +452,7 @@ impl Asking<'_> {
             boundary: policies.boundary.as_ref().map(|source| source.policy.clone()),
             limits: policies.of_key.iter().map(|source| vec![source.policy.clone()]).collect(),
             is_of_role: who.role_session().is_some(),
+            groups: self.account.groups_of(&who.name).map(|group| group.name.as_str().into()).collect(),
         };
         let principal = Principal {
             canonical_id: (*record.canonical_id).into(),
@@ -423,21 +479,24 @@ impl Asking<'_> {
         if resources.is_empty() {
             resources.push("*".to_owned());
         }
-        let context = Given {
-            entries: self.context_entries()?,
-            principal: &scene.principal,
-            asking: self.request.context,
-            missing: RefCell::default(),
-        };
+        let entries = &self.context_entries()?;
         let marker = self.form.get("Marker")?.map(|text| text.parse::<usize>());
         let start =
             marker.transpose().map_err(|_| invalid("The marker is none of this server.".to_owned()))?;
         let (start, most) = (start.unwrap_or(0), self.form.items_max()?.min(RESULTS_MAX));
         let all = actions.iter().flat_map(|action| resources.iter().map(move |resource| (action, resource)));
-        let judge = |(action, resource): (&String, &String)| {
-            self.judge(&Judged { scene, context: &context, action, resource })
-        };
-        let shown = all.skip(start).take(most).map(judge).collect::<Result<Vec<_>, _>>()?;
+        let (mut shown, mut steps, mut bytes) = (Vec::new(), 0, 0);
+        for (action, resource) in all.skip(start).take(most) {
+            let (principal, asking) = (&scene.principal, self.request.context);
+            let context =
+                Given { entries, budget: Budget::default(), principal, asking, missing: RefCell::default() };
+            let result = self.judge(&Judged { scene, context: &context, action, resource })?;
+            (steps, bytes) = (steps + context.budget.spent(), bytes + result.bytes());
+            shown.push(result);
+            if steps >= PAGE_STEPS_MAX || bytes >= PAGE_BYTES_MAX {
+                break;
+            }
+        }
         let next = start.saturating_add(shown.len());
         let is_truncated = next < actions.len() * resources.len();
         let mut fields = vec![("EvaluationResults", Node::List(shown)), ("IsTruncated", is_truncated.into())];
@@ -449,15 +508,27 @@ impl Asking<'_> {
 
     /// The facts that the form gives. A condition key that no policy of this server can ask for is left out.
     fn context_entries(&self) -> Result<Vec<(Key, Vec<String>)>, ApiError> {
-        let mut entries = Vec::new();
-        for nth in 1.. {
-            let entry = format!("ContextEntries.member.{nth}");
-            let Some(name) = self.form.get(&format!("{entry}.ContextKeyName"))? else { break };
-            let values = self.form.members(&format!("{entry}.ContextKeyValues"))?;
-            let key = Key::parse(&name).filter(|key| key.name().eq_ignore_ascii_case(&name));
-            entries.extend(key.map(|key| (key, values)));
+        // The form is read once, because a look-up for each value would take quadratic time.
+        let mut entries: BTreeMap<usize, (String, Vec<String>)> = BTreeMap::new();
+        for (name, value) in self.form.0.decoded().flatten() {
+            let name = String::from_utf8_lossy(&name);
+            let field = name.strip_prefix("ContextEntries.member.").and_then(|rest| rest.split_once('.'));
+            let Some((Ok(nth), field)) = field.map(|(nth, field)| (nth.parse(), field)) else { continue };
+            let (entry, value) =
+                (entries.entry(nth).or_default(), String::from_utf8_lossy(&value).into_owned());
+            if field == "ContextKeyName" {
+                entry.0 = value;
+            } else if field.starts_with("ContextKeyValues.member.") {
+                entry.1.push(value);
+            }
         }
-        Ok(entries)
+        if entries.len() > ENTRIES_MAX {
+            return Err(invalid(format!("ContextEntries has more than {ENTRIES_MAX} members.")));
+        }
+        let parse = |(name, values): (String, Vec<String>)| {
+            Some((Key::parse(&name).or_else(|| Key::elsewhere(&name))?, values))
+        };
+        Ok(entries.into_values().filter_map(parse).collect())
     }
 
     fn judge(&self, judged: &Judged<'_>) -> Result<Node, ApiError> {
@@ -478,6 +549,7 @@ impl Asking<'_> {
         let owner = known.as_ref().map_or(&*scene.owner, |known| known.view.owner);
         let (settings, policy) = match (&scene.resource_policy, &known) {
             (Some(text), _) => {
+                judged.context.budget.spend(COMPILE_STEPS * text.len());
                 let policy = Policy::parse(text.as_bytes(), name)
                     .map_err(|error| invalid(format!("ResourcePolicy is malformed: {error}")))?;
                 let id = "ResourcePolicy".to_owned();
@@ -488,6 +560,7 @@ impl Asking<'_> {
                 let settings = known.view.settings;
                 // The policy of a bucket in another account has a say, but is not for this account to read.
                 let policy = settings.policy.as_ref().filter(|_| scene.principal.is_known_as(owner));
+                judged.context.budget.spend(policy.map_or(0, Policy::memory_bytes));
                 let source = policy.map(|policy| Source {
                     holder: Some(("bucket", name.to_owned())),
                     ..Source::sent(format!("bucket_{name}"), "resource", known.policy, policy.clone())

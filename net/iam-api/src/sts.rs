@@ -3,10 +3,10 @@
 //! Invariant: they never permit more than the caller's own rights or the role's. Source: STS API reference; IAM user guide, "Methods
 //! to assume a role" and "Session policies".
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use stria_accounts::{Account, Accounts, Document, Entity, Kind, RoleTerms, SessionOf, TemporaryKey};
-use stria_iam::{Call, Context, Key, Trustee, Verdict};
+use stria_iam::{Call, Dialect, ImplicitGrant, ServiceContext, Trustee, Verdict};
 
 use crate::{
     Asking, Plan, Request,
@@ -26,25 +26,6 @@ const USER_S: [u32; 2] = [43_200, 129_600];
 const POLICY_BYTES_MAX: usize = 2_048;
 /// Most managed policies that narrow a session.
 const ARNS_MAX: usize = 10;
-
-/// The facts of a request for a role, beside those that every request has.
-pub struct Facts<'a> {
-    /// The facts that every request has.
-    pub all: &'a dyn Context,
-    /// Values of condition keys by their names in lower case.
-    pub more: BTreeMap<String, Vec<String>>,
-}
-
-impl Context for Facts<'_> {
-    fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
-        match key {
-            Key::Elsewhere(name) => {
-                self.more.get(&**name).into_iter().flatten().map(|value| value.as_str().into()).collect()
-            }
-            key => self.all.values(key),
-        }
-    }
-}
 
 /// The role with this ARN, and its account; `None` when there is none.
 pub fn find_role<'a>(accounts: &'a Accounts, arn: &str) -> Option<(&'a Account, &'a Arc<Entity>)> {
@@ -81,7 +62,7 @@ impl Request<'_> {
         wanted: Wanted<'_>,
     ) -> Result<[(&'static str, Node); 2], ApiError> {
         let Wanted { account, of, seconds } = wanted;
-        let limits = session_policies(form, account)?;
+        let limits = session_policies(form, account, &of)?;
         let bytes = limits.iter().map(|document| document.text().len()).sum::<usize>();
         let parent = self.principal.permanent_key();
         let parent_end = self.accounts.key(parent).and_then(|key| key.expires_ms);
@@ -108,14 +89,16 @@ impl Request<'_> {
 }
 
 /// The policies in a request that narrow its session: one of them has to allow what the session asks for.
-fn session_policies(form: &Form<'_>, account: &Account) -> Result<Vec<Document>, ApiError> {
+fn session_policies(form: &Form<'_>, account: &Account, of: &SessionOf) -> Result<Vec<Document>, ApiError> {
+    // Only MinIO has session policies without a role.
+    let dialect = if matches!(of, SessionOf::Role { .. }) { Dialect::Aws } else { Dialect::Minio };
     let mut all = Vec::new();
     if let Some(text) = form.get("Policy")? {
         if text.len() > POLICY_BYTES_MAX {
             let text = format!("The session's policy has up to {POLICY_BYTES_MAX} characters.");
             return Err(ApiError::new(Code::ValidationError, text));
         }
-        all.push(Document::parse(&text)?);
+        all.push(Document::parse_in(&text, dialect)?);
     }
     for nth in 1.. {
         let Some(arn) = form.get(&format!("PolicyArns.member.{nth}.arn"))? else { break };
@@ -169,26 +152,33 @@ impl Asking<'_> {
     /// only its account, needs no such policy within one account.
     fn may_assume(&self, arn: &str, account: &Account, terms: &RoleTerms) -> Result<bool, ApiError> {
         let principal = self.request.principal;
-        let (own, name) = (principal.account.as_deref().unwrap_or_default(), &principal.name);
-        let trusted = terms.users.get(&format!("arn:aws:iam::{own}:user/{name}"));
-        if principal.role_session().is_none() && trusted.is_some_and(|id| **id != *principal.id) {
-            return Ok(false);
-        }
-        let mut more = BTreeMap::new();
-        for (parameter, key) in [("ExternalId", "sts:externalid"), ("RoleSessionName", "sts:rolesessionname")]
-        {
+        let mut more = BTreeMap::from([("aws:resourceaccount".to_owned(), vec![account.record.id.clone()])]);
+        for (parameter, key) in [
+            ("ExternalId", "sts:externalid"),
+            ("RoleSessionName", "sts:rolesessionname"),
+            ("DurationSeconds", "sts:durationseconds"),
+        ] {
             more.extend(self.form.get(parameter)?.map(|value| (key.to_owned(), vec![value])));
         }
-        let facts = Facts { all: self.request.context, more };
-        let call = Call { action: "sts:AssumeRole", resource: arn, context: &facts };
-        let verdict = terms.trust.policy().judge_trust(&call, Trustee::Principal(principal));
-        if !matches!(verdict, Verdict::Allowed | Verdict::Delegated) {
-            return Ok(false);
+        let context = ServiceContext { base: self.request.context, values: more };
+        let call = Call { action: "sts:AssumeRole", resource: arn, context: &context };
+        let trust = stria_iam::Policy::clone(terms.trust.policy()).bound_to(&terms.users);
+        let verdict = trust.judge_trust(&call, Trustee::Principal(principal));
+        let is_own_account = principal.account.as_deref() == Some(&*account.record.id);
+        let grant = if is_own_account { ImplicitGrant::ResourcePolicy(verdict) } else { ImplicitGrant::None };
+        Ok(verdict.allows() && principal.is_authorized(&call, grant))
+    }
+
+    /// Refuses `AssumeRole` without a role if a policy denies it explicitly, as MinIO does.
+    fn check_not_denied(&self, seconds: u32) -> Result<(), ApiError> {
+        let values = BTreeMap::from([("sts:durationseconds".to_owned(), vec![seconds.to_string()])]);
+        let context = ServiceContext { base: self.request.context, values };
+        let call = Call { action: "sts:AssumeRole", resource: "*", context: &context };
+        let mut policies = self.request.principal.rights.iter().flat_map(|rights| rights.policies());
+        if policies.any(|policy| policy.judge_call(&call) == Verdict::Denied) {
+            return Err(self.denied(call.action, call.resource));
         }
-        let is_granted =
-            verdict == Verdict::Allowed && principal.account.as_deref() == Some(&*account.record.id);
-        let may = |rights: &stria_iam::Rights| rights.permit(is_granted, &|policy| policy.judge_call(&call));
-        Ok(principal.rights.as_deref().is_none_or(may))
+        Ok(())
     }
 
     pub fn session_token(&self) -> Result<Plan, ApiError> {
@@ -210,6 +200,9 @@ impl Asking<'_> {
         }
         let of = SessionOf::Holder { secret_mark: self.request.secret_mark };
         let seconds = self.form.number("DurationSeconds", SESSION_S_MIN..=most, usual)?;
+        if self.action == "AssumeRole" {
+            self.check_not_denied(seconds)?;
+        }
         let wanted = Wanted { account: self.account, of, seconds };
         let [credentials, _] = self.request.temporary(&self.form, wanted)?;
         Ok(self.reads(Answer::with(vec![credentials])))

@@ -14,6 +14,10 @@ const ID: &str = "111122223333";
 struct Nothing;
 
 impl Context for Nothing {
+    fn budget(&self) -> &stria_iam::Budget {
+        Box::leak(Box::default())
+    }
+
     fn values(&self, _: &Key) -> Vec<Cow<'_, str>> {
         Vec::new()
     }

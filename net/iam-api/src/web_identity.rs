@@ -8,14 +8,14 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde_json::{Map, Value};
 use stria_accounts::{Account, Accounts, Entity, Provider, SessionOf};
 use stria_http::{Query, base64};
-use stria_iam::{Call, Trustee, Verdict};
+use stria_iam::{Call, ServiceContext, Trustee, Verdict};
 
 use crate::{
     Request,
     answer::Answer,
     error::{ApiError, Code},
     form::Form,
-    sts::{Facts, Wanted, assumed, find_role, session_name},
+    sts::{Wanted, assumed, find_role, session_name},
 };
 
 const ACTION: &str = "AssumeRoleWithWebIdentity";
@@ -103,7 +103,7 @@ impl<'a> Visitor<'a> {
         more.extend(
             claims.iter().map(|(claim, value)| (format!("{name}:{claim}").to_lowercase(), texts(value))),
         );
-        let facts = Facts { all: request.context, more };
+        let facts = ServiceContext { base: request.context, values: more };
         let action = format!("sts:{ACTION}");
         let call = Call { action: &action, resource: &self.arn, context: &facts };
         if terms.trust.policy().judge_trust(&call, Trustee::Provider(&provider)) != Verdict::Allowed {

@@ -3,6 +3,8 @@
 //! Invariant: every action has one bit of an [`ActionSet`], so one test says whether a statement is about an action. Source:
 //! AWS service authorization reference, "Actions, resources, and condition keys for Amazon S3".
 
+use std::sync::LazyLock;
+
 /// Prefix of every action's name in a policy.
 const PREFIX: &str = "s3:";
 
@@ -87,6 +89,54 @@ impl Action {
     }
 }
 
+/// Number of places in the longest action name, plus one for its end.
+const PLACES: usize = 48;
+
+/// The names of all actions, arranged so that a pattern is matched against all of them at once. A
+/// document can hold more than a thousand patterns.
+struct NameTable {
+    /// For each letter and each place, the actions whose name has that letter there.
+    letters: [[u128; PLACES]; 26],
+    /// For each length, the actions whose name has it.
+    lengths: [u128; PLACES],
+}
+
+static NAME_TABLE: LazyLock<NameTable> = LazyLock::new(|| {
+    let mut table = NameTable { letters: [[0; PLACES]; 26], lengths: [0; PLACES] };
+    for (action, name) in Action::ALL {
+        table.lengths[name.len()] |= 1 << *action as u8;
+        for (place, letter) in name.to_ascii_lowercase().bytes().enumerate() {
+            table.letters[usize::from(letter - b'a')][place] |= 1 << *action as u8;
+        }
+    }
+    table
+});
+
+impl NameTable {
+    /// Returns the actions that match a pattern in lower case.
+    fn matching(&self, pattern: &[u8]) -> u128 {
+        // For each place, the actions whose name up to there matches the pattern so far.
+        let mut matched = [0; PLACES];
+        matched[0] = u128::MAX;
+        for byte in pattern {
+            let wanted = match byte {
+                b'*' => {
+                    (1..PLACES).for_each(|place| matched[place] |= matched[place - 1]);
+                    continue;
+                }
+                b'?' => &[u128::MAX; PLACES],
+                b'a'..=b'z' => &self.letters[usize::from(byte - b'a')],
+                _ => return 0,
+            };
+            for place in (1..PLACES).rev() {
+                matched[place] = matched[place - 1] & wanted[place - 1];
+            }
+            matched[0] = 0;
+        }
+        matched.iter().zip(&self.lengths).fold(0, |all, (matched, ends)| all | matched & ends)
+    }
+}
+
 /// A set of S3 actions, one bit for each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ActionSet(u128);
@@ -107,9 +157,12 @@ impl ActionSet {
             None if lower == "*" => "*",
             None => return Self::default(),
         };
-        let pattern = crate::pattern::Pattern::wildcards(pattern);
-        let named = Action::ALL.iter().filter(|(_, name)| pattern.is_match(&name.to_ascii_lowercase()));
-        Self(named.fold(0, |bits, (action, _)| bits | 1 << *action as u8))
+        Self(NAME_TABLE.matching(pattern.as_bytes()))
+    }
+
+    /// Returns the set with `action` added or removed.
+    pub(crate) fn with(self, action: Action, is_member: bool) -> Self {
+        Self(self.0 & !(1 << action as u8) | u128::from(is_member) << action as u8)
     }
 
     pub(crate) fn contains(self, action: Action) -> bool {

@@ -9,7 +9,8 @@ use std::{borrow::Cow, cmp::Ordering, net::IpAddr};
 use stria_base::date::parse_iso;
 
 use crate::{
-    Context,
+    Context, Dialect,
+    context::look_up,
     document::Json,
     error::PolicyError,
     key::{Key, wanted_text},
@@ -24,6 +25,7 @@ pub(crate) struct Condition {
     negated: bool,
     if_exists: bool,
     of: Quantifier,
+    dialect: Dialect,
 }
 
 /// How many of the request's values for a condition key have to pass the test.
@@ -128,8 +130,9 @@ impl Condition {
         operator: &str,
         key: Key,
         values: &Json,
-        variables: bool,
+        syntax: Syntax,
     ) -> Result<Self, PolicyError> {
+        let dialect = syntax.dialect;
         let (of, rest) = match operator.split_once(':') {
             Some(("ForAllValues", rest)) => (Quantifier::All, rest),
             Some(("ForAnyValue", rest)) => (Quantifier::Any, rest),
@@ -143,22 +146,33 @@ impl Condition {
         let row = OPERATORS.iter().find(|(known, ..)| *known == name);
         let is_bare = of == Quantifier::Single && !if_exists;
         let row = row.filter(|(_, kind, _)| *kind != Kind::Null || is_bare);
+        // MinIO decodes the values of `BinaryEquals`, so the operator would mean something else here.
+        let row = row.filter(|_| dialect == Dialect::Aws || name != "BinaryEquals");
         let &(_, kind, negated) = row.ok_or_else(|| PolicyError::Operator(operator.into()))?;
-        let values: Vec<&str> = values.texts()?.into_iter().map(|text| wanted_text(&key, text)).collect();
+        let mut values: Vec<&str> = values.texts()?.into_iter().map(|text| wanted_text(&key, text)).collect();
+        if dialect == Dialect::Minio && key == Key::CopySource {
+            // MinIO compares the raw header, which may begin with a slash.
+            values.iter_mut().for_each(|text| *text = text.trim_start_matches('/'));
+        }
         if values.is_empty() {
             return Err(PolicyError::Value(operator.into()));
         }
-        let test = Test::parse(kind, &values, variables)?;
-        Ok(Self { key, test, negated, if_exists, of })
+        let test = Test::parse(kind, &values, syntax)?;
+        Ok(Self { key, test, negated, if_exists, of, dialect })
     }
 
-    /// Number of patterns with which the condition compares each value of the request.
-    pub(crate) fn patterns(&self) -> usize {
-        match &self.test {
-            Test::Text(wanted) | Test::TextInAnyCase(wanted) => wanted.len(),
-            Test::Arn(wanted) => wanted.len(),
-            _ => 0,
-        }
+    /// Returns an upper estimate of the condition's memory, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let patterns = |all: &Vec<Pattern>| 48 + all.iter().map(Pattern::memory_bytes).sum::<usize>();
+        let values = match &self.test {
+            Test::Text(wanted) | Test::TextInAnyCase(wanted) => patterns(wanted),
+            Test::Arn(wanted) => wanted.iter().map(patterns).sum(),
+            Test::Number(_, wanted) | Test::Date(_, wanted) => 8 * wanted.len(),
+            Test::Bool(wanted) => wanted.len(),
+            Test::Address(networks) => 24 * networks.len(),
+            Test::Null(_) => 0,
+        };
+        128 + self.key.text_len() + values
     }
 
     /// Whether `holds` is true for the condition key that this condition is about, or for that of a variable in the
@@ -172,24 +186,52 @@ impl Condition {
             }
     }
 
-    /// Whether a request satisfies the condition; `None` when a value of the request is longer than `bytes_max`, which is too
-    /// long to be compared with patterns.
-    pub(crate) fn holds(&self, context: &dyn Context, bytes_max: usize) -> Option<bool> {
-        let values = context.values(&self.key);
-        let is_too_long = self.patterns() > 0 && values.iter().any(|value| value.len() > bytes_max);
-        (!is_too_long).then(|| self.holds_for(&values, context))
+    /// Returns whether a request satisfies the condition. The result is meaningless once the budget
+    /// is exhausted.
+    pub(crate) fn holds(&self, context: &dyn Context) -> bool {
+        let Some(values) = look_up(context, &self.key) else { return false };
+        match self.dialect {
+            Dialect::Aws => self.holds_for(&values, context),
+            Dialect::Minio => self.holds_on_minio(&values, context),
+        }
+    }
+
+    /// Returns whether the condition holds for a request that has no value for its key.
+    pub(crate) fn holds_without_value(&self) -> bool {
+        match (&self.test, self.of) {
+            (Test::Null(absent), _) => *absent,
+            (_, Quantifier::All) => true,
+            (_, Quantifier::Any) => self.if_exists,
+            (_, Quantifier::Single) => self.negated || self.if_exists,
+        }
+    }
+
+    /// Evaluates the condition as MinIO does. There a negated operator negates the result of its
+    /// quantifier, and some keys have an empty value instead of none.
+    fn holds_on_minio(&self, values: &[Cow<'_, str>], context: &dyn Context) -> bool {
+        let passes = |value: &Cow<'_, str>| self.test.passes(value, context);
+        let has_empty_default = matches!(self.key, Key::VersionId | Key::Header("referer" | "user-agent"));
+        match &self.test {
+            Test::Null(_) => self.holds_for(values, context),
+            _ if values.is_empty() && self.if_exists => true,
+            Test::Number(..) | Test::Date(..) if values.is_empty() => false,
+            _ if values.is_empty() && has_empty_default => passes(&Cow::Borrowed("")) != self.negated,
+            _ if self.of == Quantifier::All => values.iter().all(passes) != self.negated,
+            _ => values.iter().any(passes) != self.negated,
+        }
     }
 
     fn holds_for(&self, values: &[Cow<'_, str>], context: &dyn Context) -> bool {
+        if values.is_empty() {
+            return self.holds_without_value();
+        }
         if let Test::Null(absent) = self.test {
-            return values.is_empty() == absent;
+            return !absent;
         }
         let passes = |value: &str| self.test.passes(value, context) != self.negated;
         match self.of {
             Quantifier::All => values.iter().all(|value| passes(value)),
-            Quantifier::Any if values.is_empty() => self.if_exists,
             Quantifier::Any => values.iter().any(|value| passes(value)),
-            Quantifier::Single if values.is_empty() => self.negated || self.if_exists,
             // The operator expects one value, but the request has several: one match among them is enough.
             Quantifier::Single => values.iter().any(|value| self.test.passes(value, context)) != self.negated,
         }
@@ -221,15 +263,15 @@ impl Condition {
 
 impl Test {
     /// Reads the values that a policy document wants for a condition.
-    fn parse(kind: Kind, values: &[&str], variables: bool) -> Result<Self, PolicyError> {
-        let pattern = |wildcards| move |text: &&str| Pattern::parse(text, Syntax { wildcards, variables });
-        let patterns = |wildcards| values.iter().map(pattern(wildcards)).collect::<Result<Vec<_>, _>>();
-        let arn = |value: &&str| value.splitn(6, ':').map(|part| pattern(true)(&part)).collect();
+    fn parse(kind: Kind, values: &[&str], syntax: Syntax) -> Result<Self, PolicyError> {
+        let pattern = |wildcards| move |text: &&str| Pattern::parse(text, Syntax { wildcards, ..syntax });
+        let patterns = |wildcards| exact(values.iter().map(pattern(wildcards)));
+        let arn = |value: &&str| exact(value.splitn(6, ':').map(|part| pattern(true)(&part)));
         Ok(match kind {
             Kind::Text => Self::Text(patterns(false)?),
             Kind::Like => Self::Text(patterns(true)?),
             Kind::TextInAnyCase => Self::TextInAnyCase(patterns(false)?),
-            Kind::Arn => Self::Arn(values.iter().map(arn).collect::<Result<_, _>>()?),
+            Kind::Arn => Self::Arn(exact(values.iter().map(arn))?),
             Kind::Number(comparison) => Self::Number(comparison, each(values, number)?),
             Kind::Date(comparison) => Self::Date(comparison, each(values, date)?),
             Kind::Bool => Self::Bool(each(values, truth)?),
@@ -242,6 +284,17 @@ impl Test {
     }
 
     fn passes(&self, value: &str, context: &dyn Context) -> bool {
+        // Patterns charge for themselves. The other tests parse the value once and scan a list.
+        let steps = match self {
+            Self::Text(_) | Self::TextInAnyCase(_) | Self::Null(_) => 0,
+            Self::Arn(wanted) => 60 + value.len() + 2 * wanted.len(),
+            Self::Number(_, wanted) | Self::Date(_, wanted) => 60 + 4 * (value.len() + wanted.len()),
+            Self::Bool(wanted) => 30 + value.len() + wanted.len(),
+            Self::Address(networks) => 60 + value.len() + 3 * networks.len(),
+        };
+        if !context.budget().spend(steps) {
+            return false;
+        }
         match self {
             Self::Text(wanted) => wanted.iter().any(|wanted| wanted.matches(value, context)),
             Self::TextInAnyCase(wanted) => {
@@ -267,7 +320,16 @@ impl Test {
 
 /// Reads every value with `read`; the error names the first value that cannot be read.
 fn each<T>(values: &[&str], read: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, PolicyError> {
-    values.iter().map(|value| read(value).ok_or_else(|| PolicyError::Value((*value).into()))).collect()
+    exact(values.iter().map(|value| read(value).ok_or_else(|| PolicyError::Value((*value).into()))))
+}
+
+/// Collects into a vector without spare capacity, because compiled policies stay in memory.
+pub(crate) fn exact<T>(items: impl Iterator<Item = Result<T, PolicyError>>) -> Result<Vec<T>, PolicyError> {
+    let mut items = items.collect::<Result<Vec<T>, _>>()?;
+    // A new allocation is needed because allocators shrink in place.
+    let mut exact = Vec::with_capacity(items.len());
+    exact.append(&mut items);
+    Ok(exact)
 }
 
 fn compares(value: Option<f64>, comparison: Comparison, wanted: &[f64]) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no object has a name twice, because readers of JSON differ in which of the two values they take.
 
-use std::{fmt, ops::Range};
+use std::{collections::BTreeSet, fmt, ops::Range};
 
 use serde::{
     Deserialize, Deserializer,
@@ -14,6 +14,7 @@ use crate::error::PolicyError;
 /// A JSON value in a policy document. Numbers and truth values are kept as texts, because policies write them either way.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Json {
+    Null,
     Text(String),
     List(Vec<Json>),
     Object(Vec<(String, Json)>),
@@ -61,7 +62,8 @@ pub(crate) fn shape(message: &str) -> PolicyError {
 #[must_use]
 pub fn statement_ranges(text: &str) -> Vec<Range<usize>> {
     let fields = value_at(text, 0).map(|document| values_in(text, &document)).unwrap_or_default();
-    let statement = fields.chunks_exact(2).find(|field| text[field[0].clone()] == *"\"Statement\"");
+    let statement =
+        fields.chunks_exact(2).find(|field| text[field[0].clone()].eq_ignore_ascii_case("\"Statement\""));
     match statement.map(|field| &field[1]) {
         Some(list) if text[list.start..].starts_with('[') => values_in(text, list),
         Some(one) => vec![one.clone()],
@@ -107,6 +109,10 @@ impl<'de> Visitor<'de> for Reader {
         Ok(Json::Text(value.to_owned()))
     }
 
+    fn visit_unit<E: Error>(self) -> Result<Json, E> {
+        Ok(Json::Null)
+    }
+
     fn visit_bool<E: Error>(self, value: bool) -> Result<Json, E> {
         Ok(Json::Text(value.to_string()))
     }
@@ -133,11 +139,12 @@ impl<'de> Visitor<'de> for Reader {
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Json, A::Error> {
         let mut fields: Vec<(String, Json)> = Vec::new();
-        while let Some((name, value)) = object.next_entry::<String, _>()? {
-            if fields.iter().any(|(known, _)| *known == name) {
-                return Err(A::Error::custom(format_args!("`{name}` is there twice")));
-            }
-            fields.push((name, value));
+        while let Some(field) = object.next_entry()? {
+            fields.push(field);
+        }
+        let mut names = BTreeSet::new();
+        if let Some((name, _)) = fields.iter().find(|(name, _)| !names.insert(name)) {
+            return Err(A::Error::custom(format_args!("`{name}` is there twice")));
         }
         Ok(Json::Object(fields))
     }

@@ -1,9 +1,12 @@
 //! Condition keys: the facts of a request that a policy may refer to.
 //!
-//! Invariant: a condition key that S3 does not have is refused, because a denial that refers to it would never apply.
+//! Invariant: a key that is accepted has a value whenever AWS would give it one. An unknown key is
+//! refused wherever its absence would weaken a policy.
 //! Upper and lower case do not matter in the names of condition keys, but they do in the keys of tags. Source: AWS
 //! service authorization reference, "Condition keys for Amazon S3"; IAM user guide, "AWS global condition context
 //! keys".
+
+use crate::Dialect;
 
 /// A condition key: the fact of a request to which a condition or a variable of a policy refers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +27,22 @@ pub enum Key {
     RequestTagKeys,
     /// The value that the stored object has for the tag with this key.
     ExistingTag(Box<str>),
+    /// The object lock mode that the request sets.
+    LockMode,
+    /// The end of the retention that the request sets, as a date.
+    LockRetainUntil,
+    /// Days until the end of the retention that the request sets, rounded up.
+    LockRemainingDays,
+    /// The legal hold that the request sets: `ON` or `OFF`.
+    LegalHold,
+    /// The region that a request to create a bucket names.
+    LocationConstraint,
+    /// The TLS version of the client's connection, such as `1.3`.
+    TlsVersion,
+    /// Whether MFA was used: false for temporary credentials, absent for permanent ones.
+    MfaPresent,
+    /// The groups of the calling user. The key comes from MinIO.
+    Groups,
     /// Whether the request makes a whole object, not only a part of one.
     CreatesObject,
     /// How the request is authenticated: `REST-HEADER`, `REST-QUERY-STRING` or `POST`.
@@ -88,10 +107,10 @@ static KEYS: &[(&str, Key)] = &[
     ),
     ("s3:x-amz-storage-class", Key::Header("x-amz-storage-class")),
     ("s3:x-amz-website-redirect-location", Key::Header("x-amz-website-redirect-location")),
-    ("s3:object-lock-legal-hold", Key::Header("x-amz-object-lock-legal-hold")),
-    ("s3:object-lock-mode", Key::Header("x-amz-object-lock-mode")),
-    ("s3:object-lock-retain-until-date", Key::Header("x-amz-object-lock-retain-until-date")),
-    ("s3:object-lock-remaining-retention-days", Key::Never("s3:object-lock-remaining-retention-days")),
+    ("s3:object-lock-legal-hold", Key::LegalHold),
+    ("s3:object-lock-mode", Key::LockMode),
+    ("s3:object-lock-retain-until-date", Key::LockRetainUntil),
+    ("s3:object-lock-remaining-retention-days", Key::LockRemainingDays),
     ("s3:if-match", Key::Header("if-match")),
     ("s3:if-none-match", Key::Header("if-none-match")),
     ("s3:objectcreationoperation", Key::CreatesObject),
@@ -104,8 +123,8 @@ static KEYS: &[(&str, Key)] = &[
     ("s3:signatureversion", Key::SignatureVersion),
     ("s3:signatureage", Key::SignatureAge),
     ("s3:resourceaccount", Key::ResourceAccount),
-    ("s3:tlsversion", Key::Never("s3:tlsversion")),
-    ("s3:locationconstraint", Key::Never("s3:locationconstraint")),
+    ("s3:tlsversion", Key::TlsVersion),
+    ("s3:locationconstraint", Key::LocationConstraint),
     ("s3:dataaccesspointaccount", Key::Never("s3:dataaccesspointaccount")),
     ("s3:dataaccesspointarn", Key::Never("s3:dataaccesspointarn")),
     ("s3:accesspointnetworkorigin", Key::Never("s3:accesspointnetworkorigin")),
@@ -113,6 +132,13 @@ static KEYS: &[(&str, Key)] = &[
     ("s3:inventoryaccessibleoptionalfields", Key::Never("s3:inventoryaccessibleoptionalfields")),
     ("s3:destinationregion", Key::Never("s3:destinationregion")),
     ("s3:isreplicationpauserequest", Key::Never("s3:isreplicationpauserequest")),
+    ("s3:accessgrantscope", Key::Never("s3:accessgrantscope")),
+    ("s3:existingjoboperation", Key::Never("s3:existingjoboperation")),
+    ("s3:existingjobpriority", Key::Never("s3:existingjobpriority")),
+    ("s3:jobsuspendedcause", Key::Never("s3:jobsuspendedcause")),
+    ("s3:requestjoboperation", Key::Never("s3:requestjoboperation")),
+    ("s3:requestjobpriority", Key::Never("s3:requestjobpriority")),
+    ("aws:groups", Key::Groups),
     ("aws:sourceip", Key::SourceIp),
     ("aws:securetransport", Key::SecureTransport),
     ("aws:useragent", Key::Header("user-agent")),
@@ -128,6 +154,8 @@ static KEYS: &[(&str, Key)] = &[
     ("aws:resourceaccount", Key::ResourceAccount),
     ("aws:assumedroot", Key::Never("aws:assumedroot")),
     ("aws:calledvia", Key::Never("aws:calledvia")),
+    ("aws:calledviaawsmcp", Key::Never("aws:calledviaawsmcp")),
+    ("aws:viaawsmcpservice", Key::Never("aws:viaawsmcpservice")),
     ("aws:calledviafirst", Key::Never("aws:calledviafirst")),
     ("aws:calledvialast", Key::Never("aws:calledvialast")),
     ("aws:chatbotsourcearn", Key::Never("aws:chatbotsourcearn")),
@@ -135,7 +163,7 @@ static KEYS: &[(&str, Key)] = &[
     ("aws:ec2instancesourcevpc", Key::Never("aws:ec2instancesourcevpc")),
     ("aws:federatedprovider", Key::Never("aws:federatedprovider")),
     ("aws:multifactorauthage", Key::Never("aws:multifactorauthage")),
-    ("aws:multifactorauthpresent", Key::Never("aws:multifactorauthpresent")),
+    ("aws:multifactorauthpresent", Key::MfaPresent),
     ("aws:principalisawsservice", Key::AsksService),
     ("aws:principalorgid", Key::Never("aws:principalorgid")),
     ("aws:principalorgpaths", Key::Never("aws:principalorgpaths")),
@@ -180,6 +208,11 @@ pub(crate) fn wanted_text<'t>(key: &Key, text: &'t str) -> &'t str {
 }
 
 impl Key {
+    /// Name of the [`Key::Elsewhere`] that holds the keys of the tags in a request.
+    pub const TAG_KEYS: &'static str = "aws:tagkeys";
+    /// Start of the names of the [`Key::Elsewhere`] that hold the values of the tags in a request.
+    pub const REQUEST_TAG_PREFIX: &'static str = "aws:requesttag/";
+
     /// The name of the condition key in policies, in lower case but for the keys of tags.
     #[must_use]
     pub fn name(&self) -> String {
@@ -204,17 +237,41 @@ impl Key {
                 "s3:requestobjecttag" => Some(Self::RequestTag(tag.into())),
                 "s3:existingobjecttag" => Some(Self::ExistingTag(tag.into())),
                 "aws:principaltag" => Some(Self::PrincipalTag(tag.to_lowercase().into())),
-                // Of users and roles; S3 has such tags only for buckets that ask for it.
+                // S3 has resource tags only for buckets with ABAC enabled, which is not implemented.
                 "aws:requesttag" | "aws:resourcetag" => Some(Self::Elsewhere(lower.into())),
                 "s3:buckettag" => Some(Self::Never("s3:buckettag")),
+                "s3:accesspointtag" => Some(Self::Never("s3:accesspointtag")),
                 _ => None,
             };
+        }
+        if lower == Self::TAG_KEYS {
+            return Some(Self::Elsewhere(lower.into()));
         }
         KEYS.iter().find(|(known, _)| *known == lower).map(|(_, key)| key.clone())
     }
 
+    /// Parses a key name as `dialect` means it. On MinIO a user's ID is its name.
+    pub(crate) fn parse_in(name: &str, dialect: Dialect) -> Option<Self> {
+        match Self::parse(name)? {
+            Self::UserId if dialect == Dialect::Minio => Some(Self::UserName),
+            key => Some(key),
+        }
+    }
+
+    /// Returns the length of the text that the key owns, in bytes.
+    pub(crate) fn text_len(&self) -> usize {
+        match self {
+            Self::RequestTag(text)
+            | Self::ExistingTag(text)
+            | Self::PrincipalTag(text)
+            | Self::Elsewhere(text) => text.len(),
+            _ => 0,
+        }
+    }
+
     /// A condition key that belongs neither to S3 nor to all services; `None` for the names of those.
-    pub(crate) fn elsewhere(name: &str) -> Option<Self> {
+    #[must_use]
+    pub fn elsewhere(name: &str) -> Option<Self> {
         let (service, rest) = name.split_once(':')?;
         let is_known = ["s3", "aws"].iter().any(|known| service.eq_ignore_ascii_case(known));
         (!is_known && !service.is_empty() && !rest.is_empty())
@@ -226,9 +283,19 @@ impl Key {
         matches!(self, Self::ExistingTag(_))
     }
 
-    /// Whether the value of the condition key comes from the tags that a request gives to an object.
-    pub(crate) fn is_new_tag(&self) -> bool {
-        matches!(self, Self::RequestTag(_) | Self::RequestTagKeys)
+    /// Returns whether the key belongs to an operation outside S3, or to its target.
+    pub(crate) fn is_of_service(&self) -> bool {
+        matches!(self, Self::Elsewhere(_))
+    }
+
+    /// Returns whether the key's value may come with the request body or from the copied object.
+    pub(crate) fn is_of_body(&self) -> bool {
+        match self {
+            Self::RequestTag(_) | Self::RequestTagKeys | Self::LocationConstraint => true,
+            Self::LockMode | Self::LockRetainUntil | Self::LockRemainingDays | Self::LegalHold => true,
+            Self::Elsewhere(name) => **name == *Self::TAG_KEYS || name.starts_with(Self::REQUEST_TAG_PREFIX),
+            _ => false,
+        }
     }
 
     /// Whether a condition that fixes the value of this condition key narrows a grant to everybody down to certain

@@ -6,10 +6,17 @@
 //! guide, "Bucket policies".
 
 mod action;
+mod authorize;
+mod binding;
+mod budget;
+mod call;
 mod condition;
+mod context;
 mod document;
 mod error;
+mod index;
 mod key;
+mod minio;
 mod pattern;
 mod policy;
 mod principal;
@@ -20,22 +27,15 @@ mod tests;
 
 pub use self::{
     action::Action,
+    authorize::ImplicitGrant,
+    binding::{PrincipalIds, join_bindings, split_bindings},
+    budget::{Budget, STEPS_MAX},
     condition::Network,
+    context::{Context, ServiceContext},
     document::statement_ranges,
     error::PolicyError,
     key::{Key, kms_key_name},
-    policy::{Call, POLICY_BYTES_MAX, Policy, Question, Verdict},
+    policy::{Call, Dialect, POLICY_BYTES_MAX, Policy, Question, Verdict},
     principal::{Principal, PrincipalPattern, Session, Trustee},
     rights::Rights,
 };
-
-/// The facts of a request beside its caller, action and resource.
-pub trait Context {
-    /// The request's values for a condition key; empty when the request has no such fact.
-    fn values(&self, key: &Key) -> Vec<std::borrow::Cow<'_, str>>;
-    /// Whether the tags that the request gives an object are known. While they are not, conditions on them count in favour of
-    /// the request, and the caller has to ask again later.
-    fn knows_new_tags(&self) -> bool {
-        true
-    }
-}

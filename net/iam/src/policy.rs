@@ -3,28 +3,42 @@
 //! Invariant: every element of the document is in the compiled form, or the document is refused. Compiled once for each
 //! core and bucket, asked with every request.
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use crate::{
-    Context,
+    Budget, Context, PrincipalIds,
     action::{Action, ActionSet},
-    condition::{Condition, Network},
+    call::{CallAction, Elsewhere},
+    condition::{Network, exact},
     document::Json,
     error::PolicyError,
+    index::ResourceIndex,
     key::Key,
+    minio,
+    pattern::Syntax,
     principal::{Principal, PrincipalPattern, Trustee},
-    statement::{Elsewhere, Except, Kind, Statement, unknown},
+    split_bindings,
+    statement::{Except, Kind, Statement, unknown},
 };
 
 /// Longest policy document in bytes, as S3 has it.
 pub const POLICY_BYTES_MAX: usize = 20 << 10;
-/// Most bytes that the conditions of a policy may compare for one request, where a value counts once for each pattern: this
-/// bounds the time to a few milliseconds. A policy with up to 30 patterns can compare every header.
-const STEPS_MAX: usize = 512 << 10;
+/// Steps charged for turning to a policy, and to one of its statements.
+const POLICY_STEPS: usize = 20;
+const STATEMENT_STEPS: usize = 24;
 /// The version of the policy language that has variables.
 const VERSION: &str = "2012-10-17";
 /// The version of the policy language for documents that name none.
 const VERSION_OLD: &str = "2008-10-17";
+
+/// The variant of the policy language in which a document is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// The grammar and semantics of AWS.
+    Aws,
+    /// The grammar and semantics of MinIO, for documents that arrive through its APIs.
+    Minio,
+}
 
 /// A request, as a policy judges it.
 #[derive(Clone, Copy)]
@@ -63,16 +77,28 @@ pub enum Verdict {
     Delegated,
     /// A statement allows the request, and none denies it.
     Allowed,
+    /// A statement allows the request to the ARN of the caller's role session, and none denies it.
+    AllowedToSession,
+}
+
+impl Verdict {
+    /// Returns whether a statement allows the request to the caller or to its account.
+    #[must_use]
+    pub fn allows(self) -> bool {
+        self > Self::Silent
+    }
 }
 
 /// The policy of a bucket or an identity.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
     statements: Vec<Statement>,
-    /// Longest value of a request, in bytes, that conditions still compare with patterns.
-    value_bytes_max: usize,
+    index: ResourceIndex,
+    dialect: Dialect,
+    memory_bytes: usize,
     is_public: bool,
     asks_for_object: bool,
+    asks_for_service_keys: bool,
 }
 
 impl Policy {
@@ -81,7 +107,25 @@ impl Policy {
     /// # Errors
     /// The first thing that is wrong in the document. Whether the principals exist is not checked here.
     pub fn parse(document: &[u8], bucket: &str) -> Result<Self, PolicyError> {
-        Self::parse_kind(document, Kind::Bucket(bucket))
+        Self::parse_kind(document, Kind::Bucket(bucket), Dialect::Aws)
+    }
+
+    /// Compiles a bucket policy from its stored form (see [`crate::join_bindings`]).
+    ///
+    /// # Errors
+    /// As [`Policy::parse`].
+    pub fn parse_stored(stored: &str, bucket: &str) -> Result<Self, PolicyError> {
+        let (document, ids) = split_bindings(stored);
+        let ids = serde_json::from_str(ids).map_err(|_| PolicyError::NoJson)?;
+        Ok(Self::parse(document.as_bytes(), bucket)?.bound_to(&ids))
+    }
+
+    /// Binds the users and roles that the policy names to their unique IDs.
+    #[must_use]
+    pub fn bound_to(mut self, ids: &PrincipalIds) -> Self {
+        let principals = self.statements.iter_mut().flat_map(|statement| &mut statement.principals.of);
+        principals.for_each(|principal| principal.bind(ids));
+        self
     }
 
     /// Compiles the policy document of a user, group, role, session or access key.
@@ -90,7 +134,15 @@ impl Policy {
     /// The first thing that is wrong in the document. Actions and condition keys of any service are taken, because such policies
     /// are shared between services; only condition keys of S3 have to be known.
     pub fn parse_identity(document: &[u8]) -> Result<Self, PolicyError> {
-        Self::parse_kind(document, Kind::Identity)
+        Self::parse_kind(document, Kind::Identity, Dialect::Aws)
+    }
+
+    /// Compiles an identity policy that is written in `dialect`.
+    ///
+    /// # Errors
+    /// As [`Policy::parse_identity`].
+    pub fn parse_identity_in(document: &[u8], dialect: Dialect) -> Result<Self, PolicyError> {
+        Self::parse_kind(document, Kind::Identity, dialect)
     }
 
     /// Compiles the trust policy of a role, which says who may assume it.
@@ -98,14 +150,16 @@ impl Policy {
     /// # Errors
     /// The first thing that is wrong in the document. Whether the principals exist is not checked here.
     pub fn parse_trust(document: &[u8]) -> Result<Self, PolicyError> {
-        Self::parse_kind(document, Kind::Trust)
+        Self::parse_kind(document, Kind::Trust, Dialect::Aws)
     }
 
-    fn parse_kind(document: &[u8], kind: Kind<'_>) -> Result<Self, PolicyError> {
+    fn parse_kind(document: &[u8], kind: Kind<'_>, dialect: Dialect) -> Result<Self, PolicyError> {
         if document.len() > POLICY_BYTES_MAX {
             return Err(PolicyError::TooLong);
         }
+        let is_minio = dialect == Dialect::Minio;
         let document = Json::parse(document)?;
+        let document = if is_minio { minio::normalize(document)? } else { document };
         let (mut version, mut statements) = (VERSION_OLD, None);
         for (name, value) in document.fields()? {
             match &**name {
@@ -117,54 +171,107 @@ impl Policy {
                 other => return Err(unknown(other)),
             }
         }
-        if ![VERSION, VERSION_OLD].contains(&version) {
+        if !([VERSION, VERSION_OLD].contains(&version) || (is_minio && version.is_empty())) {
             return Err(PolicyError::Version);
         }
-        let statements = statements.filter(|statements| !statements.is_empty());
-        let statements = statements.ok_or(PolicyError::Missing("Statement"))?;
-        let mut sids = BTreeSet::new();
-        let mut compiled = Vec::with_capacity(statements.len());
-        for statement in statements {
-            compiled.push(Statement::parse(statement, kind, version == VERSION, &mut sids)?);
+        let statements = statements.unwrap_or_default();
+        if statements.is_empty() && !is_minio {
+            return Err(PolicyError::Missing("Statement"));
         }
-        let conditions = compiled.iter().flat_map(|statement| &statement.conditions);
-        let patterns: usize = conditions.map(Condition::patterns).sum();
-        let is_public = compiled.iter().any(Statement::is_public)
-            || Network::are_everywhere(compiled.iter().flat_map(Statement::networks));
-        let asks_for_object = compiled.iter().any(|statement| statement.asks_for(Key::is_of_object));
-        let value_bytes_max = STEPS_MAX / patterns.max(1);
-        Ok(Self { statements: compiled, value_bytes_max, is_public, asks_for_object })
+        let syntax = Syntax { wildcards: true, variables: version == VERSION || is_minio, dialect };
+        let mut sids = BTreeSet::new();
+        let compiled =
+            statements.iter().map(|statement| Statement::parse(statement, kind, syntax, &mut sids));
+        Ok(Self::new(exact(compiled)?, dialect))
+    }
+
+    fn new(statements: Vec<Statement>, dialect: Dialect) -> Self {
+        Self {
+            index: ResourceIndex::new(&statements),
+            dialect,
+            memory_bytes: 128 + statements.iter().map(Statement::memory_bytes).sum::<usize>(),
+            is_public: statements.iter().any(Statement::is_public)
+                || Network::are_everywhere(statements.iter().flat_map(Statement::networks)),
+            asks_for_object: statements.iter().any(|statement| statement.asks_for(Key::is_of_object)),
+            asks_for_service_keys: statements.iter().any(|statement| statement.asks_for(Key::is_of_service)),
+            statements,
+        }
+    }
+
+    /// Returns the dialect of the policy's document.
+    #[must_use]
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
+    }
+
+    /// Returns an upper estimate of the compiled policy's memory, in bytes. Quotas in the replicated
+    /// state machine use it, so it depends only on the document.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
     /// A policy that denies everything to everybody. It takes the place of a policy that cannot be read.
     #[must_use]
     pub fn denying_all() -> Self {
-        Self {
-            statements: vec![Statement {
-                allows: false,
-                actions: ActionSet::default().complement(),
-                principals: Except { of: Vec::new(), inverted: true },
-                resources: Except { of: Vec::new(), inverted: true },
-                conditions: Vec::new(),
-                elsewhere: Elsewhere::everything(),
-            }],
-            value_bytes_max: STEPS_MAX,
-            is_public: false,
-            asks_for_object: false,
-        }
+        let statement = Statement {
+            allows: false,
+            dialect: Dialect::Aws,
+            actions: ActionSet::default().complement(),
+            principals: Except { of: Vec::new(), inverted: true },
+            resources: Except { of: Vec::new(), inverted: true },
+            conditions: Vec::new(),
+            elsewhere: Elsewhere::everything(),
+        };
+        Self::new(vec![statement], Dialect::Aws)
     }
 
-    /// The policy's verdict on a request. When a value of the request is too long to be compared, denials apply and permissions
-    /// do not.
+    /// The policy's verdict on a request. It is a denial if the request's budget is exhausted.
     #[must_use]
     pub fn judge(&self, question: &Question<'_>) -> Verdict {
-        self.verdict(question.principal, |statement| statement.is_about(question, self.value_bytes_max))
+        let resource = self.resource(question);
+        let question = &Question { resource: &resource, ..*question };
+        let candidates = self.index.candidates(&self.statements, &resource, question.context.budget());
+        verdict(question.principal, question.context, candidates, |statement, resources| {
+            statement.is_about(question, resources)
+        })
+    }
+
+    /// Returns whether the policy may apply to an object whose resource begins with `prefix`.
+    pub(crate) fn may_apply_below(&self, prefix: &str, budget: &Budget) -> bool {
+        self.index.may_match_below(&self.statements, prefix, budget)
+    }
+
+    /// Returns the resource of a request as this policy's dialect names it. MinIO ends the name of a
+    /// bucket with a slash, so `bucket/*` also covers the bucket itself.
+    fn resource<'q>(&self, question: &Question<'q>) -> Cow<'q, str> {
+        if self.dialect == Dialect::Minio && !question.resource.contains('/') {
+            question.context.budget().spend(POLICY_STEPS);
+            return [question.resource, "/"].concat().into();
+        }
+        question.resource.into()
     }
 
     /// The policy's verdict on a call of another service than S3. Policies of buckets are silent.
     #[must_use]
     pub fn judge_call(&self, call: &Call<'_>) -> Verdict {
-        self.verdict(None, |statement| statement.is_about_call(call, self.value_bytes_max))
+        let action = CallAction::new(call, None);
+        verdict(None, call.context, self.all(), |statement, ()| statement.is_about_call(call, &action))
+    }
+
+    /// Evaluates a call of MinIO's admin API, of which `call` is the IAM form. Unless
+    /// `is_target_known`, the verdict is the best one that any target could get.
+    pub(crate) fn evaluate_admin(
+        &self,
+        admin_action: &str,
+        call: &Call<'_>,
+        is_target_known: bool,
+    ) -> Verdict {
+        let action = CallAction::new(call, Some(admin_action));
+        verdict(None, call.context, self.all(), |statement, ()| match is_target_known {
+            true => statement.is_about_call(call, &action),
+            false => statement.is_about_unknown_target(call, &action),
+        })
     }
 
     /// The verdict of a role's trust policy on somebody who wants to assume the role with `call`.
@@ -174,43 +281,44 @@ impl Policy {
             Trustee::Principal(principal) => Some(principal),
             Trustee::Provider(_) => None,
         };
-        self.verdict(principal, |statement| {
-            statement.trusts(trustee) && statement.is_about_call(call, self.value_bytes_max)
+        let action = CallAction::new(call, None);
+        verdict(principal, call.context, self.all(), |statement, ()| {
+            statement.trusts(trustee, call.context.budget()) && statement.is_about_call(call, &action)
         })
     }
 
+    fn all(&self) -> impl Iterator<Item = (&Statement, ())> {
+        self.statements.iter().map(|statement| (statement, ()))
+    }
+
     /// The statements that apply to a request of S3 and allow it, or deny it: their numbers in the document, from 0. Explains what
-    /// [`Policy::judge`] says.
+    /// [`Policy::judge`] says, as far as the request's budget lasts.
     #[must_use]
     pub fn statements_about(&self, question: &Question<'_>, allows: bool) -> Vec<usize> {
-        self.numbers(allows, |statement| statement.is_about(question, self.value_bytes_max))
+        let resource = self.resource(question);
+        let question = &Question { resource: &resource, ..*question };
+        self.numbers(allows, question.context, |statement| {
+            statement.is_about(question, &statement.resources.of)
+        })
     }
 
     /// The statements that apply to a call of another service, as [`Policy::statements_about`] names them.
     #[must_use]
     pub fn statements_about_call(&self, call: &Call<'_>, allows: bool) -> Vec<usize> {
-        self.numbers(allows, |statement| statement.is_about_call(call, self.value_bytes_max))
+        let action = CallAction::new(call, None);
+        self.numbers(allows, call.context, |statement| statement.is_about_call(call, &action))
     }
 
-    fn numbers(&self, allows: bool, is_about: impl Fn(&Statement) -> bool) -> Vec<usize> {
-        let all = self.statements.iter().enumerate();
-        all.filter(|(_, it)| it.allows == allows && is_about(it)).map(|(number, _)| number).collect()
-    }
-
-    fn verdict(&self, principal: Option<&Principal>, is_about: impl Fn(&Statement) -> bool) -> Verdict {
-        let has_rights = principal.is_some_and(|principal| principal.rights.is_some());
-        let mut verdict = Verdict::Silent;
-        for statement in &self.statements {
-            if (statement.allows && verdict == Verdict::Allowed) || !is_about(statement) {
-                continue;
-            }
-            if !statement.allows {
-                return Verdict::Denied;
-            }
-            let is_delegated = has_rights && statement.names_account_only(principal);
-            verdict = verdict.max(if is_delegated { Verdict::Delegated } else { Verdict::Allowed });
-        }
-        verdict
+    fn numbers(
+        &self,
+        allows: bool,
+        context: &dyn Context,
+        is_about: impl Fn(&Statement) -> bool,
+    ) -> Vec<usize> {
+        let budget = context.budget();
+        let all = self.statements.iter().enumerate().take_while(|_| budget.spend(STATEMENT_STEPS));
+        let matched = all.filter(|(_, it)| it.allows == allows && is_about(it) && !budget.is_exhausted());
+        matched.map(|(number, _)| number).collect()
     }
 
     /// Whether the policy allows anything to callers it does not name. Source: S3 user guide, "The meaning of public".
@@ -225,13 +333,19 @@ impl Policy {
         self.asks_for_object
     }
 
+    /// Returns whether the verdict may depend on the keys of a [`crate::ServiceContext`].
+    #[must_use]
+    pub fn asks_for_service_keys(&self) -> bool {
+        self.asks_for_service_keys
+    }
+
     /// Whether there may be a resource and a request for which the policy permits the action to the principal.
     #[must_use]
     pub fn could_allow(&self, action: Action, principal: Option<&Principal>) -> bool {
         self.statements.iter().any(|statement| {
             statement.allows
                 && (statement.actions.contains(action) || statement.actions.contains(action.on_version()))
-                && statement.names(principal)
+                && statement.names(principal, &Budget::default())
         })
     }
 
@@ -239,4 +353,33 @@ impl Policy {
     pub fn principals(&self) -> impl Iterator<Item = &PrincipalPattern> {
         self.statements.iter().flat_map(|statement| &statement.principals.of)
     }
+}
+
+/// Combines the statements that apply: a denial wins, and so does an exhausted budget.
+fn verdict<'p, T>(
+    principal: Option<&Principal>,
+    context: &dyn Context,
+    candidates: impl Iterator<Item = (&'p Statement, T)>,
+    is_about: impl Fn(&Statement, T) -> bool,
+) -> Verdict {
+    let budget = context.budget();
+    let has_rights = principal.is_some_and(|principal| principal.rights.is_some());
+    let is_role = principal.is_some_and(|principal| principal.role_session().is_some());
+    let best = if is_role { Verdict::AllowedToSession } else { Verdict::Allowed };
+    let mut verdict = Verdict::Silent;
+    budget.spend(POLICY_STEPS);
+    for (statement, detail) in candidates.take_while(|_| budget.spend(STATEMENT_STEPS)) {
+        if (statement.allows && verdict == best) || !is_about(statement, detail) {
+            continue;
+        }
+        if !statement.allows {
+            return Verdict::Denied;
+        }
+        verdict = verdict.max(match () {
+            () if is_role && statement.names_session(principal) => Verdict::AllowedToSession,
+            () if has_rights && statement.names_account_only(principal) => Verdict::Delegated,
+            () => Verdict::Allowed,
+        });
+    }
+    if budget.is_exhausted() { Verdict::Denied } else { verdict }
 }

@@ -4,7 +4,7 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::rights::Rights;
+use crate::{PrincipalIds, rights::Rights};
 
 /// An identity that signs requests, resolved once for each request. A request without a signature has none.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -97,6 +97,24 @@ impl Principal {
         }
     }
 
+    /// Returns an upper estimate of the memory that a copy of the principal and its rights takes, in
+    /// bytes, without the shared policies.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let tags = self.tags.iter().map(|(key, value)| 64 + key.len() + value.len());
+        let rights = self.rights.iter().map(|rights| {
+            16 * rights.granted.len() + rights.groups.iter().map(|name| 32 + name.len()).sum::<usize>()
+        });
+        768 + self.name.len() + self.path.len() + tags.chain(rights).sum::<usize>()
+    }
+
+    /// Returns whether a policy names the principal with `name`. IAM names ignore case; names in the
+    /// configuration file do not.
+    fn is_called(&self, name: &str) -> bool {
+        let is_in_iam = self.rights.is_some() && !self.is_root;
+        if is_in_iam { name.eq_ignore_ascii_case(&self.name) } else { *name == *self.name }
+    }
+
     /// Whether an ARN with this account may mean the principal. An empty account means principals with neither account nor
     /// tenant.
     fn is_of(&self, account: &str) -> bool {
@@ -120,15 +138,23 @@ pub enum PrincipalPattern {
     User {
         /// Account or tenant of the user.
         account: Box<str>,
+        /// Path of the user as the ARN has it. It is checked when the policy is saved.
+        path: Box<str>,
         /// Name of the user.
         name: Box<str>,
+        /// Unique ID of the user when the policy was saved; `None` if it is not bound.
+        id: Option<Box<str>>,
     },
     /// Whoever has assumed a role of an account.
     Role {
         /// Account of the role.
         account: Box<str>,
+        /// Path of the role as the ARN has it; empty in the ARN of a session, which has none.
+        path: Box<str>,
         /// Name of the role.
         name: Box<str>,
+        /// Unique ID of the role when the policy was saved; `None` if it is not bound.
+        id: Option<Box<str>>,
         /// Name of the one session that is meant; `None` means all.
         session: Option<Box<str>>,
     },
@@ -155,9 +181,11 @@ impl fmt::Display for PrincipalPattern {
         match self {
             Self::Everybody | Self::Elsewhere => f.write_str("*"),
             Self::Account(id) | Self::Id(id) | Self::Provider(id) => f.write_str(id),
-            Self::User { account, name } => write!(f, "arn:aws:iam::{account}:user/{name}"),
-            Self::Role { account, name, session: None } => write!(f, "arn:aws:iam::{account}:role/{name}"),
-            Self::Role { account, name, session: Some(session) } => {
+            Self::User { account, path, name, .. } => write!(f, "arn:aws:iam::{account}:user{path}{name}"),
+            Self::Role { account, path, name, session: None, .. } => {
+                write!(f, "arn:aws:iam::{account}:role{path}{name}")
+            }
+            Self::Role { account, name, session: Some(session), .. } => {
                 write!(f, "arn:aws:sts::{account}:assumed-role/{name}/{session}")
             }
         }
@@ -190,19 +218,66 @@ impl PrincipalPattern {
             return None;
         }
         // Names of users and roles stand behind their path.
-        let last = |path: &str| path.rsplit('/').next().filter(|name| !name.is_empty()).map(Into::into);
+        let split = |rest: &str| {
+            let (path, name) = rest.split_at(rest.rfind('/').map_or(0, |at| at + 1));
+            (!name.is_empty()).then(|| (format!("/{path}").into(), name.into()))
+        };
+        let (account, id) = (Box::<str>::from(account), None);
         match (service, resource.split_once('/')) {
-            ("iam", None) if resource == "root" && !account.is_empty() => Some(Self::Account(account.into())),
-            ("iam", Some(("user", path))) => Some(Self::User { account: account.into(), name: last(path)? }),
-            ("iam", Some(("role", path))) => {
-                Some(Self::Role { account: account.into(), name: last(path)?, session: None })
+            ("iam", None) if resource == "root" && !account.is_empty() => Some(Self::Account(account)),
+            ("iam", Some(("user", rest))) => {
+                split(rest).map(|(path, name)| Self::User { account, path, name, id })
             }
-            ("sts", Some(("assumed-role", path))) => {
-                let (name, session) = path.split_once('/').filter(|(_, session)| !session.is_empty())?;
-                Some(Self::Role { account: account.into(), name: name.into(), session: Some(session.into()) })
+            ("iam", Some(("role", rest))) => {
+                split(rest).map(|(path, name)| Self::Role { account, path, name, id, session: None })
+            }
+            ("sts", Some(("assumed-role", rest))) => {
+                let (name, session) = rest.split_once('/').filter(|(_, session)| !session.is_empty())?;
+                Some(Self::Role {
+                    account,
+                    path: "".into(),
+                    name: name.into(),
+                    id,
+                    session: Some(session.into()),
+                })
             }
             _ => None,
         }
+    }
+
+    /// Returns the key under which [`PrincipalIds`] holds the ID of this user or role; `None` for
+    /// other principals.
+    #[must_use]
+    pub fn binding_key(&self) -> Option<String> {
+        match self {
+            Self::User { account, name, .. } => Some(format!("arn:aws:iam::{account}:user/{name}")),
+            Self::Role { account, name, .. } => Some(format!("arn:aws:iam::{account}:role/{name}")),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn bind(&mut self, ids: &PrincipalIds) {
+        let bound = self.binding_key().and_then(|key| ids.get(&key));
+        if let Self::User { id, .. } | Self::Role { id, .. } = self {
+            *id = bound.map(|id| id.as_str().into());
+        }
+    }
+
+    /// Returns whether the pattern covers `principal`, by its unique ID if the pattern is bound.
+    /// With `is_restriction`, a match takes permissions away, and then the name counts as well.
+    pub(crate) fn covers(&self, principal: Option<&Principal>, is_restriction: bool) -> bool {
+        let (id, session) = match self {
+            Self::User { id: Some(id), .. } => (id, None),
+            Self::Role { id: Some(id), session, .. } => (id, session.as_deref()),
+            _ => return self.is(principal),
+        };
+        let has_id = principal.is_some_and(|principal| {
+            // The ID of a role session is the role's ID, a colon, and the session name.
+            let rest = principal.id.strip_prefix(&**id);
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+                && session.is_none_or(|session| principal.role_session() == Some(session))
+        });
+        has_id || (is_restriction && self.is(principal))
     }
 
     /// Whether the pattern covers `principal`; `None` is a request without a signature.
@@ -212,12 +287,12 @@ impl PrincipalPattern {
         match self {
             Self::Everybody => true,
             Self::Account(account) => principal.is_of(account),
-            Self::User { account, name } => {
-                **name == *principal.name && principal.role_session().is_none() && principal.is_of(account)
+            Self::User { account, name, .. } => {
+                principal.is_called(name) && principal.role_session().is_none() && principal.is_of(account)
             }
-            Self::Role { account, name, session } => {
+            Self::Role { account, name, session, .. } => {
                 let is_meant = |actual: &str| session.as_deref().is_none_or(|session| session == actual);
-                **name == *principal.name
+                principal.is_called(name)
                     && principal.role_session().is_some_and(is_meant)
                     && principal.is_of(account)
             }
@@ -233,9 +308,9 @@ impl PrincipalPattern {
                 account == whole
             }
             (
-                Self::Role { account, name, session: Some(_) },
-                Self::Role { account: other, name: whole, session: None },
-            ) => (account, name) == (other, whole),
+                Self::Role { account, name, session: Some(_), .. },
+                Self::Role { account: other, name: whole, session: None, .. },
+            ) => account == other && name.eq_ignore_ascii_case(whole),
             _ => false,
         }
     }

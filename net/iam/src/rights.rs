@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::{Action, Policy, Verdict, principal::Principal};
+use crate::{Action, Budget, ImplicitGrant, Policy, Verdict, principal::Principal};
 
 /// The policies of one identity, compiled. Shared by all cores.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -18,24 +18,63 @@ pub struct Rights {
     pub limits: Vec<Vec<Arc<Policy>>>,
     /// Whether these are the rights of a role, whose boundary also limits what policies of buckets grant.
     pub is_of_role: bool,
+    /// Names of the user's groups, for the condition key `aws:groups`.
+    pub groups: Vec<Box<str>>,
 }
 
 impl Rights {
-    /// Whether the policies permit what `judge` asks each of them. `is_granted` says that the policy of a bucket in the identity's
-    /// own account grants it to the identity already: then only a denial, the limits and the boundary of a role can refuse it.
+    /// Whether the policies permit what `judge` asks each of them. `is_granted` says that a resource
+    /// policy in the identity's own account allows it already.
     #[must_use]
     pub fn permit(&self, is_granted: bool, judge: &dyn Fn(&Policy) -> Verdict) -> bool {
+        let grant =
+            if is_granted { ImplicitGrant::ResourcePolicy(Verdict::Allowed) } else { ImplicitGrant::None };
+        self.permit_with(grant, judge)
+    }
+
+    /// Returns whether the policies permit a request, given what `evaluate` says for each of them.
+    ///
+    /// A resource policy's grant to a user is limited by session and key policies. A grant to a role
+    /// is also limited by the boundary. A grant to a role session yields only to explicit denials.
+    #[must_use]
+    pub fn permit_with(&self, grant: ImplicitGrant, evaluate: &dyn Fn(&Policy) -> Verdict) -> bool {
         let any = |policies: &[Arc<Policy>]| {
-            policies.iter().map(|policy| judge(policy)).reduce(stronger).unwrap_or(Verdict::Silent)
+            let mut verdict = Verdict::Silent;
+            for policy in policies {
+                match evaluate(policy) {
+                    Verdict::Denied => return Verdict::Denied,
+                    other => verdict = verdict.max(other),
+                }
+            }
+            verdict
         };
-        let granted = any(&self.granted);
-        let boundary = self.boundary.as_ref().map_or(Verdict::Allowed, |policy| judge(policy));
-        let is_denied = [granted, boundary].contains(&Verdict::Denied);
-        let allows = |verdict| verdict == Verdict::Allowed;
-        !is_denied
-            && (is_granted || allows(granted))
-            && (allows(boundary) || (is_granted && !self.is_of_role))
-            && self.limits.iter().all(|policies| allows(any(policies)))
+        let (needs_identity, needs_boundary, needs_limits) = match grant {
+            ImplicitGrant::ResourcePolicy(Verdict::AllowedToSession) => (false, false, false),
+            ImplicitGrant::ResourcePolicy(Verdict::Allowed) => (false, self.is_of_role, true),
+            ImplicitGrant::SelfService => (false, true, true),
+            ImplicitGrant::ResourcePolicy(_) | ImplicitGrant::None => (true, true, true),
+        };
+        let passes = |policies: &[Arc<Policy>], is_needed: bool| match any(policies) {
+            Verdict::Denied => false,
+            verdict => verdict == Verdict::Allowed || !is_needed,
+        };
+        passes(&self.granted, needs_identity)
+            && self.boundary.iter().all(|policy| passes(std::slice::from_ref(policy), needs_boundary))
+            && self.limits.iter().all(|policies| passes(policies, needs_limits))
+    }
+
+    /// Returns rights that decide the same for all resources that begin with `prefix`, without the
+    /// policies that cannot apply there. This saves steps in a batch of keys.
+    #[must_use]
+    pub fn below(&self, prefix: &str, budget: &Budget) -> Self {
+        let mut rights = self.clone();
+        rights.granted.retain(|policy| policy.may_apply_below(prefix, budget));
+        rights
+    }
+
+    /// Returns all policies: those that grant, the boundary, and those that narrow.
+    pub fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
+        self.granted.iter().chain(&self.boundary).chain(self.limits.iter().flatten())
     }
 
     /// Whether the policies may permit the action for some resource and some request.
@@ -47,12 +86,6 @@ impl Rights {
     /// Whether the verdict of a policy may depend on the stored object, not only on the request.
     #[must_use]
     pub fn ask_for_object(&self) -> bool {
-        let limits = self.boundary.iter().chain(self.limits.iter().flatten());
-        self.granted.iter().chain(limits).any(|policy| policy.asks_for_object())
+        self.policies().any(|policy| policy.asks_for_object())
     }
-}
-
-/// The verdict of two policies of which any may grant: a denial wins, then a permission.
-fn stronger(one: Verdict, other: Verdict) -> Verdict {
-    if one == Verdict::Denied || other == Verdict::Denied { Verdict::Denied } else { one.max(other) }
 }

@@ -5,15 +5,21 @@
 use std::collections::BTreeSet;
 
 use crate::{
+    Budget, Dialect,
     action::ActionSet,
-    condition::{Condition, Network},
+    call::Elsewhere,
+    condition::{Condition, Network, exact},
     document::{Json, shape},
     error::PolicyError,
     key::Key,
+    minio,
     pattern::{Pattern, Syntax},
-    policy::{Call, Question},
+    policy::Question,
     principal::{Principal, PrincipalPattern, Trustee},
 };
+
+/// Steps charged for comparing the caller with one principal of a statement.
+const PRINCIPAL_STEPS: usize = 12;
 
 /// What a policy belongs to, which decides what its statements have to say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,29 +36,13 @@ pub(crate) enum Kind<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Statement {
     pub(crate) allows: bool,
+    pub(crate) dialect: Dialect,
     pub(crate) principals: Except<Vec<PrincipalPattern>>,
     pub(crate) conditions: Vec<Condition>,
     pub(crate) actions: ActionSet,
     /// Resources of S3, as `bucket` or `bucket/key`.
     pub(crate) resources: Except<Vec<Pattern>>,
     pub(crate) elsewhere: Elsewhere,
-}
-
-/// The actions and resources of a statement that belong to other services than S3, such as `iam:CreateUser`.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Elsewhere {
-    /// Names of actions in lower case, with their services.
-    actions: Except<Vec<Pattern>>,
-    /// Whole ARNs.
-    resources: Except<Vec<Pattern>>,
-}
-
-impl Elsewhere {
-    /// All actions on all resources.
-    pub(crate) fn everything() -> Self {
-        let all = Except { of: Vec::new(), inverted: true };
-        Self { actions: all.clone(), resources: all }
-    }
 }
 
 /// The choices that a statement lists, or, when inverted, everything but them (`NotPrincipal`, `NotAction`, `NotResource`).
@@ -66,18 +56,19 @@ impl Statement {
     pub(crate) fn parse<'j>(
         statement: &'j Json,
         kind: Kind<'_>,
-        variables: bool,
+        syntax: Syntax,
         sids: &mut BTreeSet<&'j str>,
     ) -> Result<Self, PolicyError> {
-        let (mut allows, mut conditions) = (None, Vec::new());
+        let (mut allows, mut conditions) = (None, None);
         let (mut principals, mut actions, mut resources) = (None, None, None);
         for (name, value) in statement.fields()? {
             let inverted = name.starts_with("Not");
             match &**name {
                 "Sid" => {
                     let sid = value.text()?;
-                    // Some clients send an empty statement id instead of none.
-                    if !sid.is_empty() && !sids.insert(sid) {
+                    // Some clients send an empty statement id instead of none. Only IAM wants ids
+                    // to be unique; S3 does not check that.
+                    if !sid.is_empty() && !matches!(kind, Kind::Bucket(_)) && !sids.insert(sid) {
                         return Err(PolicyError::SameSid(sid.into()));
                     }
                 }
@@ -93,94 +84,130 @@ impl Statement {
                 "Resource" | "NotResource" if kind != Kind::Trust => {
                     set("Resource", &mut resources, inverted, value.texts()?)?
                 }
-                "Condition" => conditions = parse_conditions(value, variables, kind)?,
+                "Condition" => conditions = Some(value),
                 other => return Err(unknown(other)),
             }
         }
         let allows = allows.ok_or(PolicyError::Missing("Effect"))?;
+        let conditions = conditions.map(|value| parse_conditions(value, syntax, kind, allows)).transpose()?;
+        let (conditions, dialect) = (conditions.unwrap_or_default(), syntax.dialect);
         let actions = needed("Action", actions)?;
         match kind {
             Kind::Bucket(bucket) => {
                 let principals = needed("Principal", principals)?;
                 let resources = needed("Resource", resources)?;
-                let (resources, possible) = parse_resources(resources, bucket, variables)?;
+                let (resources, possible) = parse_resources(resources, bucket, syntax)?;
                 let (actions, elsewhere) = (parse_actions(&actions, possible)?, Elsewhere::default());
-                Ok(Self { allows, actions, principals, resources, conditions, elsewhere })
+                Ok(Self { allows, dialect, actions, principals, resources, conditions, elsewhere })
             }
             Kind::Identity => {
                 let principals = Except { of: vec![PrincipalPattern::Everybody], inverted: false };
-                let (actions, actions_elsewhere) = parse_any_actions(&actions)?;
-                let resources = needed("Resource", resources)?;
-                let (resources, resources_elsewhere) = parse_any_resources(&resources, variables)?;
+                let resources =
+                    needed("Resource", resources.or_else(|| implied_resource(&actions, dialect)))?;
+                let (actions, actions_elsewhere) = parse_any_actions(&actions, dialect, allows)?;
+                let (resources, resources_elsewhere) = parse_any_resources(&resources, syntax)?;
                 let elsewhere = Elsewhere { actions: actions_elsewhere, resources: resources_elsewhere };
-                Ok(Self { allows, actions, principals, resources, conditions, elsewhere })
+                Ok(Self { allows, dialect, actions, principals, resources, conditions, elsewhere })
             }
             Kind::Trust => {
                 let principals = needed("Principal", principals)?;
                 if let Some(other) = actions.of.iter().find(|name| !is_of_sts(name)) {
                     return Err(PolicyError::Action((*other).into()));
                 }
-                let elsewhere =
-                    Elsewhere { actions: parse_any_actions(&actions)?.1, ..Elsewhere::everything() };
+                let elsewhere = Elsewhere {
+                    actions: parse_any_actions(&actions, dialect, allows)?.1,
+                    ..Elsewhere::everything()
+                };
                 let (actions, resources) = (ActionSet::default(), Except::default());
-                Ok(Self { allows, actions, principals, resources, conditions, elsewhere })
+                Ok(Self { allows, dialect, actions, principals, resources, conditions, elsewhere })
             }
         }
     }
 
-    /// Whether the statement applies to a request of S3. `value_bytes_max` is the length of the longest value that conditions
-    /// compare.
-    pub(crate) fn is_about(&self, question: &Question<'_>, value_bytes_max: usize) -> bool {
-        let Question { action, resource, principal, context } = *question;
-        // A condition that cannot be decided yet counts in favour of the request, which is judged again once its tags
-        // are known.
-        let are_tags_known = context.knows_new_tags();
-        let is_open = |condition: &Condition| !are_tags_known && condition.asks_for(Key::is_new_tag);
-        let is_covered = || self.resources.of.iter().any(|pattern| pattern.matches(resource, context));
-        self.actions.contains(action)
-            && self.names(principal)
-            && is_covered() != self.resources.inverted
-            && self.conditions.iter().all(|condition| {
-                let holds = || condition.holds(context, value_bytes_max).unwrap_or(!self.allows);
-                if is_open(condition) { self.allows } else { holds() }
-            })
+    /// Returns an upper estimate of the statement's memory, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let Elsewhere { actions, resources } = &self.elsewhere;
+        let patterns = [&self.resources, actions, resources].into_iter().flat_map(|list| &list.of);
+        let principal = |it: &PrincipalPattern| match it {
+            PrincipalPattern::Everybody => 96,
+            named => 224 + named.to_string().len(),
+        };
+        320 + patterns.map(Pattern::memory_bytes).sum::<usize>()
+            + self.conditions.iter().map(Condition::memory_bytes).sum::<usize>()
+            + self.principals.of.iter().map(principal).sum::<usize>()
     }
 
-    /// Whether the statement applies to a call of another service. `value_bytes_max` is the length of the longest value that
-    /// conditions compare.
-    pub(crate) fn is_about_call(&self, call: &Call<'_>, value_bytes_max: usize) -> bool {
-        let Elsewhere { actions, resources } = &self.elsewhere;
-        let action = call.action.to_ascii_lowercase();
-        actions.of.iter().any(|pattern| pattern.is_match(&action)) != actions.inverted
-            && resources.of.iter().any(|pattern| pattern.matches(call.resource, call.context))
-                != resources.inverted
-            && self
-                .conditions
-                .iter()
-                .all(|condition| condition.holds(call.context, value_bytes_max).unwrap_or(!self.allows))
+    /// Whether the statement applies to a request of S3. `resources` are those of its resources
+    /// that may match.
+    pub(crate) fn is_about(&self, question: &Question<'_>, resources: &[Pattern]) -> bool {
+        let Question { action, resource, principal, context } = *question;
+        let is_minio = self.dialect == Dialect::Minio;
+        let action = is_minio.then(|| context.enclosing_action(action)).flatten().unwrap_or(action);
+        let matches = |pattern: &Pattern| match is_minio {
+            true => pattern.matches_path(resource, context),
+            false => pattern.matches(resource, context),
+        };
+        // A condition that cannot be decided yet counts in favour of the request, which is
+        // authorized again once its body is read.
+        let is_open = |condition: &Condition| {
+            !context.has_body_values()
+                && context.budget().spend(condition.memory_bytes() / 8)
+                && condition.asks_for(Key::is_of_body)
+        };
+        self.actions.contains(action)
+            && self.names(principal, context.budget())
+            && resources.iter().any(matches) != self.resources.inverted
+            && self.conditions.iter().all(|it| if is_open(it) { self.allows } else { it.holds(context) })
+    }
+
+    /// Returns whether being listed as a principal takes permissions away.
+    fn is_restriction(&self) -> bool {
+        self.allows == self.principals.inverted
     }
 
     /// Whether the statement's principals include somebody who wants to assume a role.
-    pub(crate) fn trusts(&self, trustee: Trustee<'_>) -> bool {
-        match trustee {
-            Trustee::Principal(principal) => self.names(Some(principal)),
-            Trustee::Provider(arn) => {
-                self.principals.of.contains(&PrincipalPattern::Provider(arn.into()))
-                    != self.principals.inverted
+    pub(crate) fn trusts(&self, trustee: Trustee<'_>, budget: &Budget) -> bool {
+        let arn = match trustee {
+            Trustee::Principal(principal) => return self.names(Some(principal), budget),
+            Trustee::Provider(arn) => arn,
+        };
+        // Only its ARN admits a provider, but `*` and its bare name are enough to exclude it.
+        let name = arn.split_once(":oidc-provider/").map_or(arn, |(_, name)| name).trim_end_matches('/');
+        let is_listed = |pattern: &PrincipalPattern| match pattern {
+            PrincipalPattern::Everybody => self.is_restriction(),
+            PrincipalPattern::Provider(listed) => {
+                let listed_name = listed.trim_start_matches("https://").trim_end_matches('/');
+                **listed == *arn || (self.is_restriction() && listed_name == name)
             }
-        }
+            _ => false,
+        };
+        self.principals.of.iter().any(is_listed) != self.principals.inverted
     }
 
     /// Whether the statement's principals include `principal`.
     ///
     /// A denial with `NotPrincipal` has to name a user's account beside the user. That excepts the user and the root user, and nobody else of the
     /// account; a role beside one of its sessions excepts that session. Source: IAM user guide, "AWS JSON policy elements: NotPrincipal".
-    pub(crate) fn names(&self, principal: Option<&Principal>) -> bool {
+    pub(crate) fn names(&self, principal: Option<&Principal>, budget: &Budget) -> bool {
         let Except { of, inverted } = &self.principals;
+        let scan = || budget.spend(PRINCIPAL_STEPS * of.len());
         let is_root = principal.is_some_and(|principal| principal.is_root);
-        let is_narrowed = |pattern: &PrincipalPattern| of.iter().any(|other| other.is_part_of(pattern));
+        let is_narrowed =
+            |pattern: &PrincipalPattern| scan() && of.iter().any(|other| other.is_part_of(pattern));
         let is_plain = self.allows || !inverted || is_root;
-        of.iter().any(|pattern| pattern.is(principal) && (is_plain || !is_narrowed(pattern))) != *inverted
+        let is_listed = |pattern: &PrincipalPattern| {
+            pattern.covers(principal, self.is_restriction()) && (is_plain || !is_narrowed(pattern))
+        };
+        scan() && of.iter().any(is_listed) != *inverted
+    }
+
+    /// Returns whether the statement lists the ARN of the caller's role session.
+    pub(crate) fn names_session(&self, principal: Option<&Principal>) -> bool {
+        let is_session = |pattern: &PrincipalPattern| {
+            matches!(pattern, PrincipalPattern::Role { session: Some(_), .. })
+                && pattern.covers(principal, false)
+        };
+        !self.principals.inverted && self.principals.of.iter().any(is_session)
     }
 
     /// Whether the statement names only the account of `principal`, which then decides by its own policies whom it lets in.
@@ -192,7 +219,11 @@ impl Statement {
             _ => true,
         };
         self.principals.inverted
-            || !self.principals.of.iter().any(|pattern| is_person(pattern) && pattern.is(principal))
+            || !self
+                .principals
+                .of
+                .iter()
+                .any(|pattern| is_person(pattern) && pattern.covers(principal, false))
     }
 
     pub(crate) fn is_public(&self) -> bool {
@@ -215,7 +246,12 @@ impl Statement {
     /// Whether a condition or a variable of the statement refers to a condition key for which `holds` is true.
     pub(crate) fn asks_for(&self, holds: fn(&Key) -> bool) -> bool {
         self.conditions.iter().any(|condition| condition.asks_for(holds))
-            || self.resources.of.iter().any(|pattern| pattern.asks_for(holds))
+            || self
+                .resources
+                .of
+                .iter()
+                .chain(&self.elsewhere.resources.of)
+                .any(|pattern| pattern.asks_for(holds))
     }
 }
 
@@ -258,7 +294,7 @@ fn parse_principals(value: &Json) -> Result<Vec<PrincipalPattern>, PolicyError> 
     // Repeated ones would cost time with each request.
     principals.sort_unstable();
     principals.dedup();
-    Ok(principals)
+    exact(principals.into_iter().map(Ok))
 }
 
 /// Compiles the resources of a statement, `bucket` or `bucket/key`, which have to lie in this bucket. Also returns the actions
@@ -266,10 +302,9 @@ fn parse_principals(value: &Json) -> Result<Vec<PrincipalPattern>, PolicyError> 
 fn parse_resources(
     resources: Except<Vec<&str>>,
     bucket: &str,
-    variables: bool,
+    syntax: Syntax,
 ) -> Result<(Except<Vec<Pattern>>, ActionSet), PolicyError> {
-    let syntax = Syntax { wildcards: true, variables };
-    let mut patterns = Vec::new();
+    let mut patterns = Vec::with_capacity(resources.of.len());
     let mut actions = ActionSet::default();
     for resource in resources.of {
         let bad = || PolicyError::Resource(resource.into());
@@ -319,30 +354,45 @@ fn is_of_sts(name: &str) -> bool {
 
 /// The actions that a statement of an identity's policy names: those of S3, and the names of all others. Services that this
 /// server does not know may have any action.
-fn parse_any_actions(names: &Except<Vec<&str>>) -> Result<(ActionSet, Except<Vec<Pattern>>), PolicyError> {
+fn parse_any_actions(
+    names: &Except<Vec<&str>>,
+    dialect: Dialect,
+    allows: bool,
+) -> Result<(ActionSet, Except<Vec<Pattern>>), PolicyError> {
     let (mut actions, mut elsewhere) = (ActionSet::default(), Vec::new());
-    for name in &names.of {
+    for name in names.of.iter().collect::<BTreeSet<_>>() {
         if *name != "*"
             && !name.split_once(':').is_some_and(|(service, rest)| !service.is_empty() && !rest.is_empty())
         {
             return Err(PolicyError::Action((*name).into()));
         }
         actions = actions.union(ActionSet::named(name));
-        elsewhere.push(Pattern::wildcards(&name.to_ascii_lowercase()));
+        let name = name.to_ascii_lowercase();
+        elsewhere.extend((!name.starts_with("s3:")).then(|| Pattern::wildcards(&name)));
     }
-    let inverted = names.inverted;
+    let (inverted, elsewhere) = (names.inverted, exact(elsewhere.into_iter().map(Ok))?);
+    if dialect == Dialect::Minio {
+        actions = minio::covered_actions(actions, &names.of, allows == inverted);
+    }
     let actions = if inverted { actions.complement() } else { actions };
     Ok((actions, Except { of: elsewhere, inverted }))
+}
+
+/// Returns the resource that a statement may leave out. On MinIO, statements about the server's own
+/// services need none.
+fn implied_resource(actions: &Except<Vec<&str>>, dialect: Dialect) -> Option<Except<Vec<&'static str>>> {
+    let is_of_server = |name: &&str| ["admin:", "kms:", "sts:"].iter().any(|it| name.starts_with(it));
+    let is_implied = dialect == Dialect::Minio && !actions.inverted && actions.of.iter().all(is_of_server);
+    is_implied.then(|| Except { of: vec!["*"], inverted: false })
 }
 
 /// The resources that a statement of an identity's policy names: those of S3, as `bucket` or `bucket/key`, and the ARNs of
 /// all services.
 fn parse_any_resources(
     names: &Except<Vec<&str>>,
-    variables: bool,
+    syntax: Syntax,
 ) -> Result<(Except<Vec<Pattern>>, Except<Vec<Pattern>>), PolicyError> {
-    let syntax = Syntax { wildcards: true, variables };
-    let (mut of_s3, mut arns) = (Vec::new(), Vec::new());
+    let (mut of_s3, mut arns) = (Vec::new(), Vec::with_capacity(names.of.len()));
     for name in &names.of {
         let parts: Vec<&str> = name.splitn(6, ':').collect();
         match parts[..] {
@@ -356,20 +406,35 @@ fn parse_any_resources(
         }
         arns.push(Pattern::parse(name, syntax)?);
     }
-    let inverted = names.inverted;
+    let (inverted, of_s3) = (names.inverted, exact(of_s3.into_iter().map(Ok))?);
     Ok((Except { of: of_s3, inverted }, Except { of: arns, inverted }))
 }
 
 /// Compiles the conditions of a statement: the document has operators, the condition keys of each, and the values of each key.
-fn parse_conditions(value: &Json, variables: bool, kind: Kind<'_>) -> Result<Vec<Condition>, PolicyError> {
+///
+/// IAM stores identity policies with unknown keys, and so does this function, unless the missing
+/// value would widen a permission or disable a denial.
+fn parse_conditions(
+    value: &Json,
+    syntax: Syntax,
+    kind: Kind<'_>,
+    allows: bool,
+) -> Result<Vec<Condition>, PolicyError> {
+    let is_of_iam = !matches!(kind, Kind::Bucket(_));
     let mut conditions = Vec::new();
     for (operator, keys) in value.fields()? {
         for (name, values) in keys.fields()? {
-            let key = Key::parse(name)
-                .or_else(|| Key::elsewhere(name).filter(|_| !matches!(kind, Kind::Bucket(_))));
-            let key = key.ok_or_else(|| PolicyError::Key(name.as_str().into()))?;
-            conditions.push(Condition::parse(operator, key, values, variables)?);
+            let key =
+                Key::parse_in(name, syntax.dialect).or_else(|| Key::elsewhere(name).filter(|_| is_of_iam));
+            let is_known = key.is_some();
+            let key = key.unwrap_or_else(|| Key::Elsewhere(name.to_ascii_lowercase().into()));
+            let condition = Condition::parse(operator, key, values, syntax)?;
+            let fails_closed = is_of_iam && name.contains(':') && condition.holds_without_value() != allows;
+            if !is_known && !fails_closed {
+                return Err(PolicyError::Key(name.as_str().into()));
+            }
+            conditions.push(condition);
         }
     }
-    Ok(conditions)
+    exact(conditions.into_iter().map(Ok))
 }

@@ -7,13 +7,20 @@ use crate::{
     Verdict,
 };
 
+mod budget;
+mod dialects;
 mod oracle;
+mod trust;
 
 /// Facts of a request.
 #[derive(Default)]
 struct Facts(Vec<(Key, Vec<&'static str>)>);
 
 impl Context for Facts {
+    fn budget(&self) -> &crate::Budget {
+        Box::leak(Box::default())
+    }
+
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
         let known = self.0.iter().find(|(known, _)| known == key);
         known.map_or_else(Vec::new, |(_, values)| values.iter().copied().map(Cow::Borrowed).collect())
@@ -271,13 +278,11 @@ fn what_is_wrong_is_named() {
     ] {
         assert!(matches!(refused(from, to), PolicyError::Shape(_)), "{to}");
     }
-    let twice = refused(
-        "[{\"Sid\"",
-        r#"[{"Sid": "a", "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::bkt"}, {"Sid""#,
-    );
-    assert_eq!(twice, PolicyError::SameSid(text("a")));
-    let unnamed = r#"{"Sid": "", "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::bkt"}"#;
-    assert!(parse(&format!("[{unnamed},{unnamed}]")).is_ok());
+    // S3 lets statements share an id; IAM does not.
+    let named = r#"{"Sid": "a", "Effect": "Deny", "Action": "s3:*", "Resource": "arn:aws:s3:::bkt"}"#;
+    let twice = format!(r#"{{"Statement": [{named},{named}]}}"#);
+    assert_eq!(Policy::parse_identity(twice.as_bytes()), Err(PolicyError::SameSid(text("a"))));
+    assert!(Policy::parse_identity(twice.replace("\"a\"", "\"\"").as_bytes()).is_ok());
     let long = " ".repeat(crate::POLICY_BYTES_MAX + 1);
     assert_eq!(Policy::parse(long.as_bytes(), "bkt"), Err(PolicyError::TooLong));
 }
@@ -355,23 +360,6 @@ fn a_key_of_sse_kms_is_judged_by_its_name() {
         assert!(!denied(wanted, "other"), "{wanted}");
     }
     assert!(!denied("arn:aws:kms:us-east-1:111122223333:key/${aws:username}", "k"));
-}
-
-#[test]
-fn what_takes_too_long_is_denied() {
-    let judge = |effect: &str, operator: &str, patterns: usize, value: usize| {
-        let patterns = vec!["\"*a?b*\""; patterns].join(",");
-        let rest = format!(
-            r#""Effect": "{effect}", "Principal": "*", "Action": "s3:*", "Condition": {{"{operator}": {{"aws:Referer": [{patterns}]}}}}"#
-        );
-        let value: &'static str = "a".repeat(value).leak();
-        judge(&rest, Action::GetObject, None, Facts(vec![(Key::Header("referer"), vec![value])]))
-    };
-    assert_eq!(judge("Deny", "StringLike", 30, 16 << 10), Verdict::Silent);
-    assert_eq!(judge("Allow", "StringNotLike", 30, 16 << 10), Verdict::Allowed);
-    assert_eq!(judge("Deny", "StringLike", 1_000, 16 << 10), Verdict::Denied);
-    assert_eq!(judge("Allow", "StringNotLike", 1_000, 16 << 10), Verdict::Silent);
-    assert_eq!(judge("Deny", "StringLike", 1_000, 500), Verdict::Silent);
 }
 
 #[test]

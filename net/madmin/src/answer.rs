@@ -32,6 +32,8 @@ pub enum Answer {
     NoContent,
     /// A body in JSON.
     Json(Value),
+    /// A body in JSON that is already text.
+    JsonText(String),
     /// A body in JSON that has to be encrypted for the caller: see [`crate::seal`].
     Sealed(Value),
 }

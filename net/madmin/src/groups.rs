@@ -9,9 +9,14 @@ use stria_accounts::{Change, Entity, Kind};
 use crate::{
     ApiError, Asking, Code, Plan,
     answer::Answer,
+    authorize::Target,
     policies::names,
     users::{check_name, removal},
 };
+
+/// The admin action and the IAM action for adding members, and for removing them.
+const ADD: [&str; 2] = ["admin:AddUserToGroup", "iam:AddUserToGroup"];
+const REMOVE: [&str; 2] = ["admin:RemoveUserFromGroup", "iam:RemoveUserFromGroup"];
 
 /// The body of `update-group-members`.
 #[derive(Deserialize)]
@@ -31,10 +36,16 @@ impl Asking<'_> {
         found.ok_or_else(|| ApiError::new(Code::NoSuchGroup, "The specified group does not exist."))
     }
 
+    pub fn precheck_members(&self) -> Result<(), ApiError> {
+        let check = |[admin, iam]: [&str; 2]| self.check_for_any(admin, iam, Kind::Group);
+        check(REMOVE).or_else(|_| check(ADD))
+    }
+
     /// Adds users to a group, which is made when there is none; or removes them. Removing nobody removes an empty group.
     pub fn update_members(&self) -> Result<Plan, ApiError> {
         let asked: Members = self.fields()?;
-        self.check(if asked.is_remove { "admin:RemoveUserFromGroup" } else { "admin:AddUserToGroup" })?;
+        let [admin_action, iam_action] = if asked.is_remove { REMOVE } else { ADD };
+        self.check(admin_action, iam_action, Target::Entity(Kind::Group, &asked.group))?;
         let mut changes = Vec::new();
         if asked.is_remove {
             let group = self.group(&asked.group)?;
@@ -56,11 +67,14 @@ impl Asking<'_> {
             let (group, user) = (asked.group.clone(), self.user(member)?.name.clone());
             changes.push(Change::SetMember { group, user, is_member: !asked.is_remove });
         }
+        self.check_changes(admin_action, &changes)?;
         Ok(self.changes(changes, Answer::Done))
     }
 
     pub fn group_info(&self) -> Result<Plan, ApiError> {
-        let group = self.group(&self.needed("group")?)?;
+        let name = self.needed("group")?;
+        self.check("admin:GetGroup", "iam:GetGroup", Target::Entity(Kind::Group, &name))?;
+        let group = self.group(&name)?;
         let shown = json!({
             "name": group.name,
             "status": if group.is_disabled { "disabled" } else { "enabled" },
@@ -70,16 +84,9 @@ impl Asking<'_> {
         Ok(Answer::Json(shown).into())
     }
 
-    pub fn list_groups(&self) -> Plan {
+    pub fn list_groups(&self) -> Result<Plan, ApiError> {
+        self.check("admin:ListGroups", "iam:ListGroups", Target::Account)?;
         let all: Vec<Value> = self.account.all(Kind::Group).map(|group| group.name.clone().into()).collect();
-        Answer::Json(all.into()).into()
-    }
-
-    pub fn set_group_status(&self) -> Result<Plan, ApiError> {
-        let (name, is_enabled) = (self.needed("group")?, self.is_enabled()?);
-        self.check(if is_enabled { "admin:EnableGroup" } else { "admin:DisableGroup" })?;
-        let name = self.group(&name)?.name.clone();
-        let change = Change::SetDisabled { kind: Kind::Group, name, is_disabled: !is_enabled };
-        Ok(self.changes(vec![change], Answer::Done))
+        Ok(Answer::Json(all.into()).into())
     }
 }

@@ -1,6 +1,6 @@
 //! Access keys beside the one that a user is named after. MinIO calls them service accounts.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -9,6 +9,7 @@ use stria_accounts::{AccessKey, Change, Document, Kind};
 use crate::{
     ApiError, Asking, Code, Plan,
     answer::Answer,
+    authorize::Target,
     request::{parse_policy, parse_status, parse_time, time},
     users::no_such_user,
 };
@@ -21,6 +22,12 @@ const DRAWN_BYTES: usize = 20;
 const DESCRIPTION_BYTES_MAX: usize = 256;
 /// What the root user of an account is called that has no access key of its own in the configuration.
 const ROOT: &str = "root";
+
+/// The admin actions on access keys. The arrays also have the IAM action.
+const CREATE: [&str; 2] = ["admin:CreateServiceAccount", "iam:CreateAccessKey"];
+const LIST: [&str; 2] = ["admin:ListServiceAccounts", "iam:ListAccessKeys"];
+const UPDATE: [&str; 2] = ["admin:UpdateServiceAccount", "iam:UpdateAccessKey"];
+const DELETE: [&str; 2] = ["admin:RemoveServiceAccount", "iam:DeleteAccessKey"];
 
 /// The body of `add-service-account`.
 #[derive(Default, Deserialize)]
@@ -51,16 +58,24 @@ struct KeyChange {
 
 /// The policy of a key; `None` for a document without statements, with which the key may do what its user may.
 fn policy_of(document: &Value) -> Result<Option<Document>, ApiError> {
-    let is_empty = match document.get("Statement") {
-        None | Some(Value::Null) => true,
-        Some(statements) => statements.as_array().is_some_and(Vec::is_empty),
-    };
-    if is_empty { Ok(None) } else { parse_policy(&document.to_string()).map(Some) }
+    // Only a document that has no statement in any spelling leaves the key unrestricted.
+    let mut fields = document.as_object().into_iter().flatten();
+    let has_statements = fields.any(|(name, value)| {
+        (name.eq_ignore_ascii_case("Statement") || !name.is_ascii())
+            && !value.is_null()
+            && !value.as_array().is_some_and(Vec::is_empty)
+    });
+    if document.is_object() && !has_statements {
+        Ok(None)
+    } else {
+        parse_policy(&document.to_string()).map(Some)
+    }
 }
 
 impl Asking<'_> {
     /// Name of the user that `name` stands for, which may also be an access key; empty is the caller, `None` the root user.
-    fn holder_of(&self, name: &str) -> Result<Option<String>, ApiError> {
+    /// A caller that may not do `actions` with such a user is not told that there is none.
+    fn holder_of(&self, name: &str, actions: [&str; 2]) -> Result<Option<String>, ApiError> {
         let principal = &self.request.signer.principal;
         if name.is_empty() || *name == *principal.access_key {
             return Ok(self.caller()?.map(str::to_owned));
@@ -71,7 +86,20 @@ impl Asking<'_> {
         if name == self.root() {
             return Ok(None);
         }
-        self.account.keys.get(name).map(|key| key.user.clone()).ok_or_else(no_such_user)
+        if let Some(key) = self.account.keys.get(name) {
+            return Ok(key.user.clone());
+        }
+        self.check_keys_of(actions, Some(name))?;
+        Err(no_such_user())
+    }
+
+    /// Refuses a caller that may not do `actions` with the keys of `user`; `None` is the root user.
+    fn check_keys_of(
+        &self,
+        [admin_action, iam_action]: [&str; 2],
+        user: Option<&str>,
+    ) -> Result<(), ApiError> {
+        self.check_self_service(admin_action, iam_action, Target::owner(user))
     }
 
     /// What the account's root user is called: by its access key, if it is the operator.
@@ -83,13 +111,33 @@ impl Asking<'_> {
 
     /// The access key that the call names, once the caller may do `action` with it. A key that a user is named after belongs to the
     /// calls about users.
-    fn key(&self, action: &str) -> Result<&AccessKey, ApiError> {
+    fn key(&self, actions: [&str; 2]) -> Result<&AccessKey, ApiError> {
         let id = self.needed("accessKey")?;
         let found = self.account.keys.get(&id).filter(|key| key.user.as_ref() != Some(&key.id));
-        let key = found
-            .ok_or_else(|| ApiError::new(Code::NoSuchKey, "The specified service account is not found."))?;
-        self.check_for(action, key.user.as_deref())?;
-        Ok(key)
+        // An unknown key counts as that of an unknown user, whose name no real user can have.
+        self.check_keys_of(actions, found.map_or(Some("*"), |key| key.user.as_deref()))?;
+        let missing = || ApiError::new(Code::NoSuchKey, "The specified service account is not found.");
+        Ok(found.ok_or_else(missing)?)
+    }
+
+    /// Returns the access key that the call names, once the caller may change it.
+    pub fn key_to_update(&self) -> Result<&AccessKey, ApiError> {
+        self.check_whole()?;
+        self.key(UPDATE)
+    }
+
+    /// Refuses a caller that may create keys neither for itself nor for anybody else.
+    pub fn precheck_add_key(&self) -> Result<(), ApiError> {
+        self.check_whole()?;
+        // The shortest lifetime passes every limit that a policy may set on it.
+        let expires_ms = Some(self.request.now_ms);
+        let own = |user: Option<&str>| AccessKey {
+            user: user.map(str::to_owned),
+            expires_ms,
+            ..AccessKey::default()
+        };
+        let for_self = self.caller().and_then(|user| self.check_credentials(CREATE[0], &own(user)));
+        for_self.or_else(|_| self.check_for_any(CREATE[0], CREATE[1], Kind::User))
     }
 
     /// The end of a key; `None` when the key never ends, which clients write as a time before 1971.
@@ -103,13 +151,12 @@ impl Asking<'_> {
 
     pub fn add_key(&self) -> Result<Plan, ApiError> {
         let asked: NewKey = self.fields()?;
-        let user = self.holder_of(&asked.target_user)?;
-        self.check_for("admin:CreateServiceAccount", user.as_deref())?;
-        // Whoever may not make keys through the API of IAM may not here either.
-        if !self.request.permits("iam:CreateAccessKey", true) {
-            return Err(self.request.denied("iam:CreateAccessKey"));
-        }
-        self.check_whole()?;
+        let user = self.holder_of(&asked.target_user, CREATE)?;
+        let expires_ms = asked.expiration.as_deref().map(|end| self.end_of(end)).transpose()?.flatten();
+        self.check_credentials(
+            CREATE[0],
+            &AccessKey { user: user.clone(), expires_ms, ..AccessKey::default() },
+        )?;
         if asked.access_key.is_empty() != asked.secret_key.is_empty() {
             return Err(ApiError::argument("Give both the access key and the secret key, or neither."));
         }
@@ -124,7 +171,6 @@ impl Asking<'_> {
             let text = format!("The access key {id} is taken.");
             return Err(ApiError::new(Code::InvalidAccessKey, text));
         }
-        let expires_ms = asked.expiration.as_deref().map(|end| self.end_of(end)).transpose()?.flatten();
         let key = AccessKey {
             sealed: self.seal(&id, &secret)?,
             id,
@@ -148,7 +194,7 @@ impl Asking<'_> {
     /// somebody is to have.
     fn check_chosen(&self, id: &str) -> Result<(), ApiError> {
         const ACTION: &str = "admin:CreateServiceAccount";
-        if self.request.permits(ACTION, false) {
+        if self.check(ACTION, "iam:CreateUser", Target::Entity(Kind::User, id)).is_ok() {
             return Ok(());
         }
         let text = format!(
@@ -175,7 +221,7 @@ impl Asking<'_> {
     }
 
     pub fn key_info(&self) -> Result<Plan, ApiError> {
-        let key = self.key("admin:ListServiceAccounts")?;
+        let key = self.key(LIST)?;
         let mut shown = self.shown_key(key);
         shown["policy"] = key.policy.as_ref().map(Document::text).unwrap_or_default().into();
         Ok(Answer::Sealed(shown).into())
@@ -195,42 +241,46 @@ impl Asking<'_> {
     }
 
     pub fn list_keys(&self) -> Result<Plan, ApiError> {
-        let user = self.holder_of(&self.get("user")?.unwrap_or_default())?;
-        self.check_for("admin:ListServiceAccounts", user.as_deref())?;
+        let user = self.holder_of(&self.get("user")?.unwrap_or_default(), LIST)?;
+        self.check_keys_of(LIST, user.as_deref())?;
         Ok(Answer::Sealed(json!({ "accounts": self.keys_of(user.as_deref()) })).into())
     }
 
     /// The access keys of several users, or of all.
     pub fn list_keys_of_many(&self) -> Result<Plan, ApiError> {
-        const ACTION: &str = "admin:ListServiceAccounts";
         let mut wanted = Vec::new();
         if self.get("all")?.as_deref() == Some("true") {
-            self.check(ACTION)?;
-            wanted.extend(self.account.all(Kind::User).map(|user| Some(user.name.clone())));
-            wanted.extend(self.check_for(ACTION, None).is_ok().then_some(None));
+            self.check_for_any(LIST[0], LIST[1], Kind::User)?;
+            let all = self.account.all(Kind::User).map(|user| Some(user.name.clone())).chain([None]);
+            wanted = self.visible(all, |user| self.check_keys_of(LIST, user.as_deref()).is_ok())?;
         } else {
             let named = self.all("users")?;
             let named = if named.is_empty() { vec![String::new()] } else { named };
             for name in named {
-                let user = self.holder_of(&name)?;
-                self.check_for(ACTION, user.as_deref())?;
+                let user = self.holder_of(&name, LIST)?;
+                self.check_keys_of(LIST, user.as_deref())?;
                 wanted.push(user);
             }
         }
         let kind = self.get("listType")?.unwrap_or_default();
         let has_keys = !matches!(&*kind, "users-only" | "sts-only");
-        let row = |user: &Option<String>| {
-            let keys = if has_keys { self.keys_of(user.as_deref()) } else { Vec::new() };
-            let name = user.as_deref().unwrap_or(self.root()).to_owned();
-            (name, json!({ "serviceAccounts": keys, "stsKeys": [] }))
+        let mut rows: BTreeMap<Option<String>, Vec<Value>> =
+            wanted.into_iter().map(|user| (user, Vec::new())).collect();
+        for key in self.account.keys.values().filter(|key| has_keys && key.user.as_ref() != Some(&key.id)) {
+            rows.get_mut(&key.user).into_iter().for_each(|keys| keys.push(self.shown_key(key)));
+        }
+        let row = |(user, keys): (Option<String>, Vec<Value>)| {
+            (
+                user.unwrap_or_else(|| self.root().to_owned()),
+                json!({ "serviceAccounts": keys, "stsKeys": [] }),
+            )
         };
-        let all: Map<String, Value> = wanted.iter().map(row).collect();
+        let all: Map<String, Value> = rows.into_iter().map(row).collect();
         Ok(Answer::Sealed(all.into()).into())
     }
 
     pub fn update_key(&self) -> Result<Plan, ApiError> {
-        let (key, asked): (_, KeyChange) = (self.key("admin:UpdateServiceAccount")?, self.fields()?);
-        self.check_whole()?;
+        let (key, asked): (_, KeyChange) = (self.key_to_update()?, self.fields()?);
         let mut changed = key.clone();
         if let Some(policy) = &asked.new_policy {
             changed.policy = policy_of(policy)?;
@@ -251,12 +301,18 @@ impl Asking<'_> {
             changed.expires_ms = self.end_of(end)?;
         }
         check_texts(&changed)?;
+        // In IAM, another secret, policy or expiry takes a new key.
+        if (&changed.sealed, &changed.policy, changed.expires_ms)
+            != (&key.sealed, &key.policy, key.expires_ms)
+        {
+            self.check_credentials(UPDATE[0], &changed)?;
+        }
         let change = Change::ReplaceKey { seen: Box::new(key.clone()), key: Box::new(changed) };
         Ok(self.changes(vec![change], Answer::NoContent))
     }
 
     pub fn delete_key(&self) -> Result<Plan, ApiError> {
-        let key = self.key("admin:RemoveServiceAccount")?;
+        let key = self.key(DELETE)?;
         Ok(self.changes(vec![Change::DeleteKey(key.id.clone())], Answer::NoContent))
     }
 }

@@ -7,6 +7,7 @@
 //! several servers, and its configuration.
 
 mod answer;
+mod authorize;
 mod error;
 mod figures;
 mod groups;
@@ -19,9 +20,10 @@ mod sealed;
 mod tests;
 mod users;
 
-use stria_accounts::{Account, Change, Command};
+use stria_accounts::{Account, Change, Command, Kind};
 use stria_http::Method;
 
+use self::authorize::Target;
 pub use self::{
     answer::{Answer, BucketQuota, Plan},
     error::{ApiError, Code, error_body},
@@ -51,72 +53,74 @@ pub enum Needs {
 /// How an operation makes its plan.
 type Planner = fn(&Asking<'_>) -> Result<Plan, ApiError>;
 
+type Precheck = fn(&Asking<'_>) -> Result<(), ApiError>;
+
 struct Operation {
     method: Method,
     /// The operation's path behind its version.
     path: &'static str,
-    /// The actions of which policies have to permit one before the body is read. Empty when everybody may make the call for
-    /// himself: then, and when there are several, the plan checks more.
-    actions: &'static [&'static str],
+    /// Refuses callers before the body is read or decrypted, or the figures are gathered. The plan
+    /// authorizes the exact targets.
+    precheck: Precheck,
     needs: Needs,
     plan: Planner,
+}
+
+/// An operation that needs nothing but its head, so its plan follows at once.
+const fn simple(method: Method, path: &'static str, plan: Planner) -> Operation {
+    Operation { method, path, precheck: |_| Ok(()), needs: Needs::Nothing, plan }
 }
 
 const fn op(
     method: Method,
     path: &'static str,
-    actions: &'static [&'static str],
     needs: Needs,
+    precheck: Precheck,
     plan: Planner,
 ) -> Operation {
-    Operation { method, path, actions, needs, plan }
+    Operation { method, path, precheck, needs, plan }
 }
 
-const SET_USER_STATUS: &[&str] = &["admin:EnableUser", "admin:DisableUser"];
-const SET_GROUP_STATUS: &[&str] = &["admin:EnableGroup", "admin:DisableGroup"];
-const SET_MEMBERS: &[&str] = &["admin:AddUserToGroup", "admin:RemoveUserFromGroup"];
-const ATTACH: &[&str] = &["admin:AttachUserOrGroupPolicy"];
-
 /// Every operation that there is.
-static OPERATIONS: &[Operation] =
-    {
-        use Method::{Delete, Get, Post, Put};
-        use Needs::{Body, Figures, Nothing, SealedBody};
-        &[
-            op(Get, "info", &["admin:ServerInfo"], Figures, |call| Ok(call.server_info())),
-            op(Get, "datausageinfo", &["admin:DataUsageInfo"], Figures, |call| Ok(call.data_usage())),
-            op(Put, "add-user", &["admin:CreateUser"], SealedBody, |call| call.add_user()),
-            op(Get, "list-users", &["admin:ListUsers"], Nothing, |call| Ok(call.list_users())),
-            op(Get, "user-info", &[], Nothing, |call| call.user_info()),
-            op(Put, "set-user-status", SET_USER_STATUS, Nothing, |call| call.set_user_status()),
-            op(Delete, "remove-user", &["admin:DeleteUser"], Nothing, |call| call.remove_user()),
-            op(Put, "update-group-members", SET_MEMBERS, Body, |call| call.update_members()),
-            op(Get, "group", &["admin:GetGroup"], Nothing, |call| call.group_info()),
-            op(Get, "groups", &["admin:ListGroups"], Nothing, |call| Ok(call.list_groups())),
-            op(Put, "set-group-status", SET_GROUP_STATUS, Nothing, |call| call.set_group_status()),
-            op(Put, "add-canned-policy", &["admin:CreatePolicy"], Body, |call| call.put_policy()),
-            op(Delete, "remove-canned-policy", &["admin:DeletePolicy"], Nothing, |call| call.remove_policy()),
-            op(Get, "info-canned-policy", &["admin:GetPolicy"], Nothing, |call| call.policy_info()),
-            op(Get, "list-canned-policies", &["admin:ListUserPolicies"], Nothing, |call| {
-                Ok(call.list_policies())
-            }),
-            op(Put, "set-user-or-group-policy", ATTACH, Nothing, |call| call.set_policies()),
-            op(Post, "idp/builtin/policy/attach", ATTACH, SealedBody, |call| call.attach_policies(true)),
-            op(Post, "idp/builtin/policy/detach", ATTACH, SealedBody, |call| call.attach_policies(false)),
-            op(Get, "idp/builtin/policy-entities", &["admin:ListUserPolicies"], Nothing, |call| {
-                call.policy_entities()
-            }),
-            op(Put, "add-service-account", &[], SealedBody, |call| call.add_key()),
-            op(Get, "info-service-account", &[], Nothing, |call| call.key_info()),
-            op(Get, "temporary-account-info", &[], Nothing, |call| call.temporary_key_info()),
-            op(Get, "list-service-accounts", &[], Nothing, |call| call.list_keys()),
-            op(Get, "list-access-keys-bulk", &[], Nothing, |call| call.list_keys_of_many()),
-            op(Post, "update-service-account", &[], SealedBody, |call| call.update_key()),
-            op(Delete, "delete-service-account", &[], Nothing, |call| call.delete_key()),
-            op(Get, "get-bucket-quota", &["admin:GetBucketQuota"], Nothing, |call| call.get_quota()),
-            op(Put, "set-bucket-quota", &["admin:SetBucketQuota"], Body, |call| call.set_quota()),
-        ]
-    };
+#[rustfmt::skip]
+static OPERATIONS: &[Operation] = {
+    use Method::{Delete, Get, Post, Put};
+    use Needs::{Body, Figures, SealedBody};
+    &[
+        op(Get, "info", Figures, |call| call.check("admin:ServerInfo", "iam:GetAccountSummary", Target::Account),
+            |call| Ok(call.server_info())),
+        op(Get, "datausageinfo", Figures, |call| call.check("admin:DataUsageInfo", "iam:ListQuotas", Target::Account),
+            |call| Ok(call.data_usage())),
+        op(Put, "add-user", SealedBody, |call| call.precheck_add_user(), |call| call.add_user()),
+        simple(Get, "list-users", |call| call.list_users()),
+        simple(Get, "user-info", |call| call.user_info()),
+        simple(Put, "set-user-status", |call| call.set_status(Kind::User, "accessKey")),
+        simple(Delete, "remove-user", |call| call.remove_user()),
+        op(Put, "update-group-members", Body, |call| call.precheck_members(), |call| call.update_members()),
+        simple(Get, "group", |call| call.group_info()),
+        simple(Get, "groups", |call| call.list_groups()),
+        simple(Put, "set-group-status", |call| call.set_status(Kind::Group, "group")),
+        op(Put, "add-canned-policy", Body, |call| call.precheck_put_policy(), |call| call.put_policy()),
+        simple(Delete, "remove-canned-policy", |call| call.remove_policy()),
+        simple(Get, "info-canned-policy", |call| call.policy_info()),
+        simple(Get, "list-canned-policies", |call| call.list_policies()),
+        simple(Put, "set-user-or-group-policy", |call| call.set_policies()),
+        op(Post, "idp/builtin/policy/attach", SealedBody, |call| call.precheck_attachments(&["Attach"]),
+            |call| call.attach_policies(true)),
+        op(Post, "idp/builtin/policy/detach", SealedBody, |call| call.precheck_attachments(&["Detach"]),
+            |call| call.attach_policies(false)),
+        simple(Get, "idp/builtin/policy-entities", |call| call.policy_entities()),
+        op(Put, "add-service-account", SealedBody, |call| call.precheck_add_key(), |call| call.add_key()),
+        simple(Get, "info-service-account", |call| call.key_info()),
+        simple(Get, "temporary-account-info", |call| call.temporary_key_info()),
+        simple(Get, "list-service-accounts", |call| call.list_keys()),
+        simple(Get, "list-access-keys-bulk", |call| call.list_keys_of_many()),
+        op(Post, "update-service-account", SealedBody, |call| call.key_to_update().map(drop), |call| call.update_key()),
+        simple(Delete, "delete-service-account", |call| call.delete_key()),
+        simple(Get, "get-bucket-quota", |call| call.get_quota()),
+        op(Put, "set-bucket-quota", Body, |call| call.precheck_quota(), |call| call.set_quota()),
+    ]
+};
 
 /// A call that its caller may make, as far as its head tells.
 #[derive(Clone, Copy)]
@@ -143,10 +147,12 @@ impl<'a> Call<'a> {
             let text = "The caller belongs to the configuration file, not to an account with users. Use the root user's access key.";
             ApiError::new(Code::AccessDenied, text)
         })?;
-        let actions = operation.actions;
-        if !actions.is_empty() && !actions.iter().any(|action| request.permits(action, false)) {
-            return Err(request.denied(actions[0]));
+        // Every call of this API amounts to an IAM operation.
+        if !request.signer.principal.credentials_permit("iam:*") {
+            let text = "Access Denied. Temporary credentials of a user cannot call the admin API.";
+            return Err(ApiError::new(Code::AccessDenied, text));
         }
+        (operation.precheck)(&Asking { request, account, body: &[], figures: &Figures::default() })?;
         Ok(Self { request, operation, account })
     }
 

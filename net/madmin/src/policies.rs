@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use stria_accounts::{
     BUILTIN_POLICIES, Change, Document, Entity, Kind, ManagedPolicy, PolicyVersion, builtin_arn,
 };
@@ -17,14 +17,20 @@ use stria_accounts::{
 use crate::{
     ApiError, Asking, Code, Plan,
     answer::Answer,
+    authorize::Target,
     request::{parse_policy, time},
     users::check_name,
 };
 
+/// The admin action for attaching and detaching policies.
+pub const ATTACH: &str = "admin:AttachUserOrGroupPolicy";
 /// The policies that MinIO comes with.
 const OF_MINIO: [&str; 5] = ["consoleAdmin", "diagnostics", "readonly", "readwrite", "writeonly"];
 /// Most versions of a policy that are kept when its document is replaced.
 const VERSIONS_KEPT: usize = 4;
+
+/// Most names in one answer about who has which policies.
+const NAMES_MAX: usize = 100_000;
 
 /// The body of `idp/builtin/policy/attach` and `detach`.
 #[derive(Deserialize)]
@@ -70,9 +76,33 @@ impl Asking<'_> {
         names.map(|name| self.arn_of(name)).collect()
     }
 
-    /// The user or group with this name.
+    /// Refuses a caller that can do none of `verbs` (`Attach`, `Detach`) for any user or group.
+    pub fn precheck_attachments(&self, verbs: &[&str]) -> Result<(), ApiError> {
+        let check = |verb: &&str| {
+            self.check_for_any(ATTACH, &format!("iam:{verb}GroupPolicy"), Kind::Group)
+                .or_else(|_| self.check_for_any(ATTACH, &format!("iam:{verb}UserPolicy"), Kind::User))
+        };
+        verbs.iter().map(check).reduce(Result::or).expect("there is a verb")
+    }
+
+    /// Returns the user or group whose attachments are to change.
     fn holder(&self, kind: Kind, name: &str) -> Result<&Entity, ApiError> {
-        Ok(if kind == Kind::User { self.user(name)? } else { self.group(name)? })
+        let action = if kind == Kind::User { "iam:AttachUserPolicy" } else { "iam:AttachGroupPolicy" };
+        self.existing(kind, name, |target| self.check(ATTACH, action, target))
+    }
+
+    /// Authorizes changes of attachments. A call that changes nothing reveals what is attached, so
+    /// it needs the permission to list that.
+    fn check_attachments(&self, kind: Kind, name: &str, changes: &[Change]) -> Result<(), ApiError> {
+        if changes.is_empty() {
+            let action = if kind == Kind::User {
+                "iam:ListAttachedUserPolicies"
+            } else {
+                "iam:ListAttachedGroupPolicies"
+            };
+            return self.check(ATTACH, action, Target::Entity(kind, name));
+        }
+        self.check_changes(ATTACH, changes)
     }
 
     /// The changes that leave exactly these policies attached to a user or group, which may be about to be made.
@@ -85,11 +115,14 @@ impl Asking<'_> {
     }
 
     pub fn set_policies(&self) -> Result<Plan, ApiError> {
+        self.precheck_attachments(&["Detach", "Attach"])?;
         let is_group = self.get("isGroup")?.as_deref() == Some("true");
         let kind = if is_group { Kind::Group } else { Kind::User };
         let name = self.holder(kind, &self.needed("userOrGroup")?)?.name.clone();
         let policies = self.get("policyName")?.unwrap_or_default();
-        Ok(self.changes(self.attachments(kind, &name, &policies)?, Answer::Done))
+        let changes = self.attachments(kind, &name, &policies)?;
+        self.check_attachments(kind, &name, &changes)?;
+        Ok(self.changes(changes, Answer::Done))
     }
 
     pub fn attach_policies(&self, is_attached: bool) -> Result<Plan, ApiError> {
@@ -107,6 +140,9 @@ impl Asking<'_> {
                 changed.insert(name, arn);
             }
         }
+        let changes: Vec<Change> =
+            changed.values().map(|arn| attach(kind, &holder.name, arn.clone(), is_attached)).collect();
+        self.check_attachments(kind, &holder.name, &changes)?;
         if changed.is_empty() {
             let text = "The specified policy change is already in effect.";
             return Err(ApiError::new(Code::NoChange, text));
@@ -116,8 +152,13 @@ impl Asking<'_> {
             list: changed.keys().collect::<Vec<_>>(),
             "updatedAt": time(self.request.now_ms),
         });
-        let changes = changed.into_values().map(|arn| attach(kind, &holder.name, arn, is_attached));
-        Ok(self.changes(changes.collect(), Answer::Sealed(answer)))
+        Ok(self.changes(changes, Answer::Sealed(answer)))
+    }
+
+    pub fn precheck_put_policy(&self) -> Result<(), ApiError> {
+        let name = self.needed("name")?;
+        let check = |action| self.check("admin:CreatePolicy", action, Target::Policy(&name));
+        check("iam:CreatePolicyVersion").or_else(|_| check("iam:CreatePolicy"))
     }
 
     /// Makes a policy, or gives it another document. Documents from before are kept as older versions, up to the limit.
@@ -142,13 +183,15 @@ impl Asking<'_> {
                 next: 2,
                 name,
             };
-            return Ok(self.changes(vec![Change::CreatePolicy(policy)], Answer::Done));
+            let changes = vec![Change::CreatePolicy(policy)];
+            self.check_changes("admin:CreatePolicy", &changes)?;
+            return Ok(self.changes(changes, Answer::Done));
         };
         let arn = self.account.policy_arn(known);
         let has_it = |it: &Arc<Entity>| it.attached.contains(&arn) || it.boundary.as_ref() == Some(&arn);
         if self.account.entities.values().any(has_it) {
             // Whoever has the policy is given other rights with it.
-            self.check("admin:AttachUserOrGroupPolicy")?;
+            self.check(ATTACH, "iam:CreatePolicyVersion", Target::Policy(&name))?;
         }
         let others = known.versions.keys().filter(|version| **version != known.default);
         let surplus = known.versions.len().saturating_sub(VERSIONS_KEPT);
@@ -156,23 +199,37 @@ impl Asking<'_> {
             others.take(surplus).map(|it| Change::DeleteVersion { policy: name.clone(), version: *it });
         let mut changes: Vec<Change> = oldest.collect();
         changes.push(Change::AddVersion { policy: name, document, is_default: true, now_ms });
+        self.check_changes("admin:CreatePolicy", &changes)?;
         Ok(self.changes(changes, Answer::Done))
     }
 
     pub fn remove_policy(&self) -> Result<Plan, ApiError> {
         let name = self.needed("name")?;
+        self.check("admin:DeletePolicy", "iam:DeletePolicy", Target::Policy(&name))?;
         let Some(known) = self.account.policies.get(&name) else {
             self.arn_of(&name)?;
             return Err(ApiError::argument(format!("The policy {name} comes with the server.")));
         };
         let others = known.versions.keys().filter(|version| **version != known.default);
         let versions = others.map(|it| Change::DeleteVersion { policy: name.clone(), version: *it });
-        let changes = versions.chain([Change::DeletePolicy(name.clone())]).collect();
+        let changes: Vec<Change> = versions.chain([Change::DeletePolicy(name.clone())]).collect();
+        self.check_changes("admin:DeletePolicy", &changes)?;
         Ok(self.changes(changes, Answer::Done))
+    }
+
+    /// Refuses a caller that may not read the document of the policy `name`.
+    fn check_readable(&self, admin_action: &str, name: &str) -> Result<(), ApiError> {
+        let arn = self.arn_of(name).ok().filter(|_| !self.account.policies.contains_key(name));
+        self.check(
+            admin_action,
+            "iam:GetPolicyVersion",
+            arn.as_deref().map_or(Target::Policy(name), Target::Arn),
+        )
     }
 
     pub fn policy_info(&self) -> Result<Plan, ApiError> {
         let name = self.needed("name")?;
+        self.check_readable("admin:GetPolicy", &name)?;
         let arn = self.arn_of(&name)?;
         let document = self.account.document(&arn).map(json_of).unwrap_or_default();
         if self.get("v")?.as_deref() != Some("2") {
@@ -186,20 +243,33 @@ impl Asking<'_> {
         Ok(Answer::Json(shown).into())
     }
 
-    pub fn list_policies(&self) -> Plan {
+    pub fn list_policies(&self) -> Result<Plan, ApiError> {
+        const ACTION: &str = "admin:ListUserPolicies";
+        self.check(ACTION, "iam:ListPolicies", Target::Account)?;
         let built_in = BUILTIN_POLICIES.iter().filter(|(name, _)| OF_MINIO.contains(name));
-        let built_in = built_in.map(|(name, document)| ((*name).to_owned(), json_of(document)));
-        let own = self.account.policies.values();
-        let own = own.map(|policy| (policy.name.clone(), json_of(&policy.current().document)));
-        let all: Map<String, Value> = built_in.chain(own).collect();
-        Answer::Json(all.into()).into()
+        let own = self.account.policies.values().map(|policy| (&*policy.name, &policy.current().document));
+        let all = built_in.map(|(name, document)| (*name, document)).chain(own);
+        let visible = self.visible(all, |(name, _)| self.check_readable(ACTION, name).is_ok())?;
+        // Parsed documents would take many times the memory of their text.
+        let mut text = String::from("{");
+        for (name, document) in visible.into_iter().collect::<BTreeMap<_, _>>() {
+            text.extend([
+                if text.len() > 1 { "," } else { "" },
+                &json!(name).to_string(),
+                ":",
+                document.text(),
+            ]);
+        }
+        Ok(Answer::JsonText(text + "}").into())
     }
 
     /// Who has which policies: of the users, groups and policies that the call names, or of all when it names none.
     pub fn policy_entities(&self) -> Result<Plan, ApiError> {
-        let (users, groups, policies) = (self.all("user")?, self.all("group")?, self.all("policy")?);
+        self.check("admin:ListUserPolicies", "iam:ListEntitiesForPolicy", Target::Account)?;
+        let [users, groups, policies] =
+            [self.all("user")?, self.all("group")?, self.all("policy")?].map(BTreeSet::from_iter);
         let is_everything = users.is_empty() && groups.is_empty() && policies.is_empty();
-        let wants = |list: &[String], name: &str| is_everything || list.iter().any(|known| known == name);
+        let wants = |list: &BTreeSet<String>, name: &str| is_everything || list.contains(name);
         let has_policies = |entity: &&Entity| !entity.attached.is_empty();
         let of = |kind| self.account.all(kind).map(|entity| &**entity).filter(has_policies);
         let group = |group: &Entity| json!({ "group": group.name, "policies": names(group) });
@@ -213,20 +283,28 @@ impl Asking<'_> {
             shown
         };
         let is_wanted_user = |user: &&Entity| wants(&users, &user.name);
+        let listed = |group: &Entity| {
+            (10 + group.attached.len()) * group.members.iter().filter(|name| wants(&users, name)).count()
+        };
+        if of(Kind::Group).map(listed).sum::<usize>() > NAMES_MAX {
+            return Err(ApiError::argument("The answer would be too large. Name users, groups or policies."));
+        }
         let user_rows: Vec<Value> =
             self.account.all(Kind::User).map(|it| &**it).filter(is_wanted_user).map(user).collect();
         let group_rows: Vec<Value> =
             of(Kind::Group).filter(|it| wants(&groups, &it.name)).map(group).collect();
-        let holders = [Kind::User, Kind::Group].into_iter().flat_map(of);
-        let attached: BTreeSet<&str> = holders.flat_map(names).collect();
-        let policy = |name: &&str| {
-            let holders = |kind| of(kind).filter(|it| names(it).contains(name)).map(|it| &*it.name);
-            let (users, groups): (Vec<&str>, Vec<&str>) =
-                (holders(Kind::User).collect(), holders(Kind::Group).collect());
-            json!({ "policy": name, "users": users, "groups": groups })
-        };
-        let policy_rows: Vec<Value> =
-            attached.iter().filter(|name| wants(&policies, name)).map(policy).collect();
+        let mut holders: BTreeMap<&str, [Vec<&str>; 2]> = BTreeMap::new();
+        for (list, kind) in [Kind::User, Kind::Group].into_iter().enumerate() {
+            for entity in of(kind) {
+                names(entity)
+                    .into_iter()
+                    .for_each(|name| holders.entry(name).or_default()[list].push(&entity.name));
+            }
+        }
+        let wanted = holders.into_iter().filter(|(name, _)| wants(&policies, name));
+        let policy_rows: Vec<Value> = wanted
+            .map(|(name, [users, groups])| json!({ "policy": name, "users": users, "groups": groups }))
+            .collect();
         let mut answer = json!({ "timestamp": time(self.request.now_ms) });
         for (name, rows) in
             [("userMappings", user_rows), ("groupMappings", group_rows), ("policyMappings", policy_rows)]

@@ -6,7 +6,10 @@ use serde_json::json;
 use crate::{
     ApiError, Asking, Code, Plan,
     answer::{Answer, BucketQuota},
+    authorize::Target,
 };
+
+const SET: &str = "admin:SetBucketQuota";
 
 /// The body of `set-bucket-quota`. Older clients write the size as `quota`.
 #[derive(Default, Deserialize)]
@@ -25,7 +28,16 @@ impl Asking<'_> {
         (self.request.quota_of)(bucket).ok_or_else(missing)
     }
 
+    fn check_quota(&self, admin_action: &str, iam_action: &str) -> Result<(), ApiError> {
+        self.check(admin_action, iam_action, Target::Arn(&format!("arn:aws:s3:::{}", self.needed("bucket")?)))
+    }
+
+    pub fn precheck_quota(&self) -> Result<(), ApiError> {
+        self.check_quota(SET, "iam:DeleteQuota").or_else(|_| self.check_quota(SET, "iam:PutQuota"))
+    }
+
     pub fn get_quota(&self) -> Result<Plan, ApiError> {
+        self.check_quota("admin:GetBucketQuota", "iam:GetQuota")?;
         let bytes_max = self.bucket_quota(&self.needed("bucket")?)?.unwrap_or_default();
         let kind = if bytes_max > 0 { "hard" } else { "" };
         let shown =
@@ -39,8 +51,9 @@ impl Asking<'_> {
             let text = "A quota of a bucket limits its size, not the rate of requests.";
             return Err(ApiError::new(Code::NotImplemented, text));
         }
-        self.bucket_quota(&bucket)?;
         let bytes_max = Some(asked.size.max(asked.quota)).filter(|bytes| *bytes > 0);
+        self.check_quota(SET, if bytes_max.is_some() { "iam:PutQuota" } else { "iam:DeleteQuota" })?;
+        self.bucket_quota(&bucket)?;
         Ok(Plan { quota: Some(BucketQuota { bucket, bytes_max }), ..Answer::Done.into() })
     }
 }

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use stria_accounts::{Accounts, Document, Identity};
 use stria_http::{Method, Query, date};
-use stria_iam::{Call as Question, Context, PolicyError, Principal, Rights};
+use stria_iam::{Context, Dialect, Principal};
 
 use crate::{ApiError, Asking, Code};
 
@@ -14,8 +14,6 @@ const SECRET_BYTES_MIN: usize = 8;
 const KEY_BYTES_MIN: usize = 3;
 /// Longest access key or name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
-/// The resource of all calls, which matches `*` and `arn:aws:s3:::*`: MinIO ignores what policies say of resources here.
-const RESOURCE: &str = "arn:aws:s3:::*";
 
 /// A signed call, and what is needed to answer it.
 pub struct Request<'a> {
@@ -46,40 +44,7 @@ pub struct Request<'a> {
     pub quota_of: &'a dyn Fn(&str) -> Option<Option<u64>>,
 }
 
-impl Request<'_> {
-    /// Whether the caller's policies permit an action. What is the caller's own is permitted unless a policy denies it, or narrows
-    /// the key that signed the request. Whoever has no policies may do everything in his account.
-    pub(crate) fn permits(&self, action: &str, is_own: bool) -> bool {
-        let call = Question { action, resource: RESOURCE, context: self.context };
-        let may = |rights: &Rights| rights.permit(is_own, &|policy| policy.judge_call(&call));
-        self.signer.principal.rights.as_deref().is_none_or(may)
-    }
-
-    pub(crate) fn denied(&self, action: &str) -> ApiError {
-        let text = format!("Access Denied. {} needs {action}.", self.signer.principal.arn());
-        ApiError::new(Code::AccessDenied, text)
-    }
-}
-
 impl Asking<'_> {
-    /// Refuses a caller whose policies do not permit an action.
-    pub fn check(&self, action: &str) -> Result<(), ApiError> {
-        if self.request.permits(action, false) { Ok(()) } else { Err(self.request.denied(action)) }
-    }
-
-    /// Refuses a caller who may not do `action` with what belongs to `user`; `None` is the account's root user, who answers to nobody
-    /// else.
-    pub fn check_for(&self, action: &str, user: Option<&str>) -> Result<(), ApiError> {
-        let principal = &self.request.signer.principal;
-        let own = self.account.user(principal).map(|user| &*user.name);
-        let is_own = if principal.is_root { user.is_none() } else { own.is_some() && own == user };
-        // The limits of a key hold for what is its holder's own, too.
-        let is_granted = is_own && self.account.is_whole(principal);
-        let may =
-            (is_own || user.is_some() || principal.is_operator) && self.request.permits(action, is_granted);
-        if may { Ok(()) } else { Err(self.request.denied(action)) }
-    }
-
     /// Name of the user who calls; `None` for the account's root user.
     ///
     /// # Errors
@@ -179,34 +144,9 @@ pub fn parse_status(status: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// Compiles a policy document in MinIO's form: statements about its own services need no resource there.
+/// Compiles a policy document with MinIO's grammar and semantics.
 pub fn parse_policy(text: &str) -> Result<Document, ApiError> {
-    let refused = match Document::parse(text) {
-        Err(PolicyError::Missing("Resource")) => PolicyError::Missing("Resource"),
-        parsed => return Ok(parsed?),
-    };
-    let mut document: Value = serde_json::from_str(text).map_err(|_| PolicyError::NoJson)?;
-    let statements = match document.get_mut("Statement") {
-        Some(Value::Array(all)) => all.as_mut_slice(),
-        Some(one) => std::slice::from_mut(one),
-        None => return Err(refused.into()),
-    };
-    for statement in statements {
-        let is_elsewhere = |action: &Value| {
-            let services = ["admin:", "kms:", "sts:"];
-            action.as_str().is_some_and(|name| services.iter().any(|service| name.starts_with(service)))
-        };
-        let is_about_server = match statement.get("Action") {
-            Some(Value::Array(all)) => all.iter().all(is_elsewhere),
-            Some(one) => is_elsewhere(one),
-            None => false,
-        };
-        let names_resource = ["Resource", "NotResource"].iter().any(|name| statement.get(name).is_some());
-        if let Some(statement) = statement.as_object_mut().filter(|_| is_about_server && !names_resource) {
-            statement.insert("Resource".to_owned(), "*".into());
-        }
-    }
-    Ok(Document::parse(&document.to_string())?)
+    Ok(Document::parse_in(text, Dialect::Minio)?)
 }
 
 /// Reads a time as Go writes it, such as `2026-01-31T10:00:00.5+01:00`. Returns milliseconds since 1970, 0 for earlier times.

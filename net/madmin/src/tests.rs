@@ -1,5 +1,7 @@
 //! Calls and their answers, without a server; bodies that a client made.
 
+mod authorization;
+
 use std::borrow::Cow;
 
 use serde_json::{Value, json};
@@ -21,6 +23,10 @@ const NARROW: &str = "ANNSNARROWACCESSKEY1";
 struct Nothing;
 
 impl Context for Nothing {
+    fn budget(&self) -> &stria_iam::Budget {
+        Box::leak(Box::default())
+    }
+
     fn values(&self, _: &Key) -> Vec<Cow<'_, str>> {
         Vec::new()
     }
@@ -97,6 +103,7 @@ impl Service {
         }
         Ok(match planned.answer {
             Answer::Done | Answer::NoContent => Value::Null,
+            Answer::JsonText(text) => serde_json::from_str(&text).expect("JSON"),
             Answer::Json(value) | Answer::Sealed(value) => value,
         })
     }
@@ -416,7 +423,7 @@ fn calls_say_what_they_need() {
     let request = |method, path| Request {
         method,
         path,
-        query: Query::new(b""),
+        query: Query::new(b"accessKey=ann"),
         signer: &service.root,
         operator: &service.root.principal,
         context: &Nothing,
@@ -435,7 +442,7 @@ fn calls_say_what_they_need() {
     }
     let bare = request(Method::Put, "v3/add-user");
     let planned = Call::admit(&bare).expect("root").plan(br#"{"secretKey":"12345678"}"#, &Figures::default());
-    assert!(planned.is_err(), "no name, and no key to seal the secret with");
+    assert!(planned.is_err(), "no key to seal the secret with");
 }
 
 /// The body was made by `madmin.EncryptData("minioadmin", []byte(`{"secretKey":"12345678"}`))` of madmin-go 3.0.96.

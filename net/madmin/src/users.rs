@@ -9,7 +9,8 @@ use stria_accounts::{AccessKey, Change, Entity, Kind};
 use crate::{
     ApiError, Asking, Code, Plan,
     answer::Answer,
-    policies::names,
+    authorize::Target,
+    policies::{ATTACH, names},
     request::{is_name, parse_status},
 };
 
@@ -32,6 +33,13 @@ impl Asking<'_> {
     /// The user with this name.
     pub fn user(&self, name: &str) -> Result<&Arc<Entity>, ApiError> {
         self.account.entity(Kind::User, name).ok_or_else(no_such_user)
+    }
+
+    /// Refuses a caller that may not set the secret of the user that the call names.
+    pub fn precheck_add_user(&self) -> Result<(), ApiError> {
+        let name = self.needed("accessKey")?;
+        self.check_whole()?;
+        self.check("admin:CreateUser", "iam:CreateAccessKey", Target::Entity(Kind::User, &name))
     }
 
     /// Makes a user; gives the user another secret and status when there is one already.
@@ -58,10 +66,9 @@ impl Asking<'_> {
             );
             return Err(ApiError::new(Code::InvalidAccessKey, text));
         }
-        self.check_whole()?;
         if known_user.is_some() {
             // Whoever knows the secret is that user from now on.
-            self.check_for("admin:CreateServiceAccount", Some(&name))?;
+            self.check_credentials("admin:CreateServiceAccount", &key)?;
         }
         let mut changes = Vec::new();
         if known_user.is_none() {
@@ -72,10 +79,15 @@ impl Asking<'_> {
         }
         changes.extend(known_key.map(|key| Change::DeleteKey(key.id.clone())));
         changes.push(Change::CreateKey(key));
-        changes.push(Change::SetDisabled { kind: Kind::User, name: name.clone(), is_disabled });
+        if known_user.is_some_and(|user| user.is_disabled) != is_disabled {
+            changes.push(Change::SetDisabled { kind: Kind::User, name: name.clone(), is_disabled });
+        }
+        self.check_changes("admin:CreateUser", &changes)?;
         if let Some(policies) = asked.policy.filter(|names| !names.is_empty()) {
-            self.check("admin:AttachUserOrGroupPolicy")?;
-            changes.extend(self.attachments(Kind::User, &name, &policies)?);
+            self.precheck_attachments(&["Attach"])?;
+            let attachments = self.attachments(Kind::User, &name, &policies)?;
+            self.check_changes(ATTACH, &attachments)?;
+            changes.extend(attachments);
         }
         Ok(self.changes(changes, Answer::Done))
     }
@@ -93,29 +105,35 @@ impl Asking<'_> {
         shown
     }
 
-    pub fn list_users(&self) -> Plan {
+    pub fn list_users(&self) -> Result<Plan, ApiError> {
+        self.check("admin:ListUsers", "iam:ListUsers", Target::Account)?;
         let users = self.account.all(Kind::User);
         let all: Map<String, Value> = users.map(|user| (user.name.clone(), self.shown_user(user))).collect();
-        Answer::Sealed(all.into()).into()
+        Ok(Answer::Sealed(all.into()).into())
     }
 
     pub fn user_info(&self) -> Result<Plan, ApiError> {
         let name = self.needed("accessKey")?;
-        self.check_for("admin:GetUser", Some(&name))?;
+        self.check_self_service("admin:GetUser", "iam:GetUser", Target::Entity(Kind::User, &name))?;
         Ok(Answer::Json(self.shown_user(self.user(&name)?)).into())
     }
 
-    pub fn set_user_status(&self) -> Result<Plan, ApiError> {
-        let (name, is_enabled) = (self.needed("accessKey")?, self.is_enabled()?);
-        self.check(if is_enabled { "admin:EnableUser" } else { "admin:DisableUser" })?;
-        let name = self.user(&name)?.name.clone();
-        let change = Change::SetDisabled { kind: Kind::User, name, is_disabled: !is_enabled };
-        Ok(self.changes(vec![change], Answer::Done))
+    /// Enables or disables the user or group that `parameter` names.
+    pub fn set_status(&self, kind: Kind, parameter: &str) -> Result<Plan, ApiError> {
+        let (name, is_enabled) = (self.needed(parameter)?, self.is_enabled()?);
+        let verb = if is_enabled { "Enable" } else { "Disable" };
+        let noun = if kind == Kind::User { "User" } else { "Group" };
+        let changes = vec![Change::SetDisabled { kind, name: name.clone(), is_disabled: !is_enabled }];
+        self.check_changes(&format!("admin:{verb}{noun}"), &changes)?;
+        self.existing(kind, &name, |_| Ok(()))?;
+        Ok(self.changes(changes, Answer::Done))
     }
 
     /// Removes a user with its access keys, and from its groups.
     pub fn remove_user(&self) -> Result<Plan, ApiError> {
-        let user = self.user(&self.needed("accessKey")?)?;
+        let name = self.needed("accessKey")?;
+        self.check("admin:DeleteUser", "iam:DeleteUser", Target::Entity(Kind::User, &name))?;
+        let user = self.user(&name)?;
         let keys = self.account.keys.values().filter(|key| key.user.as_ref() == Some(&user.name));
         let mut changes: Vec<Change> = keys.map(|key| Change::DeleteKey(key.id.clone())).collect();
         changes.extend(self.account.groups_of(&user.name).map(|group| Change::SetMember {
@@ -124,6 +142,7 @@ impl Asking<'_> {
             is_member: false,
         }));
         changes.extend(removal(Kind::User, user));
+        self.check_changes("admin:DeleteUser", &changes)?;
         Ok(self.changes(changes, Answer::Done))
     }
 }

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use stria_iam::Dialect;
+
 use crate::{
     callers::{self, Secrets},
     command::{Change, Command, Refusal},
+    quota,
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
     },
@@ -23,8 +26,9 @@ const PROVIDERS_MAX: usize = 100;
 const POLICIES_MAX: usize = 1_500;
 /// Most versions of a managed policy.
 const VERSIONS_MAX: usize = 5;
-/// Most managed policies that one user or group may have attached.
-const ATTACHED_MAX: usize = 20;
+/// Managed policies that IAM's API attaches to one user, group or role. MinIO's API has no such
+/// limit.
+pub const ATTACHED_MAX: usize = 20;
 /// Most access keys of one user.
 const KEYS_MAX: usize = 100;
 /// Most bytes of all policies that belong to one user or group alone, without white space.
@@ -61,6 +65,7 @@ impl Accounts {
             (change, Some(known)) => {
                 let mut account = Account::clone(known);
                 account.change(change)?;
+                quota::check(known, &account)?;
                 let others = || self.all().filter(|other| other.record.id != *id);
                 let mut made = account.keys.keys().filter(|key| !known.keys.contains_key(*key));
                 match made.find(|key| others().any(|other| other.keys.contains_key(*key))) {
@@ -260,11 +265,7 @@ impl Account {
         } else if !entity.attached.remove(arn) {
             return Err(Refusal::Missing(format!("Policy {arn} was not found.")));
         }
-        if entity.attached.len() > ATTACHED_MAX {
-            Err(limit("PoliciesPerEntity", ATTACHED_MAX))
-        } else {
-            Ok(())
-        }
+        Ok(())
     }
 
     fn entity_mut(&mut self, kind: Kind, name: &str) -> Result<&mut Entity, Refusal> {
@@ -443,7 +444,8 @@ fn capital(kind: Kind) -> &'static str {
 }
 
 fn check_managed(document: &Document) -> Result<(), Refusal> {
-    if weight(document) > MANAGED_BYTES_MAX {
+    // MinIO limits only the length of the text, which parsing has checked.
+    if document.policy().dialect() == Dialect::Aws && weight(document) > MANAGED_BYTES_MAX {
         return Err(Refusal::Limit(format!("Cannot exceed quota for PolicySize: {MANAGED_BYTES_MAX}")));
     }
     Ok(())

@@ -2,6 +2,8 @@
 
 use std::sync::LazyLock;
 
+use stria_iam::Dialect::{Aws, Minio};
+
 use crate::record::Document;
 
 /// Account that ARNs of built-in policies name.
@@ -11,7 +13,7 @@ const ALL: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Act
 const S3_ALL: &str =
     r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":["s3:*"],"Resource":"*"}]}"#;
 const S3_READ: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":["s3:Get*","s3:List*"],"Resource":"*"}]}"#;
-const READ_OBJECTS: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":["s3:GetBucketLocation","s3:GetObject","s3:ListBucket"],"Resource":["arn:aws:s3:::*"]}]}"#;
+const READ_OBJECTS: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":["s3:GetBucketLocation","s3:GetObject"],"Resource":["arn:aws:s3:::*"]}]}"#;
 const WRITE_OBJECTS: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":["s3:PutObject"],"Resource":["arn:aws:s3:::*"]}]}"#;
 const IAM_ALL: &str =
     r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":["iam:*"],"Resource":"*"}]}"#;
@@ -21,18 +23,20 @@ const DIAGNOSTICS: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"All
 /// Names and documents of the built-in policies.
 pub static BUILTIN_POLICIES: LazyLock<Vec<(&str, Document)>> = LazyLock::new(|| {
     [
-        ("AdministratorAccess", ALL),
-        ("AmazonS3FullAccess", S3_ALL),
-        ("AmazonS3ReadOnlyAccess", S3_READ),
-        ("IAMFullAccess", IAM_ALL),
-        ("IAMReadOnlyAccess", IAM_READ),
-        ("consoleAdmin", ALL),
-        ("readwrite", S3_ALL),
-        ("readonly", READ_OBJECTS),
-        ("writeonly", WRITE_OBJECTS),
-        ("diagnostics", DIAGNOSTICS),
+        ("AdministratorAccess", ALL, Aws),
+        ("AmazonS3FullAccess", S3_ALL, Aws),
+        ("AmazonS3ReadOnlyAccess", S3_READ, Aws),
+        ("IAMFullAccess", IAM_ALL, Aws),
+        ("IAMReadOnlyAccess", IAM_READ, Aws),
+        ("consoleAdmin", ALL, Minio),
+        ("readwrite", S3_ALL, Minio),
+        ("readonly", READ_OBJECTS, Minio),
+        ("writeonly", WRITE_OBJECTS, Minio),
+        ("diagnostics", DIAGNOSTICS, Minio),
     ]
-    .map(|(name, text)| (name, Document::parse(text).expect("built-in policies are well formed")))
+    .map(|(name, text, dialect)| {
+        (name, Document::parse_in(text, dialect).expect("built-in policies are well formed"))
+    })
     .into()
 });
 
@@ -44,5 +48,6 @@ pub fn arn(name: &str) -> String {
 
 /// The built-in policy with this ARN; `None` when there is none.
 pub fn find(wanted: &str) -> Option<&'static Document> {
-    BUILTIN_POLICIES.iter().find(|(name, _)| arn(name) == wanted).map(|(_, document)| document)
+    let wanted = wanted.strip_prefix("arn:aws:iam::")?.strip_prefix(OWNER)?.strip_prefix(":policy/")?;
+    BUILTIN_POLICIES.iter().find(|(name, _)| *name == wanted).map(|(_, document)| document)
 }

@@ -1,6 +1,10 @@
 //! Identities of access keys: what a request needs to know of its caller, prepared when accounts change.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
 
 use stria_base::hash::hash64;
 use stria_iam::{Policy, Principal, Rights};
@@ -64,19 +68,27 @@ impl Secrets<'_> {
 
 /// The identities of all access keys of an account that may be used.
 pub(crate) fn of_account(account: &Account, secrets: &Secrets<'_>) -> Vec<(Box<str>, Arc<Identity>)> {
+    // The keys of one user share its rights.
+    let mut principals = BTreeMap::new();
     let usable = account.keys.values().filter(|key| key.is_active);
-    let with_identity =
-        usable.filter_map(|key| Some(((*key.id).into(), Arc::new(identity(account, key, secrets)?))));
+    let with_identity = usable.filter_map(|key| {
+        let principal = principals.entry(&key.user).or_insert_with(|| match &key.user {
+            None => Some(root(account)),
+            Some(user) => entity(account, account.entity(Kind::User, user)?),
+        });
+        Some(((*key.id).into(), Arc::new(identity(account, key, principal.clone()?, secrets)?)))
+    });
     with_identity.collect()
 }
 
-/// The identity of an access key; `None` when its secret cannot be opened or its user may not use it.
-fn identity(account: &Account, key: &Arc<AccessKey>, secrets: &Secrets<'_>) -> Option<Identity> {
+/// The identity of an access key of `principal`; `None` when its secret cannot be opened.
+fn identity(
+    account: &Account,
+    key: &Arc<AccessKey>,
+    principal: Principal,
+    secrets: &Secrets<'_>,
+) -> Option<Identity> {
     let limits: Vec<_> = key.policy.iter().map(|document| vec![document.policy().clone()]).collect();
-    let principal = match &key.user {
-        None => root(account),
-        Some(user) => entity(account, account.entity(Kind::User, user)?)?,
-    };
     let principal = Principal { access_key: (*key.id).into(), ..narrowed(principal, limits) };
     let (secret_key, expires_ms) = (secrets.of(key)?, key.expires_ms);
     Some(Identity {
@@ -145,8 +157,14 @@ fn rights(account: &Account, entity: &Entity) -> Rights {
             .document(arn)
             .map_or_else(|| Arc::new(Policy::denying_all()), |document| document.policy().clone())
     };
+    // A policy that several groups attach is evaluated once.
+    let mut seen = BTreeSet::new();
+    let grants =
+        account.grants(kind, &entity.name).filter(|grant| grant.arn.is_none_or(|arn| seen.insert(arn)));
+    let groups = account.groups_of(&entity.name).filter(|_| kind == Kind::User);
     Rights {
-        granted: account.grants(kind, &entity.name).map(|grant| grant.document.policy().clone()).collect(),
+        granted: grants.map(|grant| grant.document.policy().clone()).collect(),
+        groups: groups.map(|group| group.name.as_str().into()).collect(),
         boundary: entity.boundary.as_ref().map(limit),
         limits: Vec::new(),
         is_of_role: kind == Kind::Role,

@@ -9,6 +9,7 @@ mod apply;
 mod builtin;
 mod callers;
 mod command;
+mod quota;
 mod record;
 mod session;
 mod state;
@@ -16,12 +17,14 @@ mod state;
 mod tests;
 
 pub use self::{
+    apply::ATTACHED_MAX,
     builtin::{BUILTIN_POLICIES, arn as builtin_arn},
     callers::Identity,
     command::{Change, Command, Refusal},
+    quota::{ACCOUNT_BYTES_MAX, GROUPS_PER_USER_MAX},
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
-        Rate, RoleTerms,
+        Rate, RoleTerms, resource_tag_values,
     },
     session::{SessionOf, TemporaryKey},
     state::{Account, Accounts, Grant, Opener, Record},

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use stria_base::Amount;
-use stria_iam::{Policy, PolicyError};
+use stria_iam::{Dialect, Policy, PolicyError, PrincipalIds};
 
 /// How much a bucket, or the buckets of a user or account, may have. At least one of the two is limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,15 +126,36 @@ pub struct Entity {
     pub quota: Option<Quota>,
 }
 
+impl Entity {
+    /// Returns the condition keys that describe the entity as the target of an operation.
+    #[must_use]
+    pub fn condition_values(&self) -> BTreeMap<String, Vec<String>> {
+        let mut values = resource_tag_values(&self.tags);
+        values.extend(self.boundary.clone().map(|arn| ("iam:permissionsboundary".to_owned(), vec![arn])));
+        values
+    }
+}
+
+/// Returns the condition keys for the tags of an operation's target.
+#[must_use]
+pub fn resource_tag_values(tags: &BTreeMap<String, String>) -> BTreeMap<String, Vec<String>> {
+    let keys = |(key, value): (&String, &String)| {
+        ["iam", "aws"]
+            .map(|service| (format!("{service}:resourcetag/{}", key.to_lowercase()), vec![value.clone()]))
+    };
+    tags.iter().flat_map(keys).collect()
+}
+
 /// On what terms a role is given to others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleTerms {
     /// The trust policy: who may assume the role.
     #[serde(deserialize_with = "Document::read_trust")]
     pub trust: Document,
-    /// Ids of the users that the trust policy names, by the names it has for them: a new user of the same name is not trusted.
+    /// Unique IDs of the users and roles that the trust policy named when it was saved. A later user
+    /// or role of the same name is not trusted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub users: BTreeMap<String, String>,
+    pub users: PrincipalIds,
     /// Longest time for which one may assume the role, seconds.
     pub session_s_max: u32,
     /// What the role is for, in its maker's words.
@@ -232,6 +253,9 @@ pub struct AccessKey {
     pub name: String,
 }
 
+/// Precedes the stored text of a document in MinIO's dialect. No JSON document begins like this.
+const MINIO_MARKER: &str = "minio:";
+
 /// A policy document as it was put, and compiled. Stored as its text.
 #[derive(Clone, Debug)]
 pub struct Document {
@@ -245,7 +269,27 @@ impl Document {
     /// # Errors
     /// The first thing that is wrong in the document.
     pub fn parse(text: &str) -> Result<Self, PolicyError> {
-        Ok(Self { text: text.into(), policy: Arc::new(Policy::parse_identity(text.as_bytes())?) })
+        Self::parse_in(text, Dialect::Aws)
+    }
+
+    /// Compiles an identity policy that is written in `dialect`.
+    ///
+    /// # Errors
+    /// The first thing that is wrong in the document.
+    pub fn parse_in(text: &str, dialect: Dialect) -> Result<Self, PolicyError> {
+        Ok(Self { text: text.into(), policy: Arc::new(Policy::parse_identity_in(text.as_bytes(), dialect)?) })
+    }
+
+    /// Returns an upper estimate of the memory of the text and the compiled policy, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        (self.text.len() + self.policy.memory_bytes()) / 8 * 9
+    }
+
+    /// Returns the text without copying it.
+    #[must_use]
+    pub fn shared_text(&self) -> Arc<str> {
+        self.text.clone()
     }
 
     /// Compiles the trust policy of a role.
@@ -278,7 +322,7 @@ impl Document {
 
 impl PartialEq for Document {
     fn eq(&self, other: &Self) -> bool {
-        self.text == other.text
+        self.text == other.text && self.policy.dialect() == other.policy.dialect()
     }
 }
 
@@ -286,15 +330,21 @@ impl Eq for Document {}
 
 impl Serialize for Document {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.text)
+        match self.policy.dialect() {
+            Dialect::Aws => serializer.serialize_str(&self.text),
+            Dialect::Minio => serializer.serialize_str(&format!("{MINIO_MARKER}{}", self.text)),
+        }
     }
 }
 
 impl<'de> Deserialize<'de> for Document {
     /// Reads a stored document. One that this release cannot compile denies everything, because it may contain a denial.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        let policy = Policy::parse_identity(text.as_bytes()).unwrap_or_else(|_| Policy::denying_all());
-        Ok(Self { text: text.into(), policy: Arc::new(policy) })
+        let stored = String::deserialize(deserializer)?;
+        let parsed = match stored.strip_prefix(MINIO_MARKER) {
+            Some(text) => Self::parse_in(text, Dialect::Minio),
+            None => Self::parse(&stored),
+        };
+        Ok(parsed.unwrap_or_else(|_| Self { text: stored.into(), policy: Arc::new(Policy::denying_all()) }))
     }
 }

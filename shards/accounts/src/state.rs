@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde::{Serialize, de::DeserializeOwned};
-use stria_iam::{Principal, PrincipalPattern};
+use stria_iam::{Policy, Principal, PrincipalIds, PrincipalPattern};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -122,7 +122,8 @@ impl Account {
 
     /// All entities of a kind, by name.
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = &Arc<Entity>> {
-        self.entities.iter().filter(move |((of, _), _)| *of == kind).map(|(_, entity)| entity)
+        let from_first = self.entities.range((kind, String::new())..);
+        from_first.take_while(move |((of, _), _)| *of == kind).map(|(_, entity)| entity)
     }
 
     /// The groups to which a user belongs.
@@ -216,9 +217,6 @@ impl Accounts {
     /// Whether a principal of a policy stands for somebody in an account.
     #[must_use]
     pub fn knows(&self, pattern: &PrincipalPattern) -> bool {
-        let is_there = |kind, account: &str, name: &str| {
-            self.account(account).is_some_and(|account| account.entity(kind, name).is_some())
-        };
         let is_provider = |arn: &str| {
             let mut all =
                 self.all().flat_map(|it| it.providers.values().map(move |one| it.provider_arn(one)));
@@ -227,8 +225,7 @@ impl Accounts {
         match pattern {
             PrincipalPattern::Everybody | PrincipalPattern::Elsewhere => true,
             PrincipalPattern::Account(id) => self.account(id).is_some(),
-            PrincipalPattern::User { account, name } => is_there(Kind::User, account, name),
-            PrincipalPattern::Role { account, name, .. } => is_there(Kind::Role, account, name),
+            PrincipalPattern::User { .. } | PrincipalPattern::Role { .. } => self.resolve(pattern).is_some(),
             PrincipalPattern::Id(id) => {
                 let has_id = |account: &Arc<Account>| account.all(Kind::User).any(|user| user.id == **id);
                 self.by_canonical_id(id).is_some() || self.all().any(has_id)
@@ -236,6 +233,24 @@ impl Accounts {
             // Providers that everybody knows, such as accounts.google.com, have no ARN.
             PrincipalPattern::Provider(arn) => !arn.starts_with("arn:") || is_provider(arn),
         }
+    }
+
+    /// Returns the user or role that a principal names. The ARN must have the entity's path.
+    fn resolve(&self, pattern: &PrincipalPattern) -> Option<&Arc<Entity>> {
+        let (kind, account, path, name) = match pattern {
+            PrincipalPattern::User { account, path, name, .. } => (Kind::User, account, path, name),
+            PrincipalPattern::Role { account, path, name, .. } => (Kind::Role, account, path, name),
+            _ => return None,
+        };
+        self.account(account)?.entity(kind, name).filter(|entity| path.is_empty() || *entity.path == **path)
+    }
+
+    /// Returns the unique IDs of the users and roles that a resource policy names.
+    #[must_use]
+    pub fn principal_ids(&self, policy: &Policy) -> PrincipalIds {
+        let bind =
+            |pattern: &PrincipalPattern| Some((pattern.binding_key()?, self.resolve(pattern)?.id.clone()));
+        policy.principals().filter_map(bind).collect()
     }
 
     /// The account that owns things under this canonical id; `None` when there is none.

@@ -1,6 +1,7 @@
 //! Commands and their refusals, what identities may do, and records that give the same state again.
 
 mod oracle;
+mod quota;
 mod transport;
 
 use std::{borrow::Cow, collections::BTreeMap};
@@ -18,6 +19,10 @@ const ID: &str = "111122223333";
 struct Nothing;
 
 impl Context for Nothing {
+    fn budget(&self) -> &stria_iam::Budget {
+        Box::leak(Box::default())
+    }
+
     fn values(&self, _: &Key) -> Vec<Cow<'_, str>> {
         Vec::new()
     }

@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 
-use stria_iam::{Action, Context, Policy, Principal, Question, Verdict};
+use stria_iam::{Action, Context, ImplicitGrant, Policy, Principal, Question, Verdict};
 
 use crate::{
     acl::{ANONYMOUS_ID, Acl, Grantee, Permission},
@@ -118,16 +118,16 @@ pub fn decide(
             verdict if !asking.is_permitted(ask, verdict) => Decision::Denied,
             // Uploads are begun by callers with a signature only.
             Verdict::Silent if needs == Needs::Upload && principal.is_none() => Decision::Denied,
-            Verdict::Allowed | Verdict::Delegated if needs == Needs::Upload => Decision::Allowed,
+            verdict if verdict.allows() && needs == Needs::Upload => Decision::Allowed,
             Verdict::Silent if needs == Needs::Upload && asking.owns() => Decision::Allowed,
             Verdict::Silent if needs == Needs::Upload && policy.is_some() => Decision::Later,
             Verdict::Silent if !is_open && !asking.owns() => Decision::Denied,
-            Verdict::Allowed | Verdict::Delegated | Verdict::Silent => Decision::Later,
+            _ => Decision::Later,
         };
     }
     let may = match verdict {
         Verdict::Denied => false,
-        Verdict::Allowed | Verdict::Delegated => true,
+        Verdict::Allowed | Verdict::AllowedToSession | Verdict::Delegated => true,
         Verdict::Silent => asking.has(needs, object.flatten()),
     };
     if may && asking.is_permitted(ask, verdict) { Decision::Allowed } else { Decision::Denied }
@@ -243,11 +243,11 @@ impl Asking<'_> {
             return true;
         };
         // The policy of a bucket in another account opens the bucket, but does not say what this account lets its users do.
-        let is_granted = verdict == Verdict::Allowed && self.owns();
+        let grant = if self.owns() { ImplicitGrant::ResourcePolicy(verdict) } else { ImplicitGrant::None };
         let resource = resource(self.bucket.name, ask.key);
         ask.want.actions.iter().all(|action| {
             let question = self.question(ask, *action, &resource);
-            rights.permit(is_granted, &|policy| policy.judge(&question))
+            rights.permit_with(grant, &|policy| policy.judge(&question))
         })
     }
 
@@ -282,13 +282,12 @@ impl Asking<'_> {
         }
         match policy.judge(question) {
             // A bucket's policy cannot open objects that belong to another account.
-            Verdict::Allowed | Verdict::Delegated
-                if list.is_some_and(|list| !self.is_bucket_owners(list)) =>
-            {
+            verdict if verdict.allows() && list.is_some_and(|list| !self.is_bucket_owners(list)) => {
                 Verdict::Silent
             }
-            Verdict::Allowed | Verdict::Delegated
-                if !owns
+            verdict
+                if verdict.allows()
+                    && !owns
                     && self.bucket.settings.public_access.restrict_public_buckets
                     && policy.is_public() =>
             {

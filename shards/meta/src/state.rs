@@ -60,6 +60,12 @@ impl Bucket {
         BucketView { name: &self.record.name, owner: &self.record.owner, settings: &self.settings }
     }
 
+    /// Returns the bytes that count towards the account's quota on configurations. A compiled policy
+    /// counts too, because it can be many times as large as its text.
+    fn config_bytes(&self) -> usize {
+        self.record.config_bytes() + self.settings.policy.as_ref().map_or(0, |policy| policy.memory_bytes())
+    }
+
     /// The bucket with another record that has the same configurations.
     pub(crate) fn with(&self, record: Record) -> Self {
         Self { record: Record { format: BUCKET_FORMAT, ..record }, settings: self.settings.clone() }

@@ -136,16 +136,18 @@ pub fn admit_query_api<'a>(
     }
 }
 
-/// The identity that signed a call of MinIO's admin API, and how the call's body is declared.
+/// The identity that signed a call of MinIO's admin API or of the lock API, and how the call's body is declared.
 ///
 /// # Errors
 /// `AccessDenied` for an anonymous request and for a presigned URL, else S3's authentication errors.
-pub fn admit_admin_call<'a>(
+pub fn admit_call<'a>(
     state: &CoreState,
     identities: &'a Identities,
     head: &Head,
+    service: &'static str,
 ) -> Result<(&'a Identity, PayloadMode), S3Error> {
-    match verify(&mut state.keys.borrow_mut(), identities, head, &options(state, None)) {
+    let options = VerifyOptions { service, ..options(state, None) };
+    match verify(&mut state.keys.borrow_mut(), identities, head, &options) {
         Ok(Authenticated::Signed(verified)) if !verified.presigned => {
             Ok((signer(state, identities, &verified.access_key)?, verified.payload))
         }

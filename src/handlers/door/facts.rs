@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 
 use stria_engine::object::{Version, VersionSelector};
-use stria_iam::{Context, Key, kms_key_name};
+use stria_http::{Query, date::parse_iso_ms};
+use stria_iam::{Action, Budget, Context, Key, kms_key_name};
 use stria_meta::Bucket;
 use stria_s3::{
     Op,
@@ -15,8 +16,18 @@ use stria_s3::{
 };
 use stria_sigv4::PayloadMode;
 
-use super::Target;
+use super::{Target, caller::CallerContext};
 use crate::handlers::{Request, print_version};
+
+/// Steps charged for each byte of tags or of a copy source that a look-up parses, and for each tag.
+const PARSE_STEPS: usize = 20;
+const TAG_STEPS: usize = 150;
+const DAY_MS: u64 = 86_400_000;
+
+/// Returns the value of `s3:object-lock-remaining-retention-days` for a retention.
+pub fn remaining_days(until_ms: u64, now_ms: u64) -> String {
+    until_ms.saturating_sub(now_ms).div_ceil(DAY_MS).to_string()
+}
 
 /// The values that one request gives to the condition keys of policies.
 pub struct Facts<'a> {
@@ -27,16 +38,34 @@ pub struct Facts<'a> {
     /// What the request wants access to in `bucket`: the bucket itself, or a key with its version and the metadata of
     /// its object.
     pub target: &'a Target<'a>,
-    /// Whether the tags that the request gives an object are known already.
-    pub are_tags_known: bool,
+    /// Whether the condition keys that come with the request's body, such as tags, are known already.
+    pub has_body_values: bool,
 }
 
 impl<'a> Facts<'a> {
-    /// Values of all lines of a header, joined as the signature joins them; `None` when the request has no such header.
+    fn caller(&self) -> CallerContext<'a> {
+        super::caller_context(self.request)
+    }
+
     fn header(&self, name: &str) -> Option<Cow<'a, str>> {
-        let mut lines = self.request.head.get_all(name);
-        let first = String::from_utf8_lossy(lines.next()?);
-        Some(lines.fold(first, |all, line| format!("{all},{}", String::from_utf8_lossy(line)).into()))
+        self.caller().header(name)
+    }
+
+    /// Returns a header that is about to be parsed, and charges for that.
+    fn parsed_header(&self, name: &str) -> Option<Cow<'a, str>> {
+        self.header(name).filter(|value| self.request.budget.spend(PARSE_STEPS * value.len()))
+    }
+
+    /// Returns an object lock header. Operations that take the lock from their body ignore it.
+    fn lock_header(&self, name: &str) -> Option<Cow<'a, str>> {
+        let is_in_body = matches!(self.request.route.op(), Op::PutObjectRetention | Op::PutObjectLegalHold);
+        self.header(name).filter(|_| !is_in_body)
+    }
+
+    fn query(&self) -> Query<'a> {
+        let query = self.request.route.query;
+        self.request.budget.spend(3 * query.raw().len());
+        query
     }
 
     /// Value of a query parameter of a listing; `None` for other operations: those ignore the parameter, so no policy
@@ -46,19 +75,38 @@ impl<'a> Facts<'a> {
             self.request.route.op(),
             Op::ListObjects | Op::ListObjectsV2 | Op::ListObjectVersions | Op::ListMultipartUploads
         );
-        let value = is_listing.then(|| self.request.route.query.get(name).ok())???;
+        let value = is_listing.then(|| self.query().get(name).ok())???;
         Some(String::from_utf8_lossy(&value).into_owned().into())
     }
 
     /// The tags that the request gives an object: from its document, from the copied object, or from its header.
     fn tags(&self) -> Vec<(String, String)> {
-        let from_header = || self.request.head.get("x-amz-tagging").and_then(|tags| parse_header(tags).ok());
-        let tags = self.request.tags.cloned().or_else(from_header);
-        tags.map_or_else(Vec::new, |tags| tags.pairs().to_vec())
+        let from_header = || parse_header(self.parsed_header("x-amz-tagging")?.as_bytes()).ok();
+        self.pairs(self.request.tags.cloned().or_else(from_header))
+    }
+
+    fn pairs(&self, tags: Option<TagSet>) -> Vec<(String, String)> {
+        let pairs = tags.map_or_else(Vec::new, |tags| tags.pairs().to_vec());
+        self.request.budget.spend(pairs.iter().map(|(key, value)| TAG_STEPS + key.len() + value.len()).sum());
+        pairs
+    }
+
+    /// Returns the values of `aws:TagKeys` or `aws:RequestTag/KEY`. The tagging header counts only
+    /// where the operation applies it, or it could satisfy any such condition.
+    fn global_tag_values(&self, name: &str) -> Vec<Cow<'a, str>> {
+        let takes_header =
+            matches!(self.request.route.op(), Op::PutObject | Op::PostObject | Op::CreateMultipartUpload);
+        let tags = if takes_header || self.request.tags.is_some() { self.tags() } else { Vec::new() };
+        let value = |(key, value): (String, String)| match name.strip_prefix(Key::REQUEST_TAG_PREFIX) {
+            Some(wanted) => key.eq_ignore_ascii_case(wanted).then(|| value.into()),
+            None => Some(key.into()),
+        };
+        tags.into_iter().filter_map(value).collect()
     }
 
     fn auth_type(&self) -> Option<&'static str> {
         self.request.signer?;
+        self.request.budget.spend(10 * self.request.head.header_count());
         Some(match self.request.route.op() {
             _ if self.request.head.contains("authorization") => "REST-HEADER",
             Op::PostObject => "POST",
@@ -71,28 +119,16 @@ impl<'a> Facts<'a> {
     fn signature_version(&self) -> &'static str {
         let is_v2 = match self.request.route.op() {
             Op::PostObject => self.request.head.contains("awsaccesskeyid"),
-            _ => self.request.route.query.contains("AWSAccessKeyId"),
+            _ => self.query().contains("AWSAccessKeyId"),
         };
         if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }
-    }
-
-    /// The value that the caller's user or role has for the tag with this key.
-    fn own_tag(&self, name: &str) -> Option<Cow<'a, str>> {
-        let mut tags = self.request.principal()?.tags.iter();
-        tags.find(|(key, _)| **key == *name).map(|(_, value)| (&**value).into())
-    }
-
-    /// When the caller's temporary credentials were made; `None` for permanent ones.
-    fn issue_time(&self) -> Option<Cow<'static, str>> {
-        let session = self.request.principal()?.session.as_ref()?;
-        Some(date(session.issued_ms))
     }
 
     /// Milliseconds since the request was signed, by the date that the signature covers; `None` for an anonymous request.
     fn signature_age_ms(&self) -> Option<String> {
         let signed = match self.auth_type()? {
             "REST-QUERY-STRING" => {
-                let date = self.request.route.query.get("X-Amz-Date").ok()??;
+                let date = self.query().get("X-Amz-Date").ok()??;
                 String::from_utf8_lossy(&date).into_owned().into()
             }
             _ => self.header("x-amz-date")?,
@@ -100,11 +136,6 @@ impl<'a> Facts<'a> {
         let signed_unix_s = stria_http::date::parse_basic(signed.as_bytes())?;
         Some(self.request.state.now_ms().saturating_sub(signed_unix_s * 1000).to_string())
     }
-}
-
-/// A time as policies write it.
-fn date(unix_ms: u64) -> Cow<'static, str> {
-    String::from_utf8_lossy(&stria_http::date::format_iso_ms(unix_ms)).into_owned().into()
 }
 
 /// `true` for an operation that makes an object, `false` for one that begins an upload or adds a part; `None` for all others.
@@ -117,12 +148,33 @@ fn creates_object(op: Op) -> Option<&'static str> {
 }
 
 impl Context for Facts<'_> {
-    fn knows_new_tags(&self) -> bool {
-        self.are_tags_known
+    fn budget(&self) -> &Budget {
+        self.request.budget
+    }
+
+    fn has_body_values(&self) -> bool {
+        self.has_body_values
+    }
+
+    fn enclosing_action(&self, action: Action) -> Option<Action> {
+        match (action, self.request.route.op()) {
+            (Action::PutObjectTagging, op) if op != Op::PutObjectTagging => Some(Action::PutObject),
+            (Action::PutObjectAcl, op) if op != Op::PutObjectAcl => {
+                self.request.budget.spend(TAG_STEPS * self.request.head.header_count());
+                (!super::shares_object(self.request.head)).then_some(Action::PutObject)
+            }
+            (Action::GetObjectTagging | Action::GetObjectVersionTagging, Op::CopyObject) => {
+                Some(Action::GetObject)
+            }
+            _ => None,
+        }
     }
 
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
-        let Request { state, head, route, payload, .. } = self.request;
+        if let Some((_, value)) = self.target.values.into_iter().flatten().find(|(known, _)| known == key) {
+            return vec![(*value).into()];
+        }
+        let Request { state, route, payload, .. } = self.request;
         let principal = self.request.principal();
         let value_of = |tags: Vec<(String, String)>, name: &str| {
             tags.into_iter().find(|(key, _)| key == name).map(|(_, value)| value.into())
@@ -135,10 +187,19 @@ impl Context for Facts<'_> {
             Key::Header("if-match") if self.target.if_match.is_some() => {
                 self.target.if_match.map(|tags| tags.to_string().into())
             }
-            Key::Header(name) => self.header(name),
+            Key::LockMode => self.lock_header("x-amz-object-lock-mode"),
+            Key::LockRetainUntil => self.lock_header("x-amz-object-lock-retain-until-date"),
+            Key::LockRemainingDays => {
+                let until = self.lock_header("x-amz-object-lock-retain-until-date");
+                let until_ms = until.and_then(|date| parse_iso_ms(date.as_bytes()));
+                until_ms.map(|until_ms| remaining_days(until_ms, state.now_ms()).into())
+            }
+            Key::LegalHold => self.lock_header("x-amz-object-lock-legal-hold"),
             Key::Parameter(name) => self.parameter(name),
             Key::CopySource => {
-                let source = head.get("x-amz-copy-source").and_then(|source| CopySource::parse(source).ok());
+                let source = self
+                    .parsed_header("x-amz-copy-source")
+                    .and_then(|source| CopySource::parse(source.as_bytes()).ok());
                 source.map(|source| format!("{}/{}", source.bucket, source.key).into())
             }
             Key::KmsKey => {
@@ -153,41 +214,20 @@ impl Context for Facts<'_> {
             Key::RequestTag(name) => value_of(self.tags(), name),
             Key::RequestTagKeys => return self.tags().into_iter().map(|(key, _)| key.into()).collect(),
             Key::ExistingTag(name) => {
-                let tags = self.target.object.map(|meta| TagSet::decode(&meta.tags).pairs().to_vec());
-                value_of(tags.unwrap_or_default(), name)
+                value_of(self.pairs(self.target.object.map(|meta| TagSet::decode(&meta.tags))), name)
             }
             Key::CreatesObject => creates_object(route.op()).map(Into::into),
             Key::AuthType => self.auth_type().map(Into::into),
             Key::SignatureVersion => principal.map(|_| self.signature_version().into()),
             Key::SignatureAge => self.signature_age_ms().map(Into::into),
-            Key::ResourceAccount => {
+            Key::ResourceAccount if self.bucket.is_some() => {
                 let owner = self.bucket.map(|bucket| &*bucket.owner);
                 owner.and_then(|owner| self.request.identities.account_of(owner)).map(Into::into)
             }
-            Key::SourceIp => self.request.peer.map(|peer| peer.to_string().into()),
-            Key::SecureTransport => Some(state.shared.is_tls.to_string().into()),
-            Key::AsksService => Some("false".into()),
-            Key::CurrentTime => Some(date(state.now_ms())),
-            Key::EpochTime => Some((state.now_ms() / 1000).to_string().into()),
-            Key::PrincipalArn => principal.map(|principal| principal.arn().into()),
-            Key::PrincipalAccount => {
-                principal.and_then(|principal| principal.account.as_deref()).map(Into::into)
+            Key::Elsewhere(name) if **name == *Key::TAG_KEYS || name.starts_with(Key::REQUEST_TAG_PREFIX) => {
+                return self.global_tag_values(name);
             }
-            Key::PrincipalType => Some(match principal {
-                None => "Anonymous".into(),
-                Some(principal) if principal.is_root => "Account".into(),
-                Some(principal) if principal.role_session().is_some() => "AssumedRole".into(),
-                Some(_) => "User".into(),
-            }),
-            Key::UserId => principal.map(|principal| (&*principal.id).into()),
-            Key::UserName => {
-                let user = principal.filter(|it| !it.is_root && it.role_session().is_none());
-                user.map(|user| (&*user.name).into())
-            }
-            Key::TokenIssueTime => self.issue_time(),
-            Key::PrincipalTag(name) => self.own_tag(name),
-            Key::RequestedRegion => Some((&*state.shared.region).into()),
-            Key::Never(_) | Key::Elsewhere(_) => None,
+            key => return self.caller().global_values(key),
         };
         value.into_iter().collect()
     }

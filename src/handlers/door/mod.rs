@@ -4,6 +4,7 @@
 //! the object that it found. `stria_bucket::decide` makes every decision. Runs on the accepting core.
 
 mod admission;
+pub mod caller;
 pub mod facts;
 pub mod want;
 
@@ -17,12 +18,17 @@ use stria_engine::{
     object::{ObjectMeta, VersionSelector},
 };
 use stria_http::Head;
-use stria_iam::Action::{self, CreateBucket, ListAllMyBuckets, PutObject, PutObjectTagging};
+use stria_iam::{
+    Action::{
+        self, CreateBucket, GetBucketLocation, ListAllMyBuckets, ListBucket, PutObject, PutObjectTagging,
+    },
+    Dialect, Key, Question, Verdict,
+};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
 
-pub use self::admission::{admit, admit_admin_call, admit_form, admit_query_api};
-use self::facts::Facts;
+pub use self::admission::{admit, admit_call, admit_form, admit_query_api};
+use self::{caller::CallerContext, facts::Facts};
 use super::{Request, name_key, versions};
 use crate::{conn::failure::Failure, identities::Identities, real_env::PinGuard};
 
@@ -38,12 +44,14 @@ pub struct Target<'a> {
     /// Entity tags that an entry of a batch of deletions wants its object to have; `None` for other requests, which have them in
     /// a header.
     pub if_match: Option<&'a Tags>,
+    /// Values of condition keys that the request's head does not have; `None` until they are known.
+    pub values: Option<&'a [(Key, &'a str)]>,
 }
 
 impl<'a> Target<'a> {
     /// The bucket itself, not one of its keys.
     pub const BUCKET: Self =
-        Self { key: None, version: VersionSelector::Current, object: None, if_match: None };
+        Self { key: None, version: VersionSelector::Current, object: None, if_match: None, values: None };
 
     /// The request's key in its current version.
     pub fn of(request: &'a Request<'_>) -> Self {
@@ -67,20 +75,40 @@ fn judge(request: &Request<'_>, bucket: &Bucket, want: Want, target: &Target<'_>
             request,
             bucket: Some(bucket),
             target,
-            are_tags_known: !are_tags_to_come(request, want),
+            has_body_values: !awaits_body(request, want, target),
         },
     };
     let list = target.object.map(object_acl);
     decide(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
 }
 
-/// Whether `want` gives an object tags that are in the request's document or at the copied object, and were not read yet. The
-/// handlers check the write again once they know the tags.
-fn are_tags_to_come(request: &Request<'_>, want: Want) -> bool {
+/// Returns whether `want` depends on tags or an object lock that are in the request's body, or at the
+/// copied object, and were not read yet. The handlers authorize the request again once they are.
+fn awaits_body(request: &Request<'_>, want: Want, target: &Target<'_>) -> bool {
     let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
-    request.tags.is_none()
-        && matches!(request.route.op(), Op::PutObjectTagging | Op::CopyObject)
-        && gives_tags()
+    match request.route.op() {
+        Op::PutObjectTagging | Op::CopyObject => request.tags.is_none() && gives_tags(),
+        Op::PutBucketTagging => request.tags.is_none(),
+        op @ (Op::PutObjectRetention | Op::PutObjectLegalHold) => {
+            target.values.is_none() && want.actions == want::of(op).actions
+        }
+        _ => false,
+    }
+}
+
+/// Returns the global condition keys of a request.
+pub fn caller_context<'a>(request: &'a Request<'a>) -> CallerContext<'a> {
+    let Request { state, head, peer, tls_version, budget, .. } = *request;
+    CallerContext { state, head, principal: request.principal(), peer, tls_version, budget }
+}
+
+/// Returns the error for a denied request.
+pub fn denied(request: &Request<'_>) -> S3Error {
+    if request.budget.is_exhausted() {
+        let message = "Evaluating the policies takes more work than one request may. Simplify them, or name fewer keys or buckets.";
+        return S3Error::new(ErrorCode::AccessDenied, message);
+    }
+    ErrorCode::AccessDenied.into()
 }
 
 /// Refuses a caller that may not do `want` with `target`. Where the decision needs an object or upload that is not looked up
@@ -91,7 +119,7 @@ fn are_tags_to_come(request: &Request<'_>, want: Want) -> bool {
 pub fn check(request: &Request<'_>, bucket: &Bucket, want: Want, target: &Target<'_>) -> Result<(), S3Error> {
     match judge(request, bucket, want, target) {
         Decision::Allowed | Decision::Later => Ok(()),
-        Decision::Denied => Err(ErrorCode::AccessDenied.into()),
+        Decision::Denied => Err(denied(request)),
     }
 }
 
@@ -106,9 +134,10 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
         // These requests are not authorised here: the handler of requests to IAM, STS and SNS verifies their signature itself,
         // and preflight requests only ask for a bucket's CORS rules.
         Op::QueryApi | Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => return Ok(()),
-        Op::CreateBucket => return check_account(request, CreateBucket, request.route.bucket()),
+        Op::CreateBucket => return check_creation(request, None),
+        Op::ListBuckets => return may_list_all_buckets(request).map(drop),
         _ if request.route.operation.scope == Scope::Service => {
-            return check_account(request, ListAllMyBuckets, "*");
+            return check_account(request, ListAllMyBuckets, "*", Some(&[]));
         }
         _ => {}
     }
@@ -138,14 +167,51 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
     check_terms(request, bucket, "x-amz-expected-bucket-owner")
 }
 
-/// Refuses a caller that may not do something with its account that is about no existing bucket.
-fn check_account(request: &Request<'_>, action: Action, resource: &str) -> Result<(), S3Error> {
-    let facts = Facts { request, bucket: None, target: &Target::BUCKET, are_tags_known: true };
-    if may(&request.signer()?.principal, action, resource, &facts) {
-        Ok(())
-    } else {
-        Err(ErrorCode::AccessDenied.into())
-    }
+/// Refuses a caller whose own policies do not permit an action. `values` is as in [`Target`].
+fn check_account(
+    request: &Request<'_>,
+    action: Action,
+    resource: &str,
+    values: Option<&[(Key, &str)]>,
+) -> Result<(), S3Error> {
+    let target = &Target { values, ..Target::BUCKET };
+    let facts = Facts { request, bucket: None, target, has_body_values: values.is_some() };
+    if may(&request.signer()?.principal, action, resource, &facts) { Ok(()) } else { Err(denied(request)) }
+}
+
+/// Authorizes CreateBucket. `values` are the condition keys from its body; `None` before it is read.
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_creation(request: &Request<'_>, values: Option<&[(Key, &str)]>) -> Result<(), S3Error> {
+    check_account(request, CreateBucket, request.route.bucket(), values)
+}
+
+/// Returns whether ListBuckets shows the caller all buckets of its account. Otherwise it shows those
+/// for which [`may_see_bucket`] holds, as MinIO does. That takes a MinIO policy, and no explicit
+/// denial in an AWS policy.
+///
+/// # Errors
+/// `AccessDenied` if the caller may not list buckets at all.
+pub fn may_list_all_buckets(request: &Request<'_>) -> Result<bool, S3Error> {
+    let Err(error) = check_account(request, ListAllMyBuckets, "*", Some(&[])) else { return Ok(true) };
+    let principal = request.principal();
+    let Some(rights) = principal.and_then(|principal| principal.rights.as_deref()) else { return Err(error) };
+    let question =
+        Question { action: ListAllMyBuckets, resource: "*", principal, context: &caller_context(request) };
+    let mut of_aws = rights.policies().filter(|policy| policy.dialect() == Dialect::Aws);
+    let is_filtered = rights.policies().any(|policy| policy.dialect() == Dialect::Minio)
+        && !of_aws.any(|policy| policy.judge(&question) == Verdict::Denied);
+    if is_filtered { Ok(false) } else { Err(error) }
+}
+
+/// Returns whether the caller's own policies let it list the top level of a bucket, or ask for its
+/// location.
+pub fn may_see_bucket(request: &Request<'_>, name: &str) -> bool {
+    let top_level = [(Key::Parameter("prefix"), ""), (Key::Parameter("delimiter"), "/")];
+    [ListBucket, GetBucketLocation]
+        .into_iter()
+        .any(|action| check_account(request, action, name, Some(&top_level)).is_ok())
 }
 
 /// Whether the operation is about the version of an object that the request's query names.
@@ -168,7 +234,7 @@ pub fn check_write(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error
     let wants = [
         (true, want::WRITE),
         (request.tags.map_or(head.contains("x-amz-tagging"), |tags| !tags.is_empty()), want::WRITE_TAGS),
-        (bucket.settings.policy.is_some() && has_list(), want::WRITE_ACL),
+        (has_list() && (bucket.settings.policy.is_some() || shares_object(head)), want::WRITE_ACL),
         (has_retention.iter().any(|name| head.contains(name)), want::of(Op::PutObjectRetention)),
         (head.contains("x-amz-object-lock-legal-hold"), want::of(Op::PutObjectLegalHold)),
     ];
@@ -176,6 +242,12 @@ pub fn check_write(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error
         .iter()
         .filter(|(is_asked, _)| *is_asked)
         .try_for_each(|(_, want)| check(request, bucket, *want, &target))
+}
+
+/// Returns whether the ACL headers of a write open the object to anybody but its owners.
+fn shares_object(head: &Head) -> bool {
+    let is_private = |value: &[u8]| value == b"private" || value.starts_with(b"bucket-owner-");
+    head.headers().any(|(name, value)| is_list_header(name) && !is_private(value))
 }
 
 fn is_list_header(name: &[u8]) -> bool {
@@ -252,7 +324,7 @@ pub fn check_deletes(
 }
 
 /// Looks an object up and refuses a caller that may not do `want` with it; the request's head was authorised before. A caller
-/// that may not list the bucket is not told whether a key exists.
+/// that may not list the key is not told whether a key exists.
 ///
 /// # Errors
 /// Outer result: `AccessDenied`. Inner result: errors of the engine.
@@ -276,7 +348,10 @@ pub async fn look_up(
             error
             @ (EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }),
         ) => {
-            check(request, bucket, want::LIST, &Target::BUCKET)?;
+            // A listing with the key as its prefix would reveal as much.
+            let prefix = [(Key::Parameter("prefix"), target.key.unwrap_or_default())];
+            let listing = Target { values: Some(&prefix), ..Target::BUCKET };
+            check(request, bucket, want::LIST, &listing)?;
             Ok(Err(error))
         }
         Err(error) => Ok(Err(error)),

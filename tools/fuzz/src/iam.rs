@@ -4,12 +4,16 @@
 
 use std::borrow::Cow;
 
-use stria_iam::{Action, Context, Key, Policy, Principal, Question};
+use stria_iam::{Action, Budget, Context, Key, Policy, Principal, Question};
 
 /// The context of a request in which all condition keys have this one value.
-struct Same(&'static str);
+struct Same(&'static str, Budget);
 
 impl Context for Same {
+    fn budget(&self) -> &Budget {
+        &self.1
+    }
+
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
         if matches!(key, Key::Never(_)) { Vec::new() } else { vec![Cow::Borrowed(self.0)] }
     }
@@ -29,11 +33,17 @@ pub fn bucket_policy(bytes: &[u8]) {
     for value in
         ["a", "10", "192.0.2.1", "true", "arn:aws:iam::111122223333:user/alice", "2026-12-18T00:00:00Z"]
     {
-        let context = Same(value);
         for (action, resource) in [(Action::GetObject, "bkt/home/alice/k"), (Action::ListBucket, "bkt")] {
             for principal in [None, Some(&alice)] {
-                let question = Question { action, resource, principal, context: &context };
-                assert_eq!(policy.judge(&question), policy.judge(&question));
+                let verdict = || {
+                    policy.judge(&Question {
+                        action,
+                        resource,
+                        principal,
+                        context: &Same(value, Budget::default()),
+                    })
+                };
+                assert_eq!(verdict(), verdict());
             }
         }
     }

@@ -40,7 +40,7 @@ pub fn compile(settings: &mut Settings, bucket: &str, name: &str, stored: Option
             settings.requester_pays = document().is_some_and(|it| it.is_none_or(by_requester));
         }
         POLICY => {
-            let parse = |text: &str| Policy::parse(text.as_bytes(), bucket);
+            let parse = |text: &str| Policy::parse_stored(text, bucket);
             settings.policy = stored.map(|text| parse(text).unwrap_or_else(|_| Policy::denying_all()));
         }
         "encryption" => {

@@ -155,6 +155,10 @@ struct Case {
 }
 
 impl Context for Case {
+    fn budget(&self) -> &stria_iam::Budget {
+        Box::leak(Box::default())
+    }
+
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
         match key {
             Key::ExistingTag(_) if self.has_tag => vec!["1".into()],
@@ -223,7 +227,7 @@ fn case(random: &mut Random, principals: &[Option<Principal>]) -> Case {
             granted: policy(granted).into_iter().collect(),
             boundary,
             limits: session.map(|it| vec![it]).into_iter().collect(),
-            is_of_role: false,
+            ..Rights::default()
         };
         principal.rights = Some(Arc::new(rights));
     }

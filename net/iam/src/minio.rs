@@ -1,0 +1,123 @@
+//! The differences between MinIO's policy language and AWS's, as far as they are tables.
+//!
+//! Invariant: a MinIO policy denies at least what it denies on MinIO, whichever API carries the
+//! request. Source: MinIO's documentation of policy actions, and the behaviour of its release
+//! 2025-01-20.
+
+use crate::{
+    action::{Action, Action::*, ActionSet},
+    document::{Json, shape},
+    error::PolicyError,
+};
+
+/// The elements of a document and of a statement. MinIO reads their names in any case.
+const ELEMENTS: [&str; 8] =
+    ["Version", "Statement", "Effect", "Action", "NotAction", "Resource", "NotResource", "Condition"];
+
+/// Actions that also stand for others on MinIO. The others keep their own meaning.
+const COVERS: &[(Action, &[Action])] = &[
+    (GetObject, &[GetObjectVersion]),
+    (GetObjectVersion, &[GetObject]),
+    (ListBucket, &[ListBucketVersions]),
+    (GetBucketTagging, &[ListTagsForResource]),
+    (PutBucketTagging, &[TagResource, UntagResource]),
+    (GetBucketPolicy, &[GetBucketAcl, GetObjectAcl, GetObjectVersionAcl, GetBucketWebsite, GetBucketLogging]),
+    (GetBucketPolicy, &[GetAccelerateConfiguration, GetBucketRequestPayment]),
+    (GetBucketPolicy, &[GetBucketPublicAccessBlock, GetBucketOwnershipControls]),
+    // On MinIO nothing but the bucket policy can open a bucket to others.
+    (PutBucketPolicy, &[PutBucketAcl, PutObjectAcl, PutObjectVersionAcl]),
+    (PutBucketPolicy, &[PutBucketPublicAccessBlock, PutBucketOwnershipControls]),
+];
+
+/// Actions on versions that MinIO permits only through the action on the object. Naming the action
+/// on the version denies, but does not allow.
+const REPLACES: [(Action, Action); 4] = [
+    (DeleteObject, DeleteObjectVersion),
+    (GetObjectTagging, GetObjectVersionTagging),
+    (PutObjectTagging, PutObjectVersionTagging),
+    (DeleteObjectTagging, DeleteObjectVersionTagging),
+];
+
+/// Returns the actions that a MinIO statement is about, given those that it names.
+/// `is_restriction` says that naming an action takes it away: `Deny` with `Action`, or `Allow` with
+/// `NotAction`.
+pub(crate) fn covered_actions(named: ActionSet, names: &[&str], is_restriction: bool) -> ActionSet {
+    let mut covered = named;
+    for (_, others) in COVERS.iter().filter(|(action, _)| named.contains(*action)) {
+        covered = others.iter().fold(covered, |set, other| set.with(*other, true));
+    }
+    for (action, on_version) in REPLACES {
+        let is_covered = named.contains(action) || (is_restriction && named.contains(on_version));
+        covered = covered.with(on_version, is_covered);
+    }
+    // S3 has one action for putting and deleting CORS rules; MinIO has two.
+    if is_restriction && names.iter().any(|name| name.eq_ignore_ascii_case("s3:DeleteBucketCors")) {
+        covered = covered.with(PutBucketCORS, true);
+    }
+    covered
+}
+
+/// Rewrites a document or a statement to the elements that MinIO reads: names in their usual case,
+/// and no unknown or empty elements.
+///
+/// # Errors
+/// [`PolicyError::Shape`] if two names differ only in case.
+pub(crate) fn normalize(value: Json) -> Result<Json, PolicyError> {
+    let fields = match value {
+        Json::List(items) => {
+            return items.into_iter().map(normalize).collect::<Result<_, _>>().map(Json::List);
+        }
+        Json::Object(fields) => fields,
+        other => return Ok(other),
+    };
+    let mut known: Vec<(String, Json)> = Vec::new();
+    for (name, value) in fields {
+        let Some(name) = ELEMENTS.into_iter().find(|element| element.eq_ignore_ascii_case(&name)) else {
+            // Go's JSON decoder also folds some letters outside ASCII into these names.
+            if !name.is_ascii() {
+                return Err(crate::statement::unknown(&name));
+            }
+            continue;
+        };
+        if value == Json::Null || value.items().is_empty() {
+            continue;
+        }
+        if known.iter().any(|(other, _)| other == name) {
+            return Err(shape(&format!("`{name}` is there twice")));
+        }
+        known.push((name.to_owned(), if name == "Statement" { normalize(value)? } else { value }));
+    }
+    Ok(Json::Object(known))
+}
+
+/// Returns the MinIO admin action whose denial also denies an IAM operation, without the prefix
+/// `admin:`. Both names are in lower case. An operation without a counterpart keeps its name, so
+/// that a denial of `admin:*` covers it.
+pub(crate) fn admin_counterpart(operation: &str) -> &str {
+    let is_any = |words: &[&str]| words.iter().any(|word| operation.contains(word));
+    let is_read = ["get", "list", "simulate"].iter().any(|verb| operation.starts_with(verb));
+    match operation {
+        "createrole" | "updateuser" => "createuser",
+        "deleterole" => "deleteuser",
+        "listgroupsforuser" | "listattacheduserpolicies" => "getuser",
+        "listattachedgrouppolicies" => "getgroup",
+        "creategroup" => "addusertogroup",
+        "deletegroup" => "removeuserfromgroup",
+        "createpolicyversion" | "setdefaultpolicyversion" => "createpolicy",
+        "deletepolicyversion" => "deletepolicy",
+        "getpolicyversion" | "listpolicyversions" => "getpolicy",
+        "listpolicies" | "listentitiesforpolicy" => "listuserpolicies",
+        "createaccesskey" => "createserviceaccount",
+        "listaccesskeys" => "listserviceaccounts",
+        "updateaccesskey" | "putaccesskeylimit" => "updateserviceaccount",
+        "deleteaccesskey" => "removeserviceaccount",
+        "getquota" => "getbucketquota",
+        "putquota" | "deletequota" => "setbucketquota",
+        "listquotas" => "datausageinfo",
+        "getaccountsummary" => "serverinfo",
+        _ if !is_read && is_any(&["userpolicy", "grouppolicy", "rolepolicy", "permissionsboundary"]) => {
+            "attachuserorgrouppolicy"
+        }
+        _ => operation,
+    }
+}

@@ -1,0 +1,108 @@
+//! The same document in AWS's dialect and in MinIO's.
+
+use serde_json::{Value, json};
+
+use super::Facts;
+use crate::{
+    Action::{self, *},
+    Dialect, Key, Policy, PolicyError, Question,
+    Verdict::{self, Allowed, Denied, Silent},
+};
+
+fn parse(document: &Value, dialect: Dialect) -> Result<Policy, PolicyError> {
+    Policy::parse_identity_in(document.to_string().as_bytes(), dialect)
+}
+
+/// Returns the verdicts of a statement in AWS's dialect and in MinIO's.
+fn verdicts(statement: Value, action: Action, resource: &str, context: &Facts) -> [Verdict; 2] {
+    let document = json!({ "Version": "2012-10-17", "Statement": [statement] });
+    let question = Question { action, resource, principal: None, context };
+    [Dialect::Aws, Dialect::Minio].map(|dialect| parse(&document, dialect).expect("valid").judge(&question))
+}
+
+#[test]
+fn actions_and_resources_cover_what_they_cover_on_minio() {
+    for (effect, element, named, pattern, action, resource, expected) in [
+        ("Deny", "Action", "s3:GetObject", "b/secret/*", GetObjectVersion, "b/secret/a", [Silent, Denied]),
+        ("Deny", "Action", "s3:GetObjectVersion", "b/*", GetObject, "b/a", [Silent, Denied]),
+        ("Deny", "Action", "s3:DeleteObject", "b/*", DeleteObjectVersion, "b/a", [Silent, Denied]),
+        ("Deny", "Action", "s3:DeleteObjectVersion", "b/*", DeleteObjectVersion, "b/a", [Denied, Denied]),
+        ("Deny", "Action", "s3:DeleteObjectVersion", "b/*", DeleteObject, "b/a", [Silent, Silent]),
+        ("Deny", "Action", "s3:PutObjectTagging", "b/*", PutObjectVersionTagging, "b/a", [Silent, Denied]),
+        ("Deny", "Action", "s3:*", "b/*", ListBucket, "b", [Silent, Denied]),
+        ("Deny", "Action", "s3:*", "b/a", GetObject, "b/a/", [Silent, Denied]),
+        ("Deny", "Action", "s3:PutBucketPolicy", "b", PutBucketAcl, "b", [Silent, Denied]),
+        ("Deny", "NotAction", "s3:GetObject", "b/*", GetObjectVersion, "b/a", [Denied, Silent]),
+        ("Allow", "NotAction", "s3:DeleteObject", "b/*", DeleteObjectVersion, "b/a", [Allowed, Silent]),
+        ("Allow", "Action", "s3:DeleteObjectVersion", "b/*", DeleteObjectVersion, "b/a", [Allowed, Silent]),
+        ("Allow", "Action", "s3:*", "b/*", ListBucket, "b", [Silent, Allowed]),
+        ("Allow", "Action", "s3:*", "b/x/*", ListBucket, "b", [Silent, Silent]),
+        ("Allow", "Action", "s3:*", "b", GetObject, "b/a", [Silent, Silent]),
+        ("Allow", "Action", "s3:ListBucket", "b", ListBucketVersions, "b", [Silent, Allowed]),
+    ] {
+        let statement =
+            json!({ "Effect": effect, element: named, "Resource": format!("arn:aws:s3:::{pattern}") });
+        assert_eq!(
+            verdicts(statement.clone(), action, resource, &Facts::default()),
+            expected,
+            "{statement} {action:?}"
+        );
+    }
+}
+
+#[test]
+fn conditions_and_variables_mean_what_they_mean_on_minio() {
+    let ann = Facts(vec![(Key::UserName, vec!["ann"]), (Key::UserId, vec!["AIDA1"])]);
+    let deny = |resource: &str, condition: Value| {
+        let statement =
+            json!({ "Effect": "Deny", "Action": "s3:*", "Resource": resource, "Condition": condition });
+        verdicts(statement, GetObject, "b/ann", &ann)
+    };
+    assert_eq!(deny("arn:aws:s3:::b/${aws:userid}", json!({})), [Silent, Denied]);
+    assert_eq!(
+        deny("*", json!({ "ForAnyValue:StringNotEquals": { "aws:groups": "admins" } })),
+        [Silent, Denied]
+    );
+    assert_eq!(deny("*", json!({ "StringEquals": { "aws:Referer": "" } })), [Silent, Denied]);
+    assert_eq!(deny("*", json!({ "NumericNotEquals": { "s3:max-keys": "1" } })), [Denied, Silent]);
+}
+
+#[test]
+fn only_the_minio_dialect_has_its_grammar() {
+    let read = json!({ "Effect": "Allow", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::b/*" });
+    let with = |name: &str, value: Value| {
+        let mut statement = read.clone();
+        statement[name] = value;
+        json!({ "Version": "2012-10-17", "Statement": [statement, statement] })
+    };
+    for document in [
+        json!({ "ID": "Policy1", "Version": "2012-10-17", "Statement": [read] }),
+        json!({ "version": "", "statement": [{ "effect": "Allow", "action": "s3:*", "resource": "arn:aws:s3:::b/*" }] }),
+        with("Principal", json!({ "AWS": ["*"] })),
+        with("Sid", json!("twice")),
+        with("Condition", Value::Null),
+        with("NotAction", json!([])),
+    ] {
+        parse(&document, Dialect::Aws).expect_err("not AWS's grammar");
+        let policy = parse(&document, Dialect::Minio).unwrap_or_else(|error| panic!("{document}: {error}"));
+        let question =
+            Question { action: GetObject, resource: "b/k", principal: None, context: &Facts::default() };
+        assert_eq!(policy.judge(&question), Allowed, "{document}");
+    }
+    parse(&with("effect", json!("Deny")), Dialect::Minio).expect_err("two effects");
+}
+
+#[test]
+fn an_unknown_condition_key_is_stored_only_where_it_fails_closed() {
+    for (effect, operator, is_accepted) in [
+        ("Allow", "StringEquals", true),
+        ("Deny", "StringNotEquals", true),
+        ("Allow", "StringNotEquals", false),
+        ("Allow", "StringEqualsIfExists", false),
+        ("Deny", "StringEquals", false),
+    ] {
+        let condition = json!({ operator: { "aws:Unheard": "x" } });
+        let document = json!({ "Statement": { "Effect": effect, "Action": "*", "Resource": "*", "Condition": condition } });
+        assert_eq!(parse(&document, Dialect::Aws).is_ok(), is_accepted, "{effect} {operator}");
+    }
+}

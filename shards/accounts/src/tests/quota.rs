@@ -1,0 +1,60 @@
+//! The quotas on compiled size, and how documents of both dialects are stored.
+
+use stria_iam::Dialect;
+
+use super::{ID, Store, attach, document, key, policy, user};
+use crate::{ACCOUNT_BYTES_MAX, AccessKey, Accounts, Change, Command, Document, Kind, Refusal};
+
+/// A document of 20 KB that compiles to about 700 KB.
+fn large() -> Document {
+    let values = vec![r#"":::::""#; 2_000].join(",");
+    let condition = format!(r#"{{"ArnLike":{{"aws:SourceArn":[{values}]}}}}"#);
+    let text = format!(
+        r#"{{"Statement":{{"Effect":"Allow","Action":"*","Resource":"*","Condition":{condition}}}}}"#
+    );
+    Document::parse_in(&text, Dialect::Minio).expect("valid")
+}
+
+fn apply(accounts: &Accounts, change: Change) -> Result<Accounts, Refusal> {
+    accounts.apply(&Command { account: ID.into(), change })
+}
+
+#[test]
+fn an_account_above_its_quota_can_only_shrink() {
+    let (mut accounts, large) = (Store::new().0, large());
+    let create = |nth: usize| Change::CreatePolicy(policy(&format!("p{nth}"), large.clone()));
+    let refused = (0..100).find_map(|nth| apply(&accounts, create(nth)).map(|next| accounts = next).err());
+    assert!(matches!(refused, Some(Refusal::Limit(_))), "{refused:?}");
+    assert!(accounts.accounts[ID].memory_bytes() <= ACCOUNT_BYTES_MAX);
+
+    // State from before the quota existed may be above it.
+    let account = std::sync::Arc::make_mut(accounts.accounts.get_mut(ID).expect("there"));
+    account.policies.extend((100..110).map(|nth| (format!("p{nth}"), policy("old", large.clone()).into())));
+    apply(&accounts, Change::Create(Kind::User, user("ann"))).expect_err("it grows");
+    apply(&accounts, Change::DeletePolicy("p0".into())).expect("it shrinks");
+}
+
+#[test]
+fn one_user_cannot_fill_the_account_with_key_policies() {
+    let mut store = Store::new();
+    store.run(Change::Create(Kind::User, user("ann"))).expect("new");
+    let create = |id| Change::CreateKey(AccessKey { policy: Some(large()), ..key(id, Some("ann")) });
+    // `run` also checks that the document keeps its dialect when it is stored and loaded.
+    store.run(create("AK1")).expect("within the quota");
+    assert!(matches!(store.run(create("AK2")), Err(Refusal::Limit(_))));
+}
+
+#[test]
+fn a_policy_that_several_groups_attach_is_evaluated_once() {
+    let mut store = Store::new();
+    store.run(Change::Create(Kind::User, user("ann"))).expect("new");
+    store.run(Change::CreateKey(key("AK1", Some("ann")))).expect("new");
+    store.run(Change::CreatePolicy(policy("p", document("s3:*", "*")))).expect("new");
+    for group in ["a", "b", "c"] {
+        let join = Change::SetMember { group: group.into(), user: "ann".into(), is_member: true };
+        let attach = attach(Kind::Group, group, &format!("arn:aws:iam::{ID}:policy/p"));
+        store.run(Change::All(vec![Change::Create(Kind::Group, user(group)), attach, join])).expect("new");
+    }
+    let rights = store.0.identity("AK1").and_then(|it| it.principal.rights.clone()).expect("a user");
+    assert_eq!((rights.granted.len(), rights.groups.len()), (1, 3));
+}
