@@ -12,7 +12,6 @@ use stria_s3::checksum::{Algorithm, Hasher};
 use tempfile::TempDir;
 
 use crate::{
-    acls,
     client::*,
     edges::admin,
     server::Server,
@@ -231,41 +230,6 @@ fn bodies_read_into_memory_count_against_the_budget() {
             .with("content-md5", &Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64()),
     )
     .expect(200);
-}
-
-/// A former bug: judging a batch of deletions with long keys by a policy with many patterns kept all cores
-/// busy for most of a minute.
-#[test]
-fn others_are_answered_while_a_policy_decides_about_a_batch() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::configured(folder.path(), acls::FILE, &[]);
-    let port = server.ports.s3;
-    acls::alice(put("/hub", "")).send_to(port).expect(200);
-    let pattern = |nth: u8| format!("\"arn:aws:s3:::hub/*?{}*\"", char::from(b'a' + nth % 25));
-    let patterns: Vec<String> = (0..800).map(|nth| pattern((nth % 25) as u8)).collect();
-    let policy = format!(
-        r#"{{"Statement": {{"Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": [{}]}}}}"#,
-        patterns.join(",")
-    );
-    acls::alice(put("/hub?policy", policy)).send_to(port).expect(204);
-    let object = |nth: u32| format!("<Object><Key>{}{nth:05}</Key></Object>", "z".repeat(1_000));
-    let listed = format!("<Delete>{}</Delete>", (0..100).map(object).collect::<String>());
-    let md5 = Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64();
-    let batch = acls::alice(post("/hub?delete", listed).with("content-md5", &md5));
-    let begun = Instant::now();
-    let longest = std::thread::scope(|scope| {
-        let batch = scope.spawn(|| batch.send_to(port).expect(200));
-        let mut longest = Duration::ZERO;
-        while !batch.is_finished() {
-            let asked = Instant::now();
-            acls::alice(head("/hub")).send_to(port).expect(200);
-            longest = longest.max(asked.elapsed());
-        }
-        longest
-    });
-    // With the bug, a request on the same core as the batch waited until all of the batch was judged.
-    let whole = begun.elapsed();
-    assert!(longest < whole / 2, "somebody waited {longest:?} of the {whole:?} that the batch took");
 }
 
 #[test]

@@ -11,6 +11,7 @@
 mod access;
 mod acls;
 mod audit_log;
+mod authorization;
 mod backup;
 mod bad_input;
 mod bucket_config;
@@ -44,6 +45,7 @@ mod objects;
 mod operator;
 mod paged;
 mod policies;
+mod policy_budget;
 mod post_object;
 mod presigned;
 mod quotas;

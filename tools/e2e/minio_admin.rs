@@ -9,12 +9,12 @@ use crate::{
 };
 
 /// A call of the admin API.
-fn call(method: &'static str, target: &str, body: &str) -> Request {
+pub fn call(method: &'static str, target: &str, body: &str) -> Request {
     request(method, &format!("/minio/admin/v3/{target}")).body(body)
 }
 
 /// A call whose body is encrypted for the caller's secret key.
-fn sealed(method: &'static str, target: &str, secret: &str, body: &Value) -> Request {
+pub fn sealed(method: &'static str, target: &str, secret: &str, body: &Value) -> Request {
     request(method, &format!("/minio/admin/v3/{target}"))
         .body(stria_madmin::seal(secret, body.to_string().as_bytes()))
 }

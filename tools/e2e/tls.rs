@@ -9,7 +9,12 @@ use rustls::{
 };
 use tempfile::TempDir;
 
-use crate::{client::*, server, server::Server};
+use crate::{
+    authorization::{document, statement},
+    client::*,
+    server,
+    server::Server,
+};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/e2e/fixtures/tls");
 
@@ -83,6 +88,20 @@ fn the_same_answers() {
     ask(&mut connection, &get("/secret/k").unsigned("connection", "close")).expect(200);
     assert!(connection.is_closed());
     server.stop();
+}
+
+#[test]
+fn policies_see_the_tls_version() {
+    let (_folder, server) = start();
+    let mut connection = connect(server.ports.s3);
+    ask(&mut connection, &put("/docs", "")).expect(200);
+    for (least, status) in [("1.3", 404), ("1.4", 403)] {
+        let mut deny = statement("Deny", "s3:GetObject", "arn:aws:s3:::docs/*");
+        deny["Principal"] = "*".into();
+        deny["Condition"] = serde_json::json!({ "NumericLessThan": { "s3:TlsVersion": least } });
+        ask(&mut connection, &put("/docs?policy", document(deny))).expect(204);
+        ask(&mut connection, &get("/docs/k")).expect(status);
+    }
 }
 
 #[test]
