@@ -144,8 +144,9 @@ fn listings_that_nobody_reads_stay_within_the_budget() {
         connection.write(&put(&format!("/hub/{key}"), "").bytes());
         connection.answer("PUT").expect(200);
     }
-    let _held = deaf(&server, 300, &get("/hub").bytes());
-    // The responses have 540 MB together. The server cuts a connection only after it has kept as many
+    // Socket buffers can take a response or two off the server.
+    let _held = deaf(&server, 300, &get("/hub").bytes().repeat(6));
+    // One response for each connection is 540 MB. The server cuts a connection once it has kept as many
     // of them as it may for two seconds.
     wait_for("eviction", || {
         let resident = rss_mib(&server);
