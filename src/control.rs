@@ -37,7 +37,7 @@ use crate::{
     hot_keys::HotKey,
     logs,
     metrics::{BucketsReport, CoreReport},
-    oidc::{TokenFault, Verifier},
+    oidc::{Reachable, TokenFault, Verifier},
     process,
     state::Shared,
     tls::{self, CertificateFiles},
@@ -72,6 +72,8 @@ pub enum ControlRequest {
     Verify {
         /// The provider that has to have signed the token.
         provider: Arc<Provider>,
+        /// The addresses from which the provider's keys may be fetched.
+        reachable: Reachable,
         /// The token.
         token: String,
         /// Receives what the token claims, or what is wrong with it.
@@ -540,10 +542,10 @@ fn answer<C: Consensus + 'static>(
             let changes = changes.clone();
             under_way.spawn_local(async move { changes.note_progress(pgs).await });
         }
-        ControlRequest::Verify { provider, token, reply } => {
+        ControlRequest::Verify { provider, reachable, token, reply } => {
             let verifier = verifier.clone();
             tokio::spawn(async move {
-                let _ = reply.send(Ok(verifier.verify(&provider, &token).await));
+                let _ = reply.send(Ok(verifier.verify(&provider, reachable, &token).await));
             });
         }
         ControlRequest::Aside(work) => {

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use stria_accounts::{Accounts, Identity, SessionOf, TemporaryKey};
 use stria_iam::{Principal, PrincipalPattern};
 use stria_s3::{config::acl::Directory, response::Owner};
-use stria_sigv4::{Secret, SecretSource};
+use stria_sigv4::{AuthError, Secret, SecretSource};
 use zeroize::Zeroizing;
 
 use crate::{config::IdentityConfig, datadir::Credentials};
@@ -99,19 +99,27 @@ pub struct Identities {
     accounts: Arc<Accounts>,
     /// Who signs with the temporary credentials whose token a request brings, and that token; `None` without one.
     session: Option<Arc<(Identity, Box<[u8]>)>>,
+    /// Whether the request has a session token that is damaged or from another store.
+    has_invalid_token: bool,
 }
 
 impl Identities {
     /// Joins the identities that are fixed with those of the accounts.
     #[must_use]
     pub fn new(fixed: Arc<Fixed>, accounts: Arc<Accounts>) -> Self {
-        Self { fixed, accounts, session: None }
+        Self { fixed, accounts, session: None, has_invalid_token: false }
     }
 
     /// The same identities with other accounts.
     #[must_use]
     pub fn with(&self, accounts: Arc<Accounts>) -> Self {
-        Self { fixed: self.fixed.clone(), accounts, session: None }
+        Self::new(self.fixed.clone(), accounts)
+    }
+
+    /// The same identities, for a request whose session token cannot be decrypted.
+    #[must_use]
+    pub fn with_invalid_token(&self) -> Self {
+        Self { has_invalid_token: true, ..self.clone() }
     }
 
     /// The same identities, and whoever signs with the temporary credentials `key`, which `token` holds. `None` when the access key or
@@ -132,12 +140,13 @@ impl Identities {
         self.session.as_deref().filter(|(identity, _)| *identity.principal.access_key == *access_key)
     }
 
-    /// Returns an estimate of the memory of the session's principal and policies, in bytes.
+    /// Returns an estimate of the memory of the session's principal, claims and policies, in bytes.
     #[must_use]
     pub fn session_bytes(&self) -> usize {
         let Some((identity, _)) = self.session.as_deref() else { return 0 };
         let limits = identity.principal.rights.iter().flat_map(|rights| rights.limits.iter().flatten());
-        identity.principal.memory_bytes() + limits.map(|policy| policy.memory_bytes()).sum::<usize>()
+        let claims = identity.principal.web_identity().map_or(0, stria_iam::WebIdentity::memory_bytes);
+        identity.principal.memory_bytes() + claims + limits.map(|policy| policy.memory_bytes()).sum::<usize>()
     }
 
     /// The accounts with their users, policies and access keys.
@@ -235,5 +244,12 @@ impl SecretSource for Identities {
         let identity = self.by_access_key(access_key)?;
         let session_token = self.of_session(access_key).map(|(_, token)| &**token);
         Some(Secret { key: identity.secret_key.as_bytes(), session_token })
+    }
+
+    fn unknown_key(&self, access_key: &str) -> AuthError {
+        match self.has_invalid_token {
+            true => AuthError::InvalidToken,
+            false => AuthError::UnknownAccessKey(access_key.into()),
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! not fit into the queue between them are dropped and counted. Each core has a [`CoreLogs`].
 
 mod collector;
+mod escape;
 mod file;
 mod line;
 mod writer;
@@ -15,6 +16,7 @@ use stria_env::Env;
 use stria_http::{Head, Method, Query};
 use stria_s3::{Op, Route, S3Error, Scope};
 
+pub use self::escape::EscapingWriter;
 pub use self::{
     collector::Collector,
     file::{LogFile, Output, Rotation},
@@ -54,7 +56,7 @@ pub struct Subject {
 }
 
 /// Parameters of IAM and STS that are documents or secrets, or say only how the answer is to be.
-const NOT_SHOWN: [&str; 11] = [
+const NOT_SHOWN: &[&str] = &[
     "Action",
     "Version",
     "PolicyDocument",
@@ -62,6 +64,16 @@ const NOT_SHOWN: [&str; 11] = [
     "Policy",
     "ResourcePolicy",
     "WebIdentityToken",
+    "WebIdentityAccessToken",
+    "Token",
+    "TokenCode",
+    "SAMLAssertion",
+    "LDAPPassword",
+    "Password",
+    "OldPassword",
+    "NewPassword",
+    "PrivateKey",
+    "X-Amz-Security-Token",
     "MaxItems",
     "Marker",
     "UserName",

@@ -115,7 +115,10 @@ fn start_log(level: LogLevel) {
     };
     // Raft's library reports each election and each silent node; the cluster says itself what an operator has to know.
     let shown = Targets::new().with_default(level).with_target("openraft", LevelFilter::OFF);
-    let log = tracing_subscriber::fmt().with_max_level(level).with_target(false).with_writer(std::io::stderr);
+    let log = tracing_subscriber::fmt()
+        .with_max_level(level)
+        .with_target(false)
+        .with_writer(|| stria::logs::EscapingWriter(std::io::stderr()));
     log.finish().with(shown).init();
 }
 

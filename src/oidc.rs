@@ -1,12 +1,18 @@
-//! Verifies tokens of providers of identities (OpenID Connect): the keys come from the provider, and are kept for an hour.
+//! Verifies OpenID Connect (OIDC) tokens with keys that are fetched from their providers.
 //!
-//! Invariant: only asymmetric signatures count, so nobody can sign with a provider's public key. A provider that is slow, or strangers
-//! who send many tokens, hold up nobody else: what is under way is limited. Runs on the control thread; requests to providers on
-//! threads that may wait. Source: OpenID Connect Discovery 1.0, section 4; RFC 7517 (keys), RFC 7519 (tokens).
+//! Only asymmetric signatures are accepted, so nobody can sign with a provider's public key. Keys
+//! are cached for an hour, in a cache of bounded size. A slow provider or a flood of tokens delays
+//! no other provider. Runs on the control thread; fetches run on blocking threads. Sources: OpenID
+//! Connect Discovery 1.0, section 4; RFC 7517 (keys); RFC 7519 (tokens).
+
+mod fetch;
 
 use std::{
     collections::BTreeMap,
-    sync::Arc,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -15,21 +21,23 @@ use jsonwebtoken::{
     errors::ErrorKind,
     jwk::{Jwk, JwkSet},
 };
-use serde::Deserialize;
 use stria_accounts::Provider;
 use stria_iam_api::Claims;
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::tls::client;
+pub use self::fetch::Reachable;
+use self::fetch::fetch_keys;
 
 /// How long keys of a provider are used before they are fetched again.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(3_600);
 /// Pause before keys are fetched again because they could not be had, or because a token names one that is not there.
 const KEYS_AGE_MIN: Duration = Duration::from_secs(30);
-/// Longest wait for an answer of a provider.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
-/// Longest answer of a provider that is read, bytes.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// Largest total size of the cached key sets, bytes of JSON. The newest set may exceed it.
+const CACHE_BYTES_MAX: usize = 4 << 20;
+/// Size that a provider counts for in the cache besides its keys, bytes.
+const ENTRY_BYTES: usize = 1 << 10;
+/// Longest reason for a failed fetch in the log, characters.
+const LOGGED_CHARS_MAX: usize = 500;
 /// Most tokens of one provider that wait for its keys.
 const WAITING_MAX: usize = 64;
 /// Signatures that count. A provider that shares a secret with each client cannot be asked for keys.
@@ -48,7 +56,7 @@ const ALGORITHMS: [Algorithm; 9] = [
 /// Why a token is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenFault {
-    /// The token is malformed, of a client that is not taken, or its signature is wrong; the text says which.
+    /// The token is malformed or its signature is wrong; the text says which.
     Invalid(String),
     /// The token was good until some time ago.
     Expired,
@@ -58,9 +66,9 @@ pub enum TokenFault {
     Busy,
 }
 
-/// What is known of the keys of one provider, or why they could not be had, and since when.
+/// The result of the last fetch from a provider; `keys` is `None` if it failed.
 struct Known {
-    keys: Result<Arc<JwkSet>, String>,
+    keys: Option<JwkSet>,
     fetched: Instant,
 }
 
@@ -68,34 +76,74 @@ struct Known {
 struct Source {
     known: Mutex<Option<Known>>,
     free: Semaphore,
+    /// Size of the cached key set, bytes of JSON.
+    key_bytes: AtomicUsize,
+}
+
+struct CacheEntry {
+    /// Dangles once the provider has been changed or deleted. It keeps the provider's address in
+    /// memory from being reused, so that address identifies the entry.
+    provider: Weak<Provider>,
+    source: Arc<Source>,
+    last_used: Instant,
+}
+
+/// The key sets of the providers that were used recently.
+#[derive(Default)]
+struct KeyCache(BTreeMap<usize, CacheEntry>);
+
+impl KeyCache {
+    /// Returns the entry of `provider`, after evicting deleted and least recently used providers.
+    fn source(&mut self, provider: &Arc<Provider>) -> Arc<Source> {
+        let entry = self.0.entry(Arc::as_ptr(provider).addr()).or_insert_with(|| {
+            let (known, free) = (Mutex::default(), Semaphore::new(WAITING_MAX));
+            let source = Arc::new(Source { known, free, key_bytes: AtomicUsize::new(0) });
+            CacheEntry { provider: Arc::downgrade(provider), source, last_used: Instant::now() }
+        });
+        entry.last_used = Instant::now();
+        let source = entry.source.clone();
+        self.0.retain(|_, entry| entry.provider.strong_count() > 0);
+        while self.bytes() > CACHE_BYTES_MAX {
+            // An entry that is in use limits the fetches from its provider, so it stays.
+            let idle = self.0.iter().filter(|(_, entry)| Arc::strong_count(&entry.source) == 1);
+            let Some((&oldest, _)) = idle.min_by_key(|(_, entry)| entry.last_used) else { break };
+            self.0.remove(&oldest);
+        }
+        source
+    }
+
+    fn bytes(&self) -> usize {
+        self.0.values().map(|entry| ENTRY_BYTES + entry.source.key_bytes.load(Ordering::Relaxed)).sum()
+    }
 }
 
 /// Verifies tokens. Cheap to clone; all clones share the keys they know.
 #[derive(Clone, Default)]
-pub struct Verifier(Arc<Mutex<BTreeMap<String, Arc<Source>>>>);
+pub struct Verifier(Arc<Mutex<KeyCache>>);
 
 impl Verifier {
-    /// Returns the claims of a token that `provider` signed for one of its clients.
+    /// Returns the claims of a token that `provider` signed. The caller checks the audience.
     ///
     /// # Errors
     /// What is wrong with the token, or with the provider.
-    pub async fn verify(&self, provider: &Provider, token: &str) -> Result<Claims, TokenFault> {
+    pub async fn verify(
+        &self,
+        provider: &Arc<Provider>,
+        reachable: Reachable,
+        token: &str,
+    ) -> Result<Claims, TokenFault> {
         let header = decode_header(token).map_err(|error| fault(error.kind()))?;
         if !ALGORITHMS.contains(&header.alg) {
             return Err(TokenFault::Invalid(format!("Signatures of kind {:?} are not taken.", header.alg)));
         }
-        let source = {
-            let mut all = self.0.lock().await;
-            let new = || Source { known: Mutex::default(), free: Semaphore::new(WAITING_MAX) };
-            all.entry(provider.url.clone()).or_insert_with(|| Arc::new(new())).clone()
-        };
+        let source = self.0.lock().await.source(provider);
         let _one = source.free.try_acquire().map_err(|_| TokenFault::Busy)?;
-        let key = source.key(&provider.url, header.kid.as_deref()).await?;
+        let key = source.key(&provider.url, reachable, header.kid.as_deref()).await?;
         let key = DecodingKey::from_jwk(&key).map_err(|error| fault(error.kind()))?;
         let mut wanted = Validation::new(header.alg);
         wanted.validate_nbf = true;
         wanted.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-        wanted.set_audience(&provider.client_ids.iter().collect::<Vec<_>>());
+        wanted.validate_aud = false;
         let issuer = provider.url.trim_end_matches('/');
         wanted.set_issuer(&[issuer, &format!("{issuer}/")]);
         decode::<Claims>(token, &key, &wanted).map(|data| data.claims).map_err(|error| fault(error.kind()))
@@ -104,30 +152,34 @@ impl Verifier {
 
 impl Source {
     /// The provider's key with this id; without an id, its only key.
-    async fn key(&self, url: &str, id: Option<&str>) -> Result<Jwk, TokenFault> {
+    async fn key(&self, url: &str, reachable: Reachable, id: Option<&str>) -> Result<Jwk, TokenFault> {
         let pick = |keys: &JwkSet| match id {
             Some(id) => keys.find(id).cloned(),
             None => keys.keys.first().filter(|_| keys.keys.len() == 1).cloned(),
         };
         let mut known = self.known.lock().await;
         if let Some(Known { keys, fetched }) = &*known {
-            let found = keys.as_ref().ok().and_then(|keys| pick(keys));
+            let found = keys.as_ref().and_then(pick);
             let age_max = if found.is_some() { KEYS_AGE_MAX } else { KEYS_AGE_MIN };
             if fetched.elapsed() < age_max {
                 return found
-                    .ok_or_else(|| keys.as_ref().map_or_else(|_| unreachable_now(url), |_| unknown_key()));
+                    .ok_or_else(|| keys.as_ref().map_or_else(|| unreachable_now(url), |_| unknown_key()));
             }
         }
         let owned = url.to_owned();
-        let fetched = tokio::task::spawn_blocking(move || fetch_keys(&owned)).await;
-        let keys = fetched.unwrap_or_else(|error| Err(error.to_string())).map(Arc::new);
+        let fetched = tokio::task::spawn_blocking(move || fetch_keys(&owned, reachable)).await;
+        let fetched = fetched.unwrap_or_else(|error| Err(error.to_string()));
+        self.key_bytes.store(fetched.as_ref().map_or(0, |(_, bytes)| *bytes), Ordering::Relaxed);
+        let keys = fetched.map(|(keys, _)| keys);
         // Who asks may be anybody, and learns nothing of the network that the server sees.
-        if let Err(why) = &keys {
-            tracing::warn!("the provider of identities {url} gives no keys: {why}");
+        if let Err(error) = &keys {
+            // The message may quote the provider's response.
+            let error: String = error.chars().take(LOGGED_CHARS_MAX).collect();
+            tracing::warn!(url, error, "failed to fetch the keys of an OIDC provider");
         }
-        let found = keys.as_ref().map(|keys| pick(keys));
+        let found = keys.as_ref().map(pick);
         let found = found.map_err(|_| unreachable_now(url)).and_then(|key| key.ok_or_else(unknown_key));
-        *known = Some(Known { keys, fetched: Instant::now() });
+        *known = Some(Known { keys: keys.ok(), fetched: Instant::now() });
         found
     }
 }
@@ -145,40 +197,40 @@ fn unknown_key() -> TokenFault {
 fn fault(kind: &ErrorKind) -> TokenFault {
     match kind {
         ErrorKind::ExpiredSignature => TokenFault::Expired,
-        ErrorKind::InvalidAudience => TokenFault::Invalid("Incorrect token audience".to_owned()),
         ErrorKind::InvalidSignature => TokenFault::Invalid("The token's signature is wrong.".to_owned()),
         other => TokenFault::Invalid(format!("The token is not valid: {other:?}")),
     }
 }
 
-/// What a provider says of itself.
-#[derive(Deserialize)]
-struct Discovery {
-    issuer: String,
-    jwks_uri: String,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Asks a provider for its keys; an error is a text for the client.
-fn fetch_keys(url: &str) -> Result<JwkSet, String> {
-    let agent = client(ANSWER_WAIT);
-    let get = |url: &str| {
-        let mut answer = agent.get(url).call().map_err(|error| format!("{url}: {error}"))?;
-        if answer.status().as_u16() != 200 {
-            return Err(format!("{url} answers {}", answer.status()));
+    fn provider() -> Arc<Provider> {
+        let record = r#"{"url":"https://id.example","client_ids":[],"created_ms":1}"#;
+        Arc::new(serde_json::from_str(record).expect("a provider"))
+    }
+
+    #[test]
+    fn cache_drops_the_keys_of_deleted_providers() {
+        let (mut cache, kept) = (KeyCache::default(), provider());
+        for _ in 0..20 {
+            cache.source(&provider());
         }
-        let body = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
-        body.map_err(|error| format!("{url}: {error}"))
-    };
-    let issuer = url.trim_end_matches('/');
-    let about: Discovery =
-        serde_json::from_slice(&get(&format!("{issuer}/.well-known/openid-configuration"))?)
-            .map_err(|error| format!("{issuer} does not describe itself as a provider: {error}"))?;
-    if about.issuer.trim_end_matches('/') != issuer {
-        return Err(format!("{issuer} calls itself {}", about.issuer));
+        cache.source(&kept);
+        assert_eq!(cache.0.len(), 1);
     }
-    let is_plain = issuer.starts_with("http://");
-    if !about.jwks_uri.starts_with("https://") && !is_plain {
-        return Err(format!("{issuer} gives its keys away without TLS"));
+
+    #[test]
+    fn cache_evicts_the_least_recently_used_keys() {
+        let mut cache = KeyCache::default();
+        let providers: Vec<_> = (0..100).map(|_| provider()).collect();
+        let busy = Arc::downgrade(&cache.source(&providers[0]));
+        for provider in &providers[1..] {
+            cache.source(provider).key_bytes.store(200 << 10, Ordering::Relaxed);
+            cache.source(&providers[0]);
+            assert!(cache.bytes() <= CACHE_BYTES_MAX);
+        }
+        assert!(busy.upgrade().is_some());
     }
-    serde_json::from_slice(&get(&about.jwks_uri)?).map_err(|error| format!("{}: {error}", about.jwks_uri))
 }

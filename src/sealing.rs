@@ -248,6 +248,7 @@ mod tests {
             kms_keys: Vec::new(),
         };
         let key = TemporaryKey {
+            web_identity: None,
             access_key: "ASIA1".into(),
             secret_key: "secret".into(),
             account: "111122223333".into(),

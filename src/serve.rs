@@ -486,6 +486,7 @@ fn shared(
         connections_max: config.connections_max,
         logs: logs.clone(),
         proxies: Proxies(config.trusted_proxies.clone()),
+        oidc_networks: config.oidc_networks.as_slice().into(),
         is_durable_at_once: config.sync == config::Sync::Always,
         host_id: format!("{:016x}", datadir::random_uuid() as u64),
         cores: config.cores,

@@ -28,14 +28,17 @@ impl Sessions {
     /// The identities that a request with this token sees: `all`, and whoever holds the token. A token that this store did not make,
     /// or whose user or role is gone, adds nobody.
     pub fn with(&mut self, all: &Rc<Identities>, keyring: &Keyring, token: &[u8]) -> Rc<Identities> {
+        if token.is_empty() {
+            return all.clone();
+        }
         let hash = hash64(0, token);
         if let Some((known, identities)) = self.0.get(&hash)
             && **known == *token
         {
             return identities.clone();
         }
-        let open = || all.with_session(&keyring.open_session(token)?, token).map(Rc::new);
-        let Some(identities) = open() else { return all.clone() };
+        let Some(key) = keyring.open_session(token) else { return Rc::new(all.with_invalid_token()) };
+        let Some(identities) = all.with_session(&key, token).map(Rc::new) else { return all.clone() };
         let compiled_bytes: usize = self.0.values().map(|(_, known)| known.session_bytes()).sum();
         if self.0.len() >= TOKENS_MAX || compiled_bytes >= COMPILED_BYTES_MAX {
             self.0.clear();
@@ -47,7 +50,7 @@ impl Sessions {
 
 /// The token of temporary credentials that a request brings, in its head or its URL; `None` without one.
 pub fn token_of(head: &Head) -> Option<Cow<'_, [u8]>> {
-    if let Some(token) = head.get("x-amz-security-token") {
+    if let Some(token) = head.get("x-amz-security-token").filter(|token| !token.is_empty()) {
         return Some(token.into());
     }
     if head.query().is_empty() {

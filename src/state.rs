@@ -81,6 +81,8 @@ pub struct Shared {
     pub logs: Writers,
     /// Proxies that are trusted to name the client.
     pub proxies: Proxies,
+    /// Private networks on which the OIDC providers of tenants may be.
+    pub oidc_networks: Arc<[stria_iam::Network]>,
     /// Whether the answer to a write waits for stable media (`sync = always`).
     pub is_durable_at_once: bool,
     /// Random id of this process, sent in the header `x-amz-id-2`.

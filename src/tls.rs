@@ -25,16 +25,22 @@ pub const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// An HTTP client that may block and gives up after `wait`. It judges certificates by what this machine trusts now.
 #[must_use]
 pub fn client(wait: Duration) -> ureq::Agent {
+    client_config(wait).build().new_agent()
+}
+
+/// The settings of [`client`]. It follows no redirects, which could lead to plain HTTP or to a host
+/// that was never validated.
+pub fn client_config(wait: Duration) -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
     let trusted = rustls_native_certs::load_native_certs().certs;
     let trusted = trusted.iter().map(|certificate| Certificate::from_der(certificate).to_owned());
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::from(trusted))
         .unversioned_rustls_crypto_provider(Arc::new(aws_lc_rs::default_provider()));
-    let config = ureq::Agent::config_builder()
+    ureq::Agent::config_builder()
+        .max_redirects(0)
         .timeout_global(Some(wait))
         .http_status_as_error(false)
-        .tls_config(tls.build());
-    config.build().new_agent()
+        .tls_config(tls.build())
 }
 
 /// Why a certificate cannot be used. Each error prints as one line with the remedy.

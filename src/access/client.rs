@@ -94,7 +94,7 @@ impl fmt::Display for Trouble {
                 }
             }
             Self::Refused { code, message, source } => match &**code {
-                "InvalidAccessKeyId" => write!(
+                "InvalidAccessKeyId" | "InvalidClientTokenId" => write!(
                     f,
                     "the server does not know the access key from {source}: it may be removed or disabled, or belong to another server; give another with --access-key and --secret-key"
                 ),

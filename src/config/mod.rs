@@ -140,6 +140,8 @@ pub struct Config {
     pub drain_s: u64,
     /// Networks of proxies that are trusted to name the client.
     pub trusted_proxies: Vec<Network>,
+    /// Private networks on which the OIDC providers of tenants may be.
+    pub oidc_networks: Vec<Network>,
     /// Region for which clients sign; a new bucket gets it when its creator names none.
     pub region: String,
     /// Whether new buckets have no access control lists and block public access.

@@ -382,7 +382,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         bucket_pgs: Some(read.power_of_two("bucket-pgs")?).filter(|pgs| *pgs > 0),
         connections_max: read.count("connections-max")? as u32,
         drain_s: read.duration("drain")?,
-        trusted_proxies: trusted_proxies(&read)?,
+        trusted_proxies: networks(&read, "trusted-proxies")?,
+        oidc_networks: networks(&read, "oidc-networks")?,
         region: host_name(&read, "region")?.pop().expect("it has a default"),
         buckets_closed: read.choice("bucket-defaults")? != Some(1),
         owner_display_name: read.bool("owner-display-name")?,
@@ -444,14 +445,13 @@ fn admin_address(read: &Reader<'_>, listen: SocketAddr) -> Result<SocketAddr, Co
     Ok(admin)
 }
 
-fn trusted_proxies(read: &Reader<'_>) -> Result<Vec<Network>, ConfigError> {
-    const NAME: &str = "trusted-proxies";
-    let Some(Raw { values, source }) = read.raw(NAME) else { return Ok(Vec::new()) };
+fn networks(read: &Reader<'_>, name: &'static str) -> Result<Vec<Network>, ConfigError> {
+    let Some(Raw { values, source }) = read.raw(name) else { return Ok(Vec::new()) };
     let texts = values.iter().flat_map(|value| value.split(',')).map(str::trim);
     let parsed = texts.filter(|text| !text.is_empty()).map(|text| {
         let wanted = "give addresses or networks such as 10.0.0.0/8 or 2001:db8::/32".to_owned();
         Network::parse(text)
-            .map_or_else(|| Reader::wrong(NAME, (text.to_owned(), source.clone()), wanted), Ok)
+            .map_or_else(|| Reader::wrong(name, (text.to_owned(), source.clone()), wanted), Ok)
     });
     parsed.collect()
 }

@@ -219,6 +219,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "Addresses of proxies that say who the client is, by X-Forwarded-For or the PROXY protocol; name only proxies that set one of them",
     ),
     row(
+        "oidc-networks",
+        "CIDR",
+        Kind::Texts,
+        "",
+        "Allow OpenID Connect providers of tenants on these private networks (the operator's may be anywhere)",
+    ),
+    row(
         "upkeep-share",
         "PERCENT",
         Kind::Count { min: 1, max: 100 },

@@ -175,7 +175,7 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Ne
         explains: Cell::new(false),
         subject: state.logs.subject(),
     };
-    let reply = error_reply(&to, error, b"", None);
+    let reply = error_reply(&to, error, None, None);
     let asked = Asked { to: &to, head: None, operation: None, error: Some(error) };
     if send(&asked, input, reply).await { Next::Linger } else { Next::Close }
 }
@@ -222,10 +222,10 @@ async fn serve_request(state: &Rc<CoreState>, input: &mut Input, head: &Head) ->
         handlers::Outcome::Failed(Failure::Error(error)) => {
             to.close = true;
             after = Next::Linger;
-            (error_reply(&to, &error, head.path(), operation), Some(error))
+            (error_reply(&to, &error, Some(head), operation), Some(error))
         }
         handlers::Outcome::FailedInOrder(error) => {
-            (error_reply(&to, &error, head.path(), operation), Some(error))
+            (error_reply(&to, &error, Some(head), operation), Some(error))
         }
     };
     if after == Next::Request && state.stopping.get() {
@@ -349,7 +349,8 @@ async fn send_piece(
     is_sent
 }
 
-fn error_reply(to: &ReplyTo<'_>, error: &S3Error, resource: &[u8], operation: Option<Op>) -> Reply {
+fn error_reply(to: &ReplyTo<'_>, error: &S3Error, head: Option<&Head>, operation: Option<Op>) -> Reply {
+    let resource = head.map(Head::path).unwrap_or_default();
     let status = error.status();
     if matches!(error.code, ErrorCode::NotModified) {
         return to.empty(304, |_| {});
@@ -360,7 +361,7 @@ fn error_reply(to: &ReplyTo<'_>, error: &S3Error, resource: &[u8], operation: Op
         return to.bytes(status, Some("application/json"), text.into(), |_| {});
     }
     let mut xml = Vec::with_capacity(512);
-    if is_query_api {
+    if is_query_api || head.is_some_and(stria_s3::control::is_request) {
         write_query_api_error(error, to.request_id, &mut xml);
     } else {
         let context = ErrorContext { resource, request_id: to.request_id, host_id: &to.state.shared.host_id };

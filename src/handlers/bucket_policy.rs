@@ -55,7 +55,9 @@ fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<St
         return Err(malformed(&PolicyError::Principal(nobody.to_string().into())));
     }
     if policy.is_public() && bucket.settings.public_access.block_public_policy {
-        let message = "The policy is public, and BlockPublicPolicy of the bucket's public access block refuses those. Change that setting first.";
+        let message = "The policy is public, and BlockPublicPolicy of the bucket's public access block refuses those. \
+                       Remove the block with `aws s3api delete-public-access-block`. A server started with \
+                       `--bucket-defaults classic` creates buckets without it.";
         return Err(S3Error::new(ErrorCode::AccessDenied, message));
     }
     let ask = Ask {

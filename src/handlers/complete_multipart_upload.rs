@@ -46,7 +46,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     let Request { state, head, route, .. } = request;
     let bucket = request.bucket()?;
     let upload = request.upload(bucket, &upload_id(route.query)?).await?;
-    let xml = read_xml(request, body).await?;
+    let xml = read_xml(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
     let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
     let pg = upload.place.pg;
     let list = ListParts { upload: upload.clone(), after: 0, parts_max: usize::from(PART_COUNT_MAX) };

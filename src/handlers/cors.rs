@@ -42,7 +42,8 @@ pub fn preflight(request: &Request<'_>) -> Result<Reply, Failure> {
         return Err(ErrorCode::AccessForbidden.into());
     }
     let Some(cors) = &request.bucket()?.settings.cors else {
-        let message = "CORSResponse: CORS is not enabled for this bucket.";
+        let message = "CORSResponse: CORS is not enabled for this bucket. Allow the origin with \
+                       `mc cors set` or `aws s3api put-bucket-cors`.";
         return Err(S3Error::new(ErrorCode::AccessForbidden, message).into());
     };
     let found = cors.allowed(&Asked { origin, method, headers });

@@ -6,7 +6,7 @@ use stria_base::{BucketId, PgId};
 use stria_engine::calls::IsEmpty;
 use stria_env::Env;
 use stria_meta::{Bucket, Command, ControlError, MetaError};
-use stria_s3::{ErrorCode, S3Error};
+use stria_s3::{ErrorCode, S3Error, minio};
 
 use super::Request;
 use crate::{
@@ -27,6 +27,9 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     // Whoever tries to delete a bucket with objects does not keep others from writing to it.
     let is_gone = is_empty(state, bucket.bucket_id(), false).await?
         && state.change_by(request.asker(), delete(state, bucket)).await?;
+    if !is_gone && request.head.get(minio::FORCE_DELETE).is_some_and(minio::is_enabled) {
+        return Err(minio::force_delete_error().into());
+    }
     if !is_gone {
         return Err(S3Error::from(ErrorCode::BucketNotEmpty)
             .with("BucketName", bucket.name.as_bytes())

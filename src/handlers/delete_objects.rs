@@ -28,7 +28,7 @@ const TURN_NS_MAX: u64 = 200_000;
 /// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of the log, so a thousand
 /// deletions cost a few flushes, not a thousand.
 pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    let xml = read_xml(request, body).await?;
+    let xml = read_xml(request, body, DeleteObjects::BODY_BYTES_MAX).await?;
     let has_trailer = request.payload.has_trailer();
     let wanted = DeleteObjects::parse(request.head, &xml, has_trailer, &|name| body.trailer(name))?;
     let bucket = request.bucket()?;

@@ -232,3 +232,8 @@ pub fn client_key(asked: Option<&Encryption>) -> Option<&ClientKey> {
         _ => None,
     }
 }
+
+/// Returns whether only a caller with the object's SSE-C key may read its metadata.
+pub fn needs_client_key(meta: &ObjectMeta) -> bool {
+    !meta.seal.is_empty() && Seal::decode(&meta.seal).is_none_or(|seal| seal.method == Method::Client)
+}

@@ -18,7 +18,7 @@ use super::{
     encryption,
     lifecycle::{Ruled, write_expiry},
     object_lock,
-    object_meta::{etag_text, object_state, wire_checksum, write_object_headers},
+    object_meta::{checksum_type, etag_text, object_state, wire_checksum, write_object_headers},
     versions,
 };
 use crate::{
@@ -104,6 +104,9 @@ pub async fn send_object(
         write_object_headers(out, &found.meta, &etag, &wanted.overrides, wanted.checksum_mode && has_own);
         if let Some(checksum) = part_checksum {
             field(out, checksum.algorithm.header(), checksum.to_base64().as_bytes());
+            if let Some(whole) = &found.meta.checksum {
+                field(out, "x-amz-checksum-type", checksum_type(whole.composite).name().as_bytes());
+            }
         }
         encryption::write(out, &found.meta.seal, wanted.key.as_ref());
         object_lock::write(out, request, bucket, &found.meta);

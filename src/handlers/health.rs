@@ -3,6 +3,8 @@
 //! Invariant: health checks hide no bucket: no bucket is called `-`, and the paths of MinIO, which many load balancers use
 //! already, are health checks only while no bucket is called `minio`. Each core answers for itself. Runs on the accepting core.
 
+mod minio;
+
 use std::sync::atomic::Ordering;
 
 use stria_http::{Head, Method};
@@ -21,7 +23,7 @@ pub fn is_health_check(state: &CoreState, head: &Head) -> bool {
     let is_path = match head.path() {
         b"/-/health" => true,
         b"/minio/health/live" | b"/minio/health/ready" => state.bucket(RESERVED_BUCKET).is_none(),
-        _ => false,
+        path => minio::is_cluster_check(path) && state.bucket(RESERVED_BUCKET).is_none(),
     };
     is_path && matches!(head.method(), Method::Get | Method::Head) && !is_key(state, head)
 }
@@ -48,7 +50,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),
         () if !state.shared.have_all_begun() => (503, "starting"),
-        () => (200, "ok"),
+        () => minio::cluster_failure(&state.snapshot.borrow().cluster, head).unwrap_or((200, "ok")),
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))
 }

@@ -6,10 +6,12 @@ use stria_engine::{
     EngineError, Operation,
     calls::List,
     list::{ListEntry, ListQuery, merge},
+    object::VersionSelector,
 };
 use stria_meta::Bucket;
 use stria_s3::{
     checksum::EtagText,
+    minio::ListedMetadata,
     request::{ContinuationToken, ListObjects, ListObjectsV2},
     response::{
         Contents, ListObjectsResult, ListObjectsV2Result, list_objects as write_v1,
@@ -20,6 +22,7 @@ use stria_s3::{
 use super::{
     Request,
     door::Owners,
+    list_metadata,
     object_meta::{checksum_type, wire_algorithm, wire_class},
 };
 use crate::{
@@ -47,7 +50,7 @@ pub async fn list_objects(request: &Request<'_>) -> Result<Reply, Failure> {
     };
     let (entries, more) = entries(request, bucket, query).await?;
     let owners = Owners::of(request.identities, bucket);
-    let rows = Rows::of(&entries, Some(&owners));
+    let rows = Rows::of(&entries, Some(&owners), &[]);
     let next = entries.last().and_then(|entry| std::str::from_utf8(&entry.key).ok());
     let mut out = Vec::with_capacity(entries.len() * ENTRY_XML_BYTES + 512);
     let result = ListObjectsResult {
@@ -75,11 +78,14 @@ pub async fn list_objects_v2(request: &Request<'_>) -> Result<Reply, Failure> {
         prefix: wanted.prefix.as_bytes().into(),
         delimiter: wanted.delimiter.as_deref().unwrap_or_default().as_bytes().into(),
         after: wanted.after().map(|after| after.as_bytes().into()),
-        entries_max: wanted.max_keys,
+        entries_max: list_metadata::page_size(request, wanted.max_keys),
     };
     let (entries, more) = entries(request, bucket, query).await?;
+    let objects =
+        entries.iter().map(|entry| entry.head.is_some().then_some((&*entry.key, VersionSelector::Current)));
+    let metadata = list_metadata::of_page(request, bucket, objects).await?;
     let owners = Owners::of(request.identities, bucket);
-    let rows = Rows::of(&entries, wanted.fetch_owner.then_some(&owners));
+    let rows = Rows::of(&entries, wanted.fetch_owner.then_some(&owners), &metadata);
     let last = entries.last().and_then(|entry| std::str::from_utf8(&entry.key).ok());
     let next = last.filter(|_| more).map(|after| ContinuationToken { after: after.to_owned() }.encode());
     let given = wanted.continuation.as_ref().map(ContinuationToken::encode);
@@ -179,9 +185,9 @@ struct Rows<'e> {
 }
 
 impl<'e> Rows<'e> {
-    fn of(entries: &'e [ListEntry], owners: Option<&Owners<'e>>) -> Self {
+    fn of(entries: &'e [ListEntry], owners: Option<&Owners<'e>>, metadata: &'e [ListedMetadata]) -> Self {
         let mut rows = Self { keys: Vec::with_capacity(entries.len()), prefixes: Vec::new() };
-        for entry in entries {
+        for (index, entry) in entries.iter().enumerate() {
             let Ok(key) = std::str::from_utf8(&entry.key) else { continue };
             let Some(head) = &entry.head else {
                 rows.prefixes.push(key);
@@ -198,6 +204,7 @@ impl<'e> Rows<'e> {
                 size_bytes: head.size,
                 storage_class: wire_class(head.storage_class),
                 owner: owners.map(|owners| owners.shown(&entry.owner)),
+                metadata: metadata.get(index),
             });
         }
         rows

@@ -11,10 +11,11 @@ use stria_bucket::decide::owns;
 use stria_http::{Head, Method, Query};
 use stria_iam::Budget;
 use stria_madmin::{
-    Answer, ApiError, BucketFigures, BucketQuota, Call, Code, Figures, Needs, PREFIX, Plan, Unreadable,
-    VolumeFigures, open, seal,
+    Answer, ApiError, BucketFigures, BucketQuota, Call, Code, Figures, Needs, PREFIX, PeerFigures, Plan,
+    Unreadable, VolumeFigures, open, seal,
 };
 use stria_meta::{Command, MetaError};
+use stria_placement::Duty;
 use stria_s3::{ErrorCode, Op, S3Error};
 use stria_sigv4::PayloadMode;
 use zeroize::Zeroizing;
@@ -82,6 +83,23 @@ pub fn is_call(state: &CoreState, head: &Head) -> bool {
     head.path().starts_with(PREFIX.as_bytes())
         && state.bucket(health::RESERVED_BUCKET).is_none()
         && !health::is_key(state, head)
+}
+
+/// Refuses a request to MinIO's metrics or KMS API.
+///
+/// # Errors
+/// `NotImplemented`
+pub fn check_supported(state: &CoreState, head: &Head) -> Result<(), S3Error> {
+    let api = head.path().strip_prefix(b"/minio/").and_then(|rest| rest.split(|byte| *byte == b'/').next());
+    let message = match api {
+        Some(b"v2" | b"metrics" | b"prometheus") => {
+            "MinIO's metrics are not implemented. Scrape /metrics on the admin port instead."
+        }
+        Some(b"kms") => "MinIO's KMS API is not implemented.",
+        _ => return Ok(()),
+    };
+    let is_object = state.bucket(health::RESERVED_BUCKET).is_some() || health::is_key(state, head);
+    if is_object { Ok(()) } else { Err(S3Error::new(ErrorCode::NotImplemented, message)) }
 }
 
 /// Handles one call and returns its answer.
@@ -227,6 +245,7 @@ impl Asked<'_> {
         let found = self.state.ask_control(self.to.holder, Errand::Work, ControlRequest::Figures).await?;
         let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;
         let volumes = rooms(&found.cores).into_iter().map(|room| VolumeFigures {
+            core: room.core,
             number: room.volume,
             total_bytes: room.bytes,
             free_bytes: room.free_bytes,
@@ -234,7 +253,18 @@ impl Asked<'_> {
         let buckets = bucket_sums(&found.buckets).into_iter().map(|(bucket, (objects, bytes))| {
             BucketFigures { name: bucket.name.clone(), owner: bucket.owner.clone(), objects, bytes }
         });
+        let offline = found.cores.iter().filter(|report| report.store.absent || report.store.failed);
+        let map = self.state.snapshot.borrow().cluster.clone();
+        let local = self.state.router.cluster().map(|cluster| cluster.node());
+        let peers = map.nodes.iter().filter(|(id, node)| Some(**id) != local && node.duty != Duty::Removed);
+        let peers = peers.map(|(id, node)| PeerFigures {
+            node: id.0,
+            is_up: node.is_up,
+            is_witness: node.duty == Duty::Witness,
+        });
         Ok(Figures {
+            offline_cores: offline.map(|report| report.core).collect(),
+            peers: peers.collect(),
             endpoint: String::from_utf8_lossy(self.head.host()).into_owned(),
             region: self.state.shared.region.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -25,6 +25,7 @@ mod head_bucket;
 mod health;
 mod lifecycle;
 mod list_buckets;
+mod list_metadata;
 mod list_multipart_uploads;
 mod list_objects;
 mod list_parts;
@@ -38,6 +39,7 @@ mod post_object;
 mod put_object;
 mod query_api;
 mod quotas;
+mod resource_tags;
 mod store_body;
 mod unset;
 mod upload_part;
@@ -275,11 +277,11 @@ pub async fn handle(
     let sent = head;
     let whole = stria_s3::presigned::with_parameters(sent);
     let head = whole.as_ref().ok().and_then(Option::as_ref).unwrap_or(sent);
-    let route =
-        match whole.as_ref().map_err(Clone::clone).and_then(|_| stria_s3::route(head, &state.shared.route)) {
-            Ok(route) => route,
-            Err(error) => return refused(&mut body_of(state, input, head, None), error.into()).await,
-        };
+    let checked = whole.as_ref().map_err(Clone::clone).and(minio_admin::check_supported(state, head));
+    let route = match checked.and_then(|()| stria_s3::route(head, &state.shared.route)) {
+        Ok(route) => route,
+        Err(error) => return refused(&mut body_of(state, input, head, None), error.into()).await,
+    };
     *operation = Some(route.op());
     to.note(|subject| subject.names(&route));
     state.counters.hot_keys.note(state.env.runtime().now_ns(), &route);
@@ -347,6 +349,7 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     // The caller is authorised before the request is validated, so that error messages tell strangers nothing.
     door::authorise(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
+    stria_s3::minio::check_headers(request.head, request.route.op())?;
     let explains = request.signer.is_some() && request.head.get("x-stria-explain") == Some(b"1");
     request.to.explains.set(explains);
     wait_for_index(request).await?;
@@ -433,6 +436,9 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
         Op::PutObjectTagging => object_tagging::put_object_tagging(request, body).await,
         Op::DeleteObjectTagging => object_tagging::delete_object_tagging(request).await,
         Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => cors::preflight(request),
+        Op::ListTagsForResource | Op::TagResource | Op::UntagResource => {
+            Box::pin(resource_tags::resource_tags(request, body)).await
+        }
         Op::DeleteBucket => delete_bucket::delete_bucket(request).await,
         other => match stria_s3::config::of_op(other) {
             Some((kind, action)) => bucket_config::bucket_config(request, body, kind, action).await,

@@ -194,6 +194,22 @@ pub fn write_object_headers(
     }
 }
 
+/// Returns the content headers and user metadata of an object, named as in MinIO's listings:
+/// `content-type`, but `X-Amz-Meta-Color`.
+pub fn stored_headers(meta: &ObjectMeta) -> Vec<(String, Box<[u8]>)> {
+    let content = ContentHeader::ALL.into_iter().filter_map(|header| {
+        Some((header.name().to_ascii_lowercase(), meta.header(stored_header(header))?.into()))
+    });
+    let user = meta.user.iter().map(|(name, value)| {
+        let mut header = "X-Amz-Meta-".to_owned();
+        for c in String::from_utf8_lossy(name).chars() {
+            header.push(if header.ends_with('-') { c.to_ascii_uppercase() } else { c });
+        }
+        (header, value[..].into())
+    });
+    content.chain(user).collect()
+}
+
 /// Writes the checksum headers of an object.
 fn write_checksum(head: &mut response::Head<'_>, meta: &ObjectMeta) {
     let Some((checksum, kind)) = meta.checksum.as_ref().and_then(wire_checksum) else { return };

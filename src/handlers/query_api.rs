@@ -19,7 +19,7 @@ use crate::{
     control::ControlRequest,
     datadir::random_text,
     limits::rates,
-    oidc::TokenFault,
+    oidc::{Reachable, TokenFault},
     sessions::token_of,
     shares::Errand,
 };
@@ -29,14 +29,16 @@ type Outcome = Result<Result<Answer, ApiError>, Failure>;
 
 /// Verifies the signature, then does what the request asks.
 pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    let form = read_form(body).await?;
+    let sent_body = read_form(body).await?;
+    // The Query protocol allows parameters in the URL as well as in the body.
+    let form = [request.head.query(), &sent_body].join(&b'&');
     request.to.note(|subject| subject.asks(&Query::new(&form)));
     // The form may have taken long to arrive: whoever lost his key meanwhile is nobody.
     let identities = request.state.identities_with(token_of(request.head).as_deref());
     let outcome = if is_web_identity(&form) {
         visit(&Request { identities: &identities, ..*request }, &form).await?
     } else {
-        let signer = door::admit_query_api(request.state, &identities, request.head, &form)?;
+        let signer = door::admit_query_api(request.state, &identities, request.head, &sent_body)?;
         request.to.note(|subject| subject.signed_by(signer));
         rates::admit(request.state, Some(signer), body).await?;
         answer(&Request { signer: Some(signer), identities: &identities, ..*request }, &form).await?
@@ -125,7 +127,13 @@ async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
         Err(error) => return Ok(Err(error)),
     };
     let (provider, token) = (visitor.provider.clone(), visitor.token.clone());
-    let verify = |reply| ControlRequest::Verify { provider: provider.clone(), token, reply };
+    let operator_account = request.identities.operator().principal.account.as_deref();
+    let reachable = match provider.by_operator.unwrap_or(operator_account == Some(&visitor.account.record.id))
+    {
+        true => Reachable::Anywhere,
+        false => Reachable::PublicAnd(request.state.shared.oidc_networks.clone()),
+    };
+    let verify = |reply| ControlRequest::Verify { provider: provider.clone(), reachable, token, reply };
     let refused = |code, text| Ok(Err(ApiError::new(code, text)));
     match request.state.ask_control(request.to.holder, Errand::Work, verify).await? {
         Ok(Ok(claims)) => {

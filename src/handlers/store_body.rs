@@ -386,10 +386,14 @@ impl<'a> Sink<'a> {
 /// Reads the XML body of a request, and checks it against the SHA-256 that was signed.
 ///
 /// # Errors
-/// `MalformedXML` above the limit, `XAmzContentSHA256Mismatch`, or errors of the body. `SlowDown` when the rights of the sender changed
+/// `MaxMessageLengthExceeded` above `bytes_max`, `XAmzContentSHA256Mismatch`, or errors of the body. `SlowDown` when the rights of the sender changed
 /// while the body arrived: the client repeats the request, which is judged again.
-pub async fn read_xml(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
-    let xml = body.read_all(stria_base::limits::XML_BYTES_MAX, ErrorCode::MalformedXML).await?;
+pub async fn read_xml(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Failure> {
+    let xml = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
     if !request.state.knows_still(request.asker()) {
         return Err(ErrorCode::SlowDown.into());
     }
@@ -432,9 +436,9 @@ pub async fn read_form(body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
 /// or trailer, the payload's SHA-256.
 ///
 /// # Errors
-/// `MalformedXML` when the document is too long, `BadDigest`, `XAmzContentSHA256Mismatch`, `SlowDown` as [`read_xml`].
+/// `BadDigest`, or as [`read_xml`].
 pub async fn read_document(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
-    let xml = read_xml(request, body).await?;
+    let xml = read_xml(request, body, stria_base::limits::XML_BYTES_MAX).await?;
     let checksums = RequestChecksums::parse(request.head, request.payload.has_trailer())?;
     let mut hasher = BodyHasher::new(checksums, None, Algorithm::Crc32);
     hasher.update(&xml);

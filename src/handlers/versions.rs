@@ -21,6 +21,7 @@ use stria_s3::{
 use super::{
     Request,
     door::Owners,
+    list_metadata,
     list_objects::{page_of_cores, shorten},
     object_meta::{checksum_type, wire_algorithm, wire_class},
 };
@@ -98,12 +99,17 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
         prefix: wanted.prefix.as_bytes().into(),
         delimiter: wanted.delimiter.as_deref().unwrap_or_default().as_bytes().into(),
         after,
-        entries_max: wanted.max_keys,
+        entries_max: list_metadata::page_size(request, wanted.max_keys),
     };
     let call = |pgs| ListVersions { bucket: bucket.bucket_id(), pgs, query: query.clone() };
-    let mut page = page_of_cores(request, bucket, wanted.max_keys, call, merge).await?;
+    let mut page = page_of_cores(request, bucket, query.entries_max, call, merge).await?;
     shorten(&mut page, |entry| &entry.key);
     let (entries, more) = page;
+    let versions = entries.iter().map(|entry| {
+        let (id, head) = entry.version.as_ref()?;
+        Some((&*entry.key, if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) }))
+    });
+    let metadata = list_metadata::of_page(request, bucket, versions).await?;
     let etags: Vec<String> = entries
         .iter()
         .map(|entry| entry.version.as_ref().map_or(String::new(), |(_, head)| head.etag.to_string()))
@@ -113,10 +119,13 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
     let owners = Owners::of(request.identities, bucket);
     let mut rows = Vec::with_capacity(entries.len());
     let mut prefixes = Vec::new();
-    for ((entry, etag), id) in entries.iter().zip(&etags).zip(&ids) {
+    for (index, ((entry, etag), id)) in entries.iter().zip(&etags).zip(&ids).enumerate() {
         let Ok(key) = std::str::from_utf8(&entry.key) else { continue };
         match &entry.version {
-            Some((_, head)) => rows.push(row(key, entry, head, (etag, id), &owners)),
+            Some((_, head)) => rows.push(VersionRow {
+                metadata: metadata.get(index),
+                ..row(key, entry, head, (etag, id), &owners)
+            }),
             None => prefixes.push(key),
         }
     }
@@ -163,6 +172,7 @@ fn row<'r>(
         size_bytes: head.size,
         storage_class: wire_class(head.storage_class),
         owner: owners.shown(&entry.owner),
+        metadata: None,
     }
 }
 

@@ -4,7 +4,7 @@ use stria_accounts::{AccessKey, Account, Document, Entity, Kind, ManagedPolicy};
 use stria_http::percent::{Keep, encode};
 use stria_s3::xml::Writer;
 
-use crate::Asking;
+use crate::{Asking, tags::Tags};
 
 /// Namespace of IAM's answers.
 pub const IAM: &str = "https://iam.amazonaws.com/doc/2010-05-08/";
@@ -178,9 +178,7 @@ pub fn entity(account: &Account, kind: Kind, entity: &Entity) -> Node {
         ];
         fields.push(("PermissionsBoundary", Node::Fields(boundary)));
     }
-    if !entity.tags.is_empty() {
-        fields.push(("Tags", tags(entity)));
-    }
+    fields.extend(tags(&entity.tags));
     // A field of this server: AWS refuses access keys one by one only.
     if entity.is_disabled {
         fields.push(("IsDisabled", true.into()));
@@ -195,20 +193,22 @@ pub fn escaped(document: &Document) -> Node {
     String::from_utf8_lossy(&out).into_owned().into()
 }
 
-/// The tags of a user or role.
-pub fn tags(entity: &Entity) -> Node {
-    let tag = |(key, value): (&String, &String)| {
-        Node::Fields(vec![("Key", key.as_str().into()), ("Value", value.as_str().into())])
-    };
-    Node::List(entity.tags.iter().map(tag).collect())
+/// One tag as a member of a list.
+pub fn tag((key, value): (&String, &String)) -> Node {
+    Node::Fields(vec![("Key", key.as_str().into()), ("Value", value.as_str().into())])
 }
 
-/// A managed policy with its ARN, as answers show it.
-pub fn policy(account: &Account, policy: &ManagedPolicy, arn: String) -> Node {
+/// The element `Tags` of a resource; `None` if it has no tags.
+pub fn tags(tags: &Tags) -> Option<(&'static str, Node)> {
+    (!tags.is_empty()).then(|| ("Tags", Node::List(tags.iter().map(tag).collect())))
+}
+
+/// The fields of a managed policy in a listing, which omits tags.
+pub fn policy(account: &Account, policy: &ManagedPolicy, arn: String) -> Vec<(&'static str, Node)> {
     let attached = account.entities.values().filter(|entity| entity.attached.contains(&arn)).count();
     let bounded = account.entities.values().filter(|it| it.boundary.as_ref() == Some(&arn)).count();
     let changed_ms = policy.versions.values().map(|version| version.created_ms).max().unwrap_or_default();
-    Node::Fields(vec![
+    vec![
         ("PolicyName", policy.name.as_str().into()),
         ("PolicyId", policy.id.as_str().into()),
         ("Arn", arn.into()),
@@ -220,7 +220,7 @@ pub fn policy(account: &Account, policy: &ManagedPolicy, arn: String) -> Node {
         ("Description", policy.description.as_str().into()),
         ("CreateDate", Node::Time(policy.created_ms)),
         ("UpdateDate", Node::Time(changed_ms)),
-    ])
+    ]
 }
 
 /// How many fields of [`key`] are AWS's own. Fields of this server come behind them.

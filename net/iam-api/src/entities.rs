@@ -8,7 +8,7 @@ use crate::{
     Asking, Plan,
     answer::{self, Answer, Node},
     error::{ApiError, Code},
-    form::{TAGS_MAX, check_name, is_same_tag},
+    form::check_name,
     page::page,
 };
 
@@ -21,9 +21,9 @@ pub fn parameter(kind: Kind) -> &'static str {
     }
 }
 
-/// Checks the name that a user or group is to have. Names of users are shorter than others.
+/// Validates a new name. Users and roles have at most 64 characters, groups 128.
 fn check_new_name(kind: Kind, parameter: &str, name: &str) -> Result<(), ApiError> {
-    if kind == Kind::User && name.len() > 64 {
+    if kind != Kind::Group && name.len() > 64 {
         let text = format!("The specified value for {parameter} is invalid. It has more than 64 letters.");
         return Err(ApiError::new(Code::ValidationError, text));
     }
@@ -137,40 +137,6 @@ impl Asking<'_> {
         Ok(self.changes(Change::Delete(kind, entity.name.clone()), Answer::EMPTY))
     }
 
-    pub fn tag(&self, kind: Kind) -> Result<Plan, ApiError> {
-        let entity = self.named(kind)?;
-        let (mut tags, new) = (entity.tags.clone(), self.form.tags()?);
-        tags.retain(|key, _| !new.keys().any(|other| is_same_tag(key, other)));
-        tags.extend(new);
-        if tags.len() > TAGS_MAX {
-            let text = format!("Cannot exceed quota for tags: {TAGS_MAX}");
-            return Err(ApiError::new(Code::LimitExceeded, text));
-        }
-        let name = entity.name.clone();
-        Ok(self.changes(Change::SetTags { kind, name, tags }, Answer::EMPTY))
-    }
-
-    pub fn untag(&self, kind: Kind) -> Result<Plan, ApiError> {
-        let entity = self.named(kind)?;
-        let (mut tags, gone) = (entity.tags.clone(), self.form.members("TagKeys")?);
-        tags.retain(|key, _| !gone.iter().any(|other| is_same_tag(key, other)));
-        let name = entity.name.clone();
-        Ok(self.changes(Change::SetTags { kind, name, tags }, Answer::EMPTY))
-    }
-
-    pub fn list_tags(&self, kind: Kind) -> Result<Plan, ApiError> {
-        let entity = self.named(kind)?;
-        Ok(self.reads(Answer::with(vec![("Tags", answer::tags(entity)), ("IsTruncated", false.into())])))
-    }
-
-    /// A list of things that no user and no role of this server has.
-    pub fn list_none(&self, kind: Kind, list: &'static str) -> Result<Plan, ApiError> {
-        if self.form.get(parameter(kind))?.is_some() {
-            self.named(kind)?;
-        }
-        Ok(self.reads(Answer::with(vec![(list, Node::List(Vec::new())), ("IsTruncated", false.into())])))
-    }
-
     pub fn set_boundary(&self, kind: Kind, is_set: bool) -> Result<Plan, ApiError> {
         let name = self.named(kind)?.name.clone();
         let arn = is_set.then(|| self.form.needed("PermissionsBoundary")).transpose()?;
@@ -207,21 +173,5 @@ impl Asking<'_> {
         let groups = self.account.groups_of(&user.name);
         let shown = groups.map(|it| (it.name.to_lowercase(), answer::entity(self.account, Kind::Group, it)));
         Ok(self.reads(Answer::with(page(&self.form, "Groups", shown)?)))
-    }
-
-    pub fn summary(&self) -> Result<Plan, ApiError> {
-        self.check("*")?;
-        let account = self.account;
-        let row = |key: &str, value: usize| Node::Fields(vec![("key", key.into()), ("value", value.into())]);
-        let rows = [
-            ("Users", account.all(Kind::User).count()),
-            ("Groups", account.all(Kind::Group).count()),
-            ("Roles", account.all(Kind::Role).count()),
-            ("Providers", account.providers.len()),
-            ("Policies", account.policies.len()),
-            ("AccountAccessKeysPresent", account.keys.values().filter(|key| key.user.is_none()).count()),
-        ];
-        let map = Node::Entries(rows.map(|(key, value)| row(key, value)).into());
-        Ok(self.reads(Answer::with(vec![("SummaryMap", map)])))
     }
 }

@@ -31,6 +31,8 @@ pub enum Code {
     NoSuchEntity,
     /// The operation exists, but this server does not have it yet.
     NotImplemented,
+    /// The session policies and claims do not fit into a session token.
+    PackedPolicyTooLarge,
     /// The server cannot do this now.
     ServiceFailure,
     /// A parameter is missing or malformed.
@@ -52,6 +54,7 @@ impl Code {
             Self::MalformedPolicyDocument => (400, "MalformedPolicyDocument"),
             Self::NoSuchEntity => (404, "NoSuchEntity"),
             Self::NotImplemented => (501, "NotImplemented"),
+            Self::PackedPolicyTooLarge => (400, "PackedPolicyTooLarge"),
             Self::ServiceFailure => (500, "ServiceFailure"),
             Self::ValidationError => (400, "ValidationError"),
         }

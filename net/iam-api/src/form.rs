@@ -13,7 +13,7 @@ const ITEMS_USUAL: u32 = 100;
 const ITEMS_MAX: u32 = 1_000;
 /// Most members of a list in a request.
 const MEMBERS_MAX: usize = 100;
-/// Most tags of a user.
+/// Most tags of a resource.
 pub const TAGS_MAX: usize = 50;
 
 /// The parameters of a request.
@@ -115,17 +115,20 @@ impl Form<'_> {
         (1..=known).map(|nth| self.needed(&format!("{name}.member.{nth}"))).collect()
     }
 
+    /// Fails if the request lacks the list `name`. The list may be empty.
+    pub fn require_list(&self, name: &str) -> Result<(), ApiError> {
+        let is_list = |key: &[u8]| key.split(|byte| *byte == b'.').next() == Some(name.as_bytes());
+        if self.0.pairs().any(|(key, _)| is_list(key)) { Ok(()) } else { self.needed(name).map(drop) }
+    }
+
     /// The tags of the request.
     pub fn tags(&self) -> Result<BTreeMap<String, String>, ApiError> {
         let mut tags: BTreeMap<String, String> = BTreeMap::new();
         for nth in 1.. {
             let Some(key) = self.get(&format!("Tags.member.{nth}.Key"))? else { break };
             let value = self.get(&format!("Tags.member.{nth}.Value"))?.unwrap_or_default();
-            if key.chars().count() > 128 || value.chars().count() > 256 || nth > TAGS_MAX {
-                return Err(invalid(
-                    "A tag's key has up to 128 characters, its value up to 256; a user has up to 50 tags."
-                        .to_owned(),
-                ));
+            if nth > TAGS_MAX {
+                return Err(invalid(format!("Tags has more than {TAGS_MAX} members.")));
             }
             let refused = |text: &str| Err(ApiError::new(Code::InvalidInput, text.to_owned()));
             if key.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("aws:")) {

@@ -12,12 +12,16 @@ mod error;
 mod form;
 mod keys;
 mod page;
+mod parameters;
 mod policies;
 mod providers;
 mod quotas;
 mod roles;
 mod simulate;
 mod sts;
+mod summary;
+mod tags;
+mod unsupported;
 mod web_identity;
 
 use std::sync::Arc;
@@ -26,7 +30,6 @@ use stria_accounts::{Account, Accounts, Change, Command, Entity, Kind, Temporary
 use stria_http::Query;
 use stria_iam::{Call, Context, ImplicitGrant, Key, Principal, PrincipalPattern, ServiceContext};
 
-use self::form::Form;
 pub use self::{
     answer::{Answer, write_answer},
     error::{ApiError, Code, write_error},
@@ -34,6 +37,7 @@ pub use self::{
     simulate::{Buckets, KnownBucket},
     web_identity::{Claims, Visitor, is_web_identity},
 };
+use self::{form::Form, tags::Tagged};
 
 /// A signed request to IAM or STS, and what is needed to answer it.
 pub struct Request<'a> {
@@ -87,9 +91,9 @@ static OPERATIONS: &[(&str, Planner)] = &[
     ("ListUsers", |asking| asking.list(Kind::User)),
     ("UpdateUser", |asking| asking.rename(Kind::User)),
     ("DeleteUser", |asking| asking.delete(Kind::User)),
-    ("TagUser", |asking| asking.tag(Kind::User)),
-    ("UntagUser", |asking| asking.untag(Kind::User)),
-    ("ListUserTags", |asking| asking.list_tags(Kind::User)),
+    ("TagUser", |asking| asking.tag(Tagged::Entity(Kind::User))),
+    ("UntagUser", |asking| asking.untag(Tagged::Entity(Kind::User))),
+    ("ListUserTags", |asking| asking.list_tags(Tagged::Entity(Kind::User))),
     ("PutUserPermissionsBoundary", |asking| asking.set_boundary(Kind::User, true)),
     ("DeleteUserPermissionsBoundary", |asking| asking.set_boundary(Kind::User, false)),
     ("CreateGroup", |asking| asking.create(Kind::Group)),
@@ -104,12 +108,12 @@ static OPERATIONS: &[(&str, Planner)] = &[
     ("GetRole", |asking| asking.get_role()),
     ("ListRoles", |asking| asking.list(Kind::Role)),
     ("UpdateRole", |asking| asking.update_role()),
-    ("UpdateRoleDescription", |asking| asking.update_role()),
+    ("UpdateRoleDescription", |asking| asking.update_role_description()),
     ("UpdateAssumeRolePolicy", |asking| asking.update_trust()),
     ("DeleteRole", |asking| asking.delete(Kind::Role)),
-    ("TagRole", |asking| asking.tag(Kind::Role)),
-    ("UntagRole", |asking| asking.untag(Kind::Role)),
-    ("ListRoleTags", |asking| asking.list_tags(Kind::Role)),
+    ("TagRole", |asking| asking.tag(Tagged::Entity(Kind::Role))),
+    ("UntagRole", |asking| asking.untag(Tagged::Entity(Kind::Role))),
+    ("ListRoleTags", |asking| asking.list_tags(Tagged::Entity(Kind::Role))),
     ("PutRolePermissionsBoundary", |asking| asking.set_boundary(Kind::Role, true)),
     ("DeleteRolePermissionsBoundary", |asking| asking.set_boundary(Kind::Role, false)),
     ("CreateAccessKey", |asking| asking.create_key()),
@@ -120,6 +124,9 @@ static OPERATIONS: &[(&str, Planner)] = &[
     ("GetPolicy", |asking| asking.get_policy()),
     ("ListPolicies", |asking| asking.list_policies()),
     ("DeletePolicy", |asking| asking.delete_policy()),
+    ("TagPolicy", |asking| asking.tag(Tagged::Policy)),
+    ("UntagPolicy", |asking| asking.untag(Tagged::Policy)),
+    ("ListPolicyTags", |asking| asking.list_tags(Tagged::Policy)),
     ("CreatePolicyVersion", |asking| asking.create_version()),
     ("GetPolicyVersion", |asking| asking.get_version()),
     ("ListPolicyVersions", |asking| asking.list_versions()),
@@ -154,12 +161,40 @@ static OPERATIONS: &[(&str, Planner)] = &[
     ("AddClientIDToOpenIDConnectProvider", |asking| asking.set_client(true)),
     ("RemoveClientIDFromOpenIDConnectProvider", |asking| asking.set_client(false)),
     ("UpdateOpenIDConnectProviderThumbprint", |asking| asking.update_thumbprints()),
+    ("TagOpenIDConnectProvider", |asking| asking.tag(Tagged::Provider)),
+    ("UntagOpenIDConnectProvider", |asking| asking.untag(Tagged::Provider)),
+    ("ListOpenIDConnectProviderTags", |asking| asking.list_tags(Tagged::Provider)),
     // Tools that remove users and roles ask for these first. There are none here.
-    ("ListInstanceProfilesForRole", |asking| asking.list_none(Kind::Role, "InstanceProfiles")),
-    ("ListMFADevices", |asking| asking.list_none(Kind::User, "MFADevices")),
-    ("ListSigningCertificates", |asking| asking.list_none(Kind::User, "Certificates")),
-    ("ListSSHPublicKeys", |asking| asking.list_none(Kind::User, "SSHPublicKeys")),
-    ("ListServiceSpecificCredentials", |asking| asking.list_none(Kind::User, "ServiceSpecificCredentials")),
+    ("ListInstanceProfilesForRole", |asking| asking.list_none(Some(Kind::Role), "InstanceProfiles")),
+    ("ListMFADevices", |asking| asking.list_none(Some(Kind::User), "MFADevices")),
+    ("ListSigningCertificates", |asking| asking.list_none(Some(Kind::User), "Certificates")),
+    ("ListSSHPublicKeys", |asking| asking.list_none(Some(Kind::User), "SSHPublicKeys")),
+    ("ListServiceSpecificCredentials", |asking| {
+        asking.list_none(Some(Kind::User), "ServiceSpecificCredentials")
+    }),
+    ("ListAccountAliases", |asking| asking.list_none(None, "AccountAliases")),
+    ("ListInstanceProfiles", |asking| asking.list_none(None, "InstanceProfiles")),
+    ("ListSAMLProviders", |asking| asking.list_none(None, "SAMLProviderList")),
+    ("ListServerCertificates", |asking| asking.list_none(None, "ServerCertificateMetadataList")),
+    ("ListVirtualMFADevices", |asking| asking.list_none(None, "VirtualMFADevices")),
+    ("GetLoginProfile", |asking| asking.find_none(Some(Kind::User), "login profile")),
+    ("DeleteLoginProfile", |asking| asking.find_none(Some(Kind::User), "login profile")),
+    ("GetSSHPublicKey", |asking| asking.find_none(Some(Kind::User), "SSH public key")),
+    ("DeleteSSHPublicKey", |asking| asking.find_none(Some(Kind::User), "SSH public key")),
+    ("DeleteSigningCertificate", |asking| asking.find_none(Some(Kind::User), "signing certificate")),
+    ("DeleteServiceSpecificCredential", |asking| asking.find_none(Some(Kind::User), "credential")),
+    ("GetMFADevice", |asking| asking.find_none(Some(Kind::User), "MFA device")),
+    ("DeactivateMFADevice", |asking| asking.find_none(Some(Kind::User), "MFA device")),
+    ("DeleteVirtualMFADevice", |asking| asking.find_none(None, "MFA device")),
+    ("GetAccountPasswordPolicy", |asking| asking.find_none(None, "password policy")),
+    ("DeleteAccountPasswordPolicy", |asking| asking.find_none(None, "password policy")),
+    ("DeleteAccountAlias", |asking| asking.find_none(None, "account alias")),
+    ("GetInstanceProfile", |asking| asking.find_none(None, "instance profile")),
+    ("DeleteInstanceProfile", |asking| asking.find_none(None, "instance profile")),
+    ("GetSAMLProvider", |asking| asking.find_none(None, "SAML provider")),
+    ("DeleteSAMLProvider", |asking| asking.find_none(None, "SAML provider")),
+    ("GetServerCertificate", |asking| asking.find_none(None, "server certificate")),
+    ("DeleteServerCertificate", |asking| asking.find_none(None, "server certificate")),
     ("SimulatePrincipalPolicy", |asking| asking.simulate_principal()),
     ("SimulateCustomPolicy", |asking| asking.simulate_custom()),
     // AWS has no operation that refuses all keys of a user at once, or that ends what a group may do.
@@ -178,31 +213,20 @@ static OPERATIONS: &[(&str, Planner)] = &[
     ("PutAccessKeyLimit", |asking| asking.put_key_limit()),
 ];
 
-/// Words in the names of operations that IAM, STS and SNS have and this server does not have yet.
-const NOT_YET: &[&str] = &[
-    "InstanceProfile",
-    "ServiceLinkedRole",
-    "FederationToken",
-    "AssumeRoleWithSAML",
-    "SAMLProvider",
-    "LoginProfile",
-    "MFADevice",
-    "AccountAlias",
-    "LastUsed",
-    "AuthorizationDetails",
-    "CredentialReport",
-    "ContextKeys",
-    "TagPolicy",
-    "UntagPolicy",
-    "PolicyTags",
-    "Topic",
-];
-
 /// Operations that give a user or role the permissions boundary in their parameters.
 const SET_BOUNDARY: [&str; 4] =
     ["CreateUser", "CreateRole", "PutUserPermissionsBoundary", "PutRolePermissionsBoundary"];
-/// Operations that give a user or role the tags in their parameters.
-const SET_TAGS: [&str; 4] = ["CreateUser", "CreateRole", "TagUser", "TagRole"];
+/// Operations that give a resource the tags in their parameters.
+const SET_TAGS: [&str; 8] = [
+    "CreateUser",
+    "CreateRole",
+    "CreatePolicy",
+    "CreateOpenIDConnectProvider",
+    "TagUser",
+    "TagRole",
+    "TagPolicy",
+    "TagOpenIDConnectProvider",
+];
 
 /// A request whose operation is known, in the account of its caller.
 struct Asking<'a> {
@@ -219,16 +243,11 @@ struct Asking<'a> {
 pub fn plan(request: &Request<'_>) -> Result<Plan, ApiError> {
     let form = Form(request.form);
     let name = form.needed("Action")?;
-    let &(action, planner) =
-        OPERATIONS.iter().find(|(known, _)| *known == name).ok_or_else(|| {
-            match NOT_YET.iter().any(|word| name.contains(word)) {
-                true => ApiError::new(
-                    Code::NotImplemented,
-                    format!("{name} is not implemented by this server yet."),
-                ),
-                false => ApiError::new(Code::InvalidAction, format!("Could not find operation {name}")),
-            }
-        })?;
+    let &(action, planner) = OPERATIONS
+        .iter()
+        .find(|(known, _)| *known == name)
+        .ok_or_else(|| unsupported::unknown_action(&name))?;
+    parameters::validate(action, form)?;
     let principal = request.principal;
     let named = form.get("AccountId")?;
     if named.is_some() && !principal.is_operator {
@@ -260,8 +279,10 @@ impl Asking<'_> {
 
     /// What conditions of policies may ask about an operation: the policies that it names, and tags and boundary of `entity`, which it
     /// is about.
-    fn facts(&self, entity: Option<&Arc<Entity>>) -> Result<ServiceContext<'_>, ApiError> {
-        let mut more = entity.map(|entity| entity.condition_values()).unwrap_or_default();
+    fn facts(&self, resource: &str, entity: Option<&Arc<Entity>>) -> Result<ServiceContext<'_>, ApiError> {
+        let of_resource = || self.tags_of(resource).map(stria_accounts::resource_tag_values);
+        let mut more =
+            entity.map(|entity| entity.condition_values()).or_else(of_resource).unwrap_or_default();
         let mut add = |name: String, value: Option<String>| {
             more.extend(value.map(|value| (name, vec![value])));
         };
@@ -294,7 +315,7 @@ impl Asking<'_> {
     /// Does the same as [`Self::check`] for an operation on `entity`.
     fn check_on(&self, resource: &str, entity: Option<&Arc<Entity>>) -> Result<(), ApiError> {
         let action = self.policy_action();
-        let facts = self.facts(entity)?;
+        let facts = self.facts(resource, entity)?;
         let call = Call { action: &action, resource, context: &facts };
         if self.request.principal.is_authorized(&call, ImplicitGrant::None) {
             return Ok(());

@@ -2,12 +2,25 @@
 
 use crate::{answer::Node, error::ApiError, form::Form};
 
+type Fields = Vec<(&'static str, Node)>;
+
 /// One page of items, which come in the order of their names. The answer's elements come after the list itself.
 pub fn page(
     form: &Form<'_>,
     list: &'static str,
     items: impl Iterator<Item = (String, Node)>,
-) -> Result<Vec<(&'static str, Node)>, ApiError> {
+) -> Result<Fields, ApiError> {
+    let (members, mut fields) = select_page(form, items)?;
+    fields.insert(0, (list, Node::List(members)));
+    Ok(fields)
+}
+
+/// Selects the page that the request asks for from `items`, which are sorted by their markers. Also
+/// returns the elements `IsTruncated` and `Marker`.
+pub fn select_page<T>(
+    form: &Form<'_>,
+    items: impl Iterator<Item = (String, T)>,
+) -> Result<(Vec<T>, Fields), ApiError> {
     let (marker, most) = (form.get("Marker")?, form.items_max()?);
     let mut rest = items.filter(|(name, _)| marker.as_ref().is_none_or(|marker| name > marker)).peekable();
     let (mut shown, mut last) = (Vec::new(), None);
@@ -18,7 +31,7 @@ pub fn page(
         last = Some(name);
     }
     let is_truncated = rest.peek().is_some();
-    let mut nodes = vec![(list, Node::List(shown)), ("IsTruncated", is_truncated.into())];
+    let mut nodes = vec![("IsTruncated", is_truncated.into())];
     nodes.extend(last.filter(|_| is_truncated).map(|last| ("Marker", last.into())));
-    Ok(nodes)
+    Ok((shown, nodes))
 }

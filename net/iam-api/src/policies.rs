@@ -11,7 +11,7 @@ use crate::{
     answer::{self, Answer, Node, escaped},
     entities::parameter,
     error::{ApiError, Code},
-    page::page,
+    page::{page, select_page},
 };
 
 /// What a managed policy may be used for, as filters name it.
@@ -47,12 +47,13 @@ fn built_in((name, document): &(&str, Document)) -> ManagedPolicy {
         versions: BTreeMap::from([(1, PolicyVersion { document: document.clone(), created_ms: 0 })]),
         default: 1,
         next: 2,
+        tags: BTreeMap::new(),
     }
 }
 
 impl Asking<'_> {
     /// The managed policy that the request names, once the caller may do the operation with it.
-    fn policy(&self) -> Result<Arc<ManagedPolicy>, ApiError> {
+    pub fn policy(&self) -> Result<Arc<ManagedPolicy>, ApiError> {
         let arn = self.form.needed("PolicyArn")?;
         self.check(&arn)?;
         let own = self.account.policy_by_arn(&arn).cloned();
@@ -66,7 +67,7 @@ impl Asking<'_> {
     }
 
     /// Name of a policy of this account that the request wants to change.
-    fn own_policy(&self) -> Result<String, ApiError> {
+    pub fn own_policy(&self) -> Result<String, ApiError> {
         let arn = self.form.needed("PolicyArn")?;
         self.check(&arn)?;
         let found = self.account.policy_by_arn(&arn).map(|policy| policy.name.clone());
@@ -76,6 +77,10 @@ impl Asking<'_> {
     pub fn create_policy(&self) -> Result<Plan, ApiError> {
         let created_ms = self.request.now_ms;
         let (name, path) = (self.form.name("PolicyName")?, self.form.path("Path")?);
+        if path.contains("//") || !path.chars().all(|c| c.is_ascii_alphanumeric() || "/.,+@=_-".contains(c)) {
+            let text = "The path of a policy may contain only letters, digits and .,+@=_- between slashes.";
+            return Err(ApiError::new(Code::ValidationError, text.to_owned()));
+        }
         let document = self.form.document()?;
         let policy = ManagedPolicy {
             name,
@@ -86,6 +91,7 @@ impl Asking<'_> {
             versions: BTreeMap::from([(1, PolicyVersion { document, created_ms })]),
             default: 1,
             next: 2,
+            tags: self.form.tags()?,
         };
         self.check(&self.account.policy_arn(&policy))?;
         let shown = self.shown(&policy);
@@ -98,7 +104,9 @@ impl Asking<'_> {
     }
 
     fn shown(&self, policy: &ManagedPolicy) -> Node {
-        answer::policy(self.account, policy, self.arn(policy))
+        let mut fields = answer::policy(self.account, policy, self.arn(policy));
+        fields.extend(answer::tags(&policy.tags));
+        Node::Fields(fields)
     }
 
     fn arn(&self, policy: &ManagedPolicy) -> String {
@@ -126,7 +134,8 @@ impl Asking<'_> {
         };
         let wanted = all.into_iter().filter(|policy| policy.path.starts_with(&prefix));
         let wanted = wanted.filter(|policy| usage.is_none() || is_used(policy));
-        let shown = wanted.map(|policy| (policy.name.clone(), self.shown(policy)));
+        let fields = |policy| Node::Fields(answer::policy(self.account, policy, self.arn(policy)));
+        let shown = wanted.map(|policy| (policy.name.clone(), fields(policy)));
         Ok(self.reads(Answer::with(page(&self.form, "Policies", shown)?)))
     }
 
@@ -179,23 +188,26 @@ impl Asking<'_> {
         let usage = self.form.word("PolicyUsageFilter", &USAGES)?;
         let kinds = ["User", "Group", "Role", "LocalManagedPolicy", "AWSManagedPolicy"];
         let only = self.form.word("EntityFilter", &kinds)?;
-        let names = |kind: Kind, name: &'static str, id: &'static str| {
-            let is_wanted = only.is_none_or(|only| only.eq_ignore_ascii_case(kind.name()));
-            let holders = self
-                .account
-                .all(kind)
-                .filter(|entity| is_wanted && entity.path.starts_with(&prefix) && uses(entity, &arn, usage));
-            let shown = |entity: &Arc<Entity>| {
-                Node::Fields(vec![(name, entity.name.as_str().into()), (id, entity.id.as_str().into())])
-            };
-            Node::List(holders.map(shown).collect())
-        };
-        Ok(self.reads(Answer::with(vec![
-            ("PolicyGroups", names(Kind::Group, "GroupName", "GroupId")),
-            ("PolicyUsers", names(Kind::User, "UserName", "UserId")),
-            ("PolicyRoles", names(Kind::Role, "RoleName", "RoleId")),
-            ("IsTruncated", false.into()),
-        ])))
+        let matches = self.account.entities.iter().filter(|((kind, _), entity)| {
+            only.is_none_or(|only| only.eq_ignore_ascii_case(kind.name()))
+                && entity.path.starts_with(&prefix)
+                && uses(entity, &arn, usage)
+        });
+        // One marker covers all three lists; it sorts as the entities do.
+        let items =
+            matches.map(|((kind, name), entity)| (format!("{}/{name}", *kind as u8), (*kind, entity)));
+        let (entities, mut fields) = select_page(&self.form, items)?;
+        for (kind, list, id) in [
+            (Kind::Group, "PolicyGroups", "GroupId"),
+            (Kind::User, "PolicyUsers", "UserId"),
+            (Kind::Role, "PolicyRoles", "RoleId"),
+        ] {
+            let members = entities.iter().filter(|item| item.0 == kind).map(|(_, entity)| {
+                Node::Fields(vec![(parameter(kind), (&*entity.name).into()), (id, (&*entity.id).into())])
+            });
+            fields.push((list, Node::List(members.collect())));
+        }
+        Ok(self.reads(Answer::with(fields)))
     }
 
     pub fn set_attached(&self, kind: Kind, is_attached: bool) -> Result<Plan, ApiError> {
@@ -209,8 +221,12 @@ impl Asking<'_> {
     }
 
     pub fn list_attached(&self, kind: Kind) -> Result<Plan, ApiError> {
-        let entity = self.named(kind)?;
-        let shown = entity.attached.iter().map(|arn| {
+        let (entity, prefix) = (self.named(kind)?, self.form.path_prefix()?);
+        let is_below = |arn: &&String| {
+            let path = arn.find('/').zip(arn.rfind('/')).map_or("/", |(first, last)| &arn[first..=last]);
+            path.starts_with(&prefix)
+        };
+        let shown = entity.attached.iter().filter(is_below).map(|arn| {
             let name = arn.rsplit('/').next().unwrap_or_default();
             (arn.clone(), Node::Fields(vec![("PolicyName", name.into()), ("PolicyArn", arn.as_str().into())]))
         });

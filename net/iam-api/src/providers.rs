@@ -1,17 +1,19 @@
 //! Operations on providers of identities (OpenID Connect), whose tokens roles may trust.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use stria_accounts::{Change, Provider};
 
 use crate::{
     Asking, Plan,
-    answer::{Answer, Node},
+    answer::{self, Answer, Node},
     error::{ApiError, Code},
 };
 
 /// Most clients of one provider whose tokens are taken.
 const CLIENTS_MAX: usize = 100;
+/// Most thumbprints of one provider, as in AWS.
+const THUMBPRINTS_MAX: usize = 5;
 /// Longest address of a provider, bytes.
 const URL_BYTES_MAX: usize = 255;
 
@@ -20,8 +22,12 @@ fn check_url(url: &str, is_operator: bool) -> Result<(), ApiError> {
     // What listens on this machine is nobody's business but the operator's.
     let plain = || url.strip_prefix("http://").filter(|it| is_operator && is_here(it));
     let rest = url.strip_prefix("https://").or_else(plain);
+    // RFC 3986's characters for a host and a path, without user information, query and fragment.
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~:/[]%!$&'()*+,;=".contains(c);
     let is_good = url.len() <= URL_BYTES_MAX
-        && rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(['?', '#', '@', ' ']));
+        && rest.is_some_and(|rest| {
+            rest.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[') && rest.chars().all(is_allowed)
+        });
     if is_good {
         return Ok(());
     }
@@ -38,22 +44,26 @@ fn is_here(rest: &str) -> bool {
 
 impl Asking<'_> {
     /// The provider that the request names, once the caller may do the operation with it.
-    fn provider(&self) -> Result<&Arc<Provider>, ApiError> {
+    pub fn provider(&self) -> Result<&Arc<Provider>, ApiError> {
         let arn = self.form.needed("OpenIDConnectProviderArn")?;
         self.check(&arn)?;
-        let found = self.account.providers.values().find(|it| self.account.provider_arn(it) == arn);
-        found.ok_or_else(|| {
+        self.provider_by_arn(&arn).ok_or_else(|| {
             ApiError::new(Code::NoSuchEntity, format!("OpenIDConnect Provider not found for arn {arn}"))
         })
     }
 
-    fn clients(&self) -> Result<BTreeSet<String>, ApiError> {
-        let clients: BTreeSet<String> = self.form.members("ClientIDList")?.into_iter().collect();
-        if clients.len() > CLIENTS_MAX {
-            let text = format!("Cannot exceed quota for ClientIdsPerOpenIdConnectProvider: {CLIENTS_MAX}");
-            return Err(ApiError::new(Code::LimitExceeded, text));
+    pub fn provider_by_arn(&self, arn: &str) -> Option<&Arc<Provider>> {
+        let provider = self.account.providers.get(arn.split_once(":oidc-provider/")?.1)?;
+        (self.account.provider_arn(provider) == arn).then_some(provider)
+    }
+
+    fn thumbprints(&self) -> Result<Vec<String>, ApiError> {
+        let thumbprints = self.form.members("ThumbprintList")?;
+        if thumbprints.len() > THUMBPRINTS_MAX {
+            let text = format!("ThumbprintList has more than {THUMBPRINTS_MAX} members.");
+            return Err(ApiError::new(Code::InvalidInput, text));
         }
-        Ok(clients)
+        Ok(thumbprints)
     }
 
     pub fn create_provider(&self) -> Result<Plan, ApiError> {
@@ -61,8 +71,10 @@ impl Asking<'_> {
         check_url(&url, self.request.principal.is_operator)?;
         let provider = Provider {
             url,
-            client_ids: self.clients()?,
-            thumbprints: self.form.members("ThumbprintList")?,
+            client_ids: self.form.members("ClientIDList")?.into_iter().collect(),
+            thumbprints: self.thumbprints()?,
+            by_operator: Some(self.request.principal.is_operator),
+            tags: self.form.tags()?,
             created_ms: self.request.now_ms,
         };
         let arn = self.account.provider_arn(&provider);
@@ -76,12 +88,14 @@ impl Asking<'_> {
         let list = |texts: &mut dyn Iterator<Item = &String>| {
             Node::List(texts.map(|text| text.as_str().into()).collect())
         };
-        Ok(self.reads(Answer::with(vec![
+        let mut fields = vec![
             ("Url", provider.name().into()),
             ("ClientIDList", list(&mut provider.client_ids.iter())),
             ("ThumbprintList", list(&mut provider.thumbprints.iter())),
             ("CreateDate", Node::Time(provider.created_ms)),
-        ])))
+        ];
+        fields.extend(answer::tags(&provider.tags));
+        Ok(self.reads(Answer::with(fields)))
     }
 
     pub fn list_providers(&self) -> Result<Plan, ApiError> {
@@ -99,16 +113,18 @@ impl Asking<'_> {
     /// Takes tokens for one more client of a provider, or for one less.
     pub fn set_client(&self, is_taken: bool) -> Result<Plan, ApiError> {
         let (mut provider, client) = (Provider::clone(self.provider()?), self.form.needed("ClientID")?);
-        if is_taken {
-            provider.client_ids.insert(client)
-        } else {
-            provider.client_ids.remove(&client)
-        };
+        if !is_taken {
+            provider.client_ids.remove(&client);
+        } else if provider.client_ids.insert(client) && provider.client_ids.len() > CLIENTS_MAX {
+            let text = format!("Cannot exceed quota for ClientIdsPerOpenIdConnectProvider: {CLIENTS_MAX}");
+            return Err(ApiError::new(Code::LimitExceeded, text));
+        }
         Ok(self.changes(Change::SetProvider { provider, is_new: false }, Answer::EMPTY))
     }
 
     pub fn update_thumbprints(&self) -> Result<Plan, ApiError> {
-        let thumbprints = self.form.members("ThumbprintList")?;
+        self.form.require_list("ThumbprintList")?;
+        let thumbprints = self.thumbprints()?;
         let provider = Provider { thumbprints, ..Provider::clone(self.provider()?) };
         Ok(self.changes(Change::SetProvider { provider, is_new: false }, Answer::EMPTY))
     }
@@ -135,6 +151,9 @@ mod tests {
             "https://",
             "ftp://a",
             "https://a?b",
+            "https:///path",
+            "https://a/\nINFO forged",
+            "https://a\\b",
             "http://localhost@evil.example/",
         ] {
             assert!(check_url(bad, true).is_err(), "{bad}");

@@ -1,6 +1,6 @@
 //! Operations on roles that users and groups do not have.
 
-use stria_accounts::{Change, Document, Kind, RoleTerms};
+use stria_accounts::{Change, Document, Entity, Kind, RoleTerms};
 
 use crate::{
     Asking, Plan,
@@ -42,7 +42,8 @@ impl Asking<'_> {
     }
 
     fn description(&self) -> Result<Option<String>, ApiError> {
-        let text = self.form.get("Description")?;
+        // An empty value removes the description.
+        let text = self.form.get("Description")?.or(self.form.0.contains("Description").then(String::new));
         if text.as_ref().is_some_and(|text| text.chars().count() > DESCRIPTION_MAX) {
             let text = format!("A description has up to {DESCRIPTION_MAX} characters.");
             return Err(ApiError::new(Code::ValidationError, text));
@@ -69,6 +70,16 @@ impl Asking<'_> {
         let description = self.description()?.unwrap_or(terms.description);
         let terms = RoleTerms { session_s_max, description, ..terms };
         Ok(self.changes(Change::SetTerms { role, terms }, Answer::with(Vec::<(_, Node)>::new())))
+    }
+
+    /// Changes only the description of a role, and returns the role.
+    pub fn update_role_description(&self) -> Result<Plan, ApiError> {
+        let (role, terms) = self.role()?;
+        let description = self.description()?.map_or_else(|| self.form.needed("Description"), Ok)?;
+        let terms = RoleTerms { description, ..terms };
+        let updated = Entity { role: Some(terms.clone()), ..Entity::clone(self.named(Kind::Role)?) };
+        let answer = Answer::with(vec![("Role", answer::entity(self.account, Kind::Role, &updated))]);
+        Ok(self.changes(Change::SetTerms { role, terms }, answer))
     }
 
     pub fn update_trust(&self) -> Result<Plan, ApiError> {

@@ -147,7 +147,12 @@ fn is_user(principal: &Principal) -> bool {
 
 /// An entity as the caller of a simulation. A group has no name there, because nobody signs as a group.
 fn caller(kind: Kind, entity: &Entity) -> Principal {
-    let session = || Session { issued_ms: 0, parent: "".into(), role_session: Some("simulation".into()) };
+    let session = || Session {
+        issued_ms: 0,
+        parent: "".into(),
+        role_session: Some("simulation".into()),
+        web_identity: None,
+    };
     if kind == Kind::Group {
         return Principal::default();
     }

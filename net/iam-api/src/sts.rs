@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use stria_accounts::{Account, Accounts, Document, Entity, Kind, RoleTerms, SessionOf, TemporaryKey};
-use stria_iam::{Call, Dialect, ImplicitGrant, ServiceContext, Trustee, Verdict};
+use stria_iam::{Call, Dialect, ImplicitGrant, ServiceContext, Trustee, Verdict, WebIdentity};
 
 use crate::{
     Asking, Plan, Request,
@@ -22,6 +22,10 @@ const SESSION_S_MIN: u32 = 900;
 const ROLE_S_USUAL: u32 = 3_600;
 /// Time for which a user gets credentials when the request names none, and the longest one, seconds.
 const USER_S: [u32; 2] = [43_200, 129_600];
+/// Longest session from `AssumeRole` without a role, seconds: seven days, for clients of MinIO.
+const OWN_SESSION_S_MAX: u32 = 604_800;
+/// Longest session token, bytes. It must fit into a request head together with the other headers.
+const TOKEN_BYTES_MAX: usize = 12 << 10;
 /// Longest policy of a session, bytes.
 const POLICY_BYTES_MAX: usize = 2_048;
 /// Most managed policies that narrow a session.
@@ -51,19 +55,20 @@ pub struct Wanted<'a> {
     pub of: SessionOf,
     /// How long they work, seconds.
     pub seconds: u32,
+    /// The claims of the OIDC token that is exchanged for them, if any.
+    pub web_identity: Option<WebIdentity>,
 }
 
 impl Request<'_> {
-    /// Makes temporary credentials. Also returns what the answer shows of them, and how much room the session's policies take,
-    /// percent of the most.
+    /// Makes temporary credentials. Also returns what the answer shows of them, and the size of their token
+    /// in percent of the limit.
     pub fn temporary(
         &self,
         form: &Form<'_>,
         wanted: Wanted<'_>,
     ) -> Result<[(&'static str, Node); 2], ApiError> {
-        let Wanted { account, of, seconds } = wanted;
+        let Wanted { account, of, seconds, web_identity } = wanted;
         let limits = session_policies(form, account, &of)?;
-        let bytes = limits.iter().map(|document| document.text().len()).sum::<usize>();
         let parent = self.principal.permanent_key();
         let parent_end = self.accounts.key(parent).and_then(|key| key.expires_ms);
         let end_ms = self.now_ms + 1000 * u64::from(seconds);
@@ -76,15 +81,25 @@ impl Request<'_> {
             issued_ms: self.now_ms,
             expires_ms: parent_end.map_or(end_ms, |end| end.min(end_ms)),
             limits,
+            web_identity,
         };
         let token = (self.seal_session)(&key).ok_or_else(no_root_key)?;
+        if token.len() > TOKEN_BYTES_MAX {
+            let text = format!(
+                "The session policies and token claims need a session token of {} bytes; the limit is \
+                 {TOKEN_BYTES_MAX}. Use fewer session policies, or have the provider issue fewer claims.",
+                token.len()
+            );
+            return Err(ApiError::new(Code::PackedPolicyTooLarge, text));
+        }
+        let percent = token.len() * 100 / TOKEN_BYTES_MAX;
         let shown = Node::Fields(vec![
             ("AccessKeyId", key.access_key.into()),
             ("SecretAccessKey", key.secret_key.into()),
             ("SessionToken", token.into()),
             ("Expiration", Node::Time(key.expires_ms)),
         ]);
-        Ok([("Credentials", shown), ("PackedPolicySize", (bytes * 100 / (POLICY_BYTES_MAX * 11)).into())])
+        Ok([("Credentials", shown), ("PackedPolicySize", percent.into())])
     }
 }
 
@@ -117,15 +132,10 @@ impl Asking<'_> {
     /// Gives the caller credentials of a role. Without a role, they are the caller's own, narrowed by the request's policy: clients
     /// that know MinIO ask for that.
     pub fn assume_role(&self) -> Result<Plan, ApiError> {
-        let Some(arn) = self.form.get("RoleArn")? else {
-            return self.own_session(SESSION_S_MIN, ROLE_S_USUAL);
+        let Some(arn) = self.form.get("RoleArn")?.filter(|arn| !self.is_placeholder(arn)) else {
+            let range = SESSION_S_MIN..=OWN_SESSION_S_MAX;
+            return self.own_session(self.form.number("DurationSeconds", range, ROLE_S_USUAL)?);
         };
-        for parameter in ["Tags.member.1.Key", "SerialNumber", "SourceIdentity"] {
-            if self.form.get(parameter)?.is_some() {
-                let text = format!("This server does not have {parameter} yet.");
-                return Err(ApiError::new(Code::NotImplemented, text));
-            }
-        }
         let session = session_name(&self.form)?;
         let denied = || self.denied("sts:AssumeRole", &arn);
         let (account, role) = find_role(self.request.accounts, &arn).ok_or_else(denied)?;
@@ -135,10 +145,21 @@ impl Asking<'_> {
         }
         let seconds = self.role_seconds(terms.session_s_max)?;
         let of = SessionOf::Role { id: role.id.clone(), session: session.clone() };
-        let made = self.request.temporary(&self.form, Wanted { account, of, seconds })?;
+        let made = self.request.temporary(&self.form, Wanted { account, of, seconds, web_identity: None })?;
         let mut shown = vec![("AssumedRoleUser", assumed(account, role, &session))];
         shown.extend(made);
         Ok(self.reads(Answer::with(shown)))
+    }
+
+    /// Returns whether `arn` is a placeholder such as `arn:xxx:xxx:xxx:xxxx`, which MinIO's users
+    /// pass because AWS SDKs require `RoleArn`. An ARN of IAM or STS is never a placeholder, nor is
+    /// a text that ends in the name of a role: a typo must not yield the caller's own permissions.
+    fn is_placeholder(&self, arn: &str) -> bool {
+        let lower = arn.trim().to_ascii_lowercase();
+        let is_of_iam =
+            lower.starts_with("arn:aws") && matches!(lower.split(':').nth(2), Some("iam" | "sts"));
+        let name = lower.rsplit([':', '/']).next().unwrap_or_default();
+        !is_of_iam && self.account.entity(Kind::Role, name).is_none()
     }
 
     /// How long a role is assumed. A caller who has assumed a role himself gets an hour at most.
@@ -183,27 +204,23 @@ impl Asking<'_> {
 
     pub fn session_token(&self) -> Result<Plan, ApiError> {
         let [usual, most] = USER_S;
-        // AWS gives root users an hour at most.
-        let is_root = self.request.principal.is_root;
-        self.own_session(
-            if is_root { ROLE_S_USUAL } else { usual },
-            if is_root { ROLE_S_USUAL } else { most },
-        )
+        let seconds = self.form.number("DurationSeconds", SESSION_S_MIN..=most, usual)?;
+        // AWS shortens the sessions of root users to an hour.
+        self.own_session(if self.request.principal.is_root { seconds.min(ROLE_S_USUAL) } else { seconds })
     }
 
-    /// Temporary credentials for the caller itself, for `usual` seconds when the request names no time.
-    fn own_session(&self, usual: u32, most: u32) -> Result<Plan, ApiError> {
+    /// Temporary credentials for the caller itself, valid for `seconds`.
+    fn own_session(&self, seconds: u32) -> Result<Plan, ApiError> {
         let principal = self.request.principal;
         if principal.session.is_some() {
             let text = "Cannot call GetSessionToken with session credentials";
             return Err(ApiError::new(Code::AccessDenied, text.to_owned()));
         }
         let of = SessionOf::Holder { secret_mark: self.request.secret_mark };
-        let seconds = self.form.number("DurationSeconds", SESSION_S_MIN..=most, usual)?;
         if self.action == "AssumeRole" {
             self.check_not_denied(seconds)?;
         }
-        let wanted = Wanted { account: self.account, of, seconds };
+        let wanted = Wanted { account: self.account, of, seconds, web_identity: None };
         let [credentials, _] = self.request.temporary(&self.form, wanted)?;
         Ok(self.reads(Answer::with(vec![credentials])))
     }

@@ -3,18 +3,19 @@
 //! Invariant: nothing that a token claims is believed before its signature was verified; until then only its issuer is read, to find
 //! the keys. Source: STS API reference, "AssumeRoleWithWebIdentity"; OpenID Connect Core 1.0, section 2.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use serde_json::{Map, Value};
-use stria_accounts::{Account, Accounts, Entity, Provider, SessionOf};
+use stria_accounts::{Account, Accounts, Provider, SessionOf};
 use stria_http::{Query, base64};
-use stria_iam::{Call, ServiceContext, Trustee, Verdict};
+use stria_iam::{Budget, Call, Context, Key, ServiceContext, Trustee, Verdict, WebIdentity};
 
 use crate::{
     Request,
     answer::Answer,
     error::{ApiError, Code},
     form::Form,
+    parameters,
     sts::{Wanted, assumed, find_role, session_name},
 };
 
@@ -25,17 +26,20 @@ const SESSION_S: [u32; 2] = [900, 3_600];
 /// The claims of a verified token.
 pub type Claims = Map<String, Value>;
 
-/// Whether a form asks for a role with the token of a provider. Such a request has no signature.
+/// Returns whether a form is a login with an external credential, which has no signature. Of these
+/// operations only `AssumeRoleWithWebIdentity` is implemented.
 #[must_use]
 pub fn is_web_identity(form: &[u8]) -> bool {
-    Form(Query::new(form)).get("Action").is_ok_and(|action| action.as_deref() == Some(ACTION))
+    Form(Query::new(form))
+        .get("Action")
+        .is_ok_and(|action| action.is_some_and(|name| name.starts_with("AssumeRoleWith")))
 }
 
 /// Somebody who asks for a role with the token of a provider.
 pub struct Visitor<'a> {
     form: Form<'a>,
-    account: &'a Account,
-    role: &'a Arc<Entity>,
+    /// The account that the role's ARN names.
+    pub account: &'a Account,
     arn: String,
     /// The provider that has to have signed the token.
     pub provider: &'a Arc<Provider>,
@@ -74,20 +78,27 @@ impl<'a> Visitor<'a> {
     /// `InvalidIdentityToken` when the token is none, or of a provider that the role's account does not know.
     pub fn read(form: &'a [u8], accounts: &'a Accounts) -> Result<Self, ApiError> {
         let form = Form(Query::new(form));
+        if form.needed("Action")? != ACTION {
+            let text = format!("Of the logins with external credentials, only {ACTION} is implemented.");
+            return Err(ApiError::new(Code::NotImplemented, text));
+        }
+        parameters::validate(ACTION, form)?;
         let (arn, token) = (form.needed("RoleArn")?, form.needed("WebIdentityToken")?);
         session_name(&form)?;
         let invalid = |text: String| ApiError::new(Code::InvalidIdentityToken, text);
         let issuer = issuer(&token).ok_or_else(|| {
             invalid("The ID Token provided is not a valid JWT. (You may see this error if you sent an Access Token)".into())
         })?;
-        let (account, role) = find_role(accounts, &arn).ok_or_else(denied)?;
+        // The role is looked up only after the token is verified, so that an anonymous caller
+        // cannot tell which roles exist.
+        let account = arn.split(':').nth(4).and_then(|id| accounts.account(id));
         let is_same =
             |known: &&Arc<Provider>| known.url.trim_end_matches('/') == issuer.trim_end_matches('/');
-        let provider = account.providers.values().find(is_same);
-        let provider = provider.ok_or_else(|| {
+        let found = account.and_then(|account| Some((account, account.providers.values().find(is_same)?)));
+        let (account, provider) = found.ok_or_else(|| {
             invalid(format!("No OpenIDConnect provider found in your account for {issuer}"))
         })?;
-        Ok(Self { form, account, role, arn, provider, token })
+        Ok(Self { form, account, arn, provider, token })
     }
 
     /// The answer with credentials of the role, once the token was verified: `claims` are its own. Of `request` the facts and
@@ -97,13 +108,12 @@ impl<'a> Visitor<'a> {
     /// `AccessDenied` when the role does not trust the token, or what is wrong in the request.
     pub fn admit(&self, request: &Request<'_>, claims: &Claims) -> Result<Answer, ApiError> {
         let (provider, session) = (self.account.provider_arn(self.provider), session_name(&self.form)?);
-        let terms = self.role.role.as_ref().expect("every role has terms");
-        let mut more = BTreeMap::from([("sts:rolesessionname".to_owned(), vec![session.clone()])]);
-        let name = self.provider.name().trim_end_matches('/');
-        more.extend(
-            claims.iter().map(|(claim, value)| (format!("{name}:{claim}").to_lowercase(), texts(value))),
-        );
-        let facts = ServiceContext { base: request.context, values: more };
+        let identity = self.identity(claims)?;
+        let (_, role) = find_role(request.accounts, &self.arn).ok_or_else(denied)?;
+        let terms = role.role.as_ref().expect("every role has terms");
+        let more = BTreeMap::from([("sts:rolesessionname".to_owned(), vec![session.clone()])]);
+        let context = LoginContext { request: request.context, identity: &identity, provider_arn: &provider };
+        let facts = ServiceContext { base: &context, values: more };
         let action = format!("sts:{ACTION}");
         let call = Call { action: &action, resource: &self.arn, context: &facts };
         if terms.trust.policy().judge_trust(&call, Trustee::Provider(&provider)) != Verdict::Allowed {
@@ -111,18 +121,62 @@ impl<'a> Visitor<'a> {
         }
         let [least, usual] = SESSION_S;
         let seconds = self.form.number("DurationSeconds", least..=terms.session_s_max, usual)?;
-        let of = SessionOf::Role { id: self.role.id.clone(), session: session.clone() };
-        let wanted = Wanted { account: self.account, of, seconds };
-        let mut shown = vec![
-            ("AssumedRoleUser", assumed(self.account, self.role, &session)),
-            ("Provider", provider.into()),
-        ];
-        for (name, claim) in [("SubjectFromWebIdentityToken", "sub"), ("Audience", "aud")] {
-            let value = claims.get(claim).map(texts).unwrap_or_default().into_iter().next();
-            shown.extend(value.map(|value| (name, value.into())));
-        }
+        let mut shown =
+            vec![("AssumedRoleUser", assumed(self.account, role, &session)), ("Provider", provider.into())];
+        let subject = identity.claims.get("sub").and_then(|values| values.first());
+        shown.extend(subject.map(|subject| ("SubjectFromWebIdentityToken", subject.as_str().into())));
+        let mut audiences = identity.claims["aud"].iter();
+        let client = audiences.find(|audience| self.provider.client_ids.contains(*audience));
+        shown.extend(client.map(|client| ("Audience", client.as_str().into())));
+        let of = SessionOf::Role { id: role.id.clone(), session };
+        let wanted = Wanted { account: self.account, of, seconds, web_identity: Some(identity) };
         shown.extend(request.temporary(&self.form, wanted)?);
         Ok(Answer::with(shown).of(ACTION))
+    }
+
+    /// Checks that the token was issued for a client of the provider, and converts its claims.
+    ///
+    /// The client ID is in `aud` or, as in Keycloak's access tokens, in `azp`. In the second case
+    /// the condition key `aud` has the value of `azp`, as in AWS. `oaud` is always the claim `aud`.
+    fn identity(&self, claims: &Claims) -> Result<WebIdentity, ApiError> {
+        let mut values = BTreeMap::new();
+        for (name, value) in claims {
+            // Condition keys ignore case, but a custom claim `SUB` must not stand in for `sub`.
+            let lower = name.to_ascii_lowercase();
+            if lower == *name || !claims.contains_key(&lower) {
+                values.insert(lower, texts(value));
+            }
+        }
+        let claim = |name| claims.get(name).map(texts).unwrap_or_default();
+        let has_client = |ids: &Vec<String>| ids.iter().any(|id| self.provider.client_ids.contains(id));
+        let audience = [claim("aud"), claim("azp")].into_iter().find(has_client);
+        let audience = audience.ok_or_else(|| {
+            ApiError::new(Code::InvalidIdentityToken, "Incorrect token audience".to_owned())
+        })?;
+        values.extend([("aud".to_owned(), audience), ("oaud".to_owned(), claim("aud"))]);
+        values.retain(|_, values| !values.is_empty());
+        Ok(WebIdentity { provider: self.provider.name().to_owned(), claims: values })
+    }
+}
+
+/// The condition keys of a login: those of the request and the claims of the token.
+struct LoginContext<'a> {
+    request: &'a dyn Context,
+    identity: &'a WebIdentity,
+    provider_arn: &'a str,
+}
+
+impl Context for LoginContext<'_> {
+    fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
+        match key {
+            Key::Elsewhere(name) => self.identity.values(name).iter().map(Cow::from).collect(),
+            Key::Never("aws:federatedprovider") => vec![self.provider_arn.into()],
+            key => self.request.values(key),
+        }
+    }
+
+    fn budget(&self) -> &Budget {
+        self.request.budget()
     }
 }
 

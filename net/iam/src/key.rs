@@ -80,7 +80,7 @@ pub enum Key {
     /// When the caller's temporary credentials were made, as a date; permanent ones have no such time.
     TokenIssueTime,
     /// A condition key of another service or of a provider of identities, such as `sts:externalid`; the name is in lower case.
-    /// Requests of S3 have no value for it.
+    /// S3 requests have values only for the claims of a [`crate::WebIdentity`].
     Elsewhere(Box<str>),
     /// A fact that no request to this server has, because it is about networks, organisations, sessions or services of
     /// AWS. The text is the name of the condition key.
@@ -230,6 +230,9 @@ impl Key {
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let lower = name.to_ascii_lowercase();
+        if crate::web_identity::is_claim(&lower) {
+            return Some(Self::Elsewhere(lower.into()));
+        }
         if let Some((family, _)) = lower.split_once('/') {
             let tag = &name[family.len() + 1..];
             return match family {
@@ -285,7 +288,7 @@ impl Key {
 
     /// Returns whether the key belongs to an operation outside S3, or to its target.
     pub(crate) fn is_of_service(&self) -> bool {
-        matches!(self, Self::Elsewhere(_))
+        matches!(self, Self::Elsewhere(name) if !crate::web_identity::is_claim(name))
     }
 
     /// Returns whether the key's value may come with the request body or from the copied object.

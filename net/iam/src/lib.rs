@@ -24,6 +24,7 @@ mod rights;
 mod statement;
 #[cfg(test)]
 mod tests;
+mod web_identity;
 
 pub use self::{
     action::Action,
@@ -38,4 +39,5 @@ pub use self::{
     policy::{Call, Dialect, POLICY_BYTES_MAX, Policy, Question, Verdict},
     principal::{Principal, PrincipalPattern, Session, Trustee},
     rights::Rights,
+    web_identity::WebIdentity,
 };

@@ -47,6 +47,8 @@ pub struct Session {
     pub parent: Box<str>,
     /// Name that the caller gave the session of the role it assumed; `None` when the principal is no role.
     pub role_session: Option<Box<str>>,
+    /// The claims of the OIDC token that started the session; `None` for other sessions.
+    pub web_identity: Option<Arc<crate::WebIdentity>>,
 }
 
 impl Principal {
@@ -72,6 +74,12 @@ impl Principal {
     #[must_use]
     pub fn role_session(&self) -> Option<&str> {
         self.session.as_ref()?.role_session.as_deref()
+    }
+
+    /// The OIDC claims of the principal's session, if a token started it.
+    #[must_use]
+    pub fn web_identity(&self) -> Option<&crate::WebIdentity> {
+        self.session.as_ref()?.web_identity.as_deref()
     }
 
     /// The ARN of the user, of the account's root user, or of the role that the principal has assumed.

@@ -120,6 +120,7 @@ fn a_user_who_is_excepted_from_a_denial_does_not_except_his_account() {
         name: "ops".into(),
         account: Some("111122223333".into()),
         session: Some(Box::new(Session {
+            web_identity: None,
             issued_ms: 0,
             parent: "".into(),
             role_session: Some(session.into()),
@@ -374,7 +375,12 @@ fn principals_are_listed() {
 
 #[test]
 fn a_role_is_known_by_itself_and_by_its_sessions() {
-    let session = Session { issued_ms: 1, parent: "AK".into(), role_session: Some("tuesday".into()) };
+    let session = Session {
+        issued_ms: 1,
+        parent: "AK".into(),
+        role_session: Some("tuesday".into()),
+        web_identity: None,
+    };
     let role = Principal { session: Some(Box::new(session)), ..ALICE.clone() };
     assert_eq!(role.arn(), "arn:aws:iam::111122223333:role/alice");
     assert_eq!(role.caller_arn(), "arn:aws:sts::111122223333:assumed-role/alice/tuesday");

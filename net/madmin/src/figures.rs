@@ -19,13 +19,30 @@ pub struct Figures {
     pub uptime_s: u64,
     /// The volumes that are in place.
     pub volumes: Vec<VolumeFigures>,
+    /// The cores of this server whose volume is missing or has failed.
+    pub offline_cores: Vec<u16>,
+    /// The other nodes of the cluster.
+    pub peers: Vec<PeerFigures>,
     /// All buckets.
     pub buckets: Vec<BucketFigures>,
+}
+
+/// Another node of the cluster, as the cluster map describes it.
+#[derive(Clone, Debug)]
+pub struct PeerFigures {
+    /// Number of the node.
+    pub node: u16,
+    /// Whether the node is up.
+    pub is_up: bool,
+    /// Whether the node is a witness, which has no drives.
+    pub is_witness: bool,
 }
 
 /// How full a volume is.
 #[derive(Clone, Copy, Debug)]
 pub struct VolumeFigures {
+    /// The core that owns the volume.
+    pub core: u16,
     /// Number of the volume.
     pub number: u16,
     /// Bytes that fit on the volume.
@@ -51,6 +68,36 @@ fn sum<T>(all: &[T], of: fn(&T) -> u64) -> u64 {
     all.iter().map(of).sum()
 }
 
+fn unsized_drive(name: &str, is_online: bool) -> Value {
+    let state = if is_online { "ok" } else { "offline" };
+    json!({ "endpoint": name, "path": name, "state": state, "pool_index": 0, "disk_index": 0 })
+}
+
+/// Lists this node, which has `drives`, and its peers. Peers are named by number, because tenants
+/// may ask too and must not learn internal addresses.
+fn servers(figures: &Figures, drives: Vec<Value>) -> Vec<Value> {
+    let name = |peer: &PeerFigures| format!("node-{}", peer.node);
+    let state = |peer: &PeerFigures| if peer.is_up { "online" } else { "offline" };
+    let mut network: Map<String, Value> =
+        figures.peers.iter().map(|peer| (name(peer), state(peer).into())).collect();
+    network.insert(figures.endpoint.clone(), "online".into());
+    let local = json!({
+        "state": "online",
+        "endpoint": figures.endpoint,
+        "uptime": figures.uptime_s,
+        "version": figures.version,
+        "commitID": figures.commit,
+        "network": network,
+        "poolNumber": 1,
+        "drives": drives,
+    });
+    let peers = figures.peers.iter().map(|peer| {
+        let drives = Vec::from_iter((!peer.is_witness).then(|| unsized_drive(&name(peer), peer.is_up)));
+        json!({ "state": state(peer), "endpoint": name(peer), "poolNumber": 1, "drives": drives })
+    });
+    std::iter::once(local).chain(peers).collect()
+}
+
 impl Asking<'_> {
     /// The buckets of the caller's account; all of them for the operator.
     fn buckets(&self) -> Vec<&BucketFigures> {
@@ -59,24 +106,34 @@ impl Asking<'_> {
         self.figures.buckets.iter().filter(is_own).collect()
     }
 
-    /// The server as a MinIO of one node whose every volume is a set of its own.
+    /// Describes the cluster as a MinIO deployment in which every drive is a set of its own. The
+    /// volumes of this node are drives; each other node counts as one drive of unknown size.
     pub fn server_info(&self) -> Plan {
         let (figures, buckets) = (self.figures, self.buckets());
         let drives = figures.volumes.iter().map(|volume| {
             json!({
                 "endpoint": format!("volume {}", volume.number),
                 "path": format!("volume {}", volume.number),
-                "state": "ok",
+                "state": if figures.offline_cores.contains(&volume.core) { "offline" } else { "ok" },
                 "totalspace": volume.total_bytes,
                 "usedspace": volume.total_bytes.saturating_sub(volume.free_bytes),
                 "availspace": volume.free_bytes,
                 "local": true,
                 "pool_index": 0,
-                "set_index": volume.number,
                 "disk_index": 0,
             })
         });
-        let drives: Vec<Value> = drives.collect();
+        let mut drives: Vec<Value> = drives.collect();
+        let is_unlisted = |core: &&u16| figures.volumes.iter().all(|volume| volume.core != **core);
+        let unlisted = figures.offline_cores.iter().filter(is_unlisted);
+        drives.extend(unlisted.map(|core| unsized_drive(&format!("volume of core {core}"), false)));
+        let mut servers = servers(figures, drives);
+        let (mut total, mut online) = (0, 0);
+        for drive in servers.iter_mut().filter_map(|server| server["drives"].as_array_mut()).flatten() {
+            drive["set_index"] = total.into();
+            online += u32::from(drive["state"] == "ok");
+            total += 1_u32;
+        }
         let info = json!({
             "mode": "online",
             "region": figures.region,
@@ -85,23 +142,14 @@ impl Asking<'_> {
             "usage": { "size": sum(&buckets, |bucket| bucket.bytes) },
             "backend": {
                 "backendType": "Erasure",
-                "onlineDisks": drives.len(),
-                "offlineDisks": 0,
+                "onlineDisks": online,
+                "offlineDisks": total - online,
                 "standardSCParity": 0,
                 "rrSCParity": 0,
-                "totalSets": [drives.len()],
+                "totalSets": [total],
                 "totalDrivesPerSet": [1],
             },
-            "servers": [{
-                "state": "online",
-                "endpoint": figures.endpoint,
-                "uptime": figures.uptime_s,
-                "version": figures.version,
-                "commitID": figures.commit,
-                "network": { &*figures.endpoint: "online" },
-                "poolNumber": 1,
-                "drives": drives,
-            }],
+            "servers": servers,
         });
         Answer::Json(info).into()
     }

@@ -27,7 +27,7 @@ use self::authorize::Target;
 pub use self::{
     answer::{Answer, BucketQuota, Plan},
     error::{ApiError, Code, error_body},
-    figures::{BucketFigures, Figures, VolumeFigures},
+    figures::{BucketFigures, Figures, PeerFigures, VolumeFigures},
     request::Request,
     sealed::{Unreadable, open, seal},
 };

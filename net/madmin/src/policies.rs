@@ -174,6 +174,7 @@ impl Asking<'_> {
         let document = parse_policy(text)?;
         let Some(known) = self.account.policies.get(&name) else {
             let policy = ManagedPolicy {
+                tags: Default::default(),
                 id: format!("ANPA{}", (self.request.random)(17)),
                 path: "/".to_owned(),
                 description: String::new(),

@@ -85,7 +85,9 @@ impl Service {
         };
         let figures = Figures {
             endpoint: "localhost:9000".into(),
-            volumes: vec![VolumeFigures { number: 0, total_bytes: 100, free_bytes: 60 }],
+            offline_cores: Vec::new(),
+            peers: Vec::new(),
+            volumes: vec![VolumeFigures { core: 0, number: 0, total_bytes: 100, free_bytes: 60 }],
             buckets: ["c0", "c1"]
                 .map(|owner| BucketFigures {
                     name: format!("of-{owner}"),

@@ -42,7 +42,7 @@ macro_rules! error_codes {
 }
 
 error_codes! {
-    AccessControlListNotSupported 400 "The bucket does not allow ACLs"
+    AccessControlListNotSupported 400 "The bucket does not allow ACLs. Send no ACL, or enable ACLs with `aws s3api delete-bucket-ownership-controls`. A server started with `--bucket-defaults classic` creates buckets that allow them."
     AccessDenied 403 "Access Denied"
     AccessForbidden 403 "CORSResponse: This CORS request is not allowed. This is usually because the evalution of Origin, request method / Access-Control-Request-Method or Access-Control-Request-Headers are not whitelisted by the resource's CORS spec."
     AuthorizationHeaderMalformed 400 "The authorization header that you provided is not valid."
@@ -69,6 +69,7 @@ error_codes! {
     InvalidBucketOwnerAWSAccountID 400 "The expected owner of a bucket has to be given as the id of an account"
     InvalidBucketState 409 "The request is not valid with the current state of the bucket."
     InvalidChunkSizeError 403 "Only the last chunk is allowed to have a size less than 8192 bytes"
+    InvalidClientTokenId 403 "The security token included in the request is invalid."
     InvalidConfigurationId 400 "The configuration id is not valid: it has to be the Id of the document, 1 to 64 letters, digits, dots, dashes and underscores"
     InvalidDigest 400 "The Content-MD5 you specified was invalid."
     InvalidEncryptionAlgorithmError 400 "The encryption request that you specified is not valid. The valid value is AES256."

@@ -49,6 +49,8 @@ pub enum HeaderMark {
     FormUrlEncoded,
     /// The header `x-amz-request-route`.
     RequestRoute,
+    /// The header `x-amz-account-id` together with a path of the S3 Control API.
+    S3Control,
 }
 
 impl HeaderMark {
@@ -62,6 +64,7 @@ impl HeaderMark {
             Self::FormData => 4,
             Self::FormUrlEncoded => 8,
             Self::RequestRoute => 16,
+            Self::S3Control => 32,
         }
     }
 }
@@ -106,9 +109,11 @@ sub_resources! {
     Cors "cors"
     Delete "delete"
     Encryption "encryption"
+    Events "events"
     Id "id"
     IntelligentTiering "intelligent-tiering"
     Inventory "inventory"
+    LambdaArn "lambdaArn"
     LegalHold "legal-hold"
     Lifecycle "lifecycle"
     ListType "list-type"
@@ -129,6 +134,10 @@ sub_resources! {
     PublicAccessBlock "publicAccessBlock"
     RenameObject "renameObject"
     Replication "replication"
+    ReplicationCheck "replication-check"
+    ReplicationMetrics "replication-metrics"
+    ReplicationReset "replication-reset"
+    ReplicationResetStatus "replication-reset-status"
     RequestPayment "requestPayment"
     Restore "restore"
     Retention "retention"
@@ -390,6 +399,18 @@ operations! {
     GetObjectAnnotation Get Object [Annotation] [] None NOT_YET;
     DeleteObjectAnnotation Delete Object [Annotation] [] None NOT_YET;
     ListObjectAnnotations Get Object [Annotations] [] None NOT_YET;
+    // Operations of the S3 Control API, which names the bucket by an ARN in the path.
+    ListTagsForResource Get Bucket [] [] S3Control IMPLEMENTED;
+    TagResource Post Bucket [] [] S3Control IMPLEMENTED;
+    UntagResource Delete Bucket [] [] S3Control IMPLEMENTED;
+    // MinIO's extensions. Without their rows they would run as the plain operation of their method.
+    ListenNotification Get Service [Events] [] None NOT_YET;
+    ListenBucketNotification Get Bucket [Events] [] None NOT_YET;
+    CheckBucketReplication Get Bucket [ReplicationCheck] [] None NOT_YET;
+    GetBucketReplicationMetrics Get Bucket [ReplicationMetrics] [] None NOT_YET;
+    ResetBucketReplication Put Bucket [ReplicationReset] [] None NOT_YET;
+    GetBucketReplicationResetStatus Get Bucket [ReplicationResetStatus] [] None NOT_YET;
+    GetObjectLambda Get Object [LambdaArn] [] None NOT_YET;
     // CORS preflight requests of browsers.
     PreflightService Options Service [] [] None IMPLEMENTED;
     PreflightBucket Options Bucket [] [] None IMPLEMENTED;
@@ -428,6 +449,6 @@ mod tests {
             let rows = OPERATIONS.iter().filter(|row| want(&row.state));
             rows.map(|row| row.op.name()).collect::<Vec<_>>().join(" ")
         };
-        expect_test::expect!["ListBuckets CreateBucket HeadBucket DeleteBucket GetBucketLocation ListObjects ListObjectsV2 ListObjectVersions ListMultipartUploads DeleteObjects PostObject PutBucketAccelerateConfiguration GetBucketAcl PutBucketAcl PutBucketAnalyticsConfiguration DeleteBucketAnalyticsConfiguration PutBucketCors DeleteBucketCors PutBucketEncryption DeleteBucketEncryption PutBucketIntelligentTieringConfiguration DeleteBucketIntelligentTieringConfiguration PutBucketInventoryConfiguration DeleteBucketInventoryConfiguration PutBucketLifecycleConfiguration DeleteBucketLifecycle PutBucketLogging PutBucketMetricsConfiguration DeleteBucketMetricsConfiguration PutBucketNotificationConfiguration PutObjectLockConfiguration PutBucketOwnershipControls DeleteBucketOwnershipControls GetBucketPolicy PutBucketPolicy DeleteBucketPolicy GetBucketPolicyStatus PutPublicAccessBlock DeletePublicAccessBlock PutBucketReplication DeleteBucketReplication PutBucketRequestPayment PutBucketTagging DeleteBucketTagging PutBucketVersioning PutBucketWebsite DeleteBucketWebsite PutObject CopyObject GetObject HeadObject DeleteObject CreateMultipartUpload UploadPart UploadPartCopy CompleteMultipartUpload AbortMultipartUpload ListParts GetObjectAcl PutObjectAcl GetObjectAttributes GetObjectLegalHold PutObjectLegalHold GetObjectRetention PutObjectRetention GetObjectTagging PutObjectTagging DeleteObjectTagging PreflightService PreflightBucket PreflightObject"].assert_eq(&names(|state| *state == State::Implemented));
+        expect_test::expect!["ListBuckets CreateBucket HeadBucket DeleteBucket GetBucketLocation ListObjects ListObjectsV2 ListObjectVersions ListMultipartUploads DeleteObjects PostObject PutBucketAccelerateConfiguration GetBucketAcl PutBucketAcl PutBucketAnalyticsConfiguration DeleteBucketAnalyticsConfiguration PutBucketCors DeleteBucketCors PutBucketEncryption DeleteBucketEncryption PutBucketIntelligentTieringConfiguration DeleteBucketIntelligentTieringConfiguration PutBucketInventoryConfiguration DeleteBucketInventoryConfiguration PutBucketLifecycleConfiguration DeleteBucketLifecycle PutBucketLogging PutBucketMetricsConfiguration DeleteBucketMetricsConfiguration PutBucketNotificationConfiguration PutObjectLockConfiguration PutBucketOwnershipControls DeleteBucketOwnershipControls GetBucketPolicy PutBucketPolicy DeleteBucketPolicy GetBucketPolicyStatus PutPublicAccessBlock DeletePublicAccessBlock PutBucketReplication DeleteBucketReplication PutBucketRequestPayment PutBucketTagging DeleteBucketTagging PutBucketVersioning PutBucketWebsite DeleteBucketWebsite PutObject CopyObject GetObject HeadObject DeleteObject CreateMultipartUpload UploadPart UploadPartCopy CompleteMultipartUpload AbortMultipartUpload ListParts GetObjectAcl PutObjectAcl GetObjectAttributes GetObjectLegalHold PutObjectLegalHold GetObjectRetention PutObjectRetention GetObjectTagging PutObjectTagging DeleteObjectTagging ListTagsForResource TagResource UntagResource PreflightService PreflightBucket PreflightObject"].assert_eq(&names(|state| *state == State::Implemented));
     }
 }

@@ -12,6 +12,7 @@ use stria_http::{Head, Method, Query};
 
 use crate::bucket_name;
 use crate::code::ErrorCode;
+use crate::control;
 use crate::error::S3Error;
 use crate::ops::{HeaderMark, OPERATIONS, Op, Operation, Scope, SubResource, SubResourceSet};
 
@@ -73,7 +74,29 @@ impl Route<'_> {
 /// error here.
 pub fn route<'h>(head: &'h Head, config: &RouteConfig) -> Result<Route<'h>, S3Error> {
     let query = Query::new(head.query());
+    if let Some((op, bucket)) = control::route(head)? {
+        return Ok(Route {
+            operation: op.row(),
+            bucket: Some(bucket.into()),
+            key: None,
+            query,
+            virtual_host: false,
+        });
+    }
     let target = target(head, config)?;
+    // IAM and STS also take their parameters in the URL, with any content type.
+    if target.bucket.is_none()
+        && matches!(head.method(), Method::Get | Method::Post)
+        && query.contains("Action")
+    {
+        return Ok(Route {
+            operation: Op::QueryApi.row(),
+            bucket: None,
+            key: None,
+            query,
+            virtual_host: false,
+        });
+    }
     let present = sub_resources(query)?;
     let operation = select(head, target.scope(), present)?;
     if operation.op == Op::ListObjectsV2 {
@@ -194,7 +217,8 @@ fn sub_resources(query: Query<'_>) -> Result<SubResourceSet, S3Error> {
         let Some(one) = SubResource::from_name(&name) else {
             continue;
         };
-        if SubResourceSet::of(&[one]).is_subset(present) {
+        // MinIO's clients repeat `events` for each type of event.
+        if SubResourceSet::of(&[one]).is_subset(present) && one != SubResource::Events {
             return Err(S3Error::argument("A query parameter is repeated", one.name(), b""));
         }
         present.insert(one);

@@ -16,6 +16,8 @@ pub struct Parts<'a> {
     pub path: &'a [u8],
     /// The query string of the request, as sent; `X-Amz-Signature` is left out.
     pub query: Query<'a>,
+    /// Whether the values of a repeated parameter are sorted, as the specification demands.
+    pub sorts_values: bool,
     /// Names of the signed headers: lower case, joined by `;`, in any order.
     pub signed_headers: &'a str,
     pub lookup: Lookup<'a>,
@@ -32,7 +34,7 @@ pub fn canonical_request(parts: &Parts<'_>, out: &mut Vec<u8>) -> Result<(), Bad
     out.push(b'\n');
     encode(&decode(parts.path, Plus::Literal)?, Keep::Slash, out);
     out.push(b'\n');
-    canonical_query(parts.query, out)?;
+    canonical_query(parts.query, parts.sorts_values, out)?;
     out.push(b'\n');
     // Most clients send the names of the signed headers in order: then nothing has to be sorted.
     if parts.signed_headers.split(';').is_sorted() {
@@ -59,8 +61,9 @@ fn signed_headers<'n>(names: impl Iterator<Item = &'n str> + Clone, lookup: Look
     }
 }
 
-/// Appends the parameters of the query, sorted by encoded name, then by encoded value.
-fn canonical_query(query: Query<'_>, out: &mut Vec<u8>) -> Result<(), BadEscape> {
+/// Appends the parameters of the query, sorted by encoded name, then by encoded value if
+/// `sorts_values` is set.
+fn canonical_query(query: Query<'_>, sorts_values: bool, out: &mut Vec<u8>) -> Result<(), BadEscape> {
     let mut pairs: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     for pair in query.decoded() {
         let (name, value) = pair?;
@@ -73,7 +76,10 @@ fn canonical_query(query: Query<'_>, out: &mut Vec<u8>) -> Result<(), BadEscape>
         encode(&value, Keep::Unreserved, &mut encoded_value);
         pairs.push((encoded_name, encoded_value));
     }
-    pairs.sort_unstable();
+    match sorts_values {
+        true => pairs.sort_unstable(),
+        false => pairs.sort_by(|a, b| a.0.cmp(&b.0)),
+    }
     for (at, (name, value)) in pairs.iter().enumerate() {
         if at > 0 {
             out.push(b'&');

@@ -78,7 +78,7 @@ pub fn verify_form(
         }
     };
     if found.is_none() {
-        return Err(AuthError::UnknownAccessKey(access_key.into()));
+        return Err(secrets.unknown_key(&access_key));
     }
     if !same {
         return Err(AuthError::SignatureDoesNotMatch(Box::new(Mismatch {
@@ -88,7 +88,7 @@ pub fn verify_form(
             canonical_request: Box::default(),
         })));
     }
-    let token_is_right = match (form.token, secret.session_token) {
+    let token_is_right = match (form.token.filter(|token| !token.is_empty()), secret.session_token) {
         (None, None) => true,
         (Some(given), Some(expected)) => bool::from(given.as_bytes().ct_eq(expected)),
         _ => false,

@@ -104,7 +104,7 @@ pub(crate) fn verify_v2(
         same = is_signed(&text);
     }
     if found.is_none() {
-        return Err(AuthError::UnknownAccessKey(claim.access_key.clone()));
+        return Err(secrets.unknown_key(&claim.access_key));
     }
     if !same {
         return Err(AuthError::SignatureDoesNotMatch(Box::new(Mismatch {

@@ -70,6 +70,7 @@ impl Signer<'_> {
         let (mut canonical, mut string_to_sign) = (Vec::new(), Vec::new());
         let headers = signed_headers(request);
         let parts = Parts {
+            sorts_values: true,
             method: request.method.as_bytes(),
             path: request.path.as_bytes(),
             query: Query::new(query.as_bytes()),

@@ -29,6 +29,11 @@ pub struct Secret<'a> {
 pub trait SecretSource {
     /// The secret of an access key; `None` when the key does not exist or may not be used now.
     fn secret(&self, access_key: &str) -> Option<Secret<'_>>;
+
+    /// The error for an access key for which [`Self::secret`] has no secret.
+    fn unknown_key(&self, access_key: &str) -> AuthError {
+        AuthError::UnknownAccessKey(access_key.into())
+    }
 }
 
 /// A source of secrets that knows one access key only.
@@ -230,11 +235,12 @@ fn check_signed_headers(head: &Head, list: &str) -> Result<(), AuthError> {
     if !is_signed(b"host") {
         return Err(not_signed(b"host"));
     }
-    for (name, _) in head.headers() {
+    for (name, value) in head.headers() {
         let amz = name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
         // The value of `x-amz-content-sha256` is signed anyway, as the last line of the canonical request.
         let is_payload = name.eq_ignore_ascii_case(b"x-amz-content-sha256");
-        if amz && !is_payload && !is_signed(name) {
+        let is_empty_token = || value.is_empty() && name.eq_ignore_ascii_case(b"x-amz-security-token");
+        if amz && !is_payload && !is_signed(name) && !is_empty_token() {
             return Err(not_signed(name));
         }
     }
@@ -290,6 +296,7 @@ fn signature(
         method: head.method_bytes(),
         path: head.path(),
         query: Query::new(head.query()),
+        sorts_values: true,
         signed_headers: &request.signed_headers,
         lookup: &|name, each| match taken_by_proxies(head, name).filter(|_| !head.contains(name)) {
             Some(value) => each(value),
@@ -307,19 +314,20 @@ fn signature(
     let signing_key = cached.unwrap_or_else(|| {
         SigningKey::derive(secret.key, credential.date(), credential.region(), credential.service())
     });
-    let expected = signing_key.sign_hex(&[&string_to_sign]);
-    let same = bool::from(expected.ct_eq(request.signature.as_bytes()));
+    let is_provided = |signature: &[u8; HEX_BYTES]| bool::from(signature.ct_eq(request.signature.as_bytes()));
+    let expected = Some(signing_key.sign_hex(&[&string_to_sign])).filter(is_provided);
+    let expected = expected.or_else(|| sign_unsorted(parts, request, &signing_key).filter(is_provided));
     if found.is_none() {
-        return Err(AuthError::UnknownAccessKey(credential.access_key().into()));
+        return Err(secrets.unknown_key(credential.access_key()));
     }
-    if !same {
+    let Some(expected) = expected else {
         return Err(AuthError::SignatureDoesNotMatch(Box::new(Mismatch {
             access_key: credential.access_key().into(),
             string_to_sign: string_to_sign.into(),
             signature_provided: request.signature.as_ref().into(),
             canonical_request: canonical.into(),
         })));
-    }
+    };
     cache.scratch = [canonical, string_to_sign];
     check_token(head, secret.session_token)?;
     if !was_cached {
@@ -336,6 +344,15 @@ fn signature(
     }))
 }
 
+/// Signs a request with the values of each repeated query parameter in the order sent, as minio-go
+/// does. Returns `None` if the request cannot be decoded.
+fn sign_unsorted(parts: Parts<'_>, request: &SignedRequest<'_>, key: &SigningKey) -> Option<[u8; HEX_BYTES]> {
+    let (mut canonical, mut text) = (Vec::new(), Vec::new());
+    canonical_request(&Parts { sorts_values: false, ..parts }, &mut canonical).ok()?;
+    write_string_to_sign(&request.amz_date, request.credential.scope(), &canonical, &mut text);
+    Some(key.sign_hex(&[&text]))
+}
+
 pub(crate) fn check_token(head: &Head, expected: Option<&[u8]>) -> Result<(), AuthError> {
     let from_header = head.get_single("x-amz-security-token").map_err(|_| AuthError::InvalidToken)?;
     let query = Query::new(head.query());
@@ -345,7 +362,9 @@ pub(crate) fn check_token(head: &Head, expected: Option<&[u8]>) -> Result<(), Au
         None => parameter("x-amz-security-token")?,
         token => token,
     };
-    let given = match (from_header, &from_query) {
+    // Some clients send an empty token when they have none.
+    let from_query = from_query.filter(|token| !token.is_empty());
+    let given = match (from_header.filter(|token| !token.is_empty()), &from_query) {
         (Some(_), Some(_)) => return Err(AuthError::InvalidToken),
         (Some(token), None) => Some(token),
         (None, token) => token.as_deref(),

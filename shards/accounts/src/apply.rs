@@ -15,26 +15,26 @@ use crate::{
 };
 
 /// Most users of an account.
-const USERS_MAX: usize = 5_000;
+pub const USERS_MAX: usize = 5_000;
 /// Most groups of an account.
-const GROUPS_MAX: usize = 300;
+pub const GROUPS_MAX: usize = 300;
 /// Most roles of an account.
-const ROLES_MAX: usize = 1_000;
+pub const ROLES_MAX: usize = 1_000;
 /// Most providers of identities of an account.
 const PROVIDERS_MAX: usize = 100;
 /// Most managed policies of an account.
-const POLICIES_MAX: usize = 1_500;
+pub const POLICIES_MAX: usize = 1_500;
 /// Most versions of a managed policy.
-const VERSIONS_MAX: usize = 5;
+pub const VERSIONS_MAX: usize = 5;
 /// Managed policies that IAM's API attaches to one user, group or role. MinIO's API has no such
 /// limit.
 pub const ATTACHED_MAX: usize = 20;
 /// Most access keys of one user.
-const KEYS_MAX: usize = 100;
+pub const KEYS_MAX: usize = 100;
 /// Most bytes of all policies that belong to one user or group alone, without white space.
-const INLINE_BYTES_MAX: usize = 10_240;
+pub const INLINE_BYTES_MAX: usize = 10_240;
 /// Longest document of a managed policy, bytes without white space.
-const MANAGED_BYTES_MAX: usize = 6_144;
+pub const MANAGED_BYTES_MAX: usize = 6_144;
 
 impl Accounts {
     /// The state after `command` took effect.
@@ -146,6 +146,10 @@ impl Account {
             }
             Change::CreatePolicy(policy) => self.create_policy(policy)?,
             Change::DeletePolicy(name) => self.delete_policy(name)?,
+            Change::SetPolicyTags { policy, tags } => {
+                let known = self.policies.get_mut(policy).ok_or_else(|| missing("policy", policy))?;
+                changed(known).tags.clone_from(tags);
+            }
             Change::AddVersion { policy, document, is_default, now_ms } => {
                 self.add_version(policy, document, *is_default, *now_ms)?;
             }

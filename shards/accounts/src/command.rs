@@ -124,6 +124,13 @@ pub enum Change {
     CreatePolicy(ManagedPolicy),
     /// Removes a managed policy that is attached to nothing.
     DeletePolicy(String),
+    /// Replaces all tags of a managed policy.
+    SetPolicyTags {
+        /// Name of the policy.
+        policy: String,
+        /// The new tags.
+        tags: BTreeMap<String, String>,
+    },
     /// Adds a version to a managed policy.
     AddVersion {
         /// Name of the policy.

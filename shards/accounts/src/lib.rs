@@ -17,7 +17,10 @@ mod state;
 mod tests;
 
 pub use self::{
-    apply::ATTACHED_MAX,
+    apply::{
+        ATTACHED_MAX, GROUPS_MAX, INLINE_BYTES_MAX, KEYS_MAX, MANAGED_BYTES_MAX, POLICIES_MAX, ROLES_MAX,
+        USERS_MAX, VERSIONS_MAX,
+    },
     builtin::{BUILTIN_POLICIES, arn as builtin_arn},
     callers::Identity,
     command::{Change, Command, Refusal},

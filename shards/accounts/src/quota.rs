@@ -87,10 +87,12 @@ impl Account {
             let versions = policy.versions.values().map(|version| version.document.memory_bytes());
             RECORD_BYTES
                 + strings([&policy.name, &policy.path, &policy.description])
+                + tags(&policy.tags)
                 + versions.sum::<usize>()
         });
         let providers = self.providers.values().map(|provider| {
             RECORD_BYTES
+                + tags(&provider.tags)
                 + strings(
                     [&provider.url].into_iter().chain(&provider.client_ids).chain(&provider.thumbprints),
                 )

@@ -175,6 +175,13 @@ pub struct Provider {
     pub thumbprints: Vec<String>,
     /// When the provider was made known, in milliseconds since 1970.
     pub created_ms: u64,
+    /// Whether the operator registered the provider. Only then may it be on any private network.
+    /// `None` in records from before this field; the provider's account then decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by_operator: Option<bool>,
+    /// The provider's tags.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tags: BTreeMap<String, String>,
 }
 
 impl Provider {
@@ -204,6 +211,9 @@ pub struct ManagedPolicy {
     pub default: u32,
     /// Number that the next version gets; it never goes back.
     pub next: u32,
+    /// The policy's tags.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tags: BTreeMap<String, String>,
 }
 
 impl ManagedPolicy {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use stria_iam::{Policy, Principal, Session};
+use stria_iam::{Policy, Principal, Session, WebIdentity};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -51,6 +51,9 @@ pub struct TemporaryKey {
     pub expires_ms: u64,
     /// Policies that narrow the credentials: one of them has to allow a request. Empty when nothing narrows them.
     pub limits: Vec<Document>,
+    /// The claims of the OIDC token that the credentials were exchanged for, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub web_identity: Option<WebIdentity>,
 }
 
 impl TemporaryKey {
@@ -82,6 +85,7 @@ impl TemporaryKey {
             issued_ms: self.issued_ms,
             parent: (*self.parent).into(),
             role_session,
+            web_identity: self.web_identity.clone().map(Arc::new),
         }));
         Identity {
             principal: Principal { access_key: (*self.access_key).into(), id, session, ..principal },

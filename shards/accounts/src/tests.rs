@@ -66,6 +66,7 @@ fn key(id: &str, user: Option<&str>) -> AccessKey {
 
 fn policy(name: &str, document: Document) -> ManagedPolicy {
     ManagedPolicy {
+        tags: Default::default(),
         name: name.into(),
         path: "/".into(),
         id: format!("ANPA{name}"),

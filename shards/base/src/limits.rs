@@ -15,7 +15,7 @@ pub const IDLE_TIMEOUT_MS: u64 = 60_000;
 pub const BODY_BYTES_PER_SECOND_MIN: u64 = KIB;
 /// Time over which a body's rate is measured: only time in which the server waits for the client counts.
 pub const BODY_RATE_WINDOW_MS: u64 = 10_000;
-/// The largest number of bytes of an XML request body.
+/// Largest XML request body, bytes. CompleteMultipartUpload and DeleteObjects have higher limits.
 pub const XML_BYTES_MAX: usize = 2 * MIB as usize;
 /// The largest number of bytes of a form for IAM, STS or SNS; the largest thing in such a form is a percent-encoded
 /// policy.

@@ -36,6 +36,18 @@ impl WriteCondition {
         }
     }
 
+    /// Checks the condition of a deletion. Unlike for a write, a delete marker fails `If-Match` with
+    /// `PreconditionFailed` (S3 User Guide, "How to perform conditional deletes").
+    ///
+    /// # Errors
+    /// As [`WriteCondition::judge`].
+    pub fn check_delete(self, etag: Option<Etag>, is_marker: bool) -> Result<(), EngineError> {
+        match self.judge(etag) {
+            Err(_) if is_marker => Err(EngineError::PreconditionFailed { condition: "If-Match" }),
+            verdict => verdict,
+        }
+    }
+
     /// Judges the condition of a CompleteMultipartUpload against the key's newest object, and against the one that the
     /// key had when the upload began: a client that looked at the key before it uploaded the parts must hear of a write
     /// or deletion since. An object that was both written and deleted since goes unnoticed. Uploads that an earlier

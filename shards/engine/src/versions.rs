@@ -355,7 +355,10 @@ impl<E: Env> Engine<E> {
         match version {
             VersionSelector::Current => loop {
                 let mut current = self.current_of(&place, mode).await?;
-                condition.judge(current.as_ref().map(|row| row.meta.etag))?;
+                let is_marker = current.is_none()
+                    && condition != WriteCondition::Always
+                    && matches!(self.no_current(&place).await?, EngineError::IsDeleteMarker { .. });
+                condition.check_delete(current.as_ref().map(|row| row.meta.etag), is_marker)?;
                 if let Some(deleted) = self.put_marker(&place, &owner, current.as_mut(), mode).await? {
                     return Ok(deleted);
                 }
@@ -443,7 +446,7 @@ impl<E: Env> Engine<E> {
             condition.judge(None)?;
             return Ok(Some(Deleted { existed: false, version: None, is_delete_marker: false }));
         };
-        condition.judge(Some(meta.etag).filter(|_| !meta.is_delete_marker))?;
+        condition.check_delete(Some(meta.etag).filter(|_| !meta.is_delete_marker), meta.is_delete_marker)?;
         self.check_lock(&meta, bypass)?;
         let mut changes = vec![Change::Delete { key }];
         let was_current = match current {

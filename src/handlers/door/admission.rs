@@ -132,6 +132,10 @@ pub fn admit_query_api<'a>(
     match verify_query_api(&mut state.keys.borrow_mut(), identities, head, body, now_unix_s) {
         Ok(Authenticated::Signed(verified)) => signer(state, identities, &verified.access_key),
         Ok(Authenticated::Anonymous { .. }) => Err(ErrorCode::AccessDenied.into()),
+        // IAM and STS have one code for both (their API references, "Common Errors").
+        Err(error @ (AuthError::UnknownAccessKey(_) | AuthError::InvalidToken)) => {
+            Err(S3Error { code: ErrorCode::InvalidClientTokenId, message: None, ..auth_error(&error) })
+        }
         Err(error) => Err(auth_error(&error)),
     }
 }

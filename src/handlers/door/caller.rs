@@ -90,6 +90,16 @@ impl<'a> CallerContext<'a> {
                 principal.tags.iter().find(|(key, _)| key == name).map(|(_, value)| (&**value).into())
             }),
             Key::RequestedRegion => Some((&*state.shared.region).into()),
+            Key::Never("aws:federatedprovider") => principal.and_then(|principal| {
+                let (account, provider) = (principal.arn_account(), &principal.web_identity()?.provider);
+                Some(format!("arn:aws:iam::{account}:oidc-provider/{provider}").into())
+            }),
+            Key::Elsewhere(name) => {
+                let identity = principal.and_then(Principal::web_identity);
+                let values = identity.map_or(&[][..], |identity| identity.values(name));
+                self.budget.spend(name.len() + SCAN_STEPS * values.len());
+                return values.iter().map(Cow::from).collect();
+            }
             _ => None,
         };
         if matches!(value, Some(Cow::Owned(_))) {

@@ -88,7 +88,7 @@ fn awaits_body(request: &Request<'_>, want: Want, target: &Target<'_>) -> bool {
     let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
     match request.route.op() {
         Op::PutObjectTagging | Op::CopyObject => request.tags.is_none() && gives_tags(),
-        Op::PutBucketTagging => request.tags.is_none(),
+        Op::PutBucketTagging | Op::TagResource | Op::UntagResource => request.tags.is_none(),
         op @ (Op::PutObjectRetention | Op::PutObjectLegalHold) => {
             target.values.is_none() && want.actions == want::of(op).actions
         }

@@ -27,6 +27,9 @@ use crate::{code::ErrorCode, error::S3Error, ops::Op, xml::Writer};
 /// Most bytes that the document of a configuration may have: S3's limit for CORS rules. Kinds with up to a thousand rules have
 /// a higher limit.
 const DOCUMENT_BYTES_MAX: usize = 64 << 10;
+/// Largest document with bucket tags: each tag has 384 characters, which a client may write as
+/// character references of 8 bytes.
+const TAGGING_BYTES_MAX: usize = tags::BUCKET_TAGS_MAX * (4 << 10);
 
 /// One kind of bucket configuration, such as `lifecycle`.
 #[derive(Clone, Copy, Debug)]
@@ -294,8 +297,13 @@ impl Kind {
             return Err(ErrorCode::MissingRequestBodyError.into());
         }
         let has_many_rules = matches!(self.name, "lifecycle" | "replication");
-        if body.len() > if has_many_rules { XML_BYTES_MAX / 2 } else { DOCUMENT_BYTES_MAX } {
-            return Err(ErrorCode::MalformedXML.into());
+        let bytes_max = match self.name {
+            _ if has_many_rules => XML_BYTES_MAX / 2,
+            "tagging" => TAGGING_BYTES_MAX,
+            _ => DOCUMENT_BYTES_MAX,
+        };
+        if body.len() > bytes_max {
+            return Err(crate::xml::XmlError::TooLarge(bytes_max).into());
         }
         let mut document = Element::parse(body, self.root, self.content)?;
         (self.check)(&mut document)?;

@@ -72,7 +72,7 @@ pub const fn some(name: &'static str, content: Content) -> Field {
 /// Checks an XML element against the `content` that its schema allows, and normalises its texts.
 ///
 /// # Errors
-/// `Schema` for anything the schema does not name.
+/// `Schema` for anything the schema does not name, `Missing` for a required element.
 pub fn normalise(element: &mut Element, content: Content) -> Result<(), XmlError> {
     let Content::Of(fields) = content else {
         return normalise_text(element, content);
@@ -87,7 +87,10 @@ pub fn normalise(element: &mut Element, content: Content) -> Result<(), XmlError
     }
     for field in fields {
         let count = element.all(field.name).count();
-        if count < usize::from(field.min) || (field.max != MANY && count > usize::from(field.max)) {
+        if count < usize::from(field.min) {
+            return Err(XmlError::Missing(field.name));
+        }
+        if field.max != MANY && count > usize::from(field.max) {
             return Err(XmlError::Schema);
         }
     }

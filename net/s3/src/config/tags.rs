@@ -63,7 +63,11 @@ pub fn parse_header(value: &[u8]) -> Result<TagSet, S3Error> {
     checked(pairs, OBJECT_TAGS_MAX)
 }
 
-fn checked(pairs: Vec<(String, String)>, tags_max: usize) -> Result<TagSet, S3Error> {
+/// Validates tags against S3's limits.
+///
+/// # Errors
+/// `InvalidTag`, or `BadRequest` for too many tags.
+pub fn checked(pairs: Vec<(String, String)>, tags_max: usize) -> Result<TagSet, S3Error> {
     let invalid =
         |message, key: &str| Err(S3Error::new(ErrorCode::InvalidTag, message).with("TagKey", key.as_bytes()));
     if pairs.len() > tags_max {
@@ -107,14 +111,19 @@ pub fn write_tagging(out: &mut Vec<u8>, tags: &TagSet) {
 }
 
 pub(super) fn write_tag_set(xml: &mut Writer<'_>, tags: &TagSet) {
-    xml.open("TagSet");
+    write_tag_list(xml, "TagSet", tags);
+}
+
+/// Writes tags as `Tag` elements inside the element `list`.
+pub(crate) fn write_tag_list(xml: &mut Writer<'_>, list: &str, tags: &TagSet) {
+    xml.open(list);
     for (key, value) in tags.pairs() {
         xml.open("Tag");
         xml.text("Key", key);
         xml.text("Value", value);
         xml.close("Tag");
     }
-    xml.close("TagSet");
+    xml.close(list);
 }
 
 #[cfg(test)]

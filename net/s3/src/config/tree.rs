@@ -102,7 +102,9 @@ impl Builder {
             return if name == root { Ok(Some(content)) } else { Err(XmlError::Schema) };
         };
         let Content::Of(fields) = parent else { return Err(XmlError::Schema) };
-        let field: &Field = fields.iter().find(|field| field.name == name).ok_or(XmlError::Schema)?;
+        let unknown =
+            || crate::minio::unsupported_element(name).map_or(XmlError::Schema, XmlError::Unsupported);
+        let field: &Field = fields.iter().find(|field| field.name == name).ok_or_else(unknown)?;
         // Counting the children is cheap: where there is a bound, it is at most a thousand.
         let is_one_too_many = field.max != super::schema::MANY
             && element.children.len() >= usize::from(field.max)

@@ -12,7 +12,7 @@ use crate::code::ErrorCode;
 use crate::conditions::{DeleteConditions, Tags};
 use crate::error::S3Error;
 use crate::route::{Route, check_key};
-use crate::xml::{Path, Visitor, XmlError, read};
+use crate::xml::{Path, Visitor, XmlError, read_up_to};
 
 /// A DeleteObject request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +64,10 @@ pub struct DeleteObjects {
 }
 
 impl DeleteObjects {
+    /// Largest body, bytes. Each byte of a key may be escaped as `&quot;`, and each entry may have
+    /// a version and conditions.
+    pub const BODY_BYTES_MAX: usize = DELETE_KEYS_MAX * (6 * stria_base::limits::KEY_BYTES_MAX + 512);
+
     /// Reads the request from its head and its whole body, whose checksum is verified first.
     ///
     /// # Errors
@@ -94,7 +98,7 @@ impl DeleteObjects {
             return Err(ErrorCode::MissingRequestBodyError.into());
         }
         let mut request = Self::default();
-        read(body, &mut request)?;
+        read_up_to(body, Self::BODY_BYTES_MAX, &mut request)?;
         let keys_are_good = request.entries.iter().all(|entry| !entry.key.is_empty());
         if request.entries.is_empty() || !keys_are_good {
             return Err(ErrorCode::MalformedXML.into());

@@ -15,7 +15,7 @@ use crate::content::Content;
 use crate::encryption::{ClientKey, Encryption, check_not_asked};
 use crate::error::S3Error;
 use crate::route::Route;
-use crate::xml::{Path, Visitor, XmlError, read};
+use crate::xml::{Path, Visitor, XmlError, read_up_to};
 
 /// A CreateMultipartUpload request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,6 +142,9 @@ pub struct CompleteMultipartUpload {
 }
 
 impl CompleteMultipartUpload {
+    /// Largest body, bytes. A part with a SHA-512 checksum takes 220; the rest is for indentation.
+    pub const BODY_BYTES_MAX: usize = PART_COUNT_MAX as usize * 400;
+
     /// Reads the request from its route, its head and its whole body.
     ///
     /// # Errors
@@ -176,7 +179,7 @@ impl CompleteMultipartUpload {
             return Ok(Vec::new());
         }
         let mut parts = Parts::default();
-        read(body, &mut parts)?;
+        read_up_to(body, Self::BODY_BYTES_MAX, &mut parts)?;
         let parts = parts.0;
         if parts.is_empty() || parts.iter().any(|part| part.part_number == 0 || part.etag.is_empty()) {
             return Err(ErrorCode::MalformedXML.into());

@@ -24,6 +24,8 @@ pub struct Contents<'a> {
     pub storage_class: StorageClass,
     /// Owner of the object; `None` when the listing does not show owners.
     pub owner: Option<Owner<'a>>,
+    /// Metadata and tags, if the client asked for them (a MinIO extension).
+    pub metadata: Option<&'a crate::minio::ListedMetadata>,
 }
 
 fn contents(xml: &mut Writer<'_>, entry: &Contents<'_>, encode_url: bool) {
@@ -47,6 +49,9 @@ fn contents(xml: &mut Writer<'_>, entry: &Contents<'_>, encode_url: bool) {
     xml.constant("</Size>");
     if let Some(owner) = &entry.owner {
         owner.write("Owner", xml);
+    }
+    if let Some(metadata) = entry.metadata {
+        metadata.write(xml);
     }
     xml.constant("<StorageClass>");
     xml.constant(entry.storage_class.name());

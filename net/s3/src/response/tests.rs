@@ -65,6 +65,7 @@ fn buckets() {
 
 fn entry<'a>(key: &'a str, owner: Option<Owner<'a>>) -> Contents<'a> {
     Contents {
+        metadata: None,
         key,
         last_modified_unix_ms: TIME,
         etag: EtagText::new(&[0xab; 16], 2),

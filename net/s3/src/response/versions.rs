@@ -33,6 +33,8 @@ pub struct VersionRow<'a> {
     pub storage_class: StorageClass,
     /// Owner of the version.
     pub owner: Owner<'a>,
+    /// Metadata and tags, if the client asked for them (a MinIO extension).
+    pub metadata: Option<&'a crate::minio::ListedMetadata>,
 }
 
 /// The answer to ListObjectVersions.
@@ -95,6 +97,9 @@ pub fn list_versions(out: &mut Vec<u8>, result: &ListVersionsResult<'_>) {
         row.owner.write("Owner", &mut xml);
         if !row.is_delete_marker {
             xml.text("StorageClass", row.storage_class.name());
+        }
+        if let Some(metadata) = row.metadata {
+            metadata.write(&mut xml);
         }
         xml.close(element);
     }

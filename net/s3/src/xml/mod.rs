@@ -7,5 +7,5 @@
 mod reader;
 mod writer;
 
-pub use reader::{Path, Visitor, XmlError, read};
+pub use reader::{Path, Visitor, XmlError, read, read_up_to};
 pub use writer::{S3_NAMESPACE, Writer};

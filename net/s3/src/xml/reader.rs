@@ -1,7 +1,7 @@
 //! Reads the XML of request bodies: checks the events of the crate quick-xml against limits, and gives the elements to
 //! a visitor.
 //!
-//! Invariant: at most `XML_BYTES_MAX` bytes, `XML_DEPTH_MAX` levels, 64 attributes for each element; no DTD, no
+//! Invariant: a bounded size, at most `XML_DEPTH_MAX` levels, 64 attributes for each element; no DTD, no
 //! entities but the five that XML predefines, one root element, UTF-8 only. Runs on any core.
 
 use quick_xml::events::{BytesStart, Event};
@@ -15,21 +15,30 @@ const ATTRIBUTES_MAX: usize = 64;
 /// Why an XML body is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum XmlError {
-    /// The body is larger than `XML_BYTES_MAX`.
-    TooLarge,
+    /// The body is larger than this limit, in bytes.
+    TooLarge(usize),
     /// The elements of the body are nested deeper than `XML_DEPTH_MAX`.
     TooDeep,
     /// The body is not well-formed, has a DTD, or has an unknown entity.
     Malformed,
     /// The body is well-formed, but not the document that the operation takes.
     Schema,
+    /// A required element is missing.
+    Missing(&'static str),
+    /// The body has an extension that is not implemented; the text says what to do instead.
+    Unsupported(&'static str),
 }
 
 impl From<XmlError> for S3Error {
     fn from(error: XmlError) -> Self {
         match error {
-            XmlError::TooLarge => Self::from(ErrorCode::MaxMessageLengthExceeded)
-                .with("MaxMessageLengthBytes", XML_BYTES_MAX.to_string().as_bytes()),
+            XmlError::TooLarge(bytes_max) => Self::from(ErrorCode::MaxMessageLengthExceeded)
+                .with("MaxMessageLengthBytes", bytes_max.to_string().as_bytes()),
+            XmlError::Missing(name) => {
+                let message = ErrorCode::MalformedXML.message().trim_end_matches('.');
+                Self::new(ErrorCode::MalformedXML, format!("{message}: the element {name} is required."))
+            }
+            XmlError::Unsupported(message) => Self::new(ErrorCode::MalformedXML, message),
             XmlError::TooDeep | XmlError::Malformed | XmlError::Schema => ErrorCode::MalformedXML.into(),
         }
     }
@@ -101,8 +110,16 @@ pub trait Visitor {
 /// # Errors
 /// [`XmlError`] when the document is refused, or when the visitor returns one.
 pub fn read(body: &[u8], visitor: &mut dyn Visitor) -> Result<(), XmlError> {
-    if body.len() > XML_BYTES_MAX {
-        return Err(XmlError::TooLarge);
+    read_up_to(body, XML_BYTES_MAX, visitor)
+}
+
+/// Like [`read`], for operations whose largest legal body has `bytes_max` bytes.
+///
+/// # Errors
+/// As [`read`].
+pub fn read_up_to(body: &[u8], bytes_max: usize, visitor: &mut dyn Visitor) -> Result<(), XmlError> {
+    if body.len() > bytes_max {
+        return Err(XmlError::TooLarge(bytes_max));
     }
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
     let text = std::str::from_utf8(body).map_err(|_| XmlError::Malformed)?;
@@ -251,7 +268,7 @@ mod tests {
             ("<!DOCTYPE a [<!ENTITY b \"c\">]><a>&b;</a>", XmlError::Malformed),
             (&attributes, XmlError::Malformed),
             (&deep, XmlError::TooDeep),
-            (&large, XmlError::TooLarge),
+            (&large, XmlError::TooLarge(XML_BYTES_MAX)),
         ] {
             assert_eq!(trace(body), Err(want), "{}", &body[..body.len().min(80)]);
         }

@@ -164,3 +164,21 @@ fn headers_that_proxies_take_away_count_with_their_only_value() {
     let gone = Err(AuthError::HeaderGone("x-amz-meta-a".into()));
     assert_eq!(verify_at(&head_of(&signed, ""), NOW).map(|_| ()), gone);
 }
+
+#[test]
+fn repeated_parameters_may_be_signed_sorted_or_in_the_order_sent() {
+    let signed = "host;x-amz-content-sha256;x-amz-date";
+    let head = |sent: &str, canonical_query: &str| {
+        let headers =
+            format!("host:examplebucket.s3.amazonaws.com\n{}", EMPTY.replace(": ", ":").replace('\r', ""));
+        let hash = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+        let canonical = format!("GET\n/\n{canonical_query}\n{headers}\n{signed}\n{hash}");
+        let (scope, mut text) = ("20130524/us-east-1/s3/aws4_request", Vec::new());
+        crate::verify::write_string_to_sign(b"20130524T000000Z", scope, canonical.as_bytes(), &mut text);
+        let key = crate::crypto::SigningKey::derive(SECRET.as_bytes(), "20130524", "us-east-1", "s3");
+        example(&format!("GET /?{sent}"), EMPTY, signed, &String::from_utf8_lossy(&key.sign_hex(&[&text])))
+    };
+    verified(&head("z=1&e=b&e=a", "e=a&e=b&z=1"));
+    verified(&head("z=1&e=b&e=a", "e=b&e=a&z=1"));
+    assert!(verify_at(&head("z=1&e=a&e=b", "e=b&e=a&z=1"), NOW).is_err());
+}

@@ -210,6 +210,7 @@ fn session(store: &Store, is_of_role: bool, rule: Option<Rule>) -> Option<Identi
         true => SessionOf::Role { id: format!("AROA{}", ROLES[0]), session: "s".into() },
     };
     let key = TemporaryKey {
+        web_identity: None,
         access_key: "ASIA".into(),
         secret_key: "secret".into(),
         account: ID.into(),

@@ -4,7 +4,7 @@ use super::*;
 use crate::Provider;
 
 /// Number of kinds of changes.
-const KINDS: usize = 25;
+const KINDS: usize = 26;
 
 /// A number for each kind of change, below [`KINDS`].
 fn kind_of(change: &Change) -> usize {
@@ -26,6 +26,7 @@ fn kind_of(change: &Change) -> usize {
         Change::CreatePolicy(_) => 14,
         Change::DeletePolicy(_) => 15,
         Change::AddVersion { .. } => 16,
+        Change::SetPolicyTags { .. } => 25,
         Change::DeleteVersion { .. } => 17,
         Change::SetDefaultVersion { .. } => 18,
         Change::CreateKey(_) => 19,
@@ -61,6 +62,8 @@ fn changes_of_entities() -> Vec<Change> {
 fn changes_of_accounts() -> Vec<Change> {
     let root_key = Some(key("AKROOT", None));
     let provider = Provider {
+        by_operator: Some(true),
+        tags: [("team".to_owned(), "storage".to_owned())].into(),
         url: "https://id.example".into(),
         client_ids: ["web".to_owned()].into(),
         thumbprints: vec!["00".into()],
@@ -81,6 +84,7 @@ fn changes_of_policies_and_keys() -> Vec<Change> {
     vec![
         Change::CreatePolicy(policy("read", read.clone())),
         Change::DeletePolicy("read".into()),
+        Change::SetPolicyTags { policy: "read".into(), tags: [("a".into(), "b".into())].into() },
         Change::AddVersion { policy: "read".into(), document: read, is_default: true, now_ms: 2 },
         Change::DeleteVersion { policy: "read".into(), version: 1 },
         Change::SetDefaultVersion { policy: "read".into(), version: 2 },

@@ -293,6 +293,12 @@ impl<E: Env> Cluster<E> {
         lag
     }
 
+    /// The ID of this node.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.0.me.node
+    }
+
     /// Whether this node was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {
