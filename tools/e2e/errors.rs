@@ -112,7 +112,7 @@ fn xml_that_is_none() {
     for xml in ["nonsense", "<CompleteMultipartUpload>", "<Other></Other>", "\u{0}", &deep, entities] {
         post(&format!("{target}?uploadId={id}"), xml).expect_error(400, "MalformedXML");
     }
-    let big = format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", " ".repeat(3 << 20));
-    post(&format!("{target}?uploadId={id}"), big).expect_error(400, "MalformedXML");
+    let big = format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", " ".repeat(4 << 20));
+    post(&format!("{target}?uploadId={id}"), big).expect_error(400, "MaxMessageLengthExceeded");
     still_serves();
 }

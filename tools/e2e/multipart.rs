@@ -193,3 +193,32 @@ fn two_completes_at_the_same_time_both_succeed() {
         assert_eq!(both[0].element("ETag"), both[1].element("ETag"));
     }
 }
+
+#[test]
+fn the_largest_legal_part_list_is_parsed() {
+    let target = format!("{}/k", bucket("largest-part-list"));
+    let created =
+        post(&format!("{target}?uploads"), "").with("x-amz-checksum-algorithm", "SHA512").expect(200);
+    let (etag, checksum) = ("0".repeat(32), stria_http::base64::encode(&[0; 64]));
+    let part = |number| {
+        format!(
+            "\n  <Part>\n    <ETag>&quot;{etag}&quot;</ETag>\n    <ChecksumSHA512>{checksum}</ChecksumSHA512>\n    \
+             <PartNumber>{number}</PartNumber>\n  </Part>"
+        )
+    };
+    let parts: String = (1..=10_000).map(part).collect();
+    let id = created.element("UploadId").expect("an id");
+    post(
+        &format!("{target}?uploadId={id}"),
+        format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"),
+    )
+    .expect_error(400, "InvalidPart");
+}
+
+#[test]
+fn the_largest_legal_batch_delete_is_parsed() {
+    let entry = format!("<Object><Key>{}</Key></Object>", "&quot;".repeat(1024));
+    let xml = format!("<Delete><Quiet>true</Quiet>{}</Delete>", entry.repeat(1000));
+    let md5 = stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Md5, xml.as_bytes()).to_base64();
+    post(&format!("{}?delete", bucket("largest-batch")), xml).with("content-md5", md5.as_ref()).expect(200);
+}

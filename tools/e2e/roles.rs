@@ -16,26 +16,26 @@ use crate::{
     users::{Key, allowing, do_all, iam},
 };
 
-fn escaped(text: &str) -> String {
+pub fn escaped(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
 /// The percent-encoded trust policy that lets `principal`, in JSON, do `action`, under conditions in JSON.
-fn trusting(principal: &str, action: &str, conditions: &str) -> String {
+pub fn trusting(principal: &str, action: &str, conditions: &str) -> String {
     escaped(&format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{principal},"Action":"{action}","Condition":{conditions}}}]}}"#
     ))
 }
 
 /// Sends a request without a signature in its head.
-fn unsigned(port: u16, request: &Request) -> Answer {
+pub fn unsigned(port: u16, request: &Request) -> Answer {
     let (head, body) = request.unsigned_parts();
     let mut connection = Connection::open_to(port);
     connection.write(&[head, body].concat());
     connection.answer(request.method)
 }
 
-fn account(port: u16) -> String {
+pub fn account(port: u16) -> String {
     iam("Action=GetCallerIdentity").send_to(port).expect(200).element("Account").expect("an account")
 }
 
@@ -102,7 +102,10 @@ fn a_session_has_what_its_user_has() {
     let server = Server::start(folder.path());
     let port = server.ports.s3;
     put("/docs", "").send_to(port).expect(200);
-    let root = TemporaryKey::of(&iam("Action=GetSessionToken").send_to(port).expect(200));
+    let made = iam("Action=GetSessionToken&DurationSeconds=129600").send_to(port).expect(200);
+    let end_s = stria_http::date::parse_iso(made.element("Expiration").expect("an end").as_bytes());
+    assert!(end_s.is_some_and(|end_s| end_s <= now() + 3_600), "root's sessions last an hour at most");
+    let root = TemporaryKey::of(&made);
     put("/docs/k", "text").by_session(&root).send_to(port).expect(200);
     unsigned(port, &get("/docs/k").by_session(&root).presigned()).expect(200);
     do_all(port, &["Action=CreateUser&UserName=ann"]);
@@ -182,7 +185,7 @@ fn accounts_share_nothing_until_both_sides_say_so() {
 }
 
 /// A key of the curve P-256 for these tests (PKCS#8).
-const SIGNING_KEY: &str = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg/1r9hDKuIsORMsk1IvXnPabsG3LSoYvdSHxIFKqSQB2hRANCAASSdbO/fJYlRcamHs8e0EOqlNV/t3Lg4jaOx5vVmwJPBn6m3ceiyMAHKnIKMqu7Inftf6mSO6f7MluBrCL6H209";
+pub const SIGNING_KEY: &str = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg/1r9hDKuIsORMsk1IvXnPabsG3LSoYvdSHxIFKqSQB2hRANCAASSdbO/fJYlRcamHs8e0EOqlNV/t3Lg4jaOx5vVmwJPBn6m3ceiyMAHKnIKMqu7Inftf6mSO6f7MluBrCL6H209";
 
 /// Answers as a provider of identities until the test ends, and returns the provider's address. Calls `asked` before it gives its keys.
 fn provider(key: &EncodingKey, asked: impl Fn() + Send + 'static) -> String {

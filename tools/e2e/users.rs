@@ -171,7 +171,7 @@ fn a_key_that_goes_while_a_form_arrives_signs_nothing() {
     ann.send(port, iam("Action=GetCallerIdentity")).expect(200);
     do_all(port, &[&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)]);
     connection.write(&form[10..]);
-    connection.answer("POST").expect_error(403, "InvalidAccessKeyId");
+    connection.answer("POST").expect_error(403, "InvalidClientTokenId");
     iam("Action=GetUser&UserName=eve").send_to(port).expect_error(404, "NoSuchEntity");
 }
 

@@ -49,6 +49,7 @@ pub fn request_of(row: &Operation, key: &str, upload: &str) -> Request {
         }
         HeaderMark::FormUrlEncoded => request.with("content-type", "application/x-www-form-urlencoded"),
         HeaderMark::RequestRoute => request.with("x-amz-request-route", "x"),
+        HeaderMark::S3Control => request.with("x-amz-account-id", "111122223333"),
     };
     match row.op.name() {
         "GetObjectAttributes" => request.with("x-amz-object-attributes", "ETag"),
@@ -66,6 +67,9 @@ fn target(row: &Operation, key: &str, upload: &str) -> String {
     let path = match row.scope {
         Scope::Service if row.header == HeaderMark::RequestRoute => "/WriteGetObjectResponse".to_owned(),
         Scope::Service => "/".to_owned(),
+        Scope::Bucket if row.header == HeaderMark::S3Control => {
+            format!("/v20180820/tags/arn:aws:s3:::{}", &BUCKET[1..])
+        }
         Scope::Bucket => BUCKET.to_owned(),
         Scope::Object => format!("{BUCKET}/{key}"),
     };

@@ -29,6 +29,8 @@ fn allows(operation: &str, who: Who, list: &str) -> bool {
         _ => false,
     };
     match operation {
+        // S3 Control requests name the owner's account, and these identities have none.
+        "ListTagsForResource" | "TagResource" | "UntagResource" => false,
         _ if who == Who::Owner => true,
         "HeadBucket"
         | "ListObjects"
@@ -45,7 +47,7 @@ fn allows(operation: &str, who: Who, list: &str) -> bool {
         "CreateMultipartUpload" => list == "public-read-write" && who == Who::Other,
         // Every signed caller may learn that a bucket of another owner exists, so CreateBucket is not denied
         // with 403.
-        "CreateBucket" | "ListBuckets" | "WriteGetObjectResponse" => who == Who::Other,
+        "CreateBucket" | "ListBuckets" | "ListenNotification" | "WriteGetObjectResponse" => who == Who::Other,
         _ => false,
     }
 }
