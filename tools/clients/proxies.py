@@ -13,6 +13,7 @@ import urllib.request
 import boto3
 from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
+from botocore.exceptions import ClientError
 
 from common import *
 
@@ -112,6 +113,24 @@ def uses(name, port):
         check_bytes(f"{name}, parts", s3.get_object(Bucket=bucket, Key="parts")["Body"].read(), body(LARGE, 2))
 
 
+def rejections(name, port):
+    """An upload that is rejected before its body must not break the next request of its client."""
+    config = Config(retries={"total_max_attempts": 1}, read_timeout=20, s3={"addressing_style": "path"})
+    s3 = boto3.client("s3", endpoint_url=f"http://127.0.0.1:{port}", config=config)
+    bucket = f"proxy-{name}-rejections"
+    s3.create_bucket(Bucket=bucket)
+    for size in [3, 2 * MIB]:
+        for code, wrong in [("NoSuchBucket", {"Bucket": "proxy-missing"}), ("AccessDenied", {"ExpectedBucketOwner": "0" * 12})]:
+            try:
+                s3.put_object(**{"Bucket": bucket, "Key": "k", "Body": body(size), **wrong})
+                found = "no error"
+            except ClientError as error:
+                found = error.response["Error"]["Code"]
+            check(f"{name}, rejected upload of {size} bytes", found, code)
+            s3.put_object(Bucket=bucket, Key="k", Body=body(size, 2))
+            check_bytes(f"{name}, upload after {code}", s3.get_object(Bucket=bucket, Key="k")["Body"].read(), body(size, 2))
+
+
 START, VERSION = {"nginx": (nginx, "-v"), "haproxy": (haproxy, "-v"), "caddy": (caddy, "version")}[sys.argv[1]]
 
 
@@ -123,12 +142,13 @@ def main():
         try:
             wait_for(port, process)
             uses(START.__name__, port)
+            rejections(START.__name__, port)
         finally:
             process.terminate()
             process.wait()
     said = subprocess.run([START.__name__, VERSION], capture_output=True, text=True)
     version = re.search(r"\d+\.\d+\.\d+", said.stdout + said.stderr)
-    done(version[0], "through this proxy: bodies, metadata, odd keys, presigned URLs, parts")
+    done(version[0], "through this proxy: bodies, metadata, odd keys, presigned URLs, parts, rejected uploads")
 
 
 main()
