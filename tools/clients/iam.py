@@ -14,6 +14,7 @@ import boto3
 import rsa
 from botocore.config import Config
 from botocore.exceptions import ClientError
+from minio.credentials import WebIdentityProvider
 
 from common import *
 
@@ -141,6 +142,9 @@ def web_identity(account):
         aws("s3api", "get-object", "--bucket", BUCKET, "--key", "key", out, AWS_ROLE_ARN=role, AWS_WEB_IDENTITY_TOKEN_FILE=file)
         with open(out, "rb") as opened:
             check("with the provider's token", opened.read(), b"text")
+    # minio-py sends the parameters in the URL.
+    made = WebIdentityProvider(jwt_provider_func=lambda: {"access_token": token}, sts_endpoint=ENDPOINT, role_arn=role, role_session_name="minio").retrieve()
+    check("with minio-py", reads({"AccessKeyId": made.access_key, "SecretAccessKey": made.secret_key, "SessionToken": made.session_token}), b"text")
     changed = token[:-9] + ("A" if token[-9] != "A" else "B") + token[-8:]
     ask = lambda: sts.assume_role_with_web_identity(RoleArn=role, RoleSessionName="two", WebIdentityToken=changed)
     refused("a forged token", ask, "InvalidIdentityToken")

@@ -24,6 +24,11 @@ equal "mirror --remove" "$(m ls --recursive "stria/$bucket/tree" | wc -l)" $((fi
 m cp --attr "colour=blue" "$dir/mc-large" "stria/$bucket/large +ä%25" >"$dir/mc.out"
 m cp "stria/$bucket/large +ä%25" "$dir/mc-large.back" >"$dir/mc.out"
 same "parts both ways" "$dir/mc-large" "$dir/mc-large.back"
+equal "find by metadata" "$(m find "stria/$bucket" --metadata 'X-Amz-Meta-Colour=blue')" "stria/$bucket/large +ä%25"
+timeout 30 "$STRIA_CLIENTS_TOOLS/mc" --config-dir "$dir/mc.config" ready stria >"$dir/mc.out" || fail "ready"
+timeout 30 "$STRIA_CLIENTS_TOOLS/mc" --config-dir "$dir/mc.config" watch "stria/$bucket" >"$dir/mc.out" 2>&1 || true
+grep -qi 'not implemented\|not supported' "$dir/mc.out" || fail "watch: $(cat "$dir/mc.out")"
+if m rm --force --purge "stria/$bucket/large +ä%25" >"$dir/mc.out" 2>&1; then fail "rm --purge was ignored"; fi
 m stat "stria/$bucket/large +ä%25" >"$dir/mc.stat"
 grep -qi 'colour *: blue' "$dir/mc.stat" || fail "stat: $(cat "$dir/mc.stat")"
 m cp "stria/$bucket/large +ä%25" "stria/$bucket/copy" >"$dir/mc.out"

@@ -1,7 +1,7 @@
 //! Installs, builds and starts the programs of clients: with Python environments, Go, Debian packages, Cargo,
-//! npm and Maven.
+//! npm, Maven and micromamba.
 //!
-//! Invariant: every version is pinned in a file of `tools/clients` (requirements.txt, go-tools.txt, go.mod,
+//! Invariant: every version is pinned in a file of `tools/clients` (requirements.txt, conda.txt, go-tools.txt, go.mod,
 //! package-lock.json, pom.xml) or of `tools/clients-rust` (Cargo.lock); only Debian packages have the version that the
 //! machine's archive offers. What is installed is kept below `target/clients`.
 
@@ -55,6 +55,8 @@ pub enum Source {
     Program,
     /// A Go tool, named in go-tools.txt.
     GoTool(&'static str),
+    /// The conda-forge packages in conda.txt.
+    Conda,
     /// A Debian package, and the name of the binary in it.
     Debian(&'static str, &'static str),
 }
@@ -70,6 +72,7 @@ impl Places {
         match source {
             Source::Program => {}
             Source::GoTool(name) => self.go_tool(name)?,
+            Source::Conda => self.conda()?,
             Source::Debian(package, binary) => debian(package, binary)?,
         }
         let scripts = top().join("tools/clients");
@@ -90,8 +93,26 @@ impl Places {
             Program::Java => self.java()?,
             Program::None(why) => return Err(why),
         };
-        started.env("STRIA_CLIENTS_TOOLS", self.tools());
+        started
+            .env("STRIA_CLIENTS_TOOLS", self.tools())
+            .env("STRIA_CLIENTS_CONDA", self.folder.join("conda"));
         Ok(started)
+    }
+
+    /// Installs the pinned conda-forge packages, unless that was done before.
+    fn conda(&self) -> Result<(), &'static str> {
+        let (prefix, pins) = (self.folder.join("conda"), top().join("tools/clients/conda.txt"));
+        let (wanted, mark) = (std::fs::read(&pins).map_err(|_| "no conda.txt")?, prefix.join("installed"));
+        if std::fs::read(&mark).is_ok_and(|installed| installed == wanted) {
+            return Ok(());
+        }
+        output(&mut command("micromamba", &["--version"])).ok_or("no micromamba")?;
+        let mut install = command("micromamba", &["create", "--yes", "--quiet", "--channel", "conda-forge"]);
+        install.arg("--prefix").arg(&prefix).arg("--file").arg(&pins);
+        if !succeeds(&mut install) || std::fs::write(mark, wanted).is_err() {
+            return Err("could not be installed");
+        }
+        Ok(())
     }
 
     /// The folder of a Python environment with its pinned packages. It is made when it does not exist or the
