@@ -117,6 +117,10 @@ pub struct Entry {
     /// The member that is to be the next primary, as soon as it has the log.
     #[serde(default)]
     pub heir: Option<NodeId>,
+    /// Whether the primary reports that a quorum has responded, and that it still cannot finish
+    /// peering. Cleared by the primary, and with each new epoch.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_blocked: bool,
 }
 
 impl Entry {
@@ -275,6 +279,19 @@ impl ClusterMap {
         self.pgs.iter().any(|entry| entry.members.contains(&id) && !entry.members.iter().any(lives))
     }
 
+    /// Counts those of `nodes` that are up.
+    #[must_use]
+    pub fn count_up(&self, nodes: &[NodeId]) -> usize {
+        nodes.iter().filter(|id| self.nodes.get(id).is_some_and(|node| node.is_up)).count()
+    }
+
+    /// Whether enough replicas of a PG are up to peer and to commit, and peering is not blocked.
+    #[must_use]
+    pub fn has_quorum(&self, entry: &Entry) -> bool {
+        let can_peer = 2 * self.count_up(&entry.served) >= entry.served.len() && !entry.is_blocked;
+        can_peer && 2 * self.count_up(&entry.members) > entry.members.len()
+    }
+
     /// The map after a change.
     ///
     /// # Errors
@@ -371,8 +388,8 @@ impl ClusterMap {
             *known = Arc::new(Entry { served: served.clone(), ..entry.clone() });
             return;
         }
-        let Entry { served, learners, heir, .. } = entry.clone();
-        let next = Entry { served, learners, heir, ..Entry::clone(known) };
+        let Entry { served, learners, heir, is_blocked, .. } = entry.clone();
+        let next = Entry { served, learners, heir, is_blocked, ..Entry::clone(known) };
         if *entry == next && (entry.served == known.served || entry.served == known.members) {
             *known = Arc::new(next);
         }

@@ -120,7 +120,7 @@ fn primary_of(map: &ClusterMap, members: &[NodeId], wanted: &[NodeId]) -> Option
 /// What begins the next epoch of a PG, with this primary.
 fn next(map: &ClusterMap, entry: &Entry, primary: NodeId) -> Entry {
     let (epoch, incarnation) = (entry.epoch + 1, map.nodes[&primary].incarnation);
-    Entry { epoch, primary, incarnation, heir: None, ..entry.clone() }
+    Entry { epoch, primary, incarnation, heir: None, is_blocked: false, ..entry.clone() }
 }
 
 fn is_up(map: &ClusterMap, id: &NodeId) -> bool {
@@ -149,13 +149,18 @@ pub fn due(map: &ClusterMap, pace: Pace) -> Vec<(u16, Entry)> {
 /// The next entries of PGs whose primary is gone or has started anew, and as many others as the pace permits: those whose primary should be
 /// another member, or that other nodes should store. None of a PG that only dead nodes store. Nothing begins to move to the nodes that are `full`, and what
 /// waits for them is not in the way of the rest.
+///
+/// A PG without a quorum cannot move, so it takes no share of the pace. Of the others, those with
+/// the fewest live replicas go first.
 #[must_use]
 pub fn due_beside(map: &ClusterMap, pace: Pace, full: &BTreeSet<NodeId>) -> Vec<(u16, Entry)> {
     let mut due = Vec::new();
-    let count = |moves: &dyn Fn(&Entry) -> bool| map.pgs.iter().filter(|entry| moves(entry)).count();
+    let count = |moves: &dyn Fn(&Entry) -> bool| {
+        map.pgs.iter().filter(|entry| moves(entry) && map.has_quorum(entry)).count()
+    };
     let mut moved = count(&|entry| entry.heir.is_some());
     let mut copied = count(&|entry| entry.learners.iter().any(|id| !full.contains(id)));
-    for (pg, entry) in map.pgs.iter().enumerate().filter(|(_, entry)| !entry.members.is_empty()) {
+    for (pg, entry) in least_redundant_first(map) {
         let wanted = wanted(map, pg as u16, &entry.members);
         let Some(primary) = primary_of(map, &entry.members, &wanted) else {
             // Nothing was answered in an epoch that has not begun.
@@ -176,6 +181,11 @@ pub fn due_beside(map: &ClusterMap, pace: Pace, full: &BTreeSet<NodeId>) -> Vec<
             continue;
         }
         if entry.served != entry.members {
+            continue;
+        }
+        if !map.has_quorum(entry) {
+            let idle = Entry { heir: None, learners: Vec::new(), ..entry.clone() };
+            due.extend((idle != *entry).then_some((pg as u16, idle)));
             continue;
         }
         let mut heir = heir(map, entry, &wanted, primary);
@@ -204,11 +214,19 @@ pub fn due_beside(map: &ClusterMap, pace: Pace, full: &BTreeSet<NodeId>) -> Vec<
             copied += usize::from(!learners.is_empty());
         }
         let next = Entry { heir, learners, ..Entry::clone(entry) };
-        if next != **entry {
+        if next != *entry {
             due.push((pg as u16, next));
         }
     }
     due
+}
+
+/// The PGs that have members, with their numbers, ordered by the number of members that are up.
+fn least_redundant_first(map: &ClusterMap) -> Vec<(usize, &Entry)> {
+    let entries = map.pgs.iter().map(|entry| &**entry).enumerate();
+    let mut entries: Vec<_> = entries.filter(|(_, entry)| !entry.members.is_empty()).collect();
+    entries.sort_by_cached_key(|(_, entry)| map.count_up(&entry.members));
+    entries
 }
 
 /// The member that should follow the living primary of a PG; `None` when the PG is not at rest, or `primary` is where it should be.
@@ -229,6 +247,8 @@ pub enum Progress {
     Followed(Vec<NodeId>),
     /// The primary does not serve in this epoch: it had an error, or this other node, which served before, has the rows that it lacks.
     GivenUp(Option<NodeId>),
+    /// Peering is blocked although a quorum has responded, or is no longer.
+    Blocked(bool),
 }
 
 /// What the map has to say of a PG after its primary in `epoch` has reported this. `None` when the map says so already, or something else by
@@ -239,6 +259,8 @@ pub fn after(map: &ClusterMap, (pg, epoch, progress): (PgId, u32, Progress)) -> 
     let after = match progress {
         Progress::Begun if entry.served == entry.members => return None,
         Progress::Begun => Entry { served: entry.members.clone(), ..Entry::clone(entry) },
+        Progress::Blocked(is_blocked) if entry.is_blocked == is_blocked => return None,
+        Progress::Blocked(is_blocked) => Entry { is_blocked, ..Entry::clone(entry) },
         Progress::Followed(nodes) => followed(map, pg, entry, &nodes)?,
         Progress::GivenUp(Some(best)) if entry.members.contains(&best) && is_up(map, &best) => {
             next(map, entry, best)

@@ -314,3 +314,57 @@ fn a_node_leaves_when_another_takes_its_place() {
     let drained = settled(drained);
     assert_eq!((load(&drained).len(), stored_by(&drained, 2)), (4, 1024), "it is no primary, and stores all");
 }
+
+/// Five nodes, of which 1 and 2 are dead and being removed, and two new ones.
+fn after_losing_two_of_five() -> ClusterMap {
+    let mut map = greeted(&greeted(&cluster(5, 1), 6, 1), 7, 1);
+    // Moves to the new nodes are under way when the two die.
+    map = set(&map, due(&map, Pace { primaries: 0, copies: 16 }));
+    for id in [1, 2] {
+        map = heard(&map, id, false).apply(&Change::Assign(NodeId(id), Duty::Leaving)).expect("known");
+    }
+    set(&map, due(&map, Pace::NONE))
+}
+
+#[test]
+fn pgs_without_a_quorum_hold_up_no_backfill() {
+    let mut map = after_losing_two_of_five();
+    let without_quorum = map.pgs.iter().filter(|entry| map.count_up(&entry.members) < 2).count();
+    for _ in 0..400 {
+        let with_quorum = (0..).zip(&map.pgs).filter(|(_, entry)| map.count_up(&entry.members) >= 2);
+        let reports = with_quorum.filter_map(|(pg, entry)| {
+            let report = |progress| after(&map, (PgId(pg), entry.epoch, progress));
+            report(Progress::Begun).or_else(|| report(Progress::Followed(entry.learners.clone())))
+        });
+        map = set(&map, reports.collect());
+        map = set(&map, due(&map, Pace { primaries: 0, copies: 16 }));
+    }
+    let degraded = map.pgs.iter().filter(|entry| map.count_up(&entry.members) < COPIES);
+    assert!(without_quorum > 0 && degraded.clone().all(|entry| entry.learners.is_empty()));
+    assert_eq!(degraded.count(), without_quorum);
+}
+
+#[test]
+fn least_redundant_pgs_are_backfilled_first() {
+    let map = after_losing_two_of_five();
+    let started = due(&map, Pace { primaries: 0, copies: 100 });
+    let is_new = |(pg, entry): &&(u16, Entry)| {
+        !entry.learners.is_empty() && map.pgs[usize::from(*pg)].learners.is_empty()
+    };
+    let live: Vec<usize> =
+        started.iter().filter(is_new).map(|(_, entry)| map.count_up(&entry.members)).collect();
+    assert!(live.len() > 80 && live.iter().all(|live| *live == 2), "{live:?}");
+}
+
+#[test]
+fn blocked_peering_gives_up_its_backfill_slot() {
+    let (map, pace) = (greeted(&cluster(3, 1), 4, 1), Pace { primaries: 0, copies: 1 });
+    let map = set(&map, due(&map, pace));
+    let learning = |map: &ClusterMap| -> Vec<u16> {
+        (0..).zip(&map.pgs).filter(|(_, entry)| !entry.learners.is_empty()).map(|(pg, _)| pg).collect()
+    };
+    let [first] = learning(&map)[..] else { panic!("one PG moves") };
+    let map = set(&map, after(&map, (PgId(first), 1, Progress::Blocked(true))).into_iter().collect());
+    let next = learning(&set(&map, due(&map, pace)));
+    assert!(next.len() == 1 && next != [first], "{next:?}");
+}
