@@ -343,7 +343,7 @@ pub fn lines(found: &Findings) -> Vec<String> {
     ]);
     if report.torn > 0 {
         lines.push(format!(
-            "torn ends       {} (a crash cut a frame nobody was promised; harmless)",
+            "torn ends       {} (a crash interrupted the last write, or that write is corrupt)",
             report.torn
         ));
     }

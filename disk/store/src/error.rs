@@ -129,10 +129,12 @@ impl StoreError {
     /// count.
     #[must_use]
     pub fn is_of_drive(&self) -> bool {
+        if let Self::Io { error, .. } = self {
+            return is_drive_failure(error);
+        }
         matches!(
             self,
-            Self::Io { .. }
-                | Self::NotAVolume { .. }
+            Self::NotAVolume { .. }
                 | Self::NoSuperblock { .. }
                 | Self::NoMap { .. }
                 | Self::CutShort { .. }
@@ -165,6 +167,24 @@ impl StoreError {
 
     pub(crate) fn io(doing: &'static str, volume: VolumeId) -> impl FnOnce(io::Error) -> Self {
         move |error| Self::Io { doing, volume, error }
+    }
+}
+
+/// Whether an error of the system means that a drive is missing or failing.
+///
+/// Only then may a volume be treated as lost. Exhausted limits, missing permissions and errors
+/// that are not known here say nothing about the data on it.
+#[must_use]
+pub fn is_drive_failure(error: &io::Error) -> bool {
+    /// Linux's `ENOENT`, `EIO`, `ENXIO`, `ENODEV`, `ENOTDIR`, `ENODATA`, `ENOLINK`, `EBADMSG`, `EILSEQ`,
+    /// `ENOTCONN`, `ESTALE`, `EUCLEAN`, `EREMOTEIO` and `ENOMEDIUM`.
+    const CODES: [i32; 14] = [2, 5, 6, 19, 20, 61, 67, 74, 84, 107, 116, 117, 121, 123];
+    match error.raw_os_error() {
+        Some(code) => CODES.contains(&code),
+        None => matches!(
+            error.kind(),
+            io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof | io::ErrorKind::Other
+        ),
     }
 }
 

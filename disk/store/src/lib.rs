@@ -17,7 +17,7 @@ mod upkeep;
 #[cfg(test)]
 mod tests;
 
-pub use error::StoreError;
+pub use error::{StoreError, is_drive_failure};
 pub use index::found::PgRows;
 pub use index::key_use::{GROUP_BYTES, GroupSum};
 pub use index::manifest::{Entry, Manifest};

@@ -106,6 +106,14 @@ impl FrameHeader {
         })
     }
 
+    /// Whether `bytes` are the remains of a header with these fields: two of the three are intact.
+    /// Leftovers from an earlier use of the segment have another generation and an older number.
+    #[must_use]
+    pub fn is_remnant(bytes: &[u8], generation: u64, seq: u64, prev_hash: u64) -> bool {
+        let is_intact = |(at, field): &(usize, u64)| bytes.get(*at..at + 8) == Some(&field.to_le_bytes());
+        [(8, generation), (16, seq), (24, prev_hash)].into_iter().filter(is_intact).count() >= 2
+    }
+
     /// The hash of this frame, which the next frame carries as `prev_hash`.
     #[must_use]
     pub fn hash(&self) -> u64 {

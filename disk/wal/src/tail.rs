@@ -5,7 +5,7 @@ use crate::frame::FrameHeader;
 /// What it means that a frame of an open log segment does not verify: that the log ends there, or that it is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// A write that a crash interrupted; nobody was told it succeeded.
+    /// A write that a crash interrupted, or corruption of a frame that no later one proves durable.
     Torn,
     /// A frame that had been acknowledged and can no longer be read.
     Rot,

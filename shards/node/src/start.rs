@@ -78,8 +78,7 @@ impl StartError {
     #[must_use]
     pub fn is_missing(&self) -> bool {
         match self {
-            // A drive that this user may not read is set up wrongly, and is not missing.
-            Self::Drive { error, .. } => error.kind() != io::ErrorKind::PermissionDenied,
+            Self::Drive { error, .. } => stria_store::is_drive_failure(error),
             Self::Store(error) => error.is_of_drive(),
             Self::OtherCore => false,
         }
@@ -167,6 +166,12 @@ pub async fn open<E: Env>(
         Ok(logs) => logs.read_runs(env, Budget { cores, index_bytes_max: config.index_bytes_max }).await?,
         Err(absent) => Replayed { volumes: vec![VolumeReplay::absent(absent)], ..Replayed::default() },
     };
+    for torn in replayed.volumes.iter().filter(|volume| volume.is_torn()) {
+        tracing::warn!(
+            volume = torn.volume().0,
+            "discarded the tail of the WAL: a crash interrupted its last write, or that write is corrupt"
+        );
+    }
     let mut rows = std::mem::take(&mut replayed.pgs);
     if !is_early {
         rows = exchange_rows(router, rows).await?;

@@ -16,7 +16,7 @@ use stria_env::{Env, sync::Notify};
 use stria_node::{Joining, Upkeep};
 use stria_pg::{Identity, Router};
 use stria_placement::{Change, ClusterMap, Duty, Node as Entry, NodeId, Pace, after, due, first_entries};
-use stria_store::{ScrubConfig, StoreConfig};
+use stria_store::{ScrubConfig, Store, StoreConfig};
 
 use crate::{
     cluster_watch::Watch,
@@ -161,6 +161,20 @@ impl Nodes {
     #[must_use]
     pub fn count(&self) -> u16 {
         self.machines.len() as u16
+    }
+
+    /// Number of cores of a node.
+    #[must_use]
+    pub fn cores(&self, node: u16) -> u16 {
+        self.machines[usize::from(node) - 1].cores()
+    }
+
+    /// Whether every PG has three members, and no node is being removed.
+    #[must_use]
+    pub fn is_fully_redundant(&self) -> bool {
+        let map = self.map.borrow();
+        map.pgs.iter().all(|entry| entry.members.len() == 3)
+            && map.nodes.values().all(|node| node.duty != Duty::Leaving)
     }
 
     /// The routers of a node's cores; none while it is down.
@@ -439,6 +453,11 @@ impl Nodes {
             entry.heir.is_some() || !entry.learners.is_empty() || entry.served != entry.members
         };
         if map.pgs.iter().any(|entry| moves(entry)) || !due(&map, PACE).is_empty() {
+            return false;
+        }
+        let is_unconfirmed =
+            |node: u16| self.serves(node) && self.node(node).stores.iter().any(Store::has_discarded_tail);
+        if (1..=self.count()).any(is_unconfirmed) {
             return false;
         }
         (0..self.config.pg_count).map(PgId).all(|pg| {

@@ -14,6 +14,7 @@ use stria_env::sync::{Either, Notify, join_all, race};
 use crate::{
     cluster::{Nodes, Touch, address},
     cluster_clients::{Clients, KEYS, PGS, delete, get, pg_of, put},
+    cluster_wal::corrupt_last_frame,
     oplog,
     world::World,
 };
@@ -40,6 +41,8 @@ enum Blow {
     Death,
     /// Its power is cut.
     PowerCut,
+    /// Its process ends, and the last frame of the WAL of this PG is corrupted.
+    Corruption(PgId),
     /// Its process is stopped, and goes on later.
     Pause,
     /// Nothing passes between it and the others.
@@ -110,9 +113,13 @@ impl Blows {
             return;
         }
         oplog::record(self.world().now_ns(), name(blow), [u64::from(node), 0, 0, ns]);
-        let is_dead = matches!(blow, Blow::Death | Blow::PowerCut);
+        let is_dead = matches!(blow, Blow::Death | Blow::PowerCut | Blow::Corruption(_));
         match blow {
             Blow::Death | Blow::PowerCut => nodes.kill(node, blow == Blow::PowerCut),
+            Blow::Corruption(pg) => {
+                nodes.kill(node, false);
+                corrupt_last_frame(nodes, node, pg).await;
+            }
             Blow::Pause => {
                 // Answers that were under way are there when it goes on.
                 nodes.cut_links(node, true, false);
@@ -331,6 +338,47 @@ impl Blows {
         both(self.strike(node, blow, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
     }
 
+    /// Corrupts an acknowledged write on one of the two replicas that have it. The other one often
+    /// fails too, and the corrupt one often restarts twice.
+    ///
+    /// # Panics
+    /// When the cluster does not recover.
+    pub(crate) async fn corrupt_tail(self: &Rc<Self>) {
+        assert!(self.nodes.become_whole(WHOLE_SECONDS).await, "no copy is complete{}", self.nodes.describe());
+        if !self.nodes.is_fully_redundant() {
+            return;
+        }
+        let (pg, is_over) = (self.any_pg(), Rc::new(Cell::new(false)));
+        let mut members = self.nodes.members(pg);
+        members.rotate_left(self.world().rng(|rng| rng.below(3)) as usize);
+        let [lagging, corrupt, intact] = members[..] else { unreachable!("it has three members") };
+        self.world().spawn(self.clone().look(pg, is_over.clone()));
+        let any_of = |blows: &[Blow]| self.world().rng(|rng| *rng.pick(blows));
+        let faults = async {
+            let key = (0..KEYS).find(|key| pg_of(*key) == pg).expect("each has keys");
+            self.clients.write(corrupt, key, SERVICE_NS_MAX).await;
+            // The lagging replica returns at once.
+            self.relief.notify_all();
+            let restarts = async {
+                self.strike(corrupt, Blow::Corruption(pg), self.duration() / 4).await;
+                if self.world().rng(|rng| rng.chance(1, 2)) {
+                    self.sleep(self.duration() / 4).await;
+                    self.strike(corrupt, any_of(&SILENCES), self.duration() / 4).await;
+                }
+            };
+            let other = async {
+                if self.world().rng(|rng| rng.chance(1, 3)) {
+                    self.sleep(self.duration() / 2).await;
+                }
+                self.strike(intact, any_of(&BLOWS), SERVICE_NS_MAX / 2 + self.duration()).await;
+            };
+            both(restarts, other).await;
+        };
+        both(self.strike(lagging, any_of(&SILENCES), 2 * SERVICE_NS_MAX), faults).await;
+        is_over.set(true);
+        assert!(self.nodes.become_whole(WHOLE_SECONDS).await, "no copy is complete{}", self.nodes.describe());
+    }
+
     /// Writes objects to a whole cluster until a drive is full, and lets a node fall out: all objects can be read and deleted without it.
     ///
     /// # Panics
@@ -416,7 +464,7 @@ async fn both(one: impl Future<Output = ()>, other: impl Future<Output = ()>) {
 /// What the metadata and a node know of each other during a blow.
 fn touch(blow: Blow) -> Touch {
     match blow {
-        Blow::Death | Blow::PowerCut | Blow::Alone | Blow::Slow => Touch::GOOD,
+        Blow::Death | Blow::PowerCut | Blow::Corruption(_) | Blow::Alone | Blow::Slow => Touch::GOOD,
         Blow::Pause | Blow::CutOff | Blow::OutOfTouch => Touch { hears: false, is_heard: false },
         Blow::Deaf => Touch { hears: false, is_heard: true },
         Blow::Misjudged => Touch { hears: true, is_heard: false },
@@ -427,6 +475,7 @@ fn name(blow: Blow) -> &'static str {
     match blow {
         Blow::Death => "node dies",
         Blow::PowerCut => "node loses its power",
+        Blow::Corruption(_) => "node dies with a corrupt last frame",
         Blow::Pause => "node stands still",
         Blow::CutOff => "node is cut off",
         Blow::OutOfTouch => "node is out of touch with the metadata",

@@ -138,6 +138,8 @@ struct Plan {
     pause_ns_max: u64,
     /// The machine whose drives are small, counted from 0: they are filled before the first blow.
     small: Option<usize>,
+    /// The blow after which the last frame of a WAL is corrupted.
+    corruption: Option<u64>,
 }
 
 impl Plan {
@@ -172,10 +174,12 @@ impl Plan {
                 _ => 3 * SECOND_NS,
             },
             small: None,
+            corruption: None,
         };
         let is_calm = plan.shape == Shape::Three && !is_network_bad && plan.sizes.passed_one_in == 0;
         let small = (is_calm && rng.chance(1, 5)).then(|| rng.below(u64::from(NODES)) as usize);
-        Self { small, ..plan }
+        let corruption = (!is_network_bad && rng.chance(1, 2)).then(|| rng.below(4));
+        Self { small, corruption, ..plan }
     }
 }
 
@@ -239,6 +243,9 @@ async fn storm(nodes: Rc<Nodes>, plan: Plan, blows: u64) -> u64 {
             1 if !plan.is_network_bad => struck.fall_out().await,
             2..6 => struck.flurry().await,
             _ => struck.fall().await,
+        }
+        if plan.corruption == Some(blow) {
+            struck.corrupt_tail().await;
         }
     }
     clients.are_over.set(true);

@@ -20,7 +20,7 @@ use crate::{
 const SECOND_NS: u64 = 1_000_000_000;
 
 /// Runs a test on a cluster once its three nodes have started.
-fn on_three(nodes: Rc<Nodes>, test: impl AsyncFnOnce(Rc<Nodes>) + 'static) {
+pub(crate) fn on_three(nodes: Rc<Nodes>, test: impl AsyncFnOnce(Rc<Nodes>) + 'static) {
     let all = async move |nodes: Rc<Nodes>| {
         for node in 1..=3 {
             nodes.start(node).await;

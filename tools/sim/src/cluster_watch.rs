@@ -108,7 +108,9 @@ impl History {
             self.served_in = self.served_in.max(epoch);
         }
         let phase = Phase { epoch, has_begun: group.needs_grants(), takes_calls, is_whole: group.is_whole() };
-        let seen = Seen { phase, flushed: group.held_by(id) };
+        // An unconfirmed node may lack what it had flushed; a confirmed one has to have it back.
+        let acknowledged = if group.is_confirmed() { 0 } else { self.nodes[usize::from(node) - 1].flushed };
+        let seen = Seen { phase, flushed: group.held_by(id).max(acknowledged) };
         Ok(std::mem::replace(&mut self.nodes[usize::from(node) - 1], seen).phase != phase)
     }
 

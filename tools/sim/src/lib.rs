@@ -17,6 +17,7 @@ mod cluster_blows;
 mod cluster_clients;
 mod cluster_rows;
 pub mod cluster_run;
+mod cluster_wal;
 mod cluster_watch;
 mod commits;
 pub mod crash;
@@ -48,6 +49,8 @@ mod clean_tests;
 #[cfg(test)]
 mod cluster_tests;
 #[cfg(test)]
+mod cluster_wal_tests;
+#[cfg(test)]
 mod copied_tests;
 #[cfg(test)]
 mod early_tests;
@@ -67,5 +70,7 @@ mod regressions;
 mod router_tests;
 #[cfg(test)]
 mod sweep_tests;
+#[cfg(test)]
+mod tail_tests;
 #[cfg(test)]
 mod tests;

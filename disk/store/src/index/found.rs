@@ -48,6 +48,8 @@ pub struct PgRows {
     pub(crate) hlc_high: Hlc,
     /// Whether an acknowledged write to the PG may be missing in what was read.
     pub(crate) suspect: bool,
+    /// Whether a discarded and still unconfirmed log tail may have had records of the PG.
+    pub(crate) has_discarded_tail: bool,
     /// If the PG lacks rows that other nodes have: number of the last record that it had acknowledged before.
     pub(crate) partial: Option<u64>,
     /// Changes that an epoch may have taken back, until the whole log is read; whether each lies before the position.
@@ -70,6 +72,7 @@ impl PgRows {
             seq_high: 0,
             hlc_high: Hlc(0),
             suspect: false,
+            has_discarded_tail: false,
             partial: None,
             uncommitted: Vec::new(),
             epochs: Vec::new(),
@@ -92,6 +95,7 @@ impl PgRows {
         self.seq_high = self.seq_high.max(other.seq_high);
         self.hlc_high = self.hlc_high.max(other.hlc_high);
         self.suspect |= other.suspect;
+        self.has_discarded_tail |= other.has_discarded_tail;
         self.partial = self.partial.max(other.partial);
         self.numbers = self.numbers.or(other.numbers);
         self.gaps.extend_from_slice(&other.gaps);

@@ -10,7 +10,7 @@ use stria_env::{
     Disk, Env,
     sync::{Receiver, oneshot},
 };
-use stria_wal::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Seed, decode_frame};
+use stria_wal::{Chain, FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Seed, decode_frame};
 
 use crate::{
     error::StoreError,
@@ -76,7 +76,7 @@ pub(crate) struct Window<'a, E: Env> {
     in_flight_max: usize,
     /// Whether a block of the log segment could not be read, also when asked again.
     pub(crate) unreadable: bool,
-    /// Whether something was written after the last valid frame, where the log ended.
+    /// Whether the remains of a frame follow the last valid one. Set by [`Window::frames_behind`].
     pub(crate) tail_was_written: bool,
 }
 
@@ -145,13 +145,22 @@ impl<'a, E: Env> Window<'a, E> {
     }
 
     /// Offsets and headers of the valid frames after the end of the log. The search goes on for as many bytes as an
-    /// unreadable frame may take.
-    pub(crate) async fn frames_behind(&mut self) -> Result<Vec<(u64, FrameHeader)>, StoreError> {
+    /// unreadable frame may take. `next` describes the frame that would have continued the log.
+    ///
+    /// Segments are reused without being erased, so not every byte after the end is a discarded
+    /// tail. The tail counts as written if the expected header is recognizable, if valid frames
+    /// follow, or if there is any data in a segment that shows no sign of an earlier use.
+    pub(crate) async fn frames_behind(&mut self, next: Chain) -> Result<Vec<(u64, FrameHeader)>, StoreError> {
         let mut found = Vec::new();
         let mut limit = self.at + SCAN_BYTES;
-        self.tail_was_written =
-            self.have(FRAME_ALIGN).await? && self.data()[..FRAME_ALIGN as usize].iter().any(|&b| b != 0);
+        let has_header = self.have(FRAME_ALIGN).await?
+            && FrameHeader::is_remnant(self.data(), self.place.generation, next.next_seq, next.prev_hash);
+        let (mut has_data, mut has_old_frames, mut ends_blank) = (false, false, false);
         while self.at < self.end.min(limit) && self.have(FRAME_ALIGN).await? {
+            ends_blank = self.data().starts_with(&[0; FRAME_ALIGN as usize]);
+            has_data |= !ends_blank;
+            has_old_frames |= FrameHeader::decode(self.data(), self.seed())
+                .is_some_and(|header| header.generation != self.place.generation);
             match self.frame().await? {
                 Some(header) => {
                     found.push((self.at, header));
@@ -161,6 +170,7 @@ impl<'a, E: Env> Window<'a, E> {
                 None => self.advance(FRAME_ALIGN),
             }
         }
+        self.tail_was_written = has_header || !found.is_empty() || has_data && ends_blank && !has_old_frames;
         Ok(found)
     }
 

@@ -54,6 +54,9 @@ pub struct VolumeInfo {
     /// manifest may have named. `Writers::None` when no manifest is lost, or when all these PGs are in other manifests
     /// by now.
     pub lost: Writers,
+    /// The writers of a log tail that recovery discarded, which tell the PGs that may have lost
+    /// records. `Writers::None` when there was none, or once peers have confirmed all these PGs.
+    pub discarded_tail: Writers,
     /// How far scrubbing of a core has come; only the core's first volume keeps it.
     pub scrub: ScrubMark,
 }
@@ -82,6 +85,7 @@ impl VolumeInfo {
             position: None,
             manifest: None,
             lost: Writers::None,
+            discarded_tail: Writers::None,
             scrub: ScrubMark::default(),
         }
     }
@@ -147,6 +151,15 @@ impl Writers {
         }
     }
 
+    /// A value that covers every PG that `self` or `other` covers.
+    pub(crate) fn union(self, other: Self) -> Self {
+        match other {
+            Self::None => self,
+            Self::Cores(cores) => self.joined_by(cores),
+            Self::Mixed => Self::Mixed,
+        }
+    }
+
     /// Whether records of `pg` may lie in the log of `volume`.
     pub fn may_have_written(self, pg: PgId, volume: VolumeId) -> bool {
         match self {
@@ -196,6 +209,7 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
     for (at, time_ms) in (144..).step_by(8).zip(times) {
         out[at..at + 8].copy_from_slice(&time_ms.to_le_bytes());
     }
+    out[168..170].copy_from_slice(&info.discarded_tail.to_stored().to_le_bytes());
     let hash = hash64(info.epoch, &out[..HASH_AT]);
     out[HASH_AT..HASH_AT + 8].copy_from_slice(&hash.to_le_bytes());
     let crc = crc32c(&out[..CRC_AT]);
@@ -268,6 +282,7 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
         position: (position.generation > 0).then_some(position),
         manifest: (manifest.bytes > 0).then_some(manifest),
         lost: Writers::from_stored(u16_at(62)),
+        discarded_tail: Writers::from_stored(u16_at(168)),
     })
 }
 
@@ -352,6 +367,7 @@ mod tests {
             writers: Writers::Cores(4),
             position: Some(Position { generation: 8, offset: 4096, next_seq: 9, prev_hash: 10 }),
             lost: Writers::Cores(3),
+            discarded_tail: Writers::Cores(2),
             manifest: Some(ManifestRef { offsets: [1 << 22, 1 << 23], bytes: 4096, hash: 11 }),
             scrub: ScrubMark {
                 next: ScrubStep::Rows(PgId(7)),
@@ -375,10 +391,10 @@ mod tests {
         bytes[8..12].copy_from_slice(&1u32.to_le_bytes());
         bytes[62..HASH_AT].fill(0);
         seal(&mut bytes, 9);
-        let scrub = ScrubMark::default();
+        let (scrub, lost, discarded_tail) = (ScrubMark::default(), Writers::None, Writers::None);
         assert_eq!(
             decode(&bytes, 0),
-            Ok(VolumeInfo { position: None, manifest: None, lost: Writers::None, scrub, ..info(9) })
+            Ok(VolumeInfo { position: None, manifest: None, lost, discarded_tail, scrub, ..info(9) })
         );
     }
 

@@ -107,6 +107,7 @@ impl<E: Env> LogReader<'_, E> {
             next_seq: follows.map_or(1, |start| start.next_seq),
             prev_hash: follows.map_or(0, |start| start.prev_hash),
             rot: false,
+            is_torn: false,
             manifest: None,
             end: start,
             has_content: false,
@@ -173,12 +174,14 @@ impl<E: Env> LogReader<'_, E> {
         if log_bytes == end_bytes {
             return Ok(SegmentEnd { bytes: log_bytes, rot: false });
         }
-        let behind = window.frames_behind().await?;
+        let next = Chain { next_seq: volume.next_seq, prev_hash: volume.prev_hash };
+        let behind = window.frames_behind(next).await?;
         let proven = find_end(volume.next_seq, behind.iter().map(|(_, header)| *header)) == End::Rot;
         // Without a proof of rot the log ends here, perhaps in a torn tail. But a block that cannot be read may hold anything:
         // it counts as rot.
         if end.is_none() && !proven && !window.unreadable {
             self.report.torn += u64::from(window.tail_was_written);
+            volume.is_torn |= window.tail_was_written;
             return Ok(SegmentEnd { bytes: log_bytes, rot: false });
         }
         let kept_end = self.keep_behind(place, end_bytes, behind, volume).await?;

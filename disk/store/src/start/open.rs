@@ -185,10 +185,11 @@ impl<E: Env> Store<E> {
         rows_are_home: bool,
     ) -> Result<Self, StoreError> {
         let core = env.core();
+        let has_discarded_tail = rows.iter().any(|rows| rows.has_discarded_tail);
         let mut pgs = rows_by_pg(&config, core, rows);
         let mut hlc = HlcClock::default();
         mine.iter().for_each(|replayed| hlc.observe(replayed.info.hlc_high));
-        let owned = own(&volumes, &mine, config.cores).await?;
+        let owned = own(&volumes, &mine, config.cores, has_discarded_tail).await?;
         // The log takes its new segment with the first frame, not here: extents in use are not known before they are adopted,
         // and a full volume has to open.
         let log = Log::new(mine[0].log_end());
@@ -314,16 +315,24 @@ impl<E: Env> Store<E> {
 }
 
 /// Makes the replayed volumes this core's own, and marks them as in use.
+///
+/// A discarded tail is recorded before the log is sealed or overwritten there. `has_discarded_tail`
+/// says that this core has inherited PGs with such a tail from the volume of another core.
 async fn own<E: Env>(
     volumes: &Volumes<E>,
     mine: &[VolumeReplay],
     cores: u16,
+    has_discarded_tail: bool,
 ) -> Result<Vec<Volume<E>>, StoreError> {
     let mut owned = Vec::new();
     for (nth, replayed) in mine.iter().enumerate() {
         let mut info = VolumeInfo { clean: false, ..replayed.info };
         info.writers = if replayed.has_content { info.writers } else { Writers::None };
         info.lost = replayed.lost();
+        info.discarded_tail = replayed.discarded_tail();
+        if nth == 0 && has_discarded_tail {
+            info.discarded_tail = info.discarded_tail.joined_by(cores);
+        }
         // Of a core's volumes only the first one carries a log from now on.
         info.writers = if nth == 0 { info.writers.joined_by(cores) } else { info.writers };
         let volume = Volume::new(volumes.clone(), info, replayed.map.clone(), replayed.map_slot);

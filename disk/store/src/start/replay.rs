@@ -231,13 +231,18 @@ fn add_parts(rows: &mut BTreeMap<PgId, PgRows>, parts: impl Iterator<Item = PgRo
 }
 
 /// Marks PGs as suspect after a frame or manifest of `volume` was lost. What the frame or manifest said is unknown, so
-/// all PGs are marked that may have had records or runs on the volume, whichever core owns them now.
+/// all PGs are marked that may have had records or runs on the volume, whichever core owns them now. The PGs
+/// of a discarded log tail get a mark of their own.
 fn mark_suspects(rows: &mut BTreeMap<PgId, PgRows>, volume: &VolumeReplay) {
     let (info, id, lost) = (volume.info, volume.volume(), volume.lost());
     let is_suspect =
         |pg: &PgId| (volume.rot && info.writers.may_have_written(*pg, id)) || lost.may_have_written(*pg, id);
     for pg in (0..info.identity.pg_count).map(PgId).filter(is_suspect) {
         rows.entry(pg).or_insert_with(|| PgRows::new(pg)).suspect = true;
+    }
+    let writers = volume.discarded_tail();
+    for pg in (0..info.identity.pg_count).map(PgId).filter(|pg| writers.may_have_written(*pg, id)) {
+        rows.entry(pg).or_insert_with(|| PgRows::new(pg)).has_discarded_tail = true;
     }
 }
 

@@ -27,6 +27,8 @@ pub struct VolumeReplay {
     pub(crate) prev_hash: u64,
     /// Whether an acknowledged frame of the log cannot be read.
     pub(crate) rot: bool,
+    /// Whether this replay discarded a non-empty tail of the log.
+    pub(crate) is_torn: bool,
     /// The manifest of the volume; `None` when there is none, or when it is lost.
     pub(crate) manifest: Option<Manifest>,
     /// Where the log of the volume ends; `None` when the volume never had a log.
@@ -55,6 +57,7 @@ impl VolumeReplay {
             next_seq: 1,
             prev_hash: 0,
             rot: false,
+            is_torn: false,
             manifest: None,
             end: None,
             has_content: false,
@@ -68,6 +71,17 @@ impl VolumeReplay {
     #[must_use]
     pub fn volume(&self) -> VolumeId {
         self.info.identity.volume
+    }
+
+    /// Whether this replay discarded a non-empty tail of the log.
+    #[must_use]
+    pub fn is_torn(&self) -> bool {
+        self.is_torn
+    }
+
+    /// The writers of the unconfirmed tails that this replay or an earlier one discarded.
+    pub(crate) fn discarded_tail(&self) -> Writers {
+        self.info.discarded_tail.union(if self.is_torn { self.info.writers } else { Writers::None })
     }
 
     /// Bytes the volume has at least, by its device map.

@@ -15,6 +15,7 @@ use crate::{
     index::pg::PgState,
     log::frames::{FrameFate, Origin, PendingChange, PendingRecord, Watermark},
     row::{Change, ExtentBody, NewBody},
+    space::superblock::{VolumeInfo, Writers},
     store::Store,
 };
 
@@ -125,6 +126,28 @@ impl<E: Env> Store<E> {
     /// The PGs that may have lost acknowledged writes to damage.
     pub fn damaged_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         self.pgs().filter(|pg| self.pg(*pg).borrow().state == PgState::NeedsRepair)
+    }
+
+    /// Whether this or an earlier start discarded a log tail that may have had acknowledged records
+    /// of this core's PGs. Stays true across restarts until [`Store::confirm_tail`].
+    #[must_use]
+    pub fn has_discarded_tail(&self) -> bool {
+        self.0.mine.iter().any(|volume| volume.info().discarded_tail != Writers::None)
+    }
+
+    /// Records durably that no PG of this core misses anything that a discarded tail had.
+    ///
+    /// # Errors
+    /// `Failed`, or errors of the device; the log has failed then.
+    pub async fn confirm_tail(&self) -> Result<(), StoreError> {
+        self.flush().await?;
+        let _turn = self.0.checkpoints.take_turn().await;
+        self.check_going()?;
+        for volume in self.0.mine.iter().filter(|volume| volume.info().discarded_tail != Writers::None) {
+            let confirmed = VolumeInfo { discarded_tail: Writers::None, ..volume.info() };
+            volume.write_superblock(confirmed).await.inspect_err(|_| self.fail_log())?;
+        }
+        Ok(())
     }
 
     /// Whether a PG lacks rows that other nodes have.

@@ -53,6 +53,15 @@ impl<E: Env> Store<E> {
         self.0.scrub.known.borrow().iter().map(|known| known.damage.clone()).collect()
     }
 
+    /// The number of PGs with known damage that is not repaired. Damage that belongs to no
+    /// particular PG counts as one.
+    #[must_use]
+    pub fn corrupt_pg_count(&self) -> u64 {
+        let known = self.0.scrub.known.borrow();
+        let open = known.iter().filter(|known| !known.damage.is_repaired);
+        open.map(|known| known.damage.pg).collect::<std::collections::BTreeSet<_>>().len() as u64
+    }
+
     /// Findings of damage since the last call of this function.
     #[must_use]
     pub fn take_new_damage(&self) -> Vec<Damage> {

@@ -18,6 +18,7 @@ use super::{
     Inner,
     lessons::Lesson,
     message::{Answer, CopiedBody, CopiedRow, GroupNote, KeyPage, Question},
+    retry_log::Retried,
 };
 use crate::protocol::{Entry, Log, NodeId, epoch_of, number};
 
@@ -113,8 +114,10 @@ impl<E: Env> Inner<E> {
                 self.write(pg, writes, &records.into_iter().filter_map(numbered).collect::<Vec<_>>());
                 true
             }
-            Err(_) => {
-                // If it lives it is asked again for what it has; else others are enough.
+            Ok(Answer::Records(..)) if !self.is_in(pg, epoch) => false,
+            Ok(Answer::Records(..)) | Err(_) => {
+                // If it lives it is asked again for what it has; else others are enough. It has fewer
+                // records than it reported if it has discarded the tail of its WAL since.
                 let writes = self.members[&pg].borrow_mut().group.forget_answer(from);
                 self.write(pg, writes, &[]);
                 false
@@ -192,7 +195,9 @@ impl<E: Env> Inner<E> {
             self.env.spawn(async move {
                 let begun_ns = inner.env.mono_ns();
                 if let Err(error) = inner.copy(pg, from).await {
-                    tracing::info!("rows of placement group {} are not copied yet: {error}", pg.0);
+                    if let Some(failures) = inner.failures_to_log(Retried::Backfill, from) {
+                        tracing::info!(pg = pg.0, peer = %from, failures, %error, "backfill failed; retrying");
+                    }
                     let is_full = matches!(error, StoreError::Full { .. });
                     // A node that stays full would keep the primary comparing all the time.
                     let (least_ns, most_ns) = ROOM_RETRY_NS;

@@ -22,6 +22,7 @@ use super::{
     lessons::{Lesson, Lessons},
     message::GroupNote,
     notes::Told,
+    retry_log::Retried,
 };
 use crate::protocol::{Entry, Flushed, Group, Log, Message, NodeId, Write, number};
 
@@ -170,6 +171,9 @@ impl Member {
         }
         if self.group.wants_served() {
             return Some(Progress::Begun);
+        }
+        if self.group.is_primary() && self.group.is_blocked() != self.group.entry().is_blocked {
+            return Some(Progress::Blocked(self.group.is_blocked()));
         }
         let followers = self.group.followers();
         // One that lacks a few records only may have no room for the next: it has to come as far as the log is now.
@@ -448,8 +452,11 @@ impl<E: Env> Inner<E> {
     /// Forgets what was still to be written after an error, and follows anew from what the log has: the protocol sees a node that was
     /// away.
     async fn begin_again(self: &Rc<Self>, pg: PgId, error: &StoreError) {
-        if !self.store().is_stopping() {
-            tracing::warn!("placement group {} does not follow: {error}; it tries again", pg.0);
+        let primary = self.members[&pg].borrow().group.entry().primary;
+        if !self.store().is_stopping()
+            && let Some(failures) = self.failures_to_log(Retried::Replication, primary)
+        {
+            tracing::warn!(pg = pg.0, %primary, failures, %error, "failed to apply replicated record; retrying");
         }
         self.members[&pg].borrow_mut().give_up(self.me.node);
         self.to_report.notify_all();
@@ -465,6 +472,9 @@ impl<E: Env> Inner<E> {
             let me = Identity { is_new: false, ..self.me };
             let next = Member::new(me, last, member.group.is_whole(), self.env.mono_ns());
             let before = std::mem::replace(&mut *member, next);
+            if !before.group.is_confirmed() {
+                member.group.discarded_tail();
+            }
             // What was under way goes on.
             (member.running, member.is_working) = (before.running, true);
             (member.is_catching_up, member.given_up) = (before.is_catching_up, before.given_up);

@@ -78,6 +78,10 @@ pub(crate) enum Question {
     EndBody(DataId),
     /// Says that no record will name a body, so that its space can be freed.
     GiveUpBody(DataId),
+    /// Asks the primary of these PGs where their logs end.
+    LogEnds(Vec<PgId>),
+    /// Asks the primary in this epoch whether all members have the PG, so that a stray copy can go.
+    IsClean(PgId, u32),
 }
 
 /// The answer to a [`Question`].
@@ -100,6 +104,8 @@ pub(crate) enum Answer {
     Body(Box<ExtentBody>),
     Done,
     Failed(StoreError),
+    /// The number of the last record of each PG whose epoch this node has begun as primary.
+    LogEnds(Vec<(PgId, u64)>),
 }
 
 /// Keys of a PG, in their order.

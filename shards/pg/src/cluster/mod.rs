@@ -18,6 +18,8 @@ mod message;
 mod notes;
 mod records;
 mod relay;
+mod retry_log;
+mod tail;
 
 use std::{
     cell::{Cell, RefCell},
@@ -46,6 +48,7 @@ use self::{
     message::{Answer, GroupNote, Question},
     notes::Outbox,
     records::Records,
+    retry_log::{Retried, RetryLog},
 };
 pub(crate) use self::{
     bodies::Remote,
@@ -79,7 +82,7 @@ pub struct Identity {
 /// How far nodes are behind in the PGs of a core.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lag {
-    /// Number of PGs whose rows this node copies from others, because it lacks some.
+    /// Number of PGs whose rows this node copies from others, because it lacks some, or whose log is unconfirmed.
     pub copying: u64,
     /// Number of copies at other nodes that are up and lack more than the newest records of PGs in which this node leads.
     pub behind: u64,
@@ -125,6 +128,7 @@ struct Inner<E: Env> {
     read_ns: RefCell<BTreeMap<NodeId, u64>>,
     /// Whether rows are being deleted that only other nodes store now.
     is_forgetting: Cell<bool>,
+    retry_log: RefCell<RetryLog>,
     /// Whether a call has found no room for its record since the last one ended.
     lacked_record_room: Cell<bool>,
     /// Rings when the map changes, when a PG begins or ceases to take calls, when a grant comes, and when a call ends that others wait for.
@@ -162,7 +166,11 @@ impl<E: Env> Cluster<E> {
         let mut records = Records::new(me.record_bytes_max);
         let members = store.pgs().map(|pg| {
             records.begin(pg, store.last_record(pg));
-            (pg, RefCell::new(Member::new(me, store.acknowledged(pg), !store.is_partial(pg), env.mono_ns())))
+            let mut member = Member::new(me, store.acknowledged(pg), !store.is_partial(pg), env.mono_ns());
+            if store.has_discarded_tail() {
+                member.group.discarded_tail();
+            }
+            (pg, RefCell::new(member))
         });
         let members = members.collect();
         let inner = Rc::new(Inner {
@@ -183,6 +191,7 @@ impl<E: Env> Cluster<E> {
             to_copy: RefCell::default(),
             read_ns: RefCell::default(),
             is_forgetting: Cell::new(false),
+            retry_log: RefCell::default(),
             lacked_record_room: Cell::new(false),
             news: Notify::default(),
             idle: Notify::default(),
@@ -194,6 +203,9 @@ impl<E: Env> Cluster<E> {
         env.spawn(links::accept(env.clone(), net, inner.clone()));
         env.spawn(inner.clone().ask_for_grants());
         env.spawn(inner.clone().look_after());
+        if store.has_discarded_tail() {
+            env.spawn(inner.clone().confirm_tail());
+        }
         let cluster = Self(inner);
         cluster.learn(map);
         cluster
@@ -282,6 +294,7 @@ impl<E: Env> Cluster<E> {
             let member = member.borrow();
             let copies =
                 !member.group.is_whole() || member.is_catching_up || self.0.to_copy.borrow().contains_key(pg);
+            let copies = copies || !member.group.is_confirmed();
             lag.copying += u64::from(copies && member.group.entry().names(self.0.me.node));
             lag.records += member.group.lag();
             let is_behind =
@@ -302,8 +315,7 @@ impl<E: Env> Cluster<E> {
     /// Whether this node was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        let map = self.0.map.borrow();
-        map.nodes.get(&self.0.me.node).is_some_and(|node| node.duty == Duty::Removed)
+        self.0.has_removed(self.0.me.node)
     }
 
     /// Whether this node leads in a PG of this core, and takes its calls.
@@ -322,6 +334,15 @@ impl<E: Env> Inner<E> {
     fn place(&self, node: NodeId, pg: PgId) -> Option<Place> {
         let (address, cores) = *self.nodes.borrow().get(&node)?;
         Some(Place { node, address, core: pg.owner(cores) })
+    }
+
+    /// Counts a failure of an operation that is retried, see [`RetryLog::failed`].
+    fn failures_to_log(&self, operation: Retried, peer: NodeId) -> Option<u64> {
+        self.retry_log.borrow_mut().failed(operation, peer, self.env.mono_ns())
+    }
+
+    fn has_removed(&self, id: NodeId) -> bool {
+        self.map.borrow().nodes.get(&id).is_some_and(|node| node.duty == Duty::Removed)
     }
 
     /// Whether a node can answer.
@@ -370,6 +391,7 @@ impl<E: Env> Serve for Inner<E> {
 
     async fn answer(self: Rc<Self>, from: NodeId, question: Question) -> Answer {
         match question {
+            _ if self.has_removed(from) => Answer::Elsewhere,
             Question::Call(..) if !self.is_up(from) => Answer::Elsewhere,
             Question::Call(pgs, call) => self.run_for_another(&pgs, *call).await,
             Question::Beat(epochs) => {
@@ -397,6 +419,8 @@ impl<E: Env> Serve for Inner<E> {
             Question::Piece(id, bytes) => self.add_piece(id, &bytes).await,
             Question::EndBody(id) => self.end_body(id).await,
             Question::GiveUpBody(id) => self.give_up_body(id).await,
+            Question::LogEnds(pgs) => self.log_ends(&pgs),
+            Question::IsClean(pg, epoch) => self.answer_is_clean(from, pg, epoch),
         }
     }
 }

@@ -215,6 +215,7 @@ impl<E: Env> Inner<E> {
 
     /// Looks after what nobody answers: asks again, sends again, and notes which grants are over.
     pub(super) async fn look_after(self: Rc<Self>) {
+        let mut awaited = BTreeSet::new();
         for look in 1u32.. {
             self.env.sleep(LOOK_NS).await;
             let now_ns = self.env.mono_ns();
@@ -223,6 +224,9 @@ impl<E: Env> Inner<E> {
                 self.keep_pins();
             }
             self.forget_what_others_store(now_ns);
+            if look % LOOKS_PER_REPEAT == 0 {
+                self.check_blocked_peering(&mut awaited);
+            }
             for to in self.links.take_opened() {
                 for pg in self.forget_told(to) {
                     self.tell(pg, to.node);

@@ -10,11 +10,16 @@
 //! that is lost, late or doubled does no harm.
 
 mod log;
+mod message;
+mod tail;
 
-use serde::{Deserialize, Serialize};
 pub use stria_placement::{Entry, NodeId};
 
-pub use self::log::{Log, epoch_of, number};
+use self::tail::{PeeringQuorum, Tail};
+pub use self::{
+    log::{Log, epoch_of, number},
+    message::{Flushed, Message, Write},
+};
 
 /// How many records a node may lack that keeps up with the primary.
 const LAG_MAX: u64 = 256;
@@ -29,91 +34,21 @@ fn seal_quorum(served: &[NodeId]) -> usize {
     served.len() - write_quorum(served) + 1
 }
 
-/// A message between two nodes about one placement group.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Message {
-    /// From a new primary: take nothing of earlier epochs any more.
-    Seal {
-        /// The new epoch.
-        epoch: u32,
-        /// Whether the primary of the epoch directly before says that it has stopped: then nobody waits for grants to it.
-        has_stopped: bool,
-    },
-    /// Answers a seal.
-    Sealed {
-        /// The new epoch.
-        epoch: u32,
-        /// Everything that the log has accepted.
-        log: Log,
-        /// Whether the sender has the rows that these records made. Otherwise it only proves what it had acknowledged.
-        is_whole: bool,
-        /// The last epoch in which the sender served as primary since its process started; 0 for none.
-        served_in: u32,
-    },
-    /// From the primary, with the records of its log that the receiver lacks.
-    Append {
-        /// The primary's epoch.
-        epoch: u32,
-        /// The primary's log.
-        log: Log,
-        /// Number of the last record that counts.
-        committed: u64,
-    },
-    /// Answers an append.
-    Appended {
-        /// The primary's epoch.
-        epoch: u32,
-        /// Number of the last record on stable media.
-        upto: u64,
-    },
-}
-
-impl Message {
-    /// The epoch to which the message belongs. A node that does not know of the epoch yet keeps the message until it does.
-    #[must_use]
-    pub fn epoch(&self) -> u32 {
-        let (Self::Seal { epoch, .. }
-        | Self::Sealed { epoch, .. }
-        | Self::Append { epoch, .. }
-        | Self::Appended { epoch, .. }) = self;
-        *epoch
-    }
-}
-
-/// Something that the node has to write to its log, behind all that came before.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Write {
-    /// The promise to take nothing of epochs below this one.
-    Promise(u32),
-    /// The records of another log behind the one with the number `after`. An epoch record among them takes back what it does not keep.
-    Records {
-        /// Number of the last record that both logs have.
-        after: u64,
-    },
-    /// The epoch record of this node's own epoch.
-    Epoch {
-        /// The epoch that begins.
-        epoch: u32,
-        /// Number of the last record of earlier epochs that counts; later ones are taken back.
-        kept: u64,
-    },
-}
-
-/// Something that has reached stable media.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flushed {
-    /// A promise for this epoch.
-    Promise(u32),
-    /// The record with this number.
-    Record(u64),
+/// The contents of a [`Message::Sealed`] that a new primary has received.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct SealResponse {
+    node: NodeId,
+    log: Log,
+    is_whole: bool,
+    is_confirmed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Role {
     /// Takes what the primary of the newest epoch sends.
     Member,
-    /// Asks those who served last for their logs, and has the answers of some; whether each has the rows that its records made.
-    Sealing(Vec<(NodeId, Log, bool)>),
+    /// Asks those who served last for their logs, and has the answers of some.
+    Sealing(Vec<SealResponse>),
     /// Has begun its epoch, and waits until enough members have the epoch record.
     Beginning,
     /// Takes calls.
@@ -135,6 +70,10 @@ pub struct Group {
     /// Whether the node has the rows that the records of its log made. While it copies rows from another node, it takes no records, and nobody
     /// goes on with its log.
     is_whole: bool,
+    /// Whether the log is known to have every record that this node has acknowledged.
+    tail: Tail,
+    /// As new primary: the replicas that the operator has declared lost. Reset with each epoch.
+    lost: Vec<NodeId>,
     /// Number of the last record of `log` on stable media.
     flushed: u64,
     /// Number of the last record that is known to count.
@@ -166,6 +105,8 @@ impl Group {
             flushed: log.last(),
             log,
             is_whole: true,
+            tail: Tail::Confirmed,
+            lost: Vec::new(),
             committed: 0,
             // The process before may have granted until its end.
             may_have_granted: true,
@@ -193,6 +134,8 @@ impl Group {
         let epoch = self.entry.epoch;
         (self.role, self.held, self.grants) = (Role::Member, Vec::new(), Vec::new());
         self.has_stopped = self.served_in + 1 == epoch;
+        self.lost.clear();
+        self.check_tail();
         let is_named = self.entry.primary == self.me && self.entry.incarnation == self.incarnation;
         if !is_named || self.promise >= epoch {
             return Vec::new();
@@ -276,15 +219,16 @@ impl Group {
                 self.committed = self.committed.max((*committed).min(self.log.last()));
                 write
             }
-            Message::Sealed { log, is_whole, served_in, .. } => {
+            Message::Sealed { log, is_whole, is_confirmed, served_in, .. } => {
                 self.has_stopped |= served_in + 1 == epoch;
                 if let Role::Sealing(answers) = &mut self.role
                     && self.entry.served.contains(&from)
                 {
                     // Who lacked rows may have them by now.
-                    answers.retain(|(node, ..)| *node != from);
-                    answers.push((from, log.clone(), *is_whole));
-                    answers.sort_unstable_by_key(|(node, ..)| *node);
+                    answers.retain(|answer| answer.node != from);
+                    let (log, is_whole, is_confirmed) = (log.clone(), *is_whole, *is_confirmed);
+                    answers.push(SealResponse { node: from, log, is_whole, is_confirmed });
+                    answers.sort_unstable_by_key(|answer| answer.node);
                 }
                 self.go_on()
             }
@@ -315,7 +259,7 @@ impl Group {
         match &self.role {
             _ if to == self.me => None,
             Role::Sealing(answers) => {
-                let is_asked = served.contains(&to) && answers.iter().all(|(node, ..)| *node != to);
+                let is_asked = served.contains(&to) && answers.iter().all(|answer| answer.node != to);
                 is_asked.then_some(Message::Seal { epoch, has_stopped: self.has_stopped })
             }
             Role::Beginning | Role::Primary => {
@@ -329,7 +273,8 @@ impl Group {
             }
             Role::Member if self.has_sealed() => {
                 let Self { served_in, is_whole, .. } = *self;
-                Some(Message::Sealed { epoch, log: self.log.clone(), is_whole, served_in })
+                let (log, is_confirmed) = (self.log.clone(), self.is_confirmed());
+                Some(Message::Sealed { epoch, log, is_whole, is_confirmed, served_in })
             }
             Role::Member => None,
         }
@@ -339,7 +284,7 @@ impl Group {
     #[must_use]
     pub fn forget_answer(&mut self, of: NodeId) -> Vec<Write> {
         let Role::Sealing(answers) = &mut self.role else { return Vec::new() };
-        answers.retain(|(node, ..)| *node != of);
+        answers.retain(|answer| answer.node != of);
         self.go_on()
     }
 
@@ -548,9 +493,9 @@ impl Group {
         let Role::Sealing(answers) = &self.role else { return None };
         let served = &self.entry.served;
         let own_counts = served.contains(&self.me) && self.has_sealed();
-        let is_enough = answers.len() + usize::from(own_counts) >= seal_quorum(served);
+        let is_enough = self.peering_quorum(answers, own_counts) == PeeringQuorum::Reached;
         let own = (self.is_whole || own_counts).then_some((self.me, &self.log, self.is_whole));
-        let all = answers.iter().map(|(node, log, is_whole)| (*node, log, *is_whole)).chain(own);
+        let all = answers.iter().map(|answer| (answer.node, &answer.log, answer.is_whole)).chain(own);
         let best = all.clone().map(|(_, log, _)| log.last()).max()?;
         let (node, log, _) = all.filter(|(.., is_whole)| *is_whole).max_by_key(|(_, log, _)| log.last())?;
         (is_enough && log.last() >= best).then_some((node, log))
@@ -570,7 +515,10 @@ impl Group {
             self.log.push(number(epoch, 0));
             self.role = Role::Beginning;
             writes.push(Write::Epoch { epoch, kept });
+            self.lost.clear();
+            self.confirm_at(number(epoch, 0));
         }
+        self.check_tail();
         if matches!(self.role, Role::Beginning | Role::Primary) {
             let certain = self.certain();
             // Before the metadata says that the members serve, the next primary would not ask them.

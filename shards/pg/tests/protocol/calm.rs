@@ -56,19 +56,20 @@ impl Calm {
 }
 
 /// All that [`Calm::serves_without`] depends on of the node `at`: what becomes of it at rest, and what `can_lose` asks.
-pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, bool, u64) {
+pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [bool; 2], u64) {
     if at == dead {
-        return (NONE, false, 0);
+        return (NONE, [false; 2], 0);
     }
     let newest = *model.world(state).entries.last().expect("there is one");
     let forgets = (dead < model.bounds.nodes).then_some(Happens::Forget(dead as u8));
     let step = |state, happens| model.at(&state, at, happens).unwrap_or(state);
     let rested = forgets.into_iter().chain([Happens::Rest(newest)]).fold(*state, step);
     let group = &model.node(state, at).group;
-    (rested.nodes[at], group.is_whole(), group.log().last())
+    (rested.nodes[at], [group.is_whole(), group.is_confirmed()], group.log().last())
 }
 
 /// Whether a group can serve without the node `dead`: enough of those who served last live, and one that has all rows has no less than they.
+/// An unconfirmed node counts only if all of them live.
 fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
     let served = &model.newest(state).served;
     let lives = |id: &&NodeId| usize::from(id.0) != dead;
@@ -76,7 +77,9 @@ fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
     let living: Vec<&NodeId> = served.iter().filter(lives).collect();
     let best = living.iter().map(|id| group(id).log().last()).max();
     let has_all = |id: &&NodeId| group(id).is_whole() && Some(group(id).log().last()) == best;
-    living.len() >= served.len() - served.len() / 2 && living.into_iter().any(|id| has_all(&id))
+    let confirmed = living.iter().filter(|id| group(id).is_confirmed()).count();
+    let has_quorum = confirmed >= served.len() - served.len() / 2 || living.len() == served.len();
+    has_quorum && living.into_iter().any(|id| has_all(&id))
 }
 
 /// What follows when nothing fails any more.
@@ -230,7 +233,7 @@ impl Rest<'_> {
         let last = self.model.node(&state, primary).group.log().last();
         let has_all = |id: &&NodeId| {
             let node = self.model.node(&state, usize::from(id.0));
-            node.group.is_whole() && node.group.log().last() == last
+            node.group.is_whole() && node.group.is_confirmed() && node.group.log().last() == last
         };
         // Nobody takes the place of a node that died a moment ago.
         let is_one_dead = self.dead < self.model.bounds.nodes;
@@ -257,5 +260,6 @@ fn due_between(model: &Model, state: &State, at: usize, from: usize) -> Vec<Happ
     let (records, rows) = (other.records[at], other.rows[at]);
     let fetches = (usize::from(facts.wants) == from && records != NONE).then_some(Happens::Fetch(records));
     let copies = (facts.is_partial && rows != NONE).then_some(Happens::BeginToCopy(rows));
-    hears.into_iter().chain(fetches).chain(copies).collect()
+    let log_end = other.log_end.filter(|_| facts.needs_log_end && other.epoch == facts.epoch);
+    hears.into_iter().chain(fetches).chain(copies).chain(log_end.map(Happens::LogEnd)).collect()
 }

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use stria_base::FixedMap;
-use stria_pg::protocol::Entry;
+use stria_pg::protocol::{Entry, epoch_of};
 
 use crate::{
     kept::Kept,
@@ -244,11 +244,12 @@ fn counts_on(model: &Model, node: u32) -> u8 {
 
 /// What may happen to the node `to` because of this one.
 fn offers(model: &Model, node: u32, to: usize) -> impl Iterator<Item = Happens> + use<> {
-    let Facts { letters, records, rows, .. } = model.facts_of(node);
+    let Facts { letters, records, rows, log_end, .. } = model.facts_of(node);
     let hears = (letters[to] != NONE).then_some(Happens::Hear(letters[to]));
     let fetches = (records[to] != NONE).then_some(Happens::Fetch(records[to]));
     let copies = (rows[to] != NONE && model.bounds.copies).then_some(Happens::BeginToCopy(rows[to]));
-    [hears, fetches, copies].into_iter().flatten()
+    let confirms = log_end.filter(|_| model.bounds.discards_tails).map(Happens::LogEnd);
+    [hears, fetches, copies, confirms].into_iter().flatten()
 }
 
 /// What becomes of a node that takes an offer; `None` when it cannot, or nothing changes.
@@ -258,6 +259,7 @@ fn take(model: &mut Model, node: u32, happens: Happens) -> Option<u32> {
         Happens::Learn(entry) => model.entry(entry).epoch >= facts.epoch,
         Happens::Hear(letter) => model.letter(letter).message.epoch() == facts.epoch,
         Happens::Fetch(_) => facts.wants != u8::MAX,
+        Happens::LogEnd(end) => facts.needs_log_end && epoch_of(end) == facts.epoch,
         Happens::BeginToCopy(rows) => {
             !facts.is_copying && !facts.is_writing && model.shown(rows).epoch == facts.epoch
         }

@@ -36,15 +36,19 @@ const TAKEOVER: Bounds = Bounds {
     any_members: false,
     copies: false,
     has_links: false,
+    discards_tails: false,
     fault: Fault::None,
 };
 
 /// Two takeovers, one after the other or at the same time.
 const TWO: Bounds = Bounds { epochs: 3, ..TAKEOVER };
 
+/// A takeover and a restart that may discard the tail of the WAL.
+const TAIL: Bounds = Bounds { restarts: 1, discards_tails: true, ..TAKEOVER };
+
 /// What is explored, and whether as a whole every time. With `STRIA_PROTOCOL_SETTING` a test explores only the one of that name, and that as a
 /// whole unless it has links.
-const SETTINGS: [(&str, bool, Bounds); 19] = [
+const SETTINGS: [(&str, bool, Bounds); 25] = [
     ("takeover", true, TAKEOVER),
     ("two-takeovers", true, TWO),
     ("restart", true, Bounds { restarts: 1, ..TAKEOVER }),
@@ -52,6 +56,12 @@ const SETTINGS: [(&str, bool, Bounds); 19] = [
     ("learners", true, Bounds { writes: 0, any_members: true, copies: true, ..TAKEOVER }),
     ("copies", true, Bounds { any_members: true, copies: true, ..TAKEOVER }),
     ("a-copy", true, Bounds { writes: 0, restarts: 1, any_members: true, copies: true, ..TAKEOVER }),
+    ("tail", true, TAIL),
+    ("two-tails", true, Bounds { restarts: 2, ..TAIL }),
+    ("tail-members", true, Bounds { any_members: true, ..TAIL }),
+    ("tail-copies", false, Bounds { any_members: true, copies: true, ..TAIL }),
+    ("tail-takeovers", false, Bounds { epochs: 3, ..TAIL }),
+    ("tail-links", false, Bounds { has_links: true, ..TAIL }),
     ("four-nodes", false, Bounds { nodes: 4, writes: 0, any_members: true, copies: true, ..TAKEOVER }),
     ("links", false, Bounds { has_links: true, ..TAKEOVER }),
     ("A", false, Bounds { any_members: true, ..TWO }),
@@ -98,13 +108,23 @@ fn no_order_of_events_breaks_a_promise() {
 fn long_run(any_members: bool, fault: Fault) -> Bounds {
     let (nodes, epochs, writes, restarts) = (3, 6, 5, 3);
     let has_links = fault == Fault::None;
-    Bounds { nodes, epochs, writes, restarts, any_members, copies: any_members, has_links, fault }
+    Bounds {
+        nodes,
+        epochs,
+        writes,
+        restarts,
+        any_members,
+        copies: any_members,
+        has_links,
+        discards_tails: false,
+        fault,
+    }
 }
 
 #[test]
 fn long_runs_keep_the_promises() {
-    for any_members in [false, true] {
-        let broken = wander(long_run(any_members, Fault::None), WALKS, 400);
+    for (any_members, discards_tails) in [(false, false), (true, false), (false, true), (true, true)] {
+        let broken = wander(Bounds { discards_tails, ..long_run(any_members, Fault::None) }, WALKS, 400);
         assert!(broken.is_none(), "{:#?}", broken.unwrap_or_default());
     }
 }
@@ -120,5 +140,13 @@ fn broken_surroundings_are_noticed() {
         assert!(found.is_some(), "{fault:?}");
         let all = Bounds { restarts: 1, any_members: true, copies: true, fault, ..TAKEOVER };
         assert!(whole::explore(all).is_err(), "{fault:?}, in sets");
+    }
+}
+
+#[test]
+fn each_rule_for_discarded_tails_is_needed() {
+    for (fault, restarts) in [(Fault::TailIgnored, 1), (Fault::ConfirmedEarly, 1), (Fault::TailForgotten, 2)]
+    {
+        assert!(whole::explore(Bounds { restarts, fault, ..TAIL }).is_err(), "{fault:?}");
     }
 }

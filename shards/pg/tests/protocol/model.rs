@@ -9,7 +9,8 @@
 //! - An epoch that every node has passed is forgotten, unless one may still start anew.
 //! - A primary counts on a grant until the node knows that gave it that it is over: with fewer grants it could only do less.
 //! - Nobody grants in the last epoch, where no later primary waits for that. Its primary has to be right as if it had all grants.
-//! - Only the primary of an epoch looks at more of its entry than who is primary. So only it is told.
+//! - Only the primary of an epoch looks at more of its entry than who is primary. So only it is told, unless tails are
+//!   discarded: an unconfirmed node looks whether it is still a member.
 //! - Members hear which records count only where others copy their rows.
 //! - Where nodes learn, all that are no members do from the beginning of an epoch: a learner to which nothing is sent is like a node that is
 //!   none. That the group serves again is also demanded with each of them alone as learner, and with none.
@@ -25,7 +26,7 @@ use stria_pg::protocol::{Entry, NodeId};
 use crate::{
     calm,
     kept::Kept,
-    node::{Event, Fault, Letter, Node, Shown, Writes},
+    node::{Event, Fault, Letter, Node, Recovery, Shown, Writes},
     step::{Happens, Step, Turn},
 };
 
@@ -47,6 +48,10 @@ pub struct Bounds {
     pub copies: bool,
     /// Whether messages stay on their way while other things happen. Otherwise they arrive as they are sent, which leaves fewer states.
     pub has_links: bool,
+    /// Whether a restart may discard the tail of the WAL. Any number of tails may be torn, and one
+    /// may have been flushed and corrupted. Every epoch then has two members or more, because no
+    /// protocol survives the corruption of the only copy.
+    pub discards_tails: bool,
     pub fault: Fault,
 }
 
@@ -57,7 +62,21 @@ impl Bounds {
         let primaries = move |members: u8| {
             (0..count).filter(move |at| members >> at & 1 == 1).map(move |at| (members, at))
         };
-        (if self.any_members { 1 } else { all }..=all).flat_map(primaries)
+        (if self.any_members { 1 } else { all }..=all)
+            .filter(move |members| !self.discards_tails || members.count_ones() > 1)
+            .flat_map(primaries)
+    }
+
+    /// The ways in which a node can restart in `world`.
+    pub fn recoveries(self, world: &World) -> &'static [Recovery] {
+        const ALL: [Recovery; 4] =
+            [Recovery::Clean, Recovery::Torn, Recovery::Corrupt(1), Recovery::Corrupt(2)];
+        match () {
+            () if world.restarts >= self.restarts => &[],
+            () if !self.discards_tails => &ALL[..1],
+            () if world.was_corrupted => &ALL[..2],
+            () => &ALL,
+        }
     }
 }
 
@@ -85,6 +104,7 @@ pub struct World {
     pub seen: Writes,
     pub writes: u8,
     pub restarts: u8,
+    pub was_corrupted: bool,
     /// The message from node `a` to node `b`, at `a * nodes + b`.
     pub links: Vec<u32>,
 }
@@ -100,6 +120,9 @@ pub struct Facts {
     pub records: [u32; NODES_MAX],
     pub rows: [u32; NODES_MAX],
     pub incarnation: u8,
+    /// As primary: where its log ends.
+    pub log_end: Option<u64>,
+    pub needs_log_end: bool,
     /// A number that most steps raise.
     pub progress: u64,
     pub committed: Writes,
@@ -164,7 +187,14 @@ impl Model {
             Entry { epoch: 1, incarnation: 1, members: all.clone(), served: all.clone(), ..Entry::default() };
         let entry = model.keep_entry(entry);
         let links = vec![NONE; if bounds.has_links { bounds.nodes * bounds.nodes } else { 0 }];
-        let world = World { entries: vec![entry], seen: Writes::default(), writes: 0, restarts: 0, links };
+        let world = World {
+            entries: vec![entry],
+            seen: Writes::default(),
+            writes: 0,
+            restarts: 0,
+            was_corrupted: false,
+            links,
+        };
         let mut first = State { world: model.worlds.keep(world).0, ..State::default() };
         for id in all {
             first.nodes[usize::from(id.0)] = model.keep(Node::new(id));
@@ -222,7 +252,7 @@ impl Model {
     /// What a node is told of an entry.
     pub fn told(&self, at: usize, entry: u32) -> u32 {
         let is_primary = usize::from(self.entries.get(entry).primary.0) == at;
-        if is_primary { entry } else { self.outlines[entry as usize] }
+        if is_primary || self.bounds.discards_tails { entry } else { self.outlines[entry as usize] }
     }
 
     /// How many different nodes there were.
@@ -252,6 +282,8 @@ impl Model {
                 records,
                 rows,
                 incarnation: node.incarnation as u8,
+                log_end: group.log_end(),
+                needs_log_end: group.needs_log_end(),
                 progress: node.progress(),
                 committed: node.committed(),
                 counts_on: node.counts_on,
@@ -326,7 +358,8 @@ impl Model {
             Happens::BeginToCopy(from) => Event::BeginToCopy(self.shown.get(from)),
             Happens::Copied => Event::Copied,
             Happens::TakeWrite(write) => Event::TakeWrite(write),
-            Happens::Restart => Event::Restart,
+            Happens::Restart(recovery) => Event::Restart(recovery),
+            Happens::LogEnd(end) => Event::LogEnd(end),
             Happens::Grant => Event::Grant,
             Happens::Granted(from) => Event::Granted(id(from)),
             Happens::GrantIsOver(from) => Event::GrantIsOver(id(from)),
@@ -375,7 +408,8 @@ impl Model {
                     (epoch.into(), NodeId(primary.into()), incarnation.into());
                 let learns = |id: &NodeId| self.bounds.copies && !members.contains(id);
                 let learners = (0..self.bounds.nodes as u16).map(NodeId).filter(learns).collect();
-                let entry = Entry { epoch, primary, incarnation, members, served, learners, heir: None };
+                let entry =
+                    Entry { epoch, primary, incarnation, members, served, learners, ..Entry::default() };
                 world.entries.insert(place, self.keep_entry(entry));
             }
             Turn::Served => {
@@ -383,7 +417,10 @@ impl Model {
                 world.entries[newest] = self.keep_entry(entry);
             }
             Turn::Wrote => world.writes += 1,
-            Turn::Restarted => world.restarts += 1,
+            Turn::Restarted(recovery) => {
+                world.restarts += 1;
+                world.was_corrupted |= matches!(recovery, Recovery::Corrupt(_));
+            }
             Turn::Saw(writes) => world.seen = writes,
             Turn::Sent { link, letter } => world.links[usize::from(link)] = letter,
             Turn::Received(link) => world.links[usize::from(link)] = NONE,
@@ -392,6 +429,7 @@ impl Model {
             }
             Turn::Named(entry) => {
                 (world.entries, world.writes, world.restarts) = (vec![entry], 0, 0);
+                world.was_corrupted = false;
                 world.links.fill(NONE);
             }
         }

@@ -86,9 +86,10 @@ impl Model {
             let after = self.at(state, at, happens).map(|after| self.turn(&after, Turn::Wrote));
             next.extend(after.map(|after| (Step::Node(at, happens), after)));
         }
-        if world.restarts < self.bounds.restarts {
-            let after = self.at(state, at, Happens::Restart).map(|after| self.turn(&after, Turn::Restarted));
-            next.extend(after.map(|after| (Step::Node(at, Happens::Restart), after)));
+        for &recovery in self.bounds.recoveries(world) {
+            let (happens, turn) = (Happens::Restart(recovery), Turn::Restarted(recovery));
+            let after = self.at(state, at, happens).map(|after| self.turn(&after, turn));
+            next.extend(after.map(|after| (Step::Node(at, happens), after)));
         }
         if facts.wants_served && facts.epoch == self.newest(state).epoch {
             next.push((Step::World(Turn::Served), self.turn(state, Turn::Served)));
@@ -123,6 +124,9 @@ impl Model {
         };
         if facts.is_sealing {
             happens(self, Happens::Forget(to as u8));
+        }
+        if let Some(end) = other.log_end.filter(|_| facts.needs_log_end && facts.epoch == other.epoch) {
+            happens(self, Happens::LogEnd(end));
         }
         if self.bounds.copies && other.rows[at] != NONE {
             happens(self, Happens::BeginToCopy(other.rows[at]));

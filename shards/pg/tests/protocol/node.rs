@@ -64,6 +64,22 @@ pub enum Fault {
     EpochFirst,
     /// A node that copies rows forgets that over a restart.
     PartialForgotten,
+    /// A node that discarded the tail of its WAL counts as confirmed at once.
+    TailIgnored,
+    /// A node forgets over a further restart that it is unconfirmed.
+    TailForgotten,
+    /// A node counts as confirmed once it has any record of the primary's epoch.
+    ConfirmedEarly,
+}
+
+/// The state in which a restart finds the end of the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Recovery {
+    Clean,
+    /// A write that was never acknowledged is discarded.
+    Torn,
+    /// The last frame is discarded although it was flushed. It had this many records.
+    Corrupt(u8),
 }
 
 /// A message on its way, with the records of its sender if it is about some.
@@ -97,7 +113,9 @@ pub enum Event<'a> {
     BeginToCopy(&'a Shown),
     Copied,
     TakeWrite(u8),
-    Restart,
+    Restart(Recovery),
+    /// The primary tells where its log ends.
+    LogEnd(u64),
     Grant,
     Granted(NodeId),
     GrantIsOver(NodeId),
@@ -114,6 +132,8 @@ pub struct Node {
     pub under_way: VecDeque<Item>,
     /// Whether rows are missing, which the drive knows too.
     pub is_partial: bool,
+    /// The superblock's mark of a discarded tail. It is cleared as early as the protocol allows.
+    pub has_discarded_tail: bool,
     /// The highest number of a row of copies that were not completed: no lower ones can be written after it.
     pub copied_upto: u64,
     /// The log of the node whose rows are being copied, as it was when that began.
@@ -149,6 +169,7 @@ impl Node {
             stable: Vec::new(),
             under_way: VecDeque::new(),
             is_partial: false,
+            has_discarded_tail: false,
             copied_upto: 0,
             copying: None,
             counts_on: 0,
@@ -209,10 +230,12 @@ impl Node {
     pub fn change(&mut self, event: &Event<'_>, fault: Fault) -> bool {
         let had_begun = self.group.needs_grants();
         let can = self.undergo(event, fault);
+        self.has_discarded_tail &= !self.group.is_confirmed();
         if !had_begun && self.group.needs_grants() {
             // So two that differ only in whether they heard of the primary before are the same.
             let (epoch, log) = (self.group.entry().epoch, Log::default());
-            let stopped = Message::Sealed { epoch, log, is_whole: false, served_in: epoch - 1 };
+            let stopped =
+                Message::Sealed { epoch, log, is_whole: false, is_confirmed: true, served_in: epoch - 1 };
             assert!(self.group.receive(self.me, &stopped).is_empty(), "a late answer changes nothing");
         }
         can
@@ -248,8 +271,10 @@ impl Node {
                 self.under_way.push_back(Item::Record { record: (number, *write), kept: 0 });
                 return true;
             }
-            Event::Restart => {
-                self.restart(fault);
+            Event::Restart(recovery) => return self.restart(*recovery, fault),
+            Event::LogEnd(end) => {
+                let is_early = fault == Fault::ConfirmedEarly;
+                self.group.confirm_at(if is_early { number(epoch_of(*end), 0) } else { *end });
                 return true;
             }
             Event::Grant => {
@@ -342,7 +367,15 @@ impl Node {
         true
     }
 
-    fn restart(&mut self, fault: Fault) {
+    fn restart(&mut self, recovery: Recovery, fault: Fault) -> bool {
+        if let Recovery::Corrupt(records) = recovery {
+            // The promise stays: it rests on the durable cluster map, not on the WAL.
+            let Some(kept) = self.stable.len().checked_sub(records.into()) else { return false };
+            self.promise = self.promise.max(self.stable.last().map_or(0, |(last, _)| epoch_of(*last)));
+            self.stable.truncate(kept);
+        }
+        self.has_discarded_tail &= fault != Fault::TailForgotten;
+        self.has_discarded_tail |= recovery != Recovery::Clean && fault != Fault::TailIgnored;
         self.incarnation += 1;
         self.under_way.clear();
         (self.copying, self.counts_on) = (None, 0);
@@ -357,5 +390,9 @@ impl Node {
         if self.is_partial && fault != Fault::PartialForgotten {
             self.group.begin_copying();
         }
+        if self.has_discarded_tail {
+            self.group.discarded_tail();
+        }
+        true
     }
 }

@@ -1,6 +1,6 @@
 //! What can happen next, and what the exploration remembers of it: values are numbers that the [`Model`](crate::model::Model) gave them.
 
-use crate::node::Writes;
+use crate::node::{Recovery, Writes};
 
 /// An [`Event`](crate::node::Event) at one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,7 +14,8 @@ pub enum Happens {
     BeginToCopy(u32),
     Copied,
     TakeWrite(u8),
-    Restart,
+    Restart(Recovery),
+    LogEnd(u64),
     Grant,
     Granted(u8),
     GrantIsOver(u8),
@@ -34,7 +35,7 @@ pub enum Turn {
     },
     Served,
     Wrote,
-    Restarted,
+    Restarted(Recovery),
     Saw(Writes),
     Sent {
         link: u8,

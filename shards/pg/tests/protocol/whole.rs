@@ -154,11 +154,9 @@ impl Whole {
                 let write = Happens::TakeWrite(world.writes + 1);
                 turns.push((Turn::Wrote, self.at(set, at, |model, node| model.after(node, write))));
             }
-            if world.restarts < bounds.restarts {
-                turns.push((
-                    Turn::Restarted,
-                    self.at(set, at, |model, node| model.after(node, Happens::Restart)),
-                ));
+            for &recovery in bounds.recoveries(&world) {
+                let restarted = self.at(set, at, |model, node| model.after(node, Happens::Restart(recovery)));
+                turns.push((Turn::Restarted(recovery), restarted));
             }
             if newest.served != newest.members {
                 let wants = |model: &mut Model, node| {
