@@ -1,9 +1,11 @@
 //! The admin port: `/health`, `/metrics`, `/scrub` and `/wait`. Runs on the control thread.
 //!
-//! Invariant: no request to this port changes stored data, and only root changes the cluster. Only a request with the header `x-stria-admin` begins a
+//! Invariant: no request to this port changes stored data, and only root changes the cluster. Other machines need
+//! root's signature for everything but health checks and `/metrics` ([`access`]). Only a request with the header `x-stria-admin` begins a
 //! scrub pass or a backup, and a web page cannot send that header to another origin. A request whose `Host` may be the
 //! name of a foreign web page is refused (`is_ours`), because such a page could point its own name at this port.
 
+pub mod access;
 pub mod backup;
 mod cluster;
 pub mod early;
@@ -30,7 +32,7 @@ use stria_store::Damage;
 use subtle::ConstantTimeEq;
 
 pub use self::cluster::Answer;
-use self::questions::Questions;
+use self::{access::RootAccess, questions::Questions};
 use crate::{
     cluster::status::Status,
     config::Secret,
@@ -74,6 +76,8 @@ pub struct About {
     pub scrub_metadata: Arc<tokio::sync::Notify>,
     /// The token that a request for `/metrics` has to bring; `None` when it needs none.
     pub metrics_token: Option<Secret>,
+    /// Verifies the signatures of requests from other machines.
+    pub root: RootAccess,
     /// The files of the store.
     pub watched: Arc<Vec<Watched>>,
     /// The logs of requests.
@@ -84,6 +88,7 @@ pub struct About {
 
 /// Paths of requests that begin, renew or end a scrub pass or a backup: they need the method POST and [`ADMIN_HEADER`].
 const ORDERS: [&str; 5] = ["/scrub/light", "/scrub/deep", "/backup", "/backup/renew", "/backup/end"];
+const PAGES: &str = "there are /cluster/status, /health, /metrics, /scrub and /wait\n";
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Serves the admin port for ever.
@@ -120,17 +125,25 @@ async fn answer(
     request: Request<hyper::body::Incoming>,
     questions: Questions,
     about: About,
-    from: cluster::Client,
+    mut from: cluster::Client,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let host = request.headers().get("host").map(|host| host.as_bytes());
+    from.is_near &= !access::is_forwarded(request.headers());
+    let signed = about.root.verify(&request);
     let (status, kind, body) = match (request.method(), request.uri().path()) {
         _ if !host.is_none_or(|host| is_ours(host, about.name.as_deref())) => {
             let text = "ask by address, as localhost, or by the name given in admin-listen\n";
             (StatusCode::MISDIRECTED_REQUEST, TEXT, text.to_owned())
         }
+        (_, path) if !from.is_near && signed.is_none() && !access::is_public(path) => {
+            (StatusCode::FORBIDDEN, TEXT, access::UNSIGNED.to_owned())
+        }
+        (&Method::POST, path) if ORDERS.contains(&path) && about.root.is_replay(signed.as_ref()).await => {
+            (StatusCode::CONFLICT, TEXT, access::REPLAYED.to_owned())
+        }
         (&Method::GET | &Method::HEAD, "/health") => health(&questions, &about).await,
         (_, "/metrics" | "/top" | "/usage")
-            if !has_token(request.headers(), about.metrics_token.as_ref()) =>
+            if signed.is_none() && !has_token(request.headers(), about.metrics_token.as_ref()) =>
         {
             let text = "send the header Authorization: Bearer with the token of the option metrics-token\n";
             (StatusCode::UNAUTHORIZED, TEXT, text.to_owned())
@@ -149,7 +162,7 @@ async fn answer(
             locks::answer(&request, about.cluster.as_ref(), &questions.cores, from.address, &from.seat).await
         }
         (_, path) if path.starts_with(cluster::PATH) => {
-            cluster::answer(&request, about.cluster.as_ref(), from).await
+            cluster::answer(&request, about.cluster.as_ref(), from, signed).await
         }
         (&Method::GET, "/top" | "/usage") => {
             (StatusCode::FORBIDDEN, TEXT, format!("send the header {ADMIN_HEADER}\n"))
@@ -172,10 +185,7 @@ async fn answer(
         (_, path) if ORDERS.contains(&path) => {
             (StatusCode::METHOD_NOT_ALLOWED, TEXT, "only POST\n".to_owned())
         }
-        _ => {
-            let text = "there are /cluster/status, /health, /metrics, /scrub and /wait\n";
-            (StatusCode::NOT_FOUND, TEXT, text.to_owned())
-        }
+        _ => (StatusCode::NOT_FOUND, TEXT, PAGES.to_owned()),
     };
     Ok(response(status, kind, body))
 }

@@ -14,8 +14,9 @@ use stria_sigv4::sign::{Request, Signer};
 
 use crate::{
     admin::{ADMIN_HEADER, signed::SERVICE},
-    config::Secret,
+    config::{Config, Secret},
     datadir::Credentials,
+    info::root_credentials,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,6 +55,10 @@ impl fmt::Display for AdminError {
             Self::Refused { address, status: 401 } => {
                 write!(f, "{address} wants the token that its server was given: --metrics-token")
             }
+            Self::Refused { address, status: 403 } => write!(
+                f,
+                "{address} requires root's signature from other machines; give its --root-access-key and --root-secret-key"
+            ),
             Self::Refused { address, status: 503 } => {
                 write!(f, "the server at {address} starts, and says in its log what it waits for")
             }
@@ -71,25 +76,49 @@ impl std::error::Error for AdminError {}
 /// # Errors
 /// When no server answers, or the answer is an error.
 pub fn ask(address: SocketAddr, method: &str, path: &str) -> Result<String, AdminError> {
-    ask_with(address, method, path, None)
+    AdminClient { address, token: None, root: None }.ask(method, path)
 }
 
-/// Does the same as [`ask`] with the token that the option `metrics-token` demands.
-///
-/// # Errors
-/// When no server answers, or the answer is an error.
-pub fn ask_with(
-    address: SocketAddr,
-    method: &str,
-    path: &str,
-    token: Option<&Secret>,
-) -> Result<String, AdminError> {
-    let token = token.map_or_else(String::new, |token| format!("authorization: Bearer {}\r\n", token.0));
-    match ask_status_with(address, method, path, &token, TIMEOUT)? {
-        // `/health` answers 503 for an unhealthy server, with a body that says why.
-        (200..300, body) => Ok(body),
-        (503, body) if path == "/health" => Ok(body),
-        (status, _) => Err(AdminError::Refused { address, status }),
+/// A client that signs as root when the server demands it, as it does of other machines.
+#[derive(Clone)]
+pub struct AdminClient {
+    /// Address of the admin port.
+    pub address: SocketAddr,
+    token: Option<Secret>,
+    root: Option<Credentials>,
+}
+
+impl AdminClient {
+    /// A client with the metrics token and the root credentials of `config`, as far as it has them.
+    #[must_use]
+    pub fn new(address: SocketAddr, config: &Config) -> Self {
+        Self { address, token: config.observe.metrics_token.clone(), root: root_credentials(config).ok() }
+    }
+
+    /// Sends a request and returns status and body of the response, also of an error.
+    ///
+    /// # Errors
+    /// When no server responds, or the response is no HTTP.
+    pub fn request(&self, method: &str, path: &str) -> Result<(u16, String), AdminError> {
+        let token = self.token.as_ref().map(|token| format!("authorization: Bearer {}\r\n", token.0));
+        let response = ask_status_with(self.address, method, path, &token.unwrap_or_default(), TIMEOUT)?;
+        match (&self.root, response.0) {
+            (Some(root), 403) => order(self.address, method, path, root),
+            _ => Ok(response),
+        }
+    }
+
+    /// Sends a request and returns the body of the response.
+    ///
+    /// # Errors
+    /// When no server responds, or the response is an error.
+    pub fn ask(&self, method: &str, path: &str) -> Result<String, AdminError> {
+        match self.request(method, path)? {
+            // `/health` answers 503 for an unhealthy server, with a body that says why.
+            (200..300, body) => Ok(body),
+            (503, body) if path == "/health" => Ok(body),
+            (status, _) => Err(AdminError::Refused { address: self.address, status }),
+        }
     }
 }
 

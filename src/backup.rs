@@ -9,7 +9,6 @@ mod lease;
 
 use std::{
     fmt, fs, io,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -18,7 +17,7 @@ use stria_store::VolumeImage;
 
 use self::{copier::Copier, lease::Lease};
 use crate::{
-    admin_client::AdminError,
+    admin_client::{AdminClient, AdminError},
     cluster,
     config::{Config, SECRET_FILE, print_size},
     datadir::{self, DataDir, DataDirError, INCOMPLETE, StoreRecord, VolumeRecord},
@@ -188,7 +187,7 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done,
         }
         Err(DataDirError::Held { .. }) => {
             let admin = info::admin_port(config).map_err(BackupError::Refused)?;
-            let (lease, images) = Lease::begin(admin)?;
+            let (lease, images) = Lease::begin(AdminClient::new(admin, config))?;
             // The database of buckets is copied after the volumes' images (what to copy of each volume) were taken, so
             // that it has every bucket whose rows are in the images, unless the bucket was deleted meanwhile.
             let part = copy_meta(&datadir::meta_path(data)?, &target)?;
@@ -226,7 +225,7 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
 
 /// Makes the folder for the backup, with the note that it is incomplete. Only its owner may look into it: it has keys.
 fn begin(target: &Path) -> Result<PathBuf, BackupError> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(target).map_err(of(target))?;
+    datadir::create_private_dir(target).map_err(of(target))?;
     let target = target.canonicalize().map_err(of(target))?;
     if target.join(INCOMPLETE).exists() {
         return Err(DataDirError::Incomplete { path: target }.into());
@@ -235,7 +234,7 @@ fn begin(target: &Path) -> Result<PathBuf, BackupError> {
         return Err(BackupError::NotEmpty(target));
     }
     for folder in ["meta", "volumes"] {
-        fs::create_dir(target.join(folder)).map_err(of(&target))?;
+        datadir::create_private_dir(&target.join(folder)).map_err(of(&target))?;
     }
     fs::write(target.join(INCOMPLETE), "").map_err(of(&target))?;
     Ok(target)

@@ -17,7 +17,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Write},
     net::SocketAddr,
-    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -134,6 +134,14 @@ fn identity(file: &File) -> io::Result<String> {
     Ok(format!("{}-{}", found.ino(), made.map_or(0, |made| made.as_nanos())))
 }
 
+/// Creates a directory, and its missing parents, for the owner only. An existing one keeps its mode.
+///
+/// # Errors
+/// Errors of the file system.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
 fn failed<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> DataDirError + 'a {
     move |error| DataDirError::Io { doing, path: path.to_owned(), error }
 }
@@ -144,7 +152,7 @@ impl DataDir {
     /// # Errors
     /// When the directory cannot be made or written, holds something else than a store, or is locked by another process.
     pub fn hold(path: &Path) -> Result<Self, DataDirError> {
-        fs::create_dir_all(path).map_err(failed("make the data directory", path))?;
+        create_private_dir(path).map_err(failed("make the data directory", path))?;
         let path = path.canonicalize().map_err(failed("find the data directory", path))?;
         if path.join(INCOMPLETE).exists() {
             return Err(DataDirError::Incomplete { path });
@@ -165,6 +173,7 @@ impl DataDir {
             .read(true)
             .write(true)
             .truncate(false)
+            .mode(0o600)
             .open(&lock_path)
             .map_err(failed("write the lock file", &lock_path))?;
         if let Err(error) = lock.try_lock() {
@@ -270,7 +279,7 @@ impl DataDir {
         let record =
             CredentialsRecord { access_key: made.access_key.clone(), secret_key: made.secret_key.0.clone() };
         let bytes = serde_json::to_vec_pretty(&record).expect("two strings encode");
-        self.replace("credentials.json", &bytes, 0o600)?;
+        self.replace("credentials.json", &bytes)?;
         Ok((made, true))
     }
 
@@ -292,7 +301,7 @@ impl DataDir {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() => {
                 let text = Zeroizing::new(format!("{}\n", &*first.unwrap_or_default()));
-                self.replace("encryption.keys", text.as_bytes(), 0o600)?;
+                self.replace("encryption.keys", text.as_bytes())?;
                 text
             }
             Err(error) => return Err(failed("read", &path)(error)),
@@ -305,7 +314,7 @@ impl DataDir {
     /// # Errors
     /// When the file cannot be written.
     pub fn keep_secret(&self, name: &str, text: &str) -> Result<(), DataDirError> {
-        self.replace(name, text.as_bytes(), 0o600)
+        self.replace(name, text.as_bytes())
     }
 
     /// Writes the JSON file `name` of the data directory, durably.
@@ -314,7 +323,7 @@ impl DataDir {
     /// When the file cannot be written.
     pub fn keep_json(&self, name: &str, record: &impl Serialize) -> Result<(), DataDirError> {
         let bytes = serde_json::to_vec_pretty(record).expect("a record of plain fields encodes");
-        self.replace(name, &bytes, 0o644)
+        self.replace(name, &bytes)
     }
 
     /// Removes the file `name` of the data directory, durably, if it is there.
@@ -330,12 +339,12 @@ impl DataDir {
         }
     }
 
-    /// Writes a file whole or not at all: a crash leaves the old one or the new one.
-    fn replace(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), DataDirError> {
+    /// Writes a file for its owner only, whole or not at all: a crash leaves the old one or the new one.
+    fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let (path, temporary) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let write = || -> io::Result<()> {
             let mut file =
-                OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(&temporary)?;
+                OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
             file.write_all(bytes)?;
             file.sync_all()?;
             fs::rename(&temporary, &path)?;

@@ -205,7 +205,8 @@ fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut
         Err(other) => return line("state", format!("not known: {other}")),
     };
     line("admin port", address.to_string());
-    let ask = |path| admin_client::ask(address, "GET", path);
+    let admin = admin_client::AdminClient::new(address, config);
+    let ask = |path| admin.ask("GET", path);
     let (health, scrub) = match (ask("/health"), ask("/scrub")) {
         (Ok(health), Ok(scrub)) => (health, scrub),
         (Err(error), _) | (_, Err(error)) => return line("state", format!("not known: {error}")),
@@ -222,8 +223,7 @@ fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut
     }
     line("durability", format!("sync {}", health["sync"].as_str().unwrap_or("not known")));
     line("cores", health["cores"].to_string());
-    let token = config.observe.metrics_token.as_ref();
-    let usage = admin_client::ask_with(address, "GET", "/usage", token).map(|usage| read(&usage));
+    let usage = ask("/usage").map(|usage| read(&usage));
     used(config, &usage.unwrap_or_default(), line);
     let read_only = health["placement_groups_needing_repair"].as_u64().unwrap_or(0);
     if read_only > 0 {

@@ -7,7 +7,9 @@ use std::{
 
 use clap::ArgMatches;
 use stria::{
-    access, admin_client, backup, cli, cluster,
+    access,
+    admin_client::{self, AdminClient},
+    backup, cli, cluster,
     config::{self, Config, LogLevel},
     fsck, info,
     inspect::{self, What},
@@ -212,15 +214,15 @@ fn top(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 }
 
 fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    let admin = info::admin_port(config)?;
+    let admin = AdminClient::new(info::admin_port(config)?, config);
     for pass in ["light", "deep"] {
         if flags.get_flag(pass) {
-            let said = admin_client::ask(admin, "POST", &format!("/scrub/{pass}"));
+            let said = admin.ask("POST", &format!("/scrub/{pass}"));
             let said = said.map_err(|error| error.to_string())?;
             eprintln!("{pass} pass {}", said.trim_end());
         }
     }
-    let said = admin_client::ask(admin, "GET", "/scrub").map_err(|error| error.to_string())?;
+    let said = admin.ask("GET", "/scrub").map_err(|error| error.to_string())?;
     let page: serde_json::Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
         true => show(&format!("{page:#}")),

@@ -13,6 +13,7 @@ use stria_sse::{DataKey, Kek, KeyId, Method, Opener, RootKeys, Seal, Sealer, Wro
 use zeroize::Zeroizing;
 
 use crate::{
+    admin::signed::now_unix_s,
     cluster,
     config::Config,
     datadir::{DataDir, DataDirError},
@@ -20,6 +21,10 @@ use crate::{
 
 /// Purpose of the key that seals temporary credentials.
 const SESSION: &[&[u8]] = &[b"session"];
+/// Longest lifetime of temporary credentials that any STS call issues, milliseconds.
+const SESSION_MS_MAX: u64 = 7 * 24 * 3_600_000;
+/// How far the clock of the node that issued a token may be ahead, milliseconds.
+const CLOCK_SKEW_MS_MAX: u64 = 15 * 60_000;
 /// Name of the key that SSE-KMS uses when a request names none, as S3 calls it.
 pub const KMS_KEY_DEFAULT: &str = "aws/s3";
 
@@ -30,6 +35,8 @@ pub struct Keyring {
     pub roots: RootKeys,
     /// Names of the encryption keys that requests with SSE-KMS may name, beside the default key.
     pub kms_keys: Vec<String>,
+    /// In a cluster: the key for session tokens, derived from the cluster secret.
+    cluster_sessions: Option<RootKeys>,
 }
 
 impl Keyring {
@@ -45,7 +52,10 @@ impl Keyring {
         };
         let first = known.is_empty().then(first);
         let roots = directory.root_keys(config.encryption_keys.as_deref(), first)?;
-        Ok(Self { roots, kms_keys: config.kms_keys.clone() })
+        let cluster_sessions = config.cluster.as_ref().map(|cluster| {
+            RootKeys::parse(&cluster::session_key(cluster.secret())).expect("a derived key is valid")
+        });
+        Ok(Self { roots, kms_keys: config.kms_keys.clone(), cluster_sessions })
     }
 
     /// The ids of the present root keys.
@@ -83,38 +93,51 @@ impl Keyring {
 
     /// Seals the secret of an access key, so that it can be stored; `None` when there is no root key.
     pub fn seal_secret(&self, access_key: &str, secret: &str) -> Option<String> {
-        self.seal_text(&[b"access-key", access_key.as_bytes()], secret)
+        Self::seal_text(&self.roots, &[b"access-key", access_key.as_bytes()], secret)
     }
 
     /// Opens the stored secret of an access key; `None` when its root key is missing, or when the text is not what was stored for
     /// this key.
     pub fn open_secret(&self, access_key: &str, sealed: &str) -> Option<Zeroizing<String>> {
-        self.open_text(&[b"access-key", access_key.as_bytes()], sealed.as_bytes())
+        Self::open_text(&self.roots, &[b"access-key", access_key.as_bytes()], sealed.as_bytes())
     }
 
     /// Seals temporary credentials into the token that their holder shows; `None` when there is no root key.
     pub fn seal_session(&self, key: &TemporaryKey) -> Option<String> {
-        self.seal_text(SESSION, &serde_json::to_string(key).ok()?)
+        Self::seal_text(self.session_keys(), SESSION, &serde_json::to_string(key).ok()?)
     }
 
-    /// Opens the token of temporary credentials; `None` when this store did not make it, or its root key is missing.
+    /// Opens the token of temporary credentials; `None` when this store did not make it, its key has
+    /// been replaced, or it would live longer than any token that is issued.
     pub fn open_session(&self, token: &[u8]) -> Option<TemporaryKey> {
-        serde_json::from_str(&self.open_text(SESSION, token)?).ok()
+        let keys = self.session_keys();
+        if !base64::decode(token)?.starts_with(&keys.current()?.0) {
+            return None;
+        }
+        let key: TemporaryKey = serde_json::from_str(&Self::open_text(keys, SESSION, token)?).ok()?;
+        let issued_ms = key.issued_ms.min(now_unix_s() * 1_000 + CLOCK_SKEW_MS_MAX);
+        (key.expires_ms <= issued_ms + SESSION_MS_MAX).then_some(key)
+    }
+
+    /// The keys whose current one seals session tokens. Older keys stay for old data, and must not
+    /// remain valid as login credentials.
+    fn session_keys(&self) -> &RootKeys {
+        self.cluster_sessions.as_ref().unwrap_or(&self.roots)
     }
 
     /// Seals a text under a key for `purpose`: id of the root key, wrapped key, sealed text, all in base64.
-    fn seal_text(&self, purpose: &[&[u8]], text: &str) -> Option<String> {
-        let root = self.current()?;
-        let (kek, key) = (self.roots.kek(root, purpose)?, DataKey::random());
+    fn seal_text(keys: &RootKeys, purpose: &[&[u8]], text: &str) -> Option<String> {
+        let root = keys.current()?;
+        let (kek, key) = (keys.kek(root, purpose)?, DataKey::random());
         let sealed = seal_whole(&mut Sealer::new(&key), text.as_bytes().to_vec());
         Some(base64::encode(&[&root.0[..], &kek.wrap(&key), &sealed].concat()))
     }
 
-    fn open_text(&self, purpose: &[&[u8]], sealed: &[u8]) -> Option<Zeroizing<String>> {
+    fn open_text(keys: &RootKeys, purpose: &[&[u8]], sealed: &[u8]) -> Option<Zeroizing<String>> {
         let bytes = base64::decode(sealed)?;
         let (root, rest) = bytes.split_first_chunk()?;
         let (wrapped, body) = rest.split_first_chunk()?;
-        let key = self.roots.kek(KeyId(*root), purpose)?.unwrap_key(wrapped).ok()?;
+        let key = keys.kek(KeyId(*root), purpose)?.unwrap_key(wrapped).ok()?;
         let plain_bytes =
             (0..=body.len()).rev().find(|plain| sealed_bytes(*plain as u64) == body.len() as u64)?;
         let mut out = Zeroizing::new(vec![0; plain_bytes]);
@@ -233,7 +256,7 @@ mod tests {
     #[test]
     fn a_secret_opens_for_its_own_key_only() {
         let roots = RootKeys::parse(&"42".repeat(32)).expect("a key");
-        let keyring = Keyring { roots, kms_keys: Vec::new() };
+        let keyring = Keyring { roots, ..Keyring::default() };
         let sealed = keyring.seal_secret("AK1", "secret of ann").expect("there is a root key");
         assert_eq!(keyring.open_secret("AK1", &sealed).as_deref().map(String::as_str), Some("secret of ann"));
         assert_eq!(keyring.open_secret("AK2", &sealed), None);
@@ -245,19 +268,9 @@ mod tests {
     fn a_token_of_another_store_opens_nothing() {
         let keyring = |byte: &str| Keyring {
             roots: RootKeys::parse(&byte.repeat(32)).expect("a key"),
-            kms_keys: Vec::new(),
+            ..Keyring::default()
         };
-        let key = TemporaryKey {
-            web_identity: None,
-            access_key: "ASIA1".into(),
-            secret_key: "secret".into(),
-            account: "111122223333".into(),
-            parent: "AK1".into(),
-            of: stria_accounts::SessionOf::Holder { secret_mark: 1 },
-            issued_ms: 1,
-            expires_ms: 2,
-            limits: Vec::new(),
-        };
+        let key = session(1, 2);
         let token = keyring("42").seal_session(&key).expect("there is a root key");
         assert!(keyring("42").open_session(token.as_bytes()).is_some_and(|open| open == key));
         assert!(keyring("43").open_session(token.as_bytes()).is_none());
@@ -268,10 +281,50 @@ mod tests {
         assert!(keyring("42").open_session(&changed).is_none());
     }
 
+    fn session(issued_ms: u64, expires_ms: u64) -> TemporaryKey {
+        TemporaryKey {
+            web_identity: None,
+            access_key: "ASIA1".into(),
+            secret_key: "secret".into(),
+            account: "111122223333".into(),
+            parent: "AK1".into(),
+            of: stria_accounts::SessionOf::Holder { secret_mark: 1 },
+            issued_ms,
+            expires_ms,
+            limits: Vec::new(),
+        }
+    }
+
+    fn keyring_of(lines: &[&str]) -> Keyring {
+        let text: String = lines.iter().map(|byte| byte.repeat(32) + "\n").collect();
+        Keyring { roots: RootKeys::parse(&text).expect("keys"), ..Keyring::default() }
+    }
+
+    #[test]
+    fn only_the_current_key_opens_tokens() {
+        let rotated = keyring_of(&["42", "43"]);
+        for old in [keyring_of(&["42"]), keyring_of(&["43"])] {
+            let token = old.seal_session(&session(1, 2)).expect("there is a root key");
+            assert_eq!(rotated.open_session(token.as_bytes()).is_some(), old.current() == rotated.current());
+        }
+    }
+
+    #[test]
+    fn tokens_that_outlive_the_longest_session_are_refused() {
+        let (keyring, now_ms) = (keyring_of(&["42"]), now_unix_s() * 1_000);
+        let opens = |issued_ms, expires_ms| {
+            let token = keyring.seal_session(&session(issued_ms, expires_ms)).expect("there is a root key");
+            keyring.open_session(token.as_bytes()).is_some()
+        };
+        assert!(opens(now_ms, now_ms + SESSION_MS_MAX));
+        assert!(!opens(now_ms, now_ms + SESSION_MS_MAX + 1));
+        assert!(!opens(u64::MAX - 1, u64::MAX), "it claims to be issued in the future");
+    }
+
     #[test]
     fn a_body_opens_with_the_keys_of_its_bucket_only() {
         let roots = RootKeys::parse(&"42".repeat(32)).expect("a key");
-        let keyring = Keyring { roots, kms_keys: Vec::new() };
+        let keyring = Keyring { roots, ..Keyring::default() };
         let method = Method::Bucket { root: keyring.current().expect("there is one") };
         let kek = |bucket| keyring.kek(&method, BucketId(bucket)).expect("the root key is here");
         let sealing = Sealing::new(method.clone(), &kek(1));

@@ -28,7 +28,7 @@ use stria_store::{Geometry, StoreError};
 use tokio::sync::mpsc as control_queue;
 
 use crate::{
-    admin::{About, early::Early},
+    admin::{About, access::RootAccess, early::Early},
     banner::Banner,
     cluster::{self, NodeRecord, Seat, welcome::Common},
     config::{self, ClusterConfig, Config, IoBackend, SECRET_FILE, machine},
@@ -104,8 +104,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     directory.keep_store(&record)?;
     let watched = Arc::new(Watched::all(&volumes, &directory.meta_path()?));
     let about = About {
-        cluster: consensus.status(&credentials),
-        ..about(&config, (started, ready[0].listen), &shared, watched.clone())
+        cluster: consensus.status(),
+        ..about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone())
     };
     let control = Control {
         consensus,
@@ -180,6 +180,7 @@ fn about(
     config: &Config,
     (started, mut listen): (Instant, SocketAddr),
     shared: &Shared,
+    root: &Credentials,
     watched: Arc<Vec<Watched>>,
 ) -> About {
     // A port on all addresses is reached on this machine's own.
@@ -206,6 +207,7 @@ fn about(
         is_database_lost: Arc::default(),
         scrub_metadata: Arc::default(),
         metrics_token: config.observe.metrics_token.clone(),
+        root: RootAccess::new(root.clone()),
         watched,
         logs: shared.logs.clone(),
         cluster: None,
@@ -213,9 +215,10 @@ fn about(
 }
 
 fn check_budget(config: &Config) -> Result<(), ServeError> {
-    let shares = MemoryShares::of(config.memory_bytes, config.index_bytes, config.cores);
-    if shares.slab < SLAB_BYTES_MIN {
-        let cores_max = config.memory_bytes / 4 / SLAB_BYTES_MIN as u64;
+    let fits =
+        |cores| MemoryShares::of(config.memory_bytes, config.index_bytes, cores).slab >= SLAB_BYTES_MIN;
+    if !fits(config.cores) {
+        let cores_max = (1..config.cores).rfind(|cores| fits(*cores)).unwrap_or(0);
         return Err(ServeError::Memory { cores: config.cores, cores_max });
     }
     Ok(())
@@ -271,14 +274,23 @@ fn begin_as_node(config: &mut Config, directory: &DataDir) -> Result<Option<Node
         directory.keep_secret(SECRET_FILE, &secret.0)?;
         (cluster.secret, common) = (Some(secret), Some(of_cluster));
     }
+    let is_weak = cluster::secret::is_weak(cluster.secret());
     if directory.store()?.is_none() {
         if common.is_none() {
             common = cluster::welcome::ask(cluster)?;
+        }
+        if common.is_none() && is_weak {
+            return Err(cluster::JoinError::WeakSecret.into());
         }
         if let Some(common) = common {
             common.keep(directory)?;
             config.pg_count = common.pg_count;
         }
+    }
+    if is_weak {
+        tracing::warn!(
+            "the cluster secret is not 32 random bytes, and can be guessed offline; change it (docs/cluster.md, Security)"
+        );
     }
     Ok(node)
 }
@@ -329,9 +341,13 @@ fn store_record(
         record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
     }
     let folder = directory.path().join("volumes");
-    std::fs::create_dir_all(&folder).map_err(|error| {
-        ServeError::DataDir(DataDirError::Io { doing: "make the folder", path: folder.clone(), error })
-    })?;
+    for path in [folder.clone(), directory.meta_path()?] {
+        datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
+            doing: "make the folder",
+            path,
+            error,
+        })?;
+    }
     let mut paths = volume_paths(&record, directory.path());
     if volumes_kept < paths.len() {
         let geometry = match volumes_kept {
@@ -407,7 +423,8 @@ fn warn_of_open_secrets(config: &Config, data: &Path) {
     let keys = config.encryption_keys.clone().unwrap_or_else(|| data.join("encryption.keys"));
     let key = config.tls.as_ref().map(|(_, key)| key.clone());
     let secret = config.cluster.as_ref().and_then(|cluster| cluster.secret_file.clone());
-    for path in [data.join("credentials.json"), keys].into_iter().chain(key).chain(secret) {
+    let files = [key, secret, config.file_with_secrets.clone()].into_iter().flatten();
+    for path in [data.join("credentials.json"), keys].into_iter().chain(files) {
         let mode = std::fs::metadata(&path).map_or(0, |found| found.permissions().mode() & 0o777);
         if mode & 0o077 != 0 {
             let path = path.display();
@@ -536,7 +553,8 @@ fn start_cores(
             shared: shared.clone(),
             identity: (uuid, record.pg_count),
             volumes: volumes.to_vec(),
-            may_miss: record.settled_cores == Some(config.cores),
+            // In a cluster, the PGs of an unreadable volume would report empty logs in peering.
+            may_miss: record.settled_cores == Some(config.cores) && config.cluster.is_none(),
             port,
             inbox: receiver,
             control: control.clone(),

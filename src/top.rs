@@ -88,9 +88,9 @@ pub enum Form {
 /// When no server answers, or the terminal fails.
 pub fn top(config: &Config, form: Form) -> Result<String, String> {
     let admin = info::admin_port(config)?;
-    let token = config.observe.metrics_token.as_ref();
+    let client = admin_client::AdminClient::new(admin, config);
     let ask = || {
-        let page = admin_client::ask_with(admin, "GET", "/top", token).map_err(|error| error.to_string())?;
+        let page = client.ask("GET", "/top").map_err(|error| error.to_string())?;
         serde_json::from_str::<Sample>(&page).map_err(|error| format!("{admin} is another release: {error}"))
     };
     if form == Form::Screen {

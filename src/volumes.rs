@@ -80,8 +80,7 @@ impl OpenError {
     #[must_use]
     pub fn is_missing(&self) -> bool {
         match self {
-            // A drive that this user may not read is set up wrongly, and is not missing.
-            Self::Volume { error, .. } => error.kind() != io::ErrorKind::PermissionDenied,
+            Self::Volume { error, .. } => stria_store::is_drive_failure(error),
             Self::Store(error) => error.is_of_drive(),
             Self::Port(..) | Self::Reactor(_) | Self::OtherCore => false,
         }
@@ -128,6 +127,7 @@ impl std::fmt::Display for OpenError {
                     std::io::ErrorKind::PermissionDenied => {
                         return f.write_str("; give this user access to it");
                     }
+                    _ if !self.is_missing() => return f.write_str(resource_hint(error)),
                     _ => {}
                 }
                 f.write_str("; if it has failed for good, see stria replace-volume, and in a cluster put a new node in the place of this one")
@@ -136,13 +136,27 @@ impl std::fmt::Display for OpenError {
                 f,
                 "cannot listen on {address}: {error}; if another program took the port meanwhile, stop it, or give another with --listen"
             ),
-            Self::Reactor(error) => write!(f, "the reactor cannot run: {error}"),
+            Self::Reactor(error) => write!(f, "the reactor cannot run: {error}{}", resource_hint(error)),
             Self::OtherCore => f.write_str("another core could not open its volumes"),
         }
     }
 }
 
 impl std::error::Error for OpenError {}
+
+/// The end of a message about an exhausted resource; empty for other errors.
+pub(crate) fn resource_hint(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE) => {
+            "; raise the limit of open files (`ulimit -n`, LimitNOFILE), or lower --cores: each core opens every volume"
+        }
+        Some(libc::ENOMEM) => "; free some memory, or lower --memory or --cores",
+        Some(libc::ENOSPC | libc::EDQUOT) => "; free some space",
+        Some(libc::EROFS) => "; mount its file system writable, or name it in ReadWritePaths= of the service",
+        Some(libc::EBUSY) => "; stop the program that uses it",
+        _ => "",
+    }
+}
 
 /// Memory that the store of one core may take, bytes.
 #[derive(Clone, Copy, Debug)]
@@ -240,4 +254,30 @@ impl Drives<RealDisk> for VolumePaths<'_> {
 /// `OpenError::Volume`, which prints with the remedy.
 pub async fn open_disk(env: &RealEnv, path: &VolumePath) -> Result<RealDisk, OpenError> {
     path.open(env).await.map_err(|error| OpenError::Volume { path: path.path.clone(), error })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failed_drive_counts_as_lost_or_suggests_replacement() {
+        let of = |code| OpenError::Volume { path: "v".into(), error: io::Error::from_raw_os_error(code) };
+        for code in [libc::ENOENT, libc::EIO, libc::ENXIO, libc::ENODEV, libc::EUCLEAN, libc::ENOMEDIUM] {
+            assert!(of(code).is_missing() && of(code).to_string().contains("replace-volume"), "{code}");
+        }
+        for code in [
+            libc::EMFILE,
+            libc::ENFILE,
+            libc::ENOMEM,
+            libc::ENOSPC,
+            libc::EROFS,
+            libc::EBUSY,
+            libc::EPERM,
+            libc::EINVAL,
+        ] {
+            assert!(!of(code).is_missing() && !of(code).to_string().contains("replace-volume"), "{code}");
+        }
+        assert!(of(libc::EMFILE).to_string().contains("ulimit -n"));
+    }
 }

@@ -9,9 +9,9 @@ use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
 use stria_placement::{Change, Duty, NodeId};
-use stria_sigv4::{OneKey, Verified};
+use stria_sigv4::Verified;
 
-use super::{TEXT, signed::signer};
+use super::{TEXT, access::UNSIGNED};
 use crate::{cluster::status::Status, slots::Seat};
 
 /// Beginning of the paths of this module.
@@ -41,22 +41,20 @@ pub(super) fn of_json(status: StatusCode, value: &Value) -> Answer {
 }
 
 /// Answers a request whose path begins with [`PATH`]. `cluster` is `None` for a server on its own.
-pub async fn answer<B>(request: &Request<B>, cluster: Option<&Status>, from: Client) -> Answer {
+/// `signed` proves root's signature; the caller has refused remote requests that need one and lack it.
+pub async fn answer<B>(
+    request: &Request<B>,
+    cluster: Option<&Status>,
+    from: Client,
+    signed: Option<Verified>,
+) -> Answer {
     let Client { is_near, .. } = from;
     let Some(cluster) = cluster else {
         let text = "this server is on its own: a cluster begins with --seeds, see docs/cluster.md\n";
         return (StatusCode::NOT_FOUND, TEXT, text.to_owned());
     };
     let rest = request.uri().path().strip_prefix(PATH).unwrap_or_default();
-    let signed = signed_by_root(request, cluster);
-    let unsigned = || {
-        let text = "this request is not signed with the root credentials of this node (signature version 4, service stria)\n";
-        (StatusCode::FORBIDDEN, TEXT, text.to_owned())
-    };
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        if signed.is_none() && !is_open(rest, is_near) {
-            return unsigned();
-        }
         if rest == "placement" {
             return placement(
                 &cluster.state(),
@@ -71,18 +69,19 @@ pub async fn answer<B>(request: &Request<B>, cluster: Option<&Status>, from: Cli
     if !wants_token && change.is_none() {
         return (StatusCode::NOT_FOUND, TEXT, ORDERS.to_owned());
     }
-    let Some(signed) = signed else { return unsigned() };
-    let Some(change) = change else { return token(&signed, cluster, is_near) };
+    let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
     let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
+    let Some(change) = change else {
+        // A remote request uses up its signature too, or it could be replayed from this machine.
+        return match cluster.use_once(signature).await {
+            Ok(()) => token(&signed, cluster, is_near),
+            Err(why) => (StatusCode::CONFLICT, TEXT, why + "\n"),
+        };
+    };
     match cluster.change(signature, change).await {
         Ok(said) => (StatusCode::ACCEPTED, TEXT, said + "\n"),
         Err(why) => (StatusCode::CONFLICT, TEXT, why + "\n"),
     }
-}
-
-/// Whether a page is shown without a signature: to this machine, and its health to load balancers. The others name addresses of nodes.
-fn is_open(path: &str, is_near: bool) -> bool {
-    is_near || path == "health"
 }
 
 /// Answers with a token for new nodes.
@@ -91,7 +90,7 @@ fn token(signed: &Verified, cluster: &Status, is_near: bool) -> Answer {
         let text = "a token would cross the network in clear: run stria cluster token on the machine of a node, or in its container\n";
         return (StatusCode::FORBIDDEN, TEXT, text.to_owned());
     }
-    // Its hour begins with the signature: whoever sends the request again gets the same token, and no later one.
+    // Its hour begins with the signature.
     let signed_at_s = parse_basic(&signed.amz_date).expect("a verified request has a date");
     of_json(StatusCode::OK, &cluster.token(signed_at_s))
 }
@@ -160,6 +159,7 @@ fn page(status: &Value, path: &str) -> Option<Answer> {
                 "nodes_up": up,
                 "nodes": nodes().count(),
                 "nodes_full": nodes().filter(|node| node["is_full"] == true).count(),
+                "placement_groups_degraded": status["placement_groups_degraded"],
                 "has_leader": status["leader"].is_u64(),
                 "placement_groups_without_primary": status["placement_groups_without_primary"],
             });
@@ -185,7 +185,14 @@ fn with_nodes(mut page: Value, status: &Value, names: &[&str]) -> Value {
 }
 
 fn replication(status: &Value) -> Value {
-    let names = ["copies_needed", "copies_missing", "placement_groups", "placement_groups_without_primary"];
+    let names = [
+        "copies_needed",
+        "copies_missing",
+        "copies_corrupt",
+        "placement_groups",
+        "placement_groups_degraded",
+        "placement_groups_without_primary",
+    ];
     with_nodes(pick(status, &names), status, &["is_up", "primary_of", "gets", "lag_records"])
 }
 
@@ -215,12 +222,6 @@ fn order(method: &Method, path: &str, query: Option<&str>) -> Option<Change> {
         _ => return None,
     };
     Some(Change::Assign(NodeId(node.parse().ok()?), duty))
-}
-
-/// The proof that root signed a request; `None` when it did not.
-fn signed_by_root<B>(request: &Request<B>, cluster: &Status) -> Option<Verified> {
-    let root = OneKey { access_key: &cluster.root.access_key, secret: &cluster.root.secret_key.0 };
-    signer(request, &root)
 }
 
 #[cfg(test)]
@@ -263,7 +264,6 @@ mod tests {
         assert!(
             asked(&status, "metrics/storage").is_some_and(|(_, text)| text.contains("\"used_bytes\":30"))
         );
-        assert!(is_open("health", false) && is_open("nodes", true) && !is_open("nodes", false));
         assert_eq!(asked(&status, "health").map(|(code, _)| code), Some(200));
         status["placement_groups_without_primary"] = 3.into();
         assert_eq!(asked(&status, "health").map(|(code, _)| code), Some(503));

@@ -4,7 +4,6 @@
 //! run on a thread of their own, because a read of a slow drive may take longer than a lease lasts.
 
 use std::{
-    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -17,7 +16,7 @@ use std::{
 use stria_store::{QUARANTINE_NS, VolumeImage};
 
 use super::BackupError;
-use crate::{admin::backup::Begun, admin_client::ask_status};
+use crate::{admin::backup::Begun, admin_client::AdminClient};
 
 /// Pause between two renewals.
 const RENEW_PAUSE: Duration = Duration::from_nanos(QUARANTINE_NS / 5);
@@ -26,7 +25,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A lease: until it ends, the server does not reuse space that comes free.
 pub struct Lease {
-    admin: SocketAddr,
+    admin: AdminClient,
     id: u64,
     is_lost: Arc<AtomicBool>,
     /// A thread renews the lease for as long as this sender exists.
@@ -39,10 +38,10 @@ impl Lease {
     ///
     /// # Errors
     /// When the server does not answer, or refuses.
-    pub fn begin(admin: SocketAddr) -> Result<(Self, Vec<VolumeImage>), BackupError> {
+    pub fn begin(admin: AdminClient) -> Result<(Self, Vec<VolumeImage>), BackupError> {
         let mut waits = false;
         let begun = loop {
-            match ask_status(admin, "POST", "/backup").map_err(BackupError::Admin)? {
+            match admin.request("POST", "/backup").map_err(BackupError::Admin)? {
                 (200, body) => break body,
                 (503, why) => {
                     if !std::mem::replace(&mut waits, true) {
@@ -62,16 +61,19 @@ impl Lease {
             Some((id, volumes.into_iter().map(|image| image.decode()).collect::<Option<Vec<_>>>()?))
         });
         let (id, images) = decoded.ok_or_else(|| {
-            BackupError::Refused(format!("{admin} is not the admin port of a stria of this release"))
+            BackupError::Refused(format!(
+                "{} is not the admin port of a stria of this release",
+                admin.address
+            ))
         })?;
         let (alive, ended) = mpsc::channel::<()>();
         let is_lost = Arc::new(AtomicBool::new(false));
-        let told = is_lost.clone();
+        let (told, renewing) = (is_lost.clone(), admin.clone());
         thread::spawn(move || {
             while ended.recv_timeout(RENEW_PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
                 // When the server does not answer, the renewal is tried again later. Whether the lease held is known
                 // for certain from the answer to [`Lease::end`].
-                if let Ok((410, _)) = ask_status(admin, "POST", &format!("/backup/renew?id={id}")) {
+                if let Ok((410, _)) = renewing.request("POST", &format!("/backup/renew?id={id}")) {
                     told.store(true, Ordering::Relaxed);
                 }
             }
@@ -90,7 +92,7 @@ impl Lease {
     /// `Refused` when the server had ended the lease before: the copy may then mix old and new data, and is no backup.
     pub fn end(self) -> Result<(), BackupError> {
         let path = format!("/backup/end?id={}", self.id);
-        match ask_status(self.admin, "POST", &path).map_err(BackupError::Admin)? {
+        match self.admin.request("POST", &path).map_err(BackupError::Admin)? {
             (200, _) => Ok(()),
             (_, why) => Err(BackupError::Refused(why)),
         }

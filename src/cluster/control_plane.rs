@@ -6,7 +6,7 @@ use stria_meta::{Command, Consensus, ControlError, SingleNode, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
 use super::{Member, Seat, status::Status};
-use crate::{control::MetadataLease, datadir::Credentials};
+use crate::control::MetadataLease;
 
 /// Longest time that a graceful shutdown waits for other nodes to take over primaries.
 const STEP_BACK_MAX: Duration = Duration::from_secs(6);
@@ -20,9 +20,9 @@ pub enum ControlPlane {
 }
 
 impl ControlPlane {
-    /// Who answers for the state of the cluster, and changes it for `root`; `None` without one.
+    /// Who answers for the state of the cluster, and changes it; `None` without one.
     #[must_use]
-    pub fn status(&self, root: &Credentials) -> Option<Status> {
+    pub fn status(&self) -> Option<Status> {
         match self {
             Self::Single(_) => None,
             Self::Cluster(member) => Some(Status {
@@ -32,7 +32,6 @@ impl ControlPlane {
                 links: member.links.clone(),
                 lease: member.lease.clone(),
                 figures: member.seat.figures.clone(),
-                root: Arc::new(root.clone()),
             }),
         }
     }

@@ -37,6 +37,8 @@ pub struct Condition {
     pub used_bytes: u64,
     /// How many records other members lack, of the placement groups that this one is primary of.
     pub lag_records: u64,
+    /// How many of the node's replicas have corruption that scrubbing found and could not repair.
+    pub corrupt: u64,
 }
 
 impl Condition {
@@ -52,13 +54,14 @@ impl Condition {
             is_full,
             used_bytes: store.bytes_in_use(),
             lag_records: lag.records,
+            corrupt: store.corrupt_pg_count(),
         }
     }
 }
 
 /// The condition of each data core of this node, its fields in their order. Clones are the same figures.
 #[derive(Clone)]
-pub struct Figures(Arc<[[AtomicU64; 6]]>);
+pub struct Figures(Arc<[[AtomicU64; 7]]>);
 
 impl Figures {
     pub(super) fn new(cores: u16) -> Self {
@@ -67,8 +70,9 @@ impl Figures {
 
     /// Sets the condition of a core.
     pub fn set(&self, core: CoreId, condition: Condition) {
-        let Condition { flush_us, copying, behind, is_full, used_bytes, lag_records } = condition;
-        let figures = [flush_us.unwrap_or(0), copying, behind, u64::from(is_full), used_bytes, lag_records];
+        let Condition { flush_us, copying, behind, is_full, used_bytes, lag_records, corrupt } = condition;
+        let figures =
+            [flush_us.unwrap_or(0), copying, behind, u64::from(is_full), used_bytes, lag_records, corrupt];
         for (figure, now) in self.0[usize::from(core.0)].iter().zip(figures) {
             figure.store(now, Relaxed);
         }
@@ -84,6 +88,7 @@ impl Figures {
             is_full: of_cores(3).any(|is_full| is_full > 0),
             used_bytes: of_cores(4).sum(),
             lag_records: of_cores(5).sum(),
+            corrupt: of_cores(6).sum(),
         }
     }
 }

@@ -71,6 +71,8 @@ pub enum JoinError {
     Keys(NodeId),
     /// The node has other root keys of encryption than the cluster to which it belongs.
     OtherKeys,
+    /// A new cluster would begin with a secret that can be guessed.
+    WeakSecret,
     /// The cluster does not take this store for this node.
     Refused(Refused),
 }
@@ -121,6 +123,9 @@ impl fmt::Display for JoinError {
             ),
             Self::OtherKeys => f.write_str(
                 "this node has other encryption keys than the rest of its cluster, which could not read what is encrypted here: copy encryption.keys of another node to this one, and leave the others as they are; to change the keys, stop all nodes, and give all of them the same file, old keys included. If its data directory was lost, replace the node instead",
+            ),
+            Self::WeakSecret => f.write_str(
+                "the secret of a new cluster must be 32 random bytes in hex or base64; generate one with `openssl rand -hex 32`. To join an existing cluster that has this secret, start its other nodes first",
             ),
             Self::Refused(why) => why.fmt(f),
         }

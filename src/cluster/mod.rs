@@ -22,10 +22,13 @@ mod links;
 mod listener;
 mod names;
 mod partings;
+mod redundancy;
+pub mod secret;
 mod slowness;
 pub mod status;
 mod supervisor;
 pub mod token;
+mod voters;
 pub mod welcome;
 
 use std::{
@@ -121,6 +124,9 @@ pub fn begin(directory: &DataDir, config: Option<&ClusterConfig>) -> Result<Opti
             if founds && !config.bootstraps {
                 return Err(JoinError::HasData.into());
             }
+            if founds && secret::is_weak(config.secret()) {
+                return Err(JoinError::WeakSecret.into());
+            }
             // A copy of a node that founds another cluster is told from the node by that.
             let store = format!("{:032x}", datadir::random_uuid());
             NodeRecord {
@@ -202,6 +208,13 @@ pub fn credentials(secret: &Secret) -> Credentials {
 #[must_use]
 pub fn encryption_key(secret: &Secret) -> Zeroizing<String> {
     Zeroizing::new(hex(&identity::derive(secret, b"encryption at rest")[..]))
+}
+
+/// The key that seals the tokens of temporary credentials, as a line of a file of keys. It is
+/// never stored, so it changes with the secret.
+#[must_use]
+pub fn session_key(secret: &Secret) -> Zeroizing<String> {
+    Zeroizing::new(hex(&identity::derive(secret, b"session tokens")[..]))
 }
 
 /// What a data core needs to know to store placement groups together with cores of other nodes.

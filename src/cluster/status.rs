@@ -3,13 +3,18 @@
 //! Invariant: JSON and text say the same. The state is that of the map, which every node has; who leads, and without a leader
 //! who is up, is what this node knows.
 
-use std::{collections::BTreeMap, fmt::Write, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    sync::Arc,
+    time::Duration,
+};
 
 use serde_json::{Value, json};
+use stria_base::ids::pg_in_bucket;
 use stria_meta::{Command, Consensus, ControlError, MetaError, MetaStoreError, RaftNode, Snapshot};
 use stria_placement::{
-    COPIES, Change, ClusterMap, Duty, Entry, NodeId, Refused, WEIGHT, copies_needed, copies_wanted,
-    still_to_move,
+    COPIES, Change, ClusterMap, Duty, Entry, NodeId, Refused, WEIGHT, copies_needed, still_to_move,
 };
 use tokio::time::Instant;
 
@@ -17,10 +22,15 @@ use super::{
     clock,
     figures::{Condition, Figures, conditions},
     links::Links,
+    redundancy::{Redundancy, unavailable_pgs},
     slowness::in_ms,
     token::{self, Token},
 };
-use crate::{config::Secret, control::MetadataLease, datadir::Credentials, tables::Table};
+use crate::{config::Secret, control::MetadataLease, tables::Table};
+
+/// The most unavailable buckets that the status names, and the most PGs and buckets in its text.
+const BUCKETS_MAX: usize = 1_000;
+const NAMES_SHOWN: usize = 16;
 
 /// Answers for the state of the cluster. Cheap to clone.
 #[derive(Clone)]
@@ -34,8 +44,6 @@ pub struct Status {
     pub(super) figures: Figures,
     /// Who decides on changes.
     pub raft: RaftNode,
-    /// Whose signature a change needs.
-    pub root: Arc<Credentials>,
 }
 
 impl Status {
@@ -65,6 +73,8 @@ impl Status {
             let error_ms = node["node"].as_u64().and_then(|id| errors_ms.get(&NodeId(id as u16)));
             node["clock_offset_seconds"] = json!(error_ms.map(|ms| *ms as f64 / 1e3));
         }
+        status["voters"] = json!(self.raft.lead().borrow().voters);
+        status["unavailable_buckets"] = json!(unavailable_buckets(&self.state(), &map));
         status
     }
 
@@ -117,7 +127,7 @@ impl Status {
                 format!("node {node} gives its primaries to others, and can be stopped when it has none")
             }
             Change::Assign(node, _) => format!(
-                "node {node} leaves when other nodes have what it stores; stria cluster status says how far that is"
+                "node {node} leaves when other nodes have what it stores; stria cluster status says how far that is. Its machine still knows the cluster secret: to lock it out, change the secret (docs/cluster.md, Security)"
             ),
             _ => "placement groups move again to where they should be".to_owned(),
         };
@@ -150,11 +160,24 @@ impl Status {
         map.nodes.iter().any(|(id, node)| *id != than && !node.is_up && node.duty != Duty::Removed)
     }
 
+    /// Records the signature of a request that changes nothing in the map, so that no node accepts
+    /// it a second time.
+    ///
+    /// # Errors
+    /// A text that says why the request must be refused.
+    pub async fn use_once(&self, signature: String) -> Result<(), String> {
+        let nothing = Box::new(Change::SetEntries(Vec::new()));
+        match self.raft.propose(Command::Cluster(Change::Order(signature, nothing))).await {
+            Ok(_) => Ok(()),
+            Err(ControlError::Refused(MetaError::Cluster(why))) => Err(why.to_string()),
+            Err(error) => Err(undecided(&error).into()),
+        }
+    }
+
     /// Lets the signature of an order that was refused count as used: whoever overheard it could send it again when it would be obeyed.
     async fn spend(&self, signature: String) {
-        let nothing = Box::new(Change::SetEntries(Vec::new()));
         // Who cannot decide on this cannot obey either.
-        let _ = self.raft.propose(Command::Cluster(Change::Order(signature, nothing))).await;
+        let _ = self.use_once(signature).await;
     }
 }
 
@@ -169,6 +192,19 @@ pub fn undecided(error: &ControlError) -> &'static str {
     }
 }
 
+/// The names of the buckets that have objects in an unavailable PG, at most [`BUCKETS_MAX`].
+fn unavailable_buckets(state: &Snapshot, map: &ClusterMap) -> Vec<String> {
+    let pgs: BTreeSet<u16> = unavailable_pgs(map).into_iter().collect();
+    if pgs.is_empty() {
+        return Vec::new();
+    }
+    let affected = state.buckets.values().filter(|bucket| {
+        (0..bucket.pgs)
+            .any(|nth| pgs.contains(&pg_in_bucket(bucket.bucket_id(), nth, map.pgs.len() as u16).0))
+    });
+    affected.map(|bucket| bucket.name.clone()).take(BUCKETS_MAX).collect()
+}
+
 /// The state that a map says, as the node `asked` knows it, which has heard how each node is.
 fn of_map(
     map: &ClusterMap,
@@ -179,11 +215,6 @@ fn of_map(
     for entry in map.pgs.iter().filter(|entry| entry.epoch > 0) {
         *primaries.entry(entry.primary).or_default() += 1;
     }
-    let is_up = |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.is_up);
-    // A primary answers only together with most members.
-    let is_served = |entry: &Entry| {
-        is_up(&entry.primary) && 2 * entry.members.iter().filter(|id| is_up(id)).count() > entry.members.len()
-    };
     let count = |of: &dyn Fn(&Entry) -> bool| map.pgs.iter().filter(|entry| of(entry)).count();
     let there = || map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed);
     let nodes = there().map(|(id, node)| {
@@ -207,14 +238,11 @@ fn of_map(
             "weight": if node.weight == 0 { WEIGHT } else { node.weight },
             "primary_of": primaries.get(id).copied().unwrap_or(0),
             "stores": count(&|entry| entry.served.contains(id)),
+            "corrupt_replicas": heard.map(|condition| condition.corrupt),
             "gets": condition.copying.max(count(&|entry| entry.learners.contains(id)) as u64),
         })
     });
-    // A node that is to leave stays as long as it is needed.
-    let storing = there().filter(|(_, node)| node.duty != Duty::Witness).count();
-    let should = copies_wanted(map).max(copies_needed(map).min(storing));
-    let missing: usize = map.pgs.iter().map(|entry| should.saturating_sub(entry.served.len())).sum();
-    let behind: u64 = conditions.values().map(|condition| condition.behind).sum();
+    let (redundancy, unavailable) = (Redundancy::of(map, conditions), unavailable_pgs(map));
     json!({
         "asked_node": asked.0,
         "leader": leader.map(|leader| leader.0),
@@ -223,8 +251,11 @@ fn of_map(
         "placement_groups": map.pgs.len(),
         "placement_groups_moving": count(&|entry| !entry.learners.is_empty() || entry.heir.is_some()),
         "placement_groups_to_move": still_to_move(map),
-        "copies_missing": behind.max(missing as u64),
-        "placement_groups_without_primary": map.pgs.iter().filter(|entry| !is_served(entry)).count(),
+        "copies_missing": redundancy.missing_replicas,
+        "copies_corrupt": redundancy.corrupt_replicas,
+        "placement_groups_degraded": redundancy.degraded_pgs,
+        "placement_groups_without_primary": unavailable.len(),
+        "unavailable_placement_groups": unavailable,
         "nodes": nodes.collect::<Vec<_>>(),
     })
 }
@@ -251,6 +282,9 @@ pub fn to_text(status: &Value) -> String {
         0 if up == nodes.len() => text.push_str(", all copies complete"),
         0 => {}
         missing => drop(write!(text, ", {missing} copies not complete")),
+    }
+    if let Some(count @ 1..) = status["placement_groups_degraded"].as_u64() {
+        let _ = write!(text, ", {count} groups degraded");
     }
     if let Some(count @ 1..) = status["placement_groups_to_move"].as_u64() {
         let _ = write!(text, ", {count} groups still to move");
@@ -323,6 +357,22 @@ fn advice(status: &Value, nodes: &[Value]) -> String {
         () if nodes.len() < COPIES => "NO NODE MAY DIE yet: that takes three, see stria cluster token\n",
         () => "",
     });
+    for (label, field) in
+        [("placement groups", "unavailable_placement_groups"), ("buckets", "unavailable_buckets")]
+    {
+        let all = status[field].as_array().map_or(&[][..], Vec::as_slice);
+        let name = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let names: Vec<String> = all.iter().take(NAMES_SHOWN).map(name).collect();
+        if !names.is_empty() {
+            let more = if all.len() > NAMES_SHOWN { ", ... (see --json)" } else { "" };
+            let _ = writeln!(text, "affected {label}: {}{more}", names.join(", "));
+        }
+    }
+    for node in nodes {
+        if let Some(count @ 1..) = node["corrupt_replicas"].as_u64() {
+            let _ = writeln!(text, "node {} has {count} CORRUPT copies: run stria scrub there", node["node"]);
+        }
+    }
     text
 }
 
@@ -382,9 +432,10 @@ mod tests {
         map = map.apply(&Change::SetEntries(first_entries(&map, 60))).expect("never refused");
         let status = of_map(&map, (NodeId(1), &conditions), Some(NodeId(3)));
         expect![[r#"
-            2 of 3 nodes are up; node 3 leads; 60 placement groups, 20 THAT NOBODY CAN SERVE
+            2 of 3 nodes are up; node 3 leads; 60 placement groups, 20 THAT NOBODY CAN SERVE, 60 copies not complete, 60 groups degraded
             1 of them FULL: new objects are refused (507); delete some, or add a node
             if that lasts, only nodes that are DOWN have the newest writes of these groups: start them again
+            affected placement groups: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
             nodes
               node  state  address        cores  starts  primary of  stores  gets  used bytes  flush ms
                  1  FULL   10.0.0.1:7000      2       1          20      60     0       3 GiB       0.8
@@ -393,5 +444,24 @@ mod tests {
         "#]]
         .assert_eq(&to_text(&status));
         assert!(to_text(&of_map(&map, (NodeId(1), &conditions), None)).contains("NO LEADER"));
+    }
+
+    #[test]
+    fn replicas_that_are_down_or_corrupt_count_as_missing() {
+        let node = |id| (NodeId(id), Node { is_up: true, ..Node::default() });
+        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
+        let mut map = map.apply(&Change::SetEntries(first_entries(&map, 60))).expect("never refused");
+        let status = |map: &ClusterMap, corrupt| {
+            let conditions = [(NodeId(2), Condition { corrupt, ..Condition::default() })].into();
+            of_map(map, (NodeId(1), &conditions), Some(NodeId(1)))
+        };
+        let counts =
+            |status: Value| ["copies_missing", "placement_groups_degraded"].map(|name| status[name].clone());
+        assert!(to_text(&status(&map, 0)).contains("all copies complete"));
+        let text = to_text(&status(&map, 7));
+        assert!(!text.contains("all copies complete") && text.contains("node 2 has 7 CORRUPT"), "{text}");
+        assert_eq!(counts(status(&map, 7)), [7, 7]);
+        map.nodes.get_mut(&NodeId(3)).expect("known").is_up = false;
+        assert_eq!(counts(status(&map, 7)), [67, 60]);
     }
 }

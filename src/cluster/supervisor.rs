@@ -27,7 +27,9 @@ use super::{
     leases::Leases,
     links::{Peer, SILENCE},
     partings::Partings,
+    redundancy::AvailabilityLog,
     slowness::{Slowness, hanging},
+    voters,
 };
 use crate::handlers::delete_bucket::DELETION_NS_MAX;
 
@@ -53,6 +55,7 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
     let (mut restless_at, mut reached_at, mut deletions) = (started, started, BTreeMap::new());
     let (mut up, mut silent, mut leases) = (BTreeSet::new(), BTreeMap::new(), Leases::default());
     let (mut slowness, mut partings, mut full) = (Slowness::default(), Partings::default(), Full::default());
+    let mut availability = AvailabilityLog::default();
     loop {
         looks.tick().await;
         let map = me.raft.snapshots().borrow().cluster.clone();
@@ -102,6 +105,7 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
         };
         let judged = map.nodes.iter().map(|(id, node)| (*id, judge(id, node))).collect();
         let calm = !map.rests && now.duration_since(restless_at) >= CALM;
+        availability.update(&map, now.duration_since(restless_at) >= CALM);
         let slow = slowness.judge(&map, &times, now);
         let change = clock::next_change(&map, &clock::errors_ms(me.identity.node, &heard))
             .or_else(|| next_change(&map, (&judged, &full), (nodes, me.common.pg_count), calm))
@@ -248,7 +252,11 @@ fn next_member_change(
     // An odd number decides: of two, or of four, no more may die than of one less, and one more can.
     let missing = if is_even { 1 } else { 2 };
     let new: Vec<NodeId> = lead.learners.iter().filter(is_up).copied().take(missing).collect();
-    if new.len() == missing && lead.voters.len() + missing <= VOTERS_MAX {
+    if let Some(voters) = voters::across_zones(map, lead, VOTERS_MAX) {
+        if voters != lead.voters && 2 * voters.iter().filter(|id| is_heard(id)).count() > voters.len() {
+            return Some(MemberChange::Replace(voters));
+        }
+    } else if new.len() == missing && lead.voters.len() + missing <= VOTERS_MAX {
         return Some(MemberChange::Vote(new));
     }
     let may_join = |id: &NodeId, peer: &Peer| match map.nodes.get(id) {

@@ -104,6 +104,8 @@ pub struct Config {
     pub given: BTreeSet<&'static str>,
     /// What the log has to say of variables that have no effect, a line for each.
     pub notes: Vec<String>,
+    /// The configuration file, if it contains secrets.
+    pub file_with_secrets: Option<PathBuf>,
     /// Path of the data directory.
     pub data: PathBuf,
     /// Raw block devices for the volumes of the store; when empty, a new store has its volumes as files in the data directory.

@@ -172,10 +172,13 @@ fn help_line(option: &OptionRow) -> String {
 /// The first value that is wrong, and where it came from.
 pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Config, ConfigError> {
     let file = flags.get_one::<String>("config").cloned().or_else(|| env("STRIA_CONFIG"));
-    let (mut values, identities) = match file {
+    let (mut values, identities) = match &file {
         Some(path) => file::read(PathBuf::from(path))?,
         None => (Values::new(), Vec::new()),
     };
+    let is_secret = |option: &OptionRow| option.kind == Kind::Secret && values.contains_key(option.name);
+    let has_secrets = !identities.is_empty() || OPTIONS.iter().any(is_secret);
+    let file_with_secrets = file.filter(|_| has_secrets).map(PathBuf::from);
     for option in OPTIONS {
         let name = env_name(option);
         // An empty variable counts as none, as compose files leave them. Credentials that are empty are refused.
@@ -193,7 +196,7 @@ pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Resu
         }
     }
     let notes = super::variables::read(&mut values, env)?;
-    Ok(Config { identities, notes, ..build(&values)? })
+    Ok(Config { identities, notes, file_with_secrets, ..build(&values)? })
 }
 
 fn split(option: &OptionRow, text: &str) -> Vec<String> {
@@ -363,6 +366,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
     Ok(Config {
         given: values.keys().copied().collect(),
         notes: Vec::new(),
+        file_with_secrets: None,
         data: PathBuf::from(read.text("data").expect("it has a default").0),
         devices: read.many("device").into_iter().map(PathBuf::from).collect(),
         listen: read.address("listen")?,

@@ -118,7 +118,13 @@ pub const OPTIONS: &[OptionRow] = &[
         )
     },
     row("listen", "ADDR", Kind::Address, "127.0.0.1:9000", "Where S3 is served"),
-    row("admin-listen", "ADDR", Kind::Address, "127.0.0.1:8080", "Where /health and /metrics are served"),
+    row(
+        "admin-listen",
+        "ADDR",
+        Kind::Address,
+        "127.0.0.1:8080",
+        "Where /health and /metrics are served; for all else, other machines need root's signature",
+    ),
     row(
         "metrics-token",
         "SECRET",

@@ -22,6 +22,16 @@ pub fn cluster(out: &mut String, status: &Value) {
             "Placement groups that no living node serves.",
             number(&status["placement_groups_without_primary"]),
         ),
+        (
+            "stria_cluster_placement_groups_degraded",
+            "Placement groups with fewer usable replicas than they should have.",
+            number(&status["placement_groups_degraded"]),
+        ),
+        (
+            "stria_cluster_replicas_missing",
+            "Replicas that are down, incomplete or corrupt.",
+            number(&status["copies_missing"]),
+        ),
     ] {
         begin(out, name, help, "gauge");
         let _ = writeln!(out, "{name} {value}");
@@ -41,6 +51,11 @@ pub fn cluster(out: &mut String, status: &Value) {
         ("stria_cluster_node_primaries", "Placement groups whose primary the node is.", "primary_of"),
         ("stria_cluster_node_placement_groups", "Placement groups that the node stores.", "stores"),
         ("stria_cluster_node_learning", "Placement groups that the node gets copies of.", "gets"),
+        (
+            "stria_cluster_node_corrupt_replicas",
+            "Replicas of the node with known corruption.",
+            "corrupt_replicas",
+        ),
     ] {
         begin(out, name, help, "gauge");
         for node in status["nodes"].as_array().into_iter().flatten() {

@@ -8,8 +8,12 @@ use stria_base::CoreId;
 use stria_meta::MetaStoreError;
 
 use crate::{
-    cluster::JoinError, datadir::DataDirError, devices::DeviceError, ports::Holder, tls::TlsError,
-    volumes::OpenError,
+    cluster::JoinError,
+    datadir::DataDirError,
+    devices::DeviceError,
+    ports::Holder,
+    tls::TlsError,
+    volumes::{OpenError, resource_hint},
 };
 
 const CORRUPT_METADATA_HINT: &str = "a node of a cluster recovers its metadata from the others when it starts; for a standalone server, restore meta/ from a backup, which leaves the objects in place";
@@ -52,7 +56,7 @@ pub enum ServeError {
         /// Number of cores that the options ask for.
         cores: u16,
         /// Number of cores that the budget has room for.
-        cores_max: u64,
+        cores_max: u16,
     },
     /// The certificate of the S3 port cannot be used.
     Tls(TlsError),
@@ -176,9 +180,10 @@ impl std::fmt::Display for ServeError {
                 }
             }
             Self::Core { core, error } => write!(f, "core {}: {error}", core.0),
-            Self::Reactor(error) => write!(f, "a core could not start: {error}"),
+            Self::Reactor(error) => write!(f, "a core could not start: {error}{}", resource_hint(error)),
             Self::GivenUp(why) => write!(f, "{why}"),
             Self::Uring(missing) => write!(f, "{missing}; or let --io-backend auto fall back to epoll"),
+            Self::Memory { cores_max: 0, .. } => f.write_str("the memory budget is too small for one core; raise --memory"),
             Self::Memory { cores, cores_max } => write!(
                 f,
                 "the memory budget has room for {cores_max} cores, not {cores}; raise --memory or lower --cores"

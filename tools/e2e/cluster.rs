@@ -10,7 +10,7 @@ use crate::{
     server::{ACCESS_KEY, Ports, SECRET_KEY, Server, refused_with},
 };
 
-pub const SECRET: &str = "the-secret-of-this-test's-own-cluster";
+pub const SECRET: &str = "194b7a37989a38693323ddd8b467264eeccb0e58683d010220fea6e0b65b67be";
 
 /// The data directories of up to four nodes, and the ports of their links.
 pub struct Nodes {
@@ -53,7 +53,7 @@ impl Nodes {
     }
 
     /// The first three nodes found the cluster. Another one names itself and those that it knows.
-    fn flags(&self, id: usize) -> [String; 5] {
+    pub fn flags(&self, id: usize) -> [String; 5] {
         let seeds: Vec<String> =
             self.links.iter().take(id.max(3)).map(|port| format!("127.0.0.1:{port}")).collect();
         [

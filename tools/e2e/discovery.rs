@@ -169,7 +169,7 @@ fn a_secret_that_was_wrong_at_first_leaves_nothing_behind() {
     let (folder, port) = (tempfile::tempdir().expect("a directory"), Ports::free().s3);
     let data = |id: usize| folder.path().join(id.to_string());
     let mut wrong = flags(3, (3, port), "broadcast:3");
-    wrong[3].push('x');
+    wrong[3].push('0');
     let mut waiting = command(Ports::free(), &data(3)).args(wrong).spawn().expect("a node");
     wait_for("its keys", || data(3).join("encryption.keys").exists().then_some(()));
     waiting.kill().and_then(|()| waiting.wait()).expect("it ends");

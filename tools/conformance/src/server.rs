@@ -21,7 +21,7 @@ const ALT: (&str, &str) = ("conformance-alt", "conformance-alt-secret");
 const ALT_EMAIL: &str = "second@s3.test";
 const DOMAIN: &str = "s3.test";
 /// What the nodes of a cluster prove to each other that they know.
-const CLUSTER_SECRET: &str = "conformance-cluster-secret-of-no-other-use";
+const CLUSTER_SECRET: &str = "16692741e9651d38cd070d2a1013916d982f1b85ca97c7f992fd91aac0f3f93a";
 const START_S_MAX: u64 = 60;
 
 /// A running server, or the nodes of a running cluster.

@@ -20,7 +20,7 @@ use crate::{
     worker::BUCKET,
 };
 
-const SECRET: &str = "the-secret-of-a-cluster-that-is-only-tried";
+const SECRET: &str = "c31e6892e53dde02ee2b0a774bfabf5b3f294fb08fc30d5c292a61a5141c9204";
 /// Data cores of each node, unless told otherwise.
 const CORES: u16 = 2;
 /// Longest time from the start of a node until it serves, while most of the others live.

@@ -67,7 +67,10 @@ impl Server {
             let mut start = Command::new(program);
             server.serve(&mut start, &format!("node-{id}"), [*listen, *admin]);
             start.args(["--node-id", &format!("{id}"), "--node-listen", links, "--seeds", &seeds.join(",")]);
-            start.args(["--cluster-secret", "the-secret-of-a-cluster-that-is-only-tried"]);
+            start.args([
+                "--cluster-secret",
+                "7410b5c5c45ebeea14a804a164ec7c4328a6289c5c994b005f4727a344e98a1c",
+            ]);
             server.processes.push(Process::spawn(&mut start, server.folder.join(format!("node-{id}.log")))?);
         }
         for (process, [listen, ..]) in server.processes.iter_mut().zip(nodes) {
