@@ -10,6 +10,7 @@
 
 mod access;
 mod acls;
+mod admin_access;
 mod audit_log;
 mod authorization;
 mod backup;
@@ -19,6 +20,8 @@ mod checksums;
 mod client;
 mod cluster;
 mod cluster_edges;
+mod cluster_faults;
+mod cluster_secret;
 mod conditionals;
 mod control_plane;
 mod copy;
@@ -58,6 +61,7 @@ mod request_log;
 mod roles;
 mod scrub;
 mod server;
+mod start_up;
 mod sub_resources;
 mod tls;
 mod tokens;
