@@ -66,6 +66,8 @@ pub enum ControlRequest {
         /// Receives the new state as soon as every core knows it, or the error.
         reply: oneshot::Sender<Result<Arc<Snapshot>, ControlError>>,
     },
+    /// Responds once all nodes have the current state; see [`Consensus::propagate`].
+    Propagate(oneshot::Sender<Result<(), ControlError>>),
     /// Tells the cluster how far these PGs have come in these epochs.
     Progress(Vec<(PgId, u32, Progress)>),
     /// Verifies the token of a provider of identities.
@@ -536,6 +538,13 @@ fn answer<C: Consensus + 'static>(
             let changes = changes.clone();
             under_way.spawn_local(async move {
                 let _ = reply.send(changes.make(command).await);
+            });
+        }
+        ControlRequest::Propagate(reply) => {
+            let changes = changes.clone();
+            under_way.spawn_local(async move {
+                changes.propagate().await;
+                let _ = reply.send(Ok(()));
             });
         }
         ControlRequest::Progress(pgs) => {

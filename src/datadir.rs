@@ -33,6 +33,9 @@ pub use error::DataDirError;
 pub const INCOMPLETE: &str = "backup-is-incomplete";
 /// Name of the directory of the metadata store.
 pub const META: &str = "meta";
+/// A file that is deleted to make room for another one, so that a node can start on a full file system.
+const RESERVE_FILE: &str = "reserve";
+const RESERVE_BYTES: usize = 64 << 10;
 /// First word of the line in the lock file that has the address of the admin port.
 const ADMIN: &str = "admin ";
 /// Newest format of store.json that this release knows.
@@ -350,7 +353,19 @@ impl DataDir {
             fs::rename(&temporary, &path)?;
             File::open(&self.path)?.sync_all()
         };
-        write().map_err(failed("write", &path))
+        let reserve = self.path.join(RESERVE_FILE);
+        let written = match write() {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull && fs::remove_file(&reserve).is_ok() => {
+                write()
+            }
+            written => written,
+        };
+        if !reserve.metadata().is_ok_and(|found| found.len() > 0) {
+            // On a full file system this takes back the space of the file that was just replaced.
+            let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&reserve);
+            let _ = file.and_then(|mut file| file.write_all(&[0; RESERVE_BYTES]));
+        }
+        written.map_err(failed("write", &path))
     }
 }
 

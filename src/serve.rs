@@ -82,7 +82,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
     let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
-    let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring)?;
+    let (mut identities, meta) =
+        control_plane::open(&mut config, &directory, &credentials, &keyring, node.as_ref())?;
     wait_for_last_writes(&volumes)?;
     let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
     let common = Common::read(&directory, record.pg_count, keyring.ids(), &credentials)?;

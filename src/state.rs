@@ -273,6 +273,15 @@ impl CoreState {
         }
     }
 
+    /// Waits until the state that this core sees holds on all nodes. A request must call this before
+    /// it reports success for a change that it found already made.
+    ///
+    /// # Errors
+    /// `SlowDown` when too many changes wait already, `ServiceUnavailable` when the server ends.
+    pub async fn confirm_unchanged(&self) -> Result<(), S3Error> {
+        self.question(ControlRequest::Propagate).await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
+    }
+
     /// Asks the control thread for something that takes long, and waits for the answer as [`Self::change`] does. The answer comes
     /// through the sender that `question` gets.
     ///

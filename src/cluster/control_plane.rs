@@ -103,6 +103,12 @@ impl Consensus for ControlPlane {
         }
     }
 
+    async fn propagate(&self) {
+        if let Self::Cluster(member) = self {
+            member.raft.propagate().await;
+        }
+    }
+
     async fn release_lease(&self) {
         if let Self::Cluster(member) = self {
             member.raft.release_lease().await;

@@ -220,7 +220,7 @@ async fn register(
     let (id, pg_count, lead) = (new.id, new.pg_count, raft.lead());
     while lead.borrow().is_recovering {
         notices
-            .say(|| "this node recovers its metadata when a majority of the other nodes has a leader".into());
+            .say(|| "this node recovers its metadata when a majority of the other nodes has a leader; if it is the only node, restore meta/ from a backup".into());
         sleep(PAUSE).await;
     }
     greet(new, links, raft, notices).await?;

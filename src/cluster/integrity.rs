@@ -107,10 +107,14 @@ pub fn set_aside(directory: &Path, why: &str) -> io::Result<()> {
 /// Sets the store aside and replaces this process with a new one. Returns only if that fails. For the
 /// volumes this is the same as a crash, which loses no acknowledged write.
 pub(super) fn restart_to_recover(directory: &Path, why: &str) -> io::Error {
-    match set_aside(directory, why).and_then(|()| std::env::current_exe()) {
-        Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
-        Err(error) => error,
+    if let Err(error) = set_aside(directory, why) {
+        return error;
     }
+    // The path keeps the process's name. It is gone if the program was replaced on disk.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    command.arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! exists finds it on whichever core he looks. Runs on the control thread.
 
 use std::{
+    cell::Cell,
     rc::Rc,
     sync::{
         Arc,
@@ -32,6 +33,8 @@ pub(super) struct Changes<C> {
     cores: Cores,
     /// Epoch of the newest state that every core has.
     published: watch::Receiver<u64>,
+    /// The newest epoch for which [`Self::propagate`] has returned.
+    propagated: Cell<u64>,
 }
 
 impl<C: Consensus + 'static> Changes<C> {
@@ -43,7 +46,8 @@ impl<C: Consensus + 'static> Changes<C> {
         let published = reached.subscribe();
         tokio::spawn(publish(consensus.snapshots(), cores.clone(), reached));
         let consensus = Rc::new(consensus);
-        let changes = Rc::new(Self { consensus: consensus.clone(), cores, published });
+        let changes =
+            Rc::new(Self { consensus: consensus.clone(), cores, published, propagated: Cell::new(0) });
         lease.begin_serving();
         spawn_local(async move { lease.keep_renewed(&*consensus).await });
         changes
@@ -94,6 +98,16 @@ impl<C: Consensus + 'static> Changes<C> {
         // The wait fails only when the server ends, and then nobody hears the answer.
         let _ = self.published.clone().wait_for(|reached| *reached >= epoch).await;
         outcome
+    }
+
+    /// Waits until every core of every node that serves clients has this node's current state.
+    pub async fn propagate(&self) {
+        let epoch = self.consensus.snapshots().borrow().epoch;
+        if epoch > self.propagated.get() {
+            self.consensus.propagate().await;
+            let _ = self.published.clone().wait_for(|reached| *reached >= epoch).await;
+            self.propagated.set(self.propagated.get().max(epoch));
+        }
     }
 
     /// Notes in the map of the cluster how far PGs have come in their epochs. An epoch that is over by now is left out; when the cluster does

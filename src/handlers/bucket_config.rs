@@ -192,7 +192,7 @@ pub async fn set(
     value: Option<String>,
 ) -> Result<(), S3Error> {
     if value.is_none() && !bucket.configs.contains_key(&config) {
-        return Ok(());
+        return request.state.confirm_unchanged().await;
     }
     let command = Command::SetConfig { bucket: bucket.name.clone(), id: bucket.bucket_id(), config, value };
     request.state.change(request.asker(), command).await?.map(drop).map_err(|error| match error {

@@ -146,6 +146,8 @@ async fn make_again(
     if !request.owns(bucket) {
         return refused(ErrorCode::BucketAlreadyExists);
     }
+    // Clients take both 200 and BucketAlreadyOwnedByYou to mean that the bucket can be used.
+    request.state.confirm_unchanged().await?;
     // Status 200 would confirm object locks that the bucket does not have.
     let is_other = bucket.region != region
         || (wanted.has_locks && bucket.settings.lock.is_none())

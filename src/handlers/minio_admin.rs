@@ -175,6 +175,9 @@ impl Asked<'_> {
         };
         let quota = quota.and_then(|quota| self.quota(&quota));
         let Some(command) = command.map(|command| Command::Account(command.into())).or(quota) else {
+            if !matches!(self.head.method(), Method::Get | Method::Head) {
+                self.state.confirm_unchanged().await?;
+            }
             return Ok(reply);
         };
         let asker = Asker { holder: self.to.holder, head: self.head, signer: Some(&signer) };

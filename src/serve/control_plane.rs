@@ -33,6 +33,7 @@ pub(super) fn open(
     directory: &DataDir,
     credentials: &Credentials,
     keyring: &Arc<Keyring>,
+    node: Option<&NodeRecord>,
 ) -> Result<(Fixed, MetaStore), ServeError> {
     let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
     let identities = Fixed::new(credentials, root_id, &config.identities, config.owner_display_name);
@@ -40,9 +41,16 @@ pub(super) fn open(
     let opener = Opener::new(move |key| keyring.open_secret(&key.id, &key.sealed));
     let owner_of = |owner: &str| identities.canonical_owner(owner);
     let open = |path: &Path| MetaStore::open(path, compile, &owner_of, opener.clone());
-    let meta = match config.cluster.is_some() && directory.store()?.is_some() {
-        true => open_or_recover(&directory.path().join(datadir::META), open)?,
-        false => open(&directory.meta_path()?)?,
+    let meta = match node {
+        // A standalone store that is about to found a cluster has nobody to recover from.
+        Some(node) if node.founds && node.incarnation == 1 => {
+            let opened = directory.meta_path().map_err(ServeError::from).and_then(|path| Ok(open(&path)?));
+            opened.inspect_err(|_| drop(forget_node(directory)))?
+        }
+        Some(_) if directory.store()?.is_some() => {
+            open_or_recover(&directory.path().join(datadir::META), open)?
+        }
+        _ => open(&directory.meta_path()?)?,
     };
     Ok((identities, meta))
 }

@@ -169,6 +169,68 @@ fn a_paused_node_serves_no_request_with_old_settings() {
 }
 
 #[test]
+fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
+    let nodes = Nodes::new();
+    let servers = nodes.start_three();
+    let leader = ask(&servers[0], "GET", "/cluster/leader").1["node"].as_u64().expect("a leader") as usize;
+    let (leader, paused) = (&servers[leader - 1], &servers[leader % 3]);
+    let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet></Tagging>";
+    put("/tagged", "").send_to(leader.ports.s3).expect(200);
+    put("/tagged?tagging", tags).send_to(leader.ports.s3).expect(204);
+    let [mut first, mut reader] = [leader, paused].map(|server| Connection::open_to(server.ports.s3));
+    paused.signal("STOP");
+    first.write(&delete("/tagged?tagging").bytes());
+    wait_for("the commit", || (get("/tagged?tagging").send_to(leader.ports.s3).status == 404).then_some(()));
+    // The first request still waits for the paused node. This one finds nothing left to do.
+    delete("/tagged?tagging").send_to(leader.ports.s3).expect(204);
+    reader.write(&get("/tagged?tagging").bytes());
+    paused.signal("CONT");
+    assert_ne!(reader.answer("GET").status, 200);
+}
+
+#[test]
+fn large_changes_do_not_fill_the_raft_log() {
+    let nodes = Nodes::new();
+    let servers = nodes.start_three();
+    put("/photos", "").send_to(servers[0].ports.s3).expect(200);
+    let rule = |nth| {
+        let prefix = format!("{nth}{}", "p".repeat(700));
+        format!(
+            "<Rule><Filter><Prefix>{prefix}</Prefix></Filter><Status>Disabled</Status><Expiration><Days>1</Days></Expiration></Rule>"
+        )
+    };
+    let rules = format!(
+        "<LifecycleConfiguration>{}</LifecycleConfiguration>",
+        (0..1_000).map(rule).collect::<String>()
+    );
+    for _ in 0..80 {
+        available(&put("/photos?lifecycle", rules.as_str()), &servers[0]).expect(200);
+    }
+    for server in &servers {
+        let mib = fs::metadata(server.data().join("meta/data.mdb")).expect("it exists").len() >> 20;
+        assert!(mib < 40, "{mib} MiB after 64 MiB of changes");
+    }
+}
+
+#[test]
+fn a_lone_founder_repairs_its_metadata_from_memory() {
+    let nodes = Nodes::new();
+    let data = nodes.folder.path().join("1");
+    let alone = Server::start_with(&data, &["--pg-count=64"]);
+    put("/photos", "").send_to(alone.ports.s3).expect(200);
+    put_keys("photos", &alone);
+    alone.stop();
+    let flags = [nodes.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
+    let (flags, log) = (Vec::from_iter(flags.iter().map(String::as_str)), nodes.folder.path().join("log"));
+    let founder = Server::start_logged_with(&data, &log, &flags);
+    corrupt_bucket_id(&data);
+    start_scrub(&founder);
+    wait_for("repair", || fs::read_to_string(&log).expect("a log").contains("from memory").then_some(()));
+    founder.stop();
+    expect_keys("photos", &Server::start_with(&data, &flags));
+}
+
+#[test]
 fn a_name_that_cannot_be_stored_stops_no_node() {
     let nodes = Nodes::new();
     let servers = nodes.start_three();

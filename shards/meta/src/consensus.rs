@@ -43,8 +43,15 @@ pub trait Consensus {
     /// began; `None` if no quorum confirms one in time. See [`raft::LEASE`](crate::raft::LEASE).
     fn confirmed_state(&self) -> impl Future<Output = Option<Arc<Snapshot>>>;
 
-    /// Verifies the stored state. A standalone server rewrites corrupt records from memory. A node
-    /// of a cluster stops its Raft instance, and has to recover the state from the other nodes.
+    /// Waits until no other node can serve a request from a state older than this node's. A request
+    /// that finds its change already made must do so before it reports success, because the request
+    /// that made the change may still be waiting.
+    fn propagate(&self) -> impl Future<Output = ()> {
+        async {}
+    }
+
+    /// Verifies the stored state. A standalone server rewrites corrupt records from memory, and so
+    /// does a sole voter. Any other node stops its Raft instance, and has to recover the state from the other nodes.
     ///
     /// # Errors
     /// [`ControlError::Store`] if the store is corrupt and was not repaired.

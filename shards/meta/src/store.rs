@@ -162,8 +162,13 @@ impl MetaStore {
 
     /// Replaces all tables, including Raft's, by the records of `state`.
     fn rewrite(&mut self, state: Arc<Snapshot>) -> Result<(), MetaStoreError> {
-        let writes = Table::ALL.map(Write::Clear).into_iter().chain(records::all(&state)).collect();
-        self.commit(&Transaction { writes, state })
+        self.commit(&Self::replacement(&Table::ALL, state))
+    }
+
+    /// The transaction that clears `tables` and writes all records of `state`.
+    pub(crate) fn replacement(tables: &[Table], state: Arc<Snapshot>) -> Transaction {
+        let writes = tables.iter().copied().map(Write::Clear).chain(records::all(&state)).collect();
+        Transaction { writes, state }
     }
 
     /// Applies `command` and makes it durable. Blocks for a sync of the file.

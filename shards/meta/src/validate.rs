@@ -5,7 +5,7 @@
 //! layers validate their input; these checks make the state machine safe even if one of them does not.
 
 use stria_accounts::Change;
-use stria_base::MIB;
+use stria_base::{MIB, limits::BUCKET_CONFIG_BYTES_MAX};
 use stria_locks::Rule;
 
 use crate::{Command, MetaError};
@@ -32,8 +32,12 @@ impl Command {
         }
     }
 
-    /// Refuses a command that other nodes could not receive or decode. Runs before it is proposed.
+    /// Refuses a command that other nodes could not receive or decode, or that is too large for any
+    /// state and would only fill the log. Runs before it is proposed.
     pub(crate) fn check_transferable(&self) -> Result<(), MetaError> {
+        if matches!(self, Self::SetConfig { value: Some(text), .. } if text.len() > BUCKET_CONFIG_BYTES_MAX) {
+            return Err(MetaError::TooManyConfigs);
+        }
         // Messages nest the command a few levels deep, which counts towards the decoder's limit.
         type Nested<T> = [[[[[[[[T; 1]; 1]; 1]; 1]; 1]; 1]; 1]; 1];
         let nested: Nested<&Self> = [[[[[[[[self]]]]]]]];

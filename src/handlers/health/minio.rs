@@ -3,7 +3,7 @@
 //! They add the state of the cluster map to the node's own health. Runs on the accepting core.
 
 use stria_http::{Head, Query};
-use stria_placement::{ClusterMap, Duty, Entry, NodeId, copies_needed};
+use stria_placement::{ClusterMap, Duty, copies_needed};
 
 /// Returns whether `path` asks about the whole cluster. Reads and writes need the same quorum here.
 pub fn is_cluster_check(path: &[u8]) -> bool {
@@ -18,11 +18,7 @@ pub fn cluster_failure(map: &ClusterMap, head: &Head) -> Option<(u16, &'static s
     if !is_cluster_check(head.path()) {
         return None;
     }
-    let is_up = |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.is_up);
-    let has_quorum = |pg: &Entry| {
-        is_up(&pg.primary) && 2 * pg.members.iter().filter(|id| is_up(id)).count() > pg.members.len()
-    };
-    if !map.pgs.iter().all(|pg| has_quorum(pg)) {
+    if !map.pgs.iter().all(|pg| map.count_up(&[pg.primary]) == 1 && map.has_quorum(pg)) {
         return Some((503, "placement groups unavailable"));
     }
     let can_lose_a_node = || {

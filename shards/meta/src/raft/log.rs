@@ -9,8 +9,10 @@
 //! because LMDB itself checks nothing. No transaction lives across an await: a second one on this thread would wait for ever.
 
 use std::{
+    cell::Cell,
     fmt::Debug,
     ops::{Bound, Range, RangeBounds},
+    rc::Rc,
     time::Duration,
 };
 
@@ -36,12 +38,18 @@ const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 const CRC_BYTES: usize = 4;
 /// Bytes of entries in one message: it has to arrive before the leader sends the same again.
 const MESSAGE_BYTES: usize = 1 << 20;
+/// Bytes of the newest entries that a purge by size keeps. The log grows to about twice that.
+const KEPT_BYTES: usize = 4 << 20;
 const VOTE_KEY: &str = "vote";
 const PURGED_KEY: &str = "purged";
 
 /// The databases of Raft.
 #[derive(Clone)]
-pub(crate) struct Log(pub Database);
+pub(crate) struct Log {
+    pub database: Database,
+    /// Bytes that were appended since [`Log::purge_point`] last looked at the log.
+    appended: Rc<Cell<usize>>,
+}
 
 /// The stored form of a value.
 fn sealed(value: &impl Serialize) -> Vec<u8> {
@@ -89,29 +97,49 @@ fn key_of(index: u64) -> Vec<u8> {
 }
 
 impl Log {
+    pub fn new(database: Database) -> Self {
+        Self { database, appended: Rc::default() }
+    }
+
+    /// The index up to which the log should be purged because of its size; `None` if it is small.
+    /// openraft itself counts only entries, and one entry can have megabytes.
+    pub fn purge_point(&self) -> Option<u64> {
+        if self.appended.get() < KEPT_BYTES {
+            return None;
+        }
+        self.appended.set(0);
+        let (txn, mut kept) = (self.database.read().ok()?, 0);
+        let mut newest_first = self.entries().rev_iter(&txn).ok()?.map_while(Result::ok);
+        let first_dropped = newest_first.find(|(_, entry)| {
+            kept += entry.len();
+            kept > KEPT_BYTES
+        });
+        first_dropped.map(|(index, _)| index)
+    }
+
     /// Reads a record; `None` when there is none.
     pub fn record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, MetaStoreError> {
-        let txn = self.0.read()?;
-        self.0.table(Table::Raft).get(&txn, key.as_bytes())?.map(opened).transpose()
+        let txn = self.database.read()?;
+        self.database.table(Table::Raft).get(&txn, key.as_bytes())?.map(opened).transpose()
     }
 
     /// Applies `writes` in one synced transaction.
     pub async fn write(&self, writes: &[Write]) -> Storage<()> {
-        retry_while_full(|| self.0.write(writes)).await
+        retry_while_full(|| self.database.write(writes)).await
     }
 
     fn entries(&self) -> heed::Database<U64<BigEndian>, heed::types::Bytes> {
-        self.0.table(Table::Log).remap_key_type()
+        self.database.table(Table::Log).remap_key_type()
     }
 
     fn read(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, MetaStoreError> {
-        let txn = self.0.read()?;
+        let txn = self.database.read()?;
         self.entries().range(&txn, &range)?.map(|entry| opened(entry?.1)).collect()
     }
 
     /// Reads the first entries of a range, at least one: no more than fit into [`MESSAGE_BYTES`] after that.
     fn read_some(&self, range: Range<u64>) -> Result<Vec<Entry>, MetaStoreError> {
-        let txn = self.0.read()?;
+        let txn = self.database.read()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for entry in self.entries().range(&txn, &range)? {
             let (_, entry) = entry?;
@@ -127,7 +155,7 @@ impl Log {
     /// The positions of the last purged and the last stored entry.
     pub fn ends(&self) -> Result<LogState<Types>, MetaStoreError> {
         let purged: Option<LogId<NodeId>> = self.record(PURGED_KEY)?;
-        let txn = self.0.read()?;
+        let txn = self.database.read()?;
         let last = self.entries().last(&txn)?.map(|(_, entry)| opened::<Entry>(entry)).transpose()?;
         let last_log_id = last.map(|entry| entry.log_id).or(purged);
         Ok(LogState { last_purged_log_id: purged, last_log_id })
@@ -171,8 +199,11 @@ impl RaftLogStorage<Types> for Log {
         entries: I,
         flushed: LogFlushed<Types>,
     ) -> Storage<()> {
-        let record =
-            |entry: Entry| Write::Record(Table::Log, key_of(entry.log_id.index), Some(sealed(&entry)));
+        let record = |entry: Entry| {
+            let bytes = sealed(&entry);
+            self.appended.set(self.appended.get() + bytes.len());
+            Write::Record(Table::Log, key_of(entry.log_id.index), Some(bytes))
+        };
         self.write(&entries.into_iter().map(record).collect::<Vec<_>>()).await?;
         flushed.log_io_completed(Ok(()));
         Ok(())

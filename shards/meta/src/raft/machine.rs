@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     MetaStore, MetaStoreError, Snapshot,
+    database::Table,
     store::{Outcome, Transaction},
 };
 
@@ -80,7 +81,8 @@ impl Machine {
         newest: watch::Sender<Arc<Snapshot>>,
         digests: watch::Sender<StateDigests>,
     ) -> Result<Self, MetaStoreError> {
-        let applied = RefCell::new(Log(store.database().clone()).record(APPLIED_KEY)?.unwrap_or_default());
+        let applied =
+            RefCell::new(Log::new(store.database().clone()).record(APPLIED_KEY)?.unwrap_or_default());
         let taken = RefCell::new(Taken::read(store.database())?);
         let lease_holders = RefCell::new(LeaseHolders::new(&store.snapshot().cluster));
         let (waiting, next_number) = (RefCell::default(), Cell::new(0));
@@ -97,6 +99,16 @@ impl Machine {
         }));
         machine.publish()?;
         Ok(machine)
+    }
+
+    /// Rewrites the records of the state from memory. Raft's log stays as it is.
+    pub fn rewrite(&self) -> Result<(), MetaStoreError> {
+        let mut store = self.0.store.borrow_mut();
+        store.database().verify_pages()?;
+        let mut transaction = MetaStore::replacement(&Table::STATE, store.snapshot());
+        transaction.writes.push(self.0.taken.borrow().record());
+        store.commit(&transaction)?;
+        store.database().verify()
     }
 
     /// What this node knows about the leases of the others.

@@ -75,9 +75,10 @@ pub(super) enum Order {
     Change(MemberChange),
     Confirm(oneshot::Sender<Option<Arc<Snapshot>>>),
     Scrub(oneshot::Sender<Result<(), MetaStoreError>>),
-    /// The worker drops the sender when it is done; the same holds for the next order.
+    /// The worker drops the sender when it is done; the same holds for the next orders.
     TransferLeadership(oneshot::Sender<()>),
     ReleaseLease(oneshot::Sender<()>),
+    Propagate(oneshot::Sender<()>),
 }
 
 /// A node's Raft. Clones ask the same thread.
@@ -221,6 +222,10 @@ impl Consensus for RaftNode {
 
     async fn scrub(&self) -> Result<(), ControlError> {
         self.call(Order::Scrub).await.ok_or(ControlError::Unavailable)?.map_err(ControlError::Store)
+    }
+
+    async fn propagate(&self) {
+        self.call(Order::Propagate).await;
     }
 
     async fn release_lease(&self) {

@@ -102,7 +102,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         Publishers { snapshots, digests, lead }: Publishers,
         node: RaftNode,
     ) -> Result<Rc<Self>, MetaStoreError> {
-        let log = Log(store.database().clone());
+        let log = Log::new(store.database().clone());
         let recovery = Recovery::load(&log)?;
         let machine = Machine::new(store, start, snapshots, digests)?;
         let config = Config { enable_elect: recovery.is_done(), ..config() };
@@ -120,6 +120,9 @@ impl<T: Transport + Sync> RaftWorker<T> {
         }
         let mut metrics = self.raft.metrics();
         while self.publish_lead() {
+            if let Some(index) = self.log.purge_point() {
+                spawn_local(self.clone().purge_log(index));
+            }
             tokio::select! {
                 order = queue.recv() => match order {
                     Some(order) => drop(spawn_local(self.clone().execute(order))),
@@ -143,7 +146,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let metrics = metrics.borrow();
         let has_quorum = metrics.millis_since_quorum_ack.is_none_or(|ms| ms <= ELECTION_MS.1);
         let members = metrics.membership_config.membership();
-        let fatal = metrics.running_state.as_ref().err().map(|fatal| match self.log.0.verify() {
+        let fatal = metrics.running_state.as_ref().err().map(|fatal| match self.log.database.verify() {
             Err(error) if error.is_corruption() => RaftFailure::Corrupt(error.to_string()),
             _ => RaftFailure::Storage(fatal.to_string()),
         });
@@ -153,7 +156,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             is_joint: members.get_joint_config().len() > 1,
             leader: metrics.current_leader.filter(|leader| *leader != self.start.0 || has_quorum),
             is_recovering: !self.recovery.is_done(),
-            is_disk_full: !self.log.0.has_space(),
+            is_disk_full: !self.log.database.has_space(),
             failure: self.lead.borrow().failure.clone().or(fatal),
         };
         let is_running = lead.failure.is_none();
@@ -172,13 +175,10 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 }
             }
             Order::Confirm(state) => drop(state.send(self.confirmed_state().await)),
-            Order::Scrub(done) => {
-                let verified = self.log.0.verify();
-                if let Some(error) = verified.as_ref().err().filter(|error| error.is_corruption()) {
-                    self.lead
-                        .send_modify(|lead| lead.failure = Some(RaftFailure::Corrupt(error.to_string())));
-                }
-                let _ = done.send(verified);
+            Order::Scrub(done) => drop(done.send(self.scrub())),
+            Order::Propagate(_done) => {
+                let state = self.node.snapshots.borrow().clone();
+                self.propagate(&state).await;
             }
             Order::TransferLeadership(_done) => self.transfer_leadership().await,
             Order::ReleaseLease(_done) => self.release_lease().await,
@@ -210,6 +210,31 @@ impl<T: Transport + Sync> RaftWorker<T> {
         }
     }
 
+    fn scrub(&self) -> Result<(), MetaStoreError> {
+        let error = match self.log.database.verify() {
+            Err(error) if error.is_corruption() => error,
+            verified => return verified,
+        };
+        // A sole voter has no quorum to recover from. Its memory is the only good copy.
+        if self.lead.borrow().voters.iter().eq([&self.start.0]) {
+            self.machine.rewrite()?;
+            tracing::warn!(%error, "rewrote the metadata from memory; check the drive");
+            return Ok(());
+        }
+        self.lead.send_modify(|lead| lead.failure = Some(RaftFailure::Corrupt(error.to_string())));
+        Err(error)
+    }
+
+    /// Purges the log up to `index`, as far as it is applied.
+    async fn purge_log(self: Rc<Self>, index: u64) {
+        let _ = self.raft.trigger().snapshot().await;
+        let wait = self.raft.wait(Some(LEADER_TIMEOUT));
+        let _ =
+            wait.metrics(|metrics| metrics.snapshot.is_some_and(|last| last.index >= index), "purge").await;
+        // openraft limits the purge to the last snapshot.
+        let _ = self.raft.trigger().purge_log(index).await;
+    }
+
     /// Sends a request to another node; `None` if no response arrives within [`LEADER_TIMEOUT`].
     async fn call<R: DeserializeOwned>(&self, node: NodeId, request: &Question) -> Option<R> {
         timeout(LEADER_TIMEOUT, network::ask(&self.transport, node, request)).await.ok()?.ok()
@@ -217,7 +242,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
 
     async fn propose(self: &Rc<Self>, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         command.check_transferable().map_err(ControlError::Refused)?;
-        if command.may_add_state() && (!self.log.0.has_space() || self.transport.is_any_peer_full()) {
+        if command.may_add_state() && (!self.log.database.has_space() || self.transport.is_any_peer_full()) {
             return Err(ControlError::Store(MetaStoreError::Full));
         }
         let (deadline, mut may_be_logged) = (Instant::now() + DECISION_WAIT, false);
