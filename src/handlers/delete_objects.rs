@@ -34,6 +34,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let bucket = request.bucket()?;
     let signer = signer_for_batch(request, &bucket.name, &wanted.entries);
     let request = &Request { signer: signer.as_ref().or(request.signer), ..*request };
+    request.budget.begin_batch();
     let mut waiting = Vec::with_capacity(wanted.entries.len());
     let mut since_ns = request.state.env.mono_ns();
     for entry in &wanted.entries {

@@ -238,3 +238,40 @@ fn minio_policies_list_the_buckets_that_they_open() {
     sealed("PUT", "add-service-account", SECRET_KEY, &new).send_to(port).expect(200);
     Key("narrow", "12345678").send(port, put("/docs/k", "x")).expect(403);
 }
+
+#[test]
+fn a_minio_denial_holds_against_every_equivalent_iam_operation() {
+    let (_folder, server) = start();
+    let (port, ann) = (server.ports.s3, create_ann(server.ports.s3));
+    do_all(port, &["Action=CreateUser&UserName=bob"]);
+    let all = encoded(&document(statement("Allow", "*", "*")));
+    let made = iam(&format!("Action=CreatePolicy&PolicyName=other&PolicyDocument={all}")).send_to(port);
+    let arn = made.expect(200).element("Arn").expect("an ARN");
+    let deny = |action: &str| statement("Deny", action, "arn:aws:s3:::*");
+    let mut long_keys = deny("admin:CreateServiceAccount");
+    long_keys["Condition"] = json!({ "NumericGreaterThan": { "svc:DurationSeconds": "3600" } });
+    let cases = [
+        (
+            deny("admin:AttachUserOrGroupPolicy"),
+            format!("CreatePolicyVersion&PolicyArn={arn}&PolicyDocument={all}"),
+        ),
+        (deny("admin:CreatePolicy"), format!("PutUserPolicy&UserName=bob&PolicyName=p&PolicyDocument={all}")),
+        (deny("admin:CreateUser"), "CreateAccessKey&UserName=bob".to_owned()),
+        (deny("*"), "CreateUser&UserName=eve".to_owned()),
+        (long_keys, "CreateAccessKey&UserName=ann".to_owned()),
+    ];
+    for (nth, (denial, form)) in cases.into_iter().enumerate() {
+        let attach = |names: &str| {
+            call("PUT", &format!("set-user-or-group-policy?userOrGroup=ann&policyName={names}"), "")
+                .send_to(port)
+                .expect(200)
+        };
+        call("PUT", &format!("add-canned-policy?name=deny{nth}"), &document(denial))
+            .send_to(port)
+            .expect(200);
+        attach(&format!("consoleAdmin,deny{nth}"));
+        ann.send(port, iam(&format!("Action={form}"))).expect(403);
+        attach("consoleAdmin");
+        ann.send(port, iam(&format!("Action={form}"))).expect(200);
+    }
+}

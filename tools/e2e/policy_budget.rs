@@ -81,6 +81,30 @@ fn a_user_with_many_ordinary_policies_deletes_a_full_batch() {
 }
 
 #[test]
+fn usual_guardrails_leave_room_for_a_full_batch() {
+    let (_folder, server) = start();
+    let port = server.ports.s3;
+    let deny = |resource: Value, condition: Value| json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": resource, "Condition": condition });
+    let on_all = |condition| deny(json!("arn:aws:s3:::docs/*"), condition);
+    let mut statements: Vec<Value> = (0..10)
+        .map(|nth| {
+            on_all(json!({ "ArnLike": { "aws:PrincipalArn": format!("arn:aws:iam::*:user/guest{nth}") } }))
+        })
+        .collect();
+    let suffixes: Vec<String> = (0..10).map(|nth| format!("arn:aws:s3:::docs/*.ext{nth}")).collect();
+    statements.push(deny(json!(suffixes), json!({ "Bool": { "aws:SecureTransport": "false" } })));
+    put("/docs?policy", document(json!(statements))).send_to(port).expect(204);
+    let key = |nth| format!("{}/{nth}.{}", "folder".repeat(20), if nth == 500 { "ext3" } else { "parquet" });
+    let (ann, attach) = (
+        create_ann(port),
+        "Action=AttachUserPolicy&UserName=ann&PolicyArn=arn:aws:iam::aws:policy/readwrite",
+    );
+    do_all(port, &[attach]);
+    let answer = ann.send(port, delete_batch((0..1_000).map(key))).expect(200).text();
+    assert_eq!((answer.matches("<Deleted>").count(), answer.matches("<Error>").count()), (999, 1));
+}
+
+#[test]
 fn an_account_full_of_the_largest_policies_stays_within_the_budgets() {
     let (folder, server) = start();
     let (port, ann) = (server.ports.s3, create_ann(server.ports.s3));

@@ -290,6 +290,10 @@ impl Asking<'_> {
         if self.action.starts_with("Attach") || self.action.starts_with("Detach") {
             add("iam:policyarn".to_owned(), self.form.get("PolicyArn")?);
         }
+        if self.action == "CreateAccessKey" {
+            // The key never expires, which matters to MinIO policies that limit the lifetime of keys.
+            add("svc:durationseconds".to_owned(), Some((u64::MAX / 1000).to_string()));
+        }
         if SET_BOUNDARY.contains(&self.action) {
             add("iam:permissionsboundary".to_owned(), self.form.get("PermissionsBoundary")?);
         }

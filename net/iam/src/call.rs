@@ -9,7 +9,8 @@
 
 use crate::{
     Call, Context, Dialect, Key,
-    minio::admin_counterpart,
+    context::look_up,
+    minio::{admin_counterpart, second_admin_action},
     pattern::Pattern,
     statement::{Except, Statement},
 };
@@ -43,6 +44,8 @@ pub(crate) struct CallAction {
     name: String,
     /// MinIO's admin action; `None` for an operation outside IAM.
     admin_name: Option<String>,
+    /// A further admin action whose denial applies to a call of the IAM API.
+    second_admin_name: Option<&'static str>,
     /// Whether the request came through MinIO's admin API.
     is_admin_call: bool,
 }
@@ -53,7 +56,11 @@ impl CallAction {
         let name = if is_paid { call.action.to_ascii_lowercase() } else { String::new() };
         let counterpart = || name.strip_prefix("iam:").map(|it| ["admin:", admin_counterpart(it)].concat());
         let admin_name = admin_action.map(str::to_ascii_lowercase).or_else(counterpart);
-        Self { name, admin_name, is_admin_call: admin_action.is_some() }
+        let is_on_caller =
+            || look_up(call.context, &Key::PrincipalArn).is_some_and(|arn| arn == [call.resource]);
+        let operation = name.strip_prefix("iam:").filter(|_| admin_action.is_none());
+        let second_admin_name = operation.and_then(|operation| second_admin_action(operation, is_on_caller));
+        Self { name, admin_name, second_admin_name, is_admin_call: admin_action.is_some() }
     }
 }
 
@@ -73,7 +80,9 @@ impl Except<Vec<Pattern>> {
 impl Statement {
     /// Returns whether the statement applies to a call of another service than S3.
     pub(crate) fn is_about_call(&self, call: &Call<'_>, action: &CallAction) -> bool {
-        (self.covers_call(call, &action.name) || self.covers_admin_action(call, action))
+        let mut admin_names = action.admin_name.as_deref().into_iter().chain(action.second_admin_name);
+        (self.covers_call(call, &action.name)
+            || admin_names.any(|name| self.covers_admin_action(call, name, action.is_admin_call)))
             && self.conditions.iter().all(|condition| condition.holds(call.context))
     }
 
@@ -118,11 +127,12 @@ impl Statement {
         resources.covers(call.resource, context) && !(self.allows && is_by_accident())
     }
 
-    fn covers_admin_action(&self, call: &Call<'_>, action: &CallAction) -> bool {
+    fn covers_admin_action(&self, call: &Call<'_>, name: &str, is_admin_call: bool) -> bool {
         let Elsewhere { actions, resources } = &self.elsewhere;
         let context = call.context;
-        let counts = action.is_admin_call || !self.allows;
-        let Some(name) = action.admin_name.as_deref().filter(|_| counts) else { return false };
+        if self.allows && !is_admin_call {
+            return false;
+        }
         let covers_resource = || {
             let is_listed = |text| resources.of.iter().any(|pattern| pattern.matches(text, context));
             (is_listed(call.resource) || is_listed(ADMIN_RESOURCE)) != resources.inverted
@@ -131,6 +141,8 @@ impl Statement {
             // MinIO ignores the resources of statements about admin actions.
             return self.dialect == Dialect::Minio || covers_resource();
         }
-        !self.allows && action.is_admin_call && actions.covers(name, context) && covers_resource()
+        // On MinIO a wildcard denial covers admin actions, and no other API leads around it.
+        let applies = is_admin_call || self.dialect == Dialect::Minio;
+        !self.allows && applies && actions.covers(name, context) && covers_resource()
     }
 }

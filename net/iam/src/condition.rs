@@ -189,11 +189,14 @@ impl Condition {
     /// Returns whether a request satisfies the condition. The result is meaningless once the budget
     /// is exhausted.
     pub(crate) fn holds(&self, context: &dyn Context) -> bool {
-        let Some(values) = look_up(context, &self.key) else { return false };
-        match self.dialect {
-            Dialect::Aws => self.holds_for(&values, context),
-            Dialect::Minio => self.holds_on_minio(&values, context),
-        }
+        let budget = context.budget();
+        let is_constant = || budget.spend(self.memory_bytes() / 8) && !self.asks_for(Key::may_vary_in_batch);
+        budget.once(std::ptr::from_ref(self).addr(), is_constant, || {
+            look_up(context, &self.key).is_some_and(|values| match self.dialect {
+                Dialect::Aws => self.holds_for(&values, context),
+                Dialect::Minio => self.holds_on_minio(&values, context),
+            })
+        })
     }
 
     /// Returns whether the condition holds for a request that has no value for its key.

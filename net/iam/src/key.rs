@@ -291,6 +291,19 @@ impl Key {
         matches!(self, Self::Elsewhere(name) if !crate::web_identity::is_claim(name))
     }
 
+    /// Returns whether the key's value may differ between the objects of one DeleteObjects request.
+    pub(crate) fn may_vary_in_batch(&self) -> bool {
+        use Key::*;
+        match self {
+            Header(name) => *name == "if-match",
+            TlsVersion | MfaPresent | Groups | AuthType | SignatureVersion | SignatureAge
+            | ResourceAccount | SourceIp | SecureTransport | CurrentTime | EpochTime | PrincipalArn
+            | PrincipalAccount | PrincipalType | UserId | UserName | RequestedRegion | PrincipalTag(_)
+            | AsksService | TokenIssueTime | Never(_) => false,
+            _ => true,
+        }
+    }
+
     /// Returns whether the key's value may come with the request body or from the copied object.
     pub(crate) fn is_of_body(&self) -> bool {
         match self {

@@ -121,3 +121,19 @@ pub(crate) fn admin_counterpart(operation: &str) -> &str {
         _ => operation,
     }
 }
+
+/// Returns a second admin action that MinIO requires for the effect of an IAM operation, so that its
+/// denial denies the operation too. `is_on_caller` says whether the target is the caller's own user.
+pub(crate) fn second_admin_action(
+    operation: &str,
+    is_on_caller: impl FnOnce() -> bool,
+) -> Option<&'static str> {
+    match operation {
+        // Rewriting a policy changes the permissions of everybody who has it.
+        "createpolicyversion" | "setdefaultpolicyversion" => Some("admin:attachuserorgrouppolicy"),
+        "putuserpolicy" | "putgrouppolicy" | "putrolepolicy" => Some("admin:createpolicy"),
+        // A key for another user is as good as resetting that user's secret.
+        "createaccesskey" if !is_on_caller() => Some("admin:createuser"),
+        _ => None,
+    }
+}

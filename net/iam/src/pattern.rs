@@ -199,6 +199,11 @@ fn variable(inside: &str, dialect: Dialect) -> Result<Variable, PolicyError> {
 /// Matches `text` against wildcards. After a mismatch only the latest `*` takes more text, because
 /// the leftmost match of everything before it is as good as any other.
 fn glob(pattern: &[u8], text: &[u8], budget: &Budget) -> bool {
+    // Comparing the literal end first spares a pattern such as `*.csv` the search through the text.
+    let suffix_len = pattern.iter().rev().take_while(|byte| **byte < VARIABLE).count();
+    let (pattern, suffix) = pattern.split_at(pattern.len() - suffix_len);
+    budget.spend(suffix_len);
+    let Some(text) = text.strip_suffix(suffix) else { return false };
     let moves_max = budget.remaining() / MOVE_STEPS;
     let (mut in_pattern, mut in_text, mut moves) = (0, 0, 0);
     let mut retry = None;
