@@ -67,7 +67,8 @@ done
 for n in $nodes; do
     for _ in $(seq 600); do
         answers "900$n" /-/health && continue 2
-        if ! is_running "$n"; then
+        # A process that has just been forked does not have its command line yet.
+        if ! is_running "$n" && sleep 1 && ! is_running "$n"; then
             echo "node $n has ended; the last lines of $data/node-$n.log:" >&2
             tail -n 5 "$data/node-$n.log" >&2
             exit 1

@@ -336,6 +336,7 @@ async fn scrub_page(cores: &Questions, about: &About) -> (StatusCode, &'static s
         "readback_one_in": readback,
         "cores": reports.iter().map(of_core).collect::<Vec<_>>(),
         "damage": damage,
+        "database_of_buckets_lost": about.is_database_lost.load(Ordering::Relaxed),
     });
     (StatusCode::OK, "application/json", format!("{body}\n"))
 }

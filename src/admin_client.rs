@@ -57,7 +57,7 @@ impl fmt::Display for AdminError {
             }
             Self::Refused { address, status: 403 } => write!(
                 f,
-                "{address} requires root's signature from other machines; give its --root-access-key and --root-secret-key"
+                "{address} requires root's signature from other machines, and got none or a wrong one; check --root-access-key and --root-secret-key"
             ),
             Self::Refused { address, status: 503 } => {
                 write!(f, "the server at {address} starts, and says in its log what it waits for")

@@ -118,8 +118,8 @@ pub struct DataDir {
 impl Drop for DataDir {
     fn drop(&mut self) {
         // If this write fails, the next start does not know that the server was shut down cleanly, which matters only
-        // for copies of the directory.
-        let _ = write_lock(&self.lock, self.unended.as_deref().unwrap_or_default());
+        // for copies of the directory. The file is never emptied, so that it keeps its disk block.
+        let _ = write_lock(&self.lock, self.unended.as_deref().unwrap_or("\n"));
     }
 }
 

@@ -286,7 +286,12 @@ fn scrubbed(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
             ),
         );
     }
-    let damage = scrub["damage"].as_array().cloned().unwrap_or_default();
+    let mut damage = scrub["damage"].as_array().cloned().unwrap_or_default();
+    if scrub["database_of_buckets_lost"] == true {
+        damage.push(
+            serde_json::json!({ "text": "the metadata store is corrupt or lost; see the server's log" }),
+        );
+    }
     line("damage", if damage.is_empty() { "none known".into() } else { damage.len().to_string() });
     for one in damage {
         line("", one["text"].as_str().unwrap_or_default().to_owned());

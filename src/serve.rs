@@ -83,7 +83,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
     let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
     let (mut identities, meta) =
-        control_plane::open(&mut config, &directory, &credentials, &keyring, node.as_ref())?;
+        control_plane::open(&mut config, &directory, &credentials, &keyring, (&record, node.as_ref()))?;
     wait_for_last_writes(&volumes)?;
     let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
     let common = Common::read(&directory, record.pg_count, keyring.ids(), &credentials)?;
@@ -342,7 +342,7 @@ fn store_record(
         record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
     }
     let folder = directory.path().join("volumes");
-    for path in [folder.clone(), directory.meta_path()?] {
+    for path in [folder.clone(), directory.path().join(datadir::META)] {
         datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
             doing: "make the folder",
             path,

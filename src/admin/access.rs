@@ -23,7 +23,7 @@ const PUBLIC_PATHS: [&str; 3] = ["/health", "/cluster/health", "/metrics"];
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// The refusal of a request that lacks root's signature.
-pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node (signature version 4, service stria)\n";
+pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node (signature version 4, service stria, with x-amz-content-sha256)\n";
 
 /// The refusal of a request whose signature was used before.
 pub const REPLAYED: &str = "this signature was used before: sign each request anew\n";

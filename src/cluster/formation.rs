@@ -93,7 +93,7 @@ impl fmt::Display for JoinError {
             Self::Token(why) => why.fmt(f),
             Self::NoAnswer(troubles) => write!(
                 f,
-                "no node of the cluster answers: {troubles}; start them, let this machine reach their node ports, or make another token with stria cluster token if they have moved"
+                "no node of the cluster answers: {troubles}; start them, let this machine reach their node ports, or make another token with stria cluster token if they have moved or the secret has changed"
             ),
             Self::Forgets(node) => write!(
                 f,
@@ -220,7 +220,7 @@ async fn register(
     let (id, pg_count, lead) = (new.id, new.pg_count, raft.lead());
     while lead.borrow().is_recovering {
         notices
-            .say(|| "this node recovers its metadata when a majority of the other nodes has a leader; if it is the only node, restore meta/ from a backup".into());
+            .say(|| "this node recovers its metadata when a majority of the other nodes has a leader; if it is the only node, see docs/integrity.md".into());
         sleep(PAUSE).await;
     }
     greet(new, links, raft, notices).await?;

@@ -105,6 +105,16 @@ pub struct NodeRecord {
     pub derived: Derived,
 }
 
+impl NodeRecord {
+    /// The last incarnation that is known to have joined the cluster; 0 if that may be none.
+    #[must_use]
+    pub fn last_joined(&self) -> u64 {
+        // `note_joined` keeps only the life of that incarnation, and each later start adds one.
+        let oldest = (self.incarnation + 1).saturating_sub(self.lives.len() as u64);
+        if oldest > 1 || !self.founds { oldest } else { 0 }
+    }
+}
+
 /// Finds out which start of which node this is, and keeps it; `None` for a server on its own.
 ///
 /// # Errors
@@ -148,6 +158,10 @@ pub fn begin(directory: &DataDir, config: Option<&ClusterConfig>) -> Result<Opti
         let before = std::mem::replace(&mut record.derived, Derived::of(secret));
         if before != record.derived && directory.store()?.is_none() {
             before.forget(directory)?;
+        } else if before != record.derived && before.has_credentials_in(directory)? {
+            tracing::warn!(
+                "the cluster secret has changed, but the root credentials still derive from the old one; delete credentials.json on every node"
+            );
         }
     }
     // The first one is what the cluster heard last for certain.

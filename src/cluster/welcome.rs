@@ -108,13 +108,18 @@ impl Derived {
         Self { access_key: credentials(secret).access_key, key_id }
     }
 
+    /// Whether the data directory still has the root credentials that follow from this secret.
+    pub(super) fn has_credentials_in(&self, directory: &DataDir) -> Result<bool, DataDirError> {
+        Ok(read_credentials(directory.path())?.is_some_and(|kept| kept.access_key == self.access_key))
+    }
+
     /// Removes these files from the data directory of a node that never served, because its secret has been corrected since: with them it would be refused.
     ///
     /// # Errors
     /// When a file cannot be read or removed.
     pub(super) fn forget(&self, directory: &DataDir) -> Result<(), DataDirError> {
         let [credentials, keys, owners] = FILES;
-        if read_credentials(directory.path())?.is_some_and(|kept| kept.access_key == self.access_key) {
+        if self.has_credentials_in(directory)? {
             directory.remove(owners)?;
             directory.remove(credentials)?;
         }

@@ -284,7 +284,6 @@ fn checked(text: &str, name: &'static str, source: String) -> Result<Secret, Con
     if text.len() >= SECRET_BYTES_MIN && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(Secret(text.to_owned()));
     }
-    let wanted =
-        format!("give at least {SECRET_BYTES_MIN} characters, as `openssl rand -hex 32` writes them");
+    let wanted = "give 32 random bytes, such as the 64 digits that `openssl rand -hex 32` writes".to_owned();
     Reader::wrong(name, ("...".to_owned(), source), wanted)
 }

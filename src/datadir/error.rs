@@ -98,7 +98,7 @@ impl fmt::Display for DataDirError {
             ),
             Self::MetaGone { path } => write!(
                 f,
-                "{} is missing, and without it all objects would count as deleted: mount it again if it is a file system of its own, or restore it from a backup",
+                "{} is missing or empty, and no object can be reached without it: mount it again if it is a file system of its own, or restore it from a backup",
                 path.display()
             ),
             Self::Key { path, line } => write!(

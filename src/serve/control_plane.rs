@@ -6,7 +6,7 @@ use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Durati
 
 use stria_accounts::{Change, Opener};
 use stria_meta::{
-    Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot,
+    Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
 };
 use stria_runtime::Inbox;
 use stria_s3::config::settings::compile;
@@ -18,7 +18,7 @@ use crate::{
         welcome::Common,
     },
     config::Config,
-    datadir::{self, Credentials, DataDir},
+    datadir::{self, Credentials, DataDir, StoreRecord},
     identities::Fixed,
     owner_ids,
     sealing::Keyring,
@@ -33,25 +33,38 @@ pub(super) fn open(
     directory: &DataDir,
     credentials: &Credentials,
     keyring: &Arc<Keyring>,
-    node: Option<&NodeRecord>,
+    (store, node): (&StoreRecord, Option<&NodeRecord>),
 ) -> Result<(Fixed, MetaStore), ServeError> {
     let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
     let identities = Fixed::new(credentials, root_id, &config.identities, config.owner_display_name);
     let keyring = keyring.clone();
     let opener = Opener::new(move |key| keyring.open_secret(&key.id, &key.sealed));
     let owner_of = |owner: &str| identities.canonical_owner(owner);
-    let open = |path: &Path| MetaStore::open(path, compile, &owner_of, opener.clone());
-    let meta = match node {
+    let has_served = directory.store()?.is_some();
+    // A node that opens an older state than it joined with has forgotten what it promised in Raft.
+    let open = |path: &Path, incarnation_min: u64| {
+        let meta = MetaStore::open(path, compile, &owner_of, opener.clone())?;
+        let problem = match meta.owner().filter(|_| has_served) {
+            Some(owner) if owner.uuid != store.uuid => "it belongs to another data directory",
+            Some(owner) if owner.incarnation < incarnation_min => "it is an old copy",
+            _ => return Ok(meta),
+        };
+        Err(MetaStoreError::Corrupt(problem.into()))
+    };
+    let open_existing = || Ok::<_, ServeError>(open(&directory.meta_path()?, 0)?);
+    let mut meta = match node {
         // A standalone store that is about to found a cluster has nobody to recover from.
         Some(node) if node.founds && node.incarnation == 1 => {
-            let opened = directory.meta_path().map_err(ServeError::from).and_then(|path| Ok(open(&path)?));
-            opened.inspect_err(|_| drop(forget_node(directory)))?
+            open_existing().inspect_err(|_| drop(forget_node(directory)))?
         }
-        Some(_) if directory.store()?.is_some() => {
-            open_or_recover(&directory.path().join(datadir::META), open)?
+        Some(node) if has_served => {
+            let path = directory.path().join(datadir::META);
+            open_or_recover(&path, || open(&path, node.last_joined()))?
         }
-        _ => open(&directory.meta_path()?)?,
+        _ => open_existing()?,
     };
+    let incarnation = node.map_or(0, |node| node.incarnation);
+    meta.set_owner(StoreOwner { uuid: store.uuid.clone(), incarnation })?;
     Ok((identities, meta))
 }
 
@@ -59,12 +72,12 @@ pub(super) fn open(
 /// empty one, which the node fills from the other nodes before it votes or serves.
 fn open_or_recover(
     path: &Path,
-    open: impl Fn(&Path) -> Result<MetaStore, MetaStoreError>,
+    open: impl Fn() -> Result<MetaStore, MetaStoreError>,
 ) -> Result<MetaStore, MetaStoreError> {
-    let meta = match open(path) {
+    let meta = match open() {
         Err(error) if error.is_corruption() => {
             integrity::set_aside(path, &error.to_string())?;
-            open(path)?
+            open()?
         }
         opened => opened?,
     };

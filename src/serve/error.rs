@@ -16,7 +16,7 @@ use crate::{
     volumes::{OpenError, resource_hint},
 };
 
-const CORRUPT_METADATA_HINT: &str = "a node of a cluster recovers its metadata from the others when it starts; for a standalone server, restore meta/ from a backup, which leaves the objects in place";
+const CORRUPT_METADATA_HINT: &str = "a node of a cluster recovers its metadata from the others when it starts; for a standalone server, restore meta/ from a backup of the same store, which leaves the objects in place";
 
 /// Why the server does not start. Each error prints as one line with the remedy.
 #[derive(Debug)]

@@ -118,6 +118,23 @@ fn a_node_whose_state_differs_from_the_majority_recovers() {
 }
 
 #[test]
+fn a_node_with_an_old_copy_of_its_metadata_or_none_recovers() {
+    let nodes = Nodes::new();
+    let [one, two, _three] = nodes.start_three();
+    let (meta, old) = (one.data().join("meta"), nodes.folder.path().join("old"));
+    one.stop();
+    fs::copy(meta.join("data.mdb"), &old).expect("copied");
+    let one = nodes.start(1);
+    available(&put("/photos", ""), &two).expect(200);
+    one.stop();
+    fs::copy(&old, meta.join("data.mdb")).expect("restored");
+    nodes.start(1).stop();
+    assert!(meta.join("data.mdb.corrupt").exists(), "the node voted with the old copy");
+    fs::remove_dir_all(&meta).expect("removed");
+    available(&head("/photos"), &nodes.start(1)).expect(200);
+}
+
+#[test]
 fn a_standalone_server_keeps_objects_that_its_metadata_does_not_know() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
@@ -132,6 +149,11 @@ fn a_standalone_server_keeps_objects_that_its_metadata_does_not_know() {
     corrupt_bucket_id(&data);
     let said = refused_with(&data, &[]);
     assert!(said.contains("the metadata store is corrupt") && said.contains("hint:"), "{said}");
+
+    let other = folder.path().join("other");
+    Server::start(&other).stop();
+    fs::copy(other.join("meta/data.mdb"), &file).expect("copied");
+    assert!(refused_with(&data, &[]).contains("belongs to another data directory"));
 
     fs::copy(&old, &file).expect("restored");
     let server = Server::start(&data);

@@ -166,7 +166,7 @@ fn other_services_are_told_so_in_their_own_form() {
         request
     };
     let absent = [
-        ("iam", "us-east-1", "ListSAMLProviders"),
+        ("iam", "us-east-1", "CreateSAMLProvider"),
         ("iam", "", "CreateLoginProfile"),
         ("sts", "eu-west-1", "GetFederationToken"),
         ("sns", "us-east-1", "ListTopics"),

@@ -213,7 +213,7 @@ impl Asking<'_> {
     fn own_session(&self, seconds: u32) -> Result<Plan, ApiError> {
         let principal = self.request.principal;
         if principal.session.is_some() {
-            let text = "Cannot call GetSessionToken with session credentials";
+            let text = "Cannot call GetSessionToken, or AssumeRole without a role, with session credentials";
             return Err(ApiError::new(Code::AccessDenied, text.to_owned()));
         }
         let of = SessionOf::Holder { secret_mark: self.request.secret_mark };

@@ -96,7 +96,7 @@ impl<'a> Visitor<'a> {
             |known: &&Arc<Provider>| known.url.trim_end_matches('/') == issuer.trim_end_matches('/');
         let found = account.and_then(|account| Some((account, account.providers.values().find(is_same)?)));
         let (account, provider) = found.ok_or_else(|| {
-            invalid(format!("No OpenIDConnect provider found in your account for {issuer}"))
+            invalid(format!("No OpenIDConnect provider found in your account for {issuer}. RoleArn must name a role of the provider's account."))
         })?;
         Ok(Self { form, account, arn, provider, token })
     }

@@ -119,7 +119,7 @@ impl Asking<'_> {
             return Err(ApiError::new(Code::InvalidAccessKey, text));
         }
         if secret.len() < SECRET_BYTES_MIN {
-            let text = "The secret key is invalid. It has at least 8 characters.";
+            let text = "The secret key is invalid. It must have at least 8 characters.";
             return Err(ApiError::new(Code::InvalidSecretKey, text));
         }
         (self.request.seal)(key, secret).ok_or_else(|| {

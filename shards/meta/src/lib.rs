@@ -26,4 +26,4 @@ pub use error::MetaStoreError;
 pub use raft::RaftNode;
 pub use single_node::SingleNode;
 pub use state::{Bucket, CLOSED_CONFIGS, Command, Compile, MetaError, Record, Snapshot};
-pub use store::MetaStore;
+pub use store::{MetaStore, StoreOwner};

@@ -7,6 +7,7 @@
 use std::{path::Path, sync::Arc};
 
 use heed::{AnyTls, RoTxn};
+use serde::{Deserialize, Serialize};
 use stria_accounts::Opener;
 
 use crate::{
@@ -18,6 +19,19 @@ use crate::{
 
 /// The state that a command left, or why it was refused.
 pub(crate) type Outcome = Result<Arc<Snapshot>, MetaError>;
+
+/// Key of the [`StoreOwner`] in the table of Raft's records, which is not replicated.
+const OWNER_KEY: &str = "owner";
+
+/// The data directory to which a metadata store belongs. With the metadata of another directory,
+/// bucket ids and tombstones would refer to the wrong objects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreOwner {
+    /// The UUID of the data directory's volumes.
+    pub uuid: String,
+    /// The last incarnation of a cluster node that opened the store; 0 outside a cluster.
+    pub incarnation: u64,
+}
 
 /// A change of the state that is evaluated, but not yet durable.
 pub(crate) struct Transaction {
@@ -33,6 +47,7 @@ pub struct MetaStore {
     current: Arc<Snapshot>,
     compile: Compile,
     opener: Opener,
+    owner: Option<StoreOwner>,
 }
 
 impl MetaStore {
@@ -101,8 +116,10 @@ impl MetaStore {
             return Err(database::checksums_missing());
         }
         let current = Arc::new(records::load(&records, compile, opener.clone(), owner_of)?);
+        let owner = database.table(Table::Raft).get(&txn, OWNER_KEY.as_bytes())?;
+        let owner = owner.map(serde_json::from_slice).transpose()?;
         drop(txn);
-        Ok((Self { database, current, compile, opener }, has_checksums))
+        Ok((Self { database, current, compile, opener, owner }, has_checksums))
     }
 
     fn without_unchanged(&self, writes: Vec<Write>) -> Result<Vec<Write>, MetaStoreError> {
@@ -121,6 +138,24 @@ impl MetaStore {
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.current.clone()
+    }
+
+    /// The data directory that last opened this store; `None` if it is new or of an earlier release.
+    #[must_use]
+    pub fn owner(&self) -> Option<&StoreOwner> {
+        self.owner.as_ref()
+    }
+
+    /// Durably records the owner.
+    ///
+    /// # Errors
+    /// When LMDB fails.
+    pub fn set_owner(&mut self, owner: StoreOwner) -> Result<(), MetaStoreError> {
+        if self.owner.as_ref() != Some(&owner) {
+            self.database.write(&[records::json(Table::Raft, OWNER_KEY, Some(&owner))])?;
+            self.owner = Some(owner);
+        }
+        Ok(())
     }
 
     /// The LMDB environment, which also holds Raft's log.
@@ -144,6 +179,7 @@ impl MetaStore {
     /// When LMDB fails; nothing changed then.
     pub fn leave_cluster(&mut self) -> Result<(), MetaStoreError> {
         let cluster = Arc::new(self.current.cluster.without_nodes());
+        self.owner = self.owner.take().map(|owner| StoreOwner { incarnation: 0, ..owner });
         self.rewrite(Arc::new(Snapshot { cluster, locks: Arc::default(), ..Snapshot::clone(&self.current) }))
     }
 
@@ -162,7 +198,9 @@ impl MetaStore {
 
     /// Replaces all tables, including Raft's, by the records of `state`.
     fn rewrite(&mut self, state: Arc<Snapshot>) -> Result<(), MetaStoreError> {
-        self.commit(&Self::replacement(&Table::ALL, state))
+        let mut transaction = Self::replacement(&Table::ALL, state);
+        transaction.writes.push(records::json(Table::Raft, OWNER_KEY, self.owner.as_ref()));
+        self.commit(&transaction)
     }
 
     /// The transaction that clears `tables` and writes all records of `state`.

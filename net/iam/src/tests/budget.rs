@@ -56,7 +56,7 @@ fn all_policies_share_one_budget_and_its_exhaustion_denies() {
         |operator: &str, values: Value| denial(json!("*"), json!({ operator: { "aws:Referer": values } }));
     for denial in [
         denial(many("arn:aws:s3:::*?A*", 300), json!({})),
-        denial(json!(format!("arn:aws:s3:::*{}A", "z".repeat(500))), json!({})),
+        denial(json!(format!("arn:aws:s3:::*{}A*", "z".repeat(500))), json!({})),
         denial(many("arn:aws:s3:::b/${aws:Referer}A", 300), json!({})),
         on_referer("StringLike", many("*?A*", 300)),
         on_referer("StringEqualsIgnoreCase", many(&format!("{}A", "Z".repeat(900)), 20)),
