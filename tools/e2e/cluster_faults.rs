@@ -42,8 +42,9 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     put("/kept", "").send_to(one.ports.s3).expect(200);
     drop(three);
     wait_for("failover", || (node(3, &one)["primary_of"] == 0).then_some(()));
-    let degraded = status(&one);
-    assert_eq!([&degraded["copies_missing"], &degraded["placement_groups_degraded"]], [64, 64]);
+    // Until their next heartbeat, primaries also report the lost replicas as behind.
+    let counts = || ["copies_missing", "placement_groups_degraded"].map(|name| status(&one)[name].clone());
+    wait_for("one missing replica in each PG", || (counts() == [64, 64]).then_some(()));
     let body = "acknowledged by two nodes. ".repeat(70);
     wait_for("peering", || (get("/kept").send_to(one.ports.s3).status == 200).then_some(()));
     put("/kept/key", body.as_str()).send_to(one.ports.s3).expect(200);

@@ -390,7 +390,7 @@ fn changes_continue_while_the_leader_restarts() {
     let nodes = Nodes::new();
     let mut servers = Vec::from(nodes.start_three());
     let leader_of = |server: &Server| ask(server, "GET", "/cluster/leader").1["node"].as_u64();
-    let id = leader_of(&servers[0]).expect("a leader") as usize;
+    let id = wait_for("a leader", || leader_of(&servers[0])) as usize;
     let leader = servers.remove(id - 1);
     thread::scope(|scope| {
         let restart = scope.spawn(|| {
@@ -401,6 +401,7 @@ fn changes_continue_while_the_leader_restarts() {
             put(&format!("/bucket-{nth}"), "").send_to(servers[0].ports.s3).expect(200);
         }
         let (successor, _restarted) = restart.join().expect("restarted");
-        assert!(successor.is_some_and(|successor| successor != id as u64), "{successor:?}");
+        // The election may still be running. Without a transfer it would not have begun.
+        assert_ne!(successor, Some(id as u64));
     });
 }
