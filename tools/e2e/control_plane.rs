@@ -65,6 +65,15 @@ fn wait_for_primaries(id: usize, asked: &Server) {
     wait_for("primaries", || (node(id, asked)["primary_of"].as_u64() >= Some(10)).then_some(()));
 }
 
+/// The id of the Raft leader, if `server` knows one.
+fn leader_of(server: &Server) -> Option<u64> {
+    ask(server, "GET", "/cluster/leader").1["node"].as_u64()
+}
+
+fn wait_for_leader(server: &Server) -> usize {
+    wait_for("a leader", || leader_of(server)) as usize
+}
+
 #[test]
 fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
     let nodes = Nodes::new();
@@ -168,7 +177,7 @@ fn a_standalone_server_keeps_objects_that_its_metadata_does_not_know() {
 fn a_paused_node_serves_no_request_with_old_settings() {
     let nodes = Nodes::new();
     let servers = nodes.start_three();
-    let leader = ask(&servers[0], "GET", "/cluster/leader").1["node"].as_u64().expect("a leader") as usize;
+    let leader = wait_for_leader(&servers[0]);
     let (leader, paused) = (&servers[leader - 1], &servers[leader % 3]);
     for bucket in ["/guarded", "/deleted"] {
         put(bucket, "").send_to(leader.ports.s3).expect(200);
@@ -194,7 +203,7 @@ fn a_paused_node_serves_no_request_with_old_settings() {
 fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
     let nodes = Nodes::new();
     let servers = nodes.start_three();
-    let leader = ask(&servers[0], "GET", "/cluster/leader").1["node"].as_u64().expect("a leader") as usize;
+    let leader = wait_for_leader(&servers[0]);
     let (leader, paused) = (&servers[leader - 1], &servers[leader % 3]);
     let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet></Tagging>";
     put("/tagged", "").send_to(leader.ports.s3).expect(200);
@@ -389,8 +398,7 @@ fn a_full_file_system_gives_507_and_stops_no_node() {
 fn changes_continue_while_the_leader_restarts() {
     let nodes = Nodes::new();
     let mut servers = Vec::from(nodes.start_three());
-    let leader_of = |server: &Server| ask(server, "GET", "/cluster/leader").1["node"].as_u64();
-    let id = wait_for("a leader", || leader_of(&servers[0])) as usize;
+    let id = wait_for_leader(&servers[0]);
     let leader = servers.remove(id - 1);
     thread::scope(|scope| {
         let restart = scope.spawn(|| {
