@@ -20,7 +20,7 @@ pub enum ControlPlane {
 }
 
 impl ControlPlane {
-    /// Who answers for the state of the cluster, and changes it; `None` without one.
+    /// The handle that reads and changes the cluster state; `None` on a standalone server.
     #[must_use]
     pub fn status(&self) -> Option<Status> {
         match self {
@@ -36,7 +36,7 @@ impl ControlPlane {
         }
     }
 
-    /// What the data cores need to know of the cluster; `None` without one.
+    /// The data cores' view of the cluster; `None` on a standalone server.
     #[must_use]
     pub fn seat(&self) -> Option<Seat> {
         match self {

@@ -74,7 +74,7 @@ fn policy_of(document: &Value) -> Result<Option<Document>, ApiError> {
 
 impl Asking<'_> {
     /// Name of the user that `name` stands for, which may also be an access key; empty is the caller, `None` the root user.
-    /// A caller that may not do `actions` with such a user is not told that there is none.
+    /// A caller that may not do `actions` with such a user does not learn that there is none.
     fn holder_of(&self, name: &str, actions: [&str; 2]) -> Result<Option<String>, ApiError> {
         let principal = &self.request.signer.principal;
         if name.is_empty() || *name == *principal.access_key {

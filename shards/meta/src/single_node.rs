@@ -90,7 +90,7 @@ fn decide(
 ) {
     // Where a sandbox forbids it, the thread only takes more than its share.
     let _ = rustix::process::nice(NICENESS);
-    // Nobody waits for a response any more when the server stops.
+    // Sending a response fails if the server is stopping; that is ignored.
     while let Some(request) = queue.blocking_recv() {
         match request {
             StoreRequest::Apply(command, outcome) => {

@@ -292,7 +292,7 @@ impl std::error::Error for MetaError {}
 /// All buckets by name. A change copies only the path to one entry, however many buckets exist.
 pub type Buckets = RedBlackTreeMapSync<String, Arc<Bucket>>;
 
-/// What the buckets of one owner count towards the limits of an account.
+/// The usage of one owner's buckets, counted against the account's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnerUsage {
     buckets: usize,

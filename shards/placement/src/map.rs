@@ -358,7 +358,7 @@ impl ClusterMap {
         if duty == Duty::Removed && self.pgs.iter().any(|entry| entry.names(id)) {
             return Err(Refused::Stores);
         }
-        // Whoever led before may have judged so of an older map.
+        // A previous leader may have decided this from an older map.
         let is_outdated = match duty {
             Duty::Absent => node.is_up || node.duty != Duty::Active,
             Duty::Removed => node.duty != Duty::Leaving,

@@ -29,7 +29,7 @@ pub fn may_hold_lease(map: &ClusterMap, node: NodeId) -> bool {
     map.takes_part(node) && map.nodes[&node].duty != Duty::Removed
 }
 
-/// What one node knows about the leases of all nodes.
+/// One node's view of the leases of all nodes.
 pub(super) struct LeaseHolders {
     map: Arc<ClusterMap>,
     /// Since when each node has been unable to renew its lease, by this node's clock.

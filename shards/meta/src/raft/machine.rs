@@ -111,7 +111,7 @@ impl Machine {
         store.database().verify()
     }
 
-    /// What this node knows about the leases of the others.
+    /// This node's view of the other nodes' leases.
     pub fn lease_holders(&self) -> &RefCell<LeaseHolders> {
         &self.0.lease_holders
     }

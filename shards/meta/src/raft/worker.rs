@@ -25,20 +25,20 @@ use super::{
 };
 use crate::{Command, ControlError, MetaStore, MetaStoreError, Snapshot};
 
-/// Time between two heartbeats of the leader. A member has so long to sync what it got, or gets it again.
+/// Heartbeat interval. Entries that a follower has not synced within it are sent again.
 const HEARTBEAT_MS: u64 = 250;
-/// Bounds of the time without a heartbeat after which a node wants to lead. A sync that takes longer costs a leader.
+/// Range of the election timeout. A slower sync of the log causes an election.
 const ELECTION_MS: (u64, u64) = (800, 1_600);
-/// Longest time that a piece of a snapshot, and the installation after the last one, may take.
+/// Timeout for sending one snapshot chunk, and for installing the snapshot after the last one.
 const SNAPSHOT_PIECE_MS: u64 = 10_000;
-/// Length of a piece of a snapshot, bytes; JSON makes up to four times as many of them.
+/// Size of a snapshot chunk. Its JSON encoding is up to four times as large.
 const SNAPSHOT_PIECE_BYTES: u64 = 512 << 10;
 /// The largest number of log entries in one message: a few of them can have a mebibyte each.
 const ENTRIES_MAX: u64 = 16;
-/// After so many entries the log is cut, and a node that lacks more than the last [`ENTRIES_KEPT`] gets a snapshot.
+/// Entries between log compactions. A follower more than [`ENTRIES_KEPT`] behind gets a snapshot.
 const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
 const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
-/// Longest time until a command is decided: above that of an election.
+/// Timeout for committing a command; longer than an election.
 const DECISION_WAIT: Duration = Duration::from_secs(10);
 /// Longest wait for other nodes to see a change of a client's lock, whose lease runs meanwhile.
 const LOCK_REACH_WAIT: Duration = Duration::from_millis(250);
@@ -182,7 +182,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             }
             Order::TransferLeadership(_done) => self.transfer_leadership().await,
             Order::ReleaseLease(_done) => self.release_lease().await,
-            // It is refused when there is a cluster, which is as good.
+            // This fails harmlessly if the cluster is already initialized.
             Order::Found(members) => drop(self.raft.initialize(members).await),
             Order::Change(MemberChange::Learn(node)) => {
                 // The supervisor asks again until the node is a learner.

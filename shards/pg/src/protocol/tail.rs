@@ -20,7 +20,7 @@ use super::{Group, NodeId, Role, SealResponse, Write, epoch_of, seal_quorum};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Tail {
     Confirmed,
-    /// A tail was discarded, and no primary has told where its own log ends.
+    /// A tail was discarded, and no primary has reported where its own log ends.
     Unconfirmed,
     /// The log is confirmed once it is flushed up to the record with this number.
     ConfirmedAt(u64),
