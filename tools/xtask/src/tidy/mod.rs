@@ -3,8 +3,8 @@
 //! Each rule is a function that gets all files and returns complaints, so that tests can give it files that
 //! break the rule.
 
-mod floors;
-mod layers;
+mod crate_layers;
+mod module_layers;
 mod planted;
 mod sources;
 mod texts;
@@ -55,8 +55,8 @@ pub fn run() -> ExitCode {
     complaints.extend(planted::patches(&top()));
     match output(&mut command("cargo", &["metadata", "--no-deps", "--format-version", "1"])) {
         Some(metadata) => {
-            complaints.extend(floors::check(&metadata));
-            complaints.extend(layers::check(&metadata, &top().to_string_lossy(), &tree));
+            complaints.extend(crate_layers::check(&metadata));
+            complaints.extend(module_layers::check(&metadata, &top().to_string_lossy(), &tree));
         }
         None => complaints.push("cargo metadata failed".to_owned()),
     }

@@ -1,6 +1,6 @@
 //! Gives each rule files that break it and files that do not.
 
-use super::{Source, floors, layers, planted, sources, texts};
+use super::{Source, layers, planted, sources, texts};
 
 fn file(path: &str, text: &str) -> Vec<Source> {
     vec![Source { path: path.into(), text: text.into() }]
@@ -116,22 +116,22 @@ fn a_package_from_elsewhere_is_named() {
 #[test]
 fn a_crate_that_depends_upwards_is_named() {
     let metadata = r#"{"packages": [
-        {"name": "low", "metadata": {"floor": 1}, "dependencies": [{"name": "high", "kind": null}]},
-        {"name": "high", "metadata": {"floor": 5}, "dependencies": [{"name": "low", "kind": null}]},
+        {"name": "low", "metadata": {"layer": 1}, "dependencies": [{"name": "high", "kind": null}]},
+        {"name": "high", "metadata": {"layer": 5}, "dependencies": [{"name": "low", "kind": null}]},
         {"name": "none", "metadata": null, "dependencies": []}
     ]}"#;
-    let complaints = floors::check(metadata);
+    let complaints = crate_layers::check(metadata);
     assert_eq!(complaints.len(), 2, "{complaints:?}");
 }
 
 #[test]
 fn an_import_from_a_higher_layer_is_named() {
-    let metadata = r#"{"packages": [{"manifest_path": "/top/disk/a/Cargo.toml", "metadata": {"layers": ["low", "high"]}}]}"#;
+    let metadata = r#"{"packages": [{"manifest_path": "/top/disk/a/Cargo.toml", "metadata": {"module-layers": ["low", "high"]}}]}"#;
     let found = |path: &str, text: &str| {
         let mut tree = file("disk/a/src/low/b.rs", "");
         tree.extend(file("disk/a/src/high/c.rs", "use crate::{high::d, low::b};"));
         tree.extend(file(path, text));
-        layers::check(metadata, "/top", &tree).len()
+        module_layers::check(metadata, "/top", &tree).len()
     };
     assert_eq!(found("disk/a/src/low/x.rs", "use crate::{error::E, high::{c::C, d::D}, row::R};"), 1);
     assert_eq!(found("disk/a/src/low/x.rs", "fn f() {\n    crate::high::c::f();\n}"), 1);
@@ -141,7 +141,7 @@ fn an_import_from_a_higher_layer_is_named() {
         0
     );
     assert_eq!(
-        layers::check(metadata, "/top", &file("disk/a/src/low/x.rs", "")).len(),
+        module_layers::check(metadata, "/top", &file("disk/a/src/low/x.rs", "")).len(),
         1,
         "a layer without files"
     );

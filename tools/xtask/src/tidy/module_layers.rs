@@ -1,4 +1,4 @@
-//! Checks the layers of a crate: the folders that its Cargo.toml lists under `[package.metadata] layers`, the lowest first. A file
+//! Checks the layers of a crate: the folders that its Cargo.toml lists under `[package.metadata] module-layers`, the lowest first. A file
 //! imports from its own layer and from lower ones only.
 
 use serde_json::Value;
@@ -10,7 +10,7 @@ pub fn check(metadata: &str, top: &str, tree: &[Source]) -> Vec<String> {
     let metadata: Value = serde_json::from_str(metadata).unwrap_or_default();
     let mut complaints = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
-        let layers: Vec<&str> = package["metadata"]["layers"]
+        let layers: Vec<&str> = package["metadata"]["module-layers"]
             .as_array()
             .into_iter()
             .flatten()
