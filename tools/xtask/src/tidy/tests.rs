@@ -1,6 +1,6 @@
 //! Gives each rule files that break it and files that do not.
 
-use super::{Source, layers, planted, sources, texts};
+use super::{Source, crate_layers, module_layers, planted, sources, texts};
 
 fn file(path: &str, text: &str) -> Vec<Source> {
     vec![Source { path: path.into(), text: text.into() }]
