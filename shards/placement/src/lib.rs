@@ -3,6 +3,8 @@
 //! Invariant: all here is a value or a pure function. The consensus of the cluster decides on [`Change`]s, one node proposes them
 //! ([`due`]), and every node has the same [`ClusterMap`] in the end. Deliberately absent: clocks, links, rows.
 
+#[cfg(test)]
+mod golden;
 mod map;
 mod plan;
 

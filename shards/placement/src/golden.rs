@@ -1,0 +1,47 @@
+//! Golden tests of the JSON that the Raft log and the metadata store hold for the cluster map.
+//!
+//! Most fields have a default, so a renamed field would load silently with the wrong value. Each
+//! fixture therefore sets every field to another value and must survive a round trip unchanged.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{Change, Duty};
+
+const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"ends":true,"duty":"removed","zone":"z","weight":7,"lives":[8,9]}"#;
+const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"members":[1,2],"served":[2,3],"learners":[4],"heir":2,"is_blocked":true}"#;
+
+fn round_trip<T: Serialize + DeserializeOwned>(json: &str) -> T {
+    let value = serde_json::from_str(json).expect(json);
+    assert_eq!(serde_json::to_string(&value).expect("encodes"), json);
+    value
+}
+
+#[test]
+fn map_changes_keep_their_stored_names() {
+    for json in [
+        &format!(r#"{{"Greet":[2,{NODE}]}}"#),
+        r#"{"Hear":{"node":2,"incarnation":5,"is_up":true}}"#,
+        r#"{"End":{"node":2,"incarnation":5}}"#,
+        r#"{"Slow":{"node":2,"incarnation":5,"is_slow":true}}"#,
+        r#"{"Clock":{"node":2,"incarnation":5,"is_wrong":true}}"#,
+        r#"{"Order":["signature",{"Rest":true}]}"#,
+        r#"{"Assign":[2,"leaving"]}"#,
+        &format!(r#"{{"SetEntries":[[9,{MAPPING}]]}}"#),
+    ] {
+        round_trip::<Change>(json);
+    }
+}
+
+#[test]
+fn node_states_keep_their_stored_names() {
+    for (name, state) in [
+        ("active", Duty::Active),
+        ("drained", Duty::Drained),
+        ("witness", Duty::Witness),
+        ("absent", Duty::Absent),
+        ("leaving", Duty::Leaving),
+        ("removed", Duty::Removed),
+    ] {
+        assert_eq!(round_trip::<Duty>(&format!("\"{name}\"")), state);
+    }
+}
