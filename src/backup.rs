@@ -216,10 +216,10 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     open_meta(from)?.copy_to(&to)?;
     let mut copy = open_meta(&to)?;
     let map = copy.snapshot().cluster.clone();
-    let node = cluster::node_of(from.parent().unwrap_or(from))?.filter(|_| map.has_begun());
+    let node = cluster::node_of(from.parent().unwrap_or(from))?.filter(|_| map.has_mappings());
     let Some(node) = node else { return Ok(None) };
     copy.leave_cluster()?;
-    let stored = map.pgs.iter().filter(|entry| entry.served.contains(&node)).count();
+    let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&node)).count();
     Ok(Some((stored, map.pgs.len())))
 }
 

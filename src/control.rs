@@ -20,7 +20,7 @@ use stria_base::{CoreId, PgId, VolumeId};
 use stria_iam_api::Claims;
 use stria_meta::{Command, Consensus, ControlError, Snapshot};
 use stria_node::Pass;
-use stria_placement::Progress;
+use stria_placement::PgReport;
 use stria_runtime::{Inbox, InboxFull};
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
@@ -69,7 +69,7 @@ pub enum ControlRequest {
     /// Responds once all nodes have the current state; see [`Consensus::propagate`].
     Propagate(oneshot::Sender<Result<(), ControlError>>),
     /// Tells the cluster how far these PGs have come in these epochs.
-    Progress(Vec<(PgId, u32, Progress)>),
+    Progress(Vec<(PgId, u32, PgReport)>),
     /// Verifies the token of a provider of identities.
     Verify {
         /// The provider that has to have signed the token.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
-use stria_placement::{Change, Duty, NodeId};
+use stria_placement::{MapChange, NodeId, NodeState};
 use stria_sigv4::Verified;
 
 use super::{TEXT, access::UNSIGNED};
@@ -118,7 +118,7 @@ fn placement(state: &Snapshot, query: Query<'_>) -> Answer {
         "placement_group": pg.0,
         "epoch": entry.epoch,
         "primary": entry.primary,
-        "members": entry.members,
+        "members": entry.acting,
         "learners": entry.learners,
     });
     of_json(StatusCode::OK, &page)
@@ -203,25 +203,29 @@ fn storage(status: &Value) -> Value {
 }
 
 /// The change that a request wants. It names its node: a signature does not say to which one it is sent.
-fn order(method: &Method, path: &str, query: Option<&str>) -> Option<Change> {
+fn order(method: &Method, path: &str, query: Option<&str>) -> Option<MapChange> {
     match (method, path) {
         (&Method::POST, "leave") => {
             let node = query?.strip_prefix("node=")?.parse().ok()?;
-            return Some(Change::Assign(NodeId(node), Duty::Leaving));
+            return Some(MapChange::SetState(NodeId(node), NodeState::Leaving));
         }
-        (&Method::POST, "maintenance/enable" | "rebalance/cancel") => return Some(Change::Rest(true)),
-        (&Method::POST, "maintenance/disable" | "rebalance") => return Some(Change::Rest(false)),
+        (&Method::POST, "maintenance/enable" | "rebalance/cancel") => {
+            return Some(MapChange::PauseRebalance(true));
+        }
+        (&Method::POST, "maintenance/disable" | "rebalance") => {
+            return Some(MapChange::PauseRebalance(false));
+        }
         _ => {}
     }
     let path = path.strip_prefix("nodes/")?;
     let (node, verb) = path.split_once('/').unwrap_or((path, ""));
-    let duty = match (method, verb) {
-        (&Method::POST, "drain") => Duty::Drained,
-        (&Method::POST, "activate") => Duty::Active,
-        (&Method::DELETE, "") | (&Method::POST, "decommission") => Duty::Leaving,
+    let state = match (method, verb) {
+        (&Method::POST, "drain") => NodeState::Drained,
+        (&Method::POST, "activate") => NodeState::Active,
+        (&Method::DELETE, "") | (&Method::POST, "decommission") => NodeState::Leaving,
         _ => return None,
     };
-    Some(Change::Assign(NodeId(node.parse().ok()?), duty))
+    Some(MapChange::SetState(NodeId(node.parse().ok()?), state))
 }
 
 #[cfg(test)]
@@ -231,12 +235,12 @@ mod tests {
     #[test]
     fn changes_are_named_by_method_and_path() {
         let order = |method: &Method, path| order(method, path, Some("node=2"));
-        let assign = |node, duty| Some(Change::Assign(NodeId(node), duty));
-        assert_eq!(order(&Method::POST, "nodes/3/drain"), assign(3, Duty::Drained));
-        assert_eq!(order(&Method::POST, "nodes/3/activate"), assign(3, Duty::Active));
-        assert_eq!(order(&Method::DELETE, "nodes/3"), assign(3, Duty::Leaving));
-        assert_eq!(order(&Method::POST, "leave"), assign(2, Duty::Leaving));
-        assert_eq!(order(&Method::POST, "maintenance/enable"), Some(Change::Rest(true)));
+        let assign = |node, state| Some(MapChange::SetState(NodeId(node), state));
+        assert_eq!(order(&Method::POST, "nodes/3/drain"), assign(3, NodeState::Drained));
+        assert_eq!(order(&Method::POST, "nodes/3/activate"), assign(3, NodeState::Active));
+        assert_eq!(order(&Method::DELETE, "nodes/3"), assign(3, NodeState::Leaving));
+        assert_eq!(order(&Method::POST, "leave"), assign(2, NodeState::Leaving));
+        assert_eq!(order(&Method::POST, "maintenance/enable"), Some(MapChange::PauseRebalance(true)));
         for (method, path) in
             [(Method::GET, "nodes/3"), (Method::POST, "nodes/x/drain"), (Method::DELETE, "nodes/")]
         {

@@ -17,7 +17,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use stria_placement::{Change, ClusterMap, NodeId};
+use stria_placement::{ClusterMap, MapChange, NodeId};
 use stria_runtime::mono_ns;
 use tokio::time::Instant;
 
@@ -112,11 +112,11 @@ pub(super) fn errors_ms(me: NodeId, peers: &BTreeMap<NodeId, Peer>) -> BTreeMap<
 
 /// The change that marks a node's clock as wrong in the map, or as right again. A marked clock has
 /// to return to half the tolerance, so that a clock at the limit does not move primaries back and forth.
-pub(super) fn next_change(map: &ClusterMap, errors_ms: &BTreeMap<NodeId, i64>) -> Option<Change> {
+pub(super) fn next_change(map: &ClusterMap, errors_ms: &BTreeMap<NodeId, i64>) -> Option<MapChange> {
     map.nodes.iter().find_map(|(id, node)| {
         let limit_ms = if node.has_wrong_clock { TOLERANCE_MS / 2 } else { TOLERANCE_MS };
         let is_wrong = errors_ms.get(id)?.unsigned_abs() > limit_ms;
-        let change = Change::Clock { node: *id, incarnation: node.incarnation, is_wrong };
+        let change = MapChange::SetWrongClock { node: *id, incarnation: node.incarnation, is_wrong };
         (is_wrong != node.has_wrong_clock).then_some(change)
     })
 }

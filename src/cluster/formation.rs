@@ -16,7 +16,7 @@
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
-use stria_placement::{Change, Node, NodeId, Refused};
+use stria_placement::{MapChange, MapError, Node, NodeId};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -74,7 +74,7 @@ pub enum JoinError {
     /// A new cluster would begin with a secret that can be guessed.
     WeakSecret,
     /// The cluster does not take this store for this node.
-    Refused(Refused),
+    Refused(MapError),
 }
 
 impl fmt::Display for JoinError {
@@ -234,7 +234,7 @@ async fn register(
     let snapshots = raft.snapshots();
     let state = loop {
         let state = snapshots.borrow().clone();
-        if state.cluster.has_begun() {
+        if state.cluster.has_mappings() {
             break state;
         }
         notices.say(|| {
@@ -266,10 +266,10 @@ fn check_known(new: &Newcomer<'_>, seen: &Seen) -> Result<(), JoinError> {
         return Err(JoinError::OtherKeys);
     }
     // A node that was away itself may know a start from before those that this one remembers.
-    let remembered = new.node.incarnation.saturating_sub(new.node.lives.len() as u64);
+    let remembered = new.node.incarnation.saturating_sub(new.node.boot_ids.len() as u64);
     let mut known = seen.peers.values().filter_map(|peer| peer.introduction.nodes.get(&new.id));
-    let judge = |known: &Node| match known.admits(&new.node) {
-        Err(Refused::OldStart) if known.incarnation <= remembered => Ok(()),
+    let judge = |known: &Node| match known.check_restart(&new.node) {
+        Err(MapError::StaleIncarnation) if known.incarnation <= remembered => Ok(()),
         judged => judged,
     };
     known.try_for_each(judge).map_err(JoinError::Refused)
@@ -370,9 +370,9 @@ async fn greet(
         let own = seen.own_seed.filter(|_| new.founds).map(|(_, address)| address);
         if let Some(address) = seen.address.or(own) {
             // Later on a node is up when its cores serve, and not before.
-            let is_up = !raft.snapshots().borrow().cluster.has_begun();
+            let is_up = !raft.snapshots().borrow().cluster.has_mappings();
             let node = Node { address: address.to_string(), is_up, ..new.node.clone() };
-            match raft.propose(Command::Cluster(Change::Greet(new.id, node))).await {
+            match raft.propose(Command::Cluster(MapChange::RegisterNode(new.id, node))).await {
                 Ok(_) => return Ok(()),
                 Err(ControlError::Refused(MetaError::Cluster(why))) => return Err(JoinError::Refused(why)),
                 // No majority yet, or nobody knows: to greet twice is no harm.

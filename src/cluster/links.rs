@@ -21,7 +21,7 @@ use stria_meta::{
     raft::{Lost, StateDigests, Transport},
 };
 use stria_pg::FORMS;
-use stria_placement::{ClusterMap, Duty, Node, NodeId};
+use stria_placement::{ClusterMap, Node, NodeId, NodeState};
 use stria_rpc::frame::preamble;
 use stria_runtime::mono_ns;
 use tokio::{
@@ -220,7 +220,7 @@ impl Links {
     /// The nodes of the map that do not answer, leaving out `me` and those that were removed.
     pub(super) fn unheard(&self, map: &ClusterMap, me: NodeId) -> Vec<NodeId> {
         let heard = self.heard();
-        let stays = map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed).map(|(id, _)| *id);
+        let stays = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed).map(|(id, _)| *id);
         stays.filter(|id| *id != me && !heard.contains(id)).collect()
     }
 
@@ -258,7 +258,7 @@ impl Links {
         loop {
             let map = me.raft.snapshots().borrow().cluster.clone();
             let mut wanted: BTreeSet<String> = seeds.iter().cloned().collect();
-            let stays = map.nodes.values().filter(|node| node.duty != Duty::Removed);
+            let stays = map.nodes.values().filter(|node| node.state != NodeState::Removed);
             wanted.extend(stays.map(|node| node.address.clone()));
             // The leader may be a node that no seed names.
             let told = self
@@ -268,9 +268,11 @@ impl Links {
                 .values()
                 .flat_map(|peer| peer.introduction.nodes.values().cloned())
                 .collect::<Vec<_>>();
-            wanted
-                .extend(told.into_iter().filter(|node| node.duty != Duty::Removed).map(|node| node.address));
-            let is_removed = |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.duty == Duty::Removed);
+            wanted.extend(
+                told.into_iter().filter(|node| node.state != NodeState::Removed).map(|node| node.address),
+            );
+            let is_removed =
+                |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.state == NodeState::Removed);
             self.0.send_modify(|seen| seen.found.retain(|_, heard_at| heard_at.elapsed() < FOUND_LIFE));
             let seen = self.seen();
             wanted.extend(seen.guests.into_iter().filter(|(id, _)| !is_removed(id)).map(|(_, at)| at));

@@ -8,7 +8,7 @@ use std::{io, os::fd::OwnedFd, rc::Rc, time::Duration};
 
 use stria_base::CoreId;
 use stria_meta::Consensus;
-use stria_placement::{Duty, NodeId};
+use stria_placement::{NodeId, NodeState};
 use stria_rpc::frame::{PREAMBLE_BYTES, wanted_core};
 use tokio::{
     io::{AsyncReadExt, split},
@@ -108,16 +108,16 @@ async fn answer_all(node: NodeId, link: TlsStream<TcpStream>, me: Rc<Me>) {
             let Ok(place) = places.clone().acquire_owned().await else { return };
             let (answers, me) = (answers.clone(), me.clone());
             spawn_local(async move {
-                let duty = me.raft.snapshots().borrow().cluster.nodes.get(&node).map(|node| node.duty);
+                let state = me.raft.snapshots().borrow().cluster.nodes.get(&node).map(|node| node.state);
                 let is_leader = me.raft.lead().borrow().leader == Some(node);
                 let body = match question.kind {
                     // A removed node still gets introductions, which tell it that it was removed.
-                    Kind::Welcome if matches!(duty, Some(Duty::Leaving | Duty::Removed)) => {
+                    Kind::Welcome if matches!(state, Some(NodeState::Leaving | NodeState::Removed)) => {
                         tracing::warn!(%node, "refused the cluster's keys to a removed node");
                         Vec::new()
                     }
                     // A leader may have to finish replicating its own removal.
-                    Kind::Raft if duty == Some(Duty::Removed) && !is_leader => Vec::new(),
+                    Kind::Raft if state == Some(NodeState::Removed) && !is_leader => Vec::new(),
                     Kind::Introduce => {
                         // A node that has just started may say only now where it is reached.
                         let said = serde_json::from_slice::<Introduction>(&question.body).ok();

@@ -49,7 +49,7 @@ use stria_base::CoreId;
 use stria_meta::{Command, Consensus, MetaStore, RaftNode, Snapshot, raft::RaftThread};
 use stria_node::hex;
 use stria_pg::FORMS;
-use stria_placement::{Change, Duty, Node, NodeId};
+use stria_placement::{MapChange, Node, NodeId, NodeState};
 use stria_runtime::Inbox;
 use tokio::{
     sync::{oneshot, watch},
@@ -407,7 +407,7 @@ impl Member {
         let leads = |state: &Arc<Snapshot>| {
             let map = &state.cluster;
             let takes_over = |(id, other): (&NodeId, &Node)| {
-                *id != node && other.is_up && matches!(other.duty, Duty::Active | Duty::Drained)
+                *id != node && other.is_up && matches!(other.state, NodeState::Active | NodeState::Drained)
             };
             map.nodes.iter().any(takes_over) && map.pgs.iter().any(|entry| entry.primary == node)
         };
@@ -418,7 +418,7 @@ impl Member {
         self.ends.store(true, Ordering::Relaxed);
         // The leader has to hear that this node ends, or it would take it for one that came back.
         sleep(links::BEAT * 2).await;
-        let _ = self.raft.propose(Command::Cluster(Change::End { node, incarnation })).await;
+        let _ = self.raft.propose(Command::Cluster(MapChange::Shutdown { node, incarnation })).await;
         let _ = states.wait_for(|state| !leads(state)).await;
         // The next primaries ask what this node has, and need not wait for the end of its grants then.
         sleep(links::BEAT * 2).await;
@@ -432,20 +432,20 @@ fn as_node(record: &NodeRecord, config: &ClusterConfig, cores: u16) -> Node {
         store: record.store.clone(),
         incarnation: record.incarnation,
         is_up: true,
-        duty: if config.is_witness { Duty::Witness } else { Duty::Active },
+        state: if config.is_witness { NodeState::Witness } else { NodeState::Active },
         zone: config.zone.clone(),
         weight: config.weight,
-        lives: record.lives.clone(),
+        boot_ids: record.lives.clone(),
         ..Node::default()
     }
 }
 
 /// Says so when the option `witness` is not what the node is: it counts only when a node comes for the first time.
 fn warn_of_other_duty(raft: &RaftNode, config: &ClusterConfig) {
-    let duty = raft.snapshots().borrow().cluster.nodes.get(&config.node).map(|node| node.duty);
-    let stays = match duty {
-        Some(Duty::Witness) if !config.is_witness => "a witness",
-        Some(Duty::Active | Duty::Drained) if config.is_witness => "one that stores",
+    let state = raft.snapshots().borrow().cluster.nodes.get(&config.node).map(|node| node.state);
+    let stays = match state {
+        Some(NodeState::Witness) if !config.is_witness => "a witness",
+        Some(NodeState::Active | NodeState::Drained) if config.is_witness => "one that stores",
         _ => return,
     };
     tracing::warn!(

@@ -36,7 +36,7 @@ impl Partings {
         };
         // Nobody else has to go where the one that most others miss is needed.
         let most = parted.values().max().copied();
-        let may_go = |(id, count): &(&NodeId, &usize)| !map.needs(**id) && Some(**count) == most;
+        let may_go = |(id, count): &(&NodeId, &usize)| !map.is_last_replica(**id) && Some(**count) == most;
         let worst = parted.iter().filter(may_go).max_by_key(rank).map(|(id, _)| *id);
         let since = |id| self.0.filter(|(known, _)| *known == id).map_or(now, |(_, since)| since);
         self.0 = worst.map(|id| (id, since(id)));
@@ -69,22 +69,23 @@ fn parted(
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{Change, Duty, Entry, Node};
+    use stria_placement::{MapChange, Node, NodeState, PgMapping};
 
     use super::*;
 
     const NOBODY: BTreeSet<NodeId> = BTreeSet::new();
 
-    fn map(duties: &[Duty]) -> ClusterMap {
-        let node = |duty: &Duty| Node { duty: *duty, is_up: true, incarnation: 1, ..Node::default() };
+    fn map(states: &[NodeState]) -> ClusterMap {
+        let node = |state: &NodeState| Node { state: *state, is_up: true, incarnation: 1, ..Node::default() };
         ClusterMap {
-            nodes: (1..).map(NodeId).zip(duties.iter().map(node)).collect(),
+            nodes: (1..).map(NodeId).zip(states.iter().map(node)).collect(),
             ..ClusterMap::default()
         }
     }
 
     fn without(map: &ClusterMap, node: u16) -> ClusterMap {
-        map.apply(&Change::Hear { node: NodeId(node), incarnation: 1, is_up: false }).expect("known")
+        map.apply(&MapChange::SetLiveness { node: NodeId(node), incarnation: 1, is_up: false })
+            .expect("known")
     }
 
     /// What a leader concludes that hears the nodes 1, 2 and so on, which hear these, for long enough.
@@ -102,20 +103,25 @@ mod tests {
 
     #[test]
     fn of_two_that_do_not_hear_each_other_one_counts_as_silent() {
-        let two = map(&[Duty::Active, Duty::Active, Duty::Witness]);
+        let two = map(&[NodeState::Active, NodeState::Active, NodeState::Witness]);
         assert_eq!(judged(&two, 3, &[&[2, 3], &[1, 3]]), None);
         assert_eq!(judged(&two, 3, &[&[3], &[3]]), Some(2));
         assert_eq!(judged(&without(&two, 2), 3, &[&[3], &[3]]), Some(2), "it stays so");
         assert_eq!(judged(&without(&two, 1), 3, &[&[3], &[3]]), Some(1), "the other one serves");
         assert_eq!(judged(&two, 1, &[&[2, 3], &[3]]), Some(2), "the second one does not reach the leader");
-        let entry = Entry { epoch: 1, members: vec![NodeId(2)], served: vec![NodeId(2)], ..Entry::default() };
-        let alone = two.apply(&Change::SetEntries(vec![(0, entry)])).expect("never refused");
+        let entry = PgMapping {
+            epoch: 1,
+            acting: vec![NodeId(2)],
+            last_acting: vec![NodeId(2)],
+            ..PgMapping::default()
+        };
+        let alone = two.apply(&MapChange::SetMappings(vec![(0, entry)])).expect("never refused");
         assert_eq!(judged(&alone, 3, &[&[3], &[3]]), Some(1), "the second one alone has the rows");
     }
 
     #[test]
     fn of_several_the_one_that_others_miss_most_counts_as_silent() {
-        let four = map(&[Duty::Active; 4]);
+        let four = map(&[NodeState::Active; 4]);
         assert_eq!(judged(&four, 4, &[&[2, 3, 4], &[1, 3, 4], &[1, 2, 4], &[1, 2, 3]]), None);
         assert_eq!(judged(&four, 4, &[&[4], &[3, 4], &[2, 4], &[1, 2, 3]]), Some(1));
         assert_eq!(

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use stria_placement::{ClusterMap, Duty, Entry, NodeId, copies_needed, copies_wanted};
+use stria_placement::{ClusterMap, NodeId, NodeState, PgMapping, min_replicas, target_replicas};
 
 use super::figures::Condition;
 
@@ -24,10 +24,11 @@ pub(super) struct Redundancy {
 impl Redundancy {
     pub(super) fn of(map: &ClusterMap, conditions: &BTreeMap<NodeId, Condition>) -> Self {
         // A node that is to leave stays as long as it is needed.
-        let storing = map.nodes.values().filter(|node| !matches!(node.duty, Duty::Witness | Duty::Removed));
-        let wanted = copies_wanted(map).max(copies_needed(map).min(storing.count()));
+        let storing =
+            map.nodes.values().filter(|node| !matches!(node.state, NodeState::Witness | NodeState::Removed));
+        let wanted = target_replicas(map).max(min_replicas(map).min(storing.count()));
         let shortfalls =
-            map.pgs.iter().map(|entry| wanted.saturating_sub(map.count_up(&entry.served)) as u64);
+            map.pgs.iter().map(|entry| wanted.saturating_sub(map.count_up(&entry.last_acting)) as u64);
         // The replicas of nodes that are down have been counted already.
         let live = conditions.iter().filter(|(id, _)| map.count_up(&[**id]) == 1).map(|(_, it)| it);
         let corrupt = live.clone().map(|condition| condition.corrupt);
@@ -46,7 +47,7 @@ impl Redundancy {
 
 /// The PGs that cannot be served now, in ascending order.
 pub(super) fn unavailable_pgs(map: &ClusterMap) -> Vec<u16> {
-    let is_served = |entry: &Entry| map.count_up(&[entry.primary]) == 1 && map.has_quorum(entry);
+    let is_served = |entry: &PgMapping| map.count_up(&[entry.primary]) == 1 && map.has_quorum(entry);
     (0..).zip(&map.pgs).filter(|(_, entry)| !is_served(entry)).map(|(pg, _)| pg).collect()
 }
 
@@ -64,7 +65,7 @@ impl AvailabilityLog {
         if pgs.is_empty() && !self.0.is_empty() {
             tracing::info!("all placement groups are available again");
         } else if pgs != self.0 {
-            let down = map.nodes.iter().filter(|(_, node)| !node.is_up && node.duty != Duty::Removed);
+            let down = map.nodes.iter().filter(|(_, node)| !node.is_up && node.state != NodeState::Removed);
             tracing::warn!(
                 count = pgs.len(),
                 nodes_down = ?down.map(|(id, _)| id.0).collect::<Vec<_>>(),

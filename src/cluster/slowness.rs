@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_placement::{Change, ClusterMap, Duty, Node, NodeId};
+use stria_placement::{ClusterMap, MapChange, Node, NodeId, NodeState};
 use tokio::time::Instant;
 
 /// Flushes of a slow node take longer than this, and this many times as long as those of others.
@@ -38,7 +38,7 @@ impl Slowness {
         map: &ClusterMap,
         times: &BTreeMap<NodeId, Duration>,
         now: Instant,
-    ) -> Option<(Change, String)> {
+    ) -> Option<(MapChange, String)> {
         let known = map.nodes.iter().find(|(_, node)| node.is_slow && stores(node)).map(|(id, _)| *id);
         let (changed, lasts) = match known {
             // Of a node that has nothing to flush nothing new is known.
@@ -59,7 +59,7 @@ impl Slowness {
         let (own, usual) = (in_ms(own), in_ms(usual));
         let why = format!("node {id} {what}: a flush of its log takes {own} ms, elsewhere {usual} ms");
         let incarnation = map.nodes[&id].incarnation;
-        Some((Change::Slow { node: id, incarnation, is_slow: known.is_none() }, why))
+        Some((MapChange::SetSlow { node: id, incarnation, is_slow: known.is_none() }, why))
     }
 }
 
@@ -71,12 +71,12 @@ pub(super) fn hanging(map: &ClusterMap, times: &BTreeMap<NodeId, Duration>) -> O
     let mut hanging = storing().map(|(id, _)| *id).filter(hangs);
     let id = hanging.next().filter(|_| hanging.next().is_none())?;
     let can_others = storing().all(|(other, node)| *other == id || node.is_up);
-    (can_others && !map.needs(id)).then_some(id)
+    (can_others && !map.is_last_replica(id)).then_some(id)
 }
 
 /// Whether a node is meant to store placement groups.
 pub(super) fn stores(node: &Node) -> bool {
-    matches!(node.duty, Duty::Active | Duty::Drained)
+    matches!(node.state, NodeState::Active | NodeState::Drained)
 }
 
 /// How long a flush takes on a node, and on the others: half of them are faster. `None` when too few have something to flush; of two others the slower
@@ -108,7 +108,7 @@ mod tests {
     fn cluster(count: u16) -> ClusterMap {
         (1..=count).fold(ClusterMap::default(), |map, id| {
             let node = Node { store: id.to_string(), incarnation: 4, is_up: true, ..Node::default() };
-            map.apply(&Change::Greet(NodeId(id), node)).expect("new")
+            map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("new")
         })
     }
 
@@ -161,7 +161,8 @@ mod tests {
         assert_eq!(judged(&two, &[0, 8]), None);
         assert_eq!(judged(&two, &[12, 12]), None);
         let down = |node| {
-            two.apply(&Change::Hear { node: NodeId(node), incarnation: 4, is_up: false }).expect("known")
+            two.apply(&MapChange::SetLiveness { node: NodeId(node), incarnation: 4, is_up: false })
+                .expect("known")
         };
         assert_eq!(judged(&down(2), &[0, 12]), Some(2), "it stays so");
         assert_eq!(judged(&down(1), &[0, 12]), None, "the other one is down");
@@ -181,15 +182,18 @@ mod tests {
         assert_eq!(judged(&three, &[40, 10, 10]), None, "all are slow drives");
         assert_eq!(judged(&three, &[9, 1, 1]), None, "that is no trouble");
         assert_eq!(judged(&cluster(5), &[60, 60, 1, 1, 1]), None, "two are slow");
-        let hear = Change::Hear { node: NodeId(2), incarnation: 4, is_up: false };
+        let hear = MapChange::SetLiveness { node: NodeId(2), incarnation: 4, is_up: false };
         assert_eq!(judged(&cluster(4).apply(&hear).expect("known"), &[60, 0, 1, 1]), None, "one is down");
-        let gone =
-            three.apply(&Change::Slow { node: NodeId(3), incarnation: 4, is_slow: true }).expect("known");
-        let leave =
-            |map: &ClusterMap, duty| map.apply(&Change::Assign(NodeId(3), duty)).expect("it stores nothing");
-        let gone = leave(&leave(&gone, Duty::Leaving), Duty::Removed);
-        let four =
-            gone.apply(&Change::Greet(NodeId(4), Node { is_up: true, ..Node::default() })).expect("new");
+        let gone = three
+            .apply(&MapChange::SetSlow { node: NodeId(3), incarnation: 4, is_slow: true })
+            .expect("known");
+        let leave = |map: &ClusterMap, state| {
+            map.apply(&MapChange::SetState(NodeId(3), state)).expect("it stores nothing")
+        };
+        let gone = leave(&leave(&gone, NodeState::Leaving), NodeState::Removed);
+        let four = gone
+            .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
+            .expect("new");
         assert_eq!(judged(&four, &[1, 60, 0, 1]), Some(2), "a slow node that was removed is no matter");
     }
 }

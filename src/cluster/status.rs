@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use stria_base::ids::pg_in_bucket;
 use stria_meta::{Command, Consensus, ControlError, MetaError, MetaStoreError, RaftNode, Snapshot};
 use stria_placement::{
-    COPIES, Change, ClusterMap, Duty, Entry, NodeId, Refused, WEIGHT, copies_needed, still_to_move,
+    ClusterMap, DEFAULT_WEIGHT, MapChange, MapError, NodeId, NodeState, PgMapping, REPLICATION_FACTOR,
+    min_replicas, misplaced_pgs,
 };
 use tokio::time::Instant;
 
@@ -114,39 +115,40 @@ impl Status {
     ///
     /// # Errors
     /// A text that says why not; nothing changed, or it is unknown.
-    pub async fn change(&self, signature: String, change: Change) -> Result<String, String> {
+    pub async fn change(&self, signature: String, change: MapChange) -> Result<String, String> {
         let next = match &change {
-            Change::Rest(true) => {
+            MapChange::PauseRebalance(true) => {
                 "no placement group moves that does not have to, until stria cluster resume".to_owned()
             }
-            Change::Assign(node, Duty::Active) => format!("node {node} takes its part again"),
-            Change::Assign(node, Duty::Drained) if self.is_another_down(*node) => {
+            MapChange::SetState(node, NodeState::Active) => format!("node {node} takes its part again"),
+            MapChange::SetState(node, NodeState::Drained) if self.is_another_down(*node) => {
                 format!("node {node} gives its primaries to others. Do NOT stop it yet: another node is down")
             }
-            Change::Assign(node, Duty::Drained) => {
+            MapChange::SetState(node, NodeState::Drained) => {
                 format!("node {node} gives its primaries to others, and can be stopped when it has none")
             }
-            Change::Assign(node, _) => format!(
+            MapChange::SetState(node, _) => format!(
                 "node {node} leaves when other nodes have what it stores; stria cluster status says how far that is. Its machine still knows the cluster secret: to lock it out, change the secret (docs/cluster.md, Security)"
             ),
             _ => "placement groups move again to where they should be".to_owned(),
         };
-        if let Change::Assign(node, _) = &change
+        if let MapChange::SetState(node, _) = &change
             && let nodes = &self.state().cluster.nodes
-            && nodes.get(node).is_none_or(|node| node.duty == Duty::Removed)
+            && nodes.get(node).is_none_or(|node| node.state == NodeState::Removed)
         {
-            let there = nodes.iter().filter(|(_, node)| node.duty != Duty::Removed);
+            let there = nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
             let there: Vec<String> = there.map(|(id, _)| id.to_string()).collect();
             self.spend(signature).await;
             return Err(format!("there is no node {node}; there are {}", there.join(", ")));
         }
-        match self.raft.propose(Command::Cluster(Change::Order(signature.clone(), Box::new(change)))).await {
+        match self.raft.propose(Command::Cluster(MapChange::Admin(signature.clone(), Box::new(change)))).await
+        {
             Ok(_) => {
                 tracing::info!("root's order: {next}");
                 Ok(next)
             }
             Err(ControlError::Refused(MetaError::Cluster(why))) => {
-                if why != Refused::Repeated {
+                if why != MapError::Replayed {
                     self.spend(signature).await;
                 }
                 Err(why.to_string())
@@ -157,7 +159,7 @@ impl Status {
 
     fn is_another_down(&self, than: NodeId) -> bool {
         let map = self.state().cluster.clone();
-        map.nodes.iter().any(|(id, node)| *id != than && !node.is_up && node.duty != Duty::Removed)
+        map.nodes.iter().any(|(id, node)| *id != than && !node.is_up && node.state != NodeState::Removed)
     }
 
     /// Records the signature of a request that changes nothing in the map, so that no node accepts
@@ -166,8 +168,8 @@ impl Status {
     /// # Errors
     /// A text that says why the request must be refused.
     pub async fn use_once(&self, signature: String) -> Result<(), String> {
-        let nothing = Box::new(Change::SetEntries(Vec::new()));
-        match self.raft.propose(Command::Cluster(Change::Order(signature, nothing))).await {
+        let nothing = Box::new(MapChange::SetMappings(Vec::new()));
+        match self.raft.propose(Command::Cluster(MapChange::Admin(signature, nothing))).await {
             Ok(_) => Ok(()),
             Err(ControlError::Refused(MetaError::Cluster(why))) => Err(why.to_string()),
             Err(error) => Err(undecided(&error).into()),
@@ -215,8 +217,8 @@ fn of_map(
     for entry in map.pgs.iter().filter(|entry| entry.epoch > 0) {
         *primaries.entry(entry.primary).or_default() += 1;
     }
-    let count = |of: &dyn Fn(&Entry) -> bool| map.pgs.iter().filter(|entry| of(entry)).count();
-    let there = || map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed);
+    let count = |of: &dyn Fn(&PgMapping) -> bool| map.pgs.iter().filter(|entry| of(entry)).count();
+    let there = || map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
     let nodes = there().map(|(id, node)| {
         let heard = conditions.get(id);
         let condition = heard.copied().unwrap_or_default();
@@ -226,18 +228,18 @@ fn of_map(
             "is_up": node.is_up,
             "is_slow": node.is_slow,
             "has_wrong_clock": node.has_wrong_clock,
-            "is_full": condition.is_full && node.duty != Duty::Witness,
+            "is_full": condition.is_full && node.state != NodeState::Witness,
             "flush_ms": condition.flush_us.map(|us| in_ms(Duration::from_micros(us))),
             "used_bytes": heard.map(|condition| condition.used_bytes),
             "lag_records": heard.map(|condition| condition.lag_records),
             "is_leader": leader == Some(*id),
             "cores": node.cores,
             "starts": node.incarnation,
-            "duty": node.duty,
+            "duty": node.state,
             "zone": node.zone,
-            "weight": if node.weight == 0 { WEIGHT } else { node.weight },
+            "weight": if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight },
             "primary_of": primaries.get(id).copied().unwrap_or(0),
-            "stores": count(&|entry| entry.served.contains(id)),
+            "stores": count(&|entry| entry.last_acting.contains(id)),
             "corrupt_replicas": heard.map(|condition| condition.corrupt),
             "gets": condition.copying.max(count(&|entry| entry.learners.contains(id)) as u64),
         })
@@ -246,11 +248,11 @@ fn of_map(
     json!({
         "asked_node": asked.0,
         "leader": leader.map(|leader| leader.0),
-        "is_in_maintenance": map.rests,
-        "copies_needed": copies_needed(map),
+        "is_in_maintenance": map.rebalance_paused,
+        "copies_needed": min_replicas(map),
         "placement_groups": map.pgs.len(),
-        "placement_groups_moving": count(&|entry| !entry.learners.is_empty() || entry.heir.is_some()),
-        "placement_groups_to_move": still_to_move(map),
+        "placement_groups_moving": count(&|entry| !entry.learners.is_empty() || entry.transfer_target.is_some()),
+        "placement_groups_to_move": misplaced_pgs(map),
         "copies_missing": redundancy.missing_replicas,
         "copies_corrupt": redundancy.corrupt_replicas,
         "placement_groups_degraded": redundancy.degraded_pgs,
@@ -308,7 +310,7 @@ pub fn to_text(status: &Value) -> String {
         "weight",
     ];
     // Most clusters have neither zones nor weights.
-    let is_plain = |node: &Value| node["zone"] == "" && node["weight"] == WEIGHT;
+    let is_plain = |node: &Value| node["zone"] == "" && node["weight"] == DEFAULT_WEIGHT;
     let shown = if nodes.iter().all(is_plain) { COLUMNS.len() - 2 } else { COLUMNS.len() };
     let mut table = Table::new("nodes", &COLUMNS[..shown]);
     for node in nodes {
@@ -317,9 +319,9 @@ pub fn to_text(status: &Value) -> String {
             (true, "active") if node["is_full"] == true => "FULL".to_owned(),
             (true, "active") if node["is_slow"] == true => "slow".to_owned(),
             (true, "active") => "up".to_owned(),
-            (true, duty) => duty.to_owned(),
+            (true, state) => state.to_owned(),
             (false, "active") => "DOWN".to_owned(),
-            (false, duty) => format!("DOWN, {duty}"),
+            (false, state) => format!("DOWN, {state}"),
         };
         let fields = COLUMNS[2..shown].iter().map(|name| node[name.replace(' ', "_")].clone());
         table.push([node["node"].clone(), state.into()].into_iter().chain(fields).collect());
@@ -354,7 +356,7 @@ fn advice(status: &Value, nodes: &[Value]) -> String {
         () if leaves && count(&|node| node["duty"] == "active" || node["duty"] == "drained") < needed => {
             "a node that leaves is still needed: add one with a number of its own, and it takes its place\n"
         }
-        () if nodes.len() < COPIES => "NO NODE MAY DIE yet: that takes three, see stria cluster token\n",
+        () if nodes.len() < REPLICATION_FACTOR => "NO NODE MAY DIE yet: that takes three, see stria cluster token\n",
         () => "",
     });
     for (label, field) in
@@ -409,7 +411,7 @@ pub fn locks_to_text(locks: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use stria_placement::{Node, first_entries};
+    use stria_placement::{Node, initial_mappings};
 
     use super::*;
 
@@ -420,7 +422,7 @@ mod tests {
             let (address, store) = (format!("10.0.0.{id}:7000"), id.to_string());
             let (is_up, is_slow) = (id != 2, id == 3);
             let node = Node { address, cores: 2, store, incarnation: 1, is_up, is_slow, ..Node::default() };
-            map = map.apply(&Change::Greet(NodeId(id), node)).expect("new");
+            map = map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("new");
         }
         let of = |flush_us, is_full| Condition {
             flush_us: Some(flush_us),
@@ -429,7 +431,7 @@ mod tests {
             ..Condition::default()
         };
         let conditions = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
-        map = map.apply(&Change::SetEntries(first_entries(&map, 60))).expect("never refused");
+        map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 60))).expect("never refused");
         let status = of_map(&map, (NodeId(1), &conditions), Some(NodeId(3)));
         expect![[r#"
             2 of 3 nodes are up; node 3 leads; 60 placement groups, 20 THAT NOBODY CAN SERVE, 60 copies not complete, 60 groups degraded
@@ -450,7 +452,7 @@ mod tests {
     fn replicas_that_are_down_or_corrupt_count_as_missing() {
         let node = |id| (NodeId(id), Node { is_up: true, ..Node::default() });
         let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
-        let mut map = map.apply(&Change::SetEntries(first_entries(&map, 60))).expect("never refused");
+        let mut map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 60))).expect("never refused");
         let status = |map: &ClusterMap, corrupt| {
             let conditions = [(NodeId(2), Condition { corrupt, ..Condition::default() })].into();
             of_map(map, (NodeId(1), &conditions), Some(NodeId(1)))

@@ -15,7 +15,10 @@ use stria_meta::{
     Command, Consensus, Snapshot,
     raft::{Lead, MemberChange, RaftFailure},
 };
-use stria_placement::{COPIES, Change, ClusterMap, Duty, Node, NodeId, Pace, due_beside, first_entries};
+use stria_placement::{
+    ClusterMap, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR, RebalanceLimits, initial_mappings,
+    plan_changes,
+};
 use tokio::{
     task::spawn_local,
     time::{Instant, interval},
@@ -41,7 +44,7 @@ const CALM: Duration = Duration::from_secs(10);
 /// After so long a silent node is absent, and others take over what it stores.
 const ABSENCE: Duration = Duration::from_secs(1_800);
 /// How much moves at once then.
-const PACE: Pace = Pace { primaries: 64, copies: 16 };
+const PACE: RebalanceLimits = RebalanceLimits { primaries: 64, backfills: 16 };
 /// The largest number of nodes that decide with Raft: each change waits for most of them.
 const VOTERS_MAX: usize = 7;
 /// A deletion of a bucket that lasts longer has lost its node. A living one gives up before: were a later deletion of the bucket under way by then,
@@ -99,18 +102,18 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
         let judge = |id: &NodeId, node: &Node| match *id == me.identity.node {
             _ if useless == Some(*id) => Some(false),
             // Calls of others would wait in vain for a node that reaches them, and that they do not reach.
-            true if now.duration_since(reached_at) >= SILENCE && !map.needs(*id) => Some(false),
+            true if now.duration_since(reached_at) >= SILENCE && !map.is_last_replica(*id) => Some(false),
             true => me.is_serving().then_some(true),
             false => is_up(heard.get(id), node, started, now),
         };
         let judged = map.nodes.iter().map(|(id, node)| (*id, judge(id, node))).collect();
-        let calm = !map.rests && now.duration_since(restless_at) >= CALM;
+        let calm = !map.rebalance_paused && now.duration_since(restless_at) >= CALM;
         availability.update(&map, now.duration_since(restless_at) >= CALM);
         let slow = slowness.judge(&map, &times, now);
         let change = clock::next_change(&map, &clock::errors_ms(me.identity.node, &heard))
             .or_else(|| next_change(&map, (&judged, &full), (nodes, me.common.pg_count), calm))
             .or_else(|| removal(&map, &lead))
-            .or_else(|| absence(&map, &mut silent, now).filter(|_| !map.rests))
+            .or_else(|| absence(&map, &mut silent, now).filter(|_| !map.rebalance_paused))
             .or_else(|| slow.map(|(change, why)| (tracing::warn!("{why}"), change).1));
         if let Some(change) = change {
             tell(&map, &change);
@@ -129,16 +132,18 @@ fn propose_all(me: &Me, commands: impl Iterator<Item = Command>) {
 }
 
 /// Tells the log of a change that people may want to know of.
-fn tell(map: &ClusterMap, change: &Change) {
+fn tell(map: &ClusterMap, change: &MapChange) {
     match change {
-        Change::Hear { node, is_up: true, .. } => tracing::info!("node {node} is up"),
-        Change::Hear { node, .. } if map.nodes[node].ends => tracing::info!("node {node} has ended"),
-        Change::Hear { node, .. } => tracing::warn!("node {node} is silent"),
-        Change::Clock { node, is_wrong: true, .. } => {
+        MapChange::SetLiveness { node, is_up: true, .. } => tracing::info!("node {node} is up"),
+        MapChange::SetLiveness { node, .. } if map.nodes[node].is_stopping => {
+            tracing::info!("node {node} has ended")
+        }
+        MapChange::SetLiveness { node, .. } => tracing::warn!("node {node} is silent"),
+        MapChange::SetWrongClock { node, is_wrong: true, .. } => {
             tracing::warn!(%node, "a node's clock is wrong; moving its primaries")
         }
-        Change::Clock { node, .. } => tracing::info!(%node, "a node's clock is right again"),
-        Change::Assign(node, Duty::Removed) => tracing::info!("node {node} has left the cluster"),
+        MapChange::SetWrongClock { node, .. } => tracing::info!(%node, "a node's clock is right again"),
+        MapChange::SetState(node, NodeState::Removed) => tracing::info!("node {node} has left the cluster"),
         _ => {}
     }
 }
@@ -157,7 +162,7 @@ fn end_of(me: &Me, lead: &Lead, heard: &BTreeMap<NodeId, Peer>) -> Option<String
 /// Whether others know that a node was removed. One that was cut off then hears nothing more of the cluster itself.
 fn is_removed(heard: &BTreeMap<NodeId, Peer>, me: NodeId) -> bool {
     let known = heard.values().filter_map(|peer| peer.introduction.nodes.get(&me));
-    known.into_iter().any(|node| node.duty == Duty::Removed)
+    known.into_iter().any(|node| node.state == NodeState::Removed)
 }
 
 /// The end of a deletion whose node must have died: the bucket takes writes again. `seen` has the deletions under way, and since when this
@@ -181,25 +186,25 @@ fn deletion_to_end(
 
 /// Says of a node that has been silent for long that others should take over what it stores, if there are enough of them. `silent` has since when
 /// this node knows of each silence.
-fn absence(map: &ClusterMap, silent: &mut BTreeMap<NodeId, Instant>, now: Instant) -> Option<Change> {
-    let stores = |node: &Node| matches!(node.duty, Duty::Active | Duty::Drained);
+fn absence(map: &ClusterMap, silent: &mut BTreeMap<NodeId, Instant>, now: Instant) -> Option<MapChange> {
+    let stores = |node: &Node| matches!(node.state, NodeState::Active | NodeState::Drained);
     let is_silent =
-        |id: &NodeId| map.nodes.get(id).is_some_and(|node| !node.is_up && node.duty == Duty::Active);
+        |id: &NodeId| map.nodes.get(id).is_some_and(|node| !node.is_up && node.state == NodeState::Active);
     silent.retain(|id, _| is_silent(id));
     for id in map.nodes.keys().filter(|id| is_silent(id)) {
         silent.entry(*id).or_insert(now);
     }
     let others = map.nodes.values().filter(|node| node.is_up && stores(node)).count();
     let gone = silent.iter().find(|(_, since)| now.duration_since(**since) >= ABSENCE);
-    gone.filter(|_| others >= COPIES).map(|(id, _)| Change::Assign(*id, Duty::Absent))
+    gone.filter(|_| others >= REPLICATION_FACTOR).map(|(id, _)| MapChange::SetState(*id, NodeState::Out))
 }
 
 /// Corrects the address of this node in the map, if that means another machine to others: a name of this machine may stand for `127.0.1.1` here.
-fn other_address(map: &ClusterMap, me: NodeId, seen_by_others: Option<SocketAddr>) -> Option<Change> {
+fn other_address(map: &ClusterMap, me: NodeId, seen_by_others: Option<SocketAddr>) -> Option<MapChange> {
     let (node, address) = (map.nodes.get(&me)?, seen_by_others?);
     let known: SocketAddr = node.address.parse().ok()?;
     let is_better = known.ip().is_loopback() && !address.ip().is_loopback();
-    is_better.then(|| Change::Greet(me, Node { address: address.to_string(), ..node.clone() }))
+    is_better.then(|| MapChange::RegisterNode(me, Node { address: address.to_string(), ..node.clone() }))
 }
 
 /// Whether some other node that is heard says that it hears this one.
@@ -215,7 +220,7 @@ fn next_member_change(
     heard: &BTreeMap<NodeId, Peer>,
     now: Instant,
 ) -> Option<MemberChange> {
-    if !map.has_begun() {
+    if !map.has_mappings() {
         // The first members of the PGs are those that founded the cluster: of one that had objects before, only they have them.
         return None;
     }
@@ -226,22 +231,23 @@ fn next_member_change(
     }
     let is_heard =
         |id: &NodeId| lead.leader == Some(*id) || heard.get(id).is_some_and(|peer| !peer.is_silent(now));
-    let is_up = |id: &&NodeId| map.nodes.get(id).is_some_and(|node| node.is_up && node.duty != Duty::Leaving);
+    let is_up =
+        |id: &&NodeId| map.nodes.get(id).is_some_and(|node| node.is_up && node.state != NodeState::Leaving);
     if let Some(out) = lead.voters.iter().find(|id| has_left(map, **id)) {
         let mut voters = &lead.voters - &[*out].into();
         let has_room = voters.len().is_multiple_of(2);
         voters.extend(lead.learners.iter().find(is_up).filter(|_| has_room));
         // Until then it stays: with two that decide neither could die.
-        let are_enough = voters.len() >= lead.voters.len().min(COPIES);
+        let are_enough = voters.len() >= lead.voters.len().min(REPLICATION_FACTOR);
         if are_enough && 2 * voters.iter().filter(|id| is_heard(id)).count() > voters.len() {
             return Some(MemberChange::Replace(voters));
         }
     }
     let is_even = lead.voters.len().is_multiple_of(2);
     // A dead node that others replace decides no more, where fewer have to live without its vote, or another one takes it.
-    let is_gone = |id: &&NodeId| match map.nodes.get(id).map(|node| node.duty) {
-        Some(Duty::Removed) => true,
-        Some(Duty::Leaving | Duty::Absent) => {
+    let is_gone = |id: &&NodeId| match map.nodes.get(id).map(|node| node.state) {
+        Some(NodeState::Removed) => true,
+        Some(NodeState::Leaving | NodeState::Out) => {
             !is_heard(id) && (is_even || lead.learners.iter().any(|id| is_up(&id)))
         }
         _ => false,
@@ -260,7 +266,7 @@ fn next_member_change(
         return Some(MemberChange::Vote(new));
     }
     let may_join = |id: &NodeId, peer: &Peer| match map.nodes.get(id) {
-        Some(node) => node.duty != Duty::Removed,
+        Some(node) => node.state != NodeState::Removed,
         // One whose map has the same nodes was taken in by a leader whose last decisions were lost.
         None => {
             let knows = |(id, node): (&NodeId, &Node)| {
@@ -291,31 +297,31 @@ fn next_change(
     (judged, full): (&BTreeMap<NodeId, Option<bool>>, &BTreeSet<NodeId>),
     (nodes, pg_count): (usize, u16),
     is_calm: bool,
-) -> Option<Change> {
-    if !map.has_begun() {
-        return (map.nodes.len() >= nodes).then(|| Change::SetEntries(first_entries(map, pg_count)));
+) -> Option<MapChange> {
+    if !map.has_mappings() {
+        return (map.nodes.len() >= nodes).then(|| MapChange::SetMappings(initial_mappings(map, pg_count)));
     }
     for (id, node) in &map.nodes {
         // One that said that it ends and is silent now answers nobody any more.
-        let is_news = |is_up: &bool| *is_up != node.is_up || !*is_up && node.ends;
+        let is_news = |is_up: &bool| *is_up != node.is_up || !*is_up && node.is_stopping;
         if let Some(is_up) = judged.get(id).copied().flatten().filter(is_news) {
-            return Some(Change::Hear { node: *id, incarnation: node.incarnation, is_up });
+            return Some(MapChange::SetLiveness { node: *id, incarnation: node.incarnation, is_up });
         }
     }
-    let entries = due_beside(map, if is_calm { PACE } else { Pace::NONE }, full);
-    (!entries.is_empty()).then_some(Change::SetEntries(entries))
+    let entries = plan_changes(map, if is_calm { PACE } else { RebalanceLimits::NONE }, full);
+    (!entries.is_empty()).then_some(MapChange::SetMappings(entries))
 }
 
 /// Whether a node is to leave, and stores nothing any more.
 fn has_left(map: &ClusterMap, id: NodeId) -> bool {
-    map.nodes.get(&id).is_some_and(|node| node.duty == Duty::Leaving)
-        && !map.pgs.iter().any(|entry| entry.names(id))
+    map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Leaving)
+        && !map.pgs.iter().any(|entry| entry.includes(id))
 }
 
 /// Removes a node that has left, once no majority needs it: it ends when it hears of that.
-fn removal(map: &ClusterMap, lead: &Lead) -> Option<Change> {
+fn removal(map: &ClusterMap, lead: &Lead) -> Option<MapChange> {
     let gone = map.nodes.keys().find(|id| has_left(map, **id) && !lead.voters.contains(id));
-    gone.filter(|_| !lead.is_joint).map(|id| Change::Assign(*id, Duty::Removed))
+    gone.filter(|_| !lead.is_joint).map(|id| MapChange::SetState(*id, NodeState::Removed))
 }
 
 #[cfg(test)]
@@ -362,7 +368,7 @@ mod tests {
         for id in 1..=3 {
             let node =
                 Node { cores: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Node::default() };
-            map = map.apply(&Change::Greet(NodeId(id), node)).expect("new");
+            map = map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("new");
         }
         let mut step = |judged: &BTreeMap<_, _>, is_calm| {
             let change = next_change(&map, (judged, &BTreeSet::new()), size, is_calm)?;
@@ -387,7 +393,7 @@ mod tests {
             (NodeId(*id), Node { store: id.to_string(), incarnation: 1, is_up: *is_up, ..Node::default() })
         };
         let map = ClusterMap { nodes: up.iter().map(node).collect(), ..ClusterMap::default() };
-        map.apply(&Change::SetEntries(first_entries(&map, 8))).expect("never refused")
+        map.apply(&MapChange::SetMappings(initial_mappings(&map, 8))).expect("never refused")
     }
 
     #[test]
@@ -395,7 +401,7 @@ mod tests {
         let (now, mut silent) = (Instant::now(), BTreeMap::new());
         let four = cluster(&[(1, true), (2, false), (3, true), (4, true)]);
         assert_eq!(absence(&four, &mut silent, now), None);
-        let absent = Some(Change::Assign(NodeId(2), Duty::Absent));
+        let absent = Some(MapChange::SetState(NodeId(2), NodeState::Out));
         assert_eq!(absence(&four, &mut silent, now + ABSENCE), absent);
         let three = cluster(&[(1, true), (2, false), (3, true)]);
         assert_eq!(absence(&three, &mut silent, now + ABSENCE), None);
@@ -416,15 +422,16 @@ mod tests {
         assert_eq!(next(&all, &[1], &[2], &[2]), None, "two would not live longer than one");
         assert_eq!(next(&all, &[1], &[2, 3], &[2, 3]), Some(MemberChange::Vote(vec![NodeId(2), NodeId(3)])));
         assert_eq!(next(&all, &[1, 2], &[3], &[2, 3]), Some(MemberChange::Vote(vec![NodeId(3)])));
-        let leaves = all.apply(&Change::Assign(NodeId(3), Duty::Leaving)).expect("known");
+        let leaves = all.apply(&MapChange::SetState(NodeId(3), NodeState::Leaving)).expect("known");
         assert_eq!(next(&leaves, &[1, 2, 3], &[], &[2, 3]), None, "it still has what others need");
         assert_eq!(
             next(&leaves, &[1, 2, 3], &[], &[2]),
             None,
             "without its vote no fewer would have to live"
         );
-        let four =
-            leaves.apply(&Change::Greet(NodeId(4), Node { is_up: true, ..Node::default() })).expect("new");
+        let four = leaves
+            .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
+            .expect("new");
         assert_eq!(next(&four, &[1, 2, 3], &[4], &[2, 4]), Some(MemberChange::Leave(NodeId(3))));
         assert_eq!(next(&four, &[1, 2], &[4], &[2, 4]), Some(MemberChange::Vote(vec![NodeId(4)])));
         assert_eq!(
@@ -443,8 +450,8 @@ mod tests {
         let heard =
             |all| ids(all).into_iter().map(|id| (id, Peer::for_test(id, BTreeSet::new(), now))).collect();
         let mut map = cluster(&[(1, true), (2, false)]);
-        for (id, duty) in [(3, Duty::Leaving), (4, Duty::Active)] {
-            map.nodes.insert(NodeId(id), Node { is_up: true, duty, ..Node::default() });
+        for (id, state) in [(3, NodeState::Leaving), (4, NodeState::Active)] {
+            map.nodes.insert(NodeId(id), Node { is_up: true, state, ..Node::default() });
         }
         let before = lead(&[1, 2, 3], &[4]);
         assert_eq!(removal(&map, &before), None, "without it there would be no majority");
@@ -455,7 +462,10 @@ mod tests {
             None,
             "the next ones could not decide"
         );
-        assert_eq!(removal(&map, &lead(&[1, 2, 4], &[3])), Some(Change::Assign(NodeId(3), Duty::Removed)));
+        assert_eq!(
+            removal(&map, &lead(&[1, 2, 4], &[3])),
+            Some(MapChange::SetState(NodeId(3), NodeState::Removed))
+        );
     }
 
     #[test]
@@ -463,7 +473,7 @@ mod tests {
         let at = |address: &str| Node { address: address.into(), incarnation: 1, ..Node::default() };
         let map = |address| ClusterMap { nodes: [(NodeId(1), at(address))].into(), ..ClusterMap::default() };
         let seen = "10.0.0.1:7000".parse().ok();
-        let corrected = Change::Greet(NodeId(1), at("10.0.0.1:7000"));
+        let corrected = MapChange::RegisterNode(NodeId(1), at("10.0.0.1:7000"));
         assert_eq!(other_address(&map("127.0.1.1:7000"), NodeId(1), seen), Some(corrected));
         assert_eq!(other_address(&map("10.0.0.9:7000"), NodeId(1), seen), None);
         assert_eq!(other_address(&map("127.0.0.1:7000"), NodeId(1), "127.0.0.1:7000".parse().ok()), None);

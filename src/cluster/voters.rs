@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use stria_meta::raft::Lead;
-use stria_placement::{ClusterMap, Duty, NodeId};
+use stria_placement::{ClusterMap, NodeId, NodeState};
 
 /// The voters that the cluster should have, at most `voters_max`.
 ///
@@ -16,10 +16,10 @@ use stria_placement::{ClusterMap, Duty, NodeId};
 /// node that is up.
 pub(super) fn across_zones(map: &ClusterMap, lead: &Lead, voters_max: usize) -> Option<BTreeSet<NodeId>> {
     let is_candidate = |id: &&NodeId| {
-        map.nodes.get(id).is_some_and(|node| match node.duty {
-            Duty::Removed => false,
+        map.nodes.get(id).is_some_and(|node| match node.state {
+            NodeState::Removed => false,
             _ if lead.voters.contains(id) => true,
-            duty => node.is_up && duty != Duty::Leaving,
+            state => node.is_up && state != NodeState::Leaving,
         })
     };
     let mut candidates: Vec<NodeId> =

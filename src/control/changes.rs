@@ -15,7 +15,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot};
-use stria_placement::{Change, Progress, after};
+use stria_placement::{MapChange, PgReport, apply_report};
 use tokio::{
     sync::{Notify, watch},
     task::spawn_local,
@@ -112,11 +112,11 @@ impl<C: Consensus + 'static> Changes<C> {
 
     /// Notes in the map of the cluster how far PGs have come in their epochs. An epoch that is over by now is left out; when the cluster does
     /// not decide, the core that asked sees it in the map and asks again.
-    pub async fn note_progress(&self, pgs: Vec<(PgId, u32, Progress)>) {
+    pub async fn note_progress(&self, pgs: Vec<(PgId, u32, PgReport)>) {
         let map = self.consensus.snapshots().borrow().cluster.clone();
-        let entries: Vec<_> = pgs.into_iter().filter_map(|report| after(&map, report)).collect();
+        let entries: Vec<_> = pgs.into_iter().filter_map(|report| apply_report(&map, report)).collect();
         if !entries.is_empty() {
-            let _ = self.make(Command::Cluster(Change::SetEntries(entries))).await;
+            let _ = self.make(Command::Cluster(MapChange::SetMappings(entries))).await;
         }
     }
 }

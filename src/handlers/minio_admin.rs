@@ -15,7 +15,7 @@ use stria_madmin::{
     Unreadable, VolumeFigures, open, seal,
 };
 use stria_meta::{Command, MetaError};
-use stria_placement::Duty;
+use stria_placement::NodeState;
 use stria_s3::{ErrorCode, Op, S3Error};
 use stria_sigv4::PayloadMode;
 use zeroize::Zeroizing;
@@ -259,11 +259,12 @@ impl Asked<'_> {
         let offline = found.cores.iter().filter(|report| report.store.absent || report.store.failed);
         let map = self.state.snapshot.borrow().cluster.clone();
         let local = self.state.router.cluster().map(|cluster| cluster.node());
-        let peers = map.nodes.iter().filter(|(id, node)| Some(**id) != local && node.duty != Duty::Removed);
+        let peers =
+            map.nodes.iter().filter(|(id, node)| Some(**id) != local && node.state != NodeState::Removed);
         let peers = peers.map(|(id, node)| PeerFigures {
             node: id.0,
             is_up: node.is_up,
-            is_witness: node.duty == Duty::Witness,
+            is_witness: node.state == NodeState::Witness,
         });
         Ok(Figures {
             offline_cores: offline.map(|report| report.core).collect(),

@@ -114,11 +114,11 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<Write> {
     let mut writes = Vec::new();
     writes.extend(nodes.map(|(id, node)| json(Table::Cluster, format!("node/{id}"), Some(node))));
     writes.extend(pgs.map(|(pg, entry)| json(Table::Cluster, format!("pg/{pg}"), Some(entry))));
-    if before.rests != next.rests {
-        writes.push(json(Table::Cluster, "rest/0", Some(&next.rests)));
+    if before.rebalance_paused != next.rebalance_paused {
+        writes.push(json(Table::Cluster, "rest/0", Some(&next.rebalance_paused)));
     }
-    if before.orders != next.orders {
-        writes.push(json(Table::Cluster, "orders/0", Some(&next.orders)));
+    if before.admin_signatures != next.admin_signatures {
+        writes.push(json(Table::Cluster, "orders/0", Some(&next.admin_signatures)));
     }
     writes
 }
@@ -183,8 +183,8 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
                 map.pgs.resize_with(map.pgs.len().max(pg + 1), Arc::default);
                 map.pgs[pg] = serde_json::from_slice(value)?;
             }
-            Some(("orders", _)) => map.orders = serde_json::from_slice(value)?,
-            Some(("rest", _)) => map.rests = serde_json::from_slice(value)?,
+            Some(("orders", _)) => map.admin_signatures = serde_json::from_slice(value)?,
+            Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }
     }

@@ -218,7 +218,7 @@ pub enum Command {
     /// Changes an account: its users, groups, policies or access keys.
     Account(Box<stria_accounts::Command>),
     /// Changes the map of the cluster.
-    Cluster(stria_placement::Change),
+    Cluster(stria_placement::MapChange),
     /// Changes a lock of clients.
     Lock {
         /// Name of the lock, with the account to which it belongs.
@@ -251,7 +251,7 @@ pub enum MetaError {
     /// The accounts do not allow the change.
     Account(Refusal),
     /// The map of the cluster does not allow the change.
-    Cluster(stria_placement::Refused),
+    Cluster(stria_placement::MapError),
     /// The locks of clients do not allow the change.
     Lock(stria_locks::Refused),
     /// The command cannot be stored or applied in any state; the text says why.

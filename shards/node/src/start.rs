@@ -216,7 +216,8 @@ pub async fn begin<E: Env>(
     exchange_extents(router, store).await?;
     if let Some(Joining { net, me, map }) = joining {
         let node = me.node;
-        let others_have = |pg: &PgId| map.entry(*pg).is_some_and(|of| of.served.iter().any(|id| *id != node));
+        let others_have =
+            |pg: &PgId| map.mapping(*pg).is_some_and(|of| of.last_acting.iter().any(|id| *id != node));
         if let Some(pg) = store.damaged_pgs().find(others_have) {
             // The others would take what is missing here for deleted.
             tracing::error!(

@@ -5,7 +5,7 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{Change, Duty};
+use crate::{MapChange, NodeState};
 
 const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"ends":true,"duty":"removed","zone":"z","weight":7,"lives":[8,9]}"#;
 const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"members":[1,2],"served":[2,3],"learners":[4],"heir":2,"is_blocked":true}"#;
@@ -28,20 +28,20 @@ fn map_changes_keep_their_stored_names() {
         r#"{"Assign":[2,"leaving"]}"#,
         &format!(r#"{{"SetEntries":[[9,{MAPPING}]]}}"#),
     ] {
-        round_trip::<Change>(json);
+        round_trip::<MapChange>(json);
     }
 }
 
 #[test]
 fn node_states_keep_their_stored_names() {
     for (name, state) in [
-        ("active", Duty::Active),
-        ("drained", Duty::Drained),
-        ("witness", Duty::Witness),
-        ("absent", Duty::Absent),
-        ("leaving", Duty::Leaving),
-        ("removed", Duty::Removed),
+        ("active", NodeState::Active),
+        ("drained", NodeState::Drained),
+        ("witness", NodeState::Witness),
+        ("absent", NodeState::Out),
+        ("leaving", NodeState::Leaving),
+        ("removed", NodeState::Removed),
     ] {
-        assert_eq!(round_trip::<Duty>(&format!("\"{name}\"")), state);
+        assert_eq!(round_trip::<NodeState>(&format!("\"{name}\"")), state);
     }
 }

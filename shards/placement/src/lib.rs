@@ -1,15 +1,20 @@
-//! Which nodes there are, and which of them store a placement group (PG).
+//! The cluster map and the placement of placement groups (PGs) on nodes.
 //!
-//! Invariant: all here is a value or a pure function. The consensus of the cluster decides on [`Change`]s, one node proposes them
-//! ([`due`]), and every node has the same [`ClusterMap`] in the end. Deliberately absent: clocks, links, rows.
+//! The [`ClusterMap`] lists the nodes and, for each PG, its acting set and primary. It changes only
+//! through [`MapChange`]s that Raft has committed, so all nodes see the same sequence of maps. The
+//! supervisor on the Raft leader calls [`plan_changes`] to fail over and rebalance, and primaries
+//! report their progress through [`apply_report`].
+//!
+//! Everything here is a value or a pure function: there is no I/O and no clock.
 
 #[cfg(test)]
 mod golden;
 mod map;
 mod plan;
+pub mod quorum;
 
-pub use map::{Change, ClusterMap, Duty, Entry, Node, NodeId, Refused, WEIGHT};
+pub use map::{ClusterMap, DEFAULT_WEIGHT, MapChange, MapError, Node, NodeId, NodeState, PgMapping};
 pub use plan::{
-    COPIES, Pace, Progress, after, copies_needed, copies_wanted, due, due_beside, first_entries,
-    should_store, still_to_move,
+    PgReport, REPLICATION_FACTOR, RebalanceLimits, apply_report, initial_mappings, min_replicas,
+    misplaced_pgs, plan_changes, should_store, target_replicas,
 };

@@ -1,14 +1,19 @@
-//! The map of the cluster: its nodes, and the entry of each PG.
+//! The cluster map: all nodes, and the mapping of each PG to nodes.
+//!
+//! Raft stores these types as JSON. The `serde` names are part of the on-disk format and must not
+//! change; `golden.rs` checks them.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-/// The weight of a node for which none was given.
-pub const WEIGHT: u16 = 100;
+use crate::quorum;
 
-/// Number of a node in its cluster, from 1 on.
+/// Placement weight of a node that has no `--weight`.
+pub const DEFAULT_WEIGHT: u16 = 100;
+
+/// Identifies a node within its cluster. Ids start at 1 and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u16);
 
@@ -18,167 +23,188 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// What a node is for, as the operator wants it.
+/// The administrative state of a node. It is independent of whether the node is up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Duty {
-    /// The node stores PGs, and is primary of some.
+pub enum NodeState {
+    /// The node stores PGs and can be their primary.
     #[default]
     Active,
-    /// The node stores PGs as before, and is primary of none while another member lives: it can be stopped at any time.
+    /// The node keeps its PGs, but is primary only if no other replica is up. It can be stopped
+    /// without a failover.
     Drained,
-    /// The node decides with the others and stores nothing: the third of a cluster in which two store.
+    /// The node votes in Raft and stores no PGs. It breaks ties in a cluster with two storage
+    /// nodes.
     Witness,
-    /// The node has been silent for long: others take over what it stores, where there are enough. It is active again when it is heard.
-    Absent,
-    /// Other nodes take over what the node stores.
+    /// The node has been down for so long that its PGs are backfilled to other nodes, if there are
+    /// enough. It becomes active again when it comes back up.
+    #[serde(rename = "absent")]
+    Out,
+    /// The node is being decommissioned: its PGs are moving to other nodes.
     Leaving,
-    /// The node stores nothing any more, and does not come back.
+    /// The node has left the cluster permanently and stores nothing.
     Removed,
 }
 
-/// A node as the others know it.
+/// A node's entry in the cluster map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Where the node takes links of other nodes, `HOST:PORT`.
+    /// Address on which the node accepts peer connections, as `HOST:PORT`.
     pub address: String,
-    /// Number of its data cores.
+    /// Number of data cores.
     pub cores: u16,
-    /// Identity of its store, 32 hex digits.
+    /// UUID of the node's data directory, as 32 hex digits.
     pub store: String,
-    /// Number of the start of its process; grows with each start.
+    /// Restart counter of the node's process.
     pub incarnation: u64,
-    /// Whether the others hear the node.
+    /// Whether the supervisor receives the node's heartbeats.
     pub is_up: bool,
-    /// Whether the drives of the node are much slower than those of others: it stores PGs as before, and is primary of none while another member
-    /// lives. A start of its process begins without that.
+    /// Whether the node's drives are much slower than those of its peers. A slow node keeps its
+    /// PGs, but is primary only if no other replica is up. A restart clears the flag.
     #[serde(default)]
     pub is_slow: bool,
-    /// Whether the node's wall clock is far from that of the majority. Like a slow node, it stores PGs
-    /// and is primary of none while another member lives.
+    /// Whether the node's wall clock is far from that of the majority. Such a node is treated like
+    /// a slow one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_wrong_clock: bool,
-    /// Whether the node is about to end in order: others take its place, and it still passes on what its clients ask.
-    #[serde(default)]
-    pub ends: bool,
-    /// What the node is for.
-    #[serde(default)]
-    pub duty: Duty,
-    /// What the node has in common with others that fail together with it, such as a rack; empty when nothing is known of that.
+    /// Whether the node is shutting down gracefully. Its PGs fail over, and it keeps forwarding
+    /// client requests to the new primaries.
+    #[serde(default, rename = "ends")]
+    pub is_stopping: bool,
+    /// The administrative state.
+    #[serde(default, rename = "duty")]
+    pub state: NodeState,
+    /// Failure domain, such as a rack. Empty if none was configured.
     #[serde(default)]
     pub zone: String,
-    /// How many PGs the node stores, compared with others; 0 stands for [`WEIGHT`].
+    /// Relative share of PGs that the node stores. 0 means [`DEFAULT_WEIGHT`].
     #[serde(default)]
     pub weight: u16,
-    /// Random numbers of this start of the node's process, which comes last, and of those before it of which the cluster may not have heard.
-    #[serde(default)]
-    pub lives: Vec<u64>,
+    /// Random ids of the node's recent boots, oldest first. They reveal a data directory that was
+    /// restored from an old copy: it lacks the last boot id that the cluster has seen.
+    #[serde(default, rename = "lives")]
+    pub boot_ids: Vec<u64>,
 }
 
 impl Node {
-    /// Whether the node should be primary of PGs, if it is up.
+    /// Whether the node is a preferred primary, provided that it is up.
     pub(crate) fn may_lead(&self) -> bool {
-        self.duty == Duty::Active && !self.is_slow && !self.has_wrong_clock
+        self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock
     }
 
-    /// Whether a later start of a known node may take its place: one that has all that the known start had.
+    /// Checks that `next` is a restart of this node with the same, current data directory.
     ///
     /// # Errors
-    /// Why not, see [`Refused`].
-    pub fn admits(&self, next: &Self) -> Result<(), Refused> {
-        let is_known = |life: &u64| next.lives.contains(life);
+    /// [`MapError::DifferentStore`], [`MapError::Removed`] or [`MapError::StaleIncarnation`].
+    pub fn check_restart(&self, next: &Self) -> Result<(), MapError> {
+        let is_known = |boot_id: &u64| next.boot_ids.contains(boot_id);
         match () {
-            () if self.store != next.store => Err(Refused::AnotherStore),
-            () if self.duty == Duty::Removed => Err(Refused::Removed),
-            () if self.incarnation > next.incarnation || !self.lives.last().is_none_or(is_known) => {
-                Err(Refused::OldStart)
+            () if self.store != next.store => Err(MapError::DifferentStore),
+            () if self.state == NodeState::Removed => Err(MapError::Removed),
+            () if self.incarnation > next.incarnation || !self.boot_ids.last().is_none_or(is_known) => {
+                Err(MapError::StaleIncarnation)
             }
             () => Ok(()),
         }
     }
 }
 
-/// What the map says of a PG in one epoch.
+/// The nodes that store a PG in one epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Entry {
-    /// Number of the epoch; each is one above the last. 0 while no node stores the PG.
+pub struct PgMapping {
+    /// The PG's epoch. It grows by one whenever the primary or the acting set changes, and is 0
+    /// until the PG is first placed.
     pub epoch: u32,
-    /// The node that takes calls in this epoch, one of `members`.
+    /// The member of the acting set that serves requests.
     pub primary: NodeId,
-    /// Which start of the primary's process is meant: one that starts anew serves only in a later epoch.
+    /// Incarnation of the primary. A primary that restarts needs a new epoch before it serves
+    /// again.
     pub incarnation: u64,
-    /// The nodes that store the PG.
-    pub members: Vec<NodeId>,
-    /// The nodes among which everything is that was ever answered: the members, once the primary serves.
-    pub served: Vec<NodeId>,
-    /// The nodes that get a copy of the PG, to become members when they have everything. Until then they do not count.
+    /// The acting set: the replicas that form the write quorum in this epoch.
+    #[serde(rename = "members")]
+    pub acting: Vec<NodeId>,
+    /// The last acting set that was activated. A quorum of it holds every committed record, so a
+    /// new primary peers with it. It is set to `acting` when the primary activates the epoch.
+    #[serde(rename = "served")]
+    pub last_acting: Vec<NodeId>,
+    /// Nodes that are being backfilled in order to join the acting set. They receive records but do
+    /// not count towards a quorum.
     #[serde(default)]
     pub learners: Vec<NodeId>,
-    /// The member that is to be the next primary, as soon as it has the log.
-    #[serde(default)]
-    pub heir: Option<NodeId>,
+    /// The replica that becomes primary as soon as it has caught up.
+    #[serde(default, rename = "heir")]
+    pub transfer_target: Option<NodeId>,
     /// Whether the primary reports that a quorum has responded, and that it still cannot finish
     /// peering. Cleared by the primary, and with each new epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blocked: bool,
 }
 
-impl Entry {
-    /// Whether the node stores the PG, or may still have to tell a new primary what it has.
+impl PgMapping {
+    /// Whether `node` stores the PG or may still be needed for peering.
     #[must_use]
-    pub fn names(&self, node: NodeId) -> bool {
-        [&self.members, &self.served, &self.learners].iter().any(|nodes| nodes.contains(&node))
+    pub fn includes(&self, node: NodeId) -> bool {
+        [&self.acting, &self.last_acting, &self.learners].iter().any(|nodes| nodes.contains(&node))
     }
 }
 
-/// The map of the cluster. A node without a cluster has an empty one.
+/// The cluster's nodes and PG mappings. The map of a standalone node is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMap {
-    /// All nodes of the cluster.
+    /// All nodes, including removed ones.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// The entry of each PG, by its number.
-    pub pgs: Vec<Arc<Entry>>,
-    /// Whether no PG moves that does not have to, because the operator works on the machines.
-    pub rests: bool,
-    /// The signatures of the last orders of the operator, the newest last: none counts twice.
-    pub orders: Vec<String>,
+    /// The mapping of each PG, indexed by PG id.
+    pub pgs: Vec<Arc<PgMapping>>,
+    /// Whether the operator has paused rebalancing. Failover continues.
+    pub rebalance_paused: bool,
+    /// Signatures of recent admin commands, oldest first. A command with one of these signatures is
+    /// a replay and is rejected.
+    pub admin_signatures: Vec<String>,
 }
 
-/// How many orders of the operator are remembered: more than he gives while a signature is valid.
-const ORDERS_MAX: usize = 1_000;
+/// Number of admin signatures that the map keeps. It exceeds the number of commands that an
+/// operator issues while one signature is valid.
+const ADMIN_SIGNATURES_MAX: usize = 1_000;
 
-/// A change of the map.
+/// A change of the cluster map, replicated as a Raft command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
-    /// A node comes for the first time, or its process has started anew.
-    Greet(NodeId, Node),
-    /// The others hear a node again, or no more.
-    Hear {
+pub enum MapChange {
+    /// Adds a node, or records its restart.
+    #[serde(rename = "Greet")]
+    RegisterNode(NodeId, Node),
+    /// Marks a node up or down.
+    #[serde(rename = "Hear")]
+    SetLiveness {
         /// The node.
         node: NodeId,
-        /// The start of its process that was judged.
+        /// The incarnation that was observed. The change is rejected if the node has restarted
+        /// since.
         incarnation: u64,
-        /// Whether it is heard.
+        /// Whether the node is up.
         is_up: bool,
     },
-    /// A node is about to end in order.
-    End {
+    /// Announces the graceful shutdown of a node, so that its PGs fail over at once.
+    #[serde(rename = "End")]
+    Shutdown {
         /// The node.
         node: NodeId,
-        /// The start of its process that ends.
+        /// The incarnation that is shutting down.
         incarnation: u64,
     },
-    /// The drives of a node are much slower than those of others, or no more.
-    Slow {
+    /// Sets or clears [`Node::is_slow`].
+    #[serde(rename = "Slow")]
+    SetSlow {
         /// The node.
         node: NodeId,
-        /// The start of its process that was judged.
+        /// The incarnation that was observed. The change is rejected if the node has restarted
+        /// since.
         incarnation: u64,
-        /// Whether they are.
+        /// Whether the node is slow.
         is_slow: bool,
     },
-    /// A node's wall clock is far from that of the majority, or no longer.
-    Clock {
+    /// Sets or clears [`Node::has_wrong_clock`].
+    #[serde(rename = "Clock")]
+    SetWrongClock {
         /// The node.
         node: NodeId,
         /// The incarnation whose clock was measured.
@@ -186,97 +212,101 @@ pub enum Change {
         /// Whether the clock is wrong.
         is_wrong: bool,
     },
-    /// A change that the operator signed, with his signature.
-    Order(String, Box<Change>),
-    /// The operator lets PGs rest where they are, or move again.
-    Rest(bool),
-    /// The operator wants something else of a node, or it has left.
-    Assign(NodeId, Duty),
-    /// PGs get their next epochs, other learners or heirs, or it is noted that the members of an epoch serve. An entry that does not fit the map any
-    /// more is left out.
-    SetEntries(Vec<(u16, Entry)>),
+    /// A change requested by an operator, with the request's signature to reject replays.
+    #[serde(rename = "Order")]
+    Admin(String, Box<MapChange>),
+    /// Pauses (`true`) or resumes rebalancing.
+    #[serde(rename = "Rest")]
+    PauseRebalance(bool),
+    /// Sets the administrative state of a node.
+    #[serde(rename = "Assign")]
+    SetState(NodeId, NodeState),
+    /// Updates the mappings of PGs, given by PG id. An update that was computed from an outdated
+    /// map is skipped.
+    #[serde(rename = "SetEntries")]
+    SetMappings(Vec<(u16, PgMapping)>),
 }
 
-/// Why a change of the map was refused. Nothing changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
-    /// Another store had this node id before.
-    AnotherStore,
-    /// A later start of the node is known already.
-    OldStart,
-    /// There is no such node, or its process has started anew since.
+/// The reason why a [`MapChange`] was rejected. The map is unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MapError {
+    /// The node id belongs to another data directory.
+    #[error(
+        "this node id belongs to another data directory; start the node with its original directory. If that is lost, \
+         empty this directory, start with a new node id (see `stria cluster token`), and remove the old id with \
+         `stria cluster remove-node`"
+    )]
+    DifferentStore,
+    /// The cluster has seen a later incarnation of the node.
+    #[error(
+        "the cluster has seen a later restart of this node: either its data directory is an old copy, or another \
+         process uses its node id"
+    )]
+    StaleIncarnation,
+    /// The node does not exist, or has restarted since it was observed.
+    #[error("the node does not exist or has restarted")]
     NoSuchNode,
     /// The node was removed from the cluster.
+    #[error(
+        "this node was removed from the cluster; to add the machine again, use an empty data directory and a new \
+         node id"
+    )]
     Removed,
-    /// The node is up, or is to stay, by now.
+    /// The change was decided on an older map and no longer applies.
+    #[error("the state of the node has changed in the meantime")]
     Outdated,
     /// The node still stores PGs.
-    Stores,
-    /// The node is a witness, which stores nothing.
+    #[error("this node still stores placement groups")]
+    HasPgs,
+    /// The change does not apply to a witness.
+    #[error("this node is a witness and stores no data; it can be stopped at any time")]
     Witness,
-    /// The node is a witness without which no other node could die.
-    Needed,
-    /// The order was given before, with the same signature.
-    Repeated,
+    /// The cluster would tolerate no node failure without this witness.
+    #[error("without this witness the cluster would tolerate no node failure; add another node first")]
+    WitnessNeeded,
+    /// An admin command with the same signature was already applied.
+    #[error("a command with this signature was already applied; sign each request separately")]
+    Replayed,
 }
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::AnotherStore => {
-                "the cluster knows this node id with another data directory: give the node its old one. If that is lost, empty this one, start with an id that no node had (stria cluster token names one), and remove the old id (stria cluster remove-node)"
-            }
-            Self::OldStart => {
-                "the cluster knows a later start of this node: its data directory is an old copy, or another process uses its id"
-            }
-            Self::Outdated => "this node is up, or is to stay, by now",
-            Self::NoSuchNode => "no such node, or it has started anew",
-            Self::Removed => {
-                "this node was removed from the cluster: to add the machine again, give it an empty data directory and an id that no node had"
-            }
-            Self::Repeated => "this order was given before: sign each one anew",
-            Self::Stores => "this node still stores placement groups",
-            Self::Needed => "without this witness neither of the two others could die: add another node first",
-            Self::Witness => "this node is a witness, which stores nothing: it can be stopped at any time",
-        })
-    }
-}
-
-impl std::error::Error for Refused {}
 
 impl ClusterMap {
-    /// The entry of a PG; `None` while no node stores it.
+    /// Returns the mapping of a PG, or `None` if the PG has not been placed yet.
     #[must_use]
-    pub fn entry(&self, pg: PgId) -> Option<&Arc<Entry>> {
-        self.pgs.get(usize::from(pg.0)).filter(|entry| !entry.members.is_empty())
+    pub fn mapping(&self, pg: PgId) -> Option<&Arc<PgMapping>> {
+        self.pgs.get(usize::from(pg.0)).filter(|mapping| !mapping.acting.is_empty())
     }
 
-    /// Whether nodes store the PGs: all get their first entries together.
+    /// Whether the PGs have been placed. All PGs get their first mappings in one change.
     #[must_use]
-    pub fn has_begun(&self) -> bool {
-        self.pgs.iter().any(|entry| !entry.members.is_empty())
+    pub fn has_mappings(&self) -> bool {
+        self.pgs.iter().any(|mapping| !mapping.acting.is_empty())
     }
 
-    /// What is left of the map for a copy of a node's store that is on its own. Should it found another cluster, the epochs of its PGs go on
-    /// behind those that its log has.
+    /// Returns the map for a data directory that was detached from its cluster, such as a backup.
+    /// The epochs are kept, so that a cluster bootstrapped from it continues after the epochs in
+    /// its WAL.
     #[must_use]
     pub fn without_nodes(&self) -> Self {
-        let pgs = self.pgs.iter().map(|entry| Arc::new(Entry { epoch: entry.epoch, ..Entry::default() }));
+        let pgs = self
+            .pgs
+            .iter()
+            .map(|mapping| Arc::new(PgMapping { epoch: mapping.epoch, ..PgMapping::default() }));
         Self { pgs: pgs.collect(), ..Self::default() }
     }
 
-    /// Whether a node answers, and may pass on what its clients ask: it is up, or ends in order. One that is silent may have an old state of buckets
-    /// and accounts.
+    /// Whether a node may serve or forward client requests: it is up or shutting down gracefully. A
+    /// node that is down may have stale buckets and accounts.
     #[must_use]
-    pub fn takes_part(&self, id: NodeId) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.is_up || node.ends)
+    pub fn is_participating(&self, id: NodeId) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.is_up || node.is_stopping)
     }
 
-    /// Whether a placement group has no living member but this node.
+    /// Whether the node is the only replica of some PG that could still be up.
     #[must_use]
-    pub fn needs(&self, id: NodeId) -> bool {
-        let lives = |other: &NodeId| *other != id && self.nodes.get(other).is_some_and(|node| node.is_up);
-        self.pgs.iter().any(|entry| entry.members.contains(&id) && !entry.members.iter().any(lives))
+    pub fn is_last_replica(&self, id: NodeId) -> bool {
+        let is_other_up =
+            |other: &NodeId| *other != id && self.nodes.get(other).is_some_and(|node| node.is_up);
+        self.pgs.iter().any(|mapping| mapping.acting.contains(&id) && !mapping.acting.iter().any(is_other_up))
     }
 
     /// Counts those of `nodes` that are up.
@@ -287,110 +317,121 @@ impl ClusterMap {
 
     /// Whether enough replicas of a PG are up to peer and to commit, and peering is not blocked.
     #[must_use]
-    pub fn has_quorum(&self, entry: &Entry) -> bool {
-        let can_peer = 2 * self.count_up(&entry.served) >= entry.served.len() && !entry.is_blocked;
-        can_peer && 2 * self.count_up(&entry.members) > entry.members.len()
+    pub fn has_quorum(&self, mapping: &PgMapping) -> bool {
+        let can_peer = self.count_up(&mapping.last_acting) >= quorum::peering(mapping.last_acting.len())
+            && !mapping.is_blocked;
+        can_peer && self.count_up(&mapping.acting) >= quorum::write(mapping.acting.len())
     }
 
-    /// The map after a change.
+    /// Returns the map that results from `change`.
     ///
     /// # Errors
-    /// See [`Refused`].
-    pub fn apply(&self, change: &Change) -> Result<Self, Refused> {
+    /// See [`MapError`].
+    pub fn apply(&self, change: &MapChange) -> Result<Self, MapError> {
         let mut next = self.clone();
         match change {
-            Change::Greet(id, node) => {
+            MapChange::RegisterNode(id, node) => {
                 let known = self.nodes.get(id);
-                known.map_or(Ok(()), |known| known.admits(node))?;
-                let duty = match known.map(|known| known.duty) {
-                    Some(Duty::Absent) => Duty::Active,
-                    Some(duty) => duty,
-                    None => node.duty,
+                known.map_or(Ok(()), |known| known.check_restart(node))?;
+                let state = match known.map(|known| known.state) {
+                    Some(NodeState::Out) => NodeState::Active,
+                    Some(state) => state,
+                    None => node.state,
                 };
-                next.nodes.insert(*id, Node { duty, ..node.clone() });
+                next.nodes.insert(*id, Node { state, ..node.clone() });
             }
-            Change::Order(signature, _) if self.orders.contains(signature) => return Err(Refused::Repeated),
-            Change::Order(signature, change) => {
+            MapChange::Admin(signature, _) if self.admin_signatures.contains(signature) => {
+                return Err(MapError::Replayed);
+            }
+            MapChange::Admin(signature, change) => {
                 next = self.apply(change)?;
-                next.orders.push(signature.clone());
-                next.orders.drain(..next.orders.len().saturating_sub(ORDERS_MAX));
+                next.admin_signatures.push(signature.clone());
+                next.admin_signatures
+                    .drain(..next.admin_signatures.len().saturating_sub(ADMIN_SIGNATURES_MAX));
             }
-            Change::Rest(rests) => next.rests = *rests,
-            Change::Slow { node, incarnation, is_slow } => {
-                next.start_of(*node, *incarnation)?.is_slow = *is_slow;
+            MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
+            MapChange::SetSlow { node, incarnation, is_slow } => {
+                next.current_node(*node, *incarnation)?.is_slow = *is_slow;
             }
-            Change::Clock { node, incarnation, is_wrong } => {
-                next.start_of(*node, *incarnation)?.has_wrong_clock = *is_wrong;
+            MapChange::SetWrongClock { node, incarnation, is_wrong } => {
+                next.current_node(*node, *incarnation)?.has_wrong_clock = *is_wrong;
             }
-            Change::End { node, incarnation } => {
-                let known = next.start_of(*node, *incarnation)?;
-                (known.is_up, known.ends) = (false, true);
+            MapChange::Shutdown { node, incarnation } => {
+                let known = next.current_node(*node, *incarnation)?;
+                (known.is_up, known.is_stopping) = (false, true);
             }
-            Change::Hear { node, incarnation, is_up } => {
-                let known = next.start_of(*node, *incarnation)?;
-                (known.is_up, known.ends) = (*is_up, false);
-                if *is_up && known.duty == Duty::Absent {
-                    known.duty = Duty::Active;
+            MapChange::SetLiveness { node, incarnation, is_up } => {
+                let known = next.current_node(*node, *incarnation)?;
+                (known.is_up, known.is_stopping) = (*is_up, false);
+                if *is_up && known.state == NodeState::Out {
+                    known.state = NodeState::Active;
                 }
             }
-            Change::Assign(id, duty) => next.assign(*id, *duty)?,
-            Change::SetEntries(entries) => {
-                for (pg, entry) in entries {
-                    next.set(usize::from(*pg), entry);
+            MapChange::SetState(id, state) => next.set_state(*id, *state)?,
+            MapChange::SetMappings(mappings) => {
+                for (pg, mapping) in mappings {
+                    next.set_mapping(usize::from(*pg), mapping);
                 }
             }
         }
         Ok(next)
     }
 
-    fn assign(&mut self, id: NodeId, duty: Duty) -> Result<(), Refused> {
-        let node = self.nodes.get(&id).ok_or(Refused::NoSuchNode)?;
-        if node.duty == Duty::Removed {
-            return Err(Refused::Removed);
+    fn set_state(&mut self, id: NodeId, state: NodeState) -> Result<(), MapError> {
+        let node = self.nodes.get(&id).ok_or(MapError::NoSuchNode)?;
+        if node.state == NodeState::Removed {
+            return Err(MapError::Removed);
         }
-        if node.duty == Duty::Witness && ![Duty::Leaving, Duty::Removed].contains(&duty) {
-            return Err(Refused::Witness);
+        if node.state == NodeState::Witness && ![NodeState::Leaving, NodeState::Removed].contains(&state) {
+            return Err(MapError::Witness);
         }
-        let stays = |node: &&Node| !matches!(node.duty, Duty::Leaving | Duty::Removed);
-        if node.duty == Duty::Witness && self.nodes.values().filter(stays).count() == crate::COPIES {
-            return Err(Refused::Needed);
+        let stays = |node: &&Node| !matches!(node.state, NodeState::Leaving | NodeState::Removed);
+        if node.state == NodeState::Witness
+            && self.nodes.values().filter(stays).count() == crate::REPLICATION_FACTOR
+        {
+            return Err(MapError::WitnessNeeded);
         }
-        if duty == Duty::Removed && self.pgs.iter().any(|entry| entry.names(id)) {
-            return Err(Refused::Stores);
+        if state == NodeState::Removed && self.pgs.iter().any(|mapping| mapping.includes(id)) {
+            return Err(MapError::HasPgs);
         }
         // A previous leader may have decided this from an older map.
-        let is_outdated = match duty {
-            Duty::Absent => node.is_up || node.duty != Duty::Active,
-            Duty::Removed => node.duty != Duty::Leaving,
+        let is_outdated = match state {
+            NodeState::Out => node.is_up || node.state != NodeState::Active,
+            NodeState::Removed => node.state != NodeState::Leaving,
             _ => false,
         };
         if is_outdated {
-            return Err(Refused::Outdated);
+            return Err(MapError::Outdated);
         }
-        self.nodes.entry(id).and_modify(|node| node.duty = duty);
+        self.nodes.entry(id).and_modify(|node| node.state = state);
         Ok(())
     }
 
-    /// The node, if this is the newest start of its process.
-    fn start_of(&mut self, node: NodeId, incarnation: u64) -> Result<&mut Node, Refused> {
+    /// Returns the node, unless it has restarted since `incarnation`.
+    fn current_node(&mut self, node: NodeId, incarnation: u64) -> Result<&mut Node, MapError> {
         let known = self.nodes.get_mut(&node).filter(|known| known.incarnation == incarnation);
-        known.ok_or(Refused::NoSuchNode)
+        known.ok_or(MapError::NoSuchNode)
     }
 
-    fn set(&mut self, pg: usize, entry: &Entry) {
+    fn set_mapping(&mut self, pg: usize, mapping: &PgMapping) {
         if self.pgs.len() <= pg {
             self.pgs.resize_with(pg + 1, Arc::default);
         }
         let known = &mut self.pgs[pg];
-        if known.epoch.checked_add(1) == Some(entry.epoch) {
-            // Whoever proposed this may not have known that the members serve, and then those who served before lack what was answered since.
-            let served = if known.served.is_empty() { &entry.served } else { &known.served };
-            *known = Arc::new(Entry { served: served.clone(), ..entry.clone() });
+        if known.epoch.checked_add(1) == Some(mapping.epoch) {
+            // The proposer may have missed that the previous epoch was activated. Its `last_acting`
+            // would then lack the records committed since, so the map's own value wins.
+            let last_acting =
+                if known.last_acting.is_empty() { &mapping.last_acting } else { &known.last_acting };
+            *known = Arc::new(PgMapping { last_acting: last_acting.clone(), ..mapping.clone() });
             return;
         }
-        let Entry { served, learners, heir, is_blocked, .. } = entry.clone();
-        let next = Entry { served, learners, heir, is_blocked, ..Entry::clone(known) };
-        if *entry == next && (entry.served == known.served || entry.served == known.members) {
+        let PgMapping { last_acting, learners, transfer_target, is_blocked, .. } = mapping.clone();
+        let next =
+            PgMapping { last_acting, learners, transfer_target, is_blocked, ..PgMapping::clone(known) };
+        if *mapping == next
+            && (mapping.last_acting == known.last_acting || mapping.last_acting == known.acting)
+        {
             *known = Arc::new(next);
         }
     }
@@ -408,25 +449,34 @@ mod tests {
     #[test]
     fn a_node_id_belongs_to_one_store_and_to_its_newest_start() {
         let id = NodeId(2);
-        let map = ClusterMap::default().apply(&Change::Greet(id, node("a", 5))).expect("new");
-        assert_eq!(map.apply(&Change::Greet(id, node("b", 6))), Err(Refused::AnotherStore));
-        assert_eq!(map.apply(&Change::Greet(id, node("a", 4))), Err(Refused::OldStart));
-        let silent = Change::Hear { node: id, incarnation: 5, is_up: false };
-        assert!(!map.apply(&silent).expect("known").nodes[&id].is_up);
-        let map = map.apply(&Change::Greet(id, node("a", 6))).expect("started anew");
-        assert_eq!(map.apply(&silent), Err(Refused::NoSuchNode), "the judgement was about the start before");
+        let map = ClusterMap::default().apply(&MapChange::RegisterNode(id, node("a", 5))).expect("new");
+        assert_eq!(map.apply(&MapChange::RegisterNode(id, node("b", 6))), Err(MapError::DifferentStore));
+        assert_eq!(map.apply(&MapChange::RegisterNode(id, node("a", 4))), Err(MapError::StaleIncarnation));
+        let down = MapChange::SetLiveness { node: id, incarnation: 5, is_up: false };
+        assert!(!map.apply(&down).expect("known").nodes[&id].is_up);
+        let map = map.apply(&MapChange::RegisterNode(id, node("a", 6))).expect("restarted");
+        assert_eq!(
+            map.apply(&down),
+            Err(MapError::NoSuchNode),
+            "the observation was of the previous incarnation"
+        );
     }
 
     #[test]
-    fn a_slow_node_begins_anew_with_its_next_start() {
-        let slow = |incarnation| Change::Slow { node: NodeId(2), incarnation, is_slow: true };
-        let map = ClusterMap::default().apply(&Change::Greet(NodeId(2), node("a", 5))).expect("new");
-        assert_eq!(map.apply(&slow(4)), Err(Refused::NoSuchNode), "the judgement was about the start before");
+    fn restart_clears_the_slow_flag() {
+        let slow = |incarnation| MapChange::SetSlow { node: NodeId(2), incarnation, is_slow: true };
+        let map =
+            ClusterMap::default().apply(&MapChange::RegisterNode(NodeId(2), node("a", 5))).expect("new");
+        assert_eq!(
+            map.apply(&slow(4)),
+            Err(MapError::NoSuchNode),
+            "the observation was of the previous incarnation"
+        );
         let map = map.apply(&slow(5)).expect("known");
         assert!(map.nodes[&NodeId(2)].is_slow);
-        let map = map.apply(&Change::Greet(NodeId(2), node("a", 6))).expect("started anew");
+        let map = map.apply(&MapChange::RegisterNode(NodeId(2), node("a", 6))).expect("restarted");
         assert!(!map.nodes[&NodeId(2)].is_slow);
-        // A record that was written before there were slow nodes.
+        // A record from before `is_slow` was added.
         let old = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true}"#;
         assert!(!serde_json::from_str::<Node>(old).expect("decodes").is_slow);
     }
@@ -434,111 +484,136 @@ mod tests {
     #[test]
     fn an_old_copy_of_a_node_is_refused_however_often_it_starts() {
         let id = NodeId(2);
-        let start = |incarnation, lives: &[u64]| {
-            Change::Greet(id, Node { lives: lives.to_vec(), ..node("a", incarnation) })
+        let start = |incarnation, boot_ids: &[u64]| {
+            MapChange::RegisterNode(id, Node { boot_ids: boot_ids.to_vec(), ..node("a", incarnation) })
         };
         let map = ClusterMap::default().apply(&start(1, &[10])).expect("new");
         let map = map.apply(&start(4, &[10, 11, 12])).expect("two starts did not reach the cluster");
         assert_eq!(
             map.apply(&start(9, &[10, 20, 21])),
-            Err(Refused::OldStart),
+            Err(MapError::StaleIncarnation),
             "it was copied before start 4"
         );
-        map.apply(&start(4, &[10, 11, 12])).expect("said twice");
+        map.apply(&start(4, &[10, 11, 12])).expect("repeated");
         map.apply(&start(5, &[12, 13])).expect("the next start");
     }
 
     #[test]
-    fn a_witness_stays_one_and_an_absent_node_is_active_when_it_is_heard() {
-        let witness = Node { duty: Duty::Witness, ..node("a", 1) };
-        let map = ClusterMap::default().apply(&Change::Greet(NodeId(3), witness)).expect("new");
-        for duty in [Duty::Drained, Duty::Active] {
-            assert_eq!(map.apply(&Change::Assign(NodeId(3), duty)), Err(Refused::Witness));
+    fn witness_keeps_its_state_and_out_node_returns_as_active() {
+        let witness = Node { state: NodeState::Witness, ..node("a", 1) };
+        let map = ClusterMap::default().apply(&MapChange::RegisterNode(NodeId(3), witness)).expect("new");
+        for state in [NodeState::Drained, NodeState::Active] {
+            assert_eq!(map.apply(&MapChange::SetState(NodeId(3), state)), Err(MapError::Witness));
         }
-        let map = map.apply(&Change::Greet(NodeId(1), node("b", 1))).expect("new");
-        let assign = Change::Assign(NodeId(1), Duty::Absent);
-        assert_eq!(map.apply(&assign), Err(Refused::Outdated), "it is up");
-        let hear = |is_up| Change::Hear { node: NodeId(1), incarnation: 1, is_up };
-        let absent = map.apply(&hear(false)).and_then(|map| map.apply(&assign)).expect("known");
-        for back in [hear(true), Change::Greet(NodeId(1), node("b", 2))] {
-            assert_eq!(absent.apply(&back).expect("known").nodes[&NodeId(1)].duty, Duty::Active);
+        let map = map.apply(&MapChange::RegisterNode(NodeId(1), node("b", 1))).expect("new");
+        let set_state = MapChange::SetState(NodeId(1), NodeState::Out);
+        assert_eq!(map.apply(&set_state), Err(MapError::Outdated), "it is up");
+        let set_up = |is_up| MapChange::SetLiveness { node: NodeId(1), incarnation: 1, is_up };
+        let absent = map.apply(&set_up(false)).and_then(|map| map.apply(&set_state)).expect("known");
+        for back in [set_up(true), MapChange::RegisterNode(NodeId(1), node("b", 2))] {
+            assert_eq!(absent.apply(&back).expect("known").nodes[&NodeId(1)].state, NodeState::Active);
         }
     }
 
     #[test]
     fn each_epoch_follows_the_last_one() {
-        let members = vec![NodeId(1), NodeId(2)];
-        let entry = |epoch, served: &[u16]| Entry {
+        let acting = vec![NodeId(1), NodeId(2)];
+        let mapping = |epoch, last_acting: &[u16]| PgMapping {
             epoch,
             primary: NodeId(1),
-            members: members.clone(),
-            served: served.iter().copied().map(NodeId).collect(),
-            ..Entry::default()
+            acting: acting.clone(),
+            last_acting: last_acting.iter().copied().map(NodeId).collect(),
+            ..PgMapping::default()
         };
-        let set = |map: &ClusterMap, entry| {
-            map.apply(&Change::SetEntries(vec![(3, entry)])).expect("never refused")
+        let set_mapping = |map: &ClusterMap, mapping| {
+            map.apply(&MapChange::SetMappings(vec![(3, mapping)])).expect("never refused")
         };
-        let map = set(&ClusterMap::default(), entry(1, &[1]));
-        assert_eq!((map.pgs.len(), map.entry(PgId(2))), (4, None));
-        assert_eq!(set(&map, entry(3, &[1])), map, "epoch 2 is missing");
-        assert_eq!(set(&map, entry(1, &[2])), map, "not what the members are");
-        let serves = set(&map, entry(1, &[1, 2]));
-        assert_eq!(serves.entry(PgId(3)).expect("set").served, members);
-        let late = set(&serves, entry(2, &[1]));
-        assert_eq!(late.entry(PgId(3)).expect("set").epoch, 2);
-        assert_eq!(late.entry(PgId(3)).expect("set").served, members, "its proposer had not heard of that");
-        assert_eq!(set(&set(&map, entry(2, &[1])), entry(1, &[1, 2])).entry(PgId(3)).expect("set").epoch, 2);
-        let learns = Entry { learners: vec![NodeId(3)], heir: Some(NodeId(2)), ..entry(1, &[1]) };
-        assert_eq!(set(&map, learns.clone()).entry(PgId(3)), Some(&Arc::new(learns)));
+        let map = set_mapping(&ClusterMap::default(), mapping(1, &[1]));
+        assert_eq!((map.pgs.len(), map.mapping(PgId(2))), (4, None));
+        assert_eq!(set_mapping(&map, mapping(3, &[1])), map, "epoch 2 is missing");
+        assert_eq!(set_mapping(&map, mapping(1, &[2])), map, "not what the members are");
+        let serves = set_mapping(&map, mapping(1, &[1, 2]));
+        assert_eq!(serves.mapping(PgId(3)).expect("set").last_acting, acting);
+        let late = set_mapping(&serves, mapping(2, &[1]));
+        assert_eq!(late.mapping(PgId(3)).expect("set").epoch, 2);
+        assert_eq!(
+            late.mapping(PgId(3)).expect("set").last_acting,
+            acting,
+            "the proposer had missed the activation"
+        );
+        assert_eq!(
+            set_mapping(&set_mapping(&map, mapping(2, &[1])), mapping(1, &[1, 2]))
+                .mapping(PgId(3))
+                .expect("set")
+                .epoch,
+            2
+        );
+        let learns =
+            PgMapping { learners: vec![NodeId(3)], transfer_target: Some(NodeId(2)), ..mapping(1, &[1]) };
+        assert_eq!(set_mapping(&map, learns.clone()).mapping(PgId(3)), Some(&Arc::new(learns)));
     }
 
     #[test]
     fn a_node_leaves_when_it_stores_nothing_and_does_not_return() {
-        let map = ClusterMap::default().apply(&Change::Greet(NodeId(2), node("a", 1))).expect("new");
-        let entry = Entry { epoch: 1, served: vec![NodeId(2)], ..Entry::default() };
-        let stores = map.apply(&Change::SetEntries(vec![(0, entry)])).expect("never refused");
-        let assign = |duty| Change::Assign(NodeId(2), duty);
-        assert_eq!(stores.apply(&assign(Duty::Removed)), Err(Refused::Stores));
-        let leaving = map.apply(&assign(Duty::Leaving)).expect("known");
-        let leaving = leaving.apply(&Change::Greet(NodeId(2), node("a", 2))).expect("started anew");
-        assert_eq!(leaving.nodes[&NodeId(2)].duty, Duty::Leaving, "a start changes nothing about that");
-        let removed = leaving.apply(&assign(Duty::Removed)).expect("it stores nothing");
-        assert_eq!(removed.apply(&Change::Greet(NodeId(2), node("a", 3))), Err(Refused::Removed));
-        assert_eq!(removed.apply(&assign(Duty::Active)), Err(Refused::Removed));
+        let map =
+            ClusterMap::default().apply(&MapChange::RegisterNode(NodeId(2), node("a", 1))).expect("new");
+        let mapping = PgMapping { epoch: 1, last_acting: vec![NodeId(2)], ..PgMapping::default() };
+        let stores = map.apply(&MapChange::SetMappings(vec![(0, mapping)])).expect("never refused");
+        let set_state = |state| MapChange::SetState(NodeId(2), state);
+        assert_eq!(stores.apply(&set_state(NodeState::Removed)), Err(MapError::HasPgs));
+        let leaving = map.apply(&set_state(NodeState::Leaving)).expect("known");
+        let leaving = leaving.apply(&MapChange::RegisterNode(NodeId(2), node("a", 2))).expect("restarted");
+        assert_eq!(leaving.nodes[&NodeId(2)].state, NodeState::Leaving, "a start changes nothing about that");
+        let removed = leaving.apply(&set_state(NodeState::Removed)).expect("it stores nothing");
+        assert_eq!(removed.apply(&MapChange::RegisterNode(NodeId(2), node("a", 3))), Err(MapError::Removed));
+        assert_eq!(removed.apply(&set_state(NodeState::Active)), Err(MapError::Removed));
     }
 
     #[test]
     fn a_witness_stays_until_there_is_another_node() {
-        let greet = |map: &ClusterMap, id: u16, duty| {
-            map.apply(&Change::Greet(NodeId(id), Node { duty, ..node(&id.to_string(), 1) })).expect("new")
+        let register = |map: &ClusterMap, id: u16, state| {
+            map.apply(&MapChange::RegisterNode(NodeId(id), Node { state, ..node(&id.to_string(), 1) }))
+                .expect("new")
         };
-        let two = greet(&greet(&ClusterMap::default(), 1, Duty::Active), 2, Duty::Active);
-        let three = greet(&two, 3, Duty::Witness);
-        let leave = Change::Assign(NodeId(3), Duty::Leaving);
-        assert_eq!(three.apply(&leave), Err(Refused::Needed));
-        let left = greet(&three, 4, Duty::Witness).apply(&leave).expect("another one is there");
-        assert!(left.apply(&Change::Assign(NodeId(3), Duty::Removed)).is_ok());
+        let two = register(&register(&ClusterMap::default(), 1, NodeState::Active), 2, NodeState::Active);
+        let three = register(&two, 3, NodeState::Witness);
+        let leave = MapChange::SetState(NodeId(3), NodeState::Leaving);
+        assert_eq!(three.apply(&leave), Err(MapError::WitnessNeeded));
+        let left = register(&three, 4, NodeState::Witness).apply(&leave).expect("another one is there");
+        assert!(left.apply(&MapChange::SetState(NodeId(3), NodeState::Removed)).is_ok());
     }
 
     #[test]
-    fn an_order_counts_once() {
-        let map = ClusterMap::default().apply(&Change::Greet(NodeId(2), node("a", 1))).expect("new");
-        let order = Change::Order("signature".into(), Box::new(Change::Assign(NodeId(2), Duty::Drained)));
+    fn admin_command_is_not_replayed() {
+        let map =
+            ClusterMap::default().apply(&MapChange::RegisterNode(NodeId(2), node("a", 1))).expect("new");
+        let order = MapChange::Admin(
+            "signature".into(),
+            Box::new(MapChange::SetState(NodeId(2), NodeState::Drained)),
+        );
         let drained = map.apply(&order).expect("known");
-        assert_eq!(drained.nodes[&NodeId(2)].duty, Duty::Drained);
-        assert_eq!(drained.apply(&order), Err(Refused::Repeated));
+        assert_eq!(drained.nodes[&NodeId(2)].state, NodeState::Drained);
+        assert_eq!(drained.apply(&order), Err(MapError::Replayed));
     }
 
     #[test]
     fn changes_survive_a_round_trip() {
-        let entry = Entry { epoch: 7, incarnation: u64::MAX, members: vec![NodeId(1)], ..Entry::default() };
-        let hear = Change::Hear { node: NodeId(3), incarnation: 9, is_up: true };
-        let greet = Change::Greet(NodeId(1), node("a", 1));
-        let slow = Change::Slow { node: NodeId(3), incarnation: 9, is_slow: true };
-        let end = Change::End { node: NodeId(3), incarnation: 9 };
-        for change in [greet, hear, slow, end, Change::Rest(true), Change::SetEntries(vec![(9, entry)])] {
+        let mapping =
+            PgMapping { epoch: 7, incarnation: u64::MAX, acting: vec![NodeId(1)], ..PgMapping::default() };
+        let set_up = MapChange::SetLiveness { node: NodeId(3), incarnation: 9, is_up: true };
+        let register = MapChange::RegisterNode(NodeId(1), node("a", 1));
+        let slow = MapChange::SetSlow { node: NodeId(3), incarnation: 9, is_slow: true };
+        let end = MapChange::Shutdown { node: NodeId(3), incarnation: 9 };
+        for change in [
+            register,
+            set_up,
+            slow,
+            end,
+            MapChange::PauseRebalance(true),
+            MapChange::SetMappings(vec![(9, mapping)]),
+        ] {
             let text = serde_json::to_string(&change).expect("encodes");
-            assert_eq!(serde_json::from_str::<Change>(&text).expect("decodes"), change);
+            assert_eq!(serde_json::from_str::<MapChange>(&text).expect("decodes"), change);
         }
     }
 }

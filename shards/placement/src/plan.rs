@@ -1,313 +1,357 @@
-//! What the entries of PGs should be.
+//! Placement and rebalancing: computes the next mapping of each PG.
+//!
+//! Each PG has a *target set* of nodes, chosen by weighted rendezvous hashing (CRUSH's straw2;
+//! Weil, 2006), so that adding or removing a node moves as few PGs as possible. The mapping
+//! converges to the target set in steps that never reduce redundancy:
 //!
 //! ```text
-//! another node should store a PG    ──► it learns: gets a copy beside all new records ──► it is a member in the next epoch
-//! another member should be primary ──► it is the heir, and serves on until that has the log ──► primary in the next epoch
+//! move a replica:    add as learner -> backfill, catch up -> in the acting set of the next epoch
+//! move the primary:  set transfer target -> catch up      -> primary of the next epoch
+//! failover:          primary is down or has restarted     -> next epoch with a live replica
 //! ```
 //!
-//! Invariant: one node of the cluster at a time asks [`due`] and proposes what it says; a proposal that came too late changes nothing.
-//! Members are chosen by weighted draws that each node makes for itself (straw2 of CRUSH; Weil, 2006), so a node more or less moves no more PGs
-//! than it has to.
+//! Only the supervisor on the Raft leader calls [`plan_changes`]. A plan made from an outdated map
+//! is harmless, because the map accepts only the next epoch of each PG.
 
 use std::collections::BTreeSet;
 
 use stria_base::{PgId, hash::hash64};
 
-use crate::map::{ClusterMap, Duty, Entry, Node, NodeId, WEIGHT};
+use crate::map::{ClusterMap, DEFAULT_WEIGHT, Node, NodeId, NodeState, PgMapping};
 
-/// The number of nodes that store a PG, when there are so many.
-pub const COPIES: usize = 3;
+/// Number of replicas of each PG in a cluster with enough nodes.
+pub const REPLICATION_FACTOR: usize = 3;
 
-/// The number of nodes that have to store a PG before one can leave: two are enough beside a witness.
+/// Returns the number of replicas that a PG must keep when a node leaves. Two are enough in a
+/// cluster with a witness.
 #[must_use]
-pub fn copies_needed(map: &ClusterMap) -> usize {
-    let has_witness = map.nodes.values().any(|node| node.duty == Duty::Witness);
-    if has_witness { 2 } else { COPIES }
+pub fn min_replicas(map: &ClusterMap) -> usize {
+    let has_witness = map.nodes.values().any(|node| node.state == NodeState::Witness);
+    if has_witness { 2 } else { REPLICATION_FACTOR }
 }
 
-/// The number of nodes that should store each PG: [`COPIES`], or all that can.
+/// Returns the number of replicas that each PG should have: [`REPLICATION_FACTOR`], or the number
+/// of storage nodes if that is lower.
 #[must_use]
-pub fn copies_wanted(map: &ClusterMap) -> usize {
-    let stays = |node: &&Node| matches!(node.duty, Duty::Active | Duty::Drained);
-    map.nodes.values().filter(stays).count().min(COPIES)
+pub fn target_replicas(map: &ClusterMap) -> usize {
+    let stays = |node: &&Node| matches!(node.state, NodeState::Active | NodeState::Drained);
+    map.nodes.values().filter(stays).count().min(REPLICATION_FACTOR)
 }
 
-/// The largest number of PGs that are copied at the same time at any pace, because one node alone has them.
-const URGENT_COPIES: usize = 16;
+/// Number of concurrent backfills allowed for PGs with a single replica, even while rebalancing is
+/// paused.
+const URGENT_BACKFILLS: usize = 16;
 
-/// How much may move at once while all nodes live.
+/// Limits on concurrent rebalancing across the cluster. Failover is not limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
-    /// The largest number of primaries that are moved by one plan.
+pub struct RebalanceLimits {
+    /// Maximum number of primary transfers in flight.
     pub primaries: usize,
-    /// The largest number of PGs that are copied to other nodes at the same time.
-    pub copies: usize,
+    /// Maximum number of PGs that are being backfilled.
+    pub backfills: usize,
 }
 
-impl Pace {
-    /// Nothing moves that does not have to.
-    pub const NONE: Self = Self { primaries: 0, copies: 0 };
+impl RebalanceLimits {
+    /// Allows only failover and urgent backfill.
+    pub const NONE: Self = Self { primaries: 0, backfills: 0 };
 }
 
-/// What a node draws for a PG, below 0: those nearest to 0 store it. Of two nodes the one with twice the weight is nearer twice as often.
-fn draw(id: NodeId, node: &Node, pg: u16) -> f64 {
+/// Returns a node's straw2 score for a PG. Scores are negative and the highest wins. A node with
+/// twice the weight wins twice as often.
+fn straw2_score(id: NodeId, node: &Node, pg: u16) -> f64 {
     let hash = hash64(u64::from(id.0), &pg.to_le_bytes());
-    let weight = if node.weight == 0 { WEIGHT } else { node.weight };
-    // 53 bits of the hash as a fraction between 0 and 1, neither of which it reaches.
+    let weight = if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight };
+    // 53 bits of the hash give a fraction in the open interval (0, 1).
     (((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64).ln() / f64::from(weight)
 }
 
-/// The nodes that should store a PG, the one first that should be its primary: [`COPIES`] nodes, or all when there are fewer; of each zone one
-/// while there are enough zones. `members` are those that store it now: of these a leaving or absent node stays while nobody can take its place.
+/// Returns the nodes that should store a PG, with the preferred primary first.
 ///
-/// Primaries alternate among neighbouring PGs, because a bucket uses neighbours, and so that every core of a node, which owns each
-/// `cores`th PG, gets as many of them as the others. So do those behind them, which take the place of one that is gone.
-fn wanted(map: &ClusterMap, pg: u16, members: &[NodeId]) -> Vec<NodeId> {
-    let is_of = |duties: &[Duty], id: &NodeId| duties.contains(&map.nodes[id].duty);
+/// The set has [`REPLICATION_FACTOR`] nodes if there are enough, in distinct zones where possible.
+/// A member of `acting` that is leaving or out stays in the set while no other node can replace it.
+///
+/// The order rotates between consecutive PGs, because a bucket uses consecutive PGs, and between
+/// the PGs of one core, so that all cores are primary equally often. The order of the other
+/// replicas alternates too, which spreads a failed node's primaries evenly.
+fn target_set(map: &ClusterMap, pg: u16, acting: &[NodeId]) -> Vec<NodeId> {
+    let is_of = |states: &[NodeState], id: &NodeId| states.contains(&map.nodes[id].state);
     let mut ranked: Vec<(f64, NodeId)> =
-        map.nodes.iter().map(|(id, node)| (draw(*id, node, pg), *id)).collect();
+        map.nodes.iter().map(|(id, node)| (straw2_score(*id, node, pg), *id)).collect();
     ranked.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
     let ranked = || ranked.iter().map(|(_, id)| *id);
-    let staying = || ranked().filter(|id| is_of(&[Duty::Active, Duty::Drained], id));
-    let going = ranked().filter(|id| is_of(&[Duty::Leaving, Duty::Absent], id) && members.contains(id));
-    let mut wanted: Vec<NodeId> = Vec::with_capacity(COPIES);
+    let staying = || ranked().filter(|id| is_of(&[NodeState::Active, NodeState::Drained], id));
+    let going = ranked().filter(|id| is_of(&[NodeState::Leaving, NodeState::Out], id) && acting.contains(id));
+    let mut target_set: Vec<NodeId> = Vec::with_capacity(REPLICATION_FACTOR);
     for id in staying() {
         let zone = &map.nodes[&id].zone;
-        if wanted.len() < COPIES
-            && (zone.is_empty() || wanted.iter().all(|other| map.nodes[other].zone != *zone))
+        if target_set.len() < REPLICATION_FACTOR
+            && (zone.is_empty() || target_set.iter().all(|other| map.nodes[other].zone != *zone))
         {
-            wanted.push(id);
+            target_set.push(id);
         }
     }
-    let rest = staying().map(|id| (id, COPIES)).chain(going.map(|id| (id, copies_needed(map))));
+    let rest = staying().map(|id| (id, REPLICATION_FACTOR)).chain(going.map(|id| (id, min_replicas(map))));
     for (id, copies) in rest {
-        if wanted.len() < copies && !wanted.contains(&id) {
-            wanted.push(id);
+        if target_set.len() < copies && !target_set.contains(&id) {
+            target_set.push(id);
         }
     }
-    wanted.sort_unstable();
+    target_set.sort_unstable();
     let cores = map.nodes.values().map(|node| node.cores).max().unwrap_or(1).max(1);
-    let (turn, count) = (usize::from(pg / cores + pg % cores), wanted.len().max(1));
-    wanted.rotate_left(turn % count);
-    if let Some((_, others)) = wanted.split_first_mut().filter(|_| !(turn / count).is_multiple_of(2)) {
+    let (turn, count) = (usize::from(pg / cores + pg % cores), target_set.len().max(1));
+    target_set.rotate_left(turn % count);
+    if let Some((_, others)) = target_set.split_first_mut().filter(|_| !(turn / count).is_multiple_of(2)) {
         others.reverse();
     }
-    wanted
+    target_set
 }
 
-/// Whether `node` should store a PG that `members` store now: if it does not, it is about to.
+/// Whether `node` is in the target set of a PG whose acting set is `acting`.
 #[must_use]
-pub fn should_store(map: &ClusterMap, pg: PgId, members: &[NodeId], node: NodeId) -> bool {
-    wanted(map, pg.0, members).contains(&node)
+pub fn should_store(map: &ClusterMap, pg: PgId, acting: &[NodeId], node: NodeId) -> bool {
+    target_set(map, pg.0, acting).contains(&node)
 }
 
-/// Number of PGs that a living node should store and does not yet, whether or not it has begun to copy them.
+/// Counts the PGs whose acting set lacks a live node of their target set, whether or not the
+/// backfill has started.
 #[must_use]
-pub fn still_to_move(map: &ClusterMap) -> usize {
-    let lacks = |pg, entry: &Entry| {
-        wanted(map, pg, &entry.members).iter().any(|id| is_up(map, id) && !entry.members.contains(id))
+pub fn misplaced_pgs(map: &ClusterMap) -> usize {
+    let is_misplaced = |pg, mapping: &PgMapping| {
+        target_set(map, pg, &mapping.acting).iter().any(|id| is_up(map, id) && !mapping.acting.contains(id))
     };
-    (0..).zip(&map.pgs).filter(|(pg, entry)| lacks(*pg, entry)).count()
+    (0..).zip(&map.pgs).filter(|(pg, mapping)| is_misplaced(*pg, mapping)).count()
 }
 
-/// Which of these members should be the primary, `wanted` being the nodes that should store the PG; `None` when none of them lives.
-fn primary_of(map: &ClusterMap, members: &[NodeId], wanted: &[NodeId]) -> Option<NodeId> {
-    let living =
-        || wanted.iter().filter(|id| members.contains(id)).chain(members).filter(|id| is_up(map, id));
-    living().find(|id| map.nodes[*id].may_lead()).or_else(|| living().next()).copied()
+/// Chooses the primary among the live nodes of `acting`, in the order of `target_set`. Returns
+/// `None` if all are down.
+fn choose_primary(map: &ClusterMap, acting: &[NodeId], target_set: &[NodeId]) -> Option<NodeId> {
+    let live =
+        || target_set.iter().filter(|id| acting.contains(id)).chain(acting).filter(|id| is_up(map, id));
+    live().find(|id| map.nodes[*id].may_lead()).or_else(|| live().next()).copied()
 }
 
-/// What begins the next epoch of a PG, with this primary.
-fn next(map: &ClusterMap, entry: &Entry, primary: NodeId) -> Entry {
-    let (epoch, incarnation) = (entry.epoch + 1, map.nodes[&primary].incarnation);
-    Entry { epoch, primary, incarnation, heir: None, is_blocked: false, ..entry.clone() }
+/// Returns the mapping of the next epoch, with the same acting set and the given primary.
+fn next_epoch(map: &ClusterMap, mapping: &PgMapping, primary: NodeId) -> PgMapping {
+    let (epoch, incarnation) = (mapping.epoch + 1, map.nodes[&primary].incarnation);
+    PgMapping { epoch, primary, incarnation, transfer_target: None, is_blocked: false, ..mapping.clone() }
 }
 
 fn is_up(map: &ClusterMap, id: &NodeId) -> bool {
     map.nodes.get(id).is_some_and(|node| node.is_up)
 }
 
-/// The first entries of all PGs, for a cluster that begins.
+/// Returns the first mappings of all PGs in a new cluster.
 #[must_use]
-pub fn first_entries(map: &ClusterMap, pg_count: u16) -> Vec<(u16, Entry)> {
+pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)> {
     let first = |pg| {
-        let members = wanted(map, pg, &[]);
-        let primary = members.first().copied().unwrap_or_default();
+        let acting = target_set(map, pg, &[]);
+        let primary = acting.first().copied().unwrap_or_default();
         let incarnation = map.nodes.get(&primary).map_or(0, |node| node.incarnation);
         let epoch = map.pgs.get(usize::from(pg)).map_or(0, |known| known.epoch) + 1;
-        (pg, Entry { epoch, primary, incarnation, served: members.clone(), members, ..Entry::default() })
+        (
+            pg,
+            PgMapping {
+                epoch,
+                primary,
+                incarnation,
+                last_acting: acting.clone(),
+                acting,
+                ..PgMapping::default()
+            },
+        )
     };
     (0..pg_count).map(first).collect()
 }
 
-/// As [`due_beside`], where no node is full.
-#[must_use]
-pub fn due(map: &ClusterMap, pace: Pace) -> Vec<(u16, Entry)> {
-    due_beside(map, pace, &BTreeSet::new())
-}
-
-/// The next entries of PGs whose primary is gone or has started anew, and as many others as the pace permits: those whose primary should be
-/// another member, or that other nodes should store. None of a PG that only dead nodes store. Nothing begins to move to the nodes that are `full`, and what
-/// waits for them is not in the way of the rest.
+/// Plans the next step of every PG and returns the mappings that change.
 ///
-/// A PG without a quorum cannot move, so it takes no share of the pace. Of the others, those with
-/// the fewest live replicas go first.
+/// A PG whose primary is down or has restarted fails over at once. Primary transfers and backfills
+/// start only within `limits`, the least redundant PGs first. A PG without a quorum cannot move and
+/// uses none of the limits. No backfill starts towards a node in `full`, and backfills that wait
+/// for such a node do not count against the limits.
 #[must_use]
-pub fn due_beside(map: &ClusterMap, pace: Pace, full: &BTreeSet<NodeId>) -> Vec<(u16, Entry)> {
-    let mut due = Vec::new();
-    let count = |moves: &dyn Fn(&Entry) -> bool| {
-        map.pgs.iter().filter(|entry| moves(entry) && map.has_quorum(entry)).count()
+pub fn plan_changes(
+    map: &ClusterMap,
+    limits: RebalanceLimits,
+    full: &BTreeSet<NodeId>,
+) -> Vec<(u16, PgMapping)> {
+    let mut changes = Vec::new();
+    let count = |moves: &dyn Fn(&PgMapping) -> bool| {
+        map.pgs.iter().filter(|mapping| moves(mapping) && map.has_quorum(mapping)).count()
     };
-    let mut moved = count(&|entry| entry.heir.is_some());
-    let mut copied = count(&|entry| entry.learners.iter().any(|id| !full.contains(id)));
-    for (pg, entry) in least_redundant_first(map) {
-        let wanted = wanted(map, pg as u16, &entry.members);
-        let Some(primary) = primary_of(map, &entry.members, &wanted) else {
-            // Nothing was answered in an epoch that has not begun.
-            let before =
-                primary_of(map, &entry.served, &entry.served).filter(|_| entry.served != entry.members);
-            due.extend(before.map(|primary| {
-                (pg as u16, Entry { members: entry.served.clone(), ..next(map, entry, primary) })
+    let mut transfers = count(&|mapping| mapping.transfer_target.is_some());
+    let mut backfills = count(&|mapping| mapping.learners.iter().any(|id| !full.contains(id)));
+    for (pg, mapping) in least_redundant_first(map) {
+        let target_set = target_set(map, pg as u16, &mapping.acting);
+        let Some(primary) = choose_primary(map, &mapping.acting, &target_set) else {
+            // The whole acting set is down. If its epoch was never activated, it committed nothing,
+            // and the PG can return to the last acting set.
+            let before = choose_primary(map, &mapping.last_acting, &mapping.last_acting)
+                .filter(|_| mapping.last_acting != mapping.acting);
+            changes.extend(before.map(|primary| {
+                (
+                    pg as u16,
+                    PgMapping { acting: mapping.last_acting.clone(), ..next_epoch(map, mapping, primary) },
+                )
             }));
             continue;
         };
-        if entry.members.len() == 2 && !entry.members.iter().all(|id| is_up(map, id)) {
-            // Each of two members has everything, and nothing can be written to both: the other one learns again when it returns.
-            due.push((pg as u16, Entry { members: vec![primary], ..next(map, entry, primary) }));
+        if mapping.acting.len() == 2 && !mapping.acting.iter().all(|id| is_up(map, id)) {
+            // With two replicas, both have every committed record and both are needed for a write.
+            // The survivor continues alone; the other is backfilled when it returns.
+            changes
+                .push((pg as u16, PgMapping { acting: vec![primary], ..next_epoch(map, mapping, primary) }));
             continue;
         }
-        if !is_up(map, &entry.primary) || map.nodes[&entry.primary].incarnation != entry.incarnation {
-            due.push((pg as u16, next(map, entry, primary)));
+        if !is_up(map, &mapping.primary) || map.nodes[&mapping.primary].incarnation != mapping.incarnation {
+            changes.push((pg as u16, next_epoch(map, mapping, primary)));
             continue;
         }
-        if entry.served != entry.members {
+        if mapping.last_acting != mapping.acting {
             continue;
         }
-        if !map.has_quorum(entry) {
-            let idle = Entry { heir: None, learners: Vec::new(), ..entry.clone() };
-            due.extend((idle != *entry).then_some((pg as u16, idle)));
+        if !map.has_quorum(mapping) {
+            let idle = PgMapping { transfer_target: None, learners: Vec::new(), ..mapping.clone() };
+            changes.extend((idle != *mapping).then_some((pg as u16, idle)));
             continue;
         }
-        let mut heir = heir(map, entry, &wanted, primary);
-        if heir.is_some() && entry.heir.is_none() {
-            heir = heir.filter(|_| moved < pace.primaries);
-            moved += usize::from(heir.is_some());
+        let mut transfer_target = transfer_target(map, mapping, &target_set, primary);
+        if transfer_target.is_some() && mapping.transfer_target.is_none() {
+            transfer_target = transfer_target.filter(|_| transfers < limits.primaries);
+            transfers += usize::from(transfer_target.is_some());
         }
-        // Where two are enough, members that leave go once the primary says that those who stay follow.
-        let shrinks = entry.members.len() > wanted.len()
-            && wanted.iter().all(|id| entry.members.contains(id) && is_up(map, id));
-        let is_due = |id: &NodeId| if shrinks { *id != entry.primary } else { !entry.members.contains(id) };
-        // Beside others nobody waits for a full one.
-        let waits = entry.learners.iter().all(|id| full.contains(id));
-        let has_room = |id: &NodeId| {
-            !full.contains(id) || entry.members.contains(id) || waits && entry.learners.contains(id)
+        // When the acting set shrinks, the replicas that stay are listed as learners. The others
+        // are dropped only after the primary reports that these have caught up.
+        let shrinks = mapping.acting.len() > target_set.len()
+            && target_set.iter().all(|id| mapping.acting.contains(id) && is_up(map, id));
+        let is_candidate =
+            |id: &NodeId| if shrinks { *id != mapping.primary } else { !mapping.acting.contains(id) };
+        // A full learner is kept only if it is the sole learner, because it would delay the others.
+        let waits = mapping.learners.iter().all(|id| full.contains(id));
+        let has_space = |id: &NodeId| {
+            !full.contains(id) || mapping.acting.contains(id) || waits && mapping.learners.contains(id)
         };
-        let candidates: Vec<NodeId> = wanted.into_iter().filter(|id| is_due(id) && is_up(map, id)).collect();
-        let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_room).collect();
-        if learners.is_empty() && entry.members.len() == 1 {
-            // A full node is better than none.
+        let candidates: Vec<NodeId> =
+            target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
+        let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_space).collect();
+        if learners.is_empty() && mapping.acting.len() == 1 {
+            // With a single replica left, even a full node is worth trying.
             learners = candidates;
         }
-        if !learners.is_empty() && entry.learners.is_empty() {
-            let most = if entry.members.len() == 1 { URGENT_COPIES } else { 0 };
-            learners.retain(|_| copied < pace.copies.max(most));
-            copied += usize::from(!learners.is_empty());
+        if !learners.is_empty() && mapping.learners.is_empty() {
+            let most = if mapping.acting.len() == 1 { URGENT_BACKFILLS } else { 0 };
+            learners.retain(|_| backfills < limits.backfills.max(most));
+            backfills += usize::from(!learners.is_empty());
         }
-        let next = Entry { heir, learners, ..Entry::clone(entry) };
-        if next != *entry {
-            due.push((pg as u16, next));
+        let next = PgMapping { transfer_target, learners, ..PgMapping::clone(mapping) };
+        if next != *mapping {
+            changes.push((pg as u16, next));
         }
     }
-    due
+    changes
 }
 
-/// The PGs that have members, with their numbers, ordered by the number of members that are up.
-fn least_redundant_first(map: &ClusterMap) -> Vec<(usize, &Entry)> {
-    let entries = map.pgs.iter().map(|entry| &**entry).enumerate();
-    let mut entries: Vec<_> = entries.filter(|(_, entry)| !entry.members.is_empty()).collect();
-    entries.sort_by_cached_key(|(_, entry)| map.count_up(&entry.members));
-    entries
+/// Returns the placed PGs with their ids, ordered by the number of live replicas.
+fn least_redundant_first(map: &ClusterMap) -> Vec<(usize, &PgMapping)> {
+    let mappings = map.pgs.iter().map(|mapping| &**mapping).enumerate();
+    let mut mappings: Vec<_> = mappings.filter(|(_, mapping)| !mapping.acting.is_empty()).collect();
+    mappings.sort_by_cached_key(|(_, mapping)| map.count_up(&mapping.acting));
+    mappings
 }
 
-/// The member that should follow the living primary of a PG; `None` when the PG is not at rest, or `primary` is where it should be.
-fn heir(map: &ClusterMap, entry: &Entry, wanted: &[NodeId], primary: NodeId) -> Option<NodeId> {
-    let is_going = |id: &NodeId| matches!(map.nodes[id].duty, Duty::Leaving | Duty::Absent);
-    let is_whole = entry.members.iter().all(|id| is_up(map, id) || is_going(id));
-    // One whose members are to change gets its primary with them.
-    let is_home = wanted.iter().all(|id| entry.members.contains(id)) || !map.nodes[&entry.primary].may_lead();
-    (primary != entry.primary && is_whole && is_home).then_some(primary)
+/// Returns `primary` if the PG should be transferred to it now. Returns `None` if it already is the
+/// primary, or if the PG is degraded or about to move.
+fn transfer_target(
+    map: &ClusterMap,
+    mapping: &PgMapping,
+    target_set: &[NodeId],
+    primary: NodeId,
+) -> Option<NodeId> {
+    let is_going = |id: &NodeId| matches!(map.nodes[id].state, NodeState::Leaving | NodeState::Out);
+    let is_healthy = mapping.acting.iter().all(|id| is_up(map, id) || is_going(id));
+    // A PG whose acting set is about to change gets its new primary in the same epoch.
+    let is_in_place =
+        target_set.iter().all(|id| mapping.acting.contains(id)) || !map.nodes[&mapping.primary].may_lead();
+    (primary != mapping.primary && is_healthy && is_in_place).then_some(primary)
 }
 
-/// What the primary of a PG says of its epoch.
+/// A primary's report about its epoch, which the cluster map has to reflect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
-    /// Most members have begun the epoch.
-    Begun,
-    /// These nodes, learners or the heir, have the log.
-    Followed(Vec<NodeId>),
-    /// The primary does not serve in this epoch: it had an error, or this other node, which served before, has the rows that it lacks.
-    GivenUp(Option<NodeId>),
-    /// Peering is blocked although a quorum has responded, or is no longer.
+pub enum PgReport {
+    /// A quorum of the acting set has the epoch record.
+    Activated,
+    /// These learners, or the transfer target, have caught up with the log.
+    CaughtUp(Vec<NodeId>),
+    /// The primary will not serve this epoch. Either it hit an error, or it is incomplete and the
+    /// given replica is complete.
+    SteppedDown(Option<NodeId>),
+    /// Whether peering is blocked although a quorum has responded.
     Blocked(bool),
 }
 
-/// What the map has to say of a PG after its primary in `epoch` has reported this. `None` when the map says so already, or something else by
-/// now.
+/// Returns the mapping that follows from a primary's report about `epoch`. Returns `None` if the
+/// map already reflects the report, or has moved to another epoch.
 #[must_use]
-pub fn after(map: &ClusterMap, (pg, epoch, progress): (PgId, u32, Progress)) -> Option<(u16, Entry)> {
-    let entry = map.entry(pg).filter(|entry| entry.epoch == epoch)?;
-    let after = match progress {
-        Progress::Begun if entry.served == entry.members => return None,
-        Progress::Begun => Entry { served: entry.members.clone(), ..Entry::clone(entry) },
-        Progress::Blocked(is_blocked) if entry.is_blocked == is_blocked => return None,
-        Progress::Blocked(is_blocked) => Entry { is_blocked, ..Entry::clone(entry) },
-        Progress::Followed(nodes) => followed(map, pg, entry, &nodes)?,
-        Progress::GivenUp(Some(best)) if entry.members.contains(&best) && is_up(map, &best) => {
-            next(map, entry, best)
+pub fn apply_report(
+    map: &ClusterMap,
+    (pg, epoch, report): (PgId, u32, PgReport),
+) -> Option<(u16, PgMapping)> {
+    let mapping = map.mapping(pg).filter(|mapping| mapping.epoch == epoch)?;
+    let next_mapping = match report {
+        PgReport::Activated if mapping.last_acting == mapping.acting => return None,
+        PgReport::Activated => PgMapping { last_acting: mapping.acting.clone(), ..PgMapping::clone(mapping) },
+        PgReport::Blocked(is_blocked) if mapping.is_blocked == is_blocked => return None,
+        PgReport::Blocked(is_blocked) => PgMapping { is_blocked, ..PgMapping::clone(mapping) },
+        PgReport::CaughtUp(nodes) => promote(map, pg, mapping, &nodes)?,
+        PgReport::SteppedDown(Some(best)) if mapping.acting.contains(&best) && is_up(map, &best) => {
+            next_epoch(map, mapping, best)
         }
-        Progress::GivenUp(Some(best)) if entry.served.contains(&best) && is_up(map, &best) => {
-            // It takes the place of the primary, which learns from it.
-            let place = |id: &NodeId| if *id == entry.primary { best } else { *id };
-            Entry { members: entry.members.iter().map(place).collect(), ..next(map, entry, best) }
+        PgReport::SteppedDown(Some(best)) if mapping.last_acting.contains(&best) && is_up(map, &best) => {
+            // The complete replica replaces the primary in the acting set, and later backfills it.
+            let place = |id: &NodeId| if *id == mapping.primary { best } else { *id };
+            PgMapping { acting: mapping.acting.iter().map(place).collect(), ..next_epoch(map, mapping, best) }
         }
-        Progress::GivenUp(_) => {
-            // The one behind it: where several give up, each has its turn.
-            let at = entry.members.iter().position(|id| *id == entry.primary).map_or(0, |at| at + 1);
+        PgReport::SteppedDown(_) => {
+            // The next replica in the acting set takes over, so that repeated failures rotate
+            // through all replicas.
+            let at = mapping.acting.iter().position(|id| *id == mapping.primary).map_or(0, |at| at + 1);
             let others: Vec<NodeId> =
-                entry.members[at..].iter().chain(&entry.members[..at]).copied().collect();
+                mapping.acting[at..].iter().chain(&mapping.acting[..at]).copied().collect();
             let others = &others[..others.len().saturating_sub(1)];
-            next(map, entry, primary_of(map, others, others).unwrap_or(entry.primary))
+            next_epoch(map, mapping, choose_primary(map, others, others).unwrap_or(mapping.primary))
         }
     };
-    Some((pg.0, after))
+    Some((pg.0, next_mapping))
 }
 
-/// The next epoch of a PG, of which these nodes have the log: learners become members, or the heir becomes primary. `None` while others that live
-/// still learn.
-fn followed(map: &ClusterMap, pg: PgId, entry: &Entry, nodes: &[NodeId]) -> Option<Entry> {
-    if entry.learners.is_empty() {
-        let heir = entry.heir.filter(|heir| nodes.contains(heir) && is_up(map, heir))?;
-        return Some(next(map, entry, heir));
+/// Returns the next epoch of a PG after `nodes` have caught up: learners join the acting set, or
+/// the transfer target becomes primary. Returns `None` while a live learner is still behind.
+fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, nodes: &[NodeId]) -> Option<PgMapping> {
+    if mapping.learners.is_empty() {
+        let transfer_target = mapping
+            .transfer_target
+            .filter(|transfer_target| nodes.contains(transfer_target) && is_up(map, transfer_target))?;
+        return Some(next_epoch(map, mapping, transfer_target));
     }
-    if entry.learners.iter().any(|id| is_up(map, id) && !nodes.contains(id)) {
+    if mapping.learners.iter().any(|id| is_up(map, id) && !nodes.contains(id)) {
         return None;
     }
     let has_log =
-        |id: &NodeId| entry.members.contains(id) || entry.learners.contains(id) && nodes.contains(id);
-    let wanted = wanted(map, pg.0, &entry.members);
-    let mut members: Vec<NodeId> = wanted.iter().copied().filter(has_log).collect();
-    // In the place of one that has not learnt an old member stays, best a living one.
-    let mut old: Vec<NodeId> = entry.members.iter().copied().filter(|id| !members.contains(id)).collect();
+        |id: &NodeId| mapping.acting.contains(id) || mapping.learners.contains(id) && nodes.contains(id);
+    let target_set = target_set(map, pg.0, &mapping.acting);
+    let mut acting: Vec<NodeId> = target_set.iter().copied().filter(has_log).collect();
+    // An old replica, preferably a live one, stays in place of each learner that has not caught up.
+    let mut old: Vec<NodeId> = mapping.acting.iter().copied().filter(|id| !acting.contains(id)).collect();
     old.sort_by_key(|id| !is_up(map, id));
-    members.extend(old.into_iter().take(wanted.len() - members.len()));
-    if members.len() >= entry.members.len() && members.iter().all(|id| entry.members.contains(id)) {
+    acting.extend(old.into_iter().take(target_set.len() - acting.len()));
+    if acting.len() >= mapping.acting.len() && acting.iter().all(|id| mapping.acting.contains(id)) {
         return None;
     }
-    // Another member may lack rows.
-    let is_able = |id: &NodeId| *id == entry.primary || nodes.contains(id);
-    let able: Vec<NodeId> = members.iter().copied().filter(is_able).collect();
-    let primary = primary_of(map, &able, &able)?;
-    Some(Entry { members, learners: Vec::new(), ..next(map, entry, primary) })
+    // Only these nodes are known to be complete.
+    let is_able = |id: &NodeId| *id == mapping.primary || nodes.contains(id);
+    let able: Vec<NodeId> = acting.iter().copied().filter(is_able).collect();
+    let primary = choose_primary(map, &able, &able)?;
+    Some(PgMapping { acting, learners: Vec::new(), ..next_epoch(map, mapping, primary) })
 }
 
 #[cfg(test)]

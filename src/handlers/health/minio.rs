@@ -3,7 +3,7 @@
 //! They add the state of the cluster map to the node's own health. Runs on the accepting core.
 
 use stria_http::{Head, Query};
-use stria_placement::{ClusterMap, Duty, copies_needed};
+use stria_placement::{ClusterMap, NodeState, min_replicas};
 
 /// Returns whether `path` asks about the whole cluster. Reads and writes need the same quorum here.
 pub fn is_cluster_check(path: &[u8]) -> bool {
@@ -23,8 +23,8 @@ pub fn cluster_failure(map: &ClusterMap, head: &Head) -> Option<(u16, &'static s
     }
     let can_lose_a_node = || {
         !map.nodes.is_empty()
-            && map.nodes.values().all(|node| node.is_up || node.duty == Duty::Removed)
-            && map.pgs.iter().all(|pg| pg.served.len() >= copies_needed(map))
+            && map.nodes.values().all(|node| node.is_up || node.state == NodeState::Removed)
+            && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map))
     };
     let is_maintenance = Query::new(head.query()).get_raw("maintenance") == Some(b"true");
     (is_maintenance && !can_lose_a_node()).then_some((412, "stopping this node would lose availability"))

@@ -15,7 +15,10 @@ use stria_base::{PgId, VolumeId};
 use stria_env::{Env, sync::Notify};
 use stria_node::{Joining, Upkeep};
 use stria_pg::{Identity, Router};
-use stria_placement::{Change, ClusterMap, Duty, Node as Entry, NodeId, Pace, after, due, first_entries};
+use stria_placement::{
+    ClusterMap, MapChange, Node as NodeEntry, NodeId, NodeState, RebalanceLimits, apply_report,
+    initial_mappings, plan_changes,
+};
 use stria_store::{ScrubConfig, Store, StoreConfig};
 
 use crate::{
@@ -44,7 +47,7 @@ const SCRUB_NS: u64 = 86_400_000_000_000;
 /// Shortest pause between two checks of the protocol's invariants, nanoseconds.
 const WATCH_NS: u64 = 200_000;
 /// How much moves at once.
-const PACE: Pace = Pace { primaries: 2, copies: 2 };
+const PACE: RebalanceLimits = RebalanceLimits { primaries: 2, backfills: 2 };
 
 /// What the metadata of the cluster and a node know of each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,24 +98,24 @@ pub fn address(node: u16) -> SocketAddr {
     ([10, 0, 0, node as u8], 7000).into()
 }
 
-fn new_node(node: u16, cores: u16, duty: Duty) -> Entry {
+fn new_node(node: u16, cores: u16, state: NodeState) -> NodeEntry {
     let (address, store) = (address(node).to_string(), node.to_string());
-    Entry { address, cores, store, incarnation: 1, is_up: true, duty, ..Entry::default() }
+    NodeEntry { address, cores, store, incarnation: 1, is_up: true, state, ..NodeEntry::default() }
 }
 
 impl Nodes {
-    /// A cluster on the first of these machines, one for each of `duties`; the first is node 1. The others join when they start. A node has a core
+    /// A cluster on the first of these machines, one for each of `states`; the first is node 1. The others join when they start. A node has a core
     /// for each drive. No node is up.
     #[must_use]
-    pub fn new(machines: Vec<Machine>, config: StoreConfig, duties: &[Duty]) -> Rc<Self> {
+    pub fn new(machines: Vec<Machine>, config: StoreConfig, states: &[NodeState]) -> Rc<Self> {
         let world = machines[0].world.clone();
         let mut map = ClusterMap::default();
-        for ((node, duty), machine) in (1..).zip(duties).zip(&machines) {
-            let new = new_node(node, machine.cores(), *duty);
-            map = map.apply(&Change::Greet(NodeId(node), new)).expect("a new node");
+        for ((node, state), machine) in (1..).zip(states).zip(&machines) {
+            let new = new_node(node, machine.cores(), *state);
+            map = map.apply(&MapChange::RegisterNode(NodeId(node), new)).expect("a new node");
         }
-        let entries = first_entries(&map, config.pg_count);
-        let map = map.apply(&Change::SetEntries(entries)).expect("never refused");
+        let entries = initial_mappings(&map, config.pg_count);
+        let map = map.apply(&MapChange::SetMappings(entries)).expect("never refused");
         let nodes = Rc::new(Self {
             network: SimNetwork::new(world.clone()),
             config,
@@ -173,8 +176,8 @@ impl Nodes {
     #[must_use]
     pub fn is_fully_redundant(&self) -> bool {
         let map = self.map.borrow();
-        map.pgs.iter().all(|entry| entry.members.len() == 3)
-            && map.nodes.values().all(|node| node.duty != Duty::Leaving)
+        map.pgs.iter().all(|entry| entry.acting.len() == 3)
+            && map.nodes.values().all(|node| node.state != NodeState::Leaving)
     }
 
     /// The routers of a node's cores; none while it is down.
@@ -209,8 +212,12 @@ impl Nodes {
         let record_bytes_max = self.record_bytes_max.get();
         let known = self.map.borrow().nodes.get(&NodeId(node)).cloned();
         if incarnation > 1 || known.is_none() {
-            let known = known.unwrap_or_else(|| new_node(node, self.machines[nth].cores(), Duty::Active));
-            self.change(&Change::Greet(NodeId(node), Entry { incarnation, is_up: true, ..known }));
+            let known =
+                known.unwrap_or_else(|| new_node(node, self.machines[nth].cores(), NodeState::Active));
+            self.change(&MapChange::RegisterNode(
+                NodeId(node),
+                NodeEntry { incarnation, is_up: true, ..known },
+            ));
         }
         let map = self.map.borrow().clone();
         let joining = move |env: &SimEnv| Joining {
@@ -247,7 +254,8 @@ impl Nodes {
                 continue;
             }
             let map = self.map.borrow().clone();
-            let entries: Vec<_> = progress.into_iter().filter_map(|report| after(&map, report)).collect();
+            let entries: Vec<_> =
+                progress.into_iter().filter_map(|report| apply_report(&map, report)).collect();
             self.propose(entries).await;
             router.env().sleep(REPORT_NS).await;
         }
@@ -310,7 +318,7 @@ impl Nodes {
         loop {
             self.world.sleep_until(self.world.now_ns() + LOOK_NS).await;
             let (map, now_ns) = (self.map.borrow().clone(), self.world.now_ns());
-            for (id, node) in map.nodes.iter().filter(|(_, node)| node.duty != Duty::Removed) {
+            for (id, node) in map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed) {
                 let nth = usize::from(id.0) - 1;
                 let is_heard = self.up[nth].borrow().is_some() && self.touch[nth].get().is_heard;
                 if is_heard {
@@ -319,20 +327,20 @@ impl Nodes {
                 let is_silent = now_ns >= self.heard_ns[nth].get() + SILENCE_NS;
                 if if node.is_up { is_silent } else { is_heard } {
                     let incarnation = node.incarnation;
-                    self.change(&Change::Hear { node: *id, incarnation, is_up: !node.is_up });
+                    self.change(&MapChange::SetLiveness { node: *id, incarnation, is_up: !node.is_up });
                 }
             }
-            let entries = due(&self.map.borrow(), PACE);
+            let entries = plan_changes(&self.map.borrow(), PACE, &Default::default());
             self.propose(entries).await;
         }
     }
 
     /// Proposes entries of placement groups. Until that is decided, the map may change in other ways.
-    async fn propose(self: &Rc<Self>, entries: Vec<(u16, stria_placement::Entry)>) {
+    async fn propose(self: &Rc<Self>, entries: Vec<(u16, stria_placement::PgMapping)>) {
         if !entries.is_empty() {
             let late_ns = self.world.rng(|rng| rng.below(self.decision_ns_max.get()));
             self.world.sleep_until(self.world.now_ns() + late_ns).await;
-            self.change(&Change::SetEntries(entries));
+            self.change(&MapChange::SetMappings(entries));
         }
     }
 
@@ -352,7 +360,7 @@ impl Nodes {
     pub fn call_slow(self: &Rc<Self>, node: u16, is_slow: bool) {
         let node = NodeId(node);
         let incarnation = self.map.borrow().nodes[&node].incarnation;
-        self.change(&Change::Slow { node, incarnation, is_slow });
+        self.change(&MapChange::SetSlow { node, incarnation, is_slow });
     }
 
     /// The most memory that records take on any core of the nodes that are up, bytes.
@@ -363,12 +371,13 @@ impl Nodes {
     }
 
     /// Changes the map.
-    pub fn change(self: &Rc<Self>, change: &Change) {
+    pub fn change(self: &Rc<Self>, change: &MapChange) {
         let mut map = self.map.borrow().apply(change).expect("the change fits");
-        let leaving = map.nodes.iter().filter(|(_, node)| node.duty == Duty::Leaving).map(|(id, _)| *id);
+        let leaving =
+            map.nodes.iter().filter(|(_, node)| node.state == NodeState::Leaving).map(|(id, _)| *id);
         for id in leaving.collect::<Vec<_>>() {
             // It is refused while the node stores something.
-            if let Ok(without) = map.apply(&Change::Assign(id, Duty::Removed)) {
+            if let Ok(without) = map.apply(&MapChange::SetState(id, NodeState::Removed)) {
                 map = without;
             }
         }
@@ -405,7 +414,7 @@ impl Nodes {
     /// Whether a node is part of the cluster now, up or down.
     #[must_use]
     pub fn has(&self, node: u16) -> bool {
-        self.map.borrow().nodes.get(&NodeId(node)).is_some_and(|node| node.duty != Duty::Removed)
+        self.map.borrow().nodes.get(&NodeId(node)).is_some_and(|node| node.state != NodeState::Removed)
     }
 
     /// Whether a node is part of the cluster now, and up.
@@ -423,13 +432,13 @@ impl Nodes {
     /// The node that is the primary of a placement group in its newest epoch.
     #[must_use]
     pub fn primary(&self, pg: PgId) -> u16 {
-        self.map.borrow().entry(pg).expect("all have one").primary.0
+        self.map.borrow().mapping(pg).expect("all have one").primary.0
     }
 
     /// The nodes that store a placement group.
     #[must_use]
     pub fn members(&self, pg: PgId) -> Vec<u16> {
-        self.map.borrow().entry(pg).expect("all have one").members.iter().map(|node| node.0).collect()
+        self.map.borrow().mapping(pg).expect("all have one").acting.iter().map(|node| node.0).collect()
     }
 
     /// Whether a node takes the calls for a placement group.
@@ -442,17 +451,19 @@ impl Nodes {
     /// Whether nodes learn that are to store a placement group.
     #[must_use]
     pub fn moves(&self, pg: PgId) -> bool {
-        self.map.borrow().entry(pg).is_some_and(|entry| !entry.learners.is_empty())
+        self.map.borrow().mapping(pg).is_some_and(|entry| !entry.learners.is_empty())
     }
 
     /// Whether all placement groups are where they should be, have a primary that takes calls, and all members have all its rows.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         let map = self.map.borrow().clone();
-        let moves = |entry: &stria_placement::Entry| {
-            entry.heir.is_some() || !entry.learners.is_empty() || entry.served != entry.members
+        let moves = |entry: &stria_placement::PgMapping| {
+            entry.transfer_target.is_some() || !entry.learners.is_empty() || entry.last_acting != entry.acting
         };
-        if map.pgs.iter().any(|entry| moves(entry)) || !due(&map, PACE).is_empty() {
+        if map.pgs.iter().any(|entry| moves(entry))
+            || !plan_changes(&map, PACE, &Default::default()).is_empty()
+        {
             return false;
         }
         let is_unconfirmed =
@@ -461,7 +472,7 @@ impl Nodes {
             return false;
         }
         (0..self.config.pg_count).map(PgId).all(|pg| {
-            let entry = map.entry(pg).expect("all have one");
+            let entry = map.mapping(pg).expect("all have one");
             let leads = |router: &Router<SimEnv>| router.leads(pg);
             let reached = |node: &NodeId| {
                 let up = self.up[usize::from(node.0) - 1].borrow();
@@ -469,7 +480,7 @@ impl Nodes {
             };
             let of_primary = reached(&entry.primary);
             self.routers(entry.primary.0).iter().any(leads)
-                && entry.members.iter().all(|node| reached(node) == of_primary)
+                && entry.acting.iter().all(|node| reached(node) == of_primary)
         })
     }
 
@@ -492,7 +503,7 @@ impl Nodes {
             }
         }
         for pg in (0..self.config.pg_count).map(PgId) {
-            text += &format!("\nplacement group {}: {:?}", pg.0, self.map.borrow().entry(pg));
+            text += &format!("\nplacement group {}: {:?}", pg.0, self.map.borrow().mapping(pg));
             for node in 1..=self.count() {
                 let routers = self.routers(node);
                 let cores = self.machines[usize::from(node) - 1].cores();

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use stria_base::MIB;
-use stria_placement::{Change, Duty, NodeId};
+use stria_placement::{MapChange, NodeId, NodeState};
 use stria_store::{FlushMethod, Store, StoreConfig, SyncPolicy};
 
 use crate::{
@@ -81,12 +81,12 @@ pub(crate) fn nodes_of(seed: u64, cores: u16, shape: Shape, segments: [u64; MACH
         checkpoint_log_bytes: world.rng(|rng| *rng.pick(&[100_000, 1 << 20])),
         upkeep_share_percent: 100,
     };
-    let duties: &[Duty] = match shape {
-        Shape::Three => &[Duty::Active; 3],
-        Shape::Witness => &[Duty::Active, Duty::Active, Duty::Witness],
-        Shape::Alone => &[Duty::Active],
+    let states: &[NodeState] = match shape {
+        Shape::Three => &[NodeState::Active; 3],
+        Shape::Witness => &[NodeState::Active, NodeState::Active, NodeState::Witness],
+        Shape::Alone => &[NodeState::Active],
     };
-    Nodes::new(segments.into_iter().map(machine).collect(), config, duties)
+    Nodes::new(segments.into_iter().map(machine).collect(), config, states)
 }
 
 /// Runs one seed: with `ops` operations, there is a blow for each fifty of them.
@@ -206,7 +206,7 @@ async fn change_nodes(nodes: &Rc<Nodes>, turnover: Turnover, blow: u64) {
     let leaving = if (turnover, blow) == (Turnover::Planned, 2) { Some(nodes.any()) } else { lost };
     if let Some(node) = leaving {
         note("node leaves", node);
-        nodes.change(&Change::Assign(NodeId(node), Duty::Leaving));
+        nodes.change(&MapChange::SetState(NodeId(node), NodeState::Leaving));
     }
 }
 

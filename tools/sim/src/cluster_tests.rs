@@ -6,7 +6,7 @@ use stria_base::PgId;
 use stria_engine::EngineError;
 use stria_env::{Env, sync::join_all};
 use stria_pg::BodyFan;
-use stria_placement::{Change, Duty, NodeId};
+use stria_placement::{MapChange, NodeId, NodeState};
 use stria_store::StoreError;
 
 use crate::{
@@ -64,7 +64,7 @@ fn a_new_member_counts_only_with_what_its_predecessor_had() {
         nodes.cut_links(3, true, true);
         nodes.start(3).await;
         nodes.start(4).await;
-        nodes.change(&Change::Assign(NodeId(1), Duty::Leaving));
+        nodes.change(&MapChange::SetState(NodeId(1), NodeState::Leaving));
         let until_ns = nodes.world.now_ns() + 60 * SECOND_NS;
         while (0..PGS).all(|pg| nodes.members(PgId(pg)).contains(&1)) {
             assert!(nodes.world.now_ns() < until_ns, "the first node is replaced{}", nodes.describe());

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use stria_base::PgId;
-use stria_placement::{Change, Duty, NodeId};
+use stria_placement::{MapChange, NodeId, NodeState};
 
 use crate::{
     cluster::Nodes,
@@ -105,7 +105,7 @@ fn removing_the_lost_replica_unblocks_peering() {
         nodes.start(1).await;
         nodes.start(3).await;
         assert_eq!(read(&nodes, 3).await, None);
-        nodes.change(&Change::Assign(NodeId(2), Duty::Leaving));
+        nodes.change(&MapChange::SetState(NodeId(2), NodeState::Leaving));
         assert_eq!(read(&nodes, 3).await, Some(1));
     });
 }

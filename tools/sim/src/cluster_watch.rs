@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use stria_base::PgId;
 use stria_env::sync::Notify;
 use stria_pg::protocol::{Group, epoch_of, number};
-use stria_placement::{ClusterMap, Entry, NodeId};
+use stria_placement::{ClusterMap, NodeId, PgMapping};
 
 use crate::node::Node;
 
@@ -79,7 +79,7 @@ impl Watch {
                     turned.notify_all();
                 }
             }
-            history.is_found_by_next_primary(map.entry(pg).expect("all have one")).map_err(broken)?;
+            history.is_found_by_next_primary(map.mapping(pg).expect("all have one")).map_err(broken)?;
         }
         Ok(())
     }
@@ -115,13 +115,14 @@ impl History {
     }
 
     /// Checks that a majority of those whom the next primary would ask have all that counts on stable media.
-    fn is_found_by_next_primary(&self, entry: &Entry) -> Result<(), String> {
+    fn is_found_by_next_primary(&self, entry: &PgMapping) -> Result<(), String> {
         let has_all = |id: &&NodeId| self.nodes[usize::from(id.0) - 1].flushed >= self.committed;
-        match entry.served.iter().filter(has_all).count() {
-            copies if copies > entry.served.len() / 2 => Ok(()),
-            copies => {
-                Err(format!("record {:x} counts, and {copies} of {:?} have it", self.committed, entry.served))
-            }
+        match entry.last_acting.iter().filter(has_all).count() {
+            copies if copies > entry.last_acting.len() / 2 => Ok(()),
+            copies => Err(format!(
+                "record {:x} counts, and {copies} of {:?} have it",
+                self.committed, entry.last_acting
+            )),
         }
     }
 }

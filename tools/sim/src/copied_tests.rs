@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use stria_base::{DataId, Hlc, PgId};
 use stria_env::Env;
-use stria_placement::Duty;
+use stria_placement::NodeState;
 use stria_store::{BodyRef, Change, NewBody, StoreError};
 
 use crate::{
@@ -151,7 +151,7 @@ fn a_copy_of_a_node_founds_a_cluster_with_what_it_has() {
     run(&machine, async move { store.set_partial(PG, None).await }).expect("no faults");
     cut(&machine);
     drop(node);
-    let nodes = Nodes::new(vec![machine.clone()], config(cores), &[Duty::Active]);
+    let nodes = Nodes::new(vec![machine.clone()], config(cores), &[NodeState::Active]);
     for start in 1..3 {
         let nodes = nodes.clone();
         let write = async move {

@@ -15,7 +15,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use stria_placement::{ClusterMap, Duty, NodeId};
+use stria_placement::{ClusterMap, NodeId, NodeState};
 use tokio::time::Instant;
 
 /// How long a node may serve after it requested a read index. It outlasts an election.
@@ -26,7 +26,7 @@ pub(super) const LEASE_EXPIRY: Duration = Duration::from_secs(6);
 /// Whether `node` may renew its lease in a state with this map.
 #[must_use]
 pub fn may_hold_lease(map: &ClusterMap, node: NodeId) -> bool {
-    map.takes_part(node) && map.nodes[&node].duty != Duty::Removed
+    map.is_participating(node) && map.nodes[&node].state != NodeState::Removed
 }
 
 /// One node's view of the leases of all nodes.

@@ -8,7 +8,7 @@ use std::{
 
 use openraft::Vote;
 use stria_accounts::Opener;
-use stria_placement::{Change, Node, NodeId};
+use stria_placement::{MapChange, Node, NodeId};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -83,7 +83,7 @@ impl Cluster {
         for id in NODES {
             let (address, store) = (String::new(), id.to_string());
             let node = Node { address, cores: 1, store, incarnation: 1, is_up: true, ..Node::default() };
-            let greet = Command::Cluster(Change::Greet(NodeId(id), node));
+            let greet = Command::Cluster(MapChange::RegisterNode(NodeId(id), node));
             cluster.node(id).propose(greet).await.expect("a majority is there");
         }
         cluster
@@ -165,7 +165,7 @@ async fn the_cluster_goes_on_without_its_leader_which_returns() {
         let dead = cluster.leader(&NODES).await;
         cluster.stop(dead);
         let living: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
-        let silent = Change::Hear { node: NodeId(dead), incarnation: 1, is_up: false };
+        let silent = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: false };
         let node = cluster.node(cluster.leader(&living).await);
         node.propose(Command::Cluster(silent)).await.expect("a majority is there");
         let mut last = None;
@@ -174,7 +174,7 @@ async fn the_cluster_goes_on_without_its_leader_which_returns() {
         }
         cluster.start(dead);
         cluster.all_reach(&last.expect("made one")).await;
-        let heard = Change::Hear { node: NodeId(dead), incarnation: 1, is_up: true };
+        let heard = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: true };
         node.propose(Command::Cluster(heard)).await.expect("it is there");
     }
     let before = cluster.create(1, "last").await.expect("made");

@@ -7,7 +7,7 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 
 use openraft::{ChangeMembers, Config, LogId, Raft, SnapshotPolicy};
 use serde::de::DeserializeOwned;
-use stria_placement::{Change, NodeId};
+use stria_placement::{MapChange, NodeId};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_local},
@@ -91,7 +91,7 @@ pub(super) struct RaftWorker<T> {
 
 /// A command that changes nothing.
 fn no_op() -> Command {
-    Command::Cluster(Change::SetEntries(Vec::new()))
+    Command::Cluster(MapChange::SetMappings(Vec::new()))
 }
 
 impl<T: Transport + Sync> RaftWorker<T> {
@@ -247,7 +247,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         }
         let (deadline, mut may_be_logged) = (Instant::now() + DECISION_WAIT, false);
         let propagation_wait = match &command {
-            Command::Cluster(Change::Order(..)) => LEASE_EXPIRY,
+            Command::Cluster(MapChange::Admin(..)) => LEASE_EXPIRY,
             // No client waits for the changes that nodes make to the map, and a failover must not
             // wait for the failed node.
             Command::Cluster(_) => Duration::ZERO,
@@ -278,7 +278,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
     /// `may_be_logged` once a leader may have received it.
     async fn submit(&self, proposal: &Proposal, may_be_logged: &mut bool) {
         // The supervisor's view of other nodes is out of date after a failed attempt.
-        let is_repeatable = !matches!(proposal.command, Command::Cluster(Change::Hear { .. }));
+        let is_repeatable = !matches!(proposal.command, Command::Cluster(MapChange::SetLiveness { .. }));
         loop {
             let was_logged = *may_be_logged;
             let offered = match self.raft.current_leader().await {

@@ -7,7 +7,7 @@ use serde_json::json;
 use stria_accounts::{AccessKey, Change, Document, Entity, Kind, Quota};
 use stria_base::BucketId;
 use stria_locks::Rule;
-use stria_placement::{Duty, Entry, Node, NodeId};
+use stria_placement::{Node, NodeId, NodeState, PgMapping};
 
 use super::{
     tests::{open, scratch},
@@ -104,21 +104,25 @@ fn account_change() -> impl Strategy<Value = Change> {
     ]
 }
 
-fn map_change() -> impl Strategy<Value = stria_placement::Change> {
-    use stria_placement::Change::*;
+fn map_change() -> impl Strategy<Value = stria_placement::MapChange> {
+    use stria_placement::MapChange::*;
     let change = |(variant, node, incarnation, flag, text): (u16, u16, u64, bool, String)| {
         let node = NodeId(node);
-        let entry =
-            Entry { epoch: incarnation as u32, primary: node, members: vec![node], ..Entry::default() };
+        let entry = PgMapping {
+            epoch: incarnation as u32,
+            primary: node,
+            acting: vec![node],
+            ..PgMapping::default()
+        };
         match variant {
-            0 | 1 => Greet(node, Node { store: text, incarnation, ..Node::default() }),
-            2 => Hear { node, incarnation, is_up: flag },
-            3 => End { node, incarnation },
-            4 => Slow { node, incarnation, is_slow: flag },
-            5 => Clock { node, incarnation, is_wrong: flag },
-            6 => Order(text, Rest(flag).into()),
-            7 => Assign(node, if flag { Duty::Leaving } else { Duty::Removed }),
-            pg => SetEntries(vec![(pg, entry)]),
+            0 | 1 => RegisterNode(node, Node { store: text, incarnation, ..Node::default() }),
+            2 => SetLiveness { node, incarnation, is_up: flag },
+            3 => Shutdown { node, incarnation },
+            4 => SetSlow { node, incarnation, is_slow: flag },
+            5 => SetWrongClock { node, incarnation, is_wrong: flag },
+            6 => Admin(text, PauseRebalance(flag).into()),
+            7 => SetState(node, if flag { NodeState::Leaving } else { NodeState::Removed }),
+            pg => SetMappings(vec![(pg, entry)]),
         }
     };
     (0..11_u16, 0..3_u16, number(), any::<bool>(), name()).prop_map(change)

@@ -5,7 +5,7 @@
 use std::{fs::File, ops::Bound, os::unix::fs::FileExt};
 
 use stria_base::{BucketId, BucketState};
-use stria_placement::{Change, ClusterMap, Entry, Node, NodeId};
+use stria_placement::{ClusterMap, MapChange, Node, NodeId, PgMapping};
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -104,10 +104,10 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
         for id in [1, 12] {
             let (address, store) = (format!("node-{id}:7000"), id.to_string());
             let node = Node { address, cores: 2, store, incarnation: 1, is_up: true, ..Node::default() };
-            apply(Command::Cluster(Change::Greet(NodeId(id), node)));
+            apply(Command::Cluster(MapChange::RegisterNode(NodeId(id), node)));
         }
-        let entry = |epoch| Entry { epoch, members: vec![NodeId(1)], ..Entry::default() };
-        let set = |entries| Command::Cluster(Change::SetEntries(entries));
+        let entry = |epoch| PgMapping { epoch, acting: vec![NodeId(1)], ..PgMapping::default() };
+        let set = |entries| Command::Cluster(MapChange::SetMappings(entries));
         apply(set((0..12).map(|pg| (pg, entry(1))).collect()));
         let map = apply(set(vec![(10, entry(2))])).cluster.clone();
         assert!(Arc::ptr_eq(&map, &apply(set(vec![(10, entry(9))])).cluster), "nothing changed");

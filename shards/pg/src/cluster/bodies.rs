@@ -139,7 +139,7 @@ fn volume_of(body: &ExtentBody) -> VolumeId {
 impl<E: Env> Cluster<E> {
     /// The node to which a body of `pg` has to go; `None` when that is this one.
     pub(crate) fn store_at(&self, pg: PgId, id: DataId) -> Option<Remote<E>> {
-        let node = self.0.map.borrow().entry(pg)?.primary;
+        let node = self.0.map.borrow().mapping(pg)?.primary;
         (node != self.0.me.node).then(|| Remote { cluster: self.clone(), node, pg, id })
     }
 
@@ -375,13 +375,13 @@ impl<E: Env> Inner<E> {
     /// Why too many members cannot store it, or this node cannot read it. Who only did not answer fetches it when the record comes.
     pub(super) async fn hand_out(self: &Rc<Self>, pg: PgId, body: &ExtentBody) -> Result<(), StoreError> {
         let Some(member) = self.members.get(&pg) else { return Ok(()) };
-        let (members, asked): (usize, Vec<NodeId>) = match &member.borrow().group {
+        let (acting, asked): (usize, Vec<NodeId>) = match &member.borrow().group {
             group if group.entry().primary != self.me.node => return Ok(()),
             group => {
-                let members = &group.entry().members;
+                let acting = &group.entry().acting;
                 // One that is far behind would keep bodies for long before it needs them.
                 let is_asked = |node: &NodeId| *node != self.me.node && group.keeps_up(*node);
-                (members.len(), members.iter().copied().filter(is_asked).collect())
+                (acting.len(), acting.iter().copied().filter(is_asked).collect())
             }
         };
         let given = Rc::new(Given::default());
@@ -409,7 +409,7 @@ impl<E: Env> Inner<E> {
         }
         loop {
             let news = given.news.notified();
-            if given.taken.get() >= members / 2 {
+            if given.taken.get() >= acting / 2 {
                 return Ok(());
             }
             if given.asked.get() == 0 {
@@ -421,8 +421,8 @@ impl<E: Env> Inner<E> {
 
     /// Tells the members of a PG that no record will name a body that they were given.
     pub(super) fn take_back(self: &Rc<Self>, pg: PgId, id: DataId) {
-        let members = self.members[&pg].borrow().group.entry().members.clone();
-        for node in members.into_iter().filter(|node| *node != self.me.node) {
+        let acting = self.members[&pg].borrow().group.entry().acting.clone();
+        for node in acting.into_iter().filter(|node| *node != self.me.node) {
             let inner = self.clone();
             self.env.spawn(async move {
                 // A node that does not hear it frees the body later.

@@ -69,7 +69,7 @@ impl<E: Env> Cluster<E> {
     }
 
     fn owner(&self, pg: PgId, cores: u16) -> Option<Owner> {
-        let primary = self.0.map.borrow().entry(pg)?.primary;
+        let primary = self.0.map.borrow().mapping(pg)?.primary;
         if primary == self.0.me.node {
             return Some(Owner::Here(pg.owner(cores)));
         }

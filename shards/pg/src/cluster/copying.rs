@@ -20,7 +20,7 @@ use super::{
     message::{Answer, CopiedBody, CopiedRow, GroupNote, KeyPage, Question},
     retry_log::Retried,
 };
-use crate::protocol::{Entry, Log, NodeId, epoch_of, number};
+use crate::protocol::{Log, NodeId, PgMapping, epoch_of, number};
 
 /// The largest number of PGs of a core that copy rows at the same time; and while some cannot be written without this node.
 const COPIES_AT_ONCE: usize = 4;
@@ -132,7 +132,7 @@ impl<E: Env> Inner<E> {
         {
             let mut member = self.members[&pg].borrow_mut();
             let entry = member.group.entry();
-            if entry.epoch == epoch && entry.members.contains(&from) {
+            if entry.epoch == epoch && entry.acting.contains(&from) {
                 member.given_up = (epoch, Some(from));
                 self.to_report.notify_all();
                 return false;
@@ -214,10 +214,10 @@ impl<E: Env> Inner<E> {
     /// Whether a PG waits for this node: its primary has `committed` nothing in its epoch yet, or no other living member could take the place of this one.
     fn is_needed(&self, pg: PgId, committed: u64) -> bool {
         let (member, map) = (self.members[&pg].borrow(), self.map.borrow());
-        let Entry { epoch, members, .. } = member.group.entry();
+        let PgMapping { epoch, acting, .. } = member.group.entry();
         let is_up = |id: &&NodeId| map.nodes.get(id).is_some_and(|node| node.is_up);
-        let is_short = members.iter().filter(is_up).count() <= members.len() / 2 + 1;
-        members.contains(&self.me.node) && (epoch_of(committed) < *epoch || is_short)
+        let is_short = acting.iter().filter(is_up).count() <= acting.len() / 2 + 1;
+        acting.contains(&self.me.node) && (epoch_of(committed) < *epoch || is_short)
     }
 
     async fn copy(self: &Rc<Self>, pg: PgId, from: NodeId) -> Result<(), StoreError> {

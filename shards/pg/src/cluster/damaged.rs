@@ -64,7 +64,8 @@ impl<E: Env> Cluster<E> {
     /// The other nodes that are up and may have the bodies of a PG.
     pub(crate) fn others_with(&self, pg: PgId) -> BTreeSet<NodeId> {
         let map = self.0.map.borrow();
-        let nodes = map.entry(pg).into_iter().flat_map(|entry| entry.members.iter().chain(&entry.served));
+        let nodes =
+            map.mapping(pg).into_iter().flat_map(|entry| entry.acting.iter().chain(&entry.last_acting));
         nodes.copied().filter(|node| *node != self.0.me.node && self.0.is_up(*node)).collect()
     }
 
@@ -244,7 +245,7 @@ impl<E: Env> Inner<E> {
         let mut others: BTreeSet<NodeId> = {
             let member = self.members[&pg].borrow();
             let entry = member.group.entry();
-            entry.members.iter().chain(&entry.served).copied().collect()
+            entry.acting.iter().chain(&entry.last_acting).copied().collect()
         };
         others.retain(|node| *node != from && *node != self.me.node);
         for node in others {

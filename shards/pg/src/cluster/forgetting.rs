@@ -14,7 +14,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::Env;
-use stria_placement::{NodeId, copies_needed};
+use stria_placement::{NodeId, min_replicas};
 use stria_store::{Change, StoreError};
 
 use super::{
@@ -36,18 +36,18 @@ impl<E: Env> Inner<E> {
         if self.is_forgetting.get() {
             return;
         }
-        let enough = copies_needed(&self.map.borrow());
+        let enough = min_replicas(&self.map.borrow());
         let is_foreign = |pg: PgId, member: &Member| {
             let entry = member.group.entry();
             // While others have too few copies, this node is about to get its part again, and compares what it has.
             let is_settled =
-                entry.epoch > 0 && entry.served == entry.members && entry.members.len() >= enough;
+                entry.epoch > 0 && entry.last_acting == entry.acting && entry.acting.len() >= enough;
             let is_old = member.named_ns.is_some_and(|at_ns| now_ns >= at_ns + FORGET_AFTER_NS);
-            let is_idle = is_settled && is_old && !member.is_catching_up && !entry.names(self.me.node);
+            let is_idle = is_settled && is_old && !member.is_catching_up && !entry.includes(self.me.node);
             // Records that never counted would keep the log from being cleaned.
             let has_open =
                 !self.store().is_partial(pg) && self.store().last_record(pg) > self.store().counted(pg);
-            is_idle && (has_open || entry.members.iter().all(|id| self.is_up(*id)) && !self.gets_back(pg))
+            is_idle && (has_open || entry.acting.iter().all(|id| self.is_up(*id)) && !self.gets_back(pg))
         };
         // The longest wait goes first, so that PGs which are not clean hold up no others.
         let strays = self.members.iter().filter(|(pg, member)| is_foreign(**pg, &member.borrow()));
@@ -78,7 +78,7 @@ impl<E: Env> Inner<E> {
         }
         let group = &self.members[&pg].borrow().group;
         let has_log = |id: &NodeId| self.is_up(*id) && group.keeps_up(*id);
-        let is_clean = !group.entry().names(stray) && group.entry().members.iter().all(has_log);
+        let is_clean = !group.entry().includes(stray) && group.entry().acting.iter().all(has_log);
         if is_clean { Answer::Done } else { Answer::Elsewhere }
     }
 
@@ -96,7 +96,7 @@ impl<E: Env> Inner<E> {
     async fn forget(self: &Rc<Self>, pg: PgId) -> Result<bool, StoreError> {
         let mut is_stopped = false;
         let forgotten = async {
-            while !self.members[&pg].borrow().group.entry().names(self.me.node) {
+            while !self.members[&pg].borrow().group.entry().includes(self.me.node) {
                 let mut keys: Vec<Box<[u8]>> = Vec::new();
                 let scan = self.store().scan_rows(pg, Bound::Unbounded, |key, _| {
                     keys.push(key.into());
@@ -114,7 +114,8 @@ impl<E: Env> Inner<E> {
                 }
                 if !is_stopped {
                     let is_clean = self.is_clean(pg).await;
-                    if self.members[&pg].borrow().group.entry().names(self.me.node) || !is_clean && !has_open
+                    if self.members[&pg].borrow().group.entry().includes(self.me.node)
+                        || !is_clean && !has_open
                     {
                         return Ok(false);
                     }

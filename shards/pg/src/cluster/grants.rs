@@ -62,13 +62,13 @@ impl<E: Env> Inner<E> {
         let Some(member) = self.members.get(&pg).map(RefCell::borrow).filter(|member| member.leads()) else {
             return false;
         };
-        let (members, room, map) = (&member.group.entry().members, self.room.borrow(), self.map.borrow());
+        let (acting, room, map) = (&member.group.entry().acting, self.room.borrow(), self.map.borrow());
         let lacks = |node: &NodeId| {
             self.place(*node, pg).and_then(|place| room.get(&place)).is_some_and(|room| *room < needed)
         };
         let is_gone =
             |node: &NodeId| *node != self.me.node && !map.nodes.get(node).is_some_and(|node| node.is_up);
-        members.iter().any(|node| lacks(node) && !is_gone(node))
+        acting.iter().any(|node| lacks(node) && !is_gone(node))
     }
 
     /// Whether this node may answer calls for a PG now.
@@ -101,7 +101,7 @@ impl<E: Env> Inner<E> {
                 if !member.group.needs_grants() {
                     continue;
                 }
-                for node in entry.members.iter().filter(|node| **node != self.me.node) {
+                for node in entry.acting.iter().filter(|node| **node != self.me.node) {
                     if let Some(place) = self.place(*node, *pg) {
                         asked.entry(place).or_default().push((*pg, entry.epoch));
                     }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
-use stria_placement::Progress;
+use stria_placement::PgReport;
 use stria_store::{Change, Extent, InPlace, NewBody, SharedRecord, StoreError};
 
 use super::{
@@ -24,7 +24,7 @@ use super::{
     notes::Told,
     retry_log::Retried,
 };
-use crate::protocol::{Entry, Flushed, Group, Log, Message, NodeId, Write, number};
+use crate::protocol::{Flushed, Group, Log, Message, NodeId, PgMapping, Write, number};
 
 /// Pause before a PG whose log could not be written tries to follow again, nanoseconds.
 const RETRY_NS: u64 = 1_000_000_000;
@@ -111,7 +111,7 @@ impl Member {
         }
     }
 
-    pub(super) fn learn(&mut self, entry: Entry) -> Vec<Write> {
+    pub(super) fn learn(&mut self, entry: PgMapping) -> Vec<Write> {
         if entry.epoch > self.group.entry().epoch {
             self.told.clear();
             self.said.clear();
@@ -139,14 +139,14 @@ impl Member {
 
     /// Whether a node may copy rows from here, see [`Lessons::admits`].
     pub(super) fn may_teach(&mut self, lesson: &Lesson, read_ns: &BTreeMap<NodeId, u64>) -> bool {
-        let is_member = self.group.entry().members.contains(&lesson.node);
+        let is_member = self.group.entry().acting.contains(&lesson.node);
         !self.group.begins() || is_member && self.lessons.admits(lesson, read_ns)
     }
 
     /// Whether the rows that this node has are to count by a copy at another one: at a new primary that goes on with this node's log, or at a member of an
     /// epoch that this node begins.
     pub(super) fn is_needed_by(&self, node: NodeId) -> bool {
-        self.group.waits_for(node) || self.group.begins() && self.group.entry().members.contains(&node)
+        self.group.waits_for(node) || self.group.begins() && self.group.entry().acting.contains(&node)
     }
 
     /// Whether another node may take the rows that are here for those that count.
@@ -161,19 +161,19 @@ impl Member {
     }
 
     /// What the map has to hear of this node's epoch; `None` when there is nothing.
-    pub(super) fn progress(&mut self) -> Option<Progress> {
+    pub(super) fn progress(&mut self) -> Option<PgReport> {
         let (given_up, best) = self.given_up;
         if given_up == self.group.entry().epoch && given_up > 0 {
-            return Some(Progress::GivenUp(best));
+            return Some(PgReport::SteppedDown(best));
         }
         if let Some(best) = self.group.gives_way_to() {
-            return Some(Progress::GivenUp(Some(best)));
+            return Some(PgReport::SteppedDown(Some(best)));
         }
         if self.group.wants_served() {
-            return Some(Progress::Begun);
+            return Some(PgReport::Activated);
         }
         if self.group.is_primary() && self.group.is_blocked() != self.group.entry().is_blocked {
-            return Some(Progress::Blocked(self.group.is_blocked()));
+            return Some(PgReport::Blocked(self.group.is_blocked()));
         }
         let followers = self.group.followers();
         // One that lacks a few records only may have no room for the next: it has to come as far as the log is now.
@@ -182,7 +182,7 @@ impl Member {
             self.goal = Some(goal);
             return None;
         }
-        Some(followers).filter(|nodes| !nodes.is_empty()).map(Progress::Followed)
+        Some(followers).filter(|nodes| !nodes.is_empty()).map(PgReport::CaughtUp)
     }
 
     pub(super) fn describe(&self) -> String {
@@ -485,7 +485,7 @@ impl<E: Env> Inner<E> {
             before.group.entry().clone()
         };
         // The primary of this epoch is another node or nobody: a start of the process that gave up an epoch does not serve in it.
-        let entry = Entry { incarnation: u64::MAX, ..entry };
+        let entry = PgMapping { incarnation: u64::MAX, ..entry };
         let writes = self.members[&pg].borrow_mut().learn(entry);
         self.write(pg, writes, &[]);
         self.end_incoming(pg, u64::MAX);

@@ -36,7 +36,7 @@ use stria_env::{
     Env,
     sync::{Notify, race},
 };
-use stria_placement::{ClusterMap, Duty, Node, NodeId, Progress, should_store};
+use stria_placement::{ClusterMap, Node, NodeId, NodeState, PgReport, should_store};
 use stria_store::{Replicator, Room, Store, StoreError};
 
 pub use self::links::FORMS;
@@ -220,12 +220,12 @@ impl<E: Env> Cluster<E> {
         for (id, node) in &map.nodes {
             // Who waits for an answer of a node that died would wait for long.
             let has_gone = |known: &Node| {
-                (known.is_up || known.ends && !node.ends) && !node.is_up
+                (known.is_up || known.is_stopping && !node.is_stopping) && !node.is_up
                     || known.incarnation != node.incarnation
             };
             if *id != inner.me.node && before.nodes.get(id).is_some_and(has_gone) {
                 // One that ends in order still answers what it was asked.
-                let answers = |known: &Node| node.ends && known.incarnation == node.incarnation;
+                let answers = |known: &Node| node.is_stopping && known.incarnation == node.incarnation;
                 if !before.nodes.get(id).is_some_and(answers) {
                     inner.links.drop_node(*id);
                     inner.lose_passed(*id);
@@ -237,8 +237,8 @@ impl<E: Env> Cluster<E> {
             }
         }
         for (pg, member) in &inner.members {
-            let Some(entry) = map.entry(*pg) else { continue };
-            if before.entry(*pg).is_some_and(|known| Arc::ptr_eq(known, entry) || known == entry) {
+            let Some(entry) = map.mapping(*pg) else { continue };
+            if before.mapping(*pg).is_some_and(|known| Arc::ptr_eq(known, entry) || known == entry) {
                 continue;
             }
             let writes = member.borrow_mut().learn(Arc::unwrap_or_clone(entry.clone()));
@@ -249,7 +249,7 @@ impl<E: Env> Cluster<E> {
 
     /// Waits until the map of the cluster has to hear how far PGs of this core have come in their epochs ([`stria_placement::after`]). They are
     /// named again until the map says so.
-    pub async fn to_report(&self) -> Vec<(PgId, u32, Progress)> {
+    pub async fn to_report(&self) -> Vec<(PgId, u32, PgReport)> {
         loop {
             let due_now = self.0.to_report.notified();
             let due = self.0.members.iter().filter_map(|(pg, member)| {
@@ -295,12 +295,12 @@ impl<E: Env> Cluster<E> {
             let copies =
                 !member.group.is_whole() || member.is_catching_up || self.0.to_copy.borrow().contains_key(pg);
             let copies = copies || !member.group.is_confirmed();
-            lag.copying += u64::from(copies && member.group.entry().names(self.0.me.node));
+            lag.copying += u64::from(copies && member.group.entry().includes(self.0.me.node));
             lag.records += member.group.lag();
             let is_behind =
                 |id: &NodeId| *id != self.0.me.node && self.0.is_up(*id) && !member.group.keeps_up(*id);
             if member.group.takes_calls() {
-                lag.behind += member.group.entry().members.iter().filter(|id| is_behind(id)).count() as u64;
+                lag.behind += member.group.entry().acting.iter().filter(|id| is_behind(id)).count() as u64;
             }
         }
         lag
@@ -342,12 +342,12 @@ impl<E: Env> Inner<E> {
     }
 
     fn has_removed(&self, id: NodeId) -> bool {
-        self.map.borrow().nodes.get(&id).is_some_and(|node| node.duty == Duty::Removed)
+        self.map.borrow().nodes.get(&id).is_some_and(|node| node.state == NodeState::Removed)
     }
 
     /// Whether a node can answer.
     fn is_up(&self, node: NodeId) -> bool {
-        self.map.borrow().takes_part(node)
+        self.map.borrow().is_participating(node)
     }
 
     /// Whether a node is up and its drives are not slow, as the map says.
@@ -358,7 +358,7 @@ impl<E: Env> Inner<E> {
     /// Whether this node should store a PG that others store now: then it is about to get it back.
     fn gets_back(&self, pg: PgId) -> bool {
         let map = self.map.borrow();
-        map.entry(pg).is_some_and(|entry| should_store(&map, pg, &entry.members, self.me.node))
+        map.mapping(pg).is_some_and(|entry| should_store(&map, pg, &entry.acting, self.me.node))
     }
 
     /// Whether the primary of a PG is worth asking. Who asked one that has just been given up would wait for long, because its links break only once;
@@ -366,7 +366,7 @@ impl<E: Env> Inner<E> {
     fn is_worth_asking(&self, primary: NodeId, pg: PgId) -> bool {
         let map = self.map.borrow();
         let others_live =
-            || map.entry(pg).is_some_and(|entry| entry.members.iter().any(|id| self.is_up(*id)));
+            || map.mapping(pg).is_some_and(|entry| entry.acting.iter().any(|id| self.is_up(*id)));
         self.is_up(primary) || !others_live()
     }
 

@@ -61,7 +61,8 @@ impl<E: Env> Inner<E> {
     pub(super) fn tell_members(self: &Rc<Self>, pg: PgId) {
         let member = self.members[&pg].borrow();
         let entry = member.group.entry();
-        let nodes = entry.members.iter().chain(&entry.served).chain(&entry.learners).chain([&entry.primary]);
+        let nodes =
+            entry.acting.iter().chain(&entry.last_acting).chain(&entry.learners).chain([&entry.primary]);
         for node in nodes.filter(|node| **node != self.me.node) {
             if let Some(is_urgent) = member.has_news(*node) {
                 self.put((pg, *node), is_urgent, |outbox| outbox.pgs.extend([pg]));
@@ -238,7 +239,7 @@ impl<E: Env> Inner<E> {
             for (pg, member) in &self.members {
                 let (asks, over) = {
                     let mut member = member.borrow_mut();
-                    if member.group.entry().names(self.me.node) {
+                    if member.group.entry().includes(self.me.node) {
                         member.named_ns = Some(now_ns);
                     }
                     let is_over = member.granted_ns.is_some_and(|at_ns| now_ns >= at_ns + GRANT_OVER_NS);

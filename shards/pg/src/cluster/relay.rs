@@ -98,7 +98,7 @@ impl<E: Env> Cluster<E> {
         }
         let news = Rc::new(Notify::default());
         let (map, me) = (self.0.map.borrow(), self.0.me.node);
-        let entry = map.entry(pg).filter(|entry| entry.primary == me)?;
+        let entry = map.mapping(pg).filter(|entry| entry.primary == me)?;
         let is_asked = |id: &&NodeId| **id != me && self.0.is_well(**id);
         let begin = |node: &NodeId| {
             let way = Rc::new(Way {
@@ -109,7 +109,7 @@ impl<E: Env> Cluster<E> {
             self.0.env.spawn(self.0.clone().pass(*node, (pg, id, bytes), way.clone()));
             way
         };
-        let ways: Vec<_> = entry.members.iter().filter(is_asked).map(begin).collect();
+        let ways: Vec<_> = entry.acting.iter().filter(is_asked).map(begin).collect();
         let passing = passing.clone();
         (!ways.is_empty()).then(|| Relay { env: self.0.env.clone(), ways, news, passing, bytes_max })
     }

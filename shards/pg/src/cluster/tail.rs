@@ -10,7 +10,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::{Env, sync::join_all};
-use stria_placement::{Duty, Node};
+use stria_placement::{Node, NodeState};
 
 use super::{
     Inner,
@@ -72,7 +72,7 @@ impl<E: Env> Inner<E> {
     /// waiting for those that are down and that the operator has removed. `logged` has the nodes
     /// that the last message named.
     pub(super) fn check_blocked_peering(self: &Rc<Self>, logged: &mut BTreeSet<NodeId>) {
-        let is_lost = |node: &Node| !node.is_up && node.duty == Duty::Leaving;
+        let is_lost = |node: &Node| !node.is_up && node.state == NodeState::Leaving;
         let map = self.map.borrow().clone();
         let (mut awaited, mut blocked, mut released) = (BTreeSet::new(), Vec::new(), Vec::new());
         for (pg, member) in &self.members {

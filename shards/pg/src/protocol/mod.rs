@@ -4,7 +4,7 @@
 //! a pure function of what the node was told: time comes as the end of a grant, stable media as [`Group::flushed`]. So every order of
 //! events can be tried. `cluster` has the drives, links and clocks.
 //!
-//! The metadata of the cluster names the primary and the members of each epoch ([`Entry`]). A new primary asks those who served last to
+//! The metadata of the cluster names the primary and the members of each epoch ([`PgMapping`]). A new primary asks those who served last to
 //! take nothing of earlier epochs any more ([`Message::Seal`]), takes the best of their logs, begins its epoch with an epoch record, and
 //! serves when enough members have that. Whatever a node has to say to another follows from its state ([`Group::message_for`]): a message
 //! that is lost, late or doubled does no harm.
@@ -13,7 +13,7 @@ mod log;
 mod message;
 mod tail;
 
-pub use stria_placement::{Entry, NodeId};
+pub use stria_placement::{NodeId, PgMapping};
 
 use self::tail::{PeeringQuorum, Tail};
 pub use self::{
@@ -30,8 +30,8 @@ fn write_quorum(nodes: &[NodeId]) -> usize {
 }
 
 /// Number of nodes that a new primary has to hear: one of them has whatever counted.
-fn seal_quorum(served: &[NodeId]) -> usize {
-    served.len() - write_quorum(served) + 1
+fn seal_quorum(last_acting: &[NodeId]) -> usize {
+    last_acting.len() - write_quorum(last_acting) + 1
 }
 
 /// The contents of a [`Message::Sealed`] that a new primary has received.
@@ -61,7 +61,7 @@ pub struct Group {
     me: NodeId,
     incarnation: u64,
     /// The newest epoch that the node knows of.
-    entry: Entry,
+    entry: PgMapping,
     role: Role,
     /// Nothing of epochs below this one is taken any more; and up to which epoch that is on stable media.
     promise: u32,
@@ -98,7 +98,7 @@ impl Group {
         Self {
             me,
             incarnation,
-            entry: Entry::default(),
+            entry: PgMapping::default(),
             role: Role::Member,
             promise,
             promise_flushed: promise,
@@ -119,7 +119,7 @@ impl Group {
 
     /// Takes note of what the cluster's metadata says now. Older news is ignored. Returns what has to be written.
     #[must_use]
-    pub fn learn(&mut self, entry: Entry) -> Vec<Write> {
+    pub fn learn(&mut self, entry: PgMapping) -> Vec<Write> {
         if entry.epoch < self.entry.epoch {
             return Vec::new();
         }
@@ -183,7 +183,7 @@ impl Group {
 
     /// The newest epoch that the node knows of.
     #[must_use]
-    pub fn entry(&self) -> &Entry {
+    pub fn entry(&self) -> &PgMapping {
         &self.entry
     }
 
@@ -222,7 +222,7 @@ impl Group {
             Message::Sealed { log, is_whole, is_confirmed, served_in, .. } => {
                 self.has_stopped |= served_in + 1 == epoch;
                 if let Role::Sealing(answers) = &mut self.role
-                    && self.entry.served.contains(&from)
+                    && self.entry.last_acting.contains(&from)
                 {
                     // Who lacked rows may have them by now.
                     answers.retain(|answer| answer.node != from);
@@ -245,25 +245,25 @@ impl Group {
     /// As primary: the numbers of the last record and of the last one that counts, if `to` is to hear of them.
     #[must_use]
     pub fn news_for(&self, to: NodeId) -> Option<(u64, u64)> {
-        let Entry { members, learners, .. } = &self.entry;
+        let PgMapping { acting, learners, .. } = &self.entry;
         let leads = matches!(self.role, Role::Beginning | Role::Primary);
-        let follows = to != self.me && (members.contains(&to) || learners.contains(&to));
+        let follows = to != self.me && (acting.contains(&to) || learners.contains(&to));
         (leads && follows).then(|| (self.log.last(), self.committed))
     }
 
     /// What this node has to say to `to` now; `None` when that is nothing. Repeated until the answer comes.
     #[must_use]
     pub fn message_for(&self, to: NodeId) -> Option<Message> {
-        let Entry { epoch, primary, members, served, learners, .. } = &self.entry;
+        let PgMapping { epoch, primary, acting, last_acting, learners, .. } = &self.entry;
         let epoch = *epoch;
         match &self.role {
             _ if to == self.me => None,
             Role::Sealing(answers) => {
-                let is_asked = served.contains(&to) && answers.iter().all(|answer| answer.node != to);
+                let is_asked = last_acting.contains(&to) && answers.iter().all(|answer| answer.node != to);
                 is_asked.then_some(Message::Seal { epoch, has_stopped: self.has_stopped })
             }
             Role::Beginning | Role::Primary => {
-                let follows = members.contains(&to) || learners.contains(&to);
+                let follows = acting.contains(&to) || learners.contains(&to);
                 let append = || Message::Append { epoch, log: self.log.clone(), committed: self.committed };
                 follows.then(append)
             }
@@ -359,25 +359,25 @@ impl Group {
     /// Whether this node takes calls, and has the grants to answer them.
     #[must_use]
     pub fn may_answer(&self) -> bool {
-        let members = &self.entry.members;
-        let grants = self.grants.iter().filter(|node| members.contains(node)).count();
-        self.takes_calls() && grants + 1 >= write_quorum(members)
+        let acting = &self.entry.acting;
+        let grants = self.grants.iter().filter(|node| acting.contains(node)).count();
+        self.takes_calls() && grants + 1 >= write_quorum(acting)
     }
 
     /// Whether the cluster's metadata has to say of this node's epoch that its members served.
     #[must_use]
     pub fn wants_served(&self) -> bool {
-        self.role == Role::Beginning && self.has_begun() && self.entry.served != self.entry.members
+        self.role == Role::Beginning && self.has_begun() && self.entry.last_acting != self.entry.acting
     }
 
     /// As primary: the learners that have the log, but for the newest records, and so can become members; and the heir, if it has the log.
     #[must_use]
     pub fn followers(&self) -> Vec<NodeId> {
-        let Entry { learners, heir, .. } = &self.entry;
+        let PgMapping { learners, transfer_target, .. } = &self.entry;
         if !self.takes_calls() {
             return Vec::new();
         }
-        learners.iter().chain(heir).filter(|node| self.keeps_up(**node)).copied().collect()
+        learners.iter().chain(transfer_target).filter(|node| self.keeps_up(**node)).copied().collect()
     }
 
     /// As primary: whether a node has the log, but for the newest records.
@@ -396,7 +396,7 @@ impl Group {
     #[must_use]
     pub fn lag(&self) -> u64 {
         let (begin, last) = (number(self.entry.epoch, 0), self.log.last());
-        let held = self.entry.members.iter().map(|node| self.held_by(*node).max(begin)).min();
+        let held = self.entry.acting.iter().map(|node| self.held_by(*node).max(begin)).min();
         if self.takes_calls() { last.saturating_sub(held.unwrap_or(last)) } else { 0 }
     }
 
@@ -467,9 +467,9 @@ impl Group {
 
     /// As primary: the number of the last record that enough members have.
     fn certain(&self) -> u64 {
-        let mut held: Vec<u64> = self.entry.members.iter().map(|node| self.held_by(*node)).collect();
+        let mut held: Vec<u64> = self.entry.acting.iter().map(|node| self.held_by(*node)).collect();
         held.sort_unstable_by(|a, b| b.cmp(a));
-        held[write_quorum(&self.entry.members) - 1]
+        held[write_quorum(&self.entry.acting) - 1]
     }
 
     /// Makes the log that of `other`, which has more. Returns what has to be written.
@@ -491,8 +491,8 @@ impl Group {
     /// good: then it has all that counted, as the log of a leader in Raft that a voter compares with its own.
     fn best_log(&self) -> Option<(NodeId, &Log)> {
         let Role::Sealing(answers) = &self.role else { return None };
-        let served = &self.entry.served;
-        let own_counts = served.contains(&self.me) && self.has_sealed();
+        let last_acting = &self.entry.last_acting;
+        let own_counts = last_acting.contains(&self.me) && self.has_sealed();
         let is_enough = self.peering_quorum(answers, own_counts) == PeeringQuorum::Reached;
         let own = (self.is_whole || own_counts).then_some((self.me, &self.log, self.is_whole));
         let all = answers.iter().map(|answer| (answer.node, &answer.log, answer.is_whole)).chain(own);
@@ -522,11 +522,11 @@ impl Group {
         if matches!(self.role, Role::Beginning | Role::Primary) {
             let certain = self.certain();
             // Before the metadata says that the members serve, the next primary would not ask them.
-            if epoch_of(certain) == epoch && self.entry.served == self.entry.members {
+            if epoch_of(certain) == epoch && self.entry.last_acting == self.entry.acting {
                 self.committed = self.committed.max(certain);
             }
         }
-        if self.role == Role::Beginning && self.has_begun() && self.entry.served == self.entry.members {
+        if self.role == Role::Beginning && self.has_begun() && self.entry.last_acting == self.entry.acting {
             self.role = Role::Primary;
         }
         writes

@@ -96,14 +96,14 @@ impl Group {
 
     fn own_peering_quorum(&self) -> PeeringQuorum {
         let Role::Sealing(answers) = &self.role else { return PeeringQuorum::TooFew };
-        self.peering_quorum(answers, self.entry.served.contains(&self.me) && self.has_sealed())
+        self.peering_quorum(answers, self.entry.last_acting.contains(&self.me) && self.has_sealed())
     }
 
     /// Evaluates the responses of other replicas, and this node's own if it `has_responded`.
     pub(super) fn peering_quorum(&self, others: &[SealResponse], has_responded: bool) -> PeeringQuorum {
         let own = has_responded.then_some((self.me, self.is_confirmed()));
         let responses = others.iter().map(|other| (other.node, other.is_confirmed)).chain(own);
-        let quorum = seal_quorum(&self.entry.served);
+        let quorum = seal_quorum(&self.entry.last_acting);
         if responses.clone().count() < quorum {
             return PeeringQuorum::TooFew;
         }
@@ -112,13 +112,13 @@ impl Group {
         }
         let is_silent =
             |id: &NodeId| !self.lost.contains(id) && responses.clone().all(|(node, _)| node != *id);
-        let silent: Vec<NodeId> = self.entry.served.iter().copied().filter(is_silent).collect();
+        let silent: Vec<NodeId> = self.entry.last_acting.iter().copied().filter(is_silent).collect();
         if silent.is_empty() { PeeringQuorum::Reached } else { PeeringQuorum::Unconfirmed(silent) }
     }
 
     /// Confirms the log once it has caught up, or once no primary relies on its earlier votes.
     pub(super) fn check_tail(&mut self) {
-        let is_voter = || self.entry.members.contains(&self.me) || self.entry.served.contains(&self.me);
+        let is_voter = || self.entry.acting.contains(&self.me) || self.entry.last_acting.contains(&self.me);
         let is_settled = match self.tail {
             Tail::Confirmed => return,
             Tail::Unconfirmed => false,

@@ -7,8 +7,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use stria_base::{FixedSet, PgId};
-use stria_pg::protocol::{Entry, NodeId};
-use stria_placement::{ClusterMap, Node, Pace, Progress, after, copies_wanted, due};
+use stria_pg::protocol::{NodeId, PgMapping};
+use stria_placement::{
+    ClusterMap, Node, PgReport, RebalanceLimits, apply_report, plan_changes, target_replicas,
+};
 
 use crate::{
     model::{Model, NODES_MAX, NONE, State},
@@ -71,14 +73,15 @@ pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [
 /// Whether a group can serve without the node `dead`: enough of those who served last live, and one that has all rows has no less than they.
 /// An unconfirmed node counts only if all of them live.
 fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
-    let served = &model.newest(state).served;
+    let last_acting = &model.newest(state).last_acting;
     let lives = |id: &&NodeId| usize::from(id.0) != dead;
     let group = |id: &NodeId| &model.node(state, usize::from(id.0)).group;
-    let living: Vec<&NodeId> = served.iter().filter(lives).collect();
+    let living: Vec<&NodeId> = last_acting.iter().filter(lives).collect();
     let best = living.iter().map(|id| group(id).log().last()).max();
     let has_all = |id: &&NodeId| group(id).is_whole() && Some(group(id).log().last()) == best;
     let confirmed = living.iter().filter(|id| group(id).is_confirmed()).count();
-    let has_quorum = confirmed >= served.len() - served.len() / 2 || living.len() == served.len();
+    let has_quorum =
+        confirmed >= last_acting.len() - last_acting.len() / 2 || living.len() == last_acting.len();
     has_quorum && living.into_iter().any(|id| has_all(&id))
 }
 
@@ -106,7 +109,7 @@ impl Rest<'_> {
         let entry = self.model.newest(&state).clone();
         let alone = entry.learners.iter().filter(|_| entry.learners.len() > 1).map(|id| vec![*id]);
         for learners in alone.chain((!entry.learners.is_empty()).then(Vec::new)) {
-            let fewer = self.model.keep_entry(Entry { learners, ..Entry::clone(&entry) });
+            let fewer = self.model.keep_entry(PgMapping { learners, ..PgMapping::clone(&entry) });
             self.steps = vec![Step::World(Turn::Named(fewer))];
             let state = self.rest(&state, fewer);
             self.follow(known, state)?;
@@ -180,22 +183,22 @@ impl Rest<'_> {
     }
 
     /// What the metadata says next of the group. `None` when nothing is to change.
-    fn next_entry(&self, state: &State) -> Option<Entry> {
+    fn next_entry(&self, state: &State) -> Option<PgMapping> {
         let newest = self.model.newest(state);
         let group = &self.model.node(state, usize::from(newest.primary.0)).group;
         let map = self.map(state);
         let progress = if usize::from(newest.primary.0) == self.dead {
             None
         } else if let Some(best) = group.gives_way_to() {
-            Some(Progress::GivenUp(Some(best)))
+            Some(PgReport::SteppedDown(Some(best)))
         } else if group.wants_served() {
-            Some(Progress::Begun)
+            Some(PgReport::Activated)
         } else {
-            Some(group.followers()).filter(|nodes| !nodes.is_empty()).map(Progress::Followed)
+            Some(group.followers()).filter(|nodes| !nodes.is_empty()).map(PgReport::CaughtUp)
         };
-        let reported = progress.and_then(|progress| after(&map, (PgId(0), newest.epoch, progress)));
-        let pace = Pace { primaries: 1, copies: 1 };
-        reported.or_else(|| due(&map, pace).pop()).map(|(_, entry)| entry)
+        let reported = progress.and_then(|progress| apply_report(&map, (PgId(0), newest.epoch, progress)));
+        let pace = RebalanceLimits { primaries: 1, backfills: 1 };
+        reported.or_else(|| plan_changes(&map, pace, &Default::default()).pop()).map(|(_, entry)| entry)
     }
 
     fn map(&self, state: &State) -> ClusterMap {
@@ -205,13 +208,13 @@ impl Rest<'_> {
             (NodeId(at as u16), Node { cores: 1, store, incarnation, is_up, ..Node::default() })
         };
         let nodes: BTreeMap<NodeId, Node> = (0..self.model.bounds.nodes).map(node).collect();
-        let pgs = vec![Arc::new(Entry::clone(self.model.newest(state)))];
+        let pgs = vec![Arc::new(PgMapping::clone(self.model.newest(state)))];
         ClusterMap { nodes, pgs, ..ClusterMap::default() }
     }
 
     /// Writes to a group at rest, and demands that the write counts and that all members have it.
     fn try_write(&mut self, state: State) -> Result<(), String> {
-        let entry = Entry::clone(self.model.newest(&state));
+        let entry = PgMapping::clone(self.model.newest(&state));
         let primary = usize::from(entry.primary.0);
         let taken = self.model.at(&state, primary, Happens::TakeWrite(LAST_WRITE));
         let Some(next) = taken.filter(|_| primary != self.dead) else {
@@ -219,7 +222,7 @@ impl Rest<'_> {
         };
         self.steps.push(Step::Node(primary, Happens::TakeWrite(LAST_WRITE)));
         let mut state = self.settle(next)?;
-        for member in entry.members.iter().map(|id| usize::from(id.0)).filter(|at| *at != self.dead) {
+        for member in entry.acting.iter().map(|id| usize::from(id.0)).filter(|at| *at != self.dead) {
             state = self.model.grant(&state, member, primary).unwrap_or(state);
         }
         let state = self.model.show(&state)?;
@@ -237,8 +240,8 @@ impl Rest<'_> {
         };
         // Nobody takes the place of a node that died a moment ago.
         let is_one_dead = self.dead < self.model.bounds.nodes;
-        let wanted = copies_wanted(&self.map(&state)) - usize::from(is_one_dead);
-        let copies = entry.members.iter().filter(has_all).count();
+        let wanted = target_replicas(&self.map(&state)) - usize::from(is_one_dead);
+        let copies = entry.acting.iter().filter(has_all).count();
         if copies < wanted {
             return Err(format!("{copies} nodes have everything, and {wanted} should, in {entry:?}"));
         }

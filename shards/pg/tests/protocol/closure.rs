@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use stria_base::FixedMap;
-use stria_pg::protocol::{Entry, epoch_of};
+use stria_pg::protocol::{PgMapping, epoch_of};
 
 use crate::{
     kept::Kept,
@@ -189,7 +189,7 @@ impl Closure {
         }
         let around = self.arounds.get(number);
         let is_primary = |to: usize, epoch: u32| {
-            let names = |entry: &Entry| entry.epoch == epoch && usize::from(entry.primary.0) == to;
+            let names = |entry: &PgMapping| entry.epoch == epoch && usize::from(entry.primary.0) == to;
             around
                 .offers
                 .iter()

@@ -21,7 +21,7 @@
 use std::rc::Rc;
 
 use stria_base::FixedMap;
-use stria_pg::protocol::{Entry, NodeId};
+use stria_pg::protocol::{NodeId, PgMapping};
 
 use crate::{
     calm,
@@ -59,11 +59,10 @@ impl Bounds {
     /// The members, as bits, and the primary that an epoch can have.
     pub fn choices(self) -> impl Iterator<Item = (u8, u8)> {
         let (count, all) = (self.nodes as u8, (1_u8 << self.nodes) - 1);
-        let primaries = move |members: u8| {
-            (0..count).filter(move |at| members >> at & 1 == 1).map(move |at| (members, at))
-        };
+        let primaries =
+            move |acting: u8| (0..count).filter(move |at| acting >> at & 1 == 1).map(move |at| (acting, at));
         (if self.any_members { 1 } else { all }..=all)
-            .filter(move |members| !self.discards_tails || members.count_ones() > 1)
+            .filter(move |acting| !self.discards_tails || acting.count_ones() > 1)
             .flat_map(primaries)
     }
 
@@ -156,7 +155,7 @@ pub struct Model {
     pub bounds: Bounds,
     nodes: Kept<Node>,
     facts: Vec<Facts>,
-    entries: Kept<Entry>,
+    entries: Kept<PgMapping>,
     /// Each entry as all but its primary are told.
     outlines: Vec<u32>,
     letters: Kept<Letter>,
@@ -183,8 +182,13 @@ impl Model {
             turned: FixedMap::default(),
         };
         let all: Vec<NodeId> = (0..bounds.nodes as u16).map(NodeId).collect();
-        let entry =
-            Entry { epoch: 1, incarnation: 1, members: all.clone(), served: all.clone(), ..Entry::default() };
+        let entry = PgMapping {
+            epoch: 1,
+            incarnation: 1,
+            acting: all.clone(),
+            last_acting: all.clone(),
+            ..PgMapping::default()
+        };
         let entry = model.keep_entry(entry);
         let links = vec![NONE; if bounds.has_links { bounds.nodes * bounds.nodes } else { 0 }];
         let world = World {
@@ -214,7 +218,7 @@ impl Model {
         &self.facts[node as usize]
     }
 
-    pub fn entry(&self, entry: u32) -> &Entry {
+    pub fn entry(&self, entry: u32) -> &PgMapping {
         self.entries.get(entry)
     }
 
@@ -234,13 +238,13 @@ impl Model {
         self.worlds.get(state.world)
     }
 
-    pub fn newest(&self, state: &State) -> &Rc<Entry> {
+    pub fn newest(&self, state: &State) -> &Rc<PgMapping> {
         self.entries
             .get(*self.world(state).entries.last().expect("the first epoch is there from the beginning"))
     }
 
-    pub fn keep_entry(&mut self, entry: Entry) -> u32 {
-        let outline = Entry { epoch: entry.epoch, primary: entry.primary, ..Entry::default() };
+    pub fn keep_entry(&mut self, entry: PgMapping) -> u32 {
+        let outline = PgMapping { epoch: entry.epoch, primary: entry.primary, ..PgMapping::default() };
         let (number, is_new) = self.entries.keep(entry);
         if is_new {
             self.outlines.push(number);
@@ -273,7 +277,7 @@ impl Model {
                 records[to] = node.records_for(id).map_or(NONE, |shown| self.shown.keep(shown).0);
                 rows[to] = node.rows_for(id).map_or(NONE, |shown| self.shown.keep(shown).0);
             }
-            let Entry { epoch, primary, .. } = *group.entry();
+            let PgMapping { epoch, primary, .. } = *group.entry();
             let grants = group.clone().grant(primary, epoch) && primary != node.me;
             self.changed.push(FixedMap::default());
             self.facts.push(Facts {
@@ -394,26 +398,33 @@ impl Model {
 
     fn change_world(&mut self, world: &mut World, turn: Turn) {
         let newest = world.entries.len() - 1;
-        let mut entry = Entry::clone(self.entries.get(world.entries[newest]));
+        let mut entry = PgMapping::clone(self.entries.get(world.entries[newest]));
         match turn {
-            Turn::Epoch { epoch, primary, members, incarnation } => {
+            Turn::Epoch { epoch, primary, acting, incarnation } => {
                 let is_later = |entry: &u32| self.entries.get(*entry).epoch > epoch.into();
                 let place = world.entries.iter().position(is_later).unwrap_or(newest + 1);
                 let before = self.entries.get(world.entries[place - 1]);
-                let is_member = |at: &u16| members >> at & 1 == 1;
-                let members: Vec<NodeId> = (0..NODES_MAX as u16).filter(is_member).map(NodeId).collect();
+                let is_member = |at: &u16| acting >> at & 1 == 1;
+                let acting: Vec<NodeId> = (0..NODES_MAX as u16).filter(is_member).map(NodeId).collect();
                 let is_early = self.bounds.fault == Fault::ServedEarly;
-                let served = if is_early { &members } else { &before.served }.clone();
+                let last_acting = if is_early { &acting } else { &before.last_acting }.clone();
                 let (epoch, primary, incarnation) =
                     (epoch.into(), NodeId(primary.into()), incarnation.into());
-                let learns = |id: &NodeId| self.bounds.copies && !members.contains(id);
+                let learns = |id: &NodeId| self.bounds.copies && !acting.contains(id);
                 let learners = (0..self.bounds.nodes as u16).map(NodeId).filter(learns).collect();
-                let entry =
-                    Entry { epoch, primary, incarnation, members, served, learners, ..Entry::default() };
+                let entry = PgMapping {
+                    epoch,
+                    primary,
+                    incarnation,
+                    acting,
+                    last_acting,
+                    learners,
+                    ..PgMapping::default()
+                };
                 world.entries.insert(place, self.keep_entry(entry));
             }
             Turn::Served => {
-                entry.served.clone_from(&entry.members);
+                entry.last_acting.clone_from(&entry.acting);
                 world.entries[newest] = self.keep_entry(entry);
             }
             Turn::Wrote => world.writes += 1,

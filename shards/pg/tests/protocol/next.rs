@@ -48,10 +48,10 @@ impl Model {
         &mut self,
         state: &State,
         epoch: u32,
-        (members, primary): (u8, u8),
+        (acting, primary): (u8, u8),
         incarnation: u8,
     ) -> (State, u32) {
-        let after = self.turn(state, Turn::Epoch { epoch: epoch as u8, primary, members, incarnation });
+        let after = self.turn(state, Turn::Epoch { epoch: epoch as u8, primary, acting, incarnation });
         let is_it = |entry: &&u32| self.entry(**entry).epoch == epoch;
         (after, *self.world(&after).entries.iter().find(is_it).expect("it was named"))
     }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use stria_pg::protocol::{Entry, Flushed, Group, Log, Message, NodeId, Write, epoch_of, number};
+use stria_pg::protocol::{Flushed, Group, Log, Message, NodeId, PgMapping, Write, epoch_of, number};
 
 /// A record: its number, and which write of a client it is; 0 for an epoch record.
 pub type Record = (u64, u8);
@@ -102,7 +102,7 @@ pub struct Shown {
 
 /// What can happen to one node.
 pub enum Event<'a> {
-    Learn(&'a Entry),
+    Learn(&'a PgMapping),
     Flush,
     GrantsAreOver,
     Hear(&'a Letter),
@@ -247,7 +247,7 @@ impl Node {
                 if self.group.entry().epoch != entry.epoch {
                     self.counts_on = 0;
                 }
-                (self.group.learn(Entry::clone(entry)), &[][..])
+                (self.group.learn(PgMapping::clone(entry)), &[][..])
             }
             Event::Flush => {
                 let Some(item) = self.under_way.pop_front() else { return false };
@@ -278,7 +278,7 @@ impl Node {
                 return true;
             }
             Event::Grant => {
-                let Entry { primary, epoch, .. } = *self.group.entry();
+                let PgMapping { primary, epoch, .. } = *self.group.entry();
                 return self.group.grant(primary, epoch);
             }
             Event::Granted(from) => {
@@ -339,7 +339,7 @@ impl Node {
     /// The rows that `to` can copy here: from its primary, or as a new primary from a node that waits for it.
     pub fn rows_for(&self, to: NodeId) -> Option<Shown> {
         let (group, entry) = (&self.group, self.group.entry());
-        let shows_all = group.waits_for(to) || group.begins() && entry.members.contains(&to);
+        let shows_all = group.waits_for(to) || group.begins() && entry.acting.contains(&to);
         let mut log = group.log().clone();
         if !shows_all {
             if entry.primary != self.me || !log.has(group.visible()) {

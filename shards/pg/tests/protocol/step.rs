@@ -30,7 +30,7 @@ pub enum Turn {
     Epoch {
         epoch: u8,
         primary: u8,
-        members: u8,
+        acting: u8,
         incarnation: u8,
     },
     Served,

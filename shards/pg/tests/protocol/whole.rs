@@ -70,11 +70,14 @@ impl Whole {
         }
         let world = self.model.world(state);
         let entries = world.entries.iter().map(|entry| self.model.entry(*entry));
-        let served = entries.filter(|entry| entry.served == entry.members);
+        let last_acting = entries.filter(|entry| entry.last_acting == entry.acting);
         let events = usize::from(world.writes + world.restarts) + world.seen.len() as usize;
         // Each step into another world raises this.
-        let turn =
-            [self.model.entry(world.entries[0]).epoch as usize, world.entries.len(), served.count() + events];
+        let turn = [
+            self.model.entry(world.entries[0]).epoch as usize,
+            world.entries.len(),
+            last_acting.count() + events,
+        ];
         assert!(turn > self.turn, "a world comes back");
         let due = self.due.entry((turn, state.world)).or_insert(EMPTY);
         *due = self.closure.sets.union(*due, set);
@@ -158,7 +161,7 @@ impl Whole {
                 let restarted = self.at(set, at, |model, node| model.after(node, Happens::Restart(recovery)));
                 turns.push((Turn::Restarted(recovery), restarted));
             }
-            if newest.served != newest.members {
+            if newest.last_acting != newest.acting {
                 let wants = |model: &mut Model, node| {
                     let facts = model.facts_of(node);
                     if facts.wants_served && facts.epoch == newest.epoch { node } else { NONE }
@@ -177,13 +180,13 @@ impl Whole {
         let (bounds, world) = (self.model.bounds, self.model.world(state).clone());
         let named: Vec<u32> = world.entries.iter().map(|entry| self.model.entry(*entry).epoch).collect();
         for epoch in (named[0]..=bounds.epochs).filter(|epoch| !named.contains(epoch)) {
-            for (members, primary) in bounds.choices() {
+            for (acting, primary) in bounds.choices() {
                 for incarnation in 1..=world.restarts + 1 {
                     let has_started = |model: &mut Model, node| {
                         if model.facts_of(node).incarnation < incarnation { NONE } else { node }
                     };
                     let set = if incarnation == 1 { set } else { self.at(set, primary.into(), has_started) };
-                    let (next, entry) = self.model.name(state, epoch, (members, primary), incarnation);
+                    let (next, entry) = self.model.name(state, epoch, (acting, primary), incarnation);
                     for at in 0..bounds.nodes {
                         let learn = Happens::Learn(self.model.told(at, entry));
                         let learns = |model: &mut Model, node| {
