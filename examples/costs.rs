@@ -11,11 +11,12 @@ use std::{borrow::Cow, hint::black_box, sync::Arc, time::Instant};
 use stria::{
     config::Secret,
     datadir::Credentials,
-    identities::{Fixed, Identities},
-    logs::{CoreLogs, Entry, Format, Target, Writer, Writers},
-    metrics::{Counters, Served},
-    phases::Phase,
-    real_env::RealEnv,
+    host::{env::RealEnv, phases::Phase},
+    identity::{Fixed, Identities},
+    telemetry::{
+        logs::{CoreLogs, Entry, Format, Target, Writer, Writers},
+        metrics::{Counters, Served},
+    },
 };
 use stria_accounts::{AccessKey, Accounts, Change, Command, Document, Entity, Identity, Kind, Opener};
 use stria_base::CoreId;

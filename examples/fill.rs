@@ -13,10 +13,12 @@ use std::{cell::Cell, ops::Range, rc::Rc, thread};
 use bytes::Bytes;
 use stria::{
     config::{self, Config},
-    datadir::DataDir,
-    real_env::{RealEnv, Router},
-    serve::kept_store,
-    volumes::{StoreFiles, StoreMemory, VolumePath},
+    datadir::{
+        DataDir,
+        volumes::{StoreFiles, StoreMemory, VolumePath},
+    },
+    host::env::{RealEnv, Router},
+    server::kept_store,
 };
 use stria_base::{BucketId, ids::pg_of};
 use stria_engine::{
@@ -59,7 +61,7 @@ fn main() {
     let config = config::resolve(&flags, &|_| None).unwrap_or_else(|error| panic!("{error}"));
     let directory = DataDir::hold(&config.data).unwrap_or_else(|error| panic!("{error}"));
     let (record, volumes) = kept_store(&directory).unwrap_or_else(|error| panic!("{error}"));
-    let meta = stria::offline::open_meta(&directory.meta_path().expect("a new store"))
+    let meta = stria::cli::offline::open_meta(&directory.meta_path().expect("a new store"))
         .unwrap_or_else(|error| panic!("{error}"));
     let found = meta.snapshot().buckets.get(bucket.as_str()).cloned().expect("the bucket exists");
     let job = Job {

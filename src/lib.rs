@@ -9,53 +9,19 @@
     reason = "start-up and the control thread may block, make threads and read files; data cores go through Env"
 )]
 
-pub mod access;
 pub mod admin;
-pub mod admin_client;
-pub mod backup;
-pub mod banner;
+pub mod auth;
 pub mod cli;
-pub mod cluster;
 pub mod config;
 pub mod conn;
-pub mod control;
-pub mod core_loop;
+pub mod context;
 pub mod datadir;
-pub mod devices;
-pub mod error_map;
-pub mod fsck;
 pub mod handlers;
-pub mod hot_keys;
-pub mod identities;
-pub mod info;
-pub mod inspect;
-pub mod lifecycle;
-pub mod limits;
-pub mod logs;
-pub mod memory;
-pub mod metrics;
-pub mod offline;
-pub mod oidc;
-pub mod owner_ids;
-pub mod phases;
-pub mod ports;
-pub mod process;
-pub mod real_env;
-pub mod real_net;
-pub mod rebuild;
-pub mod receipt;
-pub mod replace;
-pub mod sealing;
-pub mod serve;
-pub mod sessions;
-pub mod shares;
-pub mod slots;
-pub mod state;
-pub mod tables;
-pub mod tls;
-pub mod top;
-pub mod volumes;
-pub mod watch;
+pub mod host;
+pub mod identity;
+pub mod qos;
+pub mod server;
+pub mod telemetry;
 
 /// Version of this release, and from which commit it was built.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("STRIA_BUILD"), ")");

@@ -7,14 +7,16 @@ use std::{
 
 use clap::ArgMatches;
 use stria::{
-    access,
-    admin_client::{self, AdminClient},
-    backup, cli, cluster,
+    cli::{
+        self,
+        admin_client::{self, AdminClient},
+        backup, fsck, iam, info,
+        inspect::{self, What},
+        rebuild_index, replace_volume,
+        top::{self, Form},
+    },
     config::{self, Config, LogLevel},
-    fsck, info,
-    inspect::{self, What},
-    rebuild, replace, serve,
-    top::{self, Form},
+    server::{self, cluster},
 };
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
@@ -56,8 +58,8 @@ fn main() -> ExitCode {
             return exit(configured(flags).and_then(|config| replace(&config, flags)));
         }
         Some(("inspect", flags)) => inspect(flags),
-        Some((noun, flags)) if access::flags::NOUNS.contains(&noun) => {
-            access::run(noun, flags).map(|said| show(said.trim_end())).map_err(|error| error.to_string())
+        Some((noun, flags)) if iam::flags::NOUNS.contains(&noun) => {
+            iam::run(noun, flags).map(|said| show(said.trim_end())).map_err(|error| error.to_string())
         }
         Some(("options", flags)) => {
             options(flags.get_flag("markdown"));
@@ -74,7 +76,7 @@ fn serve(config: Config) -> Result<ExitCode, String> {
     config.notes.iter().for_each(|note| tracing::warn!("{note}"));
     // Programs read standard output when the request log goes there.
     let mut say = if config.observe.takes_output() { complain } else { show };
-    match serve::serve(config, &mut say) {
+    match server::serve(config, &mut say) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) if error.needs_a_person() => {
             eprintln!("stria: {error}");
@@ -120,7 +122,7 @@ fn start_log(level: LogLevel) {
     let log = tracing_subscriber::fmt()
         .with_max_level(level)
         .with_target(false)
-        .with_writer(|| stria::logs::EscapingWriter(std::io::stderr()));
+        .with_writer(|| stria::telemetry::logs::EscapingWriter(std::io::stderr()));
     log.finish().with(shown).init();
 }
 
@@ -182,10 +184,12 @@ fn fsck(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
 }
 
 fn rebuild(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
-    let options =
-        rebuild::Options { trusts_runs: !flags.get_flag("from-log"), is_dry: flags.get_flag("dry-run") };
-    let report = rebuild::rebuild_index(config, options).map_err(|error| error.to_string())?;
-    rebuild::lines(&report).iter().for_each(|line| show(line));
+    let options = rebuild_index::Options {
+        trusts_runs: !flags.get_flag("from-log"),
+        is_dry: flags.get_flag("dry-run"),
+    };
+    let report = rebuild_index::rebuild_index(config, options).map_err(|error| error.to_string())?;
+    rebuild_index::lines(&report).iter().for_each(|line| show(line));
     if options.is_dry {
         show("nothing was written");
     }
@@ -194,12 +198,12 @@ fn rebuild(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
 
 fn replace(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     let number = *flags.get_one::<u16>("NUMBER").expect("clap demands it");
-    let loss = replace::replace_volume(config, number, flags.get_flag("accept-loss"));
+    let loss = replace_volume::replace_volume(config, number, flags.get_flag("accept-loss"));
     let Some(loss) = loss.map_err(|error| error.to_string())? else {
         show(&format!("volume {number} can be read: nothing is lost"));
         return Ok(ExitCode::SUCCESS);
     };
-    replace::lines(number, &loss).iter().for_each(|line| show(line));
+    replace_volume::lines(number, &loss).iter().for_each(|line| show(line));
     Ok(ExitCode::from(if loss.replaced_by.is_some() { 0 } else { 3 }))
 }
 

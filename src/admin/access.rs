@@ -14,7 +14,7 @@ use hyper::{HeaderMap, Request};
 use stria_sigv4::{OneKey, Verified};
 use tokio::sync::Mutex;
 
-use super::signed::signer;
+use super::signature::signer;
 use crate::datadir::Credentials;
 
 /// Paths that load balancers and Prometheus request.

@@ -12,8 +12,8 @@ use stria_store::{NoQuarantine, VolumeImage};
 
 use super::TEXT;
 use crate::{
-    control::{Cores, QuarantineStep},
     datadir::random_uuid,
+    server::control::{Cores, QuarantineStep},
 };
 
 /// The answer to `POST /backup`.

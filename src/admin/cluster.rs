@@ -12,7 +12,7 @@ use stria_placement::{MapChange, NodeId, NodeState};
 use stria_sigv4::Verified;
 
 use super::{TEXT, access::UNSIGNED};
-use crate::{cluster::status::Status, slots::Seat};
+use crate::server::{cluster::status::Status, slots::Seat};
 
 /// Beginning of the paths of this module.
 pub const PATH: &str = "/cluster/";

@@ -23,9 +23,9 @@ use tokio::time::timeout;
 use super::{
     TEXT,
     cluster::{Answer, of_json},
-    signed::head_of,
+    signature::head_of,
 };
-use crate::{
+use crate::server::{
     cluster::status::{Status, undecided},
     control::Cores,
     slots::Seat,

@@ -10,7 +10,7 @@ use super::{
     Secret, Sync,
     resolve::{ConfigError, DEFAULT, Reader},
 };
-use crate::cluster::token::Token;
+use crate::server::cluster::token::Token;
 
 /// File of the data directory with the secret of the cluster, which a node gets for its token.
 pub const SECRET_FILE: &str = "cluster.secret";

@@ -9,9 +9,10 @@ mod file;
 mod identity;
 pub mod machine;
 mod markdown;
-mod observe;
 mod resolve;
 pub mod table;
+mod telemetry;
+pub mod tls;
 mod values;
 mod variables;
 
@@ -22,8 +23,8 @@ use stria_iam::Network;
 pub use cluster::{ClusterConfig, Discovery, SECRET_FILE, Search};
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
-pub use observe::{AuditLog, ObserveConfig};
 pub use resolve::{ConfigError, check_variables, flags_command, resolve};
+pub use telemetry::{AuditLog, ObserveConfig};
 pub use values::{parse_duration, parse_size, print_duration, print_size};
 
 /// When an acknowledged write is on stable media (option `sync`).

@@ -12,8 +12,9 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use stria_iam::Network;
 
 use super::{
-    Config, FlushMethod, IoBackend, LogLevel, Secret, Sync, cluster, file, identity, machine, observe,
+    Config, FlushMethod, IoBackend, LogLevel, Secret, Sync, cluster, file, identity, machine,
     table::{HEADINGS, Kind, OPTIONS, OptionRow, env_name, env_names},
+    telemetry,
     values::{parse_duration, parse_size, print_duration, print_size},
 };
 
@@ -408,7 +409,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         scrub_share: read.count("scrub-share")? as u32,
         scrub_readback: read.count("scrub-readback")?,
         log_level: levels[read.choice("log-level")?.unwrap_or(2)],
-        observe: observe::read(&read)?,
+        observe: telemetry::read(&read)?,
         cluster,
     })
 }

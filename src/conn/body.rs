@@ -15,10 +15,9 @@ use stria_sigv4::{StreamError, aws_chunked};
 
 use super::{failure::Failure, input::Input};
 use crate::{
-    limits::rates::Pace,
-    phases::Phase,
-    real_env::RealEnv,
-    shares::{Hold, Holder, Pool},
+    conn::rate_limit::Pace,
+    host::{env::RealEnv, phases::Phase},
+    qos::{Hold, Holder, Pool},
 };
 
 /// Longest wait for the next byte of a request's body, milliseconds; after it the request fails.

@@ -27,7 +27,7 @@ impl From<ErrorCode> for Failure {
 
 impl From<EngineError> for Failure {
     fn from(error: EngineError) -> Self {
-        Self::Error(crate::error_map::s3_error(error))
+        Self::Error(crate::conn::error_map::s3_error(error))
     }
 }
 

@@ -12,8 +12,8 @@ use stria_runtime::{Core, Elapsed, RecvBuf, SlabBuf};
 
 use super::wire::Wire;
 use crate::{
-    limits::rates::Pace,
-    shares::{Hold, Holder, Shares},
+    conn::rate_limit::Pace,
+    qos::{Hold, Holder, Shares},
 };
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -364,7 +364,7 @@ mod tests {
     use stria_base::CoreId;
     use stria_runtime::{Breaker, CoreConfig, run};
 
-    use crate::shares::Budgets;
+    use crate::qos::Budgets;
 
     /// A former bug: behind a proxy, a request waited for as long as the client of the request before it had to rest.
     #[test]

@@ -5,9 +5,11 @@
 //! one task per connection.
 
 pub mod body;
+pub mod error_map;
 pub mod failure;
 mod input;
 pub mod proxy;
+pub mod rate_limit;
 pub mod reply;
 pub mod stream;
 mod wire;
@@ -41,11 +43,13 @@ use self::{
     wire::Wire,
 };
 use crate::{
+    context::{ConnectionCount, CoreState},
     handlers,
-    logs::Entry,
-    metrics::{STATUS_OF_GONE, Served},
-    phases::{Phase, Timing},
-    state::{ConnectionCount, CoreState},
+    host::phases::{Phase, Timing},
+    telemetry::{
+        logs::Entry,
+        metrics::{STATUS_OF_GONE, Served},
+    },
 };
 
 /// A client that does not take one piece of its answer within this time loses its connection, nanoseconds.
@@ -321,7 +325,7 @@ async fn send_reply(state: &CoreState, input: &mut Input, mut reply: Reply) -> b
             Err(error) => {
                 // The head of the answer is sent already, so the error is only logged, by `s3_error`. The client notices it
                 // because the connection breaks.
-                drop(crate::error_map::s3_error(error));
+                drop(crate::conn::error_map::s3_error(error));
                 return false;
             }
         }

@@ -14,9 +14,9 @@ use stria_http::response::{self, FieldName, FieldValue};
 
 use super::stream::ObjectStream;
 use crate::{
-    logs::Subject,
-    shares::{Hold, Holder},
-    state::CoreState,
+    context::CoreState,
+    qos::{Hold, Holder},
+    telemetry::logs::Subject,
 };
 
 /// Usual length of the head of an answer, bytes.
@@ -175,7 +175,7 @@ impl ReplyTo<'_> {
             head.close();
         }
         if let Some(rule) = self.cors.get() {
-            crate::handlers::cors::write(&mut head, rule);
+            crate::handlers::bucket::cors::write(&mut head, rule);
         }
         fields(&mut head);
         match length {

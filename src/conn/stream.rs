@@ -22,11 +22,13 @@ use stria_sse::{CHUNK_BYTES, Damaged, Opener, PLAIN_BYTES, TAG_BYTES};
 use stria_store::{ExtentBody, StoreError, share};
 
 use crate::{
-    phases::Phase,
-    real_env::{PinGuard, RealEnv},
-    sealing::BodyKeys,
-    shares::{Hold, Holder, Pool},
-    state::CoreState,
+    context::CoreState,
+    host::{
+        env::{PinGuard, RealEnv},
+        phases::Phase,
+    },
+    identity::keyring::BodyKeys,
+    qos::{Hold, Holder, Pool},
 };
 
 /// Length of one piece of an encrypted body, bytes after decryption: as many whole encrypted chunks as fit.

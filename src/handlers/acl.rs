@@ -19,13 +19,15 @@ use stria_s3::{
 };
 
 use super::{
-    Request, bucket_config,
-    door::{find, find_version, object_acl},
+    Request,
+    bucket::bucket_config,
     name_key,
-    store_body::read_document,
-    versions,
+    object::{store_body::read_document, versions},
 };
-use crate::conn::{body::Body, failure::Failure, reply::Reply};
+use crate::{
+    auth::{find, find_version, object_acl},
+    conn::{body::Body, failure::Failure, reply::Reply},
+};
 
 /// Answers with the ACL of the bucket or object. Where there is none or ACLs are disabled, it shows full control of the
 /// bucket's owner.

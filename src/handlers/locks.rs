@@ -10,21 +10,17 @@ use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_s3::{ErrorCode, Op, S3Error};
 use tokio::sync::oneshot;
 
-use super::{
-    Outcome,
-    door::{admit_call, caller::CallerContext},
-    health,
-};
+use super::{Outcome, health};
 use crate::{
-    admin::{locks::LockRequest, signed::SERVICE},
+    admin::{locks::LockRequest, signature::SERVICE},
+    auth::{admit_call, caller::CallerContext},
     conn::{
-        ConnectionInput, body_of,
+        ConnectionInput, body_of, rate_limit,
         reply::{ReplyTo, field},
     },
-    control::ControlRequest,
-    limits::rates,
-    sessions::token_of,
-    state::CoreState,
+    context::CoreState,
+    identity::sessions::token_of,
+    server::control::ControlRequest,
 };
 
 /// The path of the lock API on the S3 port. No bucket can be called `-`.
@@ -72,7 +68,7 @@ pub async fn authorize(
     let identities = state.identities_with(token_of(head).as_deref());
     let (signer, _) = admit_call(state, &identities, head, SERVICE)?;
     to.iter().for_each(|to| to.note(|subject| subject.signed_by(signer)));
-    rates::count(state, signer).await?;
+    rate_limit::count(state, signer).await?;
     let (principal, budget) = (&signer.principal, &Budget::default());
     let context = CallerContext { state, head, principal: Some(principal), peer, tls_version, budget };
     let resource = format!("{RESOURCE}{}", path.split('/').nth(1).unwrap_or_default());

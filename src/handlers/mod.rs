@@ -4,48 +4,15 @@
 //! requests to IAM, STS and SNS, name their signer in the body, so their handlers do both once the body was read. Runs on the
 //! accepting core.
 
-mod abort_multipart_upload;
 mod acl;
-mod bucket_config;
-mod bucket_policy;
-mod complete_multipart_upload;
-mod copy_object;
-pub mod cors;
-mod create_bucket;
-mod create_multipart_upload;
-pub(crate) mod delete_bucket;
-mod delete_object;
-mod delete_objects;
-mod door;
-mod encryption;
-mod get_bucket_location;
-mod get_object;
-mod get_object_attributes;
-mod head_bucket;
+pub(crate) mod bucket;
 mod health;
-mod lifecycle;
-mod list_buckets;
-mod list_metadata;
-mod list_multipart_uploads;
-mod list_objects;
-mod list_parts;
+pub(crate) mod iam;
 pub mod locks;
-mod minio_admin;
-mod new_object;
-mod object_lock;
-mod object_meta;
-mod object_tagging;
-mod post_object;
-mod put_object;
-mod query_api;
-mod quotas;
-mod resource_tags;
-mod store_body;
-mod unset;
-mod upload_part;
-mod upload_part_copy;
-mod versions;
-mod website;
+pub(crate) mod multipart;
+pub(crate) mod object;
+pub mod quota_reservation;
+pub mod receipt;
 
 use std::{net::IpAddr, rc::Rc, sync::Arc};
 
@@ -70,21 +37,20 @@ use stria_store::StoreError;
 pub use health::is_health_check;
 
 use crate::{
+    auth,
     conn::{
         ConnectionInput,
         body::Body,
         body_of,
+        error_map::store_error,
         failure::Failure,
+        rate_limit,
         reply::{Reply, ReplyTo},
     },
-    error_map::store_error,
-    identities::Identities,
-    limits::rates,
-    phases::Phase,
-    receipt,
-    sessions::token_of,
-    shares::{Hold, Pool},
-    state::{Asker, CoreState},
+    context::{Asker, CoreState},
+    host::phases::Phase,
+    identity::{Identities, sessions::token_of},
+    qos::{Hold, Pool},
 };
 
 /// How a request ended.
@@ -195,7 +161,7 @@ impl Request<'_> {
     /// `NoSuchUpload` for a malformed id, `AccessDenied` when the caller may not use the upload.
     pub async fn upload(&self, bucket: &Bucket, id: &str) -> Result<UploadPlace, Failure> {
         let upload = UploadPlace { place: self.place(bucket), id: parse_upload_id(id)? };
-        door::check_upload(self, bucket, &upload).await?;
+        auth::check_upload(self, bucket, &upload).await?;
         Ok(upload)
     }
 
@@ -240,7 +206,7 @@ fn parse_upload_id(text: &str) -> Result<UploadId, S3Error> {
 }
 
 /// Adds the key to the error `NoSuchKey`, as S3 does; other errors stay as they are.
-fn name_key(error: Failure, key: &str) -> Failure {
+pub(crate) fn name_key(error: Failure, key: &str) -> Failure {
     match error {
         Failure::Error(error) if error.code == ErrorCode::NoSuchKey => {
             Failure::Error(error.with("Key", key.as_bytes()))
@@ -249,8 +215,8 @@ fn name_key(error: Failure, key: &str) -> Failure {
     }
 }
 
-pub use object_meta::{stored_class, wire_class};
-pub use versions::print as print_version;
+pub use object::object_meta::{stored_class, wire_class};
+pub use object::versions::print as print_version;
 
 /// Handles one request and returns its answer, which the caller sends.
 pub async fn handle(
@@ -262,7 +228,7 @@ pub async fn handle(
 ) -> Outcome {
     if let Some(bucket) = stria_s3::website_bucket(head, &state.shared.route) {
         // The visit is boxed, so that the future of an API request does not contain the state of a website visit.
-        return Box::pin(website::handle(state, input, head, to, operation, bucket)).await;
+        return Box::pin(bucket::website::handle(state, input, head, to, operation, bucket)).await;
     }
     if let Some(reply) = health::of_request(state, head, to) {
         let done = body_of(state, input, head, None).drain().await;
@@ -271,13 +237,13 @@ pub async fn handle(
     if let Some(path) = locks::path_of(state, head) {
         return Box::pin(locks::handle(state, input, (head, path), to, operation)).await;
     }
-    if minio_admin::is_call(state, head) {
-        return Box::pin(minio_admin::handle(state, input, head, to, operation)).await;
+    if iam::minio_admin::is_call(state, head) {
+        return Box::pin(iam::minio_admin::handle(state, input, head, to, operation)).await;
     }
     let sent = head;
     let whole = stria_s3::presigned::with_parameters(sent);
     let head = whole.as_ref().ok().and_then(Option::as_ref).unwrap_or(sent);
-    let checked = whole.as_ref().map_err(Clone::clone).and(minio_admin::check_supported(state, head));
+    let checked = whole.as_ref().map_err(Clone::clone).and(iam::minio_admin::check_supported(state, head));
     let route = match checked.and_then(|()| stria_s3::route(head, &state.shared.route)) {
         Ok(route) => route,
         Err(error) => return refused(&mut body_of(state, input, head, None), error.into()).await,
@@ -286,11 +252,11 @@ pub async fn handle(
     to.note(|subject| subject.names(&route));
     state.counters.hot_keys.note(state.env.runtime().now_ns(), &route);
     let bucket = route.bucket.as_deref().and_then(|name| state.bucket(name));
-    to.set_cors(cors::of_request(bucket.as_deref(), head));
+    to.set_cors(bucket::cors::of_request(bucket.as_deref(), head));
     let identities = state.identities_with(token_of(sent).as_deref());
     state.env.stopwatch().enter(Phase::Auth);
-    let refusal = |failure| head_bucket::with_region(failure, &route, bucket.as_deref());
-    let (signer, payload, aws) = match door::admit(state, &identities, sent, &route) {
+    let refusal = |failure| bucket::head_bucket::with_region(failure, &route, bucket.as_deref());
+    let (signer, payload, aws) = match auth::admit(state, &identities, sent, &route) {
         Ok(admitted) => admitted,
         Err(error) => return refused(&mut body_of(state, input, head, None), refusal(error.into())).await,
     };
@@ -345,9 +311,9 @@ async fn wait_for_index(request: &Request<'_>) -> Result<(), Failure> {
 }
 
 async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    rates::admit(request.state, request.signer, body).await?;
+    rate_limit::admit(request.state, request.signer, body).await?;
     // The caller is authorised before the request is validated, so that error messages tell strangers nothing.
-    door::authorise(request)?;
+    auth::authorise(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
     stria_s3::minio::check_headers(request.head, request.route.op())?;
     let explains = request.signer.is_some() && request.head.get("x-stria-explain") == Some(b"1");
@@ -384,14 +350,16 @@ async fn room_for_listing(request: &Request<'_>) -> Result<Option<Hold>, Failure
 
 async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     if request.route.op() == Op::QueryApi {
-        return query_api::query_api(request, body).await;
+        return iam::query_api::query_api(request, body).await;
     }
     match request.route.operation.state {
         State::Implemented => {}
         State::UnsetError(_) | State::UnsetDocument(..) => {
             return match stria_s3::config::of_op(request.route.op()) {
-                Some((kind, action)) => bucket_config::bucket_config(request, body, kind, action).await,
-                None => unset::unset(request).await,
+                Some((kind, action)) => {
+                    bucket::bucket_config::bucket_config(request, body, kind, action).await
+                }
+                None => bucket::default_config::unset(request).await,
             };
         }
         State::NotYet => {
@@ -402,46 +370,48 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
         }
     }
     match request.route.op() {
-        Op::GetObject | Op::HeadObject => get_object::get_object(request).await,
-        Op::PutObject => put_object::put_object(request, body).await,
-        Op::DeleteObject => delete_object::delete_object(request).await,
-        Op::ListObjectsV2 => list_objects::list_objects_v2(request).await,
-        Op::ListObjects => list_objects::list_objects(request).await,
-        Op::UploadPart => upload_part::upload_part(request, body).await,
-        Op::CreateMultipartUpload => create_multipart_upload::create_multipart_upload(request).await,
-        Op::CompleteMultipartUpload => {
-            complete_multipart_upload::complete_multipart_upload(request, body).await
+        Op::GetObject | Op::HeadObject => object::get_object::get_object(request).await,
+        Op::PutObject => object::put_object::put_object(request, body).await,
+        Op::DeleteObject => object::delete_object::delete_object(request).await,
+        Op::ListObjectsV2 => bucket::list_objects::list_objects_v2(request).await,
+        Op::ListObjects => bucket::list_objects::list_objects(request).await,
+        Op::UploadPart => multipart::upload_part::upload_part(request, body).await,
+        Op::CreateMultipartUpload => {
+            multipart::create_multipart_upload::create_multipart_upload(request).await
         }
-        Op::AbortMultipartUpload => abort_multipart_upload::abort_multipart_upload(request).await,
-        Op::CopyObject => copy_object::copy_object(request).await,
-        Op::UploadPartCopy => upload_part_copy::upload_part_copy(request).await,
-        Op::DeleteObjects => delete_objects::delete_objects(request, body).await,
-        Op::ListParts => list_parts::list_parts(request).await,
-        Op::ListMultipartUploads => list_multipart_uploads::list_multipart_uploads(request).await,
-        Op::ListBuckets => list_buckets::list_buckets(request),
-        Op::HeadBucket => head_bucket::head_bucket(request),
-        Op::GetBucketLocation => get_bucket_location::get_bucket_location(request),
-        Op::CreateBucket => create_bucket::create_bucket(request, body).await,
-        Op::ListObjectVersions => versions::list_object_versions(request).await,
-        Op::GetObjectAttributes => get_object_attributes::get_object_attributes(request).await,
+        Op::CompleteMultipartUpload => {
+            multipart::complete_multipart_upload::complete_multipart_upload(request, body).await
+        }
+        Op::AbortMultipartUpload => multipart::abort_multipart_upload::abort_multipart_upload(request).await,
+        Op::CopyObject => object::copy_object::copy_object(request).await,
+        Op::UploadPartCopy => multipart::upload_part_copy::upload_part_copy(request).await,
+        Op::DeleteObjects => object::delete_objects::delete_objects(request, body).await,
+        Op::ListParts => multipart::list_parts::list_parts(request).await,
+        Op::ListMultipartUploads => multipart::list_multipart_uploads::list_multipart_uploads(request).await,
+        Op::ListBuckets => bucket::list_buckets::list_buckets(request),
+        Op::HeadBucket => bucket::head_bucket::head_bucket(request),
+        Op::GetBucketLocation => bucket::get_bucket_location::get_bucket_location(request),
+        Op::CreateBucket => bucket::create_bucket::create_bucket(request, body).await,
+        Op::ListObjectVersions => object::versions::list_object_versions(request).await,
+        Op::GetObjectAttributes => object::get_object_attributes::get_object_attributes(request).await,
         Op::GetBucketPolicy | Op::PutBucketPolicy | Op::DeleteBucketPolicy | Op::GetBucketPolicyStatus => {
-            bucket_policy::bucket_policy(request, body).await
+            bucket::bucket_policy::bucket_policy(request, body).await
         }
         Op::GetBucketAcl | Op::GetObjectAcl => acl::get_acl(request).await,
         Op::PutBucketAcl | Op::PutObjectAcl => acl::put_acl(request, body).await,
-        Op::PostObject => post_object::post_object(request, body).await,
-        Op::GetObjectRetention | Op::GetObjectLegalHold => object_lock::get(request).await,
-        Op::PutObjectRetention | Op::PutObjectLegalHold => object_lock::put(request, body).await,
-        Op::GetObjectTagging => object_tagging::get_object_tagging(request).await,
-        Op::PutObjectTagging => object_tagging::put_object_tagging(request, body).await,
-        Op::DeleteObjectTagging => object_tagging::delete_object_tagging(request).await,
-        Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => cors::preflight(request),
+        Op::PostObject => object::post_object::post_object(request, body).await,
+        Op::GetObjectRetention | Op::GetObjectLegalHold => object::object_lock::get(request).await,
+        Op::PutObjectRetention | Op::PutObjectLegalHold => object::object_lock::put(request, body).await,
+        Op::GetObjectTagging => object::object_tagging::get_object_tagging(request).await,
+        Op::PutObjectTagging => object::object_tagging::put_object_tagging(request, body).await,
+        Op::DeleteObjectTagging => object::object_tagging::delete_object_tagging(request).await,
+        Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => bucket::cors::preflight(request),
         Op::ListTagsForResource | Op::TagResource | Op::UntagResource => {
-            Box::pin(resource_tags::resource_tags(request, body)).await
+            Box::pin(bucket::resource_tags::resource_tags(request, body)).await
         }
-        Op::DeleteBucket => delete_bucket::delete_bucket(request).await,
+        Op::DeleteBucket => bucket::delete_bucket::delete_bucket(request).await,
         other => match stria_s3::config::of_op(other) {
-            Some((kind, action)) => bucket_config::bucket_config(request, body, kind, action).await,
+            Some((kind, action)) => bucket::bucket_config::bucket_config(request, body, kind, action).await,
             None => Err(S3Error::from(ErrorCode::NotImplemented)
                 .with("Operation", other.name().as_bytes())
                 .into()),

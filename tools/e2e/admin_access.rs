@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use stria::{admin_client, config::Secret, datadir::Credentials};
+use stria::{cli::admin_client, config::Secret, datadir::Credentials};
 
 use crate::{
     client::*,

@@ -2,7 +2,7 @@
 
 use std::{process::Command, thread};
 
-use stria::{admin_client, config::Secret, datadir::Credentials};
+use stria::{cli::admin_client, config::Secret, datadir::Credentials};
 
 use crate::{
     client::*,

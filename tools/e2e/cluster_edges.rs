@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use stria::{admin_client, config::Secret, datadir::Credentials};
+use stria::{cli::admin_client, config::Secret, datadir::Credentials};
 
 use crate::{
     client::*,

@@ -9,8 +9,8 @@ use std::{
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria::{
-    cluster::identity::{Identity, authority_key, name_of_any, of_newcomer},
     config::Secret,
+    server::cluster::identity::{Identity, authority_key, name_of_any, of_newcomer},
 };
 use stria_base::CoreId;
 use stria_env::net::Frame;

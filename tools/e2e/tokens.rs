@@ -10,13 +10,13 @@ use std::{
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria::{
-    admin_client,
-    cluster::{
+    cli::admin_client,
+    config::Secret,
+    server::cluster::{
         ENTRANCE,
         identity::{name_of_any, of_newcomer},
         token::Token,
     },
-    config::Secret,
 };
 use stria_base::{CoreId, checksum::crc32c};
 use stria_http::base64;

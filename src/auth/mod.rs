@@ -1,0 +1,479 @@
+//! Authenticates callers, and authorises every operation by the same rules.
+//!
+//! Invariant: [`authorise`] checks what a request's head asks for before its body is read, and [`look_up`] checks again with
+//! the object that it found. `stria_bucket::decide` makes every decision. Runs on the accepting core.
+
+mod authenticate;
+pub mod caller;
+pub mod conditions;
+pub mod required_access;
+
+use stria_bucket::{
+    Acl, Ask, Decision, Needs, Ownership, Want,
+    decide::{decide, may},
+};
+use stria_engine::{
+    EngineError,
+    calls::{FindUpload, Found, Lookup, UploadPlace},
+    object::{ObjectMeta, VersionSelector},
+};
+use stria_http::Head;
+use stria_iam::{
+    Action::{
+        self, CreateBucket, GetBucketLocation, ListAllMyBuckets, ListBucket, PutObject, PutObjectTagging,
+    },
+    Dialect, Key, Question, Verdict,
+};
+use stria_meta::Bucket;
+use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
+
+use self::{caller::CallerContext, conditions::Facts};
+use crate::{
+    conn::failure::Failure,
+    handlers::{Request, name_key, object::versions},
+    host::env::PinGuard,
+    identity::Identities,
+};
+pub use authenticate::{admit, admit_call, admit_form, admit_query_api};
+
+/// The part of a bucket that a request wants access to.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    /// The key; `None` for the bucket itself.
+    pub key: Option<&'a str>,
+    /// The wanted version of the key.
+    pub version: VersionSelector,
+    /// Metadata of the object or upload; `None` until it was looked up.
+    pub object: Option<&'a ObjectMeta>,
+    /// Entity tags that an entry of a batch of deletions wants its object to have; `None` for other requests, which have them in
+    /// a header.
+    pub if_match: Option<&'a Tags>,
+    /// Values of condition keys that the request's head does not have; `None` until they are known.
+    pub values: Option<&'a [(Key, &'a str)]>,
+}
+
+impl<'a> Target<'a> {
+    /// The bucket itself, not one of its keys.
+    pub const BUCKET: Self =
+        Self { key: None, version: VersionSelector::Current, object: None, if_match: None, values: None };
+
+    /// The request's key in its current version.
+    pub fn of(request: &'a Request<'_>) -> Self {
+        Self { key: request.route.key.as_deref(), ..Self::BUCKET }
+    }
+}
+
+/// The access control list (ACL) of an object, even where its bucket disables ACLs; `None` when the bucket's owner alone has
+/// access, or when the ACL cannot be decoded.
+pub fn object_acl(meta: &ObjectMeta) -> Option<Acl> {
+    (!meta.acl.is_empty()).then(|| Acl::decode(&meta.acl)).flatten()
+}
+
+/// Decides whether the caller may do `want` with `target`.
+fn judge(request: &Request<'_>, bucket: &Bucket, want: Want, target: &Target<'_>) -> Decision {
+    let ask = Ask {
+        want,
+        key: target.key,
+        is_version: target.version != VersionSelector::Current,
+        context: &Facts {
+            request,
+            bucket: Some(bucket),
+            target,
+            has_body_values: !awaits_body(request, want, target),
+        },
+    };
+    let list = target.object.map(object_acl);
+    decide(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
+}
+
+/// Returns whether `want` depends on tags or an object lock that are in the request's body, or at the
+/// copied object, and were not read yet. The handlers authorize the request again once they are.
+fn awaits_body(request: &Request<'_>, want: Want, target: &Target<'_>) -> bool {
+    let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
+    match request.route.op() {
+        Op::PutObjectTagging | Op::CopyObject => request.tags.is_none() && gives_tags(),
+        Op::PutBucketTagging | Op::TagResource | Op::UntagResource => request.tags.is_none(),
+        op @ (Op::PutObjectRetention | Op::PutObjectLegalHold) => {
+            target.values.is_none() && want.actions == required_access::of(op).actions
+        }
+        _ => false,
+    }
+}
+
+/// Returns the global condition keys of a request.
+pub fn caller_context<'a>(request: &'a Request<'a>) -> CallerContext<'a> {
+    let Request { state, head, peer, tls_version, budget, .. } = *request;
+    CallerContext { state, head, principal: request.principal(), peer, tls_version, budget }
+}
+
+/// Returns the error for a denied request.
+pub fn denied(request: &Request<'_>) -> S3Error {
+    if request.budget.is_exhausted() {
+        let message = "Evaluating the policies takes more work than one request may. Simplify them, or name fewer keys or buckets.";
+        return S3Error::new(ErrorCode::AccessDenied, message);
+    }
+    ErrorCode::AccessDenied.into()
+}
+
+/// Refuses a caller that may not do `want` with `target`. Where the decision needs an object or upload that is not looked up
+/// yet, the caller passes, and is judged again after the look-up.
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check(request: &Request<'_>, bucket: &Bucket, want: Want, target: &Target<'_>) -> Result<(), S3Error> {
+    match judge(request, bucket, want, target) {
+        Decision::Allowed | Decision::Later => Ok(()),
+        Decision::Denied => Err(denied(request)),
+    }
+}
+
+/// Authorises a request by its head, before its body is read.
+///
+/// # Errors
+/// `NoSuchBucket`, `AccessDenied`, `InvalidArgument` for a repeated header.
+pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
+    check_said_once(request.head)?;
+    let op = request.route.op();
+    match op {
+        // These requests are not authorised here: the handler of requests to IAM, STS and SNS verifies their signature itself,
+        // and preflight requests only ask for a bucket's CORS rules.
+        Op::QueryApi | Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => return Ok(()),
+        Op::CreateBucket => return check_creation(request, None),
+        Op::ListBuckets => return may_list_all_buckets(request).map(drop),
+        _ if request.route.operation.scope == Scope::Service => {
+            return check_account(request, ListAllMyBuckets, "*", Some(&[]));
+        }
+        _ => {}
+    }
+    let bucket = request.bucket()?;
+    // A malformed version id is treated like the id of a version when the request is authorised; the handler refuses it
+    // later.
+    let version = || versions::wanted(request).unwrap_or(VersionSelector::Null);
+    match op {
+        // The form's fields name the signer and the key: the handler `post_object` authorises the request.
+        Op::PostObject => return Ok(()),
+        Op::PutObject | Op::CopyObject | Op::CreateMultipartUpload => check_write(request, bucket)?,
+        // The handler authorises each key of the body. Callers that could not delete any key are refused here.
+        Op::DeleteObjects => {
+            if !stria_bucket::decide::could(request.principal(), &bucket.view(), required_access::DELETE) {
+                return Err(ErrorCode::AccessDenied.into());
+            }
+        }
+        Op::DeleteObject => {
+            let target = Target { version: version(), ..Target::of(request) };
+            check_deletes(request, bucket, &target, request.head.get("if-match").map(Tags::parse).as_ref())?;
+        }
+        _ if reads_version(op) => {
+            check(
+                request,
+                bucket,
+                required_access::of(op),
+                &Target { version: version(), ..Target::of(request) },
+            )?;
+        }
+        _ => check(request, bucket, required_access::of(op), &Target::of(request))?,
+    }
+    check_terms(request, bucket, "x-amz-expected-bucket-owner")
+}
+
+/// Refuses a caller whose own policies do not permit an action. `values` is as in [`Target`].
+fn check_account(
+    request: &Request<'_>,
+    action: Action,
+    resource: &str,
+    values: Option<&[(Key, &str)]>,
+) -> Result<(), S3Error> {
+    let target = &Target { values, ..Target::BUCKET };
+    let facts = Facts { request, bucket: None, target, has_body_values: values.is_some() };
+    if may(&request.signer()?.principal, action, resource, &facts) { Ok(()) } else { Err(denied(request)) }
+}
+
+/// Authorizes CreateBucket. `values` are the condition keys from its body; `None` before it is read.
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_creation(request: &Request<'_>, values: Option<&[(Key, &str)]>) -> Result<(), S3Error> {
+    check_account(request, CreateBucket, request.route.bucket(), values)
+}
+
+/// Returns whether ListBuckets shows the caller all buckets of its account. Otherwise it shows those
+/// for which [`may_see_bucket`] holds, as MinIO does. That takes a MinIO policy, and no explicit
+/// denial in an AWS policy.
+///
+/// # Errors
+/// `AccessDenied` if the caller may not list buckets at all.
+pub fn may_list_all_buckets(request: &Request<'_>) -> Result<bool, S3Error> {
+    let Err(error) = check_account(request, ListAllMyBuckets, "*", Some(&[])) else { return Ok(true) };
+    let principal = request.principal();
+    let Some(rights) = principal.and_then(|principal| principal.rights.as_deref()) else { return Err(error) };
+    let question =
+        Question { action: ListAllMyBuckets, resource: "*", principal, context: &caller_context(request) };
+    let mut of_aws = rights.policies().filter(|policy| policy.dialect() == Dialect::Aws);
+    let is_filtered = rights.policies().any(|policy| policy.dialect() == Dialect::Minio)
+        && !of_aws.any(|policy| policy.judge(&question) == Verdict::Denied);
+    if is_filtered { Ok(false) } else { Err(error) }
+}
+
+/// Returns whether the caller's own policies let it list the top level of a bucket, or ask for its
+/// location.
+pub fn may_see_bucket(request: &Request<'_>, name: &str) -> bool {
+    let top_level = [(Key::Parameter("prefix"), ""), (Key::Parameter("delimiter"), "/")];
+    [ListBucket, GetBucketLocation]
+        .into_iter()
+        .any(|action| check_account(request, action, name, Some(&top_level)).is_ok())
+}
+
+/// Whether the operation is about the version of an object that the request's query names.
+fn reads_version(op: Op) -> bool {
+    matches!(required_access::of(op).needs, Needs::Object(_) | Needs::ObjectOwner)
+        || matches!(op, Op::PutObjectRetention | Op::PutObjectLegalHold)
+}
+
+/// Authorises everything that the head of a write asks for: the object, its tags, its ACL, its locks.
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_write(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
+    let (head, target) = (request.head, Target::of(request));
+    if request.route.op() == Op::CreateMultipartUpload && request.signer.is_none() {
+        return Err(ErrorCode::AccessDenied.into());
+    }
+    let has_list = || head.headers().any(|(name, _)| is_list_header(name));
+    let has_retention = ["x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date"];
+    let wants = [
+        (true, required_access::WRITE),
+        (
+            request.tags.map_or(head.contains("x-amz-tagging"), |tags| !tags.is_empty()),
+            required_access::WRITE_TAGS,
+        ),
+        (has_list() && (bucket.settings.policy.is_some() || shares_object(head)), required_access::WRITE_ACL),
+        (has_retention.iter().any(|name| head.contains(name)), required_access::of(Op::PutObjectRetention)),
+        (head.contains("x-amz-object-lock-legal-hold"), required_access::of(Op::PutObjectLegalHold)),
+    ];
+    wants
+        .iter()
+        .filter(|(is_asked, _)| *is_asked)
+        .try_for_each(|(_, want)| check(request, bucket, *want, &target))
+}
+
+/// Returns whether the ACL headers of a write open the object to anybody but its owners.
+fn shares_object(head: &Head) -> bool {
+    let is_private = |value: &[u8]| value == b"private" || value.starts_with(b"bucket-owner-");
+    head.headers().any(|(name, value)| is_list_header(name) && !is_private(value))
+}
+
+fn is_list_header(name: &[u8]) -> bool {
+    let name = name.to_ascii_lowercase();
+    name == b"x-amz-acl" || name.starts_with(b"x-amz-grant-")
+}
+
+/// Refuses a repeated `x-amz-` header, so that the value that is authorised is the value that is used. Grants, metadata and lists
+/// of attributes may repeat.
+fn check_said_once(head: &Head) -> Result<(), S3Error> {
+    let is_single = |name: &[u8]| {
+        let starts = |start: &str| {
+            name.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start.as_bytes()))
+        };
+        let may_repeat =
+            ["x-amz-meta-", "x-amz-grant-", "x-amz-object-attributes", "x-amz-optional-object-attributes"];
+        starts("x-amz-") && !may_repeat.iter().any(|start| starts(start))
+    };
+    for (at, (name, _)) in head.headers().enumerate().filter(|(_, (name, _))| is_single(name)) {
+        if head.headers().take(at).any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
+            let message = "This header may be there only once";
+            return Err(S3Error::new(ErrorCode::InvalidArgument, message).with("ArgumentName", name));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a request that takes the bucket for another one: its header `owner_header` names an owner who does not own
+/// the bucket, or the requester would have to pay and has not agreed to that.
+///
+/// # Errors
+/// `AccessDenied`, or `InvalidBucketOwnerAWSAccountID` for a text that has neither the form of an account nor that of a
+/// canonical id.
+pub fn check_terms(request: &Request<'_>, bucket: &Bucket, owner_header: &str) -> Result<(), S3Error> {
+    if let Some(expected) = request.head.get(owner_header) {
+        check_owner(request, bucket, expected)?;
+    }
+    let agrees = || request.signer.is_some() && request.head.get("x-amz-request-payer") == Some(b"requester");
+    if bucket.settings.requester_pays && !request.owns(bucket) && !agrees() {
+        return Err(ErrorCode::AccessDenied.into());
+    }
+    Ok(())
+}
+
+fn check_owner(request: &Request<'_>, bucket: &Bucket, expected: &[u8]) -> Result<(), S3Error> {
+    let account = request.identities.account_of(&bucket.owner);
+    let is_known = [account, Some(&bucket.owner)].into_iter().flatten().any(|id| id.as_bytes() == expected);
+    let is_account = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
+    let is_canonical = expected.len() == 64 && expected.iter().all(u8::is_ascii_hexdigit);
+    match is_known {
+        true => Ok(()),
+        false if is_account || is_canonical => Err(ErrorCode::AccessDenied.into()),
+        false => Err(ErrorCode::InvalidBucketOwnerAWSAccountID.into()),
+    }
+}
+
+/// Refuses a caller that may not delete the key of `target`, or the version of it, on the condition `if_match`. Source: S3 user
+/// guide, "How to perform conditional deletes".
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_deletes(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    target: &Target<'_>,
+    if_match: Option<&Tags>,
+) -> Result<(), S3Error> {
+    let is_current = target.version == VersionSelector::Current;
+    check(
+        request,
+        bucket,
+        if is_current { required_access::DELETE } else { required_access::DELETE_VERSION },
+        target,
+    )?;
+    match if_match {
+        Some(Tags::List(_)) => check(request, bucket, required_access::COMPARE, target),
+        None | Some(Tags::Any) => Ok(()),
+    }
+}
+
+/// Looks an object up and refuses a caller that may not do `want` with it; the request's head was authorised before. A caller
+/// that may not list the key is not told whether a key exists.
+///
+/// # Errors
+/// Outer result: `AccessDenied`. Inner result: errors of the engine.
+pub async fn look_up(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    lookup: Lookup,
+    want: Want,
+) -> Result<Result<(Found, Option<PinGuard>), EngineError>, Failure> {
+    let state = request.state;
+    let (pg, key, version) = (lookup.place.pg, lookup.place.key.clone(), lookup.version);
+    let mut target = Target { key: std::str::from_utf8(&key).ok(), version, ..Target::BUCKET };
+    match state.call(pg, lookup).await {
+        Ok(found) => {
+            let pin = state.router.guard(pg, &found);
+            target.object = Some(&found.meta);
+            check(request, bucket, want, &target)?;
+            Ok(Ok((found, pin)))
+        }
+        Err(
+            error
+            @ (EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }),
+        ) => {
+            // A listing with the key as its prefix would reveal as much.
+            let prefix = [(Key::Parameter("prefix"), target.key.unwrap_or_default())];
+            let listing = Target { values: Some(&prefix), ..Target::BUCKET };
+            check(request, bucket, required_access::LIST, &listing)?;
+            Ok(Err(error))
+        }
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+/// Looks the request's object up and refuses a caller that may not do the request's operation with it.
+///
+/// # Errors
+/// `AccessDenied`, `NoSuchKey`, `NoSuchVersion`.
+pub async fn find(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    body: bool,
+) -> Result<(Found, Option<PinGuard>), Failure> {
+    find_version(request, bucket, versions::wanted(request)?, body).await
+}
+
+/// Looks up a version of the request's object, and refuses a caller that may not do the request's operation with it.
+///
+/// # Errors
+/// `AccessDenied`, `NoSuchKey`, `NoSuchVersion`.
+pub async fn find_version(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    version: VersionSelector,
+    body: bool,
+) -> Result<(Found, Option<PinGuard>), Failure> {
+    let lookup = Lookup { place: request.place(bucket), version, body };
+    let found = look_up(request, bucket, lookup, required_access::of(request.route.op())).await?;
+    found.map_err(|error| match error {
+        // These operations answer `MethodNotAllowed` for a delete marker, even when the request does not name its version.
+        EngineError::IsDeleteMarker { version, modified_ms, .. } if is_about_marker(request.route.op()) => {
+            EngineError::IsDeleteMarker { version, modified_ms, named: true }.into()
+        }
+        error => name_key(error.into(), request.route.key()),
+    })
+}
+
+fn is_about_marker(op: Op) -> bool {
+    matches!(op, Op::GetObjectTagging | Op::PutObjectTagging | Op::DeleteObjectTagging | Op::PutObjectAcl)
+}
+
+/// Refuses a caller that may not use an upload: the bucket's owner may, the account that started it, and callers that the
+/// policy allows.
+///
+/// # Errors
+/// `AccessDenied`; `NoSuchUpload` when the caller may write to the bucket and the upload could have been the caller's own.
+pub async fn check_upload(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    upload: &UploadPlace,
+) -> Result<(), Failure> {
+    let want = upload_want(request);
+    let target = Target::of(request);
+    match judge(request, bucket, want, &target) {
+        Decision::Allowed => return Ok(()),
+        Decision::Denied => return Err(ErrorCode::AccessDenied.into()),
+        Decision::Later => {}
+    }
+    match request.state.call(upload.place.pg, FindUpload { upload: upload.clone() }).await {
+        Ok(meta) => Ok(check(request, bucket, want, &Target { object: Some(&meta), ..target })?),
+        Err(error @ EngineError::NoSuchUpload) => {
+            check(request, bucket, required_access::WRITE, &target)?;
+            // A repeated CompleteMultipartUpload is answered by the object that the upload has become.
+            if request.route.op() == Op::CompleteMultipartUpload { Ok(()) } else { Err(error.into()) }
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Whether the caller may use an upload, or the object that the upload has become.
+pub fn may_use_upload(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> bool {
+    check(request, bucket, upload_want(request), &Target { object: Some(meta), ..Target::of(request) })
+        .is_ok()
+}
+
+fn upload_want(request: &Request<'_>) -> Want {
+    Want { needs: Needs::Upload, ..required_access::of(request.route.op()) }
+}
+
+/// The owners that listings of a bucket show for its objects.
+pub struct Owners<'a> {
+    identities: &'a Identities,
+    bucket: Owner<'a>,
+    lists_count: bool,
+}
+
+impl<'a> Owners<'a> {
+    /// The owners that listings of `bucket` show.
+    pub fn of(identities: &'a Identities, bucket: &'a Bucket) -> Self {
+        let lists_count = bucket.settings.ownership != Ownership::Enforced;
+        Self { identities, bucket: identities.shown(&bucket.owner), lists_count }
+    }
+
+    /// The owner of an object whose row stores the id `stored`; the bucket's owner when `stored` is empty or ACLs are disabled.
+    pub fn shown(&self, stored: &'a [u8]) -> Owner<'a> {
+        if self.lists_count { self.writer(stored) } else { self.bucket }
+    }
+
+    /// The account that wrote the object, even when the object belongs to the bucket's owner.
+    pub fn writer(&self, stored: &'a [u8]) -> Owner<'a> {
+        match std::str::from_utf8(stored) {
+            Ok(id) if !id.is_empty() => self.identities.shown(id),
+            _ => self.bucket,
+        }
+    }
+}

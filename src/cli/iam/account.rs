@@ -1,0 +1,84 @@
+//! `stria account`: accounts that share nothing with each other.
+//!
+//! Invariant: an account is removed only when it owns nothing; the server sees to that. Runs on the main thread; may block.
+
+use clap::ArgMatches;
+use serde_json::{Value, json};
+
+use super::{
+    Said,
+    client::{Client, Trouble, text},
+    confirm, key_lines, needed,
+    user::date,
+};
+use crate::cli::table::Table;
+
+/// Runs one verb of the noun.
+///
+/// # Errors
+/// Why the account was not made or removed.
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
+    match verb {
+        "add" => add(client, needed(flags, "NAME")),
+        "remove" => remove(client, flags),
+        _ => list(client),
+    }
+}
+
+fn add(client: &Client, name: &str) -> Result<Said, Trouble> {
+    let made = client.ask("CreateAccount", &[("AccountName", name)])?;
+    let (id, key) = (text(&made["Account"], "Id"), &made["AccessKey"]);
+    let mut lines =
+        vec![format!("Account {name} is made; its id is {id}. This is the access key of its root user.")];
+    lines.extend(key_lines(client, key));
+    lines.push("Next, with this key, make users: stria user add NAME --can read:BUCKET".to_owned());
+    Ok(Said::new(
+        lines,
+        json!({"account": id, "name": name, "access_key": key["AccessKeyId"], "secret_key": key["SecretAccessKey"]}),
+    ))
+}
+
+fn list(client: &Client) -> Result<Said, Trouble> {
+    let mut table = Table::new("accounts", &["id", "name", "made"]);
+    for account in client.list("ListAccounts", &[], "Accounts")? {
+        table.push(vec![account["Id"].clone(), json!(text(&account, "Name")), json!(date(&account))]);
+    }
+    Ok(Said::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+}
+
+/// Id and name of the account that has `wanted` as its id or name.
+///
+/// # Errors
+/// When there is none, and those of [`Client::ask`].
+pub fn find(client: &Client, wanted: &str) -> Result<(String, String), Trouble> {
+    let accounts = client.list("ListAccounts", &[], "Accounts")?;
+    let is_wanted = |account: &&Value| {
+        text(account, "Id") == wanted || text(account, "Name").eq_ignore_ascii_case(wanted)
+    };
+    let found = accounts.iter().find(is_wanted);
+    let found =
+        found.ok_or_else(|| format!("there is no account {wanted}: `stria account list` shows all"))?;
+    Ok((text(found, "Id").to_owned(), text(found, "Name").to_owned()))
+}
+
+fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
+    let (id, name) = find(client, needed(flags, "ACCOUNT"))?;
+    let account = [("AccountId", id.as_str())];
+    let summary = client.ask("GetAccountSummary", &account)?;
+    let counts = summary["SummaryMap"].as_array().into_iter().flatten();
+    let left = counts.filter(|row| {
+        ["Users", "Groups", "Roles", "Policies", "Providers"].contains(&text(row, "key"))
+            && text(row, "value") != "0"
+    });
+    let left: Vec<String> =
+        left.map(|row| format!("{}: {}", text(row, "key").to_lowercase(), text(row, "value"))).collect();
+    if !left.is_empty() {
+        return Err(Trouble::Asked(format!(
+            "account {name} is not empty ({}): remove what it has first, with the option --in-account {name}",
+            left.join(", ")
+        )));
+    }
+    confirm(flags, &format!("This removes account {name} ({id}) and the access keys of its root user"))?;
+    client.ask("DeleteAccount", &account)?;
+    Ok(Said::new(vec![format!("Account {name} is removed.")], json!({"removed": id})))
+}

@@ -1,0 +1,249 @@
+//! Users, groups and roles as holders of policies: what they have in common.
+//!
+//! Invariant: a policy document is checked before anything is changed. Runs on the main thread.
+
+use clap::ArgMatches;
+use serde_json::Value;
+use stria_http::percent::{Plus, decode};
+use stria_iam::Policy;
+
+use super::{
+    client::{Client, Trouble, text},
+    given,
+    permissions::Allowed,
+    policy,
+};
+
+/// Name of the policy that `allow` and `--can` write.
+pub const CAN: &str = "can";
+
+/// A user, group or role.
+#[derive(Clone, Copy)]
+pub struct Holder<'a> {
+    /// `User`, `Group` or `Role`, as operations of the API name it.
+    pub kind: &'static str,
+    /// Name of the user, group or role.
+    pub name: &'a str,
+}
+
+impl<'a> Holder<'a> {
+    /// The user with this name.
+    #[must_use]
+    pub fn user(name: &'a str) -> Self {
+        Self { kind: "User", name }
+    }
+
+    /// The group with this name.
+    #[must_use]
+    pub fn group(name: &'a str) -> Self {
+        Self { kind: "Group", name }
+    }
+
+    /// The role with this name.
+    #[must_use]
+    pub fn role(name: &'a str) -> Self {
+        Self { kind: "Role", name }
+    }
+
+    /// The user, group or role that the options name; `None` when they name none.
+    #[must_use]
+    pub fn given(flags: &'a ArgMatches) -> Option<Self> {
+        let user_or_group =
+            given(flags, "user").map(Self::user).or_else(|| given(flags, "group").map(Self::group));
+        user_or_group.or_else(|| given(flags, "role").map(Self::role))
+    }
+
+    /// The holder in words: `user ann`.
+    #[must_use]
+    pub fn words(&self) -> String {
+        format!("{} {}", self.kind.to_lowercase(), self.name)
+    }
+
+    /// The option that names the holder: `--user ann`.
+    #[must_use]
+    pub fn option(&self) -> String {
+        format!("--{}", self.words())
+    }
+
+    /// Does an operation with the holder; `{}` in its name stands for the kind.
+    ///
+    /// # Errors
+    /// Those of [`Client::ask`].
+    pub fn ask(&self, client: &Client, action: &str, fields: &[(&str, &str)]) -> Result<Value, Trouble> {
+        let parameter = format!("{}Name", self.kind);
+        let fields: Vec<_> =
+            [(parameter.as_str(), self.name)].into_iter().chain(fields.iter().copied()).collect();
+        client.ask(&action.replace("{}", self.kind), &fields)
+    }
+
+    fn list(&self, client: &Client, action: &str, list: &str) -> Result<Vec<Value>, Trouble> {
+        let parameter = format!("{}Name", self.kind);
+        client.list(&action.replace("{}", self.kind), &[(&parameter, self.name)], list)
+    }
+
+    /// The policies of the holder's own: those that belong to it alone by name, and those attached to it by ARN.
+    ///
+    /// # Errors
+    /// Those of [`Client::ask`].
+    pub fn policies(&self, client: &Client) -> Result<(Vec<String>, Vec<String>), Trouble> {
+        let inline = self.list(client, "List{}Policies", "PolicyNames")?;
+        let attached = self.list(client, "ListAttached{}Policies", "AttachedPolicies")?;
+        let inline = inline.iter().filter_map(Value::as_str).map(str::to_owned).collect();
+        Ok((inline, attached.iter().map(|policy| text(policy, "PolicyArn").to_owned()).collect()))
+    }
+
+    /// Takes all policies from the holder.
+    ///
+    /// # Errors
+    /// Those of [`Client::ask`].
+    pub fn take_all(&self, client: &Client) -> Result<(), Trouble> {
+        let (inline, attached) = self.policies(client)?;
+        for name in inline {
+            self.ask(client, "Delete{}Policy", &[("PolicyName", &name)])?;
+        }
+        for arn in attached {
+            self.ask(client, "Detach{}Policy", &[("PolicyArn", &arn)])?;
+        }
+        Ok(())
+    }
+
+    /// The document of a policy that belongs to the holder alone.
+    ///
+    /// # Errors
+    /// Those of [`Client::ask`].
+    pub fn document(&self, client: &Client, name: &str) -> Result<String, Trouble> {
+        let found = self.ask(client, "Get{}Policy", &[("PolicyName", name)])?;
+        Ok(plain(text(&found, "PolicyDocument")))
+    }
+
+    /// What was allowed in words; nothing when the holder does not exist.
+    fn allowed(&self, client: &Client) -> Result<Allowed, Trouble> {
+        match self.document(client, CAN) {
+            Ok(document) => Ok(Allowed::read(&document)),
+            Err(error) if error.is("NoSuchEntity") => Ok(Allowed::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn put_allowed(&self, client: &Client, allowed: &Allowed) -> Result<(), Trouble> {
+        let document = allowed.document();
+        let fields = [("PolicyName", CAN), ("PolicyDocument", document.as_str())];
+        self.ask(client, "Put{}Policy", &fields).map(drop)
+    }
+
+    /// Allows the holder something more, in words as [`Allowed::parse`] takes them. With `only`, it takes back what was allowed in this
+    /// way before. Returns the new rights, as [`Holder::disallow`] takes them.
+    ///
+    /// # Errors
+    /// When the words are not understood, and those of [`Client::ask`].
+    pub fn allow(&self, client: &Client, words: &str, only: bool) -> Result<String, Trouble> {
+        let new = Allowed::parse(words)?;
+        let mut all = if only { Allowed::default() } else { self.allowed(client)? };
+        all.rights.extend(new.rights.iter().cloned());
+        self.put_allowed(client, &all)?;
+        Ok(new.words())
+    }
+
+    /// Takes back rights that [`Holder::allow`] gave, in the same words. Returns them.
+    ///
+    /// # Errors
+    /// When the holder was not allowed one of them in this way, and those of [`Client::ask`]. Nothing is taken back then.
+    pub fn disallow(&self, client: &Client, words: &str) -> Result<String, Trouble> {
+        let (gone, mut all) = (Allowed::parse(words)?, self.allowed(client)?);
+        if let Some(unknown) = gone.rights.iter().find(|right| !all.rights.contains(right)) {
+            self.ask(client, "Get{}", &[])?;
+            let given = if all.rights.is_empty() { "nothing".to_owned() } else { all.words() };
+            return Err(Trouble::Asked(format!(
+                "{} was not given {unknown} by `allow`, which gave {given}; `stria policy why` names the policy that allows something",
+                self.words()
+            )));
+        }
+        all.rights.retain(|right| !gone.rights.contains(right));
+        if all.is_empty() {
+            self.ask(client, "Delete{}Policy", &[("PolicyName", CAN)])?;
+        } else {
+            self.put_allowed(client, &all)?;
+        }
+        Ok(gone.words())
+    }
+}
+
+/// A document as the API gives it, without its percent-encoding.
+#[must_use]
+pub fn plain(text: &str) -> String {
+    let decoded = decode(text.as_bytes(), Plus::Literal).unwrap_or(text.as_bytes().into());
+    String::from_utf8_lossy(&decoded).into_owned()
+}
+
+/// The rights that the options of `add` name, checked before anybody is made.
+pub struct Rights {
+    /// ARNs of policies to attach.
+    attached: Vec<String>,
+    /// Names and documents of policies that will belong to the holder alone.
+    inline: Vec<(String, String)>,
+}
+
+impl Rights {
+    /// Reads the options.
+    ///
+    /// # Errors
+    /// The first right or policy that is not understood or does not exist.
+    pub fn given(client: &Client, flags: &ArgMatches) -> Result<Self, Trouble> {
+        let all = |name: &str| flags.get_many::<String>(name).into_iter().flatten().map(String::as_str);
+        let attached = all("policy").map(|name| policy::arn(client, name)).collect::<Result<_, _>>()?;
+        let mut inline: Vec<(String, String)> = Vec::new();
+        for file in all("policy-file") {
+            let name = policy::name_of_file(file);
+            // The second of two policies with one name would replace the first.
+            let is_taken = inline.iter().any(|(known, _)| known.eq_ignore_ascii_case(&name));
+            if is_taken || name.eq_ignore_ascii_case(CAN) {
+                return Err(Trouble::Asked(format!(
+                    "{file}: another policy is called {name}; rename the file"
+                )));
+            }
+            inline.push((name, policy::read(file)?));
+        }
+        let words = all("can").collect::<Vec<_>>().join(",");
+        if !words.is_empty() {
+            inline.push((CAN.to_owned(), Allowed::parse(&words)?.document()));
+        }
+        Ok(Self { attached, inline })
+    }
+
+    /// Whether no right is given.
+    #[must_use]
+    pub fn are_none(&self) -> bool {
+        self.attached.is_empty() && self.inline.is_empty()
+    }
+
+    /// Gives the rights to somebody.
+    ///
+    /// # Errors
+    /// Those of [`Client::ask`].
+    pub fn give(&self, client: &Client, to: Holder<'_>) -> Result<(), Trouble> {
+        for arn in &self.attached {
+            to.ask(client, "Attach{}Policy", &[("PolicyArn", arn)])?;
+        }
+        for (name, document) in &self.inline {
+            to.ask(client, "Put{}Policy", &[("PolicyName", name), ("PolicyDocument", document)])?;
+        }
+        Ok(())
+    }
+
+    /// Names of the policies, for a person.
+    #[must_use]
+    pub fn words(&self) -> String {
+        let inline = self.inline.iter().map(|(name, _)| name.as_str());
+        let attached = self.attached.iter().map(|arn| policy::name_of(arn));
+        inline.map(str::to_owned).chain(attached).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Refuses a policy document of an identity that the server would refuse.
+///
+/// # Errors
+/// What is wrong in the document.
+pub fn check(file: &str, document: &str) -> Result<(), Trouble> {
+    let checked = Policy::parse_identity(document.as_bytes());
+    checked.map(drop).map_err(|error| Trouble::Asked(format!("{file} is no policy: {error}")))
+}

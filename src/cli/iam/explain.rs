@@ -1,0 +1,296 @@
+//! `stria policy why`: whether somebody may do something, who decides that, and how to change it.
+//!
+//! Invariant: the server judges, this file only words its verdict. Runs on the main thread; may block.
+
+use clap::ArgMatches;
+use serde_json::{Value, json};
+use stria_s3::Scope;
+
+use super::{
+    Said, actions,
+    client::{Client, Trouble, text},
+    entity::{CAN, Holder},
+    given, key, needed,
+    permissions::{self, Right},
+    user::{groups, state},
+};
+
+/// Somebody who asks for something.
+#[derive(Default)]
+struct Asker {
+    /// `User`, `Group` or `Role`; `Root` for the root user of the account.
+    kind: &'static str,
+    /// Name of the user, group or role; that of an access key's user when the question is about a key.
+    name: String,
+    /// ARN of the user, group or role; empty for the root user.
+    arn: String,
+    /// The access key that the question is about; `None` when it is about no key.
+    key: Option<String>,
+    /// Sentences that say why the asker may do nothing, whatever the policies say, and what changes that.
+    obstacles: Vec<String>,
+    /// Sentences about groups of the user that give nothing.
+    notes: Vec<String>,
+}
+
+impl Asker {
+    /// The asker that the options name.
+    fn find(client: &Client, flags: &ArgMatches) -> Result<Self, Trouble> {
+        if let Some(id) = given(flags, "key") {
+            return Self::of_key(client, id);
+        }
+        let holder = Holder::given(flags).ok_or_else(|| {
+            "say who asks: --user NAME, --group NAME, --role NAME or --key ACCESS-KEY".to_owned()
+        })?;
+        Self::of(client, holder)
+    }
+
+    fn of(client: &Client, holder: Holder<'_>) -> Result<Self, Trouble> {
+        let Holder { kind, name } = holder;
+        let entity = holder.ask(client, "Get{}", &[])?[kind].clone();
+        let off = |group: &str| {
+            format!(
+                "Group {group} is disabled, and its policies do not count. To change that: stria group enable {group}"
+            )
+        };
+        let mut obstacles = Vec::new();
+        if state(&entity) == "disabled" {
+            obstacles.push(match kind {
+                "Group" => off(name),
+                _ => format!(
+                    "User {name} is disabled: the server refuses all access keys of {name}. To change that: stria user enable {name}"
+                ),
+            });
+        }
+        let groups = if kind == "User" { groups(client, name)? } else { Vec::new() };
+        let disabled = groups.iter().filter(|group| state(group) == "disabled");
+        let notes = disabled.map(|group| off(text(group, "GroupName"))).collect();
+        let arn = text(&entity, "Arn").to_owned();
+        Ok(Self { kind, name: name.to_owned(), arn, key: None, obstacles, notes })
+    }
+
+    /// Whoever signs with this access key.
+    fn of_key(client: &Client, id: &str) -> Result<Self, Trouble> {
+        let key = key::find(client, id)?;
+        let mut asker = match text(&key, "UserName") {
+            "" => Self { kind: "Root", ..Self::default() },
+            name => Self::of(client, Holder::user(name))?,
+        };
+        match text(&key, "Status") {
+            "Active" => {}
+            "Expired" => asker.obstacles.push(format!(
+                "Access key {id} ended at {}. To make another: stria key add",
+                text(&key, "ExpirationDate")
+            )),
+            _ => asker
+                .obstacles
+                .push(format!("Access key {id} is disabled. To change that: stria key enable {id}")),
+        }
+        asker.key = Some(id.to_owned());
+        Ok(asker)
+    }
+
+    /// The asker in words, at the beginning of a sentence.
+    fn words(&self) -> String {
+        match &self.key {
+            Some(key) if self.kind == "Root" => format!("Access key {key} of the root user"),
+            Some(key) => format!("Access key {key} of user {}", self.name),
+            None => format!("{} {}", self.kind, self.name),
+        }
+    }
+
+    /// The parameter that names the asker in a simulation.
+    fn parameter(&self) -> (String, String) {
+        match &self.key {
+            Some(key) => ("AccessKeyId".to_owned(), key.clone()),
+            None => ("PolicySourceArn".to_owned(), self.arn.clone()),
+        }
+    }
+}
+
+/// What is asked for.
+struct Wish {
+    action: String,
+    /// The resource as people write it: `docs/k`; `*` for all.
+    resource: String,
+    arn: String,
+}
+
+impl Wish {
+    fn given(flags: &ArgMatches) -> Result<Self, Trouble> {
+        let (action, resource) = (actions::action(needed(flags, "action")), given(flags, "resource"));
+        let resource = resource.unwrap_or("*").to_owned();
+        let is_of_s3 = action.starts_with("s3:");
+        if resource == "*" || (resource.starts_with("arn:") && !resource.starts_with("arn:aws:s3:::")) {
+            return Ok(Self { action, arn: resource.clone(), resource });
+        }
+        if !is_of_s3 {
+            let text = format!("{action} is not about buckets: give --resource an ARN, or leave it out");
+            return Err(Trouble::Asked(text));
+        }
+        let (bucket, object) = permissions::place(&resource)?;
+        let text = match actions::scope(&action) {
+            Some(Scope::Object) if object.is_empty() => {
+                format!("{action} is about objects, and a key is missing: --resource {bucket}/KEY")
+            }
+            Some(Scope::Bucket) if !object.is_empty() => {
+                format!("{action} is about a whole bucket: --resource {bucket}")
+            }
+            _ => {
+                let arn = permissions::arn(bucket, object);
+                let resource = arn.replace("arn:aws:s3:::", "");
+                return Ok(Self { action, resource, arn });
+            }
+        };
+        Err(Trouble::Asked(text))
+    }
+}
+
+/// Says whether somebody may do something, and why.
+///
+/// # Errors
+/// When nobody or nothing is named that the server knows.
+pub fn why(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
+    let wish = Wish::given(flags)?;
+    let asker = Asker::find(client, flags)?;
+    let mut fields = vec![
+        asker.parameter(),
+        ("ActionNames.member.1".to_owned(), wish.action.clone()),
+        ("ResourceArns.member.1".to_owned(), wish.arn.clone()),
+    ];
+    for (at, fact) in flags.get_many::<String>("context").into_iter().flatten().enumerate() {
+        let (key, value) =
+            fact.split_once('=').ok_or_else(|| format!("--context {fact}: write KEY=VALUE"))?;
+        let entry = format!("ContextEntries.member.{}", at + 1);
+        fields.push((format!("{entry}.ContextKeyName"), key.to_owned()));
+        fields.push((format!("{entry}.ContextKeyValues.member.1"), value.to_owned()));
+    }
+    let fields: Vec<(&str, &str)> =
+        fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let answer = client.ask("SimulatePrincipalPolicy", &fields)?;
+    let mut found = answer["EvaluationResults"][0].clone();
+    let is_allowed = text(&found, "EvalDecision") == "allowed";
+    let may = if is_allowed && asker.obstacles.is_empty() { "may" } else { "may not" };
+    let mut lines = vec![format!("{} {may} do {} with {}.", asker.words(), wish.action, wish.resource)];
+    lines.extend(asker.obstacles.iter().cloned());
+    if is_allowed && may == "may not" {
+        lines.push("The policies would allow it.".to_owned());
+    } else {
+        lines.extend(reasons(&asker, &wish, &found));
+    }
+    if let Some(found) = found.as_object_mut() {
+        found.insert("IsAllowed".to_owned(), json!(may == "may"));
+        found.insert("Obstacles".to_owned(), json!(asker.obstacles));
+    }
+    Ok(Said::new(lines, found))
+}
+
+/// What the policies say in words: which statement decides, and how to change that.
+fn reasons(asker: &Asker, wish: &Wish, found: &Value) -> Vec<String> {
+    let (mut lines, decision) = (Vec::new(), text(found, "EvalDecision"));
+    for statement in found["MatchedStatements"].as_array().into_iter().flatten() {
+        let says = if decision == "allowed" { "allows" } else { "denies" };
+        let line = text(&statement["StartPosition"], "Line");
+        lines.push(format!("{} {says} it, in line {line}:", source(statement)));
+        lines.extend(quoted(text(statement, "Statement")));
+    }
+    let missing: Vec<&str> =
+        found["MissingContextValues"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    if let Some(first) = missing.first() {
+        let all = missing.join(", ");
+        lines.push(format!("Policies also look at {all}; give it with --context {first}=VALUE."));
+    }
+    lines.extend(asker.notes.iter().cloned());
+    let first = &found["MatchedStatements"][0];
+    match decision {
+        "allowed" if first.is_null() => {}
+        "allowed" => lines.push(format!("To change that: {}", remedy(asker, first))),
+        "explicitDeny" => lines
+            .push(format!("A denial wins over every permission. To change that: {}", remedy(asker, first))),
+        _ => lines.push(lack(asker, wish, found)),
+    }
+    lines
+}
+
+/// Which permission is missing, and how to give it.
+fn lack(asker: &Asker, wish: &Wish, found: &Value) -> String {
+    let Asker { kind, name, arn, .. } = asker;
+    let Wish { action, resource, .. } = wish;
+    if text(&found["PermissionsBoundaryDecisionDetail"], "AllowedByPermissionsBoundary") == "false" {
+        return "The permissions boundary does not allow it, and nothing is allowed beyond that.".to_owned();
+    }
+    let word = permissions::word_for(action).filter(|_| resource != "*");
+    if text(&found["AccessKeyDecisionDetail"], "AllowedByKeyPolicy") == "false" {
+        let owner = if *kind == "Root" { "--root".to_owned() } else { format!("--user {name}") };
+        let rights =
+            word.map_or_else(|| "--policy-file FILE".to_owned(), |word| format!("--can {word}:{resource}"));
+        return format!(
+            "The policy of the access key does not allow it, and stays as it is. To make another key: stria key add {owner} {rights}"
+        );
+    }
+    let bucket = resource.split('/').next().unwrap_or_default();
+    let elsewhere = text(&found["OtherAccountDecisionDetail"], "AllowedByIdentityPolicies");
+    if elsewhere == "true" {
+        let arn = if arn.is_empty() { "this account" } else { arn.as_str() };
+        return format!(
+            "Bucket {bucket} belongs to another account, and its policy does not allow it. To allow it, name {arn} there: aws s3api put-bucket-policy --bucket {bucket} --policy file://FILE"
+        );
+    }
+    let also = match elsewhere {
+        "" => String::new(),
+        _ => format!("Bucket {bucket} belongs to another account, whose policy for it has to allow it too. "),
+    };
+    let holder = format!("{} {name}", kind.to_lowercase());
+    match word.filter(|_| *kind != "Role") {
+        Some(word) => {
+            format!(
+                "{also}No policy allows it. To allow it: stria {} allow {name} {word}:{resource}",
+                kind.to_lowercase()
+            )
+        }
+        None => format!(
+            "{also}No policy allows it. To allow it, attach one that names {action}: stria policy attach NAME --{holder}"
+        ),
+    }
+}
+
+/// A statement as it stands in its document, but indented by four spaces.
+fn quoted(statement: &str) -> impl Iterator<Item = String> {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    // The first line begins with the statement, not with the space before it.
+    let common = statement.lines().skip(1).map(indent).min().unwrap_or(0);
+    statement.lines().map(move |line| format!("    {}", &line[common.min(indent(line))..]))
+}
+
+/// A policy that decides, in words.
+fn source(statement: &Value) -> String {
+    let (name, holder) = (text(statement, "PolicyName"), text(statement, "HolderName"));
+    match text(statement, "HolderType") {
+        "bucket" => format!("The policy of bucket {holder}"),
+        "boundary" => format!("The permissions boundary {name} of {holder}"),
+        "key" => format!("The policy of access key {holder}"),
+        "root" => format!("The policy {name}, which the root user always has,"),
+        kind => format!("The policy {name} of {kind} {holder}"),
+    }
+}
+
+/// The command that takes the policy of a statement away or changes it.
+fn remedy(asker: &Asker, statement: &Value) -> String {
+    let (name, holder) = (text(statement, "PolicyName"), text(statement, "HolderName"));
+    match text(statement, "HolderType") {
+        "bucket" => format!("aws s3api put-bucket-policy --bucket {holder} --policy file://FILE"),
+        "boundary" => {
+            let kind = asker.kind.to_lowercase();
+            format!("aws iam delete-{kind}-permissions-boundary --{kind}-name {holder}")
+        }
+        "key" => format!("stria key remove {holder}, and make another with stria key add"),
+        "root" => "use an access key of a user: stria user add NAME --can read:BUCKET".to_owned(),
+        kind if name == CAN => {
+            let statement = serde_json::from_str(text(statement, "Statement")).unwrap_or_default();
+            match Right::of_statement(&statement) {
+                Some(right) => format!("stria {kind} disallow {holder} {right}"),
+                None => format!("stria {kind} disallow {holder} RIGHTS"),
+            }
+        }
+        kind => format!("stria policy detach {name} --{kind} {holder}"),
+    }
+}

@@ -1,0 +1,252 @@
+//! `stria key`: access keys of users, also with an end and with fewer rights than their users.
+//!
+//! Invariant: a secret is printed once, when its key is made. Runs on the main thread; may block.
+
+use std::collections::BTreeSet;
+
+use clap::ArgMatches;
+use serde_json::{Value, json};
+
+use super::{
+    Said,
+    client::{Client, Trouble, text},
+    given, key_lines, needed,
+    permissions::{Allowed, Right},
+    policy,
+    quota::{count, size},
+    user::date,
+};
+use crate::{cli::table::Table, config::parse_duration};
+
+/// Runs one verb of the noun.
+///
+/// # Errors
+/// Why the access key was not made, found or changed.
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
+    match verb {
+        "add" => add(client, flags),
+        "list" => list(client, given(flags, "user")),
+        "remove" => remove(client, needed(flags, "KEY")),
+        "limit" => limit(client, flags),
+        verb => set_active(client, needed(flags, "KEY"), verb == "enable"),
+    }
+}
+
+fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
+    let mut fields = Vec::new();
+    let life = given(flags, "for").map(|text| {
+        // A number alone would mean seconds, and most who write one mean days.
+        let has_unit = text.ends_with(|letter: char| letter.is_ascii_alphabetic());
+        let seconds = parse_duration(text).filter(|seconds| *seconds > 0 && has_unit);
+        seconds.ok_or_else(|| format!("--for {text}: give a time with its unit, such as 12h or 30d"))
+    });
+    let seconds = life.transpose()?.map(|seconds| seconds.to_string());
+    let rights = given(flags, "can").map(Allowed::parse).transpose()?.unwrap_or_default();
+    let document = match given(flags, "policy-file") {
+        Some(file) => Some(policy::read(file)?),
+        None => (!rights.is_empty()).then(|| rights.document()),
+    };
+    for (name, value) in [
+        ("UserName", owner(client, flags)?),
+        ("DurationSeconds", seconds.as_deref()),
+        ("PolicyDocument", document.as_deref()),
+        ("Description", given(flags, "description")),
+    ] {
+        fields.extend(value.map(|value| (name, value)));
+    }
+    let made = client.ask("CreateAccessKey", &fields)?["AccessKey"].clone();
+    let end = text(&made, "ExpirationDate").replace('T', " ").replace(".000Z", " UTC");
+    let id = text(&made, "AccessKeyId");
+    let name = text(&made, "UserName");
+    let until = if end.is_empty() { String::new() } else { format!(" It works until {end}.") };
+    let mut lines = vec![match (name, &document) {
+        ("", None) => {
+            format!("Access key {id} of the root user is made: it may do everything in the account.{until}")
+        }
+        ("", Some(_)) => format!("Access key {id} of the root user is made.{until}"),
+        _ => format!("Access key {id} of {name} is made.{until}"),
+    }];
+    lines.extend(key_lines(client, &made));
+    let idle: Vec<String> =
+        rights.rights.iter().filter(|it| is_idle(client, id, it)).map(Right::to_string).collect();
+    if !idle.is_empty() {
+        let idle = idle.join(",");
+        lines.push(format!(
+            "WARNING: {name} is not allowed {idle}, and a key may do no more than its user. To allow it: stria user allow {name} {idle}"
+        ));
+    }
+    lines.push(format!("To end it: stria key remove {id}"));
+    Ok(Said::new(
+        lines,
+        json!({"access_key": id, "secret_key": made["SecretAccessKey"], "user": made["UserName"], "expires": made["ExpirationDate"], "without_effect": idle}),
+    ))
+}
+
+/// Name of the user who gets a new access key; `None` for the root user.
+fn owner<'f>(client: &Client, flags: &'f ArgMatches) -> Result<Option<&'f str>, Trouble> {
+    let user = given(flags, "user");
+    if user.is_some() {
+        return Ok(user);
+    }
+    if !flags.get_flag("root") {
+        let text = "say who gets the key: --user NAME, or --root for the root user, who may do everything in the account";
+        return Err(Trouble::Asked(text.to_owned()));
+    }
+    // Without a name the API makes a key of whoever asks.
+    if !text(&client.ask("GetCallerIdentity", &[])?, "Arn").ends_with(":root") {
+        let text =
+            "only the root user makes keys of the root user: ask with his access key, or give --user NAME";
+        return Err(Trouble::Asked(text.to_owned()));
+    }
+    Ok(None)
+}
+
+/// Whether an access key can do nothing of what a right in its policy means, because its user may not. `false` when whoever asks may not
+/// know.
+fn is_idle(client: &Client, id: &str, right: &Right) -> bool {
+    let (actions, resource) = right.reach();
+    let names: Vec<String> = (1..=actions.len()).map(|nth| format!("ActionNames.member.{nth}")).collect();
+    let mut fields = vec![("AccessKeyId", id), ("ResourceArns.member.1", resource.as_str())];
+    fields.extend(names.iter().map(String::as_str).zip(actions.iter().copied()));
+    let judged = client.list("SimulatePrincipalPolicy", &fields, "EvaluationResults");
+    judged.is_ok_and(|all| all.iter().all(|one| text(one, "EvalDecision") != "allowed"))
+}
+
+/// The access keys of these users; an empty name stands for whoever asks.
+pub fn table(client: &Client, users: &[String]) -> Result<Table, Trouble> {
+    let columns = &[
+        "key",
+        "user",
+        "state",
+        "made",
+        "until",
+        "rights",
+        "second_requests",
+        "second_bytes",
+        "description",
+    ];
+    let mut table = Table::new("access keys", columns);
+    let mut seen = BTreeSet::new();
+    for user in users {
+        for key in keys_of(client, user)? {
+            // Whoever asks may be one of the users, too.
+            if !seen.insert(text(&key, "AccessKeyId").to_owned()) {
+                continue;
+            }
+            let limit = |name: &str| json!(text(&key, name).parse::<u64>().ok());
+            let rights = if text(&key, "HasPolicy") == "true" { "fewer" } else { "all of the user" };
+            table.push(vec![
+                key["AccessKeyId"].clone(),
+                json!(text(&key, "UserName")),
+                json!(text(&key, "Status").to_lowercase()),
+                json!(date(&key)),
+                key["ExpirationDate"].clone(),
+                json!(rights),
+                limit("RequestsPerSecond"),
+                limit("BytesPerSecond"),
+                json!(text(&key, "Description")),
+            ]);
+        }
+    }
+    Ok(table)
+}
+
+/// Names of everybody who may have access keys; the empty one stands for whoever asks.
+fn everybody(client: &Client) -> Result<Vec<String>, Trouble> {
+    let users = client.list("ListUsers", &[], "Users")?;
+    Ok([String::new()]
+        .into_iter()
+        .chain(users.iter().map(|user| text(user, "UserName").to_owned()))
+        .collect())
+}
+
+fn list(client: &Client, user: Option<&str>) -> Result<Said, Trouble> {
+    let users = match user {
+        Some(name) => vec![name.to_owned()],
+        None => everybody(client)?,
+    };
+    let table = table(client, &users)?;
+    Ok(Said::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+}
+
+/// The access keys of a user; those of whoever asks when the name is empty.
+fn keys_of(client: &Client, user: &str) -> Result<Vec<Value>, Trouble> {
+    match client.list("ListAccessKeys", &[("UserName", user)], "AccessKeyMetadata") {
+        // Whoever has assumed a role has no keys of his own.
+        Err(error) if user.is_empty() && error.is("ValidationError") => Ok(Vec::new()),
+        other => other,
+    }
+}
+
+/// What the server says of an access key, whose user nobody has to know.
+///
+/// # Errors
+/// When there is no such key, and those of [`Client::ask`].
+pub fn find(client: &Client, id: &str) -> Result<Value, Trouble> {
+    for user in everybody(client)? {
+        if let Some(key) = keys_of(client, &user)?.into_iter().find(|key| text(key, "AccessKeyId") == id) {
+            return Ok(key);
+        }
+    }
+    Err(Trouble::Asked(format!("there is no access key {id}: `stria key list` shows all")))
+}
+
+/// Does an operation with an access key, whose user the API wants to know.
+fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Result<(), Trouble> {
+    let key = find(client, id)?;
+    let named = [("AccessKeyId", id), ("UserName", text(&key, "UserName"))];
+    let fields: Vec<(&str, &str)> = named.into_iter().chain(more.iter().copied()).collect();
+    client.ask(action, &fields).map(drop)
+}
+
+fn remove(client: &Client, id: &str) -> Result<Said, Trouble> {
+    change(client, "DeleteAccessKey", id, &[])?;
+    Ok(Said::new(
+        vec![format!("Access key {id} is removed: nobody can use it any more.")],
+        json!({"removed": id}),
+    ))
+}
+
+fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Said, Trouble> {
+    let status = if is_active { "Active" } else { "Inactive" };
+    change(client, "UpdateAccessKey", id, &[("Status", status)])?;
+    let line = match is_active {
+        true => format!("Access key {id} works again."),
+        false => format!("Access key {id} is refused from now on. To undo that: stria key enable {id}"),
+    };
+    Ok(Said::new(vec![line], json!({"access_key": id, "state": status.to_lowercase()})))
+}
+
+fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
+    let id = needed(flags, "KEY");
+    if given(flags, "requests").or_else(|| given(flags, "bytes")).is_none() {
+        let text = "say how much a second: --requests 100, --bytes 10M or both; none lifts a limit";
+        return Err(Trouble::Asked(text.to_owned()));
+    }
+    let key = find(client, id)?;
+    let before = |name: &str| text(&key, name).parse::<u64>().ok();
+    let requests = count(flags, "requests", before("RequestsPerSecond"))?.unwrap_or(0);
+    let bytes = size(flags, "bytes", before("BytesPerSecond"))?.unwrap_or(0);
+    let fields = [
+        ("AccessKeyId", id),
+        ("RequestsPerSecond", &requests.to_string()),
+        ("BytesPerSecond", &bytes.to_string()),
+    ];
+    client.ask("PutAccessKeyLimit", &fields)?;
+    let words = [
+        (requests > 0).then(|| format!("{requests} requests")),
+        (bytes > 0).then(|| crate::config::print_size(bytes)),
+    ];
+    let words: Vec<String> = words.into_iter().flatten().collect();
+    let line = match words.is_empty() {
+        true => format!("Access key {id} has no limit any more."),
+        false => format!(
+            "Access key {id} may do {} a second. To lift that: stria key limit {id} --requests none --bytes none",
+            words.join(" and ")
+        ),
+    };
+    Ok(Said::new(
+        vec![line],
+        json!({"access_key": id, "requests_per_second": requests, "bytes_per_second": bytes}),
+    ))
+}

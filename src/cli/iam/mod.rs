@@ -1,0 +1,99 @@
+//! Commands for people and their rights: `stria user`, `group`, `policy`, `key`, `quota` and `account`.
+//!
+//! Invariant: the commands do only what the IAM API of the S3 port permits to the credentials given, and say what they did and what to
+//! do next. One file for each noun. Runs on the main thread; may block.
+
+pub mod account;
+pub mod actions;
+pub mod client;
+pub mod entity;
+pub mod explain;
+pub mod flags;
+pub mod group;
+pub mod key;
+pub mod permissions;
+pub mod policy;
+pub mod quota;
+pub mod user;
+
+use std::io::{IsTerminal, Write};
+
+use clap::ArgMatches;
+use serde_json::Value;
+
+use self::client::Client;
+pub use self::client::Trouble;
+
+/// What a command prints: text for people, or JSON for programs.
+pub struct Said {
+    text: String,
+    json: Value,
+}
+
+impl Said {
+    /// Makes the output of a command from lines for people and a value for programs.
+    #[must_use]
+    pub fn new(lines: Vec<String>, json: Value) -> Self {
+        Self { text: lines.join("\n"), json }
+    }
+}
+
+/// Runs a command that `flags::commands` describes; `noun` is its name, such as `user`. Returns what is to be printed.
+///
+/// # Errors
+/// Why the command did not do what it was asked for.
+///
+/// # Panics
+/// When `matches` come from another command line than that of [`flags::commands`].
+pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, Trouble> {
+    let (verb, flags) = matches.subcommand().expect("clap demands a verb");
+    let mut client = Client::new(flags, &|name| std::env::var(name).ok())?;
+    if let Some(wanted) = given(flags, "in-account") {
+        client.account = Some(account::find(&client, wanted)?.0);
+    }
+    let run = match noun {
+        "user" => user::run,
+        "group" => group::run,
+        "policy" => policy::run,
+        "key" => key::run,
+        "quota" => quota::run,
+        _ => account::run,
+    };
+    let said = run(&client, verb, flags)?;
+    Ok(if flags.get_flag("json") { format!("{:#}", said.json) } else { said.text })
+}
+
+/// The value of an argument that has to be there.
+fn needed<'f>(flags: &'f ArgMatches, name: &str) -> &'f str {
+    flags.get_one::<String>(name).map(String::as_str).expect("clap demands it")
+}
+
+/// The value of an argument; `None` when it is not given.
+fn given<'f>(flags: &'f ArgMatches, name: &str) -> Option<&'f str> {
+    flags.get_one::<String>(name).map(String::as_str)
+}
+
+/// Asks a person whether to go on with something that cannot be undone; `--yes` answers in advance.
+fn confirm(flags: &ArgMatches, what_goes: &str) -> Result<(), Trouble> {
+    if flags.get_flag("yes") {
+        return Ok(());
+    }
+    if !std::io::stdin().is_terminal() {
+        return Err(Trouble::Asked(format!("{what_goes}. Nothing was changed: add --yes to do it")));
+    }
+    let _ = write!(std::io::stderr(), "{what_goes}. Go on? [y/N] ");
+    let mut answer = String::new();
+    let is_yes = std::io::stdin().read_line(&mut answer).is_ok() && answer.trim().eq_ignore_ascii_case("y");
+    if is_yes { Ok(()) } else { Err(Trouble::Asked("nothing was changed".to_owned())) }
+}
+
+/// The lines that tell how to use a new access key. Its secret is shown here and never again.
+fn key_lines(client: &Client, key: &Value) -> Vec<String> {
+    let (id, secret) = (client::text(key, "AccessKeyId"), client::text(key, "SecretAccessKey"));
+    vec![
+        "The secret is shown this once. To use the key:".to_owned(),
+        format!("  export AWS_ACCESS_KEY_ID={id}"),
+        format!("  export AWS_SECRET_ACCESS_KEY={secret}"),
+        format!("  export AWS_ENDPOINT_URL={}", client.endpoint),
+    ]
+}

@@ -1,0 +1,222 @@
+//! `stria policy`: documents that say who may do what.
+//!
+//! Invariant: no policy that is made here has the name of one that comes with the server. Runs on the main thread; may block.
+
+use std::io::Read;
+
+use clap::ArgMatches;
+use serde_json::{Value, json};
+
+use super::{
+    Said,
+    client::{Client, Trouble, text},
+    confirm,
+    entity::{CAN, Holder, check, plain},
+    explain::why,
+    needed,
+};
+use crate::cli::table::Table;
+
+/// Runs one verb of the noun.
+///
+/// # Errors
+/// Why the policy was not found, changed or explained.
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
+    match verb {
+        "list" => list(client),
+        "show" => show(client, flags),
+        "put" => put(client, needed(flags, "NAME"), needed(flags, "FILE")),
+        "remove" => remove(client, flags),
+        "why" => why(client, flags),
+        verb => set_attached(client, flags, verb == "attach"),
+    }
+}
+
+/// Name of the managed policy with this ARN.
+#[must_use]
+pub fn name_of(arn: &str) -> String {
+    arn.rsplit('/').next().unwrap_or_default().to_owned()
+}
+
+/// Name that a policy from a file gets: that of the file, with a dash for each letter that names cannot have.
+#[must_use]
+pub fn name_of_file(file: &str) -> String {
+    let name = name_of(file);
+    let name = name.strip_suffix(".json").unwrap_or(&name);
+    name.chars().map(|c| if c.is_ascii_alphanumeric() || "+=,.@_-".contains(c) { c } else { '-' }).collect()
+}
+
+/// Reads a policy document from a file, or from standard input when the file is called `-`.
+///
+/// # Errors
+/// When the file cannot be read or holds no policy.
+pub fn read(file: &str) -> Result<String, Trouble> {
+    let mut document = String::new();
+    let read = match file {
+        "-" => std::io::stdin().read_to_string(&mut document).map(drop),
+        _ => std::fs::read_to_string(file).map(|text| document = text),
+    };
+    read.map_err(|error| format!("cannot read {file}: {error}; give a file with a policy document"))?;
+    check(file, &document)?;
+    Ok(document)
+}
+
+/// ARN of the managed policy with this name.
+///
+/// # Errors
+/// When there is none, or when the account and the server both have one.
+pub fn arn(client: &Client, name: &str) -> Result<String, Trouble> {
+    if name.starts_with("arn:") {
+        return Ok(name.to_owned());
+    }
+    let all = client.list("ListPolicies", &[], "Policies")?;
+    let found = all.iter().filter(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
+    let found: Vec<&str> = found.map(|policy| text(policy, "Arn")).collect();
+    match found[..] {
+        [arn] => Ok(arn.to_owned()),
+        [] => Err(Trouble::Asked(format!(
+            "there is no policy {name} to attach: `stria policy list` shows all, `stria policy put {name} FILE` makes it"
+        ))),
+        _ => Err(Trouble::Asked(format!(
+            "{} policies are called {name}: give the ARN of one, {}",
+            found.len(),
+            found.join(" or ")
+        ))),
+    }
+}
+
+/// Whether a policy comes with the server, by its ARN.
+fn is_built_in(arn: &str) -> bool {
+    arn.starts_with("arn:aws:iam::aws:")
+}
+
+fn list(client: &Client) -> Result<Said, Trouble> {
+    let mut table = Table::new("policies", &["name", "attached", "from", "description"]);
+    for policy in client.list("ListPolicies", &[], "Policies")? {
+        let count: u64 = text(&policy, "AttachmentCount").parse().unwrap_or_default();
+        let from = if is_built_in(text(&policy, "Arn")) { "server" } else { "account" };
+        table.push(vec![
+            json!(text(&policy, "PolicyName")),
+            json!(count),
+            json!(from),
+            json!(text(&policy, "Description")),
+        ]);
+    }
+    Ok(Said::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+}
+
+/// The document of a managed policy that counts now.
+fn document(client: &Client, arn: &str) -> Result<String, Trouble> {
+    let policy = client.ask("GetPolicy", &[("PolicyArn", arn)])?;
+    let version = text(&policy["Policy"], "DefaultVersionId");
+    let found = client.ask("GetPolicyVersion", &[("PolicyArn", arn), ("VersionId", version)])?;
+    Ok(plain(text(&found["PolicyVersion"], "Document")))
+}
+
+fn show(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
+    let name = needed(flags, "NAME");
+    let document = match Holder::given(flags) {
+        Some(holder) => holder.document(client, name)?,
+        None => document(client, &arn(client, name)?)?,
+    };
+    let json = serde_json::from_str(&document).unwrap_or_default();
+    Ok(Said::new(vec![document.trim_end().to_owned()], json))
+}
+
+fn put(client: &Client, name: &str, file: &str) -> Result<Said, Trouble> {
+    let document = read(file)?;
+    let mut all = client.list("ListPolicies", &[], "Policies")?;
+    all.retain(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
+    if name.eq_ignore_ascii_case(CAN) || all.iter().any(|policy| is_built_in(text(policy, "Arn"))) {
+        return Err(Trouble::Asked(format!(
+            "the server itself has a policy {name}: choose another, such as stria policy put my-{name} {file}"
+        )));
+    }
+    let Some(known) = all.first() else {
+        client.ask("CreatePolicy", &[("PolicyName", name), ("PolicyDocument", &document)])?;
+        let lines = vec![
+            format!("Policy {name} is made, and nobody has it yet."),
+            format!("Next, give it to somebody: stria policy attach {name} --user NAME"),
+        ];
+        return Ok(Said::new(lines, json!({"policy": name, "is_new": true})));
+    };
+    let arn = text(known, "Arn");
+    make_room(client, arn)?;
+    let fields = [("PolicyArn", arn), ("PolicyDocument", &document), ("SetAsDefault", "true")];
+    client.ask("CreatePolicyVersion", &fields)?;
+    let count = text(known, "AttachmentCount");
+    let line = format!("Policy {name} is changed, for the {count} users, groups and roles that have it.");
+    Ok(Said::new(vec![line], json!({"policy": name, "is_new": false})))
+}
+
+/// Removes the oldest version of a policy that has as many as it may.
+fn make_room(client: &Client, arn: &str) -> Result<(), Trouble> {
+    const VERSIONS_MAX: usize = 5;
+    let versions = client.list("ListPolicyVersions", &[("PolicyArn", arn)], "Versions")?;
+    let number = |version: &&Value| text(version, "VersionId")[1..].parse::<u32>().unwrap_or(u32::MAX);
+    let unused = versions.iter().filter(|version| text(version, "IsDefaultVersion") != "true");
+    if let Some(oldest) = unused.min_by_key(number).filter(|_| versions.len() >= VERSIONS_MAX) {
+        client.ask("DeletePolicyVersion", &[("PolicyArn", arn), ("VersionId", text(oldest, "VersionId"))])?;
+    }
+    Ok(())
+}
+
+fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
+    let name = needed(flags, "NAME");
+    let arn = arn(client, name)?;
+    if is_built_in(&arn) {
+        return Err(Trouble::Asked(format!(
+            "policy {name} comes with the server and stays; to take it from somebody: stria policy detach {name} --user NAME"
+        )));
+    }
+    let used = client
+        .ask("ListEntitiesForPolicy", &[("PolicyArn", &arn), ("PolicyUsageFilter", "PermissionsPolicy")])?;
+    let names = |list: &str, field: &str| -> Vec<String> {
+        used[list].as_array().into_iter().flatten().map(|one| text(one, field).to_owned()).collect()
+    };
+    let (users, groups) = (names("PolicyUsers", "UserName"), names("PolicyGroups", "GroupName"));
+    let roles = names("PolicyRoles", "RoleName");
+    let holders: Vec<Holder<'_>> = users
+        .iter()
+        .map(|name| Holder::user(name))
+        .chain(groups.iter().map(|name| Holder::group(name)))
+        .chain(roles.iter().map(|name| Holder::role(name)))
+        .collect();
+    let words: Vec<String> = holders.iter().map(Holder::words).collect();
+    let rest = if words.is_empty() { String::new() } else { format!(", also from {}", words.join(", ")) };
+    confirm(flags, &format!("This removes policy {name}{rest}"))?;
+    for holder in holders {
+        holder.ask(client, "Detach{}Policy", &[("PolicyArn", &arn)])?;
+    }
+    for version in client.list("ListPolicyVersions", &[("PolicyArn", &arn)], "Versions")? {
+        if text(&version, "IsDefaultVersion") != "true" {
+            client.ask(
+                "DeletePolicyVersion",
+                &[("PolicyArn", &arn), ("VersionId", text(&version, "VersionId"))],
+            )?;
+        }
+    }
+    client.ask("DeletePolicy", &[("PolicyArn", &arn)])?;
+    Ok(Said::new(vec![format!("Policy {name} is removed.")], json!({"removed": name, "from": words})))
+}
+
+fn set_attached(client: &Client, flags: &ArgMatches, is_attached: bool) -> Result<Said, Trouble> {
+    let name = needed(flags, "NAME");
+    let holder = Holder::given(flags)
+        .ok_or_else(|| "say whose policies change: --user NAME, --group NAME or --role NAME".to_owned())?;
+    let to = holder.words();
+    let line = if is_attached {
+        holder.ask(client, "Attach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
+        format!("Policy {name} counts for {to} from now on.")
+    } else if holder.policies(client)?.0.iter().any(|own| own == name) {
+        holder.ask(client, "Delete{}Policy", &[("PolicyName", name)])?;
+        format!("Policy {name} belonged to {to} alone and is removed.")
+    } else {
+        holder.ask(client, "Detach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
+        format!(
+            "Policy {name} does not count for {to} any more. To undo that: stria policy attach {name} {}",
+            holder.option()
+        )
+    };
+    Ok(Said::new(vec![line], json!({"policy": name, "holder": to, "is_attached": is_attached})))
+}

@@ -1,0 +1,310 @@
+//! A store that no server serves, for the commands that look into it or repair it.
+//!
+//! Invariant: a command that may write holds the data directory. While a server uses the store, only commands that read
+//! may run, and they say that the store may be changing. Runs on one core of its own.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    io::{IsTerminal, Write},
+    os::unix::fs::FileTypeExt,
+    path::{Path, PathBuf},
+    rc::Rc,
+    time::Instant,
+};
+
+use stria_base::{BucketId, CoreId, VolumeId};
+use stria_engine::keys;
+use stria_meta::{MetaStore, MetaStoreError};
+use stria_runtime::{CoreConfig, SlabConfig, run};
+use stria_store::{
+    FlushMethod, PgState, Progress as CheckpointProgress, Replayed, Store, StoreConfig, StoreError,
+    SyncPolicy, Volumes,
+};
+
+use crate::{
+    datadir::{
+        self, DataDir, DataDirError, INCOMPLETE, StoreRecord,
+        volumes::{OpenError, VolumePath, open_disk},
+    },
+    host::env::{RealDisk, RealEnv},
+    server::{ServeError, kept_store, read_store},
+};
+
+/// Memory for the I/O buffers of a command, bytes; little is enough, because bodies are read a piece at a time.
+const SLAB_BYTES: usize = 64 << 20;
+/// Largest number of checkpoints that [`write_index`] writes one after the other; moving all rows to their place takes
+/// fewer.
+const CHECKPOINTS_MAX: usize = 8;
+
+/// A store that a command reads or repairs.
+pub struct Opened {
+    /// The data directory, locked by this command; `None` for a volume that is opened alone, or while a server uses the
+    /// store.
+    pub directory: Option<DataDir>,
+    /// The store's record; `None` for a volume that is opened without its data directory.
+    pub record: Option<StoreRecord>,
+    /// The volumes of the store.
+    pub paths: Vec<VolumePath>,
+    /// Names of the buckets by bucket number.
+    pub buckets: BTreeMap<u64, String>,
+    /// The server that uses the store now, by its process id: `None` when there is none, `Some(None)` when its id is not known.
+    pub served_by: Option<Option<u32>>,
+}
+
+impl Opened {
+    /// Identity of the store; 0 when its record is not known.
+    #[must_use]
+    pub fn uuid(&self) -> u128 {
+        self.record.as_ref().map_or(0, |record| u128::from_str_radix(&record.uuid, 16).unwrap_or_default())
+    }
+
+    /// Notes in store.json that no volume may be missing until a start has moved rows to their cores again. This is needed
+    /// before a command writes the index on one core, because that core puts all rows on the first volume.
+    ///
+    /// # Errors
+    /// When store.json cannot be written.
+    pub fn unsettle(&self) -> Result<(), ServeError> {
+        match (&self.directory, &self.record) {
+            (Some(directory), Some(record)) if record.settled_cores.is_some() => {
+                Ok(directory.keep_store(&StoreRecord { settled_cores: None, ..record.clone() })?)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Locks a data directory, to read and write its store.
+///
+/// # Errors
+/// When another process serves the directory, or it holds no store.
+pub fn hold(data: &Path) -> Result<Opened, ServeError> {
+    let mut opened = hold_volumes(data)?;
+    opened.buckets = verified_buckets(data)?;
+    Ok(opened)
+}
+
+/// Verifies the metadata store of a data directory that this process holds. Returns the names of the
+/// buckets by their ids.
+///
+/// # Errors
+/// When the metadata store is missing or corrupt.
+pub fn verified_buckets(data: &Path) -> Result<BTreeMap<u64, String>, ServeError> {
+    let meta = datadir::meta_path(data)?;
+    MetaStore::verify_pages(&meta)?;
+    buckets(&meta)
+}
+
+/// Does the same as [`hold`] without reading the metadata store, so that no bucket has a name.
+///
+/// # Errors
+/// As [`hold`].
+pub fn hold_volumes(data: &Path) -> Result<Opened, ServeError> {
+    if data.join(INCOMPLETE).exists() {
+        return Err(DataDirError::Incomplete { path: data.to_owned() }.into());
+    }
+    // This is checked before `DataDir::hold` is called, because that makes the data directory when it is missing.
+    if !data.join("store.json").exists() {
+        return Err(ServeError::NoStore(data.to_owned()));
+    }
+    let directory = DataDir::hold(data)?;
+    let (record, paths) = kept_store(&directory)?;
+    let buckets = BTreeMap::new();
+    Ok(Opened { directory: Some(directory), record: Some(record), paths, buckets, served_by: None })
+}
+
+/// Opens a data directory, or a volume alone, for reading, even while a server uses the store.
+///
+/// # Errors
+/// When nothing at `path` holds a store, or the store cannot be read.
+pub fn look(path: &Path) -> Result<Opened, ServeError> {
+    let kind = std::fs::metadata(path).map(|found| found.file_type());
+    if kind.is_ok_and(|kind| kind.is_file() || kind.is_block_device()) {
+        let volume =
+            VolumePath { id: VolumeId(0), path: path.to_owned(), base_bytes: 0, bytes: None, new: None };
+        return Ok(Opened {
+            directory: None,
+            record: None,
+            paths: vec![volume],
+            buckets: BTreeMap::new(),
+            served_by: None,
+        });
+    }
+    if !path.join("store.json").exists() {
+        return Err(ServeError::NothingThere(path.to_owned()));
+    }
+    match hold(path) {
+        Err(ServeError::DataDir(DataDirError::Held { pid, .. })) => {
+            let (record, paths) = read_store(path)?;
+            let buckets = buckets(&datadir::meta_path(path)?)?;
+            Ok(Opened { directory: None, record: Some(record), paths, buckets, served_by: Some(pid) })
+        }
+        held => held,
+    }
+}
+
+fn buckets(meta: &Path) -> Result<BTreeMap<u64, String>, ServeError> {
+    let meta = open_meta(meta)?;
+    Ok(meta.snapshot().buckets.values().map(|bucket| (bucket.id, bucket.name.clone())).collect())
+}
+
+/// Starts one core, runs `work` on it, and ends the core.
+///
+/// # Errors
+/// Errors of `work`, or when the reactor cannot start.
+pub fn on_core<T: 'static, F: Future<Output = Result<T, OpenError>> + 'static>(
+    work: impl FnOnce(RealEnv) -> F + 'static,
+) -> Result<T, ServeError> {
+    let done: Rc<RefCell<Option<Result<T, OpenError>>>> = Rc::default();
+    let result = done.clone();
+    let core = CoreConfig::new(CoreId(0));
+    let core = CoreConfig { slab: SlabConfig { budget_bytes: SLAB_BYTES, ..core.slab }, ..core };
+    run(core, async move |core| {
+        let worked = work(RealEnv::new(core)).await;
+        *result.borrow_mut() = Some(worked);
+    })
+    .map_err(ServeError::Reactor)?;
+    let done = done.borrow_mut().take().expect("the core ran the work to its end");
+    done.map_err(|error| ServeError::Core { core: CoreId(0), error })
+}
+
+/// Opens the volumes that `paths` lists.
+///
+/// # Errors
+/// The error of the first volume that cannot be opened.
+pub async fn open_disks(env: &RealEnv, paths: &[VolumePath]) -> Result<Vec<(VolumeId, RealDisk)>, OpenError> {
+    let mut disks = Vec::new();
+    for path in paths {
+        disks.push((path.id, open_disk(env, path).await?));
+    }
+    Ok(disks)
+}
+
+/// Opens the store as one core and writes its index down anew: a checkpoint of all placement groups. Placement groups whose
+/// numbers are in `accepted` are writable afterwards, although they lost writes. The next start gives the placement groups back
+/// to their cores.
+///
+/// # Errors
+/// Errors of the store, which is then unchanged, or recovers as after a crash.
+pub async fn write_index(
+    env: &RealEnv,
+    pg_count: u16,
+    disks: Vec<(VolumeId, RealDisk)>,
+    replayed: Replayed,
+    accepted: &[u16],
+) -> Result<(), OpenError> {
+    let config = StoreConfig {
+        cores: 1,
+        pg_count,
+        sync: SyncPolicy::Always,
+        flush_method: FlushMethod::Flush,
+        checkpoint_log_bytes: u64::MAX,
+        index_bytes_max: u64::MAX,
+        feed_bytes_max: 0,
+        upkeep_share_percent: 100,
+    };
+    let volumes = Volumes::new(env.clone(), disks, true);
+    let (found, rows) = (replayed.volumes, replayed.pgs);
+    let store = Store::open(env.clone(), config, volumes, found, rows, false).await?;
+    for (volume, extents) in store.extents_in_use().await? {
+        store.adopt(volume, &extents)?;
+    }
+    store.start()?;
+    for pg in store.pgs().filter(|pg| accepted.contains(&pg.0)).collect::<Vec<_>>() {
+        store.accept_loss(pg);
+    }
+    for _ in 0..CHECKPOINTS_MAX {
+        store.checkpoint().await?;
+        store.all_reached(store.checkpoint_progress());
+        if store.rows_are_home() && store.checkpoint_progress() == CheckpointProgress::Moved {
+            break;
+        }
+    }
+    if let Some(pg) =
+        store.pgs().find(|pg| accepted.contains(&pg.0) && store.pg_state(*pg) != PgState::Active)
+    {
+        return Err(StoreError::ReadOnly { pg }.into());
+    }
+    store.shutdown().await?;
+    Ok(())
+}
+
+/// Name of a row for a person: its bucket, with the key, version or part.
+#[must_use]
+pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
+    let Some((bucket, kind)) = keys::bucket_and_kind(key) else { return format!("row {key:?}") };
+    let BucketId(number) = bucket;
+    let of = buckets.get(&number).cloned().unwrap_or_else(|| format!("bucket number {number}"));
+    let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+    match kind {
+        keys::kind::OBJECT => {
+            format!("{of}/{}", keys::object_key(bucket, key).map(text).unwrap_or_default())
+        }
+        keys::kind::VERSION => match keys::version_of(bucket, key) {
+            Some((key, id)) => format!("{of}/{} version {:032x}", text(&key), id.0),
+            None => of,
+        },
+        keys::kind::PART => match keys::part_of(bucket, key) {
+            Some((id, number)) => format!("{of}: part {number} of upload {:032x}", id.0),
+            None => of,
+        },
+        keys::kind::UPLOAD => match keys::upload_parts_of(bucket, key) {
+            Some((key, id)) => format!("{of}/{} upload {:032x}", text(&key), id.0),
+            None => of,
+        },
+        _ => of,
+    }
+}
+
+/// A progress line that overwrites itself; shown on terminals only.
+pub struct Progress {
+    what: &'static str,
+    all: u64,
+    done: u64,
+    shown: Option<Instant>,
+    watched: bool,
+}
+
+impl Progress {
+    /// Pause between two updates of the progress line, milliseconds.
+    const STEP_MS: u128 = 200;
+
+    /// Begins the progress line for work of `all` steps; `what` names the work.
+    #[must_use]
+    pub fn new(what: &'static str, all: u64) -> Self {
+        Self { what, all, done: 0, shown: None, watched: std::io::stderr().is_terminal() }
+    }
+
+    /// Counts one more step of the work, and updates the progress line.
+    #[expect(clippy::disallowed_methods, reason = "a progress line for a person, on no data core")]
+    pub fn step(&mut self) {
+        self.done += 1;
+        if !self.watched || self.shown.is_some_and(|shown| shown.elapsed().as_millis() < Self::STEP_MS) {
+            return;
+        }
+        self.shown = Some(Instant::now());
+        let percent = self.done * 100 / self.all.max(1);
+        let _ = write!(std::io::stderr(), "\r  {}  {percent:>3} %  {} of {}", self.what, self.done, self.all);
+    }
+
+    /// Ends the progress line, so that further output does not overwrite it.
+    pub fn end(&self) {
+        if self.shown.is_some() {
+            let _ = writeln!(std::io::stderr());
+        }
+    }
+}
+
+/// Path of a volume, for a person; empty when the volume is unknown.
+#[must_use]
+pub fn shown(paths: &[VolumePath], volume: VolumeId) -> PathBuf {
+    paths.iter().find(|path| path.id == volume).map(|path| path.path.clone()).unwrap_or_default()
+}
+
+/// Opens the database of buckets for a command. Owners of buckets are not looked up, because no command needs them.
+///
+/// # Errors
+/// When the metadata store fails.
+pub fn open_meta(path: &Path) -> Result<MetaStore, MetaStoreError> {
+    MetaStore::open_to_read(path, stria_s3::config::settings::compile)
+}

@@ -1,0 +1,125 @@
+//! The view of `stria top` that goes on in a terminal until a key is pressed.
+//!
+//! Invariant: the terminal is as it was when the command ends, however it ends.
+
+use std::{io, time::Instant};
+
+use ratatui::{
+    DefaultTerminal, Frame,
+    crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers},
+    layout::{Alignment, Constraint, Layout, Rect},
+    style::Stylize,
+    text::Text,
+    widgets::{Block, Row, Table as Widget},
+};
+
+use super::{INTERVAL, Sample, view};
+use crate::cli::table::Table;
+
+/// Shows samples that `ask` gets from the server, one after the other.
+pub fn run(ask: &dyn Fn() -> Result<Sample, String>) -> Result<(), String> {
+    let first = ask()?;
+    let mut terminal =
+        ratatui::try_init().map_err(|error| format!("this is no terminal ({error}); use --once"))?;
+    let ended = show(&mut terminal, first, ask);
+    ratatui::restore();
+    ended
+}
+
+fn show(
+    terminal: &mut DefaultTerminal,
+    mut before: Sample,
+    ask: &dyn Fn() -> Result<Sample, String>,
+) -> Result<(), String> {
+    let failed = |error: io::Error| format!("the terminal fails: {error}");
+    let mut tables: Vec<Table> = Vec::new();
+    loop {
+        terminal.draw(|frame| draw(frame, &tables)).map_err(failed)?;
+        if is_over(Instant::now()).map_err(failed)? {
+            return Ok(());
+        }
+        let after = ask()?;
+        tables = view(&before, &after);
+        before = after;
+    }
+}
+
+/// Waits until the next sample is due; true when a key was pressed that ends the view.
+fn is_over(since: Instant) -> io::Result<bool> {
+    while event::poll(INTERVAL.saturating_sub(since.elapsed()))? {
+        if let Event::Key(key) = event::read()?
+            && key.kind == KeyEventKind::Press
+        {
+            let is_break = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
+            if is_break || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+fn draw(frame: &mut Frame<'_>, tables: &[Table]) {
+    let [operations, phases, cores, volumes, keys] = tables else {
+        frame.render_widget(Text::from("the first figures come in a second"), frame.area());
+        return;
+    };
+    // Each table needs a line for its title and one for the names of its columns.
+    let height = |table: &Table| Constraint::Max(table.cells().len() as u16 + 2);
+    let [top, middle, below, bottom, help] = Layout::vertical([
+        Constraint::Fill(2),
+        height(phases),
+        Constraint::Fill(1),
+        height(keys),
+        Constraint::Length(1),
+    ])
+    .areas(frame.area());
+    let [left, right] = Layout::horizontal([Constraint::Fill(1), Constraint::Fill(1)]).areas(below);
+    draw_table(frame, operations, top);
+    draw_table(frame, phases, middle);
+    draw_table(frame, cores, left);
+    draw_table(frame, volumes, right);
+    draw_table(frame, keys, bottom);
+    frame.render_widget(Text::from("q ends").dim(), help);
+}
+
+fn draw_table(frame: &mut Frame<'_>, table: &Table, area: Rect) {
+    let cells = table.cells();
+    let widths = table.widths(&cells).into_iter().map(|width| Constraint::Length(width as u16));
+    let row = |texts: Vec<String>| {
+        Row::new(texts.into_iter().enumerate().map(|(column, text)| {
+            let side = if table.is_number(column) { Alignment::Right } else { Alignment::Left };
+            Text::from(text).alignment(side)
+        }))
+    };
+    let head = row(table.columns.iter().map(|name| (*name).to_owned()).collect());
+    let widget = Widget::new(cells.into_iter().map(row), widths)
+        .column_spacing(2)
+        .header(head.dim())
+        .block(Block::new().title(table.name.bold()));
+    frame.render_widget(widget, area);
+}
+
+#[cfg(test)]
+mod tests {
+    use ratatui::{Terminal, backend::TestBackend};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn all_tables_have_their_place() {
+        let names = ["operations", "phases", "cores", "volumes", "hottest keys"];
+        let tables = names.map(|name| {
+            let mut table = Table::new(name, &["name", "per_s"]);
+            table.push(vec![json!(name.to_uppercase()), json!(7)]);
+            table
+        });
+        let mut terminal = Terminal::new(TestBackend::new(80, 24)).expect("a terminal");
+        terminal.draw(|frame| draw(frame, &tables)).expect("drawn");
+        let said = terminal.backend().to_string();
+        for name in names {
+            assert!(said.contains(name) && said.contains(&name.to_uppercase()), "{name} in\n{said}");
+        }
+    }
+}

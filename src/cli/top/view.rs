@@ -1,0 +1,176 @@
+//! Makes tables of what a server did between two samples.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::{CoreSample, Sample};
+use crate::{
+    cli::table::Table,
+    host::phases::Phase,
+    telemetry::{
+        hot_keys::HotKey,
+        metrics::{Histogram, OperationCount, Phases},
+    },
+};
+
+/// Number of keys that are shown.
+const KEYS_SHOWN: usize = 10;
+
+/// Rounds to as many digits as a person reads.
+fn rounded(number: f64) -> Value {
+    let digits = if number < 10.0 { 100.0 } else { 1.0 };
+    json!((number * digits).round() / digits)
+}
+
+fn milliseconds(times: &Histogram, of: f64) -> Value {
+    times.quantile(of).map_or(Value::Null, |seconds| rounded(seconds * 1e3))
+}
+
+/// What the server did between two samples, as tables.
+#[must_use]
+pub fn view(before: &Sample, after: &Sample) -> Vec<Table> {
+    let seconds = (after.uptime_s - before.uptime_s).max(0.001);
+    vec![
+        operations(before, after, seconds),
+        phases(before, after, seconds),
+        cores(before, after, seconds),
+        volumes(after),
+        keys(before, after, seconds),
+    ]
+}
+
+fn sums(sample: &Sample) -> BTreeMap<&str, OperationCount> {
+    let mut sums = BTreeMap::<&str, OperationCount>::new();
+    for (name, count) in sample.cores.iter().flat_map(|core| &core.operations) {
+        sums.entry(name).or_default().add(count);
+    }
+    sums
+}
+
+fn operations(before: &Sample, after: &Sample, seconds: f64) -> Table {
+    let columns = &[
+        "operation",
+        "per_s",
+        "errors_per_s",
+        "p50_ms",
+        "p99_ms",
+        "slowest_phase",
+        "received_per_s_bytes",
+        "sent_per_s_bytes",
+    ];
+    let mut table = Table::new("operations", columns);
+    let earlier = sums(before);
+    let mut rows: Vec<(u64, Vec<Value>)> = Vec::new();
+    for (name, now) in sums(after) {
+        let then = earlier.get(name).copied().unwrap_or_default();
+        let times = now.durations.since(&then.durations);
+        if times.count() == 0 {
+            continue;
+        }
+        let per_s = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds;
+        let errors =
+            |count: &OperationCount| count.client_errors + count.slowed + count.server_errors + count.gone;
+        let spent = Phase::ALL.map(|phase| {
+            let at = phase as usize;
+            (now.phase_ns[at].saturating_sub(then.phase_ns[at]), phase.name())
+        });
+        let row = vec![
+            json!(name),
+            rounded(times.count() as f64 / seconds),
+            rounded(per_s(errors(&now), errors(&then))),
+            milliseconds(&times, 0.5),
+            milliseconds(&times, 0.99),
+            json!(spent.iter().max().expect("there are phases").1),
+            json!(per_s(now.received_bytes, then.received_bytes) as u64),
+            json!(per_s(now.sent_bytes, then.sent_bytes) as u64),
+        ];
+        rows.push((times.count(), row));
+    }
+    rows.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
+    rows.into_iter().for_each(|(_, row)| table.push(row));
+    table
+}
+
+fn phases(before: &Sample, after: &Sample, seconds: f64) -> Table {
+    let mut table = Table::new("phases", &["phase", "share_percent", "per_s", "p50_ms", "p99_ms"]);
+    let sum = |sample: &Sample| {
+        let mut sums = Phases::default();
+        for core in &sample.cores {
+            sums.iter_mut().zip(&core.phases).for_each(|(sum, times)| sum.add(times));
+        }
+        sums
+    };
+    let (now, then) = (sum(after), sum(before));
+    let spent: Vec<Histogram> = now.iter().zip(&then).map(|(now, then)| now.since(then)).collect();
+    let whole_s: f64 = spent.iter().map(Histogram::sum_seconds).sum();
+    for (phase, times) in Phase::ALL.iter().zip(&spent) {
+        table.push(vec![
+            json!(phase.name()),
+            rounded(100.0 * times.sum_seconds() / whole_s.max(1e-9)),
+            rounded(times.count() as f64 / seconds),
+            milliseconds(times, 0.5),
+            milliseconds(times, 0.99),
+        ]);
+    }
+    table
+}
+
+fn cores(before: &Sample, after: &Sample, seconds: f64) -> Table {
+    let mut table = Table::new("cores", &["core", "cpu_percent", "per_s", "under_way", "connections"]);
+    let requests =
+        |core: &CoreSample| core.operations.iter().map(|(_, count)| count.durations.count()).sum::<u64>();
+    for core in &after.cores {
+        let then = before.cores.iter().find(|then| then.core == core.core);
+        let cpu = core.cpu_s.zip(then.and_then(|then| then.cpu_s));
+        table.push(vec![
+            json!(core.core),
+            cpu.map_or(Value::Null, |(now, then)| rounded(100.0 * (now - then).max(0.0) / seconds)),
+            rounded(requests(core).saturating_sub(then.map_or(0, requests)) as f64 / seconds),
+            json!(core.under_way),
+            json!(core.connections),
+        ]);
+    }
+    table
+}
+
+fn volumes(after: &Sample) -> Table {
+    let mut table = Table::new("volumes", &["volume", "core", "bytes", "free_bytes", "full_percent"]);
+    for core in &after.cores {
+        for (volume, bytes, free_bytes) in &core.volumes {
+            let full = 1.0 - *free_bytes as f64 / (*bytes).max(1) as f64;
+            table.push(vec![
+                json!(volume),
+                json!(core.core),
+                json!(bytes),
+                json!(free_bytes),
+                rounded(100.0 * full),
+            ]);
+        }
+    }
+    table
+}
+
+fn keys(before: &Sample, after: &Sample, seconds: f64) -> Table {
+    let mut table = Table::new("hottest keys", &["per_s", "key"]);
+    // Requests for a key that had no place before are those that are certainly its own.
+    let sum = |sample: &Sample, of: fn(&HotKey) -> u64| {
+        let mut sums = BTreeMap::<String, u64>::new();
+        sample.hot_keys.iter().for_each(|key| *sums.entry(key.name.clone()).or_default() += of(key));
+        sums
+    };
+    let (then, certain) = (sum(before, |key| key.count), sum(after, |key| key.count - key.doubtful));
+    let since = |(name, count): (String, u64)| {
+        let count = then.get(&name).map_or(certain[&name], |then| count.saturating_sub(*then));
+        (count, name)
+    };
+    let mut rows: Vec<(u64, String)> = sum(after, |key| key.count).into_iter().map(since).collect();
+    rows.retain(|(count, _)| *count > 0);
+    rows.sort_by(|a, b| b.cmp(a));
+    rows.truncate(KEYS_SHOWN);
+    // A key may have line breaks and control characters, which a terminal would obey.
+    let shown = |name: &str| name.escape_debug().to_string();
+    rows.iter()
+        .for_each(|(count, name)| table.push(vec![rounded(*count as f64 / seconds), json!(shown(name))]));
+    table
+}

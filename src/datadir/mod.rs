@@ -1,0 +1,512 @@
+//! The data directory: who holds it, which store it is, the root credentials.
+//!
+//! ```text
+//! DIR/lock               held (flock) while a process serves it
+//! DIR/store.json         which store this is, its PGs and its volumes
+//! DIR/credentials.json   root access key and secret, mode 0600
+//! DIR/encryption.keys    root keys of encryption at rest, mode 0600
+//! DIR/meta/              LMDB: buckets
+//! DIR/volumes/NNNN       one file per volume
+//! ```
+//!
+//! Invariant: nothing is written to the data directory before its lock is held. Start-up only; may block.
+
+pub mod devices;
+mod error;
+pub mod volumes;
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, Read, Write},
+    net::SocketAddr,
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use stria_sse::RootKeys;
+use zeroize::Zeroizing;
+
+use crate::config::{SECRET_FILE, Secret};
+
+pub use error::DataDirError;
+
+/// Name of the file that says that a directory is an unfinished backup.
+pub const INCOMPLETE: &str = "backup-is-incomplete";
+/// Name of the directory of the metadata store.
+pub const META: &str = "meta";
+/// A file that is deleted to make room for another one, so that a node can start on a full file system.
+const RESERVE_FILE: &str = "reserve";
+const RESERVE_BYTES: usize = 64 << 10;
+/// First word of the line in the lock file that has the address of the admin port.
+const ADMIN: &str = "admin ";
+/// Newest format of store.json that this release knows.
+pub const STORE_FORMAT: u32 = 1;
+
+/// The content of store.json.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreRecord {
+    /// Version of the format of store.json.
+    pub format: u32,
+    /// Identity of the store, 32 hex digits.
+    pub uuid: String,
+    /// Number of placement groups of the store.
+    pub pg_count: u16,
+    /// The volumes of the store, in order of their ids.
+    pub volumes: Vec<VolumeRecord>,
+    /// The number of cores for which all rows are home; `None` while rows still move after a change of that number. A volume
+    /// may be missing only at a start with this number of cores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settled_cores: Option<u16>,
+    /// Ids of the root keys that may have encrypted something in this store.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub encryption_keys: Vec<String>,
+}
+
+/// One volume of the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeRecord {
+    /// Path of the volume: a file below the data directory, or a device.
+    pub path: PathBuf,
+    /// Offset in the file or device at which the volume begins, bytes; above 0 only when several volumes share a device.
+    #[serde(default)]
+    pub base_bytes: u64,
+    /// Fixed size of a volume on a device, bytes; `None` for a file, which grows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+}
+
+/// The content of credentials.json.
+#[derive(Serialize, Deserialize)]
+struct CredentialsRecord {
+    access_key: String,
+    secret_key: String,
+}
+
+/// Access key and secret key of root.
+#[derive(Clone, Debug)]
+pub struct Credentials {
+    /// Access key of root.
+    pub access_key: String,
+    /// Secret key of root.
+    pub secret_key: Secret,
+}
+
+/// Folder of the database of buckets of the store in the data directory `data`, which another process may hold.
+///
+/// # Errors
+/// When there is a store, and its database is gone: a new one would name no bucket, and would reuse their ids.
+pub fn meta_path(data: &Path) -> Result<PathBuf, DataDirError> {
+    let folder = data.join(META);
+    let file = folder.join(stria_meta::DATA_FILE);
+    if data.join("store.json").exists() && !file.metadata().is_ok_and(|found| found.len() > 0) {
+        return Err(DataDirError::MetaGone { path: file });
+    }
+    Ok(folder)
+}
+
+/// A data directory whose lock this process holds until it is dropped.
+pub struct DataDir {
+    path: PathBuf,
+    lock: File,
+    /// Identity that the lock file had when the last server wrote to this directory; `None` if that server was shut
+    /// down cleanly.
+    unended: Option<String>,
+    /// Identity of the lock file that this process holds. It tells a directory from its copy: the copied lock file has the same
+    /// bytes and another identity.
+    this: String,
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // If this write fails, the next start does not know that the server was shut down cleanly, which matters only
+        // for copies of the directory. The file is never emptied, so that it keeps its disk block.
+        let _ = write_lock(&self.lock, self.unended.as_deref().unwrap_or("\n"));
+    }
+}
+
+/// Writes the text of the lock file. The old text is overwritten, and the file truncated afterwards: an emptied file would need
+/// new space, and a full file system has none.
+fn write_lock(lock: &File, text: &str) -> io::Result<()> {
+    lock.write_all_at(text.as_bytes(), 0)?;
+    lock.set_len(text.len() as u64)
+}
+
+/// Identity of a file as one line: inode number and time of creation. Copies of the file have another identity.
+fn identity(file: &File) -> io::Result<String> {
+    let found = file.metadata()?;
+    let made = found.created().ok().and_then(|made| made.duration_since(std::time::UNIX_EPOCH).ok());
+    Ok(format!("{}-{}", found.ino(), made.map_or(0, |made| made.as_nanos())))
+}
+
+/// Creates a directory, and its missing parents, for the owner only. An existing one keeps its mode.
+///
+/// # Errors
+/// Errors of the file system.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+fn failed<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> DataDirError + 'a {
+    move |error| DataDirError::Io { doing, path: path.to_owned(), error }
+}
+
+impl DataDir {
+    /// Makes the data directory when it does not exist, and locks it for this process.
+    ///
+    /// # Errors
+    /// When the directory cannot be made or written, holds something else than a store, or is locked by another process.
+    pub fn hold(path: &Path) -> Result<Self, DataDirError> {
+        create_private_dir(path).map_err(failed("make the data directory", path))?;
+        let path = path.canonicalize().map_err(failed("find the data directory", path))?;
+        if path.join(INCOMPLETE).exists() {
+            return Err(DataDirError::Incomplete { path });
+        }
+        let foreign = !path.join("store.json").exists()
+            && fs::read_dir(&path).map_err(failed("read the data directory", &path))?.flatten().any(
+                |entry| {
+                    !["lock", "lost+found", "credentials.json", "encryption.keys", SECRET_FILE]
+                        .contains(&&*entry.file_name().to_string_lossy())
+                },
+            );
+        if foreign && !path.join("lock").exists() {
+            return Err(DataDirError::NotOurs { path });
+        }
+        let lock_path = path.join("lock");
+        let mut lock = OpenOptions::new()
+            .create(true)
+            .read(true)
+            .write(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&lock_path)
+            .map_err(failed("write the lock file", &lock_path))?;
+        if let Err(error) = lock.try_lock() {
+            return match error {
+                std::fs::TryLockError::WouldBlock => {
+                    let mut text = String::new();
+                    let _ = lock.read_to_string(&mut text);
+                    let admin = text.lines().find_map(|line| line.strip_prefix(ADMIN)?.parse().ok());
+                    let pid = text.lines().next().and_then(|pid| pid.parse().ok());
+                    Err(DataDirError::Held { path, pid, admin })
+                }
+                std::fs::TryLockError::Error(error) => Err(failed("lock", &lock_path)(error)),
+            };
+        }
+        let (mut text, this) = (String::new(), identity(&lock).map_err(failed("read", &lock_path))?);
+        lock.read_to_string(&mut text).map_err(failed("read", &lock_path))?;
+        // An earlier server may have left the identity of its lock file in the text: in the line after the process id, or
+        // alone.
+        let unended = text.lines().find(|line| line.contains('-')).map(str::to_owned);
+        let holder = format!("{}\n{}", std::process::id(), unended.as_deref().unwrap_or_default());
+        write_lock(&lock, &holder).map_err(failed("write", &lock_path))?;
+        Ok(Self { path, lock, unended, this })
+    }
+
+    /// Notes in the lock file that a server writes to this directory from now on, and where its admin port is. Warns
+    /// when the directory is a copy that was made while a server wrote to the original, or after that server had
+    /// crashed: the files of such a copy may be from different instants.
+    ///
+    /// # Errors
+    /// When the lock file cannot be written.
+    pub fn begin_serving(&mut self, admin: SocketAddr) -> Result<(), DataDirError> {
+        let is_copy = self.is_copy();
+        let unended = self.unended.get_or_insert_with(|| self.this.clone());
+        let holder = format!("{}\n{unended}\n{ADMIN}{admin}", std::process::id());
+        write_lock(&self.lock, &holder).map_err(failed("write", &self.path.join("lock")))?;
+        if is_copy {
+            tracing::warn!(
+                "{} is a copy made while a server wrote the original, or before it had stopped in order: objects may be unreadable. `stria fsck` names them; `stria backup` makes copies that are whole",
+                self.path.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether the directory is a copy that was made while a server wrote to the original, or after that server had crashed.
+    #[must_use]
+    pub fn is_copy(&self) -> bool {
+        self.unended.as_ref().is_some_and(|file| *file != self.this)
+    }
+
+    /// Notes that the server was shut down cleanly: copies of the directory that are made from now on are whole.
+    pub fn end_serving(&mut self) {
+        self.unended = None;
+    }
+
+    /// Absolute path of the data directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Folder of the database of buckets (LMDB).
+    ///
+    /// # Errors
+    /// When there is a store, and its database is gone.
+    pub fn meta_path(&self) -> Result<PathBuf, DataDirError> {
+        meta_path(&self.path)
+    }
+
+    /// The content of store.json; `None` when no store was made in this directory yet.
+    ///
+    /// # Errors
+    /// When store.json is unreadable or of a newer format.
+    pub fn store(&self) -> Result<Option<StoreRecord>, DataDirError> {
+        read_store(&self.path)
+    }
+
+    /// Writes store.json, durably. The store exists from then on. An unchanged record is not written again, and so needs no
+    /// space.
+    ///
+    /// # Errors
+    /// When store.json cannot be written.
+    pub fn keep_store(&self, record: &StoreRecord) -> Result<(), DataDirError> {
+        if self.store()?.as_ref() == Some(record) {
+            return Ok(());
+        }
+        self.keep_json("store.json", record)
+    }
+
+    /// The root credentials in credentials.json. When there is no such file, it is made with those that `random` gives, with
+    /// mode 0600. The flag says whether the credentials are new.
+    ///
+    /// # Errors
+    /// When credentials.json cannot be read or written.
+    pub fn credentials(
+        &self,
+        random: impl FnOnce() -> Credentials,
+    ) -> Result<(Credentials, bool), DataDirError> {
+        if let Some(kept) = read_credentials(&self.path)? {
+            return Ok((kept, false));
+        }
+        let made = random();
+        let record =
+            CredentialsRecord { access_key: made.access_key.clone(), secret_key: made.secret_key.0.clone() };
+        let bytes = serde_json::to_vec_pretty(&record).expect("two strings encode");
+        self.replace("credentials.json", &bytes)?;
+        Ok((made, true))
+    }
+
+    /// The root keys of encryption in the file `given`, or else in the data directory's own file, which is made with the key in
+    /// the line `first` when it is missing; `None` when an earlier start had keys.
+    ///
+    /// # Errors
+    /// When the file cannot be read or written, or one of its lines is no key.
+    pub fn root_keys(
+        &self,
+        given: Option<&Path>,
+        first: Option<Zeroizing<String>>,
+    ) -> Result<RootKeys, DataDirError> {
+        let path = given.map_or_else(|| self.path.join("encryption.keys"), Path::to_owned);
+        let text = match fs::read_to_string(&path) {
+            Ok(text) => Zeroizing::new(text),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() && first.is_none() => {
+                return Err(DataDirError::KeysGone { path });
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() => {
+                let text = Zeroizing::new(format!("{}\n", &*first.unwrap_or_default()));
+                self.replace("encryption.keys", text.as_bytes())?;
+                text
+            }
+            Err(error) => return Err(failed("read", &path)(error)),
+        };
+        RootKeys::parse(&text).map_err(|line| DataDirError::Key { path, line })
+    }
+
+    /// Writes the file `name` of the data directory, durably, for its owner only.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn keep_secret(&self, name: &str, text: &str) -> Result<(), DataDirError> {
+        self.replace(name, text.as_bytes())
+    }
+
+    /// Writes the JSON file `name` of the data directory, durably.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn keep_json(&self, name: &str, record: &impl Serialize) -> Result<(), DataDirError> {
+        let bytes = serde_json::to_vec_pretty(record).expect("a record of plain fields encodes");
+        self.replace(name, &bytes)
+    }
+
+    /// Removes the file `name` of the data directory, durably, if it is there.
+    ///
+    /// # Errors
+    /// When it cannot be removed.
+    pub fn remove(&self, name: &str) -> Result<(), DataDirError> {
+        let path = self.path.join(name);
+        let removed = fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", &path)(error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes a file for its owner only, whole or not at all: a crash leaves the old one or the new one.
+    fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
+        let (path, temporary) = (self.path.join(name), self.path.join(format!("{name}.new")));
+        let write = || -> io::Result<()> {
+            let mut file =
+                OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
+            file.write_all(bytes)?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            File::open(&self.path)?.sync_all()
+        };
+        let reserve = self.path.join(RESERVE_FILE);
+        let written = match write() {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull && fs::remove_file(&reserve).is_ok() => {
+                write()
+            }
+            written => written,
+        };
+        if !reserve.metadata().is_ok_and(|found| found.len() > 0) {
+            // On a full file system this takes back the space of the file that was just replaced.
+            let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&reserve);
+            let _ = file.and_then(|mut file| file.write_all(&[0; RESERVE_BYTES]));
+        }
+        written.map_err(failed("write", &path))
+    }
+}
+
+/// Reads a file; `None` when there is none.
+///
+/// # Errors
+/// When the file cannot be read, or is no text.
+pub fn read_file(path: &Path) -> Result<Option<String>, DataDirError> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed("read", path)(error)),
+    }
+}
+
+/// Reads a JSON file; `None` when there is none.
+///
+/// # Errors
+/// When the file cannot be read or parsed.
+pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, DataDirError> {
+    let Some(text) = read_file(path)? else { return Ok(None) };
+    let parsed = serde_json::from_str(&text).map(Some);
+    parsed.map_err(|error| DataDirError::Record { path: path.to_owned(), error })
+}
+
+/// Reads store.json of a data directory; `None` when there is none. Another process may hold the directory, because the file is
+/// only replaced whole.
+///
+/// # Errors
+/// When store.json is unreadable or of a newer format.
+pub fn read_store(directory: &Path) -> Result<Option<StoreRecord>, DataDirError> {
+    #[derive(Deserialize)]
+    struct Version {
+        format: u32,
+    }
+    let path = directory.join("store.json");
+    let Some(text) = read_file(&path)? else { return Ok(None) };
+    let record = |error| DataDirError::Record { path: path.clone(), error };
+    let found = serde_json::from_str::<Version>(&text).map_err(record)?.format;
+    if found > STORE_FORMAT {
+        return Err(DataDirError::NewerFormat { path, found });
+    }
+    serde_json::from_str(&text).map_err(record).map(Some)
+}
+
+/// Reads the root credentials that a data directory keeps; `None` when it keeps none. Another process may hold the directory.
+///
+/// # Errors
+/// When credentials.json cannot be read or parsed.
+pub fn read_credentials(directory: &Path) -> Result<Option<Credentials>, DataDirError> {
+    let kept: Option<CredentialsRecord> = read_json(&directory.join("credentials.json"))?;
+    Ok(kept.map(|kept| Credentials { access_key: kept.access_key, secret_key: Secret(kept.secret_key) }))
+}
+
+/// Random root credentials from the kernel's generator: an access key of 20 characters, a secret key of 40.
+///
+/// # Panics
+/// When the kernel gives no random bytes: nothing secure can be done then.
+#[must_use]
+pub fn random_credentials() -> Credentials {
+    Credentials { access_key: format!("STRIA{}", random_text(15)), secret_key: Secret(random_text(40)) }
+}
+
+/// A text of that many random letters and digits (base32), for names and secrets.
+///
+/// # Panics
+/// When the kernel gives no random bytes.
+#[must_use]
+pub fn random_text(letters: usize) -> String {
+    const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+    let mut bytes = vec![0u8; letters];
+    getrandom::fill(&mut bytes).expect("the kernel has random bytes");
+    bytes.iter().map(|byte| char::from(ALPHABET[usize::from(byte & 31)])).collect()
+}
+
+/// A random identity of 128 bits, for a store or a process.
+///
+/// # Panics
+/// When the kernel gives no random bytes.
+#[must_use]
+pub fn random_uuid() -> u128 {
+    let mut bytes = [0u8; 16];
+    getrandom::fill(&mut bytes).expect("the kernel has random bytes");
+    u128::from_le_bytes(bytes)
+}
+
+/// Whether two paths lead to the same file or device; used to refuse a device that is given twice.
+///
+/// # Errors
+/// When nothing is found at one of the paths.
+pub fn same_file(a: &Path, b: &Path) -> io::Result<bool> {
+    use std::os::unix::fs::MetadataExt;
+    let (a, b) = (fs::metadata(a)?, fs::metadata(b)?);
+    Ok((a.dev(), a.ino(), a.rdev()) == (b.dev(), b.ino(), b.rdev()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_second_holder_is_told_who_holds_it() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let held = DataDir::hold(directory.path()).expect("nobody holds it");
+        let Err(DataDirError::Held { pid, .. }) = DataDir::hold(directory.path()) else {
+            panic!("it was held twice")
+        };
+        assert_eq!(pid, Some(std::process::id()));
+        drop(held);
+        DataDir::hold(directory.path()).expect("it was let go");
+    }
+
+    #[test]
+    fn credentials_are_made_once_and_readable_by_the_owner_only() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let held = DataDir::hold(directory.path()).expect("nobody holds it");
+        let (first, new) = held.credentials(random_credentials).expect("kept");
+        let (second, again) = held.credentials(random_credentials).expect("read");
+        assert!(new && !again);
+        assert_eq!((first.access_key, first.secret_key), (second.access_key, second.secret_key));
+        let mode =
+            fs::metadata(directory.path().join("credentials.json")).expect("exists").permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+    }
+
+    #[test]
+    fn a_directory_with_other_files_is_refused() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        fs::write(directory.path().join("thesis.tex"), "x").expect("writes");
+        assert!(matches!(DataDir::hold(directory.path()), Err(DataDirError::NotOurs { .. })));
+    }
+
+    #[test]
+    fn a_newer_store_is_refused() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let held = DataDir::hold(directory.path()).expect("nobody holds it");
+        fs::write(directory.path().join("store.json"), "{\"format\": 2, \"surprise\": true}")
+            .expect("writes");
+        assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 2, .. })));
+    }
+}

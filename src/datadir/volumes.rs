@@ -1,0 +1,283 @@
+//! Where the volumes of the store lie, and how a core opens them.
+
+use std::{io, os::unix::fs::MetadataExt, path::PathBuf};
+
+use stria_base::{MIB, VolumeId};
+use stria_env::Env;
+use stria_node::{Drives, FlushChoice, Opened, Plan, Planned, StartError};
+use stria_store::{FlushMethod, Geometry, StoreConfig, StoreError, SyncPolicy};
+
+use crate::{
+    config::{self, Config},
+    host::env::{DiskOptions, RealDisk, RealEnv, Router},
+};
+
+/// Number of log bytes per core after which a checkpoint is due: about a second of replay.
+const CHECKPOINT_LOG_BYTES: u64 = 256 * MIB;
+/// A small volume gets a checkpoint earlier: when the log is as long as the size of the volume divided by this number.
+const CHECKPOINT_LOG_SHARE: u64 = 16;
+
+/// Where a volume lies, and how cores open it.
+#[derive(Clone, Debug)]
+pub struct VolumePath {
+    /// Number of the volume.
+    pub id: VolumeId,
+    /// Path of the file or device that holds the volume.
+    pub path: PathBuf,
+    /// Offset in the file or device at which the volume begins, bytes; above 0 only when several volumes share a device.
+    pub base_bytes: u64,
+    /// Fixed size of a volume on a device, bytes; `None` for a file, which grows.
+    pub bytes: Option<u64>,
+    /// How a volume that is still to be made is cut into segments; `None` for an existing volume.
+    pub new: Option<Geometry>,
+}
+
+impl VolumePath {
+    /// Whether the volume is still to be made.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.new.is_some()
+    }
+
+    async fn open(&self, env: &RealEnv) -> io::Result<RealDisk> {
+        let options = DiskOptions { create: self.is_new() && self.bytes.is_none(), durable: None };
+        let disk = RealDisk::open(env, &self.path, options).await?;
+        Ok(match self.bytes {
+            Some(bytes) => disk.slice(self.base_bytes, bytes),
+            None => disk,
+        })
+    }
+
+    /// The volume as the start of a node sees it.
+    #[must_use]
+    pub fn planned(&self) -> Planned {
+        Planned { id: self.id, new: self.new }
+    }
+}
+
+/// Why a core could not open its store.
+#[derive(Debug)]
+pub enum OpenError {
+    /// The store reported an error.
+    Store(StoreError),
+    /// A volume cannot be opened.
+    Volume {
+        /// Path of the volume.
+        path: PathBuf,
+        /// Why the volume cannot be opened.
+        error: std::io::Error,
+    },
+    /// The port that clients use was free when the server started, and is not any more.
+    Port(std::net::SocketAddr, std::io::Error),
+    /// The core's reactor (its event loop) failed.
+    Reactor(std::io::Error),
+    /// Another core failed, and reports the reason itself.
+    OtherCore,
+}
+
+impl OpenError {
+    /// Whether the error says that a drive is missing, exchanged or unreadable.
+    #[must_use]
+    pub fn is_missing(&self) -> bool {
+        match self {
+            Self::Volume { error, .. } => stria_store::is_drive_failure(error),
+            Self::Store(error) => error.is_of_drive(),
+            Self::Port(..) | Self::Reactor(_) | Self::OtherCore => false,
+        }
+    }
+
+    /// The error of a start, with the path of the volume that it is about.
+    #[must_use]
+    pub fn of(error: StartError, volumes: &[VolumePath]) -> Self {
+        match error {
+            StartError::Store(error) => Self::Store(error),
+            StartError::Drive { volume, error } => {
+                let known = volumes.iter().find(|path| path.id == volume);
+                Self::Volume { path: known.map_or_else(PathBuf::new, |known| known.path.clone()), error }
+            }
+            StartError::OtherCore => Self::OtherCore,
+        }
+    }
+}
+
+impl From<StoreError> for OpenError {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl std::fmt::Display for OpenError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Store(StoreError::NoBuffer) => f.write_str(
+                "the memory budget is too small for this many cores; raise --memory or lower --cores",
+            ),
+            Self::Store(error @ StoreError::Io { error: found, .. })
+                if found.kind() == std::io::ErrorKind::StorageFull =>
+            {
+                write!(f, "{error}; free some space, or give a --data directory on another disk")
+            }
+            Self::Store(error) => write!(f, "{error}"),
+            Self::Volume { path, error } => {
+                write!(f, "cannot open the volume {}: {error}", path.display())?;
+                match error.kind() {
+                    std::io::ErrorKind::NotFound => {
+                        f.write_str("; a drive may be missing: attach it and start again")?;
+                    }
+                    std::io::ErrorKind::PermissionDenied => {
+                        return f.write_str("; give this user access to it");
+                    }
+                    _ if !self.is_missing() => return f.write_str(resource_hint(error)),
+                    _ => {}
+                }
+                f.write_str("; if it has failed for good, see stria replace-volume, and in a cluster put a new node in the place of this one")
+            }
+            Self::Port(address, error) => write!(
+                f,
+                "cannot listen on {address}: {error}; if another program took the port meanwhile, stop it, or give another with --listen"
+            ),
+            Self::Reactor(error) => write!(f, "the reactor cannot run: {error}{}", resource_hint(error)),
+            Self::OtherCore => f.write_str("another core could not open its volumes"),
+        }
+    }
+}
+
+impl std::error::Error for OpenError {}
+
+/// The end of a message about an exhausted resource; empty for other errors.
+pub(crate) fn resource_hint(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE) => {
+            "; raise the limit of open files (`ulimit -n`, LimitNOFILE), or lower --cores: each core opens every volume"
+        }
+        Some(libc::ENOMEM) => "; free some memory, or lower --memory or --cores",
+        Some(libc::ENOSPC | libc::EDQUOT) => "; free some space",
+        Some(libc::EROFS) => "; mount its file system writable, or name it in ReadWritePaths= of the service",
+        Some(libc::EBUSY) => "; stop the program that uses it",
+        _ => "",
+    }
+}
+
+/// Memory that the store of one core may take, bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreMemory {
+    /// For rows.
+    pub index: u64,
+    /// For changes that readers of feeds have still to get.
+    pub feed: u64,
+}
+
+/// The files of a store, as its cores open them.
+pub struct StoreFiles {
+    /// Identity of the store, and its number of placement groups.
+    pub identity: (u128, u16),
+    /// All volumes of the store.
+    pub volumes: Vec<VolumePath>,
+    /// Whether the store is opened even when a volume is missing.
+    pub may_miss: bool,
+}
+
+impl StoreFiles {
+    /// Opens the part of the store that belongs to the core of `router`, together with the other cores.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub async fn open(
+        &self,
+        router: &Router,
+        config: &Config,
+        memory: StoreMemory,
+    ) -> Result<Opened<RealEnv>, OpenError> {
+        // The node of a cluster answers nothing before it has joined the others, which takes a store that is read.
+        let may_be_early = config.cluster.is_none();
+        let drives = VolumePaths { env: router.env(), cores: config.cores, paths: &self.volumes };
+        let opened = stria_node::open(router, &self.plan(config, memory), &drives, may_be_early).await;
+        opened.map_err(|error| OpenError::of(error, &self.volumes))
+    }
+
+    fn plan(&self, config: &Config, memory: StoreMemory) -> Plan {
+        let (store_uuid, pg_count) = self.identity;
+        let flush = match config.flush_method {
+            config::FlushMethod::Fdatasync => FlushChoice::Fixed(FlushMethod::Flush),
+            config::FlushMethod::Dsync => FlushChoice::Fixed(FlushMethod::Durable),
+            config::FlushMethod::Auto => FlushChoice::Fastest,
+        };
+        let sync = match config.sync {
+            config::Sync::Always => SyncPolicy::Always,
+            config::Sync::Threshold { bytes } => SyncPolicy::Threshold { bytes },
+            config::Sync::Periodic { ms } => SyncPolicy::Periodic { ms },
+            config::Sync::None => SyncPolicy::None,
+        };
+        Plan {
+            store_uuid,
+            volumes: self.volumes.iter().map(VolumePath::planned).collect(),
+            may_miss: self.may_miss,
+            flush,
+            config: StoreConfig {
+                cores: config.cores,
+                pg_count,
+                sync,
+                flush_method: FlushMethod::Flush,
+                checkpoint_log_bytes: CHECKPOINT_LOG_BYTES,
+                index_bytes_max: memory.index,
+                feed_bytes_max: memory.feed,
+                upkeep_share_percent: config.upkeep_share,
+            },
+            checkpoint_share: CHECKPOINT_LOG_SHARE,
+        }
+    }
+}
+
+/// Opens the volumes of the store on one core.
+struct VolumePaths<'a> {
+    env: &'a RealEnv,
+    cores: u16,
+    paths: &'a [VolumePath],
+}
+
+impl Drives<RealDisk> for VolumePaths<'_> {
+    async fn open(&self, volume: VolumeId) -> io::Result<RealDisk> {
+        let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;
+        let disk = path.open(self.env).await?;
+        if !path.is_new() && path.bytes.is_none() && volume.owner(self.cores) == self.env.core() {
+            let found = std::fs::metadata(&path.path);
+            let holes = found.map_or(0, |found| found.len().saturating_sub(found.blocks() * 512));
+            disk.fill_holes(holes).await;
+        }
+        Ok(disk)
+    }
+}
+
+/// Opens the file or device of a volume.
+///
+/// # Errors
+/// `OpenError::Volume`, which prints with the remedy.
+pub async fn open_disk(env: &RealEnv, path: &VolumePath) -> Result<RealDisk, OpenError> {
+    path.open(env).await.map_err(|error| OpenError::Volume { path: path.path.clone(), error })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failed_drive_counts_as_lost_or_suggests_replacement() {
+        let of = |code| OpenError::Volume { path: "v".into(), error: io::Error::from_raw_os_error(code) };
+        for code in [libc::ENOENT, libc::EIO, libc::ENXIO, libc::ENODEV, libc::EUCLEAN, libc::ENOMEDIUM] {
+            assert!(of(code).is_missing() && of(code).to_string().contains("replace-volume"), "{code}");
+        }
+        for code in [
+            libc::EMFILE,
+            libc::ENFILE,
+            libc::ENOMEM,
+            libc::ENOSPC,
+            libc::EROFS,
+            libc::EBUSY,
+            libc::EPERM,
+            libc::EINVAL,
+        ] {
+            assert!(!of(code).is_missing() && !of(code).to_string().contains("replace-volume"), "{code}");
+        }
+        assert!(of(libc::EMFILE).to_string().contains("ulimit -n"));
+    }
+}

@@ -1,0 +1,237 @@
+//! Configurations of buckets: put, get, delete, list, for every kind of `stria_s3::config` alike.
+//!
+//! Invariant: a stored configuration passed the checks of its kind, and is durable and known to every core before the answer.
+//! Runs on the accepting core.
+
+use std::ops::Bound;
+
+use stria_base::Versioning;
+use stria_bucket::settings::Conflict;
+use stria_meta::{Bucket, Command, ControlError, MetaError};
+use stria_s3::{
+    ErrorCode, S3Error,
+    config::{Action, Kind, replication, tags, tree::Element},
+};
+
+use super::default_config;
+use crate::{
+    auth,
+    conn::{body::Body, failure::Failure, reply::Reply},
+    handlers::{
+        Request,
+        object::{lifecycle, store_body::read_document},
+    },
+};
+
+/// Largest number of configurations on one page of a listing, as in S3.
+const PAGE_ENTRIES: usize = 100;
+
+/// Kinds of configurations that describe jobs which this release does not run.
+const NOT_RUN: [&str; 8] = [
+    "accelerate",
+    "analytics",
+    "intelligent-tiering",
+    "inventory",
+    "logging",
+    "metrics",
+    "notification",
+    "replication",
+];
+
+/// Puts, gets, deletes or lists configurations of `kind`.
+pub async fn bucket_config(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+    kind: &'static Kind,
+    action: Action,
+) -> Result<Reply, Failure> {
+    match action {
+        Action::Put => put(request, body, kind).await,
+        Action::Delete => {
+            let bucket = request.bucket()?;
+            let name = stored_name(kind, id(request, kind)?.as_deref());
+            if kind.list.is_some() && !bucket.configs.contains_key(&name) {
+                return Err(ErrorCode::NoSuchConfiguration.into());
+            }
+            set(request, bucket, name, None).await?;
+            Ok(request.to.empty(204, |_| {}))
+        }
+        Action::Get => {
+            let bucket = request.bucket()?;
+            let name = stored_name(kind, id(request, kind)?.as_deref());
+            let Some(stored) = bucket.configs.get(&name) else { return default_config::unset(request).await };
+            let mut out = Vec::with_capacity(stored.len() + 256);
+            kind.write(&mut out, stored);
+            Ok(request.to.bytes(200, Some("application/xml"), out.into(), |out| {
+                lifecycle::write_beside(out, kind.name);
+            }))
+        }
+        Action::List => list(request, kind),
+    }
+}
+
+async fn put(request: &Request<'_>, body: &mut Body<'_>, kind: &'static Kind) -> Result<Reply, Failure> {
+    if !request.state.shares.may_change(request.to.holder) {
+        return Err(ErrorCode::SlowDown.into());
+    }
+    let xml = read_document(request, body).await?;
+    let bucket = request.bucket()?;
+    let id = id(request, kind)?;
+    let document = kind.parse(&xml, id.as_deref())?;
+    check_here(request, bucket, kind, &document)?;
+    // An empty document removes the configuration.
+    let stored = Some(kind.stored(&document)).filter(|stored| !stored.is_empty());
+    let is_set = stored.is_some();
+    // The parsed document is dropped first, because it takes many times the memory of its text, and the change may have
+    // to wait for other changes.
+    drop((document, xml));
+    set(request, bucket, stored_name(kind, id.as_deref()), stored).await?;
+    if is_set && NOT_RUN.contains(&kind.name) {
+        tracing::warn!(
+            "bucket {}: its {} configuration is kept, but nothing runs it yet",
+            bucket.name,
+            kind.name
+        );
+    }
+    Ok(request.to.empty(kind.put_status, |out| lifecycle::write_beside(out, kind.name)))
+}
+
+/// Checks of a new configuration that need more than its document: the request, this bucket or other buckets.
+fn check_here(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    kind: &Kind,
+    document: &Element,
+) -> Result<(), S3Error> {
+    match kind.name {
+        "logging" => {
+            let enabled = document.child("LoggingEnabled");
+            let target = enabled.and_then(|enabled| enabled.text_of("TargetBucket"));
+            match target.map(|target| request.state.bucket(target)) {
+                Some(found) if found.as_ref().is_none_or(|found| found.owner != bucket.owner) => {
+                    Err(ErrorCode::InvalidTargetBucketForLogging.into())
+                }
+                _ => Ok(()),
+            }
+        }
+        "lifecycle" => lifecycle::check(request),
+        "tagging" => {
+            // Policies may have conditions on the tags, which are known only now.
+            let tags = tags::of(document, tags::BUCKET_TAGS_MAX)?;
+            let request = &Request { tags: Some(&tags), ..*request };
+            auth::check(request, bucket, auth::required_access::of(request.route.op()), &auth::Target::BUCKET)
+        }
+        "replication" => check_replication(request, document),
+        "accelerate" if bucket.name.contains('.') => {
+            let message =
+                "S3 Transfer Acceleration is not supported for buckets with periods (.) in their names";
+            Err(S3Error::new(ErrorCode::InvalidRequest, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a replication to a bucket that does not exist or keeps no versions; the control thread checks the source bucket.
+fn check_replication(request: &Request<'_>, document: &Element) -> Result<(), S3Error> {
+    let refused = |message| Err(S3Error::new(ErrorCode::InvalidRequest, message));
+    for name in replication::destinations(document) {
+        match request.state.bucket(name) {
+            None => return refused("Destination bucket must exist."),
+            Some(found) if found.settings.versioning != Versioning::Enabled => {
+                return refused("Destination bucket must have versioning enabled.");
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn list(request: &Request<'_>, kind: &'static Kind) -> Result<Reply, Failure> {
+    let bucket = request.bucket()?;
+    let token = parameter(request, "continuation-token")?;
+    let from = stored_name(kind, Some(token.as_deref().unwrap_or_default()));
+    let prefix = stored_name(kind, Some(""));
+    let mut found = bucket
+        .configs
+        .range::<str, _>((Bound::Excluded(from.as_str()), Bound::Unbounded))
+        .take_while(|(name, _)| name.starts_with(&prefix));
+    let page: Vec<_> = found.by_ref().take(PAGE_ENTRIES).collect();
+    let more = found.next().is_some();
+    let last = page.last().map(|(name, _)| &name[prefix.len()..]).filter(|_| more);
+    let mut out = Vec::with_capacity(512 * page.len() + 256);
+    kind.write_list(&mut out, page.iter().map(|(_, stored)| stored.as_str()), token.as_deref(), last);
+    Ok(request.to.xml(200, out))
+}
+
+/// The request's parameter `id`, for kinds of which a bucket can have several configurations; `None` for other kinds.
+fn id(request: &Request<'_>, kind: &Kind) -> Result<Option<String>, S3Error> {
+    if kind.list.is_none() {
+        return Ok(None);
+    }
+    match parameter(request, "id")? {
+        Some(id) if !id.is_empty() => Ok(Some(id)),
+        _ => Err(ErrorCode::InvalidConfigurationId.into()),
+    }
+}
+
+fn parameter(request: &Request<'_>, name: &'static str) -> Result<Option<String>, S3Error> {
+    let value = request.route.query.get(name).map_err(|_| ErrorCode::InvalidURI)?;
+    let text = value.map(|value| String::from_utf8(value.into_owned())).transpose();
+    text.map_err(|error| S3Error::argument("Invalid UTF-8 in a query parameter", name, error.as_bytes()))
+}
+
+/// The name under which a bucket stores a configuration: its kind, and its id where it has one.
+fn stored_name(kind: &Kind, id: Option<&str>) -> String {
+    match id {
+        Some(id) => format!("{}/{id}", kind.name),
+        None => kind.name.to_owned(),
+    }
+}
+
+/// Sets a configuration of a bucket, or removes it when `value` is `None`. When this returns, every core knows the change.
+///
+/// # Errors
+/// `NoSuchBucket` when the bucket was deleted meanwhile, `SlowDown`, `ServiceUnavailable`.
+pub async fn set(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    config: String,
+    value: Option<String>,
+) -> Result<(), S3Error> {
+    if value.is_none() && !bucket.configs.contains_key(&config) {
+        return request.state.confirm_unchanged().await;
+    }
+    let command = Command::SetConfig { bucket: bucket.name.clone(), id: bucket.bucket_id(), config, value };
+    request.state.change(request.asker(), command).await?.map(drop).map_err(|error| match error {
+        ControlError::Refused(MetaError::TooManyConfigs) => ErrorCode::TooManyConfigurations.into(),
+        ControlError::Refused(MetaError::Conflict(conflict)) => conflict_error(conflict),
+        ControlError::Refused(_) => {
+            S3Error::from(ErrorCode::NoSuchBucket).with("BucketName", bucket.name.as_bytes())
+        }
+        ControlError::Store(_) | ControlError::Unavailable | ControlError::Undecided => {
+            ErrorCode::ServiceUnavailable.into()
+        }
+    })
+}
+
+/// The S3 error for a change that conflicts with another setting of the bucket.
+fn conflict_error(conflict: Conflict) -> S3Error {
+    let state = |message| S3Error::new(ErrorCode::InvalidBucketState, message);
+    match conflict {
+        Conflict::LockWithVersionsSuspended => state(
+            "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed.",
+        ),
+        Conflict::ReplicationWithVersionsSuspended => state(
+            "A replication configuration is present on this bucket, so its versioning cannot be suspended. Delete that configuration first.",
+        ),
+        Conflict::LockWithoutVersions => {
+            state("Versioning must be 'Enabled' on the bucket to apply a Object Lock configuration")
+        }
+        Conflict::ReplicationWithoutVersions => S3Error::new(
+            ErrorCode::InvalidRequest,
+            "Versioning must be 'Enabled' on the bucket to apply a replication configuration",
+        ),
+        Conflict::ListWhereListsAreOff => ErrorCode::InvalidBucketAclWithObjectOwnership.into(),
+        Conflict::PublicList | Conflict::PublicPolicy => ErrorCode::AccessDenied.into(),
+    }
+}

@@ -1,0 +1,75 @@
+//! Cross-origin requests: the rules of a bucket that apply to a request, and the preflight requests of browsers.
+//!
+//! Invariant: an answer names an origin only when a rule of the bucket allows it; CORS grants nothing, it
+//! only lets a browser read what the request was allowed to have. Runs on the accepting core.
+
+use stria_bucket::cors::{Allowed, Asked};
+use stria_http::{Head, response};
+use stria_meta::Bucket;
+use stria_s3::{ErrorCode, S3Error};
+
+use crate::{
+    conn::{
+        failure::Failure,
+        reply::{Reply, field},
+    },
+    handlers::Request,
+};
+
+/// The CORS rule that applies to a browser's request, for the headers of its answer; `None` without `Origin` or a matching
+/// rule.
+pub fn of_request(bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
+    let origin = text(head, "origin")?;
+    let method = std::str::from_utf8(head.method_bytes()).ok()?;
+    bucket?.settings.cors.as_ref()?.allowed(&Asked { origin, method, headers: "" })
+}
+
+fn text<'h>(head: &'h Head, name: &str) -> Option<&'h str> {
+    head.get(name).and_then(|value| std::str::from_utf8(value).ok())
+}
+
+/// HTTP methods that CORS rules may name.
+const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
+
+/// Answers a preflight request, which is unsigned, from the bucket's CORS rules alone.
+pub fn preflight(request: &Request<'_>) -> Result<Reply, Failure> {
+    let Request { head, route, to, .. } = request;
+    let bad = |message| S3Error::new(ErrorCode::BadRequest, message);
+    let origin = text(head, "origin").filter(|origin| !origin.is_empty());
+    let origin = origin.ok_or_else(|| bad("Insufficient information. Origin request header needed."))?;
+    let method = text(head, "access-control-request-method").filter(|name| METHODS.contains(name));
+    let method = method.ok_or_else(|| bad("Invalid Access-Control-Request-Method"))?;
+    let headers = text(head, "access-control-request-headers").unwrap_or_default();
+    if route.bucket.is_none() {
+        return Err(ErrorCode::AccessForbidden.into());
+    }
+    let Some(cors) = &request.bucket()?.settings.cors else {
+        let message = "CORSResponse: CORS is not enabled for this bucket. Allow the origin with \
+                       `mc cors set` or `aws s3api put-bucket-cors`.";
+        return Err(S3Error::new(ErrorCode::AccessForbidden, message).into());
+    };
+    let found = cors.allowed(&Asked { origin, method, headers });
+    let rule = found.ok_or(ErrorCode::AccessForbidden)?;
+    Ok(to.empty(200, |out| {
+        write(out, &rule);
+        if !rule.headers.is_empty() {
+            field(out, "Access-Control-Allow-Headers", rule.headers.as_bytes());
+        }
+    }))
+}
+
+/// Writes the header lines that a CORS rule adds to an answer.
+pub fn write(out: &mut response::Head<'_>, rule: &Allowed) {
+    field(out, "Access-Control-Allow-Origin", rule.origin.as_bytes());
+    field(out, "Access-Control-Allow-Methods", rule.methods.as_bytes());
+    if !rule.expose.is_empty() {
+        field(out, "Access-Control-Expose-Headers", rule.expose.as_bytes());
+    }
+    if let Some(seconds) = &rule.max_age {
+        field(out, "Access-Control-Max-Age", seconds.as_bytes());
+    }
+    if rule.origin != "*" {
+        out.constant("Access-Control-Allow-Credentials", "true");
+    }
+    out.constant("Vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
+}

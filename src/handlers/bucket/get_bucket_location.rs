@@ -1,0 +1,16 @@
+//! The S3 operation GetBucketLocation.
+
+use stria_s3::response::bucket_location;
+
+use crate::{
+    conn::{failure::Failure, reply::Reply},
+    handlers::Request,
+};
+
+/// Answers with the region (LocationConstraint) that the bucket was made with.
+pub fn get_bucket_location(request: &Request<'_>) -> Result<Reply, Failure> {
+    let bucket = request.bucket()?;
+    let mut out = Vec::with_capacity(256);
+    bucket_location(&mut out, &bucket.region);
+    Ok(request.to.xml(200, out))
+}

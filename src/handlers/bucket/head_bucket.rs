@@ -1,0 +1,34 @@
+//! The S3 operation HeadBucket.
+
+use stria_meta::Bucket;
+use stria_s3::{Op, region, route::Route};
+
+use crate::{
+    conn::{
+        failure::Failure,
+        reply::{Reply, field},
+    },
+    handlers::Request,
+};
+
+const REGION: &str = "x-amz-bucket-region";
+
+/// Answers that the bucket exists, with its region.
+pub fn head_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
+    let bucket = request.bucket()?;
+    Ok(request.to.empty(200, |out| {
+        field(out, REGION, region::full_name(&bucket.region).as_bytes());
+        field(out, "x-amz-bucket-arn", format!("arn:aws:s3:::{}", bucket.name).as_bytes());
+        out.constant("x-amz-access-point-alias", "false");
+    }))
+}
+
+/// Adds the bucket's region to the refusal of a HeadBucket: clients ask for it so before they know how to sign.
+pub fn with_region(failure: Failure, route: &Route<'_>, bucket: Option<&Bucket>) -> Failure {
+    match (failure, bucket) {
+        (Failure::Error(error), Some(bucket)) if route.op() == Op::HeadBucket => {
+            Failure::Error(error.with_header(REGION, region::full_name(&bucket.region).as_bytes()))
+        }
+        (failure, _) => failure,
+    }
+}

@@ -1,0 +1,56 @@
+//! Health checks on the S3 port, for load balancers that have no credentials.
+//!
+//! Invariant: health checks hide no bucket: no bucket is called `-`, and the paths of MinIO, which many load balancers use
+//! already, are health checks only while no bucket is called `minio`. Each core answers for itself. Runs on the accepting core.
+
+mod minio;
+
+use std::sync::atomic::Ordering;
+
+use stria_http::{Head, Method};
+
+use crate::{
+    conn::reply::{Reply, ReplyTo},
+    context::CoreState,
+    server::cluster::clock,
+};
+
+/// A name that no new bucket may have: MinIO's paths for health checks begin with it.
+pub const RESERVED_BUCKET: &str = "minio";
+
+/// Whether a request is a health check, which needs no metadata lease, and not one for an object.
+pub fn is_health_check(state: &CoreState, head: &Head) -> bool {
+    let is_path = match head.path() {
+        b"/-/health" => true,
+        b"/minio/health/live" | b"/minio/health/ready" => state.bucket(RESERVED_BUCKET).is_none(),
+        path => minio::is_cluster_check(path) && state.bucket(RESERVED_BUCKET).is_none(),
+    };
+    is_path && matches!(head.method(), Method::Get | Method::Head) && !is_key(state, head)
+}
+
+/// Whether the path of a request is a key of the bucket in its host name (virtual-host style), whatever else it could mean.
+pub fn is_key(state: &CoreState, head: &Head) -> bool {
+    stria_s3::route(head, &state.shared.route).is_ok_and(|route| route.virtual_host)
+}
+
+/// The answer to a health check; `None` for any other request.
+pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Reply> {
+    if !is_health_check(state, head) {
+        return None;
+    }
+    let is_live = head.path() == b"/minio/health/live";
+    state.shared.health_asked_ms.store(state.now_ms(), Ordering::Relaxed);
+    let is_stopping = state.stopping.get() || state.shared.is_stopping.load(Ordering::Relaxed);
+    let store = state.router.engine().store().stats();
+    let (status, word) = match () {
+        () if is_live => (200, "ok"),
+        () if is_stopping => (503, "stopping"),
+        () if !state.shared.lease.is_worth_waiting_for() => (503, "cut off"),
+        () if clock::is_wrong() => (503, "wrong clock"),
+        () if store.failed => (503, "failing"),
+        () if store.absent => (503, "degraded"),
+        () if !state.shared.have_all_begun() => (503, "starting"),
+        () => minio::cluster_failure(&state.snapshot.borrow().cluster, head).unwrap_or((200, "ok")),
+    };
+    Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))
+}

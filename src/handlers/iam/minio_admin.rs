@@ -1,0 +1,281 @@
+//! Calls of MinIO's admin API, which `mc admin` sends to the port of S3.
+//!
+//! Invariant: the body of a call is read only for a caller who may make the call, and the call is judged again once the body has
+//! arrived; a change is durable and known to every core before it is answered. Runs on the accepting core, but for encryption,
+//! which the control thread has done elsewhere.
+
+use std::{net::IpAddr, rc::Rc};
+
+use stria_accounts::{Identity, Quota};
+use stria_bucket::decide::owns;
+use stria_http::{Head, Method, Query};
+use stria_iam::Budget;
+use stria_madmin::{
+    Answer, ApiError, BucketFigures, BucketQuota, Call, Code, Figures, Needs, PREFIX, PeerFigures, Plan,
+    Unreadable, VolumeFigures, open, seal,
+};
+use stria_meta::{Command, MetaError};
+use stria_placement::NodeState;
+use stria_s3::{ErrorCode, Op, S3Error};
+use stria_sigv4::PayloadMode;
+use zeroize::Zeroizing;
+
+use crate::{
+    COMMIT,
+    auth::{self, caller::CallerContext},
+    conn::{
+        ConnectionInput,
+        body::Body,
+        body_of,
+        failure::Failure,
+        rate_limit,
+        reply::{Reply, ReplyTo},
+    },
+    context::{Asker, CoreState},
+    datadir::random_text,
+    handlers::{Outcome, health, object::store_body::read_admin_call, refused},
+    host::phases::Phase,
+    identity::sessions::token_of,
+    qos::Errand,
+    server::control::ControlRequest,
+    telemetry::metrics::{bucket_sums, rooms},
+};
+
+/// Why a call is not answered as its caller wished.
+enum Refused {
+    /// The request failed before it was a call.
+    Failure(Failure),
+    /// The call is refused.
+    Call(ApiError),
+}
+
+impl From<Failure> for Refused {
+    fn from(failure: Failure) -> Self {
+        Self::Failure(failure)
+    }
+}
+
+impl From<S3Error> for Refused {
+    fn from(error: S3Error) -> Self {
+        Self::Failure(error.into())
+    }
+}
+
+impl From<ApiError> for Refused {
+    fn from(error: ApiError) -> Self {
+        Self::Call(error)
+    }
+}
+
+impl From<Unreadable> for Refused {
+    fn from(_: Unreadable) -> Self {
+        let text = "The body is not encrypted with the caller's secret key.";
+        Self::Call(ApiError::new(Code::InvalidArgument, text))
+    }
+}
+
+/// Whether a request is a call of the admin API. A bucket called `minio`, from before that name was reserved, keeps its keys.
+pub fn is_call(state: &CoreState, head: &Head) -> bool {
+    head.path().starts_with(PREFIX.as_bytes())
+        && state.bucket(health::RESERVED_BUCKET).is_none()
+        && !health::is_key(state, head)
+}
+
+/// Refuses a request to MinIO's metrics or KMS API.
+///
+/// # Errors
+/// `NotImplemented`
+pub fn check_supported(state: &CoreState, head: &Head) -> Result<(), S3Error> {
+    let api = head.path().strip_prefix(b"/minio/").and_then(|rest| rest.split(|byte| *byte == b'/').next());
+    let message = match api {
+        Some(b"v2" | b"metrics" | b"prometheus") => {
+            "MinIO's metrics are not implemented. Scrape /metrics on the admin port instead."
+        }
+        Some(b"kms") => "MinIO's KMS API is not implemented.",
+        _ => return Ok(()),
+    };
+    let is_object = state.bucket(health::RESERVED_BUCKET).is_some() || health::is_key(state, head);
+    if is_object { Ok(()) } else { Err(S3Error::new(ErrorCode::NotImplemented, message)) }
+}
+
+/// Handles one call and returns its answer.
+pub async fn handle(
+    state: &Rc<CoreState>,
+    input: &mut ConnectionInput,
+    head: &Head,
+    to: &ReplyTo<'_>,
+    operation: &mut Option<Op>,
+) -> Outcome {
+    // For logs and figures the call is one of many to a query API; its name is noted beside that.
+    *operation = Some(Op::QueryApi);
+    state.env.stopwatch().enter(Phase::Work);
+    let (peer, tls_version) = (input.peer(), input.wire.tls_version());
+    let asked = Asked { state, head, to, peer, tls_version, budget: &Budget::default() };
+    let mut body = body_of(state, input, head, None);
+    let reply = match asked.answer(&mut body).await {
+        Ok(reply) => reply,
+        Err(Refused::Call(error)) => asked.json(error.status(), error.body(to.request_id)),
+        Err(Refused::Failure(failure)) => return refused(&mut body, failure).await,
+    };
+    let done = body.drain().await;
+    Outcome::Reply(reply, done)
+}
+
+/// One request that is a call.
+struct Asked<'a> {
+    state: &'a Rc<CoreState>,
+    head: &'a Head,
+    to: &'a ReplyTo<'a>,
+    peer: Option<IpAddr>,
+    tls_version: Option<&'static str>,
+    budget: &'a Budget,
+}
+
+impl Asked<'_> {
+    async fn answer(&self, body: &mut Body<'_>) -> Result<Reply, Refused> {
+        // Every signed request counts against its key's rate, also one that is then refused.
+        let identities = self.state.identities_with(token_of(self.head).as_deref());
+        let (signer, _) = auth::admit_call(self.state, &identities, self.head, "s3")?;
+        self.to.note(|subject| subject.signed_by(signer));
+        rate_limit::admit(self.state, Some(signer), body).await?;
+        drop(identities);
+        let (secret, payload, needs) =
+            self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
+        let (mut text, mut figures) = (Zeroizing::<Vec<u8>>::default(), Figures::default());
+        match needs {
+            Needs::Nothing => {}
+            Needs::Figures => figures = self.figures().await?,
+            Needs::Body => {
+                *text = read_admin_call(payload, body).await?;
+                self.to.note(|subject| subject.says(&text));
+            }
+            Needs::SealedBody => {
+                let (secret, sealed) = (secret.clone(), read_admin_call(payload, body).await?);
+                text = self.aside(move || open(&secret, &sealed)).await??;
+            }
+        }
+        // That may have taken long: whoever lost his key or rights meanwhile is refused now.
+        let (signer, Plan { command, quota, answer }) =
+            self.admitted(|signer, _, call| Ok((signer.clone(), call.plan(&text, &figures)?)))?;
+        // The answer is ready before anything changes, because afterwards nothing may fail.
+        let reply = match answer {
+            Answer::Done => self.json(200, Vec::new()),
+            Answer::NoContent => self.to.empty(204, |_| {}),
+            Answer::Json(value) => self.json(200, value.to_string().into_bytes()),
+            Answer::JsonText(text) => self.json(200, text.into_bytes()),
+            Answer::Sealed(value) => {
+                let text = Zeroizing::new(value.to_string());
+                let sealed = self.aside(move || seal(&secret, text.as_bytes())).await?;
+                self.to.bytes(200, Some("application/octet-stream"), sealed.into(), |_| {})
+            }
+        };
+        let quota = quota.and_then(|quota| self.quota(&quota));
+        let Some(command) = command.map(|command| Command::Account(command.into())).or(quota) else {
+            if !matches!(self.head.method(), Method::Get | Method::Head) {
+                self.state.confirm_unchanged().await?;
+            }
+            return Ok(reply);
+        };
+        let asker = Asker { holder: self.to.holder, head: self.head, signer: Some(&signer) };
+        match self.state.change_meta(asker, command).await? {
+            Ok(()) => Ok(reply),
+            Err(MetaError::Account(refusal)) => Err(ApiError::from(refusal).into()),
+            Err(why) => Err(ApiError::new(Code::Internal, why.to_string()).into()),
+        }
+    }
+
+    /// The change that gives a bucket another quota in bytes; its quota in objects stays. `None` when the bucket is gone.
+    fn quota(&self, wanted: &BucketQuota) -> Option<Command> {
+        let bucket = self.state.bucket(&wanted.bucket)?;
+        let quota = Quota { bytes: wanted.bytes_max, objects: bucket.quota.and_then(|quota| quota.objects) };
+        let quota = Some(quota).filter(|quota| *quota != Quota::default());
+        Some(Command::SetQuota { bucket: bucket.name.clone(), id: bucket.bucket_id(), quota })
+    }
+
+    /// Verifies the signature, and lets `then` go on with the call if its caller may make it now.
+    fn admitted<T>(
+        &self,
+        then: impl FnOnce(&Identity, PayloadMode, Call<'_>) -> Result<T, ApiError>,
+    ) -> Result<T, Refused> {
+        let Self { state, head, to, peer, tls_version, budget } = *self;
+        let query = Query::new(head.query());
+        let identities = state.identities_with(token_of(head).as_deref());
+        let identities = &*identities;
+        let (signer, payload) = auth::admit_call(state, identities, head, "s3")?;
+        let path = String::from_utf8_lossy(&head.path()[PREFIX.len()..]);
+        to.note(|subject| {
+            subject.signed_by(signer);
+            let name = path.split_once('/').map_or(&*path, |(_, name)| name);
+            subject.calls(name, &query, head.method() == Method::Get);
+        });
+        let principal = Some(&signer.principal);
+        let call = stria_madmin::Request {
+            method: head.method(),
+            path: &path,
+            query,
+            signer,
+            operator: &identities.operator().principal,
+            context: &CallerContext { state, head, principal, peer, tls_version, budget },
+            accounts: identities.accounts(),
+            now_ms: state.now_ms(),
+            random: &random_text,
+            seal: &|key, secret| state.shared.keyring.seal_secret(key, secret),
+            is_fixed: &|key| identities.is_fixed(key),
+            quota_of: &|name| {
+                let bucket = state.bucket(name).filter(|bucket| owns(principal, &bucket.owner))?;
+                Some(bucket.quota.and_then(|quota| quota.bytes))
+            },
+        };
+        Ok(then(signer, payload, Call::admit(&call)?)?)
+    }
+
+    /// Does something that takes long away from the cores.
+    async fn aside<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, S3Error> {
+        let done = self.state.ask_control(self.to.holder, Errand::Work, |reply| {
+            ControlRequest::Aside(Box::new(move || drop(reply.send(Ok(work())))))
+        });
+        done.await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
+    }
+
+    async fn figures(&self) -> Result<Figures, S3Error> {
+        let found = self.state.ask_control(self.to.holder, Errand::Work, ControlRequest::Figures).await?;
+        let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;
+        let volumes = rooms(&found.cores).into_iter().map(|room| VolumeFigures {
+            core: room.core,
+            number: room.volume,
+            total_bytes: room.bytes,
+            free_bytes: room.free_bytes,
+        });
+        let buckets = bucket_sums(&found.buckets).into_iter().map(|(bucket, (objects, bytes))| {
+            BucketFigures { name: bucket.name.clone(), owner: bucket.owner.clone(), objects, bytes }
+        });
+        let offline = found.cores.iter().filter(|report| report.store.absent || report.store.failed);
+        let map = self.state.snapshot.borrow().cluster.clone();
+        let local = self.state.router.cluster().map(|cluster| cluster.node());
+        let peers =
+            map.nodes.iter().filter(|(id, node)| Some(**id) != local && node.state != NodeState::Removed);
+        let peers = peers.map(|(id, node)| PeerFigures {
+            node: id.0,
+            is_up: node.is_up,
+            is_witness: node.state == NodeState::Witness,
+        });
+        Ok(Figures {
+            offline_cores: offline.map(|report| report.core).collect(),
+            peers: peers.collect(),
+            endpoint: String::from_utf8_lossy(self.head.host()).into_owned(),
+            region: self.state.shared.region.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: COMMIT.to_owned(),
+            uptime_s: found.uptime_s,
+            volumes: volumes.collect(),
+            buckets: buckets.collect(),
+        })
+    }
+
+    fn json(&self, status: u16, text: Vec<u8>) -> Reply {
+        self.to.bytes(status, Some("application/json"), text.into(), |_| {})
+    }
+}

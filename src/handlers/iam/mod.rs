@@ -1,0 +1,5 @@
+//! The IAM and STS APIs, and MinIO's admin API.
+
+pub(crate) mod minio_admin;
+pub(crate) mod query_api;
+pub(crate) mod quotas;

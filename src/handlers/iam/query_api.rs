@@ -1,0 +1,166 @@
+//! Requests of IAM and STS, which clients of S3 send to the same port.
+//!
+//! Invariant: only signed requests learn what is implemented; a change is durable and known to every core before it is answered.
+//! Answers have the XML form that clients of these services read. Runs on the accepting core.
+
+use bytes::Bytes;
+use stria_accounts::{Accounts, Identity};
+use stria_http::Query;
+use stria_iam::Principal;
+use stria_iam_api::{
+    Answer, ApiError, Buckets, Code, KnownBucket, Visitor, is_web_identity, plan, write_answer, write_error,
+};
+use stria_meta::{Command, MetaError, Snapshot};
+use stria_s3::{ErrorCode, config::settings::POLICY};
+
+use super::quotas;
+use crate::{
+    auth,
+    conn::{body::Body, failure::Failure, rate_limit, reply::Reply},
+    datadir::random_text,
+    handlers::{Request, object::store_body::read_form},
+    identity::{
+        oidc::{Reachable, TokenFault},
+        sessions::token_of,
+    },
+    qos::Errand,
+    server::control::ControlRequest,
+};
+
+/// What comes of a request: an answer, an error in the form of these services, or one that S3 has too.
+type Outcome = Result<Result<Answer, ApiError>, Failure>;
+
+/// Verifies the signature, then does what the request asks.
+pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
+    let sent_body = read_form(body).await?;
+    // The Query protocol allows parameters in the URL as well as in the body.
+    let form = [request.head.query(), &sent_body].join(&b'&');
+    request.to.note(|subject| subject.asks(&Query::new(&form)));
+    // The form may have taken long to arrive: whoever lost his key meanwhile is nobody.
+    let identities = request.state.identities_with(token_of(request.head).as_deref());
+    let outcome = if is_web_identity(&form) {
+        visit(&Request { identities: &identities, ..*request }, &form).await?
+    } else {
+        let signer = auth::admit_query_api(request.state, &identities, request.head, &sent_body)?;
+        request.to.note(|subject| subject.signed_by(signer));
+        rate_limit::admit(request.state, Some(signer), body).await?;
+        answer(&Request { signer: Some(signer), identities: &identities, ..*request }, &form).await?
+    };
+    let (mut out, id) = (Vec::with_capacity(1024), request.to.request_id);
+    let status = match outcome {
+        Ok(answer) => {
+            write_answer(&answer, id, &mut out);
+            200
+        }
+        Err(error) => {
+            write_error(&error, id, &mut out);
+            error.status()
+        }
+    };
+    Ok(request.to.bytes(status, Some("text/xml"), Bytes::from(out), |_| {}))
+}
+
+/// The buckets of a snapshot, for simulations of policies.
+struct BucketsNow<'a>(&'a Snapshot);
+
+impl Buckets for BucketsNow<'_> {
+    fn find(&self, name: &str) -> Option<KnownBucket<'_>> {
+        let bucket = self.0.buckets.get(name)?;
+        let policy = bucket.configs.get(POLICY).map_or("", |stored| stria_iam::split_bindings(stored).0);
+        Some(KnownBucket { view: bucket.view(), policy })
+    }
+}
+
+/// Gives `ask` the request in `form`, as `principal` makes it.
+fn with_asked<T>(
+    request: &Request<'_>,
+    form: &[u8],
+    principal: &Principal,
+    ask: impl FnOnce(&stria_iam_api::Request<'_>) -> T,
+) -> T {
+    let (state, identities) = (request.state, request.identities);
+    let snapshot = state.snapshot.borrow().clone();
+    ask(&stria_iam_api::Request {
+        form: Query::new(form),
+        principal,
+        secret_mark: request.signer.map(Identity::secret_mark).unwrap_or_default(),
+        context: &auth::caller_context(request),
+        accounts: identities.accounts(),
+        now_ms: state.now_ms(),
+        random: &random_text,
+        seal: &|key, secret| state.shared.keyring.seal_secret(key, secret),
+        seal_session: &|key| state.shared.keyring.seal_session(key),
+        knows: &|pattern| identities.know(pattern),
+        buckets: &BucketsNow(&snapshot),
+    })
+}
+
+/// The answer to the request in `form`, once its change took effect.
+async fn answer(request: &Request<'_>, form: &[u8]) -> Outcome {
+    let plan = match with_asked(request, form, &request.signer()?.principal, plan) {
+        Ok(plan) => plan,
+        Err(error) => return Ok(Err(error)),
+    };
+    match (plan.quota, plan.command) {
+        (Some(task), _) => quotas::finish(request, Query::new(form), task).await,
+        (None, Some(command)) => {
+            Ok(change(request, Command::Account(command.into())).await?.map(|()| plan.answer))
+        }
+        (None, None) => Ok(Ok(plan.answer)),
+    }
+}
+
+/// Makes a change, durable and known to every core.
+pub async fn change(request: &Request<'_>, command: Command) -> Result<Result<(), ApiError>, Failure> {
+    match request.state.change_meta(request.asker(), command).await? {
+        Ok(()) => Ok(Ok(())),
+        Err(MetaError::Account(refusal)) => Ok(Err(refusal.into())),
+        Err(MetaError::NoSuchBucket) => {
+            Ok(Err(ApiError::new(Code::NoSuchEntity, "The bucket cannot be found.".to_owned())))
+        }
+        Err(why) => Ok(Err(ApiError::new(Code::ServiceFailure, why.to_string()))),
+    }
+}
+
+/// Gives credentials of a role to somebody who shows the token of a provider of identities.
+async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
+    let accounts: &Accounts = request.identities.accounts();
+    let visitor = match Visitor::read(form, accounts) {
+        Ok(visitor) => visitor,
+        Err(error) => return Ok(Err(error)),
+    };
+    let (provider, token) = (visitor.provider.clone(), visitor.token.clone());
+    let operator_account = request.identities.operator().principal.account.as_deref();
+    let reachable = match provider.by_operator.unwrap_or(operator_account == Some(&visitor.account.record.id))
+    {
+        true => Reachable::Anywhere,
+        false => Reachable::PublicAnd(request.state.shared.oidc_networks.clone()),
+    };
+    let verify = |reply| ControlRequest::Verify { provider: provider.clone(), reachable, token, reply };
+    let refused = |code, text| Ok(Err(ApiError::new(code, text)));
+    match request.state.ask_control(request.to.holder, Errand::Work, verify).await? {
+        Ok(Ok(claims)) => {
+            // The provider may have taken long to answer: the role trusts whom it trusts now.
+            let identities = request.state.identities_with(None);
+            let request = &Request { identities: &identities, ..*request };
+            let visitor = match Visitor::read(form, identities.accounts()) {
+                Ok(visitor) if *visitor.provider == provider => visitor,
+                Ok(_) => {
+                    return refused(
+                        Code::IdpCommunicationError,
+                        "The provider was changed meanwhile.".to_owned(),
+                    );
+                }
+                Err(error) => return Ok(Err(error)),
+            };
+            Ok(with_asked(request, form, &Principal::default(), |asked| visitor.admit(asked, &claims)))
+        }
+        Ok(Err(TokenFault::Invalid(text))) => refused(Code::InvalidIdentityToken, text),
+        Ok(Err(TokenFault::Expired)) => {
+            refused(Code::ExpiredTokenException, "Token expired: the token is too old.".to_owned())
+        }
+        Ok(Err(TokenFault::Unreachable(text))) => refused(Code::IdpCommunicationError, text),
+        Ok(Err(TokenFault::Busy)) => Err(ErrorCode::SlowDown.into()),
+        Err(_) => Err(ErrorCode::ServiceUnavailable.into()),
+    }
+}

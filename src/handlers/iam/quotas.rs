@@ -1,0 +1,86 @@
+//! Requests of IAM about quotas: those of buckets are changed here, and all are shown with what counts for them.
+//!
+//! Invariant: a caller sees and changes quotas of buckets that belong to his account only. Runs on the accepting core.
+
+use stria_accounts::Quota;
+use stria_http::Query;
+use stria_iam_api::{Answer, ApiError, Code, QuotaTask, QuotaUse};
+use stria_meta::{Bucket, Command, Snapshot};
+
+use super::query_api::change;
+use crate::{
+    conn::failure::Failure,
+    handlers::{
+        Request,
+        quota_reservation::{ask_use, used},
+    },
+};
+
+/// What ARNs of buckets begin with.
+const BUCKET_ARN: &str = "arn:aws:s3:::";
+
+/// Does what a request about quotas left to do, and makes its answer.
+pub async fn finish(
+    request: &Request<'_>,
+    form: Query<'_>,
+    task: QuotaTask,
+) -> Result<Result<Answer, ApiError>, Failure> {
+    let snapshot = request.state.snapshot.borrow().clone();
+    let owned = |name: &str| snapshot.buckets.get(name).filter(|bucket| request.owns(bucket));
+    match task {
+        QuotaTask::SetOfBucket { bucket, quota } => match owned(&bucket) {
+            Some(known) if quota.is_some() || known.quota.is_some() => set(request, known, quota).await,
+            Some(_) => Ok(Err(missing("There is no quota."))),
+            None => Ok(Err(missing("The bucket cannot be found."))),
+        },
+        QuotaTask::Show(arn) => {
+            let is_seen = arn.strip_prefix(BUCKET_ARN).is_none_or(|name| owned(name).is_some());
+            let found = quotas(request, &snapshot, |known| is_seen && known == arn).await;
+            Ok(found.first().map(QuotaTask::shown).ok_or_else(|| missing("There is no quota.")))
+        }
+        QuotaTask::List(account) => {
+            let of_account = format!("arn:aws:iam::{account}:");
+            let is_seen = |arn: &str| match arn.strip_prefix(BUCKET_ARN) {
+                Some(name) => owned(name).is_some(),
+                None => arn.starts_with(&of_account),
+            };
+            Ok(QuotaTask::listed(form, &quotas(request, &snapshot, is_seen).await))
+        }
+    }
+}
+
+fn missing(text: &str) -> ApiError {
+    ApiError::new(Code::NoSuchEntity, text.to_owned())
+}
+
+async fn set(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    quota: Option<Quota>,
+) -> Result<Result<Answer, ApiError>, Failure> {
+    let command = Command::SetQuota { bucket: bucket.name.clone(), id: bucket.bucket_id(), quota };
+    Ok(change(request, command).await?.map(|()| QuotaTask::done(quota)))
+}
+
+/// The quotas whose ARNs are wanted, with what counts for them on all cores, in the order of the ARNs.
+async fn quotas(
+    request: &Request<'_>,
+    snapshot: &Snapshot,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Vec<QuotaUse> {
+    let wanted: Vec<_> = snapshot.quotas.limits.iter().filter(|(arn, _)| is_wanted(arn)).collect();
+    if wanted.is_empty() {
+        return Vec::new();
+    }
+    let sums = used(snapshot, ask_use(&request.state.router).await.iter());
+    let one = |(arn, limit): (&std::sync::Arc<str>, &stria_base::Amount)| {
+        let sum = sums.get(arn).copied().unwrap_or_default();
+        QuotaUse {
+            resource: arn.to_string(),
+            quota: (*limit).into(),
+            used_bytes: sum.bytes,
+            used_objects: sum.objects,
+        }
+    };
+    wanted.into_iter().map(one).collect()
+}

@@ -1,0 +1,246 @@
+//! The S3 operation CompleteMultipartUpload.
+
+use stria_base::{
+    Amount,
+    limits::{PART_BYTES_MIN, PART_COUNT_MAX},
+};
+use stria_engine::{
+    EngineError,
+    calls::{CompleteUpload, ListParts, Lookup, PartEntry, PickedPart, UploadPlace, Written},
+    object::{Etag, ObjectMeta, VersionSelector},
+};
+use stria_meta::Bucket;
+use stria_s3::{
+    ErrorCode, S3Error,
+    checksum::{Algorithm, Checksum, ChecksumType, Digest, Hasher, combine_full_object, composite},
+    request::{CompleteMultipartUpload, CompletePart, upload_id},
+    response::{CompleteResult, complete_upload},
+};
+
+use super::upload_part::check_algorithm;
+use crate::{
+    auth::may_use_upload,
+    conn::{body::Body, failure::Failure, reply::Reply},
+    handlers::{
+        Request, acl, name_key,
+        object::{
+            new_object::Made,
+            object_lock,
+            object_meta::{
+                checksum_type, parse_etag, stored_checksum, wire_algorithm, wire_checksum, write_condition,
+            },
+            store_body::read_xml,
+        },
+        quota_reservation::Room,
+    },
+};
+
+/// The object that the parts of an upload make together.
+struct Assembled {
+    picked: Vec<PickedPart>,
+    meta: ObjectMeta,
+}
+
+/// Completes an upload: checks the parts, computes size, ETag and checksum of the object, and writes the object in one log
+/// record.
+pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
+    let Request { state, head, route, .. } = request;
+    let bucket = request.bucket()?;
+    let upload = request.upload(bucket, &upload_id(route.query)?).await?;
+    let xml = read_xml(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
+    let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
+    let pg = upload.place.pg;
+    let list = ListParts { upload: upload.clone(), after: 0, parts_max: usize::from(PART_COUNT_MAX) };
+    let page = match state.call(pg, list).await {
+        Ok(page) => page,
+        Err(EngineError::NoSuchUpload) => return completed_before(request, bucket, &upload, &wanted).await,
+        Err(error) => return Err(error.into()),
+    };
+    let mut assembled = assemble(&wanted, &page.upload, &page.parts)?;
+    assembled.meta.acl = acl::of_completed(bucket, &page.upload.acl);
+    assembled.meta.lock = object_lock::of_new(request, bucket, assembled.meta.lock);
+    let meta = assembled.meta.clone();
+    // The bytes of the object are counted as its parts already.
+    let room = Room::get(state, &upload.place, Amount { bytes: 0, objects: 1 }).await?;
+    let complete = CompleteUpload {
+        upload: upload.clone(),
+        parts: assembled.picked,
+        meta: assembled.meta,
+        condition: write_condition(&wanted.conditions),
+        mode: bucket.settings.versioning,
+        room: room.as_ref().map(Room::id),
+    };
+    match state.call(pg, complete).await {
+        Ok(written) => {
+            Room::spent(room);
+            Ok(answer(&Made::new(request, bucket, meta, &written, None), request))
+        }
+        // Another request completed the upload after the parts were listed.
+        Err(EngineError::NoSuchUpload) => completed_before(request, bucket, &upload, &wanted).await,
+        Err(error) => Err(name_key(error.into(), route.key())),
+    }
+}
+
+fn answer(made: &Made<'_>, request: &Request<'_>) -> Reply {
+    let (bucket, key) = (request.route.bucket(), request.route.key());
+    let (location, etag) = (request.location_of(key), made.etag());
+    let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
+    let result = CompleteResult {
+        location: &location,
+        bucket,
+        key,
+        etag: etag.text(),
+        checksum: checksum.map(|(checksum, kind)| (checksum, kind, usize::from(made.meta.etag.part_count))),
+    };
+    let mut out = Vec::with_capacity(512);
+    complete_upload(&mut out, &result, false);
+    request.to.bytes(200, Some("application/xml"), out.into(), |out| made.write(out))
+}
+
+/// Answers a repeated request to complete an upload: a client that lost the first answer gets the same one, as long as the key
+/// holds the object that this upload made.
+async fn completed_before(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    upload: &UploadPlace,
+    wanted: &CompleteMultipartUpload,
+) -> Result<Reply, Failure> {
+    let missing = || S3Error::from(ErrorCode::NoSuchUpload).with("UploadId", wanted.upload_id.as_bytes());
+    let version = VersionSelector::Current;
+    let lookup = Lookup { place: upload.place.clone(), version, body: false };
+    let found = request.state.call(upload.place.pg, lookup).await.map_err(|error| match error {
+        EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. } => {
+            missing().into()
+        }
+        error => Failure::from(error),
+    })?;
+    match &found.meta.parts {
+        Some(parts) if parts.id == upload.id && may_use_upload(request, bucket, &found.meta) => {
+            let (version, modified_ms) = (found.meta.version, found.meta.modified_ms);
+            let written = Written { hlc: found.hlc, modified_ms, version };
+            Ok(answer(&Made::new(request, bucket, found.meta, &written, None), request))
+        }
+        _ => Err(missing().into()),
+    }
+}
+
+/// Picks the wanted parts among the uploaded ones, and computes size, ETag and checksum of the object.
+fn assemble(
+    wanted: &CompleteMultipartUpload,
+    upload: &ObjectMeta,
+    uploaded: &[PartEntry],
+) -> Result<Assembled, S3Error> {
+    let mut parts: Vec<&PartEntry> = Vec::with_capacity(wanted.parts.len());
+    for part in &wanted.parts {
+        parts.push(pick(part, uploaded)?);
+    }
+    assert!(parts.is_sorted_by(|a, b| a.number < b.number), "the parser takes ascending numbers only");
+    check_sizes(&parts)?;
+    let size: u64 = parts.iter().map(|part| part.meta.size).sum();
+    if wanted.object_bytes.is_some_and(|bytes| bytes != size) {
+        let message = "The provided 'x-amz-mp-object-size' header does not match what was computed.";
+        return Err(S3Error::new(ErrorCode::InvalidRequest, message));
+    }
+    let md5s: Vec<u8> = parts.iter().flat_map(|part| part.meta.etag.md5).collect();
+    let digest = Hasher::of(Algorithm::Md5, &md5s);
+    let mut meta = ObjectMeta { size, checksum: None, replaces_ms: None, ..upload.clone() };
+    meta.etag = Etag {
+        md5: digest.digest.as_bytes().try_into().expect("MD5 has 16 bytes"),
+        part_count: parts.len() as u16,
+    };
+    let checksum = object_checksum(wanted, upload, &parts)?;
+    meta.checksum = checksum.map(|(checksum, kind)| stored_checksum(&checksum, kind));
+    let picked = parts
+        .iter()
+        .map(|part| PickedPart { number: part.number, hlc: part.hlc, bytes: part.meta.size })
+        .collect();
+    Ok(Assembled { picked, meta })
+}
+
+fn pick<'p>(wanted: &CompletePart, uploaded: &'p [PartEntry]) -> Result<&'p PartEntry, S3Error> {
+    let number = wanted.part_number;
+    let invalid = || S3Error::from(ErrorCode::InvalidPart).with("PartNumber", number.to_string().as_bytes());
+    let found = uploaded.binary_search_by_key(&number, |part| part.number).map_err(|_| invalid())?;
+    let part = &uploaded[found];
+    if parse_etag(&wanted.etag) != Some(part.meta.etag) {
+        return Err(invalid().with("ETag", wanted.etag.as_bytes()));
+    }
+    if let Some(checksum) = &wanted.checksum
+        && part.meta.checksum.as_ref().and_then(wire_checksum).map(|(known, _)| known) != Some(*checksum)
+    {
+        return Err(invalid());
+    }
+    Ok(part)
+}
+
+fn check_sizes(parts: &[&PartEntry]) -> Result<(), S3Error> {
+    let Some((_, all_but_last)) = parts.split_last() else {
+        return Err(S3Error::new(ErrorCode::InvalidRequest, "You must specify at least one part"));
+    };
+    match all_but_last.iter().find(|part| part.meta.size < PART_BYTES_MIN) {
+        None => Ok(()),
+        Some(part) => Err(S3Error::from(ErrorCode::EntityTooSmall)
+            .with("ProposedSize", part.meta.size.to_string().as_bytes())
+            .with("MinSizeAllowed", PART_BYTES_MIN.to_string().as_bytes())
+            .with("PartNumber", part.number.to_string().as_bytes())
+            .with("ETag", part.meta.etag.to_string().as_bytes())),
+    }
+}
+
+/// The checksum of a part by `algorithm`; `None` when the part has none.
+fn part_checksum(part: &ObjectMeta, algorithm: Algorithm) -> Option<Checksum> {
+    let beside = part.crc64nvme.as_ref().filter(|_| algorithm == Algorithm::Crc64Nvme);
+    match beside {
+        Some(crc) => Some(Checksum { algorithm, digest: Digest::new(crc)? }),
+        None => part.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum),
+    }
+    .filter(|checksum| checksum.algorithm == algorithm)
+}
+
+/// The checksum of a completed object: of the algorithm and type that its upload was started with, by default CRC64NVME
+/// over the whole object. `None` when a part lacks this checksum, because an earlier release stored the part with
+/// another one.
+fn object_checksum(
+    wanted: &CompleteMultipartUpload,
+    upload: &ObjectMeta,
+    parts: &[&PartEntry],
+) -> Result<Option<(Checksum, ChecksumType)>, S3Error> {
+    let (algorithm, kind) = match &upload.checksum {
+        Some(asked) => (wire_algorithm(asked.algorithm), checksum_type(asked.composite)),
+        None => (Algorithm::Crc64Nvme, ChecksumType::FullObject),
+    };
+    let asked = upload.checksum.as_ref().map(|_| algorithm);
+    check_algorithm(asked, wanted.checksum.map(|checksum| checksum.algorithm))?;
+    if wanted.checksum_type.is_some_and(|given| given != kind && upload.checksum.is_some()) {
+        let message = "The upload was created using another checksum type than the complete request gives.";
+        return Err(S3Error::new(ErrorCode::BadDigest, message));
+    }
+    if upload.checksum.is_some()
+        && kind == ChecksumType::Composite
+        && let Some(part) = wanted.parts.iter().find(|part| part.checksum.is_none())
+    {
+        let message = "The upload was created using a checksum of each part. The complete request must include the checksum for each part.";
+        return Err(S3Error::new(ErrorCode::InvalidRequest, message)
+            .with("ChecksumAlgorithm", algorithm.name().as_bytes())
+            .with("PartNumber", part.part_number.to_string().as_bytes()));
+    }
+    if let Some(given) = &wanted.checksum
+        && of_whole(given.algorithm, kind, parts).as_ref() != Some(given)
+    {
+        let message = "The checksum of the object does not match the one given.";
+        return Err(S3Error::new(ErrorCode::BadDigest, message));
+    }
+    Ok(of_whole(algorithm, kind, parts).map(|checksum| (checksum, kind)))
+}
+
+/// The checksum of the object that parts make; `None` when it does not follow from what is known of them.
+fn of_whole(algorithm: Algorithm, kind: ChecksumType, parts: &[&PartEntry]) -> Option<Checksum> {
+    let of_parts: Option<Vec<(Checksum, u64)>> =
+        parts.iter().map(|part| Some((part_checksum(&part.meta, algorithm)?, part.meta.size))).collect();
+    match kind {
+        ChecksumType::FullObject => combine_full_object(algorithm, &of_parts?),
+        ChecksumType::Composite => {
+            composite(algorithm, &of_parts?.iter().map(|(checksum, _)| *checksum).collect::<Vec<_>>())
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The S3 operation UploadPartCopy.
+
+use stria_base::limits::PUT_BYTES_MAX;
+use stria_engine::{
+    calls::{FindUpload, PutPart},
+    object::ObjectMeta,
+};
+use stria_s3::{
+    ErrorCode, S3Error,
+    checksum::{Algorithm, ChecksumType},
+    request::UploadPartCopy,
+    response::{CopyResult, copy_result},
+};
+
+use super::upload_part::asked_algorithm;
+use crate::{
+    conn::{failure::Failure, reply::Reply, stream::ObjectStream},
+    handlers::{
+        Request,
+        object::{
+            copy_object::{SOURCE_VERSION_HEADER, find_source, plain_hasher},
+            encryption,
+            object_meta::{stored_checksum, wire_checksum},
+            store_body::{Destination, from_object},
+            versions,
+        },
+        quota_reservation::Room,
+    },
+};
+
+/// Copies a range of an object into a part.
+pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
+    let Request { state, head, route, to, .. } = request;
+    let wanted = UploadPartCopy::parse(route, head)?;
+    let bucket = request.bucket()?;
+    let upload = request.upload(bucket, &wanted.upload_id).await?;
+    let pg = upload.place.pg;
+    let started = state.call(pg, FindUpload { upload: upload.clone() }).await?;
+    let sealing = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
+    let (source_bucket, source_place, found, (pin, keys)) =
+        find_source(request, &wanted.source, &wanted.source_conditions, wanted.source_key.as_ref()).await?;
+    let (start, end) = match wanted.range {
+        Some(range) => {
+            let range = range.check(found.meta.size)?;
+            (range.first, range.last + 1)
+        }
+        None => (0, found.meta.size),
+    };
+    if end - start > PUT_BYTES_MAX {
+        return Err(S3Error::from(ErrorCode::EntityTooLarge).into());
+    }
+    let algorithm = asked_algorithm(&started).unwrap_or(Algorithm::Crc64Nvme);
+    let mut source = ObjectStream::new(state, to.holder, &source_place, &found, start..end, pin, keys);
+    let (hasher, bytes) = (plain_hasher(algorithm), end - start);
+    let destination = Destination { place: &upload.place, sealing: sealing.as_ref(), is_part: true };
+    let stored = from_object(state, &destination, &mut source, hasher, bytes).await?;
+    let mut meta = ObjectMeta::new(end - start, stored.digests.md5);
+    meta.seal = encryption::stored(sealing.as_ref());
+    meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
+    let (etag, checksum) = (meta.etag.to_string(), meta.checksum.as_ref().and_then(wire_checksum));
+    let room = stored.room.as_ref().map(Room::id);
+    let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, room };
+    let written = state.call(pg, put).await?;
+    Room::spent(stored.room);
+    let mut out = Vec::with_capacity(512);
+    let result = CopyResult {
+        etag: &etag,
+        last_modified_unix_ms: written.modified_ms,
+        checksum: checksum.map(|(checksum, _)| checksum),
+        checksum_type: None,
+    };
+    copy_result(&mut out, &result, true);
+    Ok(to.bytes(200, Some("application/xml"), out.into(), |out| {
+        versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
+        encryption::write(out, &started.seal, wanted.key.as_ref());
+    }))
+}

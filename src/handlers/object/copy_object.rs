@@ -1,0 +1,160 @@
+//! The S3 operation CopyObject.
+
+use std::sync::Arc;
+
+use stria_engine::{
+    EngineError,
+    calls::{Found, Lookup, Place},
+    object::ObjectMeta,
+};
+use stria_meta::Bucket;
+use stria_s3::{
+    ErrorCode, S3Error,
+    checksum::{Algorithm, BodyHasher, Expected, RequestChecksums},
+    conditions::Conditions,
+    config::tags::TagSet,
+    copy_source::CopySource,
+    encryption::ClientKey,
+    request::{CopyObject, Directive},
+    response::{CopyResult, copy_result},
+};
+
+use super::{
+    encryption,
+    new_object::NewObject,
+    object_meta::{object_state, put_content, stored_class, wire_checksum, write_condition},
+    store_body::{Destination, from_object},
+    versions,
+};
+use crate::{
+    auth::{Target, check, check_terms, check_write, look_up, required_access},
+    conn::{failure::Failure, reply::Reply, stream::ObjectStream},
+    handlers::{Request, name_key},
+    host::env::PinGuard,
+    identity::keyring::BodyKeys,
+};
+
+/// Response header with the version that was copied.
+pub const SOURCE_VERSION_HEADER: &str = "x-amz-copy-source-version-id";
+/// Largest object that CopyObject copies, bytes.
+const COPY_BYTES_MAX: u64 = stria_base::limits::PUT_BYTES_MAX;
+
+/// Copies an object: reads the source through this core and stores it as a new object.
+pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
+    let Request { state, head, to, .. } = request;
+    let wanted = CopyObject::parse(request.route, head)?;
+    let bucket = request.bucket()?;
+    let (source_bucket, source_place, found, (pin, keys)) =
+        find_source(request, &wanted.source, &wanted.source_conditions, wanted.source_key.as_ref()).await?;
+    let size = found.meta.size;
+    if size > COPY_BYTES_MAX {
+        let message = "The specified copy source is larger than the maximum allowable size for a copy source: 5368709120";
+        return Err(S3Error::new(ErrorCode::InvalidRequest, message).into());
+    }
+    let copies_tags = wanted.tagging_directive == Directive::Copy;
+    if copies_tags && !found.meta.tags.is_empty() {
+        let version = versions::parse(wanted.source.version_id.as_deref())?;
+        let source =
+            Target { key: Some(&wanted.source.key), version, object: Some(&found.meta), ..Target::BUCKET };
+        check(request, &source_bucket, required_access::READ_TAGS, &source)?;
+    }
+    // The tags of the copy are known only once the source was found. Copied tags are authorised as if the request had
+    // sent them.
+    let tags = if copies_tags { &TagSet::decode(&found.meta.tags) } else { &wanted.content.tags };
+    check_write(&Request { tags: Some(tags), ..*request }, bucket)?;
+    let meta = target_meta(&wanted, &found.meta)?;
+    let object = NewObject::begin(request, bucket, wanted.encryption.as_ref(), meta)?;
+    let place = object.place();
+    let algorithm = wanted.checksum_algorithm.unwrap_or_else(|| source_algorithm(&found.meta));
+    let mut source = ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys);
+    let hasher = plain_hasher(algorithm);
+    let destination = Destination { place: &place, sealing: object.sealing.as_ref(), is_part: false };
+    let stored = from_object(state, &destination, &mut source, hasher, size).await?;
+    let made = object.put(place, stored, size, write_condition(&wanted.conditions)).await?;
+    let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
+    let (etag, mut out) = (made.etag(), Vec::with_capacity(512));
+    let result = CopyResult {
+        etag: etag.text(),
+        last_modified_unix_ms: made.meta.modified_ms,
+        checksum: checksum.map(|(checksum, _)| checksum),
+        checksum_type: checksum.map(|(_, kind)| kind),
+    };
+    copy_result(&mut out, &result, false);
+    Ok(to.bytes(200, Some("application/xml"), out.into(), |out| {
+        versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
+        made.write(out);
+    }))
+}
+
+/// A hasher for a body that has no expected digests.
+pub fn plain_hasher(algorithm: Algorithm) -> BodyHasher {
+    let nothing = RequestChecksums { content_md5: None, expected: Expected::Nothing };
+    BodyHasher::new(nothing, None, algorithm)
+}
+
+fn source_algorithm(meta: &ObjectMeta) -> Algorithm {
+    let known = meta.checksum.as_ref().and_then(wire_checksum);
+    known.map_or(Algorithm::Crc64Nvme, |(checksum, _)| checksum.algorithm)
+}
+
+/// The pin that keeps the space of a copy's source, and the keys that decrypt it.
+type Held = (Option<PinGuard>, Option<BodyKeys>);
+
+/// Finds a copy's source, pins its space and unwraps its keys.
+///
+/// # Errors
+/// `NoSuchBucket`, `NoSuchKey`, `PreconditionFailed`; errors of a client's encryption key.
+pub async fn find_source(
+    request: &Request<'_>,
+    source: &CopySource,
+    conditions: &Conditions,
+    key: Option<&ClientKey>,
+) -> Result<(Arc<Bucket>, Place, Found, Held), Failure> {
+    let bucket = request.bucket_named(&source.bucket)?;
+    let version = versions::parse(source.version_id.as_deref())?;
+    check(
+        request,
+        &bucket,
+        required_access::READ,
+        &Target { key: Some(&source.key), version, ..Target::BUCKET },
+    )?;
+    check_terms(request, &bucket, "x-amz-source-expected-bucket-owner")?;
+    let place = request.place_of(&bucket, &source.key);
+    let lookup = Lookup { place: place.clone(), version, body: true };
+    let (mut found, pin) = match look_up(request, &bucket, lookup, required_access::READ).await? {
+        Err(EngineError::IsDeleteMarker { named: true, .. }) => {
+            let message =
+                "The source of a copy request may not specifically refer to a delete marker by version id.";
+            return Err(S3Error::new(ErrorCode::InvalidRequest, message).into());
+        }
+        found => found.map_err(|error| name_key(error.into(), &source.key))?,
+    };
+    let etag = found.meta.etag.to_string();
+    conditions.decide_copy_source(object_state(&found.meta, &etag, request.state.now_ms())).into_result()?;
+    let keys = encryption::open(request, &bucket, &mut found, key)?;
+    Ok((bucket, place, found, (pin, keys)))
+}
+
+/// Metadata of the copy: from the source or from the request, as the request's directives say. Storage class and redirect
+/// always come from the request.
+fn target_meta(wanted: &CopyObject, source: &ObjectMeta) -> Result<ObjectMeta, S3Error> {
+    let mut meta = ObjectMeta::new(source.size, [0; 16]);
+    match wanted.metadata_directive {
+        Directive::Replace => put_content(&mut meta, &wanted.content)?,
+        Directive::Copy => {
+            meta.headers.clone_from(&source.headers);
+            meta.headers
+                .retain(|(header, _)| *header != stria_engine::object::ContentHeader::WebsiteRedirect);
+            meta.user.clone_from(&source.user);
+            meta.storage_class = stored_class(wanted.content.storage_class)?;
+            if let Some(location) = &wanted.content.website_redirect {
+                meta.headers.push((stria_engine::object::ContentHeader::WebsiteRedirect, location.clone()));
+            }
+        }
+    }
+    meta.tags = match wanted.tagging_directive {
+        Directive::Replace => wanted.content.tags.encode().into(),
+        Directive::Copy => source.tags.clone(),
+    };
+    Ok(meta)
+}

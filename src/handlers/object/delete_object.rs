@@ -1,0 +1,105 @@
+//! The S3 operation DeleteObject.
+
+use stria_engine::{
+    EngineError,
+    calls::{self, Deleted, Place},
+    object::{VersionSelector, Versioning},
+    precondition::WriteCondition,
+};
+use stria_meta::Bucket;
+use stria_s3::{S3Error, conditions::DeleteConditions, request::DeleteObject};
+
+use super::{object_lock, object_meta::match_condition, versions};
+use crate::{
+    auth::Target,
+    conn::{
+        failure::Failure,
+        reply::{Reply, field},
+    },
+    context::CoreState,
+    handlers::{Request, acl},
+};
+
+/// Deletes the object or one version of it, or puts a delete marker over the object. The deletion of a missing key
+/// succeeds too.
+pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
+    let wanted = DeleteObject::parse(request.route, request.head)?;
+    let version = versions::parse(wanted.version_id.as_deref())?;
+    let condition = condition(&wanted.conditions)?;
+    let bucket = request.bucket()?;
+    let bypass = object_lock::bypasses(request, bucket, &Target { version, ..Target::of(request) });
+    let call = Deletion::new(request, bucket, request.place(bucket), (version, condition), bypass);
+    let deleted = call.run(request.state).await?;
+    Ok(request.to.empty(204, |out| {
+        let id = deleted.version.map(versions::print).or(wanted.version_id);
+        if let Some(id) =
+            id.filter(|_| bucket.settings.versioning != Versioning::Off || deleted.is_delete_marker)
+        {
+            field(out, "x-amz-version-id", id.as_bytes());
+        }
+        if deleted.is_delete_marker {
+            out.constant("x-amz-delete-marker", "true");
+        }
+    }))
+}
+
+/// A deletion that follows the versioning of its bucket.
+pub struct Deletion {
+    place: Place,
+    version: VersionSelector,
+    condition: WriteCondition,
+    mode: Versioning,
+    /// Whether the deletion bypasses governance retention, a kind of object lock.
+    bypass: bool,
+    /// The owner of the delete marker that this deletion may put, in the form of a stored access control list.
+    owner: Box<[u8]>,
+}
+
+impl Deletion {
+    /// Prepares the deletion of the key at `place`, or of the version of that key that `version` names.
+    pub fn new(
+        request: &Request<'_>,
+        bucket: &Bucket,
+        place: Place,
+        (version, condition): (VersionSelector, WriteCondition),
+        bypass: bool,
+    ) -> Self {
+        let owner = acl::of_marker(request, bucket);
+        Self { place, version, condition, mode: bucket.settings.versioning, bypass, owner }
+    }
+
+    /// Runs the deletion on the owner core.
+    ///
+    /// # Errors
+    /// Errors of the engine.
+    pub async fn run(self, state: &CoreState) -> Result<Deleted, EngineError> {
+        let Self { place, version, condition, mode, bypass, owner } = self;
+        let pg = place.pg;
+        match (mode, version) {
+            (Versioning::Off, VersionSelector::Current) => {
+                state.call(pg, calls::DeleteObject { place, condition }).await
+            }
+            _ => {
+                let call = calls::DeleteVersion { place, condition, version, mode, bypass, owner };
+                match state.call(pg, call.clone()).await {
+                    // Clients do not repeat the keys of a batch. The id of a version never comes again, so a second deletion does no harm.
+                    Err(EngineError::Unreachable) if matches!(version, VersionSelector::Id(_)) => {
+                        state.call(pg, call).await
+                    }
+                    outcome => outcome,
+                }
+            }
+        }
+    }
+}
+
+/// Converts the conditions of a deletion to the engine's form.
+pub fn condition(conditions: &DeleteConditions) -> Result<WriteCondition, S3Error> {
+    if conditions.last_modified_unix_s.is_some() {
+        return Err(S3Error::header_not_implemented("x-amz-if-match-last-modified-time"));
+    }
+    if conditions.size_bytes.is_some() {
+        return Err(S3Error::header_not_implemented("x-amz-if-match-size"));
+    }
+    Ok(conditions.if_match.as_ref().map_or(WriteCondition::Always, match_condition))
+}

@@ -1,0 +1,108 @@
+//! The S3 operation DeleteObjects.
+
+use stria_accounts::Identity;
+use stria_engine::{calls::Deleted, object::VersionSelector, precondition::WriteCondition};
+use stria_env::{Env, sync::oneshot};
+use stria_s3::{
+    ErrorCode, S3Error,
+    request::{DeleteEntry, DeleteObjects},
+    response::{DeleteOutcome, delete_objects as write_outcomes},
+};
+
+use super::{
+    delete_object::{Deletion, condition},
+    object_lock,
+    store_body::read_xml,
+    versions,
+};
+use crate::{
+    auth::{Target, check_deletes},
+    conn::{body::Body, error_map::s3_error, failure::Failure, reply::Reply},
+    handlers::Request,
+};
+
+/// Longest time for which keys are checked before other tasks of the core get a turn, nanoseconds.
+const TURN_NS_MAX: u64 = 200_000;
+
+/// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of the log, so a thousand
+/// deletions cost a few flushes, not a thousand.
+pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
+    let xml = read_xml(request, body, DeleteObjects::BODY_BYTES_MAX).await?;
+    let has_trailer = request.payload.has_trailer();
+    let wanted = DeleteObjects::parse(request.head, &xml, has_trailer, &|name| body.trailer(name))?;
+    let bucket = request.bucket()?;
+    let signer = signer_for_batch(request, &bucket.name, &wanted.entries);
+    let request = &Request { signer: signer.as_ref().or(request.signer), ..*request };
+    request.budget.begin_batch();
+    let mut waiting = Vec::with_capacity(wanted.entries.len());
+    let mut since_ns = request.state.env.mono_ns();
+    for entry in &wanted.entries {
+        // A policy may take long to decide about a thousand keys: other tasks of the core get a turn in between.
+        if request.state.env.mono_ns() - since_ns > TURN_NS_MAX {
+            let runtime = request.state.env.runtime();
+            runtime.yield_now().await;
+            request.state.shares.step(runtime, request.to.holder).await;
+            since_ns = request.state.env.mono_ns();
+        }
+        let checked = checked(entry).and_then(|(version, condition)| {
+            let if_match = entry.conditions.if_match.as_ref();
+            let target = Target { key: Some(&entry.key), version, if_match, ..Target::BUCKET };
+            check_deletes(request, bucket, &target, if_match)?;
+            Ok((version, condition, object_lock::bypasses(request, bucket, &target)))
+        });
+        waiting.push(checked.map(|(version, condition, bypass)| {
+            let place = request.place_of(bucket, &entry.key);
+            let call = Deletion::new(request, bucket, place, (version, condition), bypass);
+            let (sender, receiver) = oneshot();
+            let state = request.state.clone();
+            request.state.env.spawn(async move { sender.send(call.run(&state).await.map_err(s3_error)) });
+            receiver
+        }));
+    }
+    let mut results: Vec<Result<Deleted, S3Error>> = Vec::with_capacity(waiting.len());
+    for outcome in waiting {
+        results.push(match outcome {
+            Ok(receiver) => receiver.await.unwrap_or_else(|| Err(ErrorCode::InternalError.into())),
+            Err(error) => Err(error),
+        });
+    }
+    let markers: Vec<Option<String>> = results
+        .iter()
+        .map(|result| {
+            let deleted = result.as_ref().ok().filter(|deleted| deleted.is_delete_marker);
+            deleted.and_then(|deleted| deleted.version).map(versions::print)
+        })
+        .collect();
+    let outcomes =
+        wanted.entries.iter().zip(results.iter().zip(&markers)).map(|(entry, (result, marker))| {
+            let (key, version_id) = (entry.key.as_str(), entry.version_id.as_deref());
+            match result {
+                Ok(_) => DeleteOutcome::Deleted { key, version_id, delete_marker: marker.as_deref() },
+                Err(error) => DeleteOutcome::Failed { key, version_id, error },
+            }
+        });
+    let mut out = Vec::with_capacity(64 * results.len() + 256);
+    write_outcomes(&mut out, outcomes, wanted.quiet);
+    Ok(request.to.xml(200, out))
+}
+
+/// Returns the signer without the policies that cannot apply to any key of the batch, because all
+/// keys share one evaluation budget. Returns `None` if the signer has no policies.
+fn signer_for_batch(request: &Request<'_>, bucket: &str, entries: &[DeleteEntry]) -> Option<Identity> {
+    let (signer, first) = (request.signer?, &entries.first()?.key);
+    let rights = signer.principal.rights.as_ref()?;
+    let shared = |bytes, entry: &DeleteEntry| {
+        first.bytes().zip(entry.key.bytes()).take(bytes).take_while(|(one, other)| one == other).count()
+    };
+    let prefix = (0..=entries.iter().fold(first.len(), shared)).rev().find_map(|end| first.get(..end))?;
+    let mut narrowed = signer.clone();
+    narrowed.principal.rights = Some(rights.below(&format!("{bucket}/{prefix}"), request.budget).into());
+    Some(narrowed)
+}
+
+fn checked(entry: &DeleteEntry) -> Result<(VersionSelector, WriteCondition), S3Error> {
+    entry.check()?;
+    // A single deletion answers InvalidArgument.
+    let version = versions::parse(entry.version_id.as_deref()).map_err(|_| ErrorCode::NoSuchVersion)?;
+    Ok((version, condition(&entry.conditions)?))
+}

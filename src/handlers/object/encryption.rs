@@ -1,0 +1,240 @@
+//! Encryption at rest, as requests ask for it: which key a body gets, and what a client must bring to read it.
+//!
+//! Invariant: nothing is stored with less protection than was asked for, and what a client's key encrypts is neither read nor
+//! described without that key. Runs on the accepting core.
+
+use stria_bucket::DefaultEncryption;
+use stria_engine::{
+    calls::{Found, FoundBody},
+    object::ObjectMeta,
+};
+use stria_http::response;
+use stria_meta::Bucket;
+use stria_s3::{
+    ErrorCode, S3Error,
+    encryption::{ClientKey, Encryption},
+};
+use stria_sse::{Kek, Method, Seal};
+
+use crate::{
+    conn::{failure::Failure, reply::field},
+    handlers::Request,
+    identity::keyring::{BodyKeys, KMS_KEY_DEFAULT, Sealing},
+};
+
+fn invalid(message: &'static str) -> S3Error {
+    S3Error::new(ErrorCode::InvalidRequest, message)
+}
+
+/// How a new object, or an upload, is encrypted: as the request asks, or as its bucket does by default. `None` when it is not
+/// encrypted.
+///
+/// # Errors
+/// S3's errors for a key that does not exist or may not be used here.
+pub fn of_write(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    asked: Option<&Encryption>,
+) -> Result<Option<Sealing>, S3Error> {
+    let by_default = match (asked, &bucket.settings.encryption) {
+        (None, Some(DefaultEncryption::Server)) => Some(Encryption::Server),
+        (None, Some(DefaultEncryption::Kms { key, by_bucket })) => {
+            Some(Encryption::Kms { key: key.clone(), by_bucket: *by_bucket })
+        }
+        _ => None,
+    };
+    let Some(encryption) = asked.or(by_default.as_ref()) else { return Ok(None) };
+    let keyring = &request.state.shared.keyring;
+    let root = || keyring.current().ok_or_else(no_root_key);
+    let method = match encryption {
+        Encryption::Server => Method::Bucket { root: root()? },
+        Encryption::Kms { key, by_bucket } => {
+            check_signed(request)?;
+            let name = key.as_deref().unwrap_or(KMS_KEY_DEFAULT);
+            if !keyring.has_kms_key(name) {
+                return Err(S3Error::from(ErrorCode::KmsNotFoundException).with("KeyId", name.as_bytes()));
+            }
+            Method::Named { root: root()?, name: name.into(), by_bucket: *by_bucket }
+        }
+        Encryption::Client(key) => {
+            check_client_keys(request, bucket)?;
+            return Ok(Some(Sealing::new(Method::Client, &Kek::of_client(&key.key))));
+        }
+    };
+    let kek = keyring.kek(&method, bucket.bucket_id()).ok_or_else(no_root_key)?;
+    Ok(Some(Sealing::new(method, &kek)))
+}
+
+/// How a part is encrypted: by the method of its upload, with a data key of its own. `None` when the upload is not encrypted.
+///
+/// # Errors
+/// `InvalidRequest` when the client's key is missing, or is not the one that the upload was started with.
+pub fn of_part(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    upload: &ObjectMeta,
+    key: Option<&ClientKey>,
+) -> Result<Option<Sealing>, Failure> {
+    let keys = keys_of(request, bucket, upload, key).map_err(|refused| match refused {
+        Refused::NoKey => invalid(
+            "The multipart upload initiate requested encryption. Subsequent part requests must include the appropriate encryption parameters.",
+        ),
+        Refused::WrongKey => {
+            invalid("The provided encryption parameters did not match the ones used originally.")
+        }
+        Refused::NotApplicable => invalid(
+            "The multipart upload initiate did not request encryption. Please resend the request without sending encryption parameters.",
+        ),
+        Refused::Other(error) => error,
+    })?;
+    Ok(keys.map(|(seal, keys)| Sealing::new(seal.method, keys.kek())))
+}
+
+/// The keys that decrypt an object; `None` when it is not encrypted. A small body in `found` is decrypted here.
+///
+/// # Errors
+/// `InvalidRequest` when the client's key is missing or the object needs none, `AccessDenied` for a wrong key.
+pub fn open(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    found: &mut Found,
+    key: Option<&ClientKey>,
+) -> Result<Option<BodyKeys>, Failure> {
+    let keys = keys_of(request, bucket, &found.meta, key).map_err(|refused| match refused {
+        Refused::NoKey => invalid(
+            "The object was stored using a form of Server Side Encryption. The correct parameters must be provided to retrieve the object.",
+        ),
+        Refused::WrongKey => S3Error::new(
+            ErrorCode::AccessDenied,
+            "Requests specifying Server Side Encryption with Customer provided keys must provide the correct secret key.",
+        ),
+        Refused::NotApplicable => invalid("The encryption parameters are not applicable to this object."),
+        Refused::Other(error) => error,
+    })?;
+    let Some((_, keys)) = keys else { return Ok(None) };
+    if let FoundBody::Bytes(sealed) = &found.body {
+        found.body = FoundBody::Bytes(keys.open_whole(sealed, found.meta.size)?);
+    }
+    Ok(Some(keys))
+}
+
+/// Why the keys of a row cannot be unwrapped.
+enum Refused {
+    /// The row needs the client's key, and the request has none.
+    NoKey,
+    /// The request has another key than the one the row was encrypted with.
+    WrongKey,
+    /// The request has a key, and the row was not encrypted with a client's key.
+    NotApplicable,
+    Other(S3Error),
+}
+
+fn keys_of(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    meta: &ObjectMeta,
+    key: Option<&ClientKey>,
+) -> Result<Option<(Seal, BodyKeys)>, Refused> {
+    if key.is_some() {
+        check_secure(request).map_err(Refused::Other)?;
+    }
+    if meta.seal.is_empty() {
+        return if key.is_some() { Err(Refused::NotApplicable) } else { Ok(None) };
+    }
+    let unreadable =
+        || Refused::Other(crate::conn::error_map::s3_error(stria_engine::EngineError::UnreadableRow));
+    let seal = Seal::decode(&meta.seal).ok_or_else(unreadable)?;
+    let kek = match (&seal.method, key) {
+        (Method::Client, None) => return Err(Refused::NoKey),
+        (Method::Client, Some(key)) => Kek::of_client(&key.key),
+        (_, Some(_)) => return Err(Refused::NotApplicable),
+        (method, None) => {
+            if matches!(method, Method::Named { .. }) {
+                check_signed(request).map_err(Refused::Other)?;
+            }
+            let kek = request.state.shared.keyring.kek(method, bucket.bucket_id());
+            kek.ok_or_else(|| Refused::Other(no_root_key()))?
+        }
+    };
+    match BodyKeys::of(&seal, kek) {
+        Ok(keys) => Ok(Some((seal, keys))),
+        Err(_) if seal.method == Method::Client => Err(Refused::WrongKey),
+        Err(_) => Err(unreadable()),
+    }
+}
+
+/// Logs that a root key is missing in the file of encryption keys, and returns the error for the client.
+fn no_root_key() -> S3Error {
+    tracing::error!("a root key of encryption is not in the file of keys: put it back and restart");
+    ErrorCode::InternalError.into()
+}
+
+/// Refuses KMS keys to anonymous requests, as S3 does.
+fn check_signed(request: &Request<'_>) -> Result<(), S3Error> {
+    if request.signer.is_none() {
+        let message = "Requests specifying Server Side Encryption with AWS KMS managed keys require AWS Signature Version 4.";
+        return Err(S3Error::new(ErrorCode::InvalidArgument, message));
+    }
+    Ok(())
+}
+
+/// Refuses a client's key over plain HTTP, unless `ssec-over-http` allows it.
+fn check_secure(request: &Request<'_>) -> Result<(), S3Error> {
+    let shared = &request.state.shared;
+    if !shared.is_tls && !shared.ssec_over_http {
+        let message = "Requests specifying Server Side Encryption with Customer provided keys must be made over a secure connection.";
+        return Err(S3Error::new(ErrorCode::InvalidArgument, message));
+    }
+    Ok(())
+}
+
+fn check_client_keys(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
+    check_secure(request)?;
+    if bucket.settings.blocks_client_keys {
+        let message = "This bucket blocks server-side encryption with customer-provided keys (SSE-C).";
+        return Err(S3Error::new(ErrorCode::AccessDenied, message));
+    }
+    Ok(())
+}
+
+/// The seal (encryption method and wrapped key) as the row of an object, an upload or a part stores it.
+pub fn stored(sealing: Option<&Sealing>) -> Box<[u8]> {
+    sealing.map(|sealing| sealing.seal.encode()).unwrap_or_default()
+}
+
+/// Writes the headers that say how an object, an upload or a part is encrypted.
+pub fn write(head: &mut response::Head<'_>, seal: &[u8], key: Option<&ClientKey>) {
+    if seal.is_empty() {
+        return;
+    }
+    match (Seal::decode(seal).map(|seal| seal.method), key) {
+        (Some(Method::Bucket { .. }), _) => {
+            head.constant("x-amz-server-side-encryption", "AES256");
+        }
+        (Some(Method::Named { name, by_bucket, .. }), _) => {
+            head.constant("x-amz-server-side-encryption", "aws:kms");
+            field(head, "x-amz-server-side-encryption-aws-kms-key-id", name.as_bytes());
+            if by_bucket {
+                head.constant("x-amz-server-side-encryption-bucket-key-enabled", "true");
+            }
+        }
+        (Some(Method::Client), Some(key)) => {
+            head.constant("x-amz-server-side-encryption-customer-algorithm", "AES256");
+            field(head, "x-amz-server-side-encryption-customer-key-MD5", key.md5.as_bytes());
+        }
+        (Some(Method::Client) | None, _) => {}
+    }
+}
+
+/// The client's own key (SSE-C), when a write is encrypted with one; else `None`.
+pub fn client_key(asked: Option<&Encryption>) -> Option<&ClientKey> {
+    match asked {
+        Some(Encryption::Client(key)) => Some(key),
+        _ => None,
+    }
+}
+
+/// Returns whether only a caller with the object's SSE-C key may read its metadata.
+pub fn needs_client_key(meta: &ObjectMeta) -> bool {
+    !meta.seal.is_empty() && Seal::decode(&meta.seal).is_none_or(|seal| seal.method == Method::Client)
+}

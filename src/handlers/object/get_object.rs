@@ -1,0 +1,191 @@
+//! The S3 operations GetObject and HeadObject.
+
+use stria_engine::{
+    calls::{FindPart, Found, FoundBody},
+    object::{ObjectMeta, PartTable},
+};
+use stria_meta::Bucket;
+use stria_s3::{
+    ErrorCode, S3Error,
+    checksum::Checksum,
+    range::{Range, Resolved, unsatisfiable},
+    request::GetObject,
+};
+
+use super::{
+    encryption,
+    lifecycle::{Ruled, write_expiry},
+    object_lock,
+    object_meta::{checksum_type, etag_text, object_state, wire_checksum, write_object_headers},
+    versions,
+};
+use crate::{
+    auth::find,
+    conn::{
+        failure::Failure,
+        reply::{Reply, ReplyBody, field},
+        stream::ObjectStream,
+    },
+    handlers::Request,
+    host::env::PinGuard,
+};
+
+/// The range `start..end` of the object that is sent, and how the answer describes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Selected {
+    status: u16,
+    start: u64,
+    end: u64,
+    /// Number of parts of the object, when the request asks for one part; else `None`.
+    parts_count: Option<u16>,
+}
+
+/// Looks the object up, checks the conditions, sends the range that was asked for.
+pub async fn get_object(request: &Request<'_>) -> Result<Reply, Failure> {
+    let wanted = GetObject::parse(request.route, request.head, request.signer.is_none())?;
+    let bucket = request.bucket()?;
+    let found = find(request, bucket, !request.to.is_head).await?;
+    send_object(request, &wanted, bucket, found, 200).await
+}
+
+/// Checks the conditions and sends the wanted range of an object that was found; `status` is the status for the whole object.
+///
+/// # Errors
+/// `PreconditionFailed`, `InvalidRange`, `InvalidPartNumber`, and errors of reading the object.
+pub async fn send_object(
+    request: &Request<'_>,
+    wanted: &GetObject,
+    bucket: &Bucket,
+    (mut found, pin): (Found, Option<PinGuard>),
+    status: u16,
+) -> Result<Reply, Failure> {
+    let Request { state, head, to, .. } = request;
+    let keys = encryption::open(request, bucket, &mut found, wanted.key.as_ref())?;
+    let etag = etag_text(&found.meta.etag);
+    let decision = wanted.conditions.decide_read(object_state(&found.meta, etag.text(), state.now_ms()));
+    if decision == stria_s3::conditions::Decision::NotModified {
+        return Ok(to.empty(304, |out| {
+            field(out, "ETag", etag.quoted());
+            field(out, "Last-Modified", &stria_http::date::format_http(found.meta.modified_ms / 1000));
+            versions::write_id(out, bucket, found.meta.version);
+        }));
+    }
+    decision.into_result()?;
+    let known = range_applies(head, etag.quoted(), found.meta.modified_ms / 1000);
+    let range = wanted.range.filter(|_| known);
+    let selected = select(wanted, range, head.get("range").unwrap_or_default(), &found.meta)?;
+    let length = selected.end - selected.start;
+    let body = match &found.body {
+        _ if to.is_head || length == 0 => ReplyBody::None,
+        FoundBody::Bytes(bytes) => {
+            ReplyBody::Bytes(bytes.slice(selected.start as usize..selected.end as usize))
+        }
+        _ => {
+            let place = request.place(bucket);
+            let (start, end) = (selected.start, selected.end);
+            let stream = ObjectStream::new(state, to.holder, &place, &found, start..end, pin, keys);
+            first_piece(stream).await?
+        }
+    };
+    let part_checksum = match (&found.meta.parts, wanted.part_number) {
+        (Some(parts), Some(number)) if wanted.checksum_mode => {
+            checksum_of_part(request, bucket, parts, number).await?
+        }
+        _ => None,
+    };
+    let ruled = Ruled::of(bucket, &found.meta);
+    // `x-amz-expiration` is sent for current objects only, and a version that was asked for by its id may not be the current
+    // one.
+    let ruled = ruled.filter(|_| matches!(request.version_id(), Ok(None)));
+    let has_own =
+        length == found.meta.size && found.meta.parts.as_ref().is_none_or(|_| wanted.part_number.is_none());
+    let status = if selected.status == 200 { status } else { selected.status };
+    Ok(to.object(status, length, body, |out| {
+        write_object_headers(out, &found.meta, &etag, &wanted.overrides, wanted.checksum_mode && has_own);
+        if let Some(checksum) = part_checksum {
+            field(out, checksum.algorithm.header(), checksum.to_base64().as_bytes());
+            if let Some(whole) = &found.meta.checksum {
+                field(out, "x-amz-checksum-type", checksum_type(whole.composite).name().as_bytes());
+            }
+        }
+        encryption::write(out, &found.meta.seal, wanted.key.as_ref());
+        object_lock::write(out, request, bucket, &found.meta);
+        versions::write_id(out, bucket, found.meta.version);
+        write_expiry(out, request, ruled.as_ref(), found.meta.modified_ms);
+        if selected.status == 206 && length > 0 {
+            out.content_range(selected.start, selected.end - 1, found.meta.size);
+        }
+        if let Some(count) = selected.parts_count {
+            out.number("x-amz-mp-parts-count", u64::from(count));
+        }
+    }))
+}
+
+/// The checksum that a part was uploaded with; `None` when there is no such part or checksum.
+async fn checksum_of_part(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    parts: &PartTable,
+    ordinal: u16,
+) -> Result<Option<Checksum>, Failure> {
+    let Some(part) = parts.at_ordinal(ordinal) else { return Ok(None) };
+    let place = request.place(bucket);
+    let find = FindPart { place: place.clone(), id: parts.id, number: part.number };
+    let found = request.state.call(place.pg, find).await?;
+    Ok(found.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum))
+}
+
+async fn first_piece(mut stream: ObjectStream) -> Result<ReplyBody, Failure> {
+    // The first piece is verified before the head is sent, so that an error in this piece can still be answered.
+    match stream.next().await? {
+        Some(first) => Ok(ReplyBody::Object(first, Box::new(stream))),
+        None => Ok(ReplyBody::None),
+    }
+}
+
+/// Whether the requested range applies, by the header `If-Range`: a client that resumes a download gets the whole object when
+/// that has changed.
+fn range_applies(head: &stria_http::Head, etag: &[u8], modified_unix_s: u64) -> bool {
+    head.get("if-range")
+        .is_none_or(|known| known == etag || stria_http::date::parse_http(known) == Some(modified_unix_s))
+}
+
+fn select(
+    wanted: &GetObject,
+    range: Option<Range>,
+    range_header: &[u8],
+    meta: &ObjectMeta,
+) -> Result<Selected, S3Error> {
+    if let Some(number) = wanted.part_number {
+        return select_part(number, meta);
+    }
+    let resolved = range.map_or(Resolved::Whole, |range| range.resolve(meta.size));
+    match resolved {
+        Resolved::Whole => Ok(Selected { status: 200, start: 0, end: meta.size, parts_count: None }),
+        Resolved::Part { first, last } => {
+            Ok(Selected { status: 206, start: first, end: last + 1, parts_count: None })
+        }
+        Resolved::Unsatisfiable => Err(unsatisfiable(range_header, meta.size)),
+    }
+}
+
+/// Selects the bytes of one part by its place among the object's parts, from 1; an object put in one piece is its own part 1.
+fn select_part(number: u16, meta: &ObjectMeta) -> Result<Selected, S3Error> {
+    let unknown = || {
+        S3Error::from(ErrorCode::InvalidPartNumber)
+            .with("PartNumberRequested", number.to_string().as_bytes())
+            .with("ActualPartCount", meta.etag.part_count.max(1).to_string().as_bytes())
+    };
+    match &meta.parts {
+        None if number == 1 => {
+            let status = if meta.size == 0 { 200 } else { 206 };
+            Ok(Selected { status, start: 0, end: meta.size, parts_count: None })
+        }
+        None => Err(unknown()),
+        Some(parts) => {
+            let part = parts.at_ordinal(number).ok_or_else(unknown)?;
+            let (start, end) = (part.start, part.start + part.bytes);
+            Ok(Selected { status: 206, start, end, parts_count: Some(parts.part_count()) })
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! S3 operations on objects and object versions.
+
+pub(crate) mod copy_object;
+pub(crate) mod delete_object;
+pub(crate) mod delete_objects;
+pub(crate) mod encryption;
+pub(crate) mod get_object;
+pub(crate) mod get_object_attributes;
+pub(crate) mod lifecycle;
+pub(crate) mod new_object;
+pub(crate) mod object_lock;
+pub(crate) mod object_meta;
+pub(crate) mod object_tagging;
+pub(crate) mod post_object;
+pub(crate) mod put_object;
+pub(crate) mod store_body;
+pub(crate) mod versions;

@@ -1,0 +1,152 @@
+//! Making an object: what PutObject, POST Object, CopyObject and CompleteMultipartUpload have in common.
+//!
+//! Invariant: access control list, lock and encryption come from the head that `door` authorised, or from the upload that is
+//! completed, and all answers describe a new object alike. Runs on the accepting core.
+
+use stria_base::Versioning;
+use stria_engine::{
+    EngineError,
+    calls::{self, Place, Written},
+    object::{ObjectMeta, Version},
+    precondition::WriteCondition,
+};
+use stria_http::response;
+use stria_meta::Bucket;
+use stria_s3::{
+    S3Error,
+    checksum::{ChecksumType, EtagText},
+    encryption::{ClientKey, Encryption},
+};
+use stria_store::NewBody;
+
+use super::{
+    encryption,
+    lifecycle::{Ruled, write_expiry},
+    object_lock,
+    object_meta::{etag_text, stored_checksum},
+    store_body::StoredBody,
+    versions,
+};
+use crate::{
+    conn::{failure::Failure, reply::field},
+    handlers::{Request, acl, name_key, quota_reservation::Room},
+    identity::keyring::Sealing,
+};
+
+/// An object that is being made: everything about it but its bytes.
+pub struct NewObject<'r> {
+    request: &'r Request<'r>,
+    bucket: &'r Bucket,
+    meta: ObjectMeta,
+    /// How the body of the object is encrypted; `None` when it is not.
+    pub sealing: Option<Sealing>,
+    /// The client's own encryption key (SSE-C); `None` when the client sent none.
+    key: Option<&'r ClientKey>,
+}
+
+/// An object that was written, as the answer describes it.
+pub struct Made<'r> {
+    request: &'r Request<'r>,
+    bucket: &'r Bucket,
+    key: Option<&'r ClientKey>,
+    /// Metadata of the object.
+    pub meta: ObjectMeta,
+    /// Version of the object; `None` in a bucket that never had versions.
+    version: Option<Version>,
+}
+
+impl<'r> NewObject<'r> {
+    /// Begins an object for a request that is authorised to write it. `meta` has what the client says of the object's content.
+    ///
+    /// # Errors
+    /// S3's errors for an access control list, a lock or an encryption key that cannot be used here.
+    pub fn begin(
+        request: &'r Request<'r>,
+        bucket: &'r Bucket,
+        asked: Option<&'r Encryption>,
+        mut meta: ObjectMeta,
+    ) -> Result<Self, S3Error> {
+        meta.acl = acl::of_write(request, bucket)?;
+        meta.lock = object_lock::of_new(request, bucket, object_lock::asked(request, bucket)?);
+        let sealing = encryption::of_write(request, bucket, asked)?;
+        meta.seal = encryption::stored(sealing.as_ref());
+        Ok(Self { request, bucket, meta, sealing, key: encryption::client_key(asked) })
+    }
+
+    /// Placement group, bucket and key of the object.
+    pub fn place(&self) -> Place {
+        self.request.place(self.bucket)
+    }
+
+    /// Writes the row that makes the stored body the object; `bytes` is the length of the object.
+    ///
+    /// # Errors
+    /// Errors of the engine.
+    pub async fn put(
+        self,
+        place: Place,
+        stored: StoredBody,
+        bytes: u64,
+        condition: WriteCondition,
+    ) -> Result<Made<'r>, Failure> {
+        let Self { request, bucket, mut meta, key, .. } = self;
+        meta.size = bytes;
+        meta.etag.md5 = stored.digests.md5;
+        meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
+        let written =
+            put_in(request, bucket, place, meta.clone(), (stored.body, stored.room), condition).await;
+        let written = written.map_err(|error| name_key(error.into(), request.route.key()))?;
+        Ok(Made::new(request, bucket, meta, &written, key))
+    }
+}
+
+impl<'r> Made<'r> {
+    /// Describes an object that was written with the metadata `meta`.
+    pub fn new(
+        request: &'r Request<'r>,
+        bucket: &'r Bucket,
+        meta: ObjectMeta,
+        written: &Written,
+        key: Option<&'r ClientKey>,
+    ) -> Self {
+        let meta = ObjectMeta { modified_ms: written.modified_ms, ..meta };
+        Self { request, bucket, meta, version: written.version, key }
+    }
+
+    /// ETag of the object.
+    pub fn etag(&self) -> EtagText {
+        etag_text(&self.meta.etag)
+    }
+
+    /// Writes the header lines that every answer about a new object has.
+    pub fn write(&self, out: &mut response::Head<'_>) {
+        // While versioning is suspended a write replaces the null version, and S3 does not name that version in the answer.
+        let is_enabled = self.bucket.settings.versioning == Versioning::Enabled;
+        if let Some(version) = self.version.filter(|version| is_enabled || !version.is_null) {
+            field(out, "x-amz-version-id", versions::print(version).as_bytes());
+        }
+        encryption::write(out, &self.meta.seal, self.key);
+        let ruled = Ruled::of(self.bucket, &self.meta);
+        write_expiry(out, self.request, ruled.as_ref(), self.meta.modified_ms);
+    }
+}
+
+/// Writes the row of a new object: as one more version or in place of the old object, as the bucket's versioning demands.
+async fn put_in(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    place: Place,
+    meta: ObjectMeta,
+    (body, promised): (NewBody, Option<Room>),
+    condition: WriteCondition,
+) -> Result<Written, EngineError> {
+    let (state, pg, room) = (request.state, place.pg, promised.as_ref().map(Room::id));
+    // The body may have taken long, and versioning may have been switched on since. The owner core looks too, but may be of a node that does not know yet.
+    let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
+    let written = match now.as_deref().unwrap_or(bucket).settings.versioning {
+        Versioning::Off => state.call(pg, calls::PutObject { place, meta, body, condition, room }).await?,
+        mode => state.call(pg, calls::PutVersion { place, meta, body, condition, mode, room }).await?,
+    };
+    Room::spent(promised);
+    Ok(written)
+}

@@ -1,0 +1,44 @@
+//! The S3 operation PutObject.
+
+use stria_engine::object::ObjectMeta;
+use stria_s3::{
+    checksum::{Algorithm, BodyHasher, ChecksumType},
+    request::{PutObject, stored_length},
+};
+
+use super::{
+    new_object::NewObject,
+    object_meta::{put_content, wire_checksum, write_condition},
+    store_body::{Destination, from_request, payload_sha256},
+};
+use crate::{
+    conn::{
+        body::Body,
+        failure::Failure,
+        reply::{Reply, field},
+    },
+    handlers::Request,
+};
+
+/// Stores an object: receives the body, makes it durable, then writes the row of the object.
+pub async fn put_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
+    let Request { state, head, payload, .. } = request;
+    let wanted = PutObject::parse(head, payload.has_trailer())?;
+    let length = stored_length(head.framing(), body.decoded())?;
+    let mut meta = ObjectMeta::new(length, [0; 16]);
+    put_content(&mut meta, &wanted.content)?;
+    let object = NewObject::begin(request, request.bucket()?, wanted.encryption.as_ref(), meta)?;
+    let place = object.place();
+    let hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), Algorithm::Crc64Nvme);
+    let to = Destination { place: &place, sealing: object.sealing.as_ref(), is_part: false };
+    let stored = from_request(state, &to, body, hasher, length).await?;
+    let made = object.put(place, stored, length, write_condition(&wanted.conditions)).await?;
+    Ok(request.to.empty(200, |out| {
+        field(out, "ETag", made.etag().quoted());
+        if let Some((checksum, _)) = made.meta.checksum.as_ref().and_then(wire_checksum) {
+            field(out, checksum.algorithm.header(), checksum.to_base64().as_bytes());
+            field(out, "x-amz-checksum-type", ChecksumType::FullObject.name().as_bytes());
+        }
+        made.write(out);
+    }))
+}

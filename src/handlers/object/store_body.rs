@@ -1,0 +1,444 @@
+//! Stores the bodies of new objects and parts, which come from a request or from another object.
+//!
+//! Invariant: a body that is not stored to its end leaves nothing behind: its space is freed. Small bodies travel to
+//! the owner core and into its log; large ones are written by this core into extents the owner grants.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use stria_base::{Amount, KIB, limits::INLINE_BYTES_MAX};
+use stria_engine::calls::Place;
+use stria_env::Env;
+use stria_pg::{BodyFan, data_id};
+use stria_runtime::SlabBuf;
+use stria_s3::{
+    ErrorCode, S3Error,
+    checksum::{Algorithm, BodyDigests, BodyHasher, RequestChecksums},
+};
+use stria_sigv4::PayloadMode;
+use stria_sse::{CHUNK_BYTES, PLAIN_BYTES, Sealer, TAG_BYTES, sealed_bytes};
+use stria_store::{NewBody, StoreError};
+
+use crate::{
+    conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
+    context::CoreState,
+    handlers::{Request, quota_reservation::Room},
+    host::{env::RealEnv, phases::Phase},
+    identity::keyring::{Sealing, seal_whole},
+    qos::{Hold, Holder, Pool},
+};
+
+/// Number of bytes that are written to disk at once.
+const PIECE_BYTES: usize = 256 * KIB as usize;
+/// Number of bytes that are hashed before other tasks of the core get a turn: up to 40 us of SHA-256.
+const HASH_SLICE_BYTES: usize = 64 * KIB as usize;
+/// Longest wait for a buffer in the middle of a body, nanoseconds.
+const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
+
+/// A stored body and its digests.
+pub struct StoredBody {
+    /// Where the body lies, for the row.
+    pub body: NewBody,
+    /// Digests of the body, for ETag and checksum.
+    pub digests: BodyDigests,
+    /// The room that the write has, for its call; `None` in a bucket without quotas.
+    pub room: Option<Room>,
+}
+
+/// What a body is to become.
+pub struct Destination<'a> {
+    /// Placement group, bucket and key of the object.
+    pub place: &'a Place,
+    /// How the body is encrypted; `None` when it is not.
+    pub sealing: Option<&'a Sealing>,
+    /// Whether the body is a part of an upload, and no object yet.
+    pub is_part: bool,
+}
+
+impl Destination<'_> {
+    /// Number of bytes that a body of `length` bytes has when it is stored.
+    fn stored_bytes(&self, length: u64) -> u64 {
+        if self.sealing.is_some() { sealed_bytes(length) } else { length }
+    }
+
+    /// Whether a body of `length` bytes is small enough to lie inline in the log.
+    fn takes_inline(&self, length: u64) -> bool {
+        self.stored_bytes(length) <= INLINE_BYTES_MAX
+    }
+
+    /// Gets room for a body of `length` bytes under the quotas of the bucket.
+    async fn room(&self, state: &Rc<CoreState>, length: u64) -> Result<Option<Room>, Failure> {
+        let amount = Amount { bytes: self.stored_bytes(length), objects: u64::from(!self.is_part) };
+        Room::get(state, self.place, amount).await
+    }
+}
+
+/// The SHA-256 that a payload must have, as its signature demands; `None` when the signature does not cover the payload's hash.
+pub fn payload_sha256(payload: PayloadMode) -> Option<[u8; 32]> {
+    match payload {
+        PayloadMode::Hex(digest) => Some(digest),
+        _ => None,
+    }
+}
+
+/// Stores the body of a request: `length` bytes, all verified before this returns.
+///
+/// # Errors
+/// Errors of the body, its digests, or the store. After an error no space stays taken.
+pub async fn from_request(
+    state: &Rc<CoreState>,
+    to: &Destination<'_>,
+    body: &mut Body<'_>,
+    mut hasher: BodyHasher,
+    length: u64,
+) -> Result<StoredBody, Failure> {
+    let room = to.room(state, length).await?;
+    if to.takes_inline(length) {
+        let bytes = body.read_all(INLINE_BYTES_MAX as usize, ErrorCode::EntityTooLarge).await?;
+        hasher.update(&bytes);
+        let digests = hasher.finish(&|name| body.trailer(name))?;
+        return Ok(small(state, bytes, digests, to.sealing, room));
+    }
+    let mut sink = Sink::new(state, to, Some(length));
+    sink.held = Some(hold(state, body.holder(), PIECE_BYTES).await?);
+    let stored = async {
+        let mut left = length;
+        while left > 0 {
+            let buf = sink.buffer(left).await?;
+            let room = sink.room_in(&buf);
+            let buf = body.fill(buf, room).await?;
+            left = left.checked_sub(buf.len() as u64).ok_or(ErrorCode::IncompleteBody)?;
+            if buf.len() < room && left > 0 {
+                return Err(S3Error::from(ErrorCode::IncompleteBody).into());
+            }
+            sink.push(hash(state, &mut hasher, buf).await, left == 0).await?;
+        }
+        finish_framing(body).await?;
+        Ok(hasher.finish(&|name| body.trailer(name))?)
+    };
+    match stored.await {
+        Ok(digests) => sink.stored(digests, room).await,
+        Err(failure) => {
+            sink.fan.abort().await;
+            Err(failure)
+        }
+    }
+}
+
+/// Prepares a small body, which is whole in memory, for the log: encrypts it where that is wanted.
+fn small(
+    state: &CoreState,
+    bytes: Vec<u8>,
+    digests: BodyDigests,
+    sealing: Option<&Sealing>,
+    room: Option<Room>,
+) -> StoredBody {
+    let bytes = match sealing {
+        Some(sealing) if !bytes.is_empty() => seal_whole(&mut sealing.sealer(), bytes),
+        _ => bytes,
+    };
+    let id = data_id(&state.env);
+    let body = if bytes.is_empty() { NewBody::None } else { NewBody::Inline { id, bytes: bytes.into() } };
+    StoredBody { body, digests: shown(digests, sealing), room }
+}
+
+/// The digests that clients may see: the MD5 of some encrypted bodies is replaced (see `Sealing::etag`).
+fn shown(digests: BodyDigests, sealing: Option<&Sealing>) -> BodyDigests {
+    BodyDigests { md5: sealing.map_or(digests.md5, |sealing| sealing.etag(digests.md5)), ..digests }
+}
+
+/// Reads the end of a body's framing (last chunk, trailers), which may still be missing when the whole payload was read.
+async fn finish_framing(body: &mut Body<'_>) -> Result<(), Failure> {
+    if body.is_done() {
+        return Ok(());
+    }
+    let rest = body.read_all(0, ErrorCode::IncompleteBody).await?;
+    assert!(rest.is_empty());
+    Ok(())
+}
+
+/// Reserves memory for the bytes that a client sends. New work is refused at the limit of the memory budget.
+async fn hold(state: &CoreState, client: &Rc<Holder>, bytes: usize) -> Result<Hold, Failure> {
+    let held = state.shares.take(&state.env, client, Pool::Buffers, bytes as u64, true).await;
+    held.ok_or_else(|| store_error(&StoreError::NoBuffer).into())
+}
+
+/// A source of a body whose length is not known before its end.
+pub trait Pieces {
+    /// The connection that sends the body.
+    fn holder(&self) -> &Rc<Holder>;
+    /// Appends the next bytes of the body to `out`; false at the end of the body.
+    async fn next(&mut self, out: &mut Vec<u8>) -> Result<bool, Failure>;
+}
+
+/// Stores a body of `min..=max` bytes whose length is known only at its end. Returns that length too.
+///
+/// # Errors
+/// `EntityTooSmall`, `EntityTooLarge`; errors of the pieces, the digests or the store. After an error no space stays taken.
+pub async fn from_pieces(
+    state: &Rc<CoreState>,
+    to: &Destination<'_>,
+    mut pieces: impl Pieces,
+    mut hasher: BodyHasher,
+    (min, max): (u64, u64),
+) -> Result<(StoredBody, u64), Failure> {
+    let mut held = Vec::new();
+    let mut more = true;
+    while more && held.len() as u64 <= INLINE_BYTES_MAX {
+        more = pieces.next(&mut held).await?;
+    }
+    if !more && to.takes_inline(held.len() as u64) {
+        let bytes = check_length(held.len() as u64, min, max)?;
+        let room = to.room(state, bytes).await?;
+        hasher.update(&held);
+        let digests = hasher.finish(&|_| None)?;
+        return Ok((small(state, held, digests, to.sealing, room), bytes));
+    }
+    let room = to.room(state, 0).await?;
+    let mut sink = Sink::new(state, to, None);
+    // Memory for two pieces: the bytes that gather in `held`, and the buffer they are copied into.
+    sink.held = Some(hold(state, pieces.holder(), 2 * PIECE_BYTES).await?);
+    let stored = async {
+        let mut bytes = 0;
+        while more || !held.is_empty() {
+            // One byte more than a piece is gathered, to know whether the piece is the last one.
+            while more && held.len() <= PIECE_BYTES {
+                more = pieces.next(&mut held).await?;
+            }
+            let mut buf = sink.buffer(PIECE_BYTES as u64).await?;
+            let take = held.len().min(PIECE_BYTES).min(sink.room_in(&buf));
+            bytes += take as u64;
+            check_length(bytes, 0, max)?;
+            if let Some(room) = &room {
+                room.grow(to.stored_bytes(take as u64)).await?;
+            }
+            buf.set_len(take);
+            buf.copy_from_slice(&held[..take]);
+            held.drain(..take);
+            sink.push(hash(state, &mut hasher, buf).await, !more && held.is_empty()).await?;
+        }
+        check_length(bytes, min, max)?;
+        Ok((hasher.finish(&|_| None)?, bytes))
+    };
+    match stored.await {
+        Ok((digests, bytes)) => Ok((sink.stored(digests, room).await?, bytes)),
+        Err(failure) => {
+            sink.fan.abort().await;
+            Err(failure)
+        }
+    }
+}
+
+fn check_length(bytes: u64, min: u64, max: u64) -> Result<u64, Failure> {
+    let size = |code: ErrorCode, name, bound: u64| {
+        S3Error::from(code)
+            .with("ProposedSize", bytes.to_string().as_bytes())
+            .with(name, bound.to_string().as_bytes())
+    };
+    match bytes {
+        _ if bytes < min => Err(size(ErrorCode::EntityTooSmall, "MinSizeAllowed", min).into()),
+        _ if bytes > max => Err(size(ErrorCode::EntityTooLarge, "MaxSizeAllowed", max).into()),
+        _ => Ok(bytes),
+    }
+}
+
+/// Stores `length` bytes that come from another object. A copy takes its share of the buffers like any other transfer.
+///
+/// # Errors
+/// `SlowDown` when the client already uses its share of the buffers; `Gone` when the process ends; errors of the source
+/// or the store. After an error no space stays taken.
+pub async fn from_object(
+    state: &Rc<CoreState>,
+    to: &Destination<'_>,
+    source: &mut ObjectStream,
+    mut hasher: BodyHasher,
+    length: u64,
+) -> Result<StoredBody, Failure> {
+    let room = to.room(state, length).await?;
+    if to.takes_inline(length) {
+        let mut bytes = Vec::with_capacity(length as usize);
+        while let Some(piece) = source.next().await? {
+            bytes.extend_from_slice(&piece);
+        }
+        hasher.update(&bytes);
+        let digests = hasher.finish(&|_| None)?;
+        return Ok(small(state, bytes, digests, to.sealing, room));
+    }
+    let mut sink = Sink::new(state, to, Some(length));
+    // Memory for two pieces, the one that is read and the one that is written, is reserved at once: copies that each
+    // had memory for one piece would wait for each other for ever.
+    sink.held = Some(hold(state, source.client(), 2 * PIECE_BYTES).await?);
+    source.cover();
+    let stored = async {
+        let mut left = length;
+        let mut piece = Bytes::new();
+        while left > 0 {
+            if state.is_over.get() {
+                return Err(Failure::Gone);
+            }
+            state.shares.step(state.env.runtime(), source.client()).await;
+            let mut buf = sink.buffer(left).await?;
+            let want = (sink.room_in(&buf) as u64).min(left) as usize;
+            buf.set_len(want);
+            let mut at = 0;
+            while at < want {
+                if piece.is_empty() {
+                    piece = source.next().await?.ok_or(Failure::Gone)?;
+                }
+                let take = piece.len().min(want - at);
+                buf[at..at + take].copy_from_slice(&piece.split_to(take));
+                at += take;
+            }
+            left -= want as u64;
+            sink.push(hash(state, &mut hasher, buf).await, left == 0).await?;
+        }
+        Ok(hasher.finish(&|_| None)?)
+    };
+    match stored.await {
+        Ok(digests) => sink.stored(digests, room).await,
+        Err(failure) => {
+            sink.fan.abort().await;
+            Err(failure)
+        }
+    }
+}
+
+/// Hashes a buffer. It is hashed in slices, so that a large body does not hold the core, for all digests but MD5. That one is
+/// most of the work and cannot be split, so it is computed together with the MD5s of other bodies.
+async fn hash(state: &CoreState, hasher: &mut BodyHasher, buf: SlabBuf) -> SlabBuf {
+    for (i, slice) in buf.chunks(HASH_SLICE_BYTES).enumerate() {
+        if i > 0 {
+            state.env.runtime().yield_now().await;
+        }
+        hasher.update_all_but_md5(slice);
+    }
+    let (md5, buf) = state.md5.update(std::mem::take(hasher.md5()), buf).await;
+    *hasher.md5() = md5;
+    buf
+}
+
+/// A large body on its way to the drives: buffers for it, and its encryption.
+struct Sink<'a> {
+    state: &'a Rc<CoreState>,
+    sealing: Option<&'a Sealing>,
+    fan: BodyFan<RealEnv>,
+    /// Encrypts what is written; `None` for a body that is not encrypted.
+    sealer: Option<Sealer>,
+    /// Memory reserved for the buffer that is being filled; `None` before the first one.
+    held: Option<Hold>,
+}
+
+impl<'a> Sink<'a> {
+    /// Begins a body of `length` bytes before encryption; `None` when that is unknown.
+    fn new(state: &'a Rc<CoreState>, to: &Destination<'a>, length: Option<u64>) -> Self {
+        let fan = BodyFan::new(&state.router, to.place.pg, length.map(|length| to.stored_bytes(length)));
+        Self { state, sealing: to.sealing, fan, sealer: to.sealing.map(Sealing::sealer), held: None }
+    }
+
+    /// Number of bytes of the body, before encryption, that fit into a buffer.
+    fn room_in(&self, buf: &SlabBuf) -> usize {
+        match (&self.sealer, buf.capacity()) {
+            (None, bytes) => bytes,
+            // An encrypted buffer has whole chunks, unless the body is shorter than one chunk.
+            (Some(_), bytes) if bytes >= CHUNK_BYTES => bytes / CHUNK_BYTES * PLAIN_BYTES,
+            (Some(_), bytes) => bytes - TAG_BYTES,
+        }
+    }
+
+    /// A buffer for the next piece of a body that has `left` bytes to come; waits until one is free.
+    async fn buffer(&self, left: u64) -> Result<SlabBuf, Failure> {
+        let left = if self.sealer.is_some() { sealed_bytes(left) } else { left };
+        let bytes = (left.min(PIECE_BYTES as u64)) as usize;
+        let deadline = self.state.env.mono_ns() + BUFFER_WAIT_NS_MAX;
+        loop {
+            if let Some(buf) = self.state.env.buf(bytes) {
+                return Ok(buf);
+            }
+            if self.state.env.mono_ns() >= deadline {
+                return Err(store_error(&StoreError::NoBuffer).into());
+            }
+            self.state.shares.buf_returned(&self.state.env, bytes as u64).await;
+        }
+    }
+
+    async fn push(&mut self, mut buf: SlabBuf, is_last: bool) -> Result<(), Failure> {
+        if let Some(sealer) = &mut self.sealer {
+            let plain = buf.len();
+            buf.set_len(sealed_bytes(plain as u64) as usize);
+            sealer.seal(&mut buf, plain, is_last);
+        }
+        let _storage = self.state.env.stopwatch().during(Phase::Storage);
+        Ok(self.fan.push(buf).await?)
+    }
+
+    /// Makes the body durable, so that a row may name it.
+    async fn stored(self, digests: BodyDigests, room: Option<Room>) -> Result<StoredBody, Failure> {
+        let digests = shown(digests, self.sealing);
+        let _storage = self.state.env.stopwatch().during(Phase::Storage);
+        let body = NewBody::Extents(Box::new(self.fan.finish().await?));
+        Ok(StoredBody { body, digests, room })
+    }
+}
+
+/// Reads the XML body of a request, and checks it against the SHA-256 that was signed.
+///
+/// # Errors
+/// `MaxMessageLengthExceeded` above `bytes_max`, `XAmzContentSHA256Mismatch`, or errors of the body. `SlowDown` when the rights of the sender changed
+/// while the body arrived: the client repeats the request, which is judged again.
+pub async fn read_xml(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Failure> {
+    let xml = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
+    if !request.state.knows_still(request.asker()) {
+        return Err(ErrorCode::SlowDown.into());
+    }
+    check_signed(request.payload, &xml)?;
+    Ok(xml)
+}
+
+/// Checks a whole body against the SHA-256 that was signed, if one was.
+fn check_signed(payload: PayloadMode, body: &[u8]) -> Result<(), Failure> {
+    let Some(signed) = payload_sha256(payload) else { return Ok(()) };
+    let found = stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Sha256, body);
+    if found.digest.as_bytes() == signed { Ok(()) } else { Err(ErrorCode::XAmzContentSHA256Mismatch.into()) }
+}
+
+/// Reads the body of a call of MinIO's admin API, which has to be signed.
+///
+/// # Errors
+/// `InvalidRequest` when the signature does not cover the body, `MaxMessageLengthExceeded`, `XAmzContentSHA256Mismatch`, or errors
+/// of the body.
+pub async fn read_admin_call(payload: PayloadMode, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
+    if payload_sha256(payload).is_none() {
+        let text = "The signature has to cover the body: send its SHA-256 in x-amz-content-sha256.";
+        return Err(S3Error::new(ErrorCode::InvalidRequest, text).into());
+    }
+    let text = read_form(body).await?;
+    check_signed(payload, &text)?;
+    Ok(text)
+}
+
+/// Reads the form of a request to IAM, STS or SNS. The limit for its length is low, because the caller is not authenticated
+/// yet; it is enough for any policy.
+///
+/// # Errors
+/// `MaxMessageLengthExceeded`, or errors of the body.
+pub async fn read_form(body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
+    body.read_all(stria_base::limits::FORM_BYTES_MAX, ErrorCode::MaxMessageLengthExceeded).await
+}
+
+/// Reads the XML document in a request's body, and verifies the digests that the client sent: Content-MD5, a checksum as header
+/// or trailer, the payload's SHA-256.
+///
+/// # Errors
+/// `BadDigest`, or as [`read_xml`].
+pub async fn read_document(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
+    let xml = read_xml(request, body, stria_base::limits::XML_BYTES_MAX).await?;
+    let checksums = RequestChecksums::parse(request.head, request.payload.has_trailer())?;
+    let mut hasher = BodyHasher::new(checksums, None, Algorithm::Crc32);
+    hasher.update(&xml);
+    hasher.finish(&|name| body.trailer(name))?;
+    Ok(xml)
+}

@@ -1,0 +1,154 @@
+//! Room for writes in buckets with quotas.
+//!
+//! Invariant: a write has its room before its body is taken, on the core that will have its row. `stria_engine::quota` counts, and
+//! `stria_pg::limits` divides. Runs on the accepting core.
+
+use std::{collections::BTreeMap, rc::Rc, sync::Arc};
+
+use stria_base::Amount;
+use stria_engine::{
+    BucketUse,
+    calls::Place,
+    quota::{AskUse, GiveBack, Promise, Promised, RoomId, Shortage},
+};
+use stria_env::{Env, sync::join_all};
+use stria_meta::Snapshot;
+use stria_pg::limits::{Ask, Outcome, Shortfall, Told};
+use stria_s3::{ErrorCode, S3Error};
+
+use crate::{
+    conn::failure::Failure,
+    context::CoreState,
+    host::{env::Router, phases::Phase},
+};
+
+/// Pause before a quota that seems full is looked at again, nanoseconds: parts of a deleted object are gone a moment after it.
+const SECOND_LOOK_NS: u64 = 50_000_000;
+/// Pause while the cores take new quotas one after the other, nanoseconds.
+const NEWS_NS: u64 = 1_000_000;
+/// Longest wait for room that others take again and again, nanoseconds.
+const WAIT_NS_MAX: u64 = 10_000_000_000;
+
+/// Room that a write was promised. Dropping it gives the room back, unless the write is done.
+pub struct Room {
+    state: Rc<CoreState>,
+    place: Place,
+    id: RoomId,
+    is_spent: bool,
+}
+
+impl Room {
+    /// Gets room for a write that adds `amount`; `None` in a bucket without quotas.
+    ///
+    /// # Errors
+    /// `QuotaExceeded`; `SlowDown` when other writes are always faster; errors of the engine.
+    pub async fn get(state: &Rc<CoreState>, place: &Place, amount: Amount) -> Result<Option<Self>, Failure> {
+        if !state.router.engine().has_quota(place.bucket) {
+            return Ok(None);
+        }
+        // The rest is boxed, so that writes without quotas do not carry its state.
+        let id = Box::pin(promised(state, place, amount, None)).await?;
+        Ok(id.map(|id| Self { state: state.clone(), place: place.clone(), id, is_spent: false }))
+    }
+
+    /// Gets room for `bytes` more.
+    ///
+    /// # Errors
+    /// As [`Room::get`].
+    pub async fn grow(&self, bytes: u64) -> Result<(), Failure> {
+        let more = Amount { bytes, objects: 0 };
+        Box::pin(promised(&self.state, &self.place, more, Some(self.id))).await.map(drop)
+    }
+
+    /// The id by which the call of the write names its room.
+    pub fn id(&self) -> RoomId {
+        self.id
+    }
+
+    /// Forgets the room of a write that succeeded: its call gave the room back.
+    pub fn spent(room: Option<Self>) {
+        if let Some(mut room) = room {
+            room.is_spent = true;
+        }
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        if self.is_spent {
+            return;
+        }
+        let (router, pg, room) = (self.state.router.clone(), self.place.pg, self.id);
+        let owner = router.owner(pg);
+        // A core that has ended holds no room.
+        self.state.env.spawn(async move {
+            let _ = router.run_on(owner, GiveBack { room }).await;
+        });
+    }
+}
+
+async fn promised(
+    state: &CoreState,
+    place: &Place,
+    amount: Amount,
+    room: Option<RoomId>,
+) -> Result<Option<RoomId>, Failure> {
+    let (router, core) = (&state.router, state.router.owner(place.pg));
+    let give_up_ns = state.env.mono_ns() + WAIT_NS_MAX;
+    let mut seems_full = false;
+    while state.env.mono_ns() < give_up_ns {
+        let shortage = match router.call_core(core, Promise { place: place.clone(), amount, room }).await? {
+            Promised::Unlimited => return Ok(None),
+            Promised::Room(id) => return Ok(Some(id)),
+            Promised::Short(shortage) => shortage,
+        };
+        let _storage = state.env.stopwatch().during(Phase::Storage);
+        let shortfall = Shortfall { shortage: shortage.clone(), core };
+        match router.ask(router.keeper(&shortage.quota), Ask::Room(shortfall)).await? {
+            Told::Room(Outcome::Divided) => {}
+            Told::Room(Outcome::Full(taken)) if seems_full => return Err(exceeded(&shortage, taken).into()),
+            Told::Room(Outcome::Full(_)) => {
+                seems_full = true;
+                state.env.sleep(SECOND_LOOK_NS).await;
+            }
+            Told::Room(Outcome::NotYet) => state.env.sleep(NEWS_NS).await,
+            Told::Rate(_) => unreachable!("the answer is of the question's kind"),
+        }
+    }
+    Err(ErrorCode::SlowDown.into())
+}
+
+fn exceeded(shortage: &Shortage, taken: Amount) -> S3Error {
+    let Shortage { quota, limit, want } = shortage;
+    let are_bytes = want.bytes > limit.bytes.saturating_sub(taken.bytes);
+    let (limit, taken, what) = match are_bytes {
+        true => (limit.bytes, taken.bytes, "bytes"),
+        false => (limit.objects, taken.objects, "objects"),
+    };
+    let text = format!("The quota of {quota} is {limit} {what}, of which {taken} are taken.");
+    S3Error::new(ErrorCode::QuotaExceeded, text)
+}
+
+/// What the buckets of every quota have together, by the quota's ARN. `used` has what the buckets have on each core.
+pub fn used<'u>(
+    snapshot: &Snapshot,
+    used: impl Iterator<Item = &'u BucketUse>,
+) -> BTreeMap<Arc<str>, Amount> {
+    let quotas = &snapshot.quotas;
+    let mut sums: BTreeMap<Arc<str>, Amount> =
+        quotas.limits.keys().map(|arn| (arn.clone(), Amount::default())).collect();
+    for bucket in used {
+        for arn in quotas.of_bucket.get(&bucket.bucket).into_iter().flatten() {
+            if let Some(sum) = sums.get_mut(arn) {
+                *sum = sum.plus(Amount { bytes: bucket.body_bytes, objects: bucket.objects });
+            }
+        }
+    }
+    sums
+}
+
+/// What each bucket has on every core.
+pub async fn ask_use(router: &Router) -> Vec<BucketUse> {
+    let used = join_all(router.cores().map(|core| router.run_on(core, AskUse))).await;
+    used.into_iter().flatten().flatten().collect()
+}

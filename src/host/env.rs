@@ -1,0 +1,471 @@
+//! The implementation of `Env` for a running core: clock, randomness, tasks, buffers and disks.
+//!
+//! Invariant: only one thing is decided here that `stria-runtime` leaves open: how writes become durable. This is
+//! decided once per volume, when it is opened, and can be read back. A [`RealEnv`] belongs to one core.
+
+use std::{cell::Cell, fmt::Write, future::Future, io, os::unix::fs::MetadataExt, path::Path, rc::Rc};
+use stria_base::CoreId;
+use stria_env::{Disk, Durability, Env, disk::BLOCK_BYTES, sync::Semaphore};
+use stria_runtime::{Core, File, MeshPort, OpenOptions, SlabBuf};
+
+use crate::host::{net::RealNet, phases::Stopwatch};
+
+/// Share of a file system that volumes leave free, in percent: a full file system slows every
+/// allocation, and the operator needs room to act.
+const RESERVE_PERCENT: u64 = 5;
+
+/// Runs calls on the engines of all cores.
+pub type Router = stria_pg::Router<RealEnv>;
+/// Keeps the space of an object pinned until it is dropped.
+pub type PinGuard = stria_pg::PinGuard<RealEnv>;
+
+/// One core's clock, randomness, tasks, buffers and disks.
+#[derive(Clone)]
+pub struct RealEnv {
+    core: Core,
+    stopwatch: Stopwatch,
+}
+
+impl RealEnv {
+    /// The environment of the core `core`.
+    #[must_use]
+    pub fn new(core: Core) -> Self {
+        Self { stopwatch: Stopwatch::new(core.clone()), core }
+    }
+
+    /// The core's runtime, for sockets and counters, which `Env` does not have.
+    #[must_use]
+    pub fn runtime(&self) -> &Core {
+        &self.core
+    }
+
+    /// Charges time to the phases of the request that the core works on.
+    #[must_use]
+    pub fn stopwatch(&self) -> &Stopwatch {
+        &self.stopwatch
+    }
+}
+
+impl Env for RealEnv {
+    type Buf = SlabBuf;
+    type Disk = RealDisk;
+    type Net = RealNet;
+    type Port<M: Send + 'static> = MeshPort<M>;
+
+    fn core(&self) -> CoreId {
+        self.core.id()
+    }
+
+    fn mono_ns(&self) -> u64 {
+        self.core.mono_ns()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        crate::server::cluster::clock::now_ms()
+    }
+
+    fn random(&self) -> u64 {
+        self.core.random()
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.core.spawn(task);
+    }
+
+    fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static {
+        self.core.sleep(ns)
+    }
+
+    fn buf(&self, bytes: usize) -> Option<SlabBuf> {
+        self.core.buf(bytes)
+    }
+
+    fn buf_returned(&self) -> impl Future<Output = ()> + 'static {
+        self.core.buf_returned()
+    }
+}
+
+/// How a volume is opened.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskOptions {
+    /// Whether a missing file is created.
+    pub create: bool,
+    /// How durable writes are made; `None` to decide by what the device says of its cache.
+    pub durable: Option<DurableMethod>,
+}
+
+/// How one durable write reaches stable media.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DurableMethod {
+    /// A write with RWF_DSYNC: best where the device can write past its cache (FUA), or has no volatile cache.
+    Dsync,
+    /// A write, followed by a flush of the device's cache: best where the device must empty its cache anyway.
+    WriteFlush,
+}
+
+/// Whether reads and writes of a volume bypass the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caching {
+    /// Reads and writes bypass the page cache (O_DIRECT).
+    Direct,
+    /// Reads and writes go through the page cache, because the file system or device refused O_DIRECT.
+    Buffered,
+}
+
+struct Volume {
+    file: File,
+    fixed: bool,
+    len_bytes: Cell<u64>,
+    growing: Rc<Semaphore>,
+    durable: DurableMethod,
+    caching: Caching,
+}
+
+/// A volume: a file, a block device, or a slice of a device.
+#[derive(Clone)]
+pub struct RealDisk(Rc<Volume>, Slice);
+
+/// Which part of a device a volume is.
+#[derive(Clone, Copy)]
+struct Slice {
+    base: u64,
+    /// Length of the slice, bytes; `None` for all of a file or device, where a file may grow.
+    bytes: Option<u64>,
+}
+
+impl Slice {
+    const WHOLE: Self = Self { base: 0, bytes: None };
+
+    /// Offset in the file or on the device at which byte `offset` of the volume lies.
+    ///
+    /// # Panics
+    /// When the range leaves the slice: the access would hit another volume.
+    fn place(self, offset: u64, bytes: usize) -> u64 {
+        check_range(offset, bytes);
+        assert!(
+            self.bytes.is_none_or(|end| offset + bytes as u64 <= end),
+            "{bytes} bytes at {offset} leave the volume"
+        );
+        self.base + offset
+    }
+}
+
+impl RealDisk {
+    /// Opens a volume and finds out how to use it. Start-up only: opening may block.
+    ///
+    /// # Errors
+    /// Errors of the kernel.
+    pub async fn open(env: &RealEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
+        let core = &env.core;
+        let open =
+            |direct| core.open_file(path, OpenOptions { direct, create: options.create, read_only: false });
+        let (file, caching) = match open(true) {
+            Ok(file) if direct_read_works(core, &file).await => (file, Caching::Direct),
+            Ok(_) => (open(false)?, Caching::Buffered),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => (open(false)?, Caching::Buffered),
+            Err(error) => return Err(error),
+        };
+        // The lock shows the next start that writes of this process may still be on their way (`wait_for_last_writes` in
+        // `serve.rs`). File systems without flock go without it.
+        let _ = file.lock_shared();
+        let len = file.len_bytes()?;
+        Ok(Self(
+            Rc::new(Volume {
+                fixed: file.is_device()?,
+                file,
+                len_bytes: Cell::new(len - len % BLOCK_BYTES),
+                growing: Semaphore::new(1),
+                durable: options.durable.unwrap_or_else(|| durable_method(path)),
+                caching,
+            }),
+            Slice::WHOLE,
+        ))
+    }
+
+    /// The volume that lies in `bytes` bytes of this device from offset `base` on, both multiples of 4 KiB. Such a volume never
+    /// grows.
+    #[must_use]
+    pub fn slice(&self, base: u64, bytes: u64) -> Self {
+        Self(self.0.clone(), Slice { base, bytes: Some(bytes) })
+    }
+
+    /// Allocates storage for `from..from + bytes`, and makes the new length durable.
+    async fn reserve(&self, from: u64, bytes: u64) -> io::Result<()> {
+        let volume = &self.0;
+        let reserved = volume.file.fallocate(from, bytes).await;
+        match reserved {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                volume.file.zero_fill(from, bytes).await?;
+            }
+            other => other?,
+        }
+        volume.file.fdatasync().await
+    }
+
+    /// Reserves storage for the holes in the file of this volume, `bytes` bytes in all; copied files often have holes.
+    /// The log relies on free segments even when other programs fill the file system. Without room for all holes, they
+    /// stay.
+    pub async fn fill_holes(&self, bytes: u64) {
+        let len = self.len_bytes();
+        if bytes > 0 && self.len_bytes_max().saturating_sub(len) >= bytes {
+            // A file system that cannot reserve storage is served all the same.
+            let _ = self.0.file.fallocate(0, len).await;
+        }
+    }
+
+    /// How durable writes to this volume are made.
+    #[must_use]
+    pub fn durable_method(&self) -> DurableMethod {
+        self.0.durable
+    }
+
+    /// Whether reads and writes of this volume bypass the page cache.
+    #[must_use]
+    pub fn caching(&self) -> Caching {
+        self.0.caching
+    }
+}
+
+/// Turns an exceeded quota or file size limit into `StorageFull`: for a volume that grows they mean the same.
+fn full_for_us(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
+            io::Error::new(io::ErrorKind::StorageFull, error)
+        }
+        _ => error,
+    }
+}
+
+/// Whether a read of `file` with O_DIRECT works. Some file systems accept O_DIRECT at open and refuse the transfer, or
+/// demand a larger alignment than the buffers of this server have.
+async fn direct_read_works(core: &Core, file: &File) -> bool {
+    let Some(buf) = core.buf(BLOCK_BYTES as usize) else { return true };
+    match file.read_at(buf, 0).await.0 {
+        Ok(()) => true,
+        Err(error) => error.kind() != io::ErrorKind::InvalidInput,
+    }
+}
+
+/// How to make writes durable, by what the device behind `path` says of its cache. An unknown device gets a flush, which is
+/// always right.
+fn durable_method(path: &Path) -> DurableMethod {
+    let Ok(metadata) = std::fs::metadata(path) else { return DurableMethod::WriteFlush };
+    let is_device = metadata.mode() & 0o170_000 == 0o060_000;
+    let device = if is_device { metadata.rdev() } else { metadata.dev() };
+    let (major, minor) = device_numbers(device);
+    let mut folder = String::new();
+    let written = write!(folder, "/sys/dev/block/{major}:{minor}");
+    debug_assert!(written.is_ok());
+    // For a partition sysfs has no folder `queue`: it is one folder higher, in that of the whole drive.
+    let read = |name: &str| {
+        ["queue", "../queue"].iter().find_map(|queue| read_small(&format!("{folder}/{queue}/{name}")))
+    };
+    let write_through = read("write_cache").is_some_and(|text| text.trim() == "write through");
+    let fua = read("fua").is_some_and(|text| text.trim() == "1");
+    if write_through || fua { DurableMethod::Dsync } else { DurableMethod::WriteFlush }
+}
+
+/// Major and minor number of a Linux `dev_t`.
+fn device_numbers(device: u64) -> (u64, u64) {
+    let major = (device >> 32 & 0xffff_f000) | (device >> 8 & 0xfff);
+    let minor = (device >> 12 & 0xffff_ff00) | (device & 0xff);
+    (major, minor)
+}
+
+#[expect(clippy::disallowed_methods, reason = "start-up reads sysfs, which is memory of the kernel")]
+fn read_small(path: &str) -> Option<String> {
+    String::from_utf8(std::fs::read(path).ok()?).ok()
+}
+
+fn check_range(offset: u64, bytes: usize) {
+    assert!(
+        offset.is_multiple_of(BLOCK_BYTES) && (bytes as u64).is_multiple_of(BLOCK_BYTES),
+        "{bytes} bytes at {offset}: not whole blocks"
+    );
+}
+
+impl Disk for RealDisk {
+    type Buf = SlabBuf;
+
+    fn read(&self, offset: u64, buf: SlabBuf) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
+        let offset = self.1.place(offset, buf.len());
+        self.0.file.read_at(buf, offset)
+    }
+
+    fn write(
+        &self,
+        offset: u64,
+        buf: SlabBuf,
+        durability: Durability,
+    ) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
+        let offset = self.1.place(offset, buf.len());
+        let volume = self.0.clone();
+        async move {
+            match (durability, volume.durable) {
+                (Durability::Cached, _) => volume.file.write_at(buf, offset, false).await,
+                (Durability::Durable, DurableMethod::Dsync) => volume.file.write_at(buf, offset, true).await,
+                (Durability::Durable, DurableMethod::WriteFlush) => {
+                    volume.file.write_at_and_flush(buf, offset).await
+                }
+            }
+        }
+    }
+
+    fn flush(&self) -> impl Future<Output = io::Result<()>> + 'static {
+        self.0.file.fdatasync()
+    }
+
+    fn len_bytes(&self) -> u64 {
+        self.1.bytes.unwrap_or(self.0.len_bytes.get())
+    }
+
+    fn grow(&self, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let disk = self.clone();
+        async move {
+            let volume = &disk.0;
+            if disk.1.bytes.is_some_and(|end| bytes > end) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            let _one_at_a_time = volume.growing.take(1).await;
+            let from = volume.len_bytes.get();
+            if bytes <= from {
+                return Ok(());
+            }
+            if bytes > disk.len_bytes_max() {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            let bytes = bytes.next_multiple_of(BLOCK_BYTES);
+            let reserved = disk.reserve(from, bytes - from).await;
+            if reserved.is_err() {
+                // A failed reservation keeps the space that it got, perhaps all that was left: truncating gives it back.
+                volume.file.truncate(from)?;
+                return reserved.map_err(full_for_us);
+            }
+            volume.len_bytes.set(bytes);
+            Ok(())
+        }
+    }
+
+    fn prepare(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let (volume, offset) = (self.0.clone(), self.1.place(offset, bytes as usize));
+        async move {
+            if volume.fixed || volume.file.is_written(offset, bytes) {
+                return Ok(());
+            }
+            volume.file.zero_fill(offset, bytes).await?;
+            volume.file.fdatasync().await
+        }
+    }
+
+    fn len_bytes_max(&self) -> u64 {
+        let volume = &self.0;
+        let len = self.len_bytes();
+        if volume.fixed || self.1.bytes.is_some() {
+            return len;
+        }
+        // A file system that does not report its free space counts as full.
+        let (free, total) = volume.file.file_system_bytes().unwrap_or((0, 0));
+        let reserve = total / 100 * RESERVE_PERCENT;
+        let max = len + free.saturating_sub(reserve);
+        max - max % BLOCK_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stria_runtime::{Backend, CoreConfig, run};
+
+    fn on_each_backend<F: Future<Output = ()>>(test: impl Fn(RealEnv) -> F) {
+        for backend in [Backend::Auto, Backend::Epoll] {
+            let config = CoreConfig { backend, ..CoreConfig::new(CoreId(0)) };
+            run(config, async |core| test(RealEnv::new(core)).await).expect("the core runs");
+        }
+    }
+
+    fn scratch(name: &str) -> std::path::PathBuf {
+        std::env::temp_dir().join(format!("stria-real-env-{}-{name}", std::process::id()))
+    }
+
+    const NEW: DiskOptions = DiskOptions { create: true, durable: None };
+
+    #[test]
+    fn a_volume_grows_reads_zeros_and_keeps_what_is_written() {
+        let path = scratch("volume");
+        on_each_backend(|env| {
+            let path = path.clone();
+            async move {
+                let disk = RealDisk::open(&env, &path, NEW).await.expect("opened");
+                assert_eq!(disk.len_bytes(), 0);
+                disk.grow(3 << 20).await.expect("grown");
+                disk.grow(1 << 20).await.expect("never shrinks");
+                assert_eq!(disk.len_bytes(), 3 << 20);
+                for (offset, durability) in [(8_192, Durability::Cached), (1 << 20, Durability::Durable)] {
+                    let mut buf = env.buf(8_192).expect("room");
+                    buf.fill(0xa5);
+                    disk.write(offset, buf, durability).await.0.expect("written");
+                }
+                disk.flush().await.expect("flushed");
+                drop(disk);
+                let disk = RealDisk::open(&env, &path, NEW).await.expect("opened again");
+                assert_eq!(disk.len_bytes(), 3 << 20);
+                let (read, buf) = disk.read(4_096, env.buf(1 << 20).expect("room")).await;
+                read.expect("read");
+                let ones = buf.iter().filter(|&&byte| byte == 0xa5).count();
+                let zeros = buf.iter().filter(|&&byte| byte == 0).count();
+                assert_eq!((ones, zeros), (8_192 + 4_096, (1 << 20) - 8_192 - 4_096));
+                let (read, _) = disk.read(3 << 20, env.buf(4_096).expect("room")).await;
+                assert_eq!(read.expect_err("the end").kind(), io::ErrorKind::UnexpectedEof);
+                std::fs::remove_file(&path).expect("removed");
+            }
+        });
+    }
+
+    #[test]
+    fn growth_beyond_the_file_system_is_refused() {
+        let path = scratch("full");
+        on_each_backend(|env| {
+            let path = path.clone();
+            async move {
+                let disk = RealDisk::open(&env, &path, NEW).await.expect("opened");
+                let max = disk.len_bytes_max();
+                let (free, total) = disk.0.file.file_system_bytes().expect("known");
+                assert!(max <= free && max + total / 21 <= free.max(total / 21) && max % BLOCK_BYTES == 0);
+                // No file system holds this much, so that a broken check fails the test and fills nothing.
+                let error = disk.grow(1 << 60).await.expect_err("too much");
+                assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+                assert_eq!(disk.len_bytes(), 0);
+                std::fs::remove_file(&path).expect("removed");
+            }
+        });
+    }
+
+    #[test]
+    fn both_durable_methods_write() {
+        let path = scratch("durable");
+        on_each_backend(|env| {
+            let path = path.clone();
+            async move {
+                for method in [DurableMethod::Dsync, DurableMethod::WriteFlush] {
+                    let options = DiskOptions { durable: Some(method), ..NEW };
+                    let disk = RealDisk::open(&env, &path, options).await.expect("opened");
+                    assert_eq!(disk.durable_method(), method);
+                    disk.grow(1 << 20).await.expect("grown");
+                    let mut buf = env.buf(4_096).expect("room");
+                    buf.fill(method as u8 + 1);
+                    disk.write(4_096, buf, Durability::Durable).await.0.expect("written");
+                    let (read, buf) = disk.read(4_096, env.buf(4_096).expect("room")).await;
+                    read.expect("read");
+                    assert!(buf.iter().all(|&byte| byte == method as u8 + 1));
+                }
+                std::fs::remove_file(&path).expect("removed");
+            }
+        });
+    }
+
+    #[test]
+    fn device_numbers_are_split_as_linux_does() {
+        assert_eq!(device_numbers(0xfd00), (253, 0));
+        assert_eq!(device_numbers(0x0000_0012_3451_0367), (0x103, 0x0123_4567));
+    }
+}

@@ -1,0 +1,5 @@
+//! The Linux implementation of `Env`.
+
+pub mod env;
+pub mod net;
+pub mod phases;

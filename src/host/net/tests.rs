@@ -1,0 +1,229 @@
+//! Links over loopback: two cores at once, router that do not read, and router that send what is no frame.
+
+use std::{
+    cell::Cell,
+    io::{ErrorKind, Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream as StdStream},
+    os::fd::OwnedFd,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use stria_base::CoreId;
+use stria_env::{
+    Env, Net,
+    net::{Frame, LinkError, LinkReceiver, LinkSender},
+};
+use stria_placement::NodeId;
+use stria_rpc::frame::{
+    ATTACHED_BYTES_MAX, Head, MESSAGE_BYTES_MAX, PREAMBLE_BYTES, WINDOW_BYTES, preamble, wanted_core,
+};
+use stria_runtime::{Backend, CoreConfig, Inbox, InboxReceiver, inbox, run};
+
+use super::RealNet;
+use crate::{
+    config::Secret,
+    host::env::RealEnv,
+    server::cluster::identity::{Identity, PROOF_BYTES},
+};
+
+const MS: u64 = 1_000_000;
+
+/// An address that no other test and no other process of the tests has.
+fn address(test: u8) -> SocketAddr {
+    let [.., high, low] = std::process::id().to_be_bytes();
+    ([127, test, high, low.clamp(1, 254)], 7000).into()
+}
+
+/// Gives each connection to the core that it names, as the thread of a node does; under TLS only with a proof.
+fn hand_on(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&Identity>) {
+    while let Ok((mut stream, _)) = listener.accept() {
+        let mut bytes = [0; PREAMBLE_BYTES];
+        let core = stream.read_exact(&mut bytes).ok().and_then(|()| wanted_core(&bytes));
+        let mut is_proven = |identity: &Identity| {
+            let mut proof = [0; PROOF_BYTES];
+            stream.read_exact(&mut proof).is_ok() && identity.is_proven(&bytes, &proof)
+        };
+        match core.map(|core| core.0) {
+            Some(END) => return,
+            Some(_) if !identity.is_none_or(&mut is_proven) => {}
+            Some(core) => drop(cores.get(usize::from(core)).map(|core| core.try_send(stream.into()))),
+            None => {}
+        }
+    }
+}
+
+/// Named instead of a core to end [`hand_on`].
+const END: u16 = u16::MAX;
+
+/// Runs `main` on each core of a node, once per back end and once under TLS.
+fn on_cores(test: u8, cores: u16, main: impl AsyncFn(RealEnv, RealNet, SocketAddr) + Sync) {
+    let (main, node) = (&main, address(test));
+    let secret = Secret("0123456789abcdef0123456789abcdef".into());
+    for (backend, is_secure) in [(Backend::Auto, false), (Backend::Epoll, false), (Backend::Auto, true)] {
+        let identity = is_secure.then(|| Identity::new(NodeId(7), &secret));
+        let (inboxes, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| inbox(16)).unzip();
+        let listener = TcpListener::bind(node).expect("a free address");
+        std::thread::scope(|scope| {
+            let judge = identity.clone();
+            scope.spawn(move || hand_on(&listener, &inboxes, judge.as_ref()));
+            let run_core = |(core, connections): (u16, InboxReceiver<OwnedFd>)| {
+                let identity = identity.clone();
+                scope.spawn(move || {
+                    let config = CoreConfig { backend, ..CoreConfig::new(CoreId(core)) };
+                    let ran = run(config, async move |core| {
+                        let env = RealEnv::new(core.clone());
+                        let net = RealNet::new(&env, identity, connections);
+                        let ended = core.timeout(60_000 * MS, main(env, net, node)).await;
+                        ended.expect("it ends in a minute");
+                    });
+                    ran.expect("the core runs");
+                })
+            };
+            let running: Vec<_> = (0..).zip(receivers).map(run_core).collect();
+            running.into_iter().for_each(|core| core.join().expect("the core ends"));
+            let mut last = StdStream::connect(node).expect("it listens");
+            last.write_all(&preamble(CoreId(END))).expect("sent");
+        });
+    }
+}
+
+fn frame(number: u32) -> Frame {
+    let attached_bytes = [0, 300, 70_000, ATTACHED_BYTES_MAX][number as usize % 4];
+    let message = Bytes::from(vec![number as u8; number as usize * 37 % 9_000]);
+    let attached = Bytes::from(vec![!number as u8; attached_bytes]);
+    let attached = vec![attached.slice(..attached_bytes / 3), attached.slice(attached_bytes / 3..)];
+    Frame { kind: 1, flags: 0, number, message, attached }
+}
+
+/// Sends and receives frames over one end of a link, and then counts it as done.
+fn exchange(
+    env: &RealEnv,
+    (sender, mut receiver): (impl LinkSender, impl LinkReceiver),
+    done: &Rc<Cell<u32>>,
+) {
+    const FRAMES: u32 = 80;
+    let (me, sent, received) = (env.core().0, done.clone(), done.clone());
+    env.spawn(async move {
+        for number in 0..FRAMES {
+            sender.send(Frame { flags: me, ..frame(number) }).await.expect("a link");
+        }
+        sent.set(sent.get() + 1);
+        std::future::pending::<()>().await;
+    });
+    env.spawn(async move {
+        for number in 0..FRAMES {
+            let (arrived, expected) = (receiver.recv().await.expect("sent"), frame(number));
+            assert_eq!(
+                (arrived.kind, arrived.flags, arrived.number),
+                (1, 1 - me, number),
+                "of the other core"
+            );
+            assert!(arrived.message == expected.message);
+            assert!(arrived.attached.as_deref().unwrap_or_default() == expected.attached.concat());
+        }
+        received.set(received.get() + 1);
+        std::future::pending::<()>().await;
+    });
+}
+
+#[test]
+fn two_cores_exchange_large_and_small_frames_both_ways_at_once() {
+    on_cores(1, 2, async |env, net, node| {
+        let done = Rc::new(Cell::new(0));
+        for _ in 0..4 {
+            let opened = net.connect(node, CoreId(1 - env.core().0)).await;
+            exchange(&env, opened.expect("it listens"), &done);
+            exchange(&env, net.accept().await, &done);
+        }
+        while done.get() < 16 {
+            env.sleep(MS).await;
+        }
+        // The other core may still need what this one sent.
+        env.sleep(500 * MS).await;
+    });
+}
+
+#[test]
+fn a_peer_that_does_not_read_stops_the_sender_at_the_window() {
+    on_cores(2, 1, async |env, net, node| {
+        let (sender, _receiver) = net.connect(node, CoreId(0)).await.expect("it listens");
+        let (_sender, mut receiver) = net.accept().await;
+        let sent = Rc::new(Cell::new(0));
+        let count = sent.clone();
+        env.spawn(async move {
+            for _ in 0..1_000 {
+                let attached = vec![vec![1; 50_000].into()];
+                if sender.send(Frame { kind: 1, attached, ..Frame::default() }).await.is_err() {
+                    return;
+                }
+                count.set(count.get() + 1);
+            }
+        });
+        env.sleep(200 * MS).await;
+        assert_eq!(sent.get(), WINDOW_BYTES / 50_020);
+        assert!(env.runtime().stats().slab_used_bytes <= 2 * WINDOW_BYTES, "buffers of 64 KiB");
+        for _ in 0..500 {
+            assert!(receiver.recv().await.is_ok());
+        }
+        assert!(sent.get() >= 500, "it goes on");
+    });
+}
+
+/// Sends `bytes` behind a valid preamble and closes the connection.
+fn send_raw(node: SocketAddr, bytes: Vec<u8>) {
+    let sending = std::thread::Builder::new().spawn(move || {
+        let mut stream = StdStream::connect(node).expect("it listens");
+        stream.write_all(&[&preamble(CoreId(0))[..], &bytes].concat()).expect("sent");
+        stream.shutdown(std::net::Shutdown::Write).expect("connected");
+        // The server closes when it has judged the bytes.
+        let _ = stream.read(&mut [0]);
+    });
+    drop(sending.expect("a thread"));
+}
+
+#[test]
+fn what_is_no_frame_ends_the_link_behind_the_frames_before() {
+    on_cores(3, 1, async |_env, net, node| {
+        if net.is_secure() {
+            return;
+        }
+        let valid = frame(1);
+        let mut bytes = [&Head::of(&valid).encode(&valid.message)[..], &valid.message].concat();
+        valid.attached.iter().for_each(|piece| bytes.extend_from_slice(piece));
+        let mut wrong_checksum = bytes.clone();
+        wrong_checksum[30] ^= 1;
+        let mut too_long = bytes.clone();
+        too_long[..4].copy_from_slice(&(MESSAGE_BYTES_MAX as u32 + 1).to_le_bytes());
+        let cut = LinkError::Broken(ErrorKind::UnexpectedEof);
+        let cases = [
+            (Vec::new(), LinkError::Closed),
+            (bytes[..9].to_vec(), cut),
+            (bytes[..40].to_vec(), cut),
+            (bytes[..bytes.len() - 1].to_vec(), cut),
+            (wrong_checksum, LinkError::Malformed("a wrong checksum")),
+            (too_long, LinkError::Malformed("a length above the limit")),
+        ];
+        for (end, expected) in cases {
+            send_raw(node, [&bytes[..], &end].concat());
+            let (_sender, mut receiver) = net.accept().await;
+            let before = receiver.recv().await.expect("a whole frame");
+            assert_eq!((before.number, before.attached.expect("attached").len()), (1, 300));
+            assert_eq!(receiver.recv().await.err(), Some(expected));
+        }
+    });
+}
+
+#[test]
+fn who_names_no_core_is_cut_off() {
+    on_cores(4, 1, async |env, net, node| {
+        let is_cut_off = match net.connect(node, CoreId(7)).await {
+            Ok((_sender, mut receiver)) => receiver.recv().await.is_err(),
+            Err(_) => true,
+        };
+        assert!(is_cut_off);
+        let mut stream = env.runtime().connect(node).await.expect("it listens");
+        stream.send_bytes(Bytes::from_static(b"GET / HTTP/1.1\r\n\r\n")).await.expect("sent");
+        assert!(stream.recv().await.map_or(true, |received| received.is_empty()));
+    });
+}

@@ -1,0 +1,337 @@
+//! Encryption keys of bodies: created for writes, unwrapped for reads.
+//!
+//! Invariant: a body's key is unwrapped for the request that needs it and dropped with it. The rules for requests, such as
+//! which key they must bring, are in `handlers/encryption.rs`. Runs on the accepting core.
+
+use bytes::Bytes;
+use stria_accounts::TemporaryKey;
+use stria_base::BucketId;
+use stria_engine::{EngineError, object::ObjectMeta};
+use stria_http::base64;
+use stria_iam::kms_key_name;
+use stria_sse::{DataKey, Kek, KeyId, Method, Opener, RootKeys, Seal, Sealer, WrongKey, sealed_bytes};
+use zeroize::Zeroizing;
+
+use crate::{
+    admin::signature::now_unix_s,
+    config::Config,
+    datadir::{DataDir, DataDirError},
+    server::cluster,
+};
+
+/// Purpose of the key that seals temporary credentials.
+const SESSION: &[&[u8]] = &[b"session"];
+/// Longest lifetime of temporary credentials that any STS call issues, milliseconds.
+const SESSION_MS_MAX: u64 = 7 * 24 * 3_600_000;
+/// How far the clock of the node that issued a token may be ahead, milliseconds.
+const CLOCK_SKEW_MS_MAX: u64 = 15 * 60_000;
+/// Name of the key that SSE-KMS uses when a request names none, as S3 calls it.
+pub const KMS_KEY_DEFAULT: &str = "aws/s3";
+
+/// The encryption keys that this server keeps.
+#[derive(Debug, Default)]
+pub struct Keyring {
+    /// The root keys, from which all others are derived.
+    pub roots: RootKeys,
+    /// Names of the encryption keys that requests with SSE-KMS may name, beside the default key.
+    pub kms_keys: Vec<String>,
+    /// In a cluster: the key for session tokens, derived from the cluster secret.
+    cluster_sessions: Option<RootKeys>,
+}
+
+impl Keyring {
+    /// Loads the root keys from the file that the option `encryption-keys` names, or else from the data directory. `known` are
+    /// the ids of all root keys that earlier starts had.
+    ///
+    /// # Errors
+    /// When the root keys cannot be read.
+    pub fn load(config: &Config, directory: &DataDir, known: &[String]) -> Result<Self, DataDirError> {
+        let first = || match &config.cluster {
+            Some(cluster) => cluster::encryption_key(cluster.secret()),
+            None => RootKeys::random_line(),
+        };
+        let first = known.is_empty().then(first);
+        let roots = directory.root_keys(config.encryption_keys.as_deref(), first)?;
+        let cluster_sessions = config.cluster.as_ref().map(|cluster| {
+            RootKeys::parse(&cluster::session_key(cluster.secret())).expect("a derived key is valid")
+        });
+        Ok(Self { roots, kms_keys: config.kms_keys.clone(), cluster_sessions })
+    }
+
+    /// The ids of the present root keys.
+    pub fn ids(&self) -> Vec<String> {
+        self.roots.ids().map(|id| id.to_string()).collect()
+    }
+
+    /// Adds the ids of the present root keys to `known`, the ids of all root keys that may have encrypted something. Returns
+    /// those ids in `known` whose keys are missing.
+    pub fn note(&self, known: &mut Vec<String>) -> Vec<String> {
+        let there = self.ids();
+        let lost = known.iter().filter(|id| !there.contains(id)).cloned().collect();
+        known.extend(there);
+        known.sort_unstable();
+        known.dedup();
+        lost
+    }
+
+    /// Whether requests with SSE-KMS may name the key `key`.
+    pub fn has_kms_key(&self, key: &str) -> bool {
+        let name = kms_key_name(key);
+        name == KMS_KEY_DEFAULT || self.kms_keys.iter().any(|known| kms_key_name(known) == name)
+    }
+
+    /// The key that encrypts the keys of a bucket's bodies; `None` when the client keeps it, or the root key is missing.
+    pub fn kek(&self, method: &Method, bucket: BucketId) -> Option<Kek> {
+        match method {
+            Method::Bucket { root } => self.roots.kek(*root, &[b"bucket", &bucket.0.to_le_bytes()]),
+            Method::Named { root, name, .. } => {
+                self.roots.kek(*root, &[b"named", kms_key_name(name).as_bytes()])
+            }
+            Method::Client => None,
+        }
+    }
+
+    /// Seals the secret of an access key, so that it can be stored; `None` when there is no root key.
+    pub fn seal_secret(&self, access_key: &str, secret: &str) -> Option<String> {
+        Self::seal_text(&self.roots, &[b"access-key", access_key.as_bytes()], secret)
+    }
+
+    /// Opens the stored secret of an access key; `None` when its root key is missing, or when the text is not what was stored for
+    /// this key.
+    pub fn open_secret(&self, access_key: &str, sealed: &str) -> Option<Zeroizing<String>> {
+        Self::open_text(&self.roots, &[b"access-key", access_key.as_bytes()], sealed.as_bytes())
+    }
+
+    /// Seals temporary credentials into the token that their holder shows; `None` when there is no root key.
+    pub fn seal_session(&self, key: &TemporaryKey) -> Option<String> {
+        Self::seal_text(self.session_keys(), SESSION, &serde_json::to_string(key).ok()?)
+    }
+
+    /// Opens the token of temporary credentials; `None` when this store did not make it, its key has
+    /// been replaced, or it would live longer than any token that is issued.
+    pub fn open_session(&self, token: &[u8]) -> Option<TemporaryKey> {
+        let keys = self.session_keys();
+        if !base64::decode(token)?.starts_with(&keys.current()?.0) {
+            return None;
+        }
+        let key: TemporaryKey = serde_json::from_str(&Self::open_text(keys, SESSION, token)?).ok()?;
+        let issued_ms = key.issued_ms.min(now_unix_s() * 1_000 + CLOCK_SKEW_MS_MAX);
+        (key.expires_ms <= issued_ms + SESSION_MS_MAX).then_some(key)
+    }
+
+    /// The keys whose current one seals session tokens. Older keys stay for old data, and must not
+    /// remain valid as login credentials.
+    fn session_keys(&self) -> &RootKeys {
+        self.cluster_sessions.as_ref().unwrap_or(&self.roots)
+    }
+
+    /// Seals a text under a key for `purpose`: id of the root key, wrapped key, sealed text, all in base64.
+    fn seal_text(keys: &RootKeys, purpose: &[&[u8]], text: &str) -> Option<String> {
+        let root = keys.current()?;
+        let (kek, key) = (keys.kek(root, purpose)?, DataKey::random());
+        let sealed = seal_whole(&mut Sealer::new(&key), text.as_bytes().to_vec());
+        Some(base64::encode(&[&root.0[..], &kek.wrap(&key), &sealed].concat()))
+    }
+
+    fn open_text(keys: &RootKeys, purpose: &[&[u8]], sealed: &[u8]) -> Option<Zeroizing<String>> {
+        let bytes = base64::decode(sealed)?;
+        let (root, rest) = bytes.split_first_chunk()?;
+        let (wrapped, body) = rest.split_first_chunk()?;
+        let key = keys.kek(KeyId(*root), purpose)?.unwrap_key(wrapped).ok()?;
+        let plain_bytes =
+            (0..=body.len()).rev().find(|plain| sealed_bytes(*plain as u64) == body.len() as u64)?;
+        let mut out = Zeroizing::new(vec![0; plain_bytes]);
+        Opener::new(&key, body.len() as u64).open(0, body, &mut out).ok()?;
+        String::from_utf8(out.to_vec()).ok().map(Zeroizing::new)
+    }
+
+    /// Id of the root key that new bodies use; `None` when there is no root key.
+    pub fn current(&self) -> Option<KeyId> {
+        self.roots.current()
+    }
+}
+
+/// The encryption key of a new body.
+pub struct Sealing {
+    /// The encryption method and the wrapped key, for the row.
+    pub seal: Seal,
+    key: DataKey,
+}
+
+impl Sealing {
+    /// Makes a new random key, and encrypts (wraps) it with the key `kek`.
+    pub fn new(method: Method, kek: &Kek) -> Self {
+        let key = DataKey::random();
+        Self { seal: Seal { method, wrapped: kek.wrap(&key) }, key }
+    }
+
+    /// Makes the sealer that encrypts the body.
+    pub fn sealer(&self) -> Sealer {
+        Sealer::new(&self.key)
+    }
+
+    /// The digest that the ETag shows. When the body is encrypted under its bucket's key, it is the body's MD5, as clients
+    /// expect. Under a KMS key or a client's key it is a value that does not reveal the MD5.
+    pub fn etag(&self, md5: [u8; 16]) -> [u8; 16] {
+        match self.seal.method {
+            Method::Bucket { .. } => md5,
+            Method::Named { .. } | Method::Client => self.key.blind(md5),
+        }
+    }
+}
+
+/// Seals a body that is in memory whole.
+pub fn seal_whole(sealer: &mut Sealer, mut bytes: Vec<u8>) -> Vec<u8> {
+    let plain = bytes.len();
+    bytes.resize(sealed_bytes(plain as u64) as usize, 0);
+    sealer.seal(&mut bytes, plain, true);
+    bytes
+}
+
+/// The keys that decrypt the body of an object and the bodies of its parts.
+#[derive(Clone)]
+pub struct BodyKeys {
+    kek: Kek,
+    key: DataKey,
+}
+
+impl BodyKeys {
+    /// Unwraps the key in the seal of a row.
+    ///
+    /// # Errors
+    /// When `kek` did not wrap the key.
+    pub fn of(seal: &Seal, kek: Kek) -> Result<Self, WrongKey> {
+        Ok(Self { key: kek.unwrap_key(&seal.wrapped)?, kek })
+    }
+
+    /// Unwraps the key of a part of the object that these keys are for.
+    ///
+    /// # Errors
+    /// `UnreadableRow` when the part is not encrypted as its object is.
+    pub fn of_part(&self, part: &ObjectMeta) -> Result<Self, EngineError> {
+        let seal = Seal::decode(&part.seal).ok_or(EngineError::UnreadableRow)?;
+        Self::of(&seal, self.kek.clone()).map_err(|_| EngineError::UnreadableRow)
+    }
+
+    /// The key that wraps the key of this body, and the keys of further parts.
+    pub fn kek(&self) -> &Kek {
+        &self.kek
+    }
+
+    /// Makes the opener that decrypts the body; `bytes` is the length of the encrypted body.
+    pub fn opener(&self, bytes: u64) -> Opener {
+        Opener::new(&self.key, bytes)
+    }
+
+    /// Decrypts a small body that has `plain` bytes after decryption.
+    ///
+    /// # Errors
+    /// `UnreadableRow` when the body cannot be decrypted, or is of another size.
+    pub fn open_whole(&self, sealed: &Bytes, plain: u64) -> Result<Bytes, EngineError> {
+        if sealed.len() as u64 != sealed_bytes(plain) {
+            return Err(EngineError::UnreadableRow);
+        }
+        let mut out = vec![0; plain as usize];
+        let opened = self.opener(sealed.len() as u64).open(0, sealed, &mut out);
+        opened.map_err(|_| EngineError::UnreadableRow)?;
+        Ok(out.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_has_one_name_however_it_is_given() {
+        let keyring = Keyring { kms_keys: vec!["alias/mine".into()], ..Keyring::default() };
+        for name in
+            ["mine", "alias/mine", "arn:aws:kms:us-east-1:1:key/mine", "arn:aws:kms:x:1:alias/mine", "aws/s3"]
+        {
+            assert!(keyring.has_kms_key(name), "{name}");
+        }
+        assert!(!keyring.has_kms_key("yours") && !keyring.has_kms_key(""));
+    }
+
+    #[test]
+    fn a_secret_opens_for_its_own_key_only() {
+        let roots = RootKeys::parse(&"42".repeat(32)).expect("a key");
+        let keyring = Keyring { roots, ..Keyring::default() };
+        let sealed = keyring.seal_secret("AK1", "secret of ann").expect("there is a root key");
+        assert_eq!(keyring.open_secret("AK1", &sealed).as_deref().map(String::as_str), Some("secret of ann"));
+        assert_eq!(keyring.open_secret("AK2", &sealed), None);
+        assert_eq!(keyring.open_secret("AK1", &sealed[..sealed.len() - 4]), None);
+        assert!(!sealed.contains("secret"));
+    }
+
+    #[test]
+    fn a_token_of_another_store_opens_nothing() {
+        let keyring = |byte: &str| Keyring {
+            roots: RootKeys::parse(&byte.repeat(32)).expect("a key"),
+            ..Keyring::default()
+        };
+        let key = session(1, 2);
+        let token = keyring("42").seal_session(&key).expect("there is a root key");
+        assert!(keyring("42").open_session(token.as_bytes()).is_some_and(|open| open == key));
+        assert!(keyring("43").open_session(token.as_bytes()).is_none());
+        let stored = keyring("42").seal_secret("ASIA1", "secret").expect("there is a root key");
+        assert!(keyring("42").open_session(stored.as_bytes()).is_none(), "sealed for something else");
+        let mut changed = token.into_bytes();
+        changed[100] ^= 1;
+        assert!(keyring("42").open_session(&changed).is_none());
+    }
+
+    fn session(issued_ms: u64, expires_ms: u64) -> TemporaryKey {
+        TemporaryKey {
+            web_identity: None,
+            access_key: "ASIA1".into(),
+            secret_key: "secret".into(),
+            account: "111122223333".into(),
+            parent: "AK1".into(),
+            of: stria_accounts::SessionOf::Holder { secret_mark: 1 },
+            issued_ms,
+            expires_ms,
+            limits: Vec::new(),
+        }
+    }
+
+    fn keyring_of(lines: &[&str]) -> Keyring {
+        let text: String = lines.iter().map(|byte| byte.repeat(32) + "\n").collect();
+        Keyring { roots: RootKeys::parse(&text).expect("keys"), ..Keyring::default() }
+    }
+
+    #[test]
+    fn only_the_current_key_opens_tokens() {
+        let rotated = keyring_of(&["42", "43"]);
+        for old in [keyring_of(&["42"]), keyring_of(&["43"])] {
+            let token = old.seal_session(&session(1, 2)).expect("there is a root key");
+            assert_eq!(rotated.open_session(token.as_bytes()).is_some(), old.current() == rotated.current());
+        }
+    }
+
+    #[test]
+    fn tokens_that_outlive_the_longest_session_are_refused() {
+        let (keyring, now_ms) = (keyring_of(&["42"]), now_unix_s() * 1_000);
+        let opens = |issued_ms, expires_ms| {
+            let token = keyring.seal_session(&session(issued_ms, expires_ms)).expect("there is a root key");
+            keyring.open_session(token.as_bytes()).is_some()
+        };
+        assert!(opens(now_ms, now_ms + SESSION_MS_MAX));
+        assert!(!opens(now_ms, now_ms + SESSION_MS_MAX + 1));
+        assert!(!opens(u64::MAX - 1, u64::MAX), "it claims to be issued in the future");
+    }
+
+    #[test]
+    fn a_body_opens_with_the_keys_of_its_bucket_only() {
+        let roots = RootKeys::parse(&"42".repeat(32)).expect("a key");
+        let keyring = Keyring { roots, ..Keyring::default() };
+        let method = Method::Bucket { root: keyring.current().expect("there is one") };
+        let kek = |bucket| keyring.kek(&method, BucketId(bucket)).expect("the root key is here");
+        let sealing = Sealing::new(method.clone(), &kek(1));
+        let sealed = Bytes::from(seal_whole(&mut sealing.sealer(), b"text".to_vec()));
+        let keys = BodyKeys::of(&sealing.seal, kek(1)).expect("its own");
+        assert_eq!(keys.open_whole(&sealed, 4).expect("whole"), &b"text"[..]);
+        assert!(keys.open_whole(&sealed, 3).is_err());
+        assert!(BodyKeys::of(&sealing.seal, kek(2)).is_err());
+    }
+}

@@ -1,0 +1,121 @@
+//! Decides which client of a busy core takes the next step, and for how long one client may take steps.
+//!
+//! Invariant: beside others, a client works for at most `TURN_NS` in one turn of the core's main loop; when a single step took
+//! longer, the client rests as long as that step took. Belongs to one core.
+
+use stria_runtime::Core;
+
+use super::{Client, Holder, Shares, slots::Queued};
+
+/// Time for which one client may take steps in one turn of the core's main loop while other clients take steps too, nanoseconds.
+/// Long enough for some ten small requests, so that turns cost little, and short enough that nobody notices a turn.
+const TURN_NS: u64 = 250_000;
+/// Number of steps that one client may take in one turn of the core's main loop while other clients take steps too. The kernel does
+/// most of a step's work only when the turn ends, and so no clock sees it before.
+const TURN_STEPS: u32 = 8;
+/// Time for which a client may take steps in one turn of the main loop while no other client takes any, nanoseconds. Calls of other
+/// cores wait for the end of a turn, and clients of those cores with them.
+const TURN_NS_ALONE: u64 = 500_000;
+/// Time after its last step in which a client counts as active, nanoseconds.
+const ACTIVE_NS: u64 = 1_000_000_000;
+
+impl Shares {
+    /// Waits until the connection may take its next step: receive, begin a request, move a piece of a body, or go on with long work.
+    /// Each client takes steps for a short time only in each turn of the core's main loop, and for a shorter one when several are
+    /// active: so a client with a thousand busy connections delays the others by one turn, and not by a thousand steps.
+    pub async fn step(&self, core: &Core, holder: &Holder) {
+        if !self.goes_on(core, holder) {
+            self.wait(core, holder).await;
+        }
+    }
+
+    /// Notes that the connection wants to take its next step, and returns whether it may do so at once. When it may not, call
+    /// [`Shares::wait`], and give back before what other connections need.
+    pub fn goes_on(&self, core: &Core, holder: &Holder) -> bool {
+        let (key, client) = holder.client.borrow().clone();
+        if self.latest.replace(Some(key)).is_some_and(|latest| latest != key) {
+            self.mixed_until_ns.set(core.now_ns() + ACTIVE_NS);
+        }
+        client.queue.borrow().is_empty() && self.may_step(&client, core.turns(), core.now_ns())
+    }
+
+    /// Waits until the connection may take its next step, which [`Shares::goes_on`] did not allow at once.
+    pub async fn wait(&self, core: &Core, holder: &Holder) {
+        let client = holder.client.borrow().1.clone();
+        // Connections of one client take their steps in the order in which they began to wait; otherwise a busy
+        // connection would always be first.
+        let place = Queued::last(client);
+        place.first().await;
+        while !self.may_step(&place.client, core.turns(), core.now_ns()) {
+            match place.client.rests_until_ns.get().saturating_sub(core.now_ns()) {
+                0 => core.yield_now().await,
+                rest_ns => core.sleep(rest_ns).await,
+            }
+        }
+    }
+
+    fn may_step(&self, client: &Client, turn: u64, now_ns: u64) -> bool {
+        let is_alone = now_ns >= self.mixed_until_ns.get();
+        let (steps_max, ns_max) = if is_alone { (u32::MAX, TURN_NS_ALONE) } else { (TURN_STEPS, TURN_NS) };
+        let (last, since_ns, steps) = client.turn.get();
+        let is_first = last != turn;
+        if is_first {
+            let worked_ns = client.worked_ns.take();
+            if !is_alone && worked_ns > TURN_NS {
+                client.rests_until_ns.set(now_ns + worked_ns);
+            }
+        }
+        if !is_alone && now_ns < client.rests_until_ns.get() {
+            return false;
+        }
+        let may = is_first || (steps < steps_max && now_ns < since_ns + ns_max);
+        if may {
+            client.turn.set(if is_first { (turn, now_ns, 1) } else { (turn, since_ns, steps + 1) });
+        }
+        may
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::Future,
+        pin::pin,
+        task::{Context, Waker},
+    };
+
+    use super::*;
+    use crate::qos::{
+        Seat,
+        tests::{enter, shares},
+    };
+
+    #[test]
+    fn active_clients_take_turns() {
+        let shares = shares();
+        let (first, other) = (enter(&shares, "192.0.2.1", 0), enter(&shares, "192.0.2.2", 0));
+        let may = |seat: &Seat, turn, now_ns| shares.may_step(&seat.holder.client.borrow().1, turn, now_ns);
+        assert!(may(&first, 1, 0) && may(&first, 1, TURN_NS_ALONE - 1), "alone");
+        assert!(!may(&first, 1, TURN_NS_ALONE), "calls of other cores wait for the next turn");
+        shares.mixed_until_ns.set(ACTIVE_NS);
+        assert!(may(&first, 2, 0) && may(&first, 2, TURN_NS - 1));
+        assert!(!may(&first, 2, TURN_NS), "its time is over");
+        assert!(may(&other, 2, TURN_NS), "the other's begins");
+        let steps = (0..100).take_while(|_| may(&other, 2, TURN_NS)).count() as u32;
+        assert_eq!(steps, TURN_STEPS - 1, "however short they are");
+        assert!(may(&first, 3, 2 * TURN_NS), "the next turn");
+        assert!(may(&first, 4, ACTIVE_NS), "alone again");
+        shares.mixed_until_ns.set(9 * ACTIVE_NS);
+        first.holder.worked_ns().set(5 * TURN_NS);
+        assert!(!may(&first, 5, ACTIVE_NS) && !may(&first, 6, ACTIVE_NS + 5 * TURN_NS - 1), "it rests");
+        assert!(may(&first, 7, ACTIVE_NS + 5 * TURN_NS), "as long as it worked");
+        let client = first.holder.client.borrow().1.clone();
+        let [one, two, three] = [(); 3].map(|()| Queued::last(client.clone()));
+        drop(two);
+        let mut context = Context::from_waker(Waker::noop());
+        let mut waits = pin!(three.first());
+        assert!(one.nth() == 0 && waits.as_mut().poll(&mut context).is_pending());
+        drop(one);
+        assert!(waits.as_mut().poll(&mut context).is_ready(), "connections of one client go in their order");
+    }
+}

@@ -1,0 +1,169 @@
+//! The lines that `stria serve` prints once it serves: its addresses, its options, and what a person should look at.
+//!
+//! Invariant: a line that begins with WARNING names something lost or missing, and its remedy; the secret key of root is shown
+//! only when it is new. Runs on the main thread.
+
+use std::{
+    io::IsTerminal,
+    net::{SocketAddr, UdpSocket},
+    path::Path,
+    time::Instant,
+};
+
+use stria_store::ReplayReport;
+
+use crate::{
+    config::{Config, machine, print_size, table::DAY_SECONDS},
+    datadir::Credentials,
+    server::data_core::Ready,
+};
+
+/// What the banner says of the server and of how its start went.
+pub struct Banner<'a> {
+    /// The options of the server.
+    pub config: &'a Config,
+    /// The root credentials.
+    pub credentials: &'a Credentials,
+    /// Whether the root credentials were created at this start.
+    pub are_new: bool,
+    /// Path of the data directory.
+    pub data: &'a Path,
+    /// How the start went on each core.
+    pub ready: &'a [Ready],
+    /// Why io_uring is not used; `None` when it is used, or not wanted.
+    pub backend_note: Option<&'a str>,
+    /// Ids of the root keys that may have encrypted something and are missing in the file of encryption keys.
+    pub lost_keys: &'a [String],
+    /// When the process started.
+    pub started: Instant,
+}
+
+impl Banner<'_> {
+    /// Prints the banner, line by line.
+    pub fn print(&self, print: &mut dyn FnMut(&str)) {
+        let (config, ready) = (self.config, self.ready);
+        let listen = ready.first().map_or(config.listen, |ready| ready.listen);
+        let scheme = if config.tls.is_some() { "https" } else { "http" };
+        let endpoint = format!("{scheme}://{}", reachable(listen));
+        let uring = ready.iter().all(|core| core.uring);
+        print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
+        let all = if listen.ip().is_unspecified() { "   on every address of this machine" } else { "" };
+        print(&format!("  endpoint    {endpoint}   region {}{all}", config.region));
+        print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
+        print(&format!("  data        {}", self.data.display()));
+        print(&format!(
+            "  cores       {}   memory {}   I/O {}",
+            config.cores,
+            print_size(config.memory_bytes),
+            if uring { "io_uring" } else { "epoll" }
+        ));
+        print(&format!("  sync        {}", config.sync));
+        self.recovered(print);
+        self.notes(print);
+        self.warnings(print);
+        self.first_steps(&endpoint, print);
+        print(&format!("  ready after {} ms; Ctrl-C stops", self.started.elapsed().as_millis()));
+    }
+
+    fn recovered(&self, print: &mut dyn FnMut(&str)) {
+        let sum = |of: fn(&ReplayReport) -> u64| self.ready.iter().map(|core| of(&core.report)).sum::<u64>();
+        let (run_rows, frames, bytes) = (sum(|r| r.run_rows), sum(|r| r.frames), sum(|r| r.bytes));
+        let ns = self.ready.iter().map(|core| core.report.ns).max().unwrap_or(0);
+        if run_rows + frames > 0 {
+            print(&format!(
+                "  recovered   {run_rows} rows from runs, {frames} frames ({}) of log in {} ms",
+                print_size(bytes),
+                ns / 1_000_000
+            ));
+        }
+        if self.ready.iter().any(|core| core.is_reading) {
+            print("  starting    rows are still read from runs: reads are served, writes wait");
+        }
+    }
+
+    /// Prints notes on options whose effect may surprise the operator.
+    fn notes(&self, print: &mut dyn FnMut(&str)) {
+        if self.config.lifecycle_day_s != DAY_SECONDS {
+            let seconds = self.config.lifecycle_day_s;
+            print(&format!(
+                "  note        a day of lifecycle rules has {seconds} seconds here: for trials only"
+            ));
+        }
+        let there_is_bytes = machine::memory_bytes();
+        if (1..self.config.memory_bytes).contains(&there_is_bytes) {
+            print(&format!(
+                "  note        the memory budget exceeds the {} that this process may use: the kernel will kill it; lower --memory",
+                print_size(there_is_bytes)
+            ));
+        }
+        if let Some(note) = self.backend_note {
+            print(&format!("  note        io_uring is not used: {note}"));
+        }
+    }
+
+    /// Prints warnings about data that is damaged or missing.
+    fn warnings(&self, print: &mut dyn FnMut(&str)) {
+        for core in self.ready.iter().filter(|core| core.report.rot > 0) {
+            print(&format!(
+                "  WARNING     {} logs have an unreadable frame that was acknowledged; their placement groups are read-only",
+                core.report.rot
+            ));
+        }
+        for missing in self.ready.iter().filter_map(|core| core.missing.as_deref()) {
+            print(&format!(
+                "  WARNING     a drive is missing; what lies on it answers 503 until it is back and the server restarted: {missing}"
+            ));
+        }
+        let damaged = self.ready.iter().map(|core| core.report.damaged).sum::<u64>();
+        if damaged > 0 {
+            print(&format!(
+                "  WARNING     {damaged} parts of the checkpoint do not verify; placement groups whose log does not have it all are read-only"
+            ));
+        }
+        for key in self.lost_keys {
+            print(&format!(
+                "  WARNING     root key {key} is not in the file of encryption keys; what it encrypted answers 500 until the key is back and the server restarted"
+            ));
+        }
+    }
+
+    fn first_steps(&self, endpoint: &str, print: &mut dyn FnMut(&str)) {
+        let Credentials { access_key, secret_key } = self.credentials;
+        print(&format!("  access key  {access_key}"));
+        // Output that does not go to a terminal often ends in a journal, which would keep the secret for long.
+        let is_shown = self.are_new && std::io::stdout().is_terminal();
+        if is_shown {
+            print(&format!("  secret key  {}", secret_key.0));
+            print("  (new root credentials, kept in credentials.json of the data directory, mode 0600)");
+        } else if self.are_new {
+            print(&format!("  secret key  new, in {}", self.data.join("credentials.json").display()));
+        } else if self.config.root_secret_key.is_some() {
+            print("  secret key  as configured");
+        } else {
+            print(&format!("  secret key  in {}", self.data.join("credentials.json").display()));
+        }
+        let secret = if is_shown { secret_key.0.as_str() } else { "YOUR_SECRET_KEY" };
+        print("");
+        print("  try it:");
+        print(&format!(
+            "  AWS_ACCESS_KEY_ID={access_key} AWS_SECRET_ACCESS_KEY={secret} aws --endpoint-url {endpoint} --region {} s3 mb s3://first",
+            self.config.region
+        ));
+    }
+}
+
+/// An address at which clients reach a server that listens on `listen`. For the unspecified address (0.0.0.0) this is the
+/// machine's address towards other networks, or the loopback address when it has none.
+fn reachable(listen: SocketAddr) -> SocketAddr {
+    if !listen.ip().is_unspecified() {
+        return listen;
+    }
+    // To connect a datagram socket sends nothing, but chooses a route and with it this machine's own address. The target is an
+    // address that is reserved for documentation.
+    let own = UdpSocket::bind("0.0.0.0:0").and_then(|socket| {
+        socket.connect("192.0.2.1:9")?;
+        socket.local_addr()
+    });
+    let ip = own.map_or(std::net::Ipv4Addr::LOCALHOST.into(), |own| own.ip());
+    SocketAddr::new(ip, listen.port())
+}

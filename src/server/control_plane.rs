@@ -1,0 +1,194 @@
+//! How the control plane starts: its database, who decides on changes, the first account.
+//!
+//! Invariant: when the cores start, the cluster knows this node, and there is an account. Runs on the main thread, which waits.
+
+use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
+
+use stria_accounts::{Change, Opener};
+use stria_meta::{
+    Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
+};
+use stria_runtime::Inbox;
+use stria_s3::config::settings::compile;
+
+use super::ServeError;
+use crate::{
+    config::Config,
+    datadir::{self, Credentials, DataDir, StoreRecord},
+    identity::{Fixed, keyring::Keyring, owner_ids},
+    server::cluster::{
+        ControlPlane, JoinError, Member, NodeRecord, clock, forget_node, integrity, note_joined,
+        welcome::Common,
+    },
+};
+
+/// Pause before the first account is proposed again to a cluster that lost its majority.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Loads the identities that may sign requests, and opens the database of buckets and accounts.
+pub(super) fn open(
+    config: &mut Config,
+    directory: &DataDir,
+    credentials: &Credentials,
+    keyring: &Arc<Keyring>,
+    (store, node): (&StoreRecord, Option<&NodeRecord>),
+) -> Result<(Fixed, MetaStore), ServeError> {
+    let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
+    let identities = Fixed::new(credentials, root_id, &config.identities, config.owner_display_name);
+    let keyring = keyring.clone();
+    let opener = Opener::new(move |key| keyring.open_secret(&key.id, &key.sealed));
+    let owner_of = |owner: &str| identities.canonical_owner(owner);
+    let has_served = directory.store()?.is_some();
+    // A node that opens an older state than it joined with has forgotten what it promised in Raft.
+    let open = |path: &Path, incarnation_min: u64| {
+        let meta = MetaStore::open(path, compile, &owner_of, opener.clone())?;
+        let problem = match meta.owner().filter(|_| has_served) {
+            Some(owner) if owner.uuid != store.uuid => "it belongs to another data directory",
+            Some(owner) if owner.incarnation < incarnation_min => "it is an old copy",
+            _ => return Ok(meta),
+        };
+        Err(MetaStoreError::Corrupt(problem.into()))
+    };
+    let open_existing = || Ok::<_, ServeError>(open(&directory.meta_path()?, 0)?);
+    let mut meta = match node {
+        // A standalone store that is about to found a cluster has nobody to recover from.
+        Some(node) if node.founds && node.incarnation == 1 => {
+            open_existing().inspect_err(|_| drop(forget_node(directory)))?
+        }
+        Some(node) if has_served => {
+            let path = directory.path().join(datadir::META);
+            open_or_recover(&path, || open(&path, node.last_joined()))?
+        }
+        _ => open_existing()?,
+    };
+    let incarnation = node.map_or(0, |node| node.incarnation);
+    meta.set_owner(StoreOwner { uuid: store.uuid.clone(), incarnation })?;
+    Ok((identities, meta))
+}
+
+/// Opens the store of a node that has served before. A corrupt or missing store is replaced with an
+/// empty one, which the node fills from the other nodes before it votes or serves.
+fn open_or_recover(
+    path: &Path,
+    open: impl Fn() -> Result<MetaStore, MetaStoreError>,
+) -> Result<MetaStore, MetaStoreError> {
+    let meta = match open() {
+        Err(error) if error.is_corruption() => {
+            integrity::set_aside(path, &error.to_string())?;
+            open()?
+        }
+        opened => opened?,
+    };
+    // A store that has served has at least its first account.
+    if meta.snapshot().epoch == 0 {
+        RaftNode::prepare_recovery(&meta)?;
+    }
+    Ok(meta)
+}
+
+/// Starts whoever decides on changes: this server alone, or the cluster that it joins. `links` takes connections of other nodes.
+pub(super) fn start(
+    config: &Config,
+    (directory, mut meta): (&DataDir, MetaStore),
+    node: Option<(NodeRecord, TcpListener)>,
+    cores: Vec<Inbox<OwnedFd>>,
+    common: Common,
+) -> Result<ControlPlane, ServeError> {
+    match (&config.cluster, node) {
+        (Some(cluster), Some((node, links))) => {
+            let meta = (meta, directory.meta_path()?);
+            let joined = Member::join(cluster, (&node, common, config.cores), meta, (links, cores));
+            if let Err(ServeError::Join(JoinError::HasCluster(_))) = &joined {
+                // Should this fail, the next start says that the store belongs to a cluster.
+                let _ = forget_node(directory);
+            }
+            let member = joined?;
+            note_joined(directory, node)?;
+            Ok(ControlPlane::Cluster(Box::new(member)))
+        }
+        _ => {
+            give_up_deletions(&mut meta)?;
+            Ok(ControlPlane::Single(SingleNode::start(meta).map_err(ServeError::Reactor)?))
+        }
+    }
+}
+
+/// Lets buckets take writes again whose deletion ended with the process: whoever asked for it got no answer and can ask again.
+fn give_up_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreError> {
+    for bucket in meta.snapshot().buckets.values().filter(|bucket| bucket.is_deleting) {
+        let (name, id) = (bucket.name.clone(), bucket.bucket_id());
+        meta.apply(&Command::EndDeletion { name, id, is_gone: false })?.expect("its deletion is under way");
+    }
+    Ok(())
+}
+
+/// Id of the store's first account, whose root user is the operator. A store that has none gets it now; its id is random, because
+/// policies of several stores may name each other's accounts. In a cluster one node makes it, and the others wait.
+pub(super) fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
+    let first = |state: &Snapshot| {
+        let first = state.accounts.all().min_by_key(|account| account.record.created_ms);
+        first.map(|account| account.record.id.clone())
+    };
+    let make = async {
+        loop {
+            if let Some(id) = first(&consensus.snapshots().borrow()) {
+                return Ok(id);
+            }
+            if consensus.makes_first_account() {
+                match consensus.propose(create_account(canonical_id)).await {
+                    Err(ControlError::Store(error)) => return Err(error.into()),
+                    Ok(_) => continue,
+                    Err(_) => {}
+                }
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime.map_err(ServeError::Reactor)?.block_on(make)
+}
+
+fn create_account(canonical_id: &str) -> Command {
+    let account = format!("{:012}", datadir::random_uuid() % 900_000_000_000 + 100_000_000_000);
+    let now_ms = clock::now_ms();
+    let change = Change::CreateAccount {
+        name: "main".into(),
+        canonical_id: canonical_id.into(),
+        now_ms,
+        root_key: None,
+    };
+    Command::Account(Box::new(stria_accounts::Command { account, change }))
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_base::BucketState;
+
+    use super::*;
+    use crate::cli::offline::open_meta;
+
+    #[test]
+    fn a_start_opens_buckets_whose_deletion_was_interrupted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let create = Command::CreateBucket {
+            name: "a".into(),
+            owner: "o".into(),
+            region: String::new(),
+            pgs: 4,
+            configs: Default::default(),
+            maker: None,
+            now_ms: 5,
+        };
+        let mut meta = open_meta(folder.path()).expect("opens");
+        let made = meta.apply(&create).expect("durable").expect("the name is free");
+        let id = made.buckets["a"].bucket_id();
+        let begin = Command::BeginDeletion { name: "a".into(), id };
+        meta.apply(&begin).expect("durable").expect("it exists");
+        drop(meta);
+        let mut meta = open_meta(folder.path()).expect("opens");
+        assert_eq!(meta.snapshot().states.of(id), BucketState::Deleting);
+        give_up_deletions(&mut meta).expect("durable");
+        assert_eq!(meta.snapshot().states.of(id), BucketState::Open);
+        assert_eq!(meta.snapshot().buckets, made.buckets);
+    }
+}

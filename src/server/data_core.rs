@@ -1,0 +1,552 @@
+//! What a data core does from its start to its end: it opens the store together with the other cores, serves
+//! connections, and shuts down.
+//!
+//! Invariant: the S3 port is served only when the store is open on every core. At the end requests under way get some
+//! time to finish, and the log is sealed after the last of them. Runs on its own pinned thread.
+
+use std::{
+    cell::{Cell, RefCell},
+    convert::Infallible,
+    future::Future,
+    net::SocketAddr,
+    os::fd::OwnedFd,
+    rc::Rc,
+    sync::{Arc, atomic::Ordering, mpsc},
+};
+
+use rustls::ServerConfig;
+use stria_base::CoreId;
+use stria_engine::{Engine, EngineConfig, events::CountingSink};
+use stria_env::{
+    Env,
+    sync::{Either, Notify, Sender, oneshot, race},
+};
+use stria_http::date::DateCache;
+use stria_md5lanes::Md5Lanes;
+use stria_meta::{Command, Snapshot};
+use stria_node::{Joining, Upkeep};
+use stria_pg::{Identity, Message};
+use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
+use stria_sigv4::KeyCache;
+use stria_store::{FlushMethod, ReplayReport, ScrubConfig, Store};
+
+use crate::{
+    config::{Config, IoBackend},
+    conn::rate_limit::Purses,
+    context::{ConnectionCount, CoreState, Shared},
+    datadir::volumes::{OpenError, StoreFiles, VolumePath},
+    host::{
+        env::{RealEnv, Router},
+        net::RealNet,
+    },
+    identity::Identities,
+    qos::Shares,
+    server::{
+        cluster::{Condition, Figures, Seat},
+        control::{ControlRequest, ControlSender, CoreMessage, Flushed, QuarantineStep},
+        lifecycle,
+        memory::MemoryShares,
+    },
+    telemetry::{logs::CoreLogs, metrics::Counters},
+};
+
+/// Everything that a core needs to start.
+pub struct Start {
+    /// Id of the core.
+    pub core: CoreId,
+    /// CPU to which the core's thread is pinned; `None` when it is not pinned.
+    pub pin_cpu: Option<usize>,
+    /// The options of the server.
+    pub config: Arc<Config>,
+    /// State that all cores share.
+    pub shared: Arc<Shared>,
+    /// Identity of the store, and its number of placement groups.
+    pub identity: (u128, u16),
+    /// All volumes of the store.
+    pub volumes: Vec<VolumePath>,
+    /// Whether the store is opened even when a volume is missing.
+    pub may_miss: bool,
+    /// This core's ends of the message rings between the cores.
+    pub port: MeshPort<Message>,
+    /// Receives messages of the control thread.
+    pub inbox: InboxReceiver<CoreMessage>,
+    /// Sends requests to the control thread.
+    pub control: ControlSender,
+    /// TLS settings of the S3 port; `None` for plain HTTP.
+    pub tls: Option<Arc<ServerConfig>>,
+    /// The core's place in a cluster, and the connections that other nodes open to it; `None` on a server on its own.
+    pub seat: Option<(Seat, InboxReceiver<OwnedFd>)>,
+    /// The state of all buckets when the server starts.
+    pub snapshot: Arc<Snapshot>,
+    /// Gets the report of how the start of this core went.
+    pub ready: mpsc::Sender<(CoreId, Result<Ready, OpenError>)>,
+}
+
+/// The report of a core whose store is open and whose port is bound.
+#[derive(Clone, Debug)]
+pub struct Ready {
+    /// How much the replay read, and how long it took.
+    pub report: ReplayReport,
+    /// Whether I/O goes through io_uring.
+    pub uring: bool,
+    /// How the log reaches stable media.
+    pub flush_method: FlushMethod,
+    /// Address on which the core serves S3.
+    pub listen: SocketAddr,
+    /// Whether every core's rows are on its own volume and nowhere else.
+    pub rows_are_home: bool,
+    /// The volume of this core that is missing, and why; `None` when none is.
+    pub missing: Option<String>,
+    /// Whether the core still reads rows from runs, so that writes wait.
+    pub is_reading: bool,
+}
+
+/// Runs one core on this thread until the process ends. An error that keeps the core from starting is sent to `start.ready`.
+/// Returns whether everything that this core acknowledged is on disk.
+///
+/// # Errors
+/// When the reactor fails.
+pub fn run(start: Start) -> std::io::Result<bool> {
+    let (ready, me) = (start.ready.clone(), start.core);
+    let mut shares =
+        MemoryShares::of(start.config.memory_bytes, start.config.index_bytes, start.config.cores);
+    // A member of a cluster keeps as much of the newest records for other nodes.
+    shares.cache -= if start.seat.is_some() { shares.feed } else { 0 };
+    let config = CoreConfig {
+        pin_cpu: start.pin_cpu,
+        backend: match start.config.io_backend {
+            IoBackend::Auto => Backend::Auto,
+            IoBackend::Uring => Backend::Uring,
+            IoBackend::Epoll => Backend::Epoll,
+        },
+        slab: SlabConfig { budget_bytes: shares.slab, ..CoreConfig::new(start.core).slab },
+        recv_buffers: shares.receive,
+        spin_us: start.config.spin_us,
+        ..CoreConfig::new(start.core)
+    };
+    let ended = stria_runtime::run(config, |core| live(core, start, shares));
+    if let Err(error) = &ended {
+        let error = std::io::Error::new(error.kind(), error.to_string());
+        let _ = ready.send((me, Err(OpenError::Reactor(error))));
+    }
+    ended
+}
+
+async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
+    let env = RealEnv::new(core);
+    start.port.bind(env.runtime());
+    let Start { config, shared, port, inbox, control, snapshot, ready, tls, seat, .. } = start;
+    let router = Router::start(env.clone(), port);
+    let figures = seat.as_ref().map(|(seat, _)| seat.figures.clone());
+    let store = StoreFiles { identity: start.identity, volumes: start.volumes, may_miss: start.may_miss };
+    let is_in_cluster = seat.is_some();
+    let joining = seat.map(|seat| joining(seat, &env, &config, shares.feed, &snapshot));
+    let state = (snapshot.clone(), joining, control.clone());
+    let opened = match open_core(&router, &config, &shared, store, state, shares).await {
+        Ok(opened) => opened,
+        Err(error) => {
+            router.end().await;
+            // All cores fail together; only the core with the original error reports it.
+            if !matches!(error, OpenError::OtherCore) {
+                let _ = ready.send((start.core, Err(error)));
+            }
+            return true;
+        }
+    };
+    let OpenCore { events, listener, how, beginning } = opened;
+    let identities = Identities::new(shared.identities.clone(), snapshot.accounts.clone());
+    let state = Rc::new(CoreState {
+        logs: CoreLogs::new(&env, &shared.logs),
+        env: env.clone(),
+        upkeep: Upkeep::new(router.clone()),
+        router,
+        shared,
+        control,
+        identities: RefCell::new(Rc::new(identities)),
+        snapshot: RefCell::new(snapshot),
+        sessions: RefCell::default(),
+        keys: RefCell::new(KeyCache::new()),
+        tls: RefCell::new(tls),
+        md5: Md5Lanes::default(),
+        date: RefCell::new(DateCache::default()),
+        counters: Counters::default(),
+        events,
+        stopping: Cell::new(false),
+        hurries: Cell::new(false),
+        is_over: Cell::new(false),
+        stop: Notify::default(),
+        rates: Purses::default(),
+        shares: Shares::new(shares.budgets()),
+        connections: Cell::new(0),
+    });
+    let first = state.snapshot.borrow().clone();
+    state.take_snapshot(first);
+    let (fresh, is_fresh) = oneshot();
+    env.spawn(take_messages(state.clone(), inbox, fresh));
+    let (starting, drain_ns) = (state.clone(), config.drain_s * 1_000_000_000);
+    env.spawn(async move {
+        if tell_ready(&starting, beginning, how, ready).await && starting.all_begun(u64::MAX).await {
+            begin_upkeep(&starting, config, figures);
+        }
+    });
+    if is_in_cluster {
+        // What other nodes changed since this one joined them comes with the first state that the control thread sends.
+        is_fresh.await;
+        state.shared.lending_cores.fetch_add(1, Ordering::Relaxed);
+    }
+    accept(&state, &listener).await;
+    match race(end(&state, drain_ns), turn_away(&state, &listener)).await {
+        Either::First(is_durable) => is_durable,
+        Either::Second(never) => match never {},
+    }
+}
+
+/// What the core brings into its cluster. It keeps `record_bytes_max` of the newest records for other nodes.
+fn joining(
+    (Seat { identity, incarnation, .. }, links): (Seat, InboxReceiver<OwnedFd>),
+    env: &RealEnv,
+    config: &Config,
+    record_bytes_max: usize,
+    snapshot: &Snapshot,
+) -> Joining<RealEnv> {
+    let learn_bytes_per_s = config.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.rebalance_bytes_per_s);
+    let me = Identity {
+        node: identity.node,
+        incarnation,
+        is_new: incarnation == 1,
+        record_bytes_max,
+        learn_bytes_per_s: (learn_bytes_per_s / u64::from(config.cores)).max(1),
+    };
+    Joining { me, net: RealNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
+}
+
+/// Begins what a core does beside requests.
+fn begin_upkeep(state: &Rc<CoreState>, config: Arc<Config>, figures: Option<Figures>) {
+    state.upkeep.start(scrubbing(&config));
+    if let Some(figures) = figures {
+        state.env.spawn(tell_figures(state.clone(), figures));
+        state.env.spawn(give_up_when_useless(state.clone()));
+        state.env.spawn(report_to_map(state.clone()));
+    }
+    state.env.spawn(lifecycle::run(state.clone(), config));
+}
+
+/// The options of scrubbing, in the form that the store takes.
+fn scrubbing(config: &Config) -> ScrubConfig {
+    const NS_PER_S: u64 = 1_000_000_000;
+    ScrubConfig {
+        deep_ns: config.scrub_period_s * NS_PER_S,
+        light_ns: config.scrub_light_period_s * NS_PER_S,
+        share_percent: config.scrub_share,
+        read_back_one_in: config.scrub_readback,
+    }
+}
+
+/// A core whose store is open and whose port is bound.
+struct OpenCore<F> {
+    events: CountingSink,
+    listener: TcpListener,
+    how: Ready,
+    /// What is left to do before writes are accepted; `None` when nothing is.
+    beginning: Option<F>,
+}
+
+/// Opens the store and binds the port. The core is ready for writes before it binds the port, unless it can serve reads early.
+async fn open_core(
+    router: &Router,
+    config: &Config,
+    shared: &Arc<Shared>,
+    store: StoreFiles,
+    state: (Arc<Snapshot>, Option<Joining<RealEnv>>, ControlSender),
+    shares: MemoryShares,
+) -> Result<OpenCore<impl Future<Output = Result<ReplayReport, OpenError>> + use<>>, OpenError> {
+    let (env, named) = (router.env(), |error| OpenError::of(error, &store.volumes));
+    let opened = store.open(router, config, shares.of_store()).await?;
+    let engine_config = EngineConfig { cache_bytes_max: shares.cache, index_bytes_max: shares.index };
+    let events = CountingSink::default();
+    router.attach(Engine::new(opened.store, opened.volumes, engine_config, Box::new(events.clone())));
+    // No deletion is under way here yet, so there is nothing to purge.
+    let _ = router.engine().set_bucket_states(&state.0.states);
+    let mut how = Ready {
+        report: opened.report,
+        uring: !matches!(env.runtime().backend(), stria_runtime::ActiveBackend::Epoll),
+        flush_method: opened.flush_method,
+        listen: config.listen,
+        rows_are_home: opened.rows_are_home,
+        missing: opened.missing.map(|(_, error)| named(error).to_string()),
+        is_reading: false,
+    };
+    let beginning = begin_writes(router.clone(), state, shared.clone(), store.volumes.clone());
+    let beginning = if opened.is_early {
+        Some(beginning)
+    } else {
+        how.report.add_runs(&beginning.await?);
+        None
+    };
+    let listener = env.runtime().listen(config.listen);
+    let listener = listener.map_err(|error| OpenError::Port(config.listen, error))?;
+    how.listen = listener.local_addr().unwrap_or(config.listen);
+    Ok(OpenCore { events, listener, how, beginning })
+}
+
+/// Reads the runs that are still unread, removes the rows of buckets whose deletion was interrupted, and counts this core among
+/// those that accept writes.
+async fn begin_writes(
+    router: Router,
+    (snapshot, joining, control): (Arc<Snapshot>, Option<Joining<RealEnv>>, ControlSender),
+    shared: Arc<Shared>,
+    volumes: Vec<VolumePath>,
+) -> Result<ReplayReport, OpenError> {
+    let (engine, is_alone) = (router.engine(), joining.is_none());
+    let report = stria_node::begin(&router, engine.store(), joining).await;
+    let report = report.map_err(|error| OpenError::of(error, &volumes))?;
+    if is_alone {
+        stria_node::settle_for_what_is_here(engine.store()).await;
+    }
+    if let Some(last) = engine.sweep().await?.filter(|last| last.0 >= snapshot.next_bucket_id) {
+        tracing::warn!(
+            bucket_id = last.0,
+            "the volumes have objects of a bucket that is newer than the metadata; keeping them"
+        );
+        // This precedes every CreateBucket in the queue, because writes wait for all cores.
+        let (command, reply) = (Command::SkipBucketIds { last }, tokio::sync::oneshot::channel().0);
+        let _ = control.send(ControlRequest::Change { command, reply }).await;
+    }
+    shared.cores_begun.fetch_add(1, Ordering::Release);
+    Ok(report)
+}
+
+/// Reports that this core is ready. When its runs are read within `SOON_NS`, the report has the figures of that reading;
+/// otherwise it is sent without them. Returns whether the core accepts writes.
+async fn tell_ready(
+    state: &CoreState,
+    beginning: Option<impl Future<Output = Result<ReplayReport, OpenError>>>,
+    mut how: Ready,
+    ready: mpsc::Sender<(CoreId, Result<Ready, OpenError>)>,
+) -> bool {
+    /// Longest time that the report waits for the runs to be read, nanoseconds: so short that an operator does not notice it.
+    const SOON_NS: u64 = 200_000_000;
+    let me = state.env.core();
+    let Some(beginning) = beginning else {
+        let _ = ready.send((me, Ok(how)));
+        return true;
+    };
+    let mut beginning = std::pin::pin!(beginning);
+    let begun = match race(beginning.as_mut(), state.env.sleep(SOON_NS)).await {
+        Either::First(Ok(report)) => {
+            how.report.add_runs(&report);
+            let _ = ready.send((me, Ok(how)));
+            return true;
+        }
+        Either::First(failed) => failed,
+        Either::Second(()) => {
+            how.is_reading = true;
+            let _ = ready.send((me, Ok(how)));
+            beginning.await
+        }
+    };
+    match begun {
+        Ok(report) => {
+            tell_of_runs(state, &report);
+            true
+        }
+        Err(OpenError::OtherCore) => false,
+        Err(error) => {
+            // The error goes to both threads that may need it: to the main thread, which waits until all cores are ready, and
+            // to the control thread, which takes over after that.
+            let failed = ControlRequest::GiveUp(format!("core {}: {error}", me.0));
+            let _ = ready.send((me, Err(error)));
+            let _ = state.control.send(failed).await;
+            false
+        }
+    }
+}
+
+fn tell_of_runs(state: &CoreState, report: &ReplayReport) {
+    let core = state.env.core().0;
+    if report.damaged + report.rot > 0 {
+        tracing::warn!(
+            "core {core}: {} placement groups have runs that do not verify, {} logs an unreadable frame; those whose log does not have it all are read-only",
+            report.damaged,
+            report.rot
+        );
+    }
+    let ms = report.ns / 1_000_000;
+    tracing::info!("core {core}: {} rows read from runs in {ms} ms", report.run_rows);
+    if state.shared.have_all_begun() {
+        tracing::info!("all rows are read; writes are served");
+    }
+}
+
+/// Does what the control thread says. `fresh` hears of the first state that comes.
+async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, fresh: Sender<()>) {
+    let mut fresh = Some(fresh);
+    loop {
+        match inbox.recv().await {
+            CoreMessage::Snapshot(snapshot, taken) => {
+                state.take_snapshot(snapshot);
+                if let Some(fresh) = fresh.take() {
+                    fresh.send(());
+                }
+                let _ = taken.send(());
+            }
+            CoreMessage::Report(reply, _asked) => {
+                let _ = reply.send(state.report());
+            }
+            CoreMessage::HotKeys(reply, _asked) => {
+                let _ = reply.send(state.counters.hot_keys.read(state.env.runtime().now_ns()));
+            }
+            CoreMessage::Buckets(reply, _asked) => {
+                let _ = reply.send(state.report_buckets());
+            }
+            CoreMessage::Tls(settings) => *state.tls.borrow_mut() = Some(settings),
+            CoreMessage::Scrub(pass) => state.upkeep.wish(pass),
+            CoreMessage::Damage(reply, _asked) => {
+                let _ = reply.send(state.router.engine().store().damage());
+            }
+            CoreMessage::FlushThrough(frame, reply, asked) => {
+                let store = state.router.engine().store().clone();
+                state.env.spawn(async move {
+                    let _ = reply.send(flush_through(&store, frame).await);
+                    drop(asked);
+                });
+            }
+            CoreMessage::Quarantine(step, id, reply) => {
+                let store = state.router.engine().store().clone();
+                state.env.spawn(async move {
+                    let _ = reply.send(match step {
+                        QuarantineStep::Begin => store.begin_quarantine(id).await,
+                        QuarantineStep::Renew => store.renew_quarantine(id),
+                        QuarantineStep::End => store.end_quarantine(id),
+                    });
+                });
+            }
+            CoreMessage::Images(reply) => {
+                let _ = reply.send(state.router.engine().store().images());
+            }
+            CoreMessage::AuthorizeLock(request) => state.env.spawn(request.run(state.clone())),
+            CoreMessage::Lost(volume) => state.router.engine().store().lose(volume),
+            CoreMessage::Stop => state.begin_stop(),
+            CoreMessage::StopNow => state.stop_now(),
+        }
+    }
+}
+
+/// Ends the process when this core's log has failed: in a cluster others can take over its placement groups, and do when it is gone. A node that was
+/// removed ends too, because it hears nothing of the cluster any more.
+async fn give_up_when_useless(state: Rc<CoreState>) {
+    const LOOK_NS: u64 = 500_000_000;
+    let Some(cluster) = state.router.cluster() else { return };
+    let core = state.env.core().0;
+    let why = loop {
+        if state.router.engine().store().is_failed() {
+            break format!("core {core} can write nothing any more: the other nodes take over from this one");
+        }
+        if cluster.is_removed() {
+            break "this node has left the cluster, which has all its objects: its data directory can be deleted".into();
+        }
+        state.env.sleep(LOOK_NS).await;
+    };
+    let _ = state.control.send(ControlRequest::GiveUp(why)).await;
+}
+
+/// Says, again and again, how this core is.
+async fn tell_figures(state: Rc<CoreState>, figures: Figures) {
+    while let Some(cluster) = state.router.cluster() {
+        figures.set(state.env.core(), Condition::of_core(state.router.engine().store(), cluster));
+        state.env.sleep(250_000_000).await;
+    }
+}
+
+/// Tells the map of the cluster, again and again, how far placement groups of this core have come in their epochs.
+async fn report_to_map(state: Rc<CoreState>) {
+    const REST_NS: u64 = 100_000_000;
+    let Some(cluster) = state.router.cluster() else { return };
+    loop {
+        let due = cluster.to_report().await;
+        let _ = state.control.send(ControlRequest::Progress(due)).await;
+        state.env.sleep(REST_NS).await;
+    }
+}
+
+/// Makes the log durable up to the frame `frame`. When no such frame was written yet, nothing is flushed.
+async fn flush_through(store: &Store<RealEnv>, frame: u64) -> Flushed {
+    if frame > store.log_reached() {
+        return Flushed::Never;
+    }
+    store.flush_through(frame).await.map_or(Flushed::Failed, |()| Flushed::Durable)
+}
+
+/// Accepts connections until the process is to end.
+async fn accept(state: &Rc<CoreState>, listener: &TcpListener) {
+    loop {
+        let stop = state.stop.notified();
+        if state.stopping.get() {
+            return;
+        }
+        match race(listener.accept(), stop).await {
+            Either::First(Ok(stream)) => admit(state, stream),
+            // No file descriptor is free: connections that end will free some.
+            Either::First(Err(_)) => state.env.sleep(10_000_000).await,
+            Either::Second(()) => {}
+        }
+    }
+}
+
+fn admit(state: &Rc<CoreState>, stream: TcpStream) {
+    let counters = &state.counters;
+    counters.accepted.set(counters.accepted.get() + 1);
+    let before = state.shared.connections.fetch_add(1, Ordering::Relaxed);
+    state.connections.set(state.connections.get() + 1);
+    let count = ConnectionCount(state.clone());
+    // The limit counts the connections of all cores, but a core makes room by closing connections of its own.
+    if before >= state.shared.connections_max && !state.shares.shed() {
+        counters.refused.set(counters.refused.get() + 1);
+        stream.abort();
+        return;
+    }
+    state.env.spawn(crate::conn::serve(state.clone(), Some(count), stream));
+}
+
+/// Answers connections that come while the process is about to end: health checks learn that it stops, and other clients that
+/// they have to go elsewhere. Nobody waits for these connections.
+async fn turn_away(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible {
+    loop {
+        match listener.accept().await {
+            Ok(stream) => state.env.spawn(crate::conn::serve(state.clone(), None, stream)),
+            Err(_) => state.env.sleep(10_000_000).await,
+        }
+    }
+}
+
+/// Waits for connections to end, and for uploads that come through other nodes, at most `drain_ns` nanoseconds, then makes everything durable and seals the log.
+/// Returns whether everything acknowledged is durable.
+async fn end(state: &Rc<CoreState>, drain_ns: u64) -> bool {
+    let (deadline, shared, mut lender) =
+        (state.env.mono_ns() + drain_ns, &state.shared, state.router.cluster());
+    loop {
+        let ended = state.stop.notified();
+        if lender.take_if(|cluster| !cluster.has_bodies_of_clients()).is_some() {
+            shared.lending_cores.fetch_sub(1, Ordering::Relaxed);
+        }
+        // This core goes on until the connections of all cores have ended, because it still has to answer the calls of other
+        // cores.
+        let is_over = state.hurries.get() || state.env.mono_ns() >= deadline;
+        let counts = [&shared.connections, &shared.lending_cores];
+        if counts.iter().all(|count| count.load(Ordering::Relaxed) == 0) || is_over {
+            break;
+        }
+        let _ = race(ended, state.env.sleep(20_000_000)).await;
+    }
+    state.is_over.set(true);
+    state.logs.end();
+    let sealed = state.router.engine().store().shutdown().await;
+    if let Err(error) = &sealed {
+        tracing::warn!(
+            "core {}: the log could not be sealed ({error}); the next start will replay it",
+            state.env.core().0
+        );
+    }
+    // With `sync = always` acknowledged writes are durable even if the log was not sealed: the next start replays them.
+    sealed.is_ok() || state.shared.is_durable_at_once
+}

@@ -1,0 +1,401 @@
+//! Lifecycle rules as background work of one core: each day, and when rules change, all versions and uploads of its placement
+//! groups are judged, and what is due is deleted or gets another storage class.
+//!
+//! Invariant: `stria_bucket::lifecycle` decides, and the engine acts only on a version that has not changed since. Once rules
+//! are removed, no further page of versions is judged by them. The work keeps to `upkeep-share`.
+
+use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
+
+use stria_base::{PgId, ids::pg_in_bucket};
+use stria_bucket::{
+    TagSet,
+    lifecycle::{Lifecycle, Standing, Subject, Verdict},
+};
+use stria_engine::{
+    EngineError, Operation,
+    calls::{AbortUpload, Amend, Amendment, ListUploads, ListVersions, Lookup, Place, UploadPlace},
+    codec::RowHead,
+    expire::{self, Expire},
+    object::{Version, VersionId, VersionSelector},
+    version_list::{VersionEntry, VersionQuery},
+};
+use stria_env::{Env, sync::join_all};
+use stria_meta::{Bucket, Snapshot};
+
+use crate::{
+    config::Config,
+    context::CoreState,
+    handlers::{stored_class, wire_class},
+    server::cluster::clock,
+};
+
+/// Pause between two checks whether rules are due, nanoseconds.
+const REST_NS: u64 = 250_000_000;
+/// Longest pause between two pages of versions or uploads, nanoseconds.
+const PAUSE_NS_MAX: u64 = 1_000_000_000;
+/// Number of versions or uploads that are judged at once.
+const PAGE_ENTRIES: usize = 256;
+
+/// What a lifecycle rule did to an object, a version or an upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deed {
+    /// An object expired.
+    Expired,
+    /// A noncurrent version was deleted.
+    Noncurrent,
+    /// A delete marker without older versions was deleted.
+    Marker,
+    /// An upload was aborted.
+    Upload,
+    /// A version got another storage class.
+    Moved,
+}
+
+impl Deed {
+    /// Every kind of deed, in the order of [`Deeds`].
+    pub const ALL: [Self; 5] = [Self::Expired, Self::Noncurrent, Self::Marker, Self::Upload, Self::Moved];
+
+    /// Name of the deed in metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Expired => "expired",
+            Self::Noncurrent => "noncurrent",
+            Self::Marker => "marker",
+            Self::Upload => "upload",
+            Self::Moved => "moved",
+        }
+    }
+}
+
+/// How often lifecycle rules did each [`Deed`], in the order of [`Deed::ALL`].
+pub type Deeds = [u64; Deed::ALL.len()];
+
+/// The lifecycle rules of a bucket as they were applied last, and the time span in which they need not be applied
+/// again, milliseconds since 1970.
+struct Done {
+    rules: Lifecycle,
+    holds: Range<u64>,
+}
+
+/// Applies the lifecycle rules of all buckets to the placement groups of this core, again and again until the process
+/// ends.
+pub async fn run(state: Rc<CoreState>, config: Arc<Config>) {
+    let day_ms = u64::from(config.lifecycle_day_s) * 1000;
+    let mut done: BTreeMap<u64, Done> = BTreeMap::new();
+    let mut quiet: Option<(Arc<Snapshot>, Range<u64>)> = None;
+    while !state.stopping.get() {
+        state.env.sleep(REST_NS).await;
+        if !may_expire(&state) {
+            continue;
+        }
+        let (now_ms, snapshot) = (state.now_ms(), state.snapshot.borrow().clone());
+        if quiet.as_ref().is_some_and(|(seen, holds)| Arc::ptr_eq(seen, &snapshot) && holds.contains(&now_ms))
+        {
+            continue;
+        }
+        let mut ruled = BTreeMap::new();
+        for bucket in snapshot.buckets.values() {
+            let Some(rules) = &bucket.settings.lifecycle else { continue };
+            let before = done.remove(&bucket.id);
+            let still = before.filter(|done| done.rules == *rules && done.holds.contains(&now_ms));
+            let now = match still {
+                Some(done) => done,
+                None => {
+                    let pass = Pass::new(&state, bucket, rules, day_ms, u64::from(config.upkeep_share));
+                    Done { rules: rules.clone(), holds: now_ms..pass.run().await }
+                }
+            };
+            ruled.insert(bucket.id, now);
+        }
+        done = ruled;
+        let from_ms = done.values().map(|done| done.holds.start).max().unwrap_or(0);
+        let to_ms = done.values().map(|done| done.holds.end).min().unwrap_or(u64::MAX);
+        quiet = Some((snapshot, from_ms..to_ms));
+    }
+}
+
+/// Whether this node may act on lifecycle rules. Without its metadata lease the rules may have been
+/// removed, and a node with a wrong clock leaves expiry to the others.
+fn may_expire(state: &CoreState) -> bool {
+    state.shared.lease.is_valid() && !clock::is_wrong()
+}
+
+/// A version of a key, and whether it is current, noncurrent or a delete marker without older versions.
+struct Seen {
+    key: Box<[u8]>,
+    version: (VersionId, RowHead),
+    standing: Standing,
+}
+
+/// Goes through a listing of versions, and finds out which are current, noncurrent, or a delete marker without older versions.
+/// The listing has the keys in order, and the newest version of a key first.
+#[derive(Default)]
+struct Walk {
+    key: Box<[u8]>,
+    /// Time of the version that was listed just before, milliseconds since 1970; `None` before the first one. If that
+    /// version has the same key, it is the next newer version.
+    newer_ms: Option<u64>,
+    noncurrent: u64,
+    /// The newest version of the key, if it is a delete marker and no older version was listed yet; else `None`.
+    marker: Option<(VersionId, RowHead)>,
+}
+
+impl Walk {
+    fn step(&mut self, entry: VersionEntry, seen: &mut Vec<Seen>) {
+        let Some(version) = entry.version else { return };
+        let modified_ms = Some(version.1.modified_ms);
+        if let Some(since_ms) = self.newer_ms.filter(|_| entry.key == self.key) {
+            self.marker = None;
+            let standing = Standing::Noncurrent { since_ms, newer: self.noncurrent };
+            self.noncurrent += 1;
+            seen.push(Seen { key: entry.key, version, standing });
+        } else {
+            self.end(seen);
+            self.key.clone_from(&entry.key);
+            self.noncurrent = 0;
+            if version.1.is_delete_marker {
+                self.marker = Some(version);
+            } else {
+                seen.push(Seen { key: entry.key, version, standing: Standing::Current });
+            }
+        }
+        self.newer_ms = modified_ms;
+    }
+
+    /// Ends the listing of a key that has no more versions. When its only version is a delete marker, that is added to `seen`.
+    fn end(&mut self, seen: &mut Vec<Seen>) {
+        let marker = self.marker.take();
+        seen.extend(marker.map(|version| Seen {
+            key: self.key.clone(),
+            version,
+            standing: Standing::LoneMarker,
+        }));
+    }
+}
+
+/// Applies the lifecycle rules of one bucket once to all placement groups of this core.
+struct Pass<'a> {
+    state: &'a CoreState,
+    bucket: &'a Bucket,
+    rules: &'a Lifecycle,
+    begun_ms: u64,
+    day_ms: u64,
+    share: u64,
+    deeds: Cell<Deeds>,
+    /// The first failure of the store in this pass; `None` without a failure.
+    failed: Cell<Option<EngineError>>,
+}
+
+impl<'a> Pass<'a> {
+    fn new(state: &'a CoreState, bucket: &'a Bucket, rules: &'a Lifecycle, day_ms: u64, share: u64) -> Self {
+        let begun_ms = state.now_ms();
+        Self {
+            state,
+            bucket,
+            rules,
+            begun_ms,
+            day_ms,
+            share,
+            deeds: Cell::default(),
+            failed: Cell::default(),
+        }
+    }
+
+    /// Applies the rules to all versions and uploads. Returns when the rules have to be applied next, milliseconds
+    /// since 1970: at midnight, or sooner when something failed.
+    async fn run(self) -> u64 {
+        let Some(prefix) = self.rules.prefix() else { return u64::MAX };
+        let count = self.state.shared.pg_count;
+        let pgs = (0..self.bucket.pgs).map(|nth| pg_in_bucket(self.bucket.bucket_id(), nth, count));
+        for pg in pgs.filter(|pg| self.state.router.leads(*pg)) {
+            self.note(self.versions(pg, prefix).await);
+            if self.rules.has_uploads() {
+                self.note(self.uploads(pg, prefix).await);
+            }
+        }
+        let failed = self.failed.take();
+        self.tell(failed.as_ref());
+        if failed.is_some() {
+            return self.begun_ms + self.day_ms.div_ceil(24);
+        }
+        (self.begun_ms / self.day_ms + 1) * self.day_ms
+    }
+
+    fn tell(&self, failed: Option<&EngineError>) {
+        let (core, name, deeds) = (self.state.env.core().0, &self.bucket.name, self.deeds.get());
+        if let Some(error) = failed.filter(|_| !self.state.stopping.get()) {
+            tracing::warn!("core {core}: lifecycle rules of bucket {name} were not run to the end: {error}");
+        }
+        if deeds != Deeds::default() {
+            let did = Deed::ALL.iter().zip(deeds).filter(|(_, count)| *count > 0);
+            let did: Vec<String> = did.map(|(deed, count)| format!("{count} {}", deed.name())).collect();
+            tracing::info!("core {core}: lifecycle rules of bucket {name}: {}", did.join(", "));
+        }
+    }
+
+    /// Whether the bucket still has the lifecycle rules that this pass applies; false too when the process is stopping.
+    /// A pass that may not continue counts as failed, so that it is repeated.
+    fn holds(&self) -> bool {
+        if !may_expire(self.state) {
+            self.note(Err(EngineError::Unreachable));
+            return false;
+        }
+        let bucket = self.state.bucket(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id);
+        let rules = bucket.as_ref().and_then(|bucket| bucket.settings.lifecycle.as_ref());
+        !self.state.stopping.get() && rules == Some(self.rules)
+    }
+
+    async fn call<O: Operation>(&self, operation: O) -> O::Output {
+        operation.run(self.state.router.engine()).await
+    }
+
+    /// Rests in proportion to the time worked since `from_ns`, so that lifecycle rules keep to their share of the core.
+    async fn rest(&self, from_ns: u64) {
+        let took_ns = self.state.env.mono_ns() - from_ns;
+        self.state.env.sleep((took_ns * (100 - self.share) / self.share).min(PAUSE_NS_MAX)).await;
+    }
+
+    async fn versions(&self, pg: PgId, prefix: &str) -> Result<(), EngineError> {
+        let (mut walk, mut after) = (Walk::default(), None);
+        while self.holds() {
+            let from_ns = self.state.env.mono_ns();
+            let query = VersionQuery {
+                prefix: prefix.as_bytes().into(),
+                delimiter: Box::default(),
+                after: after.take(),
+                entries_max: PAGE_ENTRIES,
+            };
+            let list = ListVersions { bucket: self.bucket.bucket_id(), pgs: vec![pg], query };
+            let (entries, more) = self.call(list).await?;
+            let last = entries.last().filter(|_| more);
+            after = last.map(|last| (last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
+            let mut seen = Vec::with_capacity(entries.len() + 1);
+            entries.into_iter().for_each(|entry| walk.step(entry, &mut seen));
+            if after.is_none() {
+                walk.end(&mut seen);
+            }
+            seen.retain(|seen| self.judge(seen, None) != Verdict::Stays);
+            let acts = join_all(seen.iter().map(|seen| self.act(pg, seen))).await;
+            acts.into_iter().for_each(|outcome| self.note(outcome));
+            if after.is_none() {
+                return Ok(());
+            }
+            self.rest(from_ns).await;
+        }
+        Ok(())
+    }
+
+    fn judge(&self, seen: &Seen, tags: Option<&TagSet>) -> Verdict {
+        let (none, head) = (TagSet::default(), &seen.version.1);
+        let subject = Subject {
+            key: &seen.key,
+            bytes: head.size,
+            modified_ms: head.modified_ms,
+            class: wire_class(head.storage_class),
+            standing: seen.standing,
+            tags: if head.is_delete_marker { Some(&none) } else { tags },
+        };
+        self.rules.verdict(&subject, self.begun_ms, self.day_ms)
+    }
+
+    /// Judges one version, and does what the rules demand: deletes it or changes its storage class, if anything.
+    async fn act(&self, pg: PgId, seen: &Seen) -> Result<(), EngineError> {
+        let key = bytes::Bytes::copy_from_slice(&seen.key);
+        let place = Place { pg, bucket: self.bucket.bucket_id(), key };
+        let (id, head) = &seen.version;
+        let version = Version { id: *id, is_null: head.is_null };
+        let named = if version.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
+        let mut verdict = self.judge(seen, None);
+        if self.rules.has_tags() && !head.is_delete_marker {
+            let found = self.call(Lookup { place: place.clone(), version: named, body: false }).await?;
+            verdict = self.judge(seen, Some(&TagSet::decode(&found.meta.tags)));
+        }
+        match verdict {
+            // The rules may have changed while the page was listed.
+            _ if !self.holds() => {}
+            Verdict::Stays => {}
+            Verdict::Goes => {
+                let (standing, deed) = match seen.standing {
+                    Standing::Current => (expire::Standing::Current, Deed::Expired),
+                    Standing::Noncurrent { .. } => (expire::Standing::Noncurrent, Deed::Noncurrent),
+                    Standing::LoneMarker => (expire::Standing::LoneMarker, Deed::Marker),
+                };
+                let mode = self.state.bucket(&self.bucket.name).map(|bucket| bucket.settings.versioning);
+                let mode = mode.ok_or(EngineError::NoSuchBucket)?;
+                if self.state.router.call(pg, Expire { place, version, standing, mode }).await? {
+                    self.count(deed);
+                }
+            }
+            Verdict::Moves(class) => {
+                let Ok(class) = stored_class(class) else { return Ok(()) };
+                let amendment = Amendment::Class { of: *id, class };
+                self.state.router.call(pg, Amend { place, version: named, amendment }).await?;
+                self.count(Deed::Moved);
+            }
+        }
+        Ok(())
+    }
+
+    async fn uploads(&self, pg: PgId, prefix: &str) -> Result<(), EngineError> {
+        let (bucket, mut after) = (self.bucket.bucket_id(), None);
+        while self.holds() {
+            let from_ns = self.state.env.mono_ns();
+            let list = ListUploads {
+                bucket,
+                pgs: vec![pg],
+                prefix: prefix.as_bytes().into(),
+                after: after.take(),
+                uploads_max: PAGE_ENTRIES,
+            };
+            let page = self.call(list).await?;
+            let is_due = |key: &[u8], begun_ms| {
+                self.rules
+                    .abort(key, begun_ms, self.day_ms)
+                    .is_some_and(|(due_ms, _)| due_ms <= self.begun_ms)
+            };
+            let due = page
+                .uploads
+                .iter()
+                .filter(|upload| is_due(&upload.key, upload.meta.modified_ms) && self.holds());
+            let aborts = due.map(async |upload| {
+                let key = bytes::Bytes::copy_from_slice(&upload.key);
+                let upload = UploadPlace { place: Place { pg, bucket, key }, id: upload.id };
+                self.call(AbortUpload { upload }).await?;
+                self.count(Deed::Upload);
+                Ok(())
+            });
+            join_all(aborts).await.into_iter().for_each(|outcome| self.note(outcome));
+            let last = page.uploads.last().filter(|_| page.more);
+            after = last.map(|last| (last.key.clone(), Some(last.id)));
+            if after.is_none() {
+                return Ok(());
+            }
+            self.rest(from_ns).await;
+        }
+        Ok(())
+    }
+
+    /// Remembers the first failure of the store. Other errors are expected: a client changed the version first, or a lock
+    /// protects it.
+    fn note(&self, outcome: Result<(), EngineError>) {
+        if let Err(
+            error @ (EngineError::Store(_)
+            | EngineError::OverBudget
+            | EngineError::Elsewhere
+            | EngineError::Unreachable),
+        ) = outcome
+        {
+            let first = self.failed.take();
+            self.failed.set(first.or(Some(error)));
+        }
+    }
+
+    fn count(&self, deed: Deed) {
+        let mut deeds = self.deeds.get();
+        deeds[deed as usize] += 1;
+        self.deeds.set(deeds);
+        let counter = &self.state.counters.lifecycle[deed as usize];
+        counter.set(counter.get() + 1);
+    }
+}

@@ -1,0 +1,599 @@
+//! `stria serve`: from options to running cores.
+//!
+//! Invariant: everything that can be refused is refused before a core serves, in one line that says what
+//! to do. Runs on the main thread.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{FileExt, PermissionsExt},
+    },
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU16, AtomicU32, AtomicU64},
+        mpsc,
+    },
+    thread,
+    time::Instant,
+};
+
+use rustls::ServerConfig;
+use stria_base::{CoreId, VolumeId};
+use stria_meta::Consensus;
+use stria_runtime::{InboxReceiver, inbox, mesh};
+use stria_s3::RouteConfig;
+use stria_store::{Geometry, StoreError};
+use tokio::sync::mpsc as control_queue;
+
+use crate::{
+    admin::{About, access::RootAccess, startup::Early},
+    config::{self, ClusterConfig, Config, IoBackend, SECRET_FILE, machine, tls::CertificateFiles},
+    conn::proxy::Proxies,
+    context::Shared,
+    datadir::{
+        self, Credentials, DataDir, DataDirError, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
+        volumes::{OpenError, VolumePath},
+    },
+    identity::{Fixed, keyring::Keyring},
+    server::{
+        banner::Banner,
+        cluster::{NodeRecord, Seat, welcome::Common},
+        control::{CONTROL_QUEUE, Control, Cores, MetadataLease, Moment},
+        data_core::{Ready, Start},
+        memory::MemoryShares,
+        ports::bind,
+        volume_watch::Watched,
+    },
+    telemetry::logs::{Logs, Writers},
+};
+
+pub mod banner;
+pub mod cluster;
+pub mod control;
+mod control_plane;
+pub mod data_core;
+mod error;
+pub mod lifecycle;
+pub mod memory;
+pub mod ports;
+pub mod slots;
+pub mod volume_watch;
+
+pub use error::ServeError;
+
+/// Largest number of messages from one core that wait at another core.
+const MESH_CAPACITY: usize = 1024;
+/// Largest number of messages from the control thread that wait at a core.
+const INBOX_CAPACITY: usize = 256;
+/// Largest number of connections of other nodes that wait for a core.
+const LINKS_CAPACITY: usize = 256;
+/// Smallest memory for I/O buffers with which a core can work, bytes: log buffer, replay, a few requests.
+const SLAB_BYTES_MIN: usize = 8 << 20;
+
+/// Serves until a signal ends the process. `print` shows a line to a person.
+///
+/// # Errors
+/// See [`ServeError`].
+pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), ServeError> {
+    let started = Instant::now();
+    let backend_note = check_budget(&config).and_then(|()| check_backend(&config))?;
+    let mut certificate =
+        config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
+    let tls = certificate.as_mut().map(CertificateFiles::load).transpose()?;
+    // A taken port is the commonest mistake, so it is checked before anything is written.
+    drop(bind("listen", config.listen)?);
+    let admin = Early::start(bind("admin-listen", config.admin_listen)?).map_err(ServeError::Reactor)?;
+    let links = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
+    let mut directory = DataDir::hold(&config.data)?;
+    let logs = Logs::start(&config.observe)?;
+    let node = begin_as_node(&mut config, &directory)?;
+    let (credentials, are_new) = credentials(&config, &directory)?;
+    let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
+    let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
+    let (mut identities, meta) =
+        control_plane::open(&mut config, &directory, &credentials, &keyring, (&record, node.as_ref()))?;
+    wait_for_last_writes(&volumes)?;
+    let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
+    let common = Common::read(&directory, record.pg_count, keyring.ids(), &credentials)?;
+    let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, common)?;
+    identities
+        .join(&control_plane::first_account(&consensus, &identities.operator().principal.canonical_id)?);
+    machine::limit_connections(&mut config);
+    let config = Arc::new(config);
+    warn_of_open_secrets(&config, directory.path());
+    let lost_keys = keyring.note(&mut record.encryption_keys);
+    let shared =
+        Arc::new(shared(&config, &logs.writers, identities, keyring, record.pg_count, consensus.lease()));
+    unsettle(&config, &directory, &mut record, &volumes)?;
+    directory.begin_serving(admin.address().unwrap_or(config.admin_listen))?;
+    let state = (consensus.snapshots().borrow().clone(), tls);
+    let cores = start_cores(&config, &shared, &record, &volumes, state, (consensus.seat(), links_out))?;
+    let ready = wait_ready(&cores.ready, config.cores)?;
+    note_settled(&ready, &mut record, config.cores)?;
+    directory.keep_store(&record)?;
+    let watched = Arc::new(Watched::all(&volumes, &directory.meta_path()?));
+    let about = About {
+        cluster: consensus.status(),
+        ..about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone())
+    };
+    let control = Control {
+        consensus,
+        cores: cores.inboxes,
+        requests: cores.requests,
+        certificate,
+        admin: admin.end(),
+        about,
+        watched: watched.clone(),
+        shared: shared.clone(),
+    };
+    let banner = Banner {
+        config: &config,
+        credentials: &credentials,
+        are_new,
+        data: directory.path(),
+        ready: &ready,
+        backend_note: backend_note.as_deref(),
+        lost_keys: &lost_keys,
+        started,
+    };
+    control.run(&mut |moment| announce(moment, &banner, print)).map_err(ServeError::of_end)?;
+    let ended = end(cores.threads, &watched);
+    logs.end();
+    ended?;
+    directory.end_serving();
+    print("stopped; everything acknowledged is on disk");
+    Ok(())
+}
+
+fn announce(moment: Moment, banner: &Banner<'_>, print: &mut dyn FnMut(&str)) {
+    match moment {
+        Moment::Ready => banner.print(print),
+        Moment::Stopping(count) => {
+            print(&format!("stopping: {count} requests under way; Ctrl-C again stops now"));
+        }
+        Moment::StoppingNow => print("stopping now"),
+    }
+}
+
+/// Waits for the cores to end, and checks that the volumes they wrote to are still in place.
+fn end(cores: Vec<thread::JoinHandle<std::io::Result<bool>>>, watched: &[Watched]) -> Result<(), ServeError> {
+    let mut is_durable = true;
+    for core in cores {
+        match core.join() {
+            Ok(ended) => is_durable &= ended.map_err(ServeError::Reactor)?,
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
+    }
+    for lost in watched {
+        if let Some(loss) = lost.look() {
+            lost.report(&loss);
+            is_durable = false;
+        }
+    }
+    if is_durable { Ok(()) } else { Err(ServeError::NotDurable) }
+}
+
+/// Notes in `record` whether every core's rows are on its own volume, because only then a volume may be missing at the next
+/// start. Fails when the volumes of all cores are missing at this start.
+fn note_settled(ready: &[Ready], record: &mut StoreRecord, cores: u16) -> Result<(), ServeError> {
+    let missing: Vec<&String> = ready.iter().filter_map(|core| core.missing.as_ref()).collect();
+    match missing.first() {
+        Some(first) if missing.len() == ready.len() => return Err(ServeError::AllMissing((*first).clone())),
+        Some(_) => {}
+        None => record.settled_cores = ready.iter().all(|core| core.rows_are_home).then_some(cores),
+    }
+    Ok(())
+}
+
+fn about(
+    config: &Config,
+    (started, mut listen): (Instant, SocketAddr),
+    shared: &Shared,
+    root: &Credentials,
+    watched: Arc<Vec<Watched>>,
+) -> About {
+    // A port on all addresses is reached on this machine's own.
+    match listen.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    About {
+        started,
+        s3: format!("{}://{listen}", if config.tls.is_some() { "https" } else { "http" }),
+        name: config.admin_name.clone(),
+        life: shared.host_id.clone(),
+        cores: config.cores,
+        sync: config.sync.to_string(),
+        memory_bytes: config.memory_bytes,
+        scrub: (
+            config.scrub_period_s,
+            config.scrub_light_period_s,
+            config.scrub_share,
+            config.scrub_readback,
+        ),
+        is_stopping: shared.is_stopping.clone(),
+        is_database_lost: Arc::default(),
+        scrub_metadata: Arc::default(),
+        metrics_token: config.observe.metrics_token.clone(),
+        root: RootAccess::new(root.clone()),
+        watched,
+        logs: shared.logs.clone(),
+        cluster: None,
+    }
+}
+
+fn check_budget(config: &Config) -> Result<(), ServeError> {
+    let fits =
+        |cores| MemoryShares::of(config.memory_bytes, config.index_bytes, cores).slab >= SLAB_BYTES_MIN;
+    if !fits(config.cores) {
+        let cores_max = (1..config.cores).rfind(|cores| fits(*cores)).unwrap_or(0);
+        return Err(ServeError::Memory { cores: config.cores, cores_max });
+    }
+    Ok(())
+}
+
+/// Waits until the last writes of a killed process have reached the volumes, which may be after the process is reported dead.
+/// Replay must not read the volumes before, because later the space of these writes may belong to other data.
+pub(crate) fn wait_for_last_writes(volumes: &[VolumePath]) -> Result<(), ServeError> {
+    const WAIT: std::time::Duration = std::time::Duration::from_secs(30);
+    const RETRY: std::time::Duration = std::time::Duration::from_millis(5);
+    let give_up = Instant::now() + WAIT;
+    for volume in volumes.iter().filter(|volume| !volume.is_new()) {
+        // The owner core reports a volume that cannot be opened, with the remedy.
+        let Ok(file) = std::fs::File::open(&volume.path) else { continue };
+        while let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
+            if Instant::now() >= give_up {
+                return Err(ServeError::Busy { path: volume.path.clone() });
+            }
+            thread::sleep(RETRY);
+        }
+    }
+    Ok(())
+}
+
+/// Checks that all volumes are in place, because a change of the number of cores moves rows between them.
+fn check_all_there(volumes: &[VolumePath], cores: u16) -> Result<(), ServeError> {
+    for volume in volumes.iter().filter(|volume| !volume.is_new()) {
+        if let Err(error) = std::fs::File::open(&volume.path) {
+            let error = OpenError::Volume { path: volume.path.clone(), error };
+            return Err(ServeError::Core { core: volume.id.owner(cores), error });
+        }
+    }
+    Ok(())
+}
+
+/// Why io_uring is not used although the option `io-backend` allows it; `None` when it is used, or not wanted.
+fn check_backend(config: &Config) -> Result<Option<String>, ServeError> {
+    match (config.io_backend, stria_runtime::probe()) {
+        (IoBackend::Epoll, _) | (_, Ok(_)) => Ok(None),
+        (IoBackend::Uring, Err(missing)) => Err(ServeError::Uring(missing)),
+        (IoBackend::Auto, Err(missing)) => Ok(Some(missing.to_string())),
+    }
+}
+
+/// Finds out which start of which node this is. A new node gets what the data directories of its cluster have in common, and for a token the
+/// secret too.
+fn begin_as_node(config: &mut Config, directory: &DataDir) -> Result<Option<NodeRecord>, ServeError> {
+    let admitted = config.cluster.as_ref().map(cluster::welcome::redeem).transpose()?.flatten();
+    let node = cluster::begin(directory, config.cluster.as_ref())?;
+    let Some(cluster) = &mut config.cluster else { return Ok(node) };
+    let mut common = None;
+    if let Some((secret, of_cluster)) = admitted {
+        directory.keep_secret(SECRET_FILE, &secret.0)?;
+        (cluster.secret, common) = (Some(secret), Some(of_cluster));
+    }
+    let is_weak = cluster::secret::is_weak(cluster.secret());
+    if directory.store()?.is_none() {
+        if common.is_none() {
+            common = cluster::welcome::ask(cluster)?;
+        }
+        if common.is_none() && is_weak {
+            return Err(cluster::JoinError::WeakSecret.into());
+        }
+        if let Some(common) = common {
+            common.keep(directory)?;
+            config.pg_count = common.pg_count;
+        }
+    }
+    if is_weak {
+        tracing::warn!(
+            "the cluster secret is not 32 random bytes, and can be guessed offline; change it (docs/cluster.md, Security)"
+        );
+    }
+    Ok(node)
+}
+
+fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, bool), ServeError> {
+    if let (Some(access_key), Some(secret_key)) = (&config.root_access_key, &config.root_secret_key) {
+        return Ok((Credentials { access_key: access_key.clone(), secret_key: secret_key.clone() }, false));
+    }
+    let of_cluster = |cluster: &ClusterConfig| cluster::credentials(cluster.secret());
+    let first = || config.cluster.as_ref().map_or_else(datadir::random_credentials, of_cluster);
+    let (credentials, are_made) = directory.credentials(first)?;
+    // Credentials without a store come from a start that failed before it showed them to anybody, so they count as new.
+    Ok((credentials, are_made || directory.store()?.is_none()))
+}
+
+/// The record of the store, with volumes added for cores that have none, and how every volume is opened.
+fn store_record(
+    config: &Config,
+    directory: &DataDir,
+    node: Option<&NodeRecord>,
+) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
+    let kept = directory.store()?;
+    let volumes_kept = kept.as_ref().map_or(0, |record| record.volumes.len());
+    let mut record = match kept {
+        Some(record) => {
+            check_fixed(config, &record)?;
+            record
+        }
+        None => StoreRecord {
+            format: STORE_FORMAT,
+            uuid: node.map_or_else(|| format!("{:032x}", datadir::random_uuid()), |node| node.store.clone()),
+            pg_count: config.pg_count,
+            volumes: devices::divide(&config.devices, config.cores)?,
+            settled_cores: None,
+            encryption_keys: Vec::new(),
+        },
+    };
+    let on_devices = record.volumes.iter().any(|volume| volume.bytes.is_some());
+    while record.volumes.len() < usize::from(config.cores) {
+        if on_devices && volumes_kept > 0 {
+            return Err(DataDirError::FixedOption {
+                option: "more cores than the devices were divided for: cores",
+                made_with: format!("{volumes_kept} volumes"),
+            }
+            .into());
+        }
+        let path = format!("volumes/{:04}", record.volumes.len()).into();
+        record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
+    }
+    let folder = directory.path().join("volumes");
+    for path in [folder.clone(), directory.path().join(datadir::META)] {
+        datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
+            doing: "make the folder",
+            path,
+            error,
+        })?;
+    }
+    let mut paths = volume_paths(&record, directory.path());
+    if volumes_kept < paths.len() {
+        let geometry = match volumes_kept {
+            0 => geometry_for_new(&paths, &folder),
+            _ => geometry_of_kept(&paths[..volumes_kept])?,
+        };
+        paths[volumes_kept..].iter_mut().for_each(|path| path.new = Some(geometry));
+    }
+    Ok((record, paths))
+}
+
+/// How the volumes of a new store are cut into segments: by the size of their device, or of the file system.
+fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
+    let of_file_system = || {
+        let folder = std::fs::File::open(folder).ok()?;
+        stria_runtime::file_system_bytes(&folder).ok().map(|(_, total)| total / paths.len() as u64)
+    };
+    paths[0].bytes.or_else(of_file_system).map_or_else(Geometry::default, Geometry::for_room)
+}
+
+/// How the existing volumes of a store are cut into segments; new volumes are cut in the same way.
+pub(crate) fn geometry_of_kept(kept: &[VolumePath]) -> Result<Geometry, ServeError> {
+    let geometry = |volume: &VolumePath| {
+        let mut start = [0; 8192];
+        let read = std::fs::File::open(&volume.path)?.read_exact_at(&mut start, volume.base_bytes);
+        read.map(|()| stria_store::geometry_of(&start))
+    };
+    let mut found = kept.iter().map(|volume| (volume, geometry(volume)));
+    let known = found.clone().find_map(|(_, geometry)| geometry.ok().flatten());
+    if let Some(geometry) = known {
+        return Ok(geometry);
+    }
+    let (volume, read) = found.next().expect("a store has a volume");
+    let error = match read {
+        Err(error) => OpenError::Volume { path: volume.path.clone(), error },
+        Ok(_) => OpenError::Store(StoreError::NotAVolume { volume: volume.id }),
+    };
+    Err(ServeError::Core { core: CoreId(0), error })
+}
+
+/// Number, path and place of every volume of a store, as needed to open them.
+fn volume_paths(record: &StoreRecord, directory: &Path) -> Vec<VolumePath> {
+    let paths = record.volumes.iter().enumerate().map(|(i, volume)| VolumePath {
+        id: VolumeId(i as u16),
+        path: if volume.path.is_absolute() { volume.path.clone() } else { directory.join(&volume.path) },
+        base_bytes: volume.base_bytes,
+        bytes: volume.bytes,
+        new: None,
+    });
+    paths.collect()
+}
+
+/// Record and volumes of the store in a data directory.
+///
+/// # Errors
+/// `NoStore` when there is no store, or errors of the directory.
+pub fn kept_store(directory: &DataDir) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
+    read_store(directory.path())
+}
+
+/// Record and volumes of the store in a data directory that another process may serve.
+///
+/// # Errors
+/// `NoStore` when there is no store, or errors of the directory.
+pub fn read_store(directory: &Path) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
+    let record = datadir::read_store(directory)?.ok_or_else(|| ServeError::NoStore(directory.to_owned()))?;
+    let paths = volume_paths(&record, directory);
+    Ok((record, paths))
+}
+
+/// Warns of files with secrets that others than their owner may read.
+fn warn_of_open_secrets(config: &Config, data: &Path) {
+    let keys = config.encryption_keys.clone().unwrap_or_else(|| data.join("encryption.keys"));
+    let key = config.tls.as_ref().map(|(_, key)| key.clone());
+    let secret = config.cluster.as_ref().and_then(|cluster| cluster.secret_file.clone());
+    let files = [key, secret, config.file_with_secrets.clone()].into_iter().flatten();
+    for path in [data.join("credentials.json"), keys].into_iter().chain(files) {
+        let mode = std::fs::metadata(&path).map_or(0, |found| found.permissions().mode() & 0o777);
+        if mode & 0o077 != 0 {
+            let path = path.display();
+            tracing::warn!("{path} has mode {mode:04o}: others may read the secrets in it; chmod 600 {path}");
+        }
+    }
+}
+
+fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> {
+    if config.given.contains("pg-count") && config.pg_count != record.pg_count {
+        let made_with = record.pg_count.to_string();
+        return Err(DataDirError::FixedOption { option: "pg-count", made_with }.into());
+    }
+    let devices: Vec<_> =
+        record.volumes.iter().filter(|volume| volume.bytes.is_some()).map(|v| &v.path).collect();
+    let same = |device: &Path| devices.iter().any(|known| datadir::same_file(device, known).unwrap_or(false));
+    if config.devices.iter().any(|device| !same(device)) {
+        let made_with = if devices.is_empty() {
+            "files in the data directory".to_owned()
+        } else {
+            devices.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
+        };
+        return Err(DataDirError::FixedOption { option: "device", made_with }.into());
+    }
+    Ok(())
+}
+
+/// Notes durably, when the number of cores changed, that rows may lie on any volume.
+fn unsettle(
+    config: &Config,
+    directory: &DataDir,
+    record: &mut StoreRecord,
+    volumes: &[VolumePath],
+) -> Result<(), ServeError> {
+    let is_settled = record.settled_cores.is_none_or(|cores| cores == config.cores);
+    // A node of a cluster that lacks a volume would have forgotten what it acknowledged to the others.
+    if !is_settled || config.cluster.is_some() {
+        check_all_there(volumes, config.cores)?;
+    }
+    if is_settled {
+        return Ok(());
+    }
+    // This is noted before the first core writes: from then on a start with the old number of cores would not find all rows.
+    record.settled_cores = None;
+    // Volumes that are still to be made are left out of the record: if the process were killed before it made them, the store
+    // would miss them.
+    let there = volumes.iter().filter(|volume| !volume.is_new()).count();
+    let volumes_there = record.volumes[..there].to_vec();
+    Ok(directory.keep_store(&StoreRecord { volumes: volumes_there, ..record.clone() })?)
+}
+
+fn shared(
+    config: &Config,
+    logs: &Writers,
+    identities: Fixed,
+    keyring: Arc<Keyring>,
+    pg_count: u16,
+    lease: MetadataLease,
+) -> Shared {
+    Shared {
+        region: config.region.clone(),
+        route: RouteConfig {
+            base_domains: config.domains.iter().map(|name| name.to_lowercase()).collect(),
+            website_domains: config.website_domains.iter().map(|name| name.to_lowercase()).collect(),
+        },
+        identities: Arc::new(identities),
+        buckets_closed: config.buckets_closed,
+        keyring,
+        is_tls: config.tls.is_some(),
+        refuses_v2: !config.presigned_v2,
+        ssec_over_http: config.ssec_over_http,
+        pg_count,
+        bucket_pgs: bucket_pgs(config, pg_count),
+        connections: AtomicU32::new(0),
+        lending_cores: AtomicU32::new(0),
+        connections_max: config.connections_max,
+        logs: logs.clone(),
+        proxies: Proxies(config.trusted_proxies.clone()),
+        oidc_networks: config.oidc_networks.as_slice().into(),
+        is_durable_at_once: config.sync == config::Sync::Always,
+        host_id: format!("{:016x}", datadir::random_uuid() as u64),
+        cores: config.cores,
+        cores_begun: AtomicU16::new(0),
+        is_stopping: Arc::default(),
+        health_asked_ms: AtomicU64::new(0),
+        lease,
+    }
+}
+
+/// Number of placement groups over which a new bucket spreads, never above the store's. By default it is the smallest
+/// power of two that is at least four times the number of cores, between 8 and 64.
+fn bucket_pgs(config: &Config, pg_count: u16) -> u16 {
+    let wanted = config.bucket_pgs.unwrap_or_else(|| (config.cores * 4).next_power_of_two().clamp(8, 64));
+    wanted.min(pg_count)
+}
+
+/// The threads of the cores while they start, and the channels to them.
+struct Started {
+    threads: Vec<thread::JoinHandle<std::io::Result<bool>>>,
+    inboxes: Cores,
+    requests: control_queue::Receiver<crate::server::control::ControlRequest>,
+    ready: mpsc::Receiver<(CoreId, Result<Ready, OpenError>)>,
+}
+
+fn start_cores(
+    config: &Arc<Config>,
+    shared: &Arc<Shared>,
+    record: &StoreRecord,
+    volumes: &[VolumePath],
+    (snapshot, tls): (Arc<stria_meta::Snapshot>, Option<Arc<ServerConfig>>),
+    (seat, links): (Option<Seat>, Vec<InboxReceiver<OwnedFd>>),
+) -> Result<Started, ServeError> {
+    let uuid = u128::from_str_radix(&record.uuid, 16).unwrap_or_default();
+    let cpus = machine::cpus();
+    let (control, requests) = control_queue::channel(CONTROL_QUEUE);
+    let (ready_sender, ready) = mpsc::channel();
+    let mut inboxes = Vec::new();
+    let mut threads = Vec::new();
+    for (i, (port, links)) in mesh(config.cores, MESH_CAPACITY).into_iter().zip(links).enumerate() {
+        let (sender, receiver) = inbox(INBOX_CAPACITY);
+        inboxes.push(sender);
+        let start = Start {
+            core: CoreId(i as u16),
+            pin_cpu: config.pin.then(|| cpus.get(i % cpus.len().max(1)).copied()).flatten(),
+            config: config.clone(),
+            shared: shared.clone(),
+            identity: (uuid, record.pg_count),
+            volumes: volumes.to_vec(),
+            // In a cluster, the PGs of an unreadable volume would report empty logs in peering.
+            may_miss: record.settled_cores == Some(config.cores) && config.cluster.is_none(),
+            port,
+            inbox: receiver,
+            control: control.clone(),
+            snapshot: snapshot.clone(),
+            tls: tls.clone(),
+            seat: seat.clone().map(|seat| (seat, links)),
+            ready: ready_sender.clone(),
+        };
+        let thread = thread::Builder::new().name(format!("core-{i}")).spawn(move || data_core::run(start));
+        threads.push(thread.map_err(ServeError::Reactor)?);
+    }
+    Ok(Started { threads, inboxes: Cores::new(inboxes), requests, ready })
+}
+
+/// The start reports of all cores, or the first error.
+fn wait_ready(
+    ready: &mpsc::Receiver<(CoreId, Result<Ready, OpenError>)>,
+    cores: u16,
+) -> Result<Vec<Ready>, ServeError> {
+    let mut all = Vec::new();
+    while all.len() < usize::from(cores) {
+        match ready.recv() {
+            Ok((_, Ok(core))) => all.push(core),
+            Ok((core, Err(error))) => return Err(ServeError::Core { core, error }),
+            Err(_) => {
+                return Err(ServeError::Reactor(std::io::Error::other("a core ended before it was ready")));
+            }
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,363 @@
+//! The logs of requests: one line for each request, for whoever has to know what the server was asked.
+//!
+//! Invariant: no log ever keeps a core waiting. A core gathers its lines and hands them to the log's own thread; lines that do
+//! not fit into the queue between them are dropped and counted. Each core has a [`CoreLogs`].
+
+mod collector;
+mod escape;
+mod file;
+mod line;
+mod writer;
+
+use std::{cell::RefCell, net::IpAddr, path::PathBuf, rc::Rc, thread::JoinHandle};
+
+use stria_accounts::Identity;
+use stria_env::Env;
+use stria_http::{Head, Method, Query};
+use stria_s3::{Op, Route, S3Error, Scope};
+
+pub use self::escape::EscapingWriter;
+pub use self::{
+    collector::Collector,
+    file::{LogFile, Output, Rotation},
+    line::Format,
+    writer::{Batch, Target, Writer},
+};
+use crate::{
+    config::{AuditLog, ObserveConfig},
+    host::{env::RealEnv, phases::Phase},
+    server::ServeError,
+    telemetry::metrics::Served,
+};
+
+/// Lines wait at most this long on their core, nanoseconds.
+const GATHER_NS: u64 = 100_000_000;
+/// A core hands its lines over when it has gathered this many bytes.
+const GATHER_BYTES: usize = 32 << 10;
+
+/// What a handler learns of a request that its answer does not tell.
+#[derive(Default)]
+pub struct Subject {
+    bucket: Option<String>,
+    key: Option<String>,
+    /// Access key and name of the identity that signed the request.
+    signer: Option<(String, String)>,
+    /// Account of that identity, when it is the root user of one: all of them have one name.
+    account: Option<String>,
+    /// Action of IAM or STS, such as `CreateUser`.
+    action: Option<String>,
+    /// The user or group that such an action is about.
+    user: Option<String>,
+    /// What else such an action names: keys, policies, resources.
+    about: Option<String>,
+    /// Whether such an action only reads.
+    only_reads: bool,
+}
+
+/// Parameters of IAM and STS that are documents or secrets, or say only how the answer is to be.
+const NOT_SHOWN: &[&str] = &[
+    "Action",
+    "Version",
+    "PolicyDocument",
+    "AssumeRolePolicyDocument",
+    "Policy",
+    "ResourcePolicy",
+    "WebIdentityToken",
+    "WebIdentityAccessToken",
+    "Token",
+    "TokenCode",
+    "SAMLAssertion",
+    "LDAPPassword",
+    "Password",
+    "OldPassword",
+    "NewPassword",
+    "PrivateKey",
+    "X-Amz-Security-Token",
+    "MaxItems",
+    "Marker",
+    "UserName",
+    "GroupName",
+];
+/// Longest text of what an action names, bytes.
+const ABOUT_BYTES_MAX: usize = 512;
+
+impl Subject {
+    /// Notes the bucket and the key that a request names.
+    pub fn names(&mut self, route: &Route<'_>) {
+        self.bucket = route.bucket.as_deref().map(str::to_owned);
+        self.key = route.key.as_deref().map(str::to_owned);
+    }
+
+    /// Notes who signed a request.
+    pub fn signed_by(&mut self, identity: &Identity) {
+        let principal = &identity.principal;
+        self.signer = Some((principal.access_key.to_string(), principal.name.to_string()));
+        self.account = principal.account.as_deref().filter(|_| principal.is_root).map(str::to_owned);
+    }
+
+    /// Notes which action of IAM or STS a request asks for, and for whom.
+    pub fn asks(&mut self, form: &Query<'_>) {
+        self.action = parameter(form, "Action");
+        self.user = parameter(form, "UserName").or_else(|| parameter(form, "GroupName"));
+        self.only_reads = self.action.as_ref().is_some_and(|action| {
+            ["Get", "List", "Simulate"].iter().any(|word| action.starts_with(word))
+                && action != "GetSessionToken"
+        });
+        let mut about = String::new();
+        for (name, value) in form.decoded().flatten() {
+            let (name, value) = (String::from_utf8_lossy(&name), String::from_utf8_lossy(&value));
+            if !NOT_SHOWN.contains(&&*name) && about.len() + name.len() + value.len() < ABOUT_BYTES_MAX {
+                about += &format!("{}{name}={value}", if about.is_empty() { "" } else { " " });
+            }
+        }
+        self.about = Some(about).filter(|about| !about.is_empty());
+    }
+
+    /// Notes which call of MinIO's admin API a request makes, and for whom.
+    pub fn calls(&mut self, name: &str, query: &Query<'_>, only_reads: bool) {
+        (self.action, self.only_reads) = (Some(name.to_owned()), only_reads);
+        let names = ["accessKey", "group", "userOrGroup"];
+        self.user = names.iter().find_map(|name| parameter(query, name));
+    }
+
+    /// Notes the body of a call of MinIO's admin API, which names what the call is about. Bodies with secrets are encrypted, and
+    /// do not come here.
+    pub fn says(&mut self, body: &[u8]) {
+        self.about = Some(String::from_utf8_lossy(&body[..body.len().min(ABOUT_BYTES_MAX)]).into_owned());
+    }
+}
+
+/// The value of a parameter as a log shows it; `None` when it is missing.
+fn parameter(query: &Query<'_>, name: &str) -> Option<String> {
+    query.get(name).ok().flatten().map(|text| String::from_utf8_lossy(&text).into_owned())
+}
+
+/// A request that is over, as its line in a log describes it.
+pub struct Entry<'a> {
+    /// Value of the header `x-amz-request-id` of the answer.
+    pub request_id: &'a str,
+    /// Address of the client; `None` when it is not known.
+    pub client: Option<IpAddr>,
+    /// The head of the request; `None` when it was malformed.
+    pub head: Option<&'a Head>,
+    /// The operation; `None` when the request named none.
+    pub operation: Option<Op>,
+    /// What the handler noted.
+    pub subject: &'a Subject,
+    /// The error that was answered; `None` when there was none.
+    pub error: Option<&'a S3Error>,
+    /// Status, times and bytes.
+    pub served: &'a Served,
+}
+
+/// The value of a field of a line.
+pub enum Value<'a> {
+    /// Bytes that came from the client, or a text.
+    Text(&'a [u8]),
+    /// A number.
+    Number(u64),
+}
+
+impl Entry<'_> {
+    /// Whether the request belongs into the audit log: it was refused, or was to change a bucket, a setting or somebody's rights.
+    fn is_audited(&self) -> bool {
+        let changes = |op: Op| match op {
+            Op::DeleteObjects | Op::PostObject => false,
+            Op::QueryApi => !self.subject.only_reads,
+            Op::PutObjectAcl | Op::PutObjectRetention | Op::PutObjectLegalHold => true,
+            _ => {
+                let is_read = matches!(op.row().method, Method::Get | Method::Head | Method::Options);
+                op.row().scope == Scope::Bucket && !is_read
+            }
+        };
+        self.served.status == 403 || self.operation.is_some_and(changes)
+    }
+
+    /// Shows the fields of the line to `put`, in their order; fields without a value are left out.
+    fn fields(&self, now_ms: u64, put: &mut dyn FnMut(&str, Value<'_>)) {
+        let mut text = |name: &str, value: Option<&[u8]>| {
+            if let Some(value) = value {
+                put(name, Value::Text(value));
+            }
+        };
+        let client = self.client.map(|client| client.to_string());
+        // Who a refused request says that it is from: that was not proven, so no name belongs to the key.
+        let claimed =
+            self.error.and_then(|error| error.details.iter().find(|one| one.name == "AWSAccessKeyId"));
+        let (access_key, name) = match (&self.subject.signer, claimed) {
+            (Some((access_key, name)), _) => (Some(access_key.as_bytes()), Some(name.as_bytes())),
+            (None, claimed) => (claimed.map(|claimed| &*claimed.value), None),
+        };
+        text("time", Some(&stria_base::date::format_iso_ms(now_ms)));
+        text("id", Some(self.request_id.as_bytes()));
+        text("client", client.as_deref().map(str::as_bytes));
+        text("access_key", access_key);
+        text("name", name);
+        text("account", self.subject.account.as_deref().map(str::as_bytes));
+        text("method", self.head.map(Head::method_bytes));
+        text("operation", self.operation.map(|operation| operation.name().as_bytes()));
+        text("action", self.subject.action.as_deref().map(str::as_bytes));
+        text("user", self.subject.user.as_deref().map(str::as_bytes));
+        text("about", self.subject.about.as_deref().map(str::as_bytes));
+        text("path", self.head.filter(|_| self.operation.is_none()).map(Head::path));
+        text("bucket", self.subject.bucket.as_deref().map(str::as_bytes));
+        text("key", self.subject.key.as_deref().map(str::as_bytes));
+        text("code", self.error.map(|error| error.code.name().as_bytes()));
+        text("agent", self.head.and_then(|head| head.get("user-agent")));
+        let timing = &self.served.timing;
+        let numbers = [
+            ("status", u64::from(self.served.status)),
+            ("received_bytes", self.served.received_bytes),
+            ("sent_bytes", self.served.sent_bytes),
+            ("total_us", timing.total_ns() / 1000),
+        ];
+        numbers.into_iter().for_each(|(name, value)| put(name, Value::Number(value)));
+        for (phase, ns) in Phase::ALL.iter().zip(timing.ns) {
+            put(phase.field(), Value::Number(ns / 1000));
+        }
+    }
+}
+
+/// The end of a log at a core: gathers lines and hands them to the log's thread.
+#[derive(Clone)]
+struct Lines(Rc<Gathering>);
+
+struct Gathering {
+    env: RealEnv,
+    format: Format,
+    writer: Writer,
+    batch: RefCell<Batch>,
+}
+
+impl Lines {
+    fn new(env: &RealEnv, writer: &Writer) -> Self {
+        let (env, writer, batch) = (env.clone(), writer.clone(), RefCell::default());
+        Self(Rc::new(Gathering { env, format: writer.format(), writer, batch }))
+    }
+
+    fn write(&self, entry: &Entry<'_>) {
+        let (is_first, bytes) = {
+            let mut batch = self.0.batch.borrow_mut();
+            self.0.format.write(&mut batch.bytes, |put| entry.fields(self.0.env.wall_ms(), put));
+            batch.lines += 1;
+            (batch.lines == 1, batch.bytes.len())
+        };
+        if bytes >= GATHER_BYTES {
+            self.hand_over();
+        } else if is_first {
+            let lines = self.clone();
+            self.0.env.spawn(async move {
+                lines.0.env.sleep(GATHER_NS).await;
+                lines.hand_over();
+            });
+        }
+    }
+
+    fn hand_over(&self) {
+        let batch = self.0.batch.take();
+        if batch.lines > 0 {
+            self.0.writer.take(batch);
+        }
+    }
+}
+
+/// All logs of requests of this process, and their threads.
+#[derive(Default)]
+pub struct Logs {
+    /// Where cores hand over lines.
+    pub writers: Writers,
+    threads: Vec<(Writer, JoinHandle<()>)>,
+}
+
+impl Logs {
+    /// Opens the logs that the options ask for.
+    ///
+    /// # Errors
+    /// When a file cannot be opened.
+    pub fn start(config: &ObserveConfig) -> Result<Self, ServeError> {
+        let mut logs = Self::default();
+        let open = |option, path: &PathBuf, rotation| match LogFile::open(path, rotation) {
+            Ok(file) => Ok(Box::new(file) as Box<dyn Target>),
+            Err(error) => Err(ServeError::Log { option, path: path.clone(), error }),
+        };
+        if let Some(path) = &config.request_log {
+            let target: Box<dyn Target> = match config.takes_output() {
+                true => Box::new(Output),
+                false => open("request-log", path, config.request_log_rotation)?,
+            };
+            logs.writers.requests = Some(logs.add("request log", config.request_log_format, target)?);
+        }
+        if let Some(audit) = &config.audit_log {
+            let target: Box<dyn Target> = match audit {
+                AuditLog::Collector(url) => Box::new(Collector::new(url.clone())),
+                AuditLog::File(path) => open("audit-log", path, Rotation::NEVER)?,
+            };
+            logs.writers.audit = Some(logs.add("audit log", Format::Json, target)?);
+        }
+        Ok(logs)
+    }
+
+    fn add(
+        &mut self,
+        name: &'static str,
+        format: Format,
+        target: Box<dyn Target>,
+    ) -> Result<Writer, ServeError> {
+        let (writer, thread) = Writer::start(name, format, target).map_err(ServeError::Reactor)?;
+        self.threads.push((writer.clone(), thread));
+        Ok(writer)
+    }
+
+    /// Writes what cores have handed over, and ends the threads. To be called when the cores have ended.
+    pub fn end(&self) {
+        self.threads.iter().for_each(|(writer, thread)| writer.end(thread));
+    }
+}
+
+/// Where cores hand over the lines of each log; `None` for a log that is not wanted.
+#[derive(Clone, Default)]
+pub struct Writers {
+    /// The request log, which has a line for each request.
+    pub requests: Option<Writer>,
+    /// The audit log, which has refusals and changes of buckets, settings and rights.
+    pub audit: Option<Writer>,
+}
+
+impl Writers {
+    /// The writers of all logs there are.
+    pub fn all(&self) -> impl Iterator<Item = &Writer> {
+        [&self.requests, &self.audit].into_iter().flatten()
+    }
+}
+
+/// The logs of requests as one core writes them.
+pub struct CoreLogs {
+    requests: Option<Lines>,
+    audit: Option<Lines>,
+}
+
+impl CoreLogs {
+    /// The ends of the logs at the core of `env`.
+    #[must_use]
+    pub fn new(env: &RealEnv, writers: &Writers) -> Self {
+        let lines = |writer: &Option<Writer>| writer.as_ref().map(|writer| Lines::new(env, writer));
+        Self { requests: lines(&writers.requests), audit: lines(&writers.audit) }
+    }
+
+    /// Where handlers note what they learn of a request; `None` when no log wants to know.
+    #[must_use]
+    pub fn subject(&self) -> Option<Box<RefCell<Subject>>> {
+        (self.requests.is_some() || self.audit.is_some()).then(Box::default)
+    }
+
+    /// Writes the line of a request.
+    pub fn write(&self, entry: &Entry<'_>) {
+        self.requests.iter().for_each(|lines| lines.write(entry));
+        self.audit.iter().filter(|_| entry.is_audited()).for_each(|lines| lines.write(entry));
+    }
+
+    /// Hands over what was gathered, because the core ends.
+    pub fn end(&self) {
+        [&self.requests, &self.audit].into_iter().flatten().for_each(Lines::hand_over);
+    }
+}

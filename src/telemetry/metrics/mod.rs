@@ -1,0 +1,264 @@
+//! Counters of one core.
+//!
+//! Invariant: counters are plain cells, written by their core only; the control thread gets copies by
+//! message. Deliberately absent: anything per key or per client.
+
+mod cluster;
+mod histogram;
+mod node;
+mod page;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+use stria_engine::{BucketUse, calls::CallKind, events::EventKind};
+use stria_meta::Snapshot;
+use stria_pg::{Cluster, Lag};
+use stria_runtime::CoreStats;
+use stria_s3::Op;
+use stria_store::{StoreStats, VolumeUse};
+
+pub use self::{
+    cluster::cluster,
+    histogram::Histogram,
+    node::{VolumeRoom, bucket_sums, buckets, node, rooms},
+    page::prometheus,
+};
+use crate::{
+    host::phases::{Phase, Timing},
+    server::lifecycle::{Deed, Deeds},
+    telemetry::hot_keys::HotKeys,
+};
+
+/// Status under which a request is counted and logged whose client left before the answer, as other servers do.
+pub const STATUS_OF_GONE: u16 = 499;
+
+/// How a request went, once it is over.
+#[derive(Clone, Copy, Debug)]
+pub struct Served {
+    /// HTTP status of the answer, or [`STATUS_OF_GONE`].
+    pub status: u16,
+    /// Time from the first byte of the head to the end of the answer, by phase.
+    pub timing: Timing,
+    /// Time from the first byte of the head until the answer began to be sent, nanoseconds; `None` without an answer.
+    pub first_byte_ns: Option<u64>,
+    /// Number of bytes received: the head, and the body as it was framed.
+    pub received_bytes: u64,
+    /// Number of bytes sent, the head of the answer included.
+    pub sent_bytes: u64,
+}
+
+/// Counters of a core's S3 traffic.
+#[derive(Default)]
+pub struct Counters {
+    by_operation: RefCell<BTreeMap<Op, OperationCount>>,
+    /// How long the phases of requests took, in the order of [`Phase::ALL`].
+    phases: RefCell<Phases>,
+    /// Which keys are asked for most, while somebody wants to know.
+    pub hot_keys: HotKeys,
+    /// Number of requests that named no S3 operation.
+    pub unrouted: Cell<u64>,
+    /// Number of requests that are being served.
+    pub under_way: Cell<u64>,
+    /// Number of connections accepted since the start.
+    pub accepted: Cell<u64>,
+    /// Number of connections refused at the limit of connections.
+    pub refused: Cell<u64>,
+    /// Number of connections whose TLS handshake failed.
+    pub handshakes_failed: Cell<u64>,
+    /// Number of changes of buckets and their configurations that requests asked for.
+    pub bucket_changes: Cell<u64>,
+    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`Deed::ALL`].
+    pub lifecycle: [Cell<u64>; Deed::ALL.len()],
+}
+
+/// For each phase, in the order of [`Phase::ALL`], how long it took in the requests that had it.
+pub type Phases = [Histogram; Phase::ALL.len()];
+
+/// How many requests of one operation were answered, by the status of the answer, and how long that took.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct OperationCount {
+    /// Number of answers with a status below 400.
+    pub ok: u64,
+    /// Number of answers with a status from 400 to 499.
+    pub client_errors: u64,
+    /// Number of answers with status 503 (SlowDown and others) or 507.
+    pub slowed: u64,
+    /// Number of answers with another status from 500 on.
+    pub server_errors: u64,
+    /// Number of requests whose client left before the answer.
+    pub gone: u64,
+    /// Number of bytes received for these requests.
+    pub received_bytes: u64,
+    /// Number of bytes sent as answers.
+    pub sent_bytes: u64,
+    /// Times from the first byte of a request to the end of its answer.
+    pub durations: Histogram,
+    /// Times from the first byte of a request to the first byte of its answer.
+    pub first_bytes: Histogram,
+    /// Sum of the times of each phase, nanoseconds, in the order of [`Phase::ALL`].
+    pub phase_ns: [u64; Phase::ALL.len()],
+}
+
+impl OperationCount {
+    /// Adds everything that `other` counted, on another core.
+    pub fn add(&mut self, other: &Self) {
+        self.ok += other.ok;
+        self.client_errors += other.client_errors;
+        self.slowed += other.slowed;
+        self.server_errors += other.server_errors;
+        self.gone += other.gone;
+        self.received_bytes += other.received_bytes;
+        self.sent_bytes += other.sent_bytes;
+        self.durations.add(&other.durations);
+        self.first_bytes.add(&other.first_bytes);
+        self.phase_ns.iter_mut().zip(other.phase_ns).for_each(|(sum, ns)| *sum += ns);
+    }
+}
+
+/// Counts one request as being served until this value is dropped.
+pub struct UnderWay<'c>(&'c Cell<u64>);
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() - 1);
+    }
+}
+
+impl Counters {
+    /// Counts a request that begins to be served.
+    pub fn begin(&self) -> UnderWay<'_> {
+        self.under_way.set(self.under_way.get() + 1);
+        UnderWay(&self.under_way)
+    }
+
+    /// Counts one request that is over; `operation` is `None` when the request named no S3 operation.
+    pub fn served(&self, operation: Option<Op>, served: &Served) {
+        let Some(operation) = operation else {
+            self.unrouted.set(self.unrouted.get() + 1);
+            return;
+        };
+        let mut all = self.by_operation.borrow_mut();
+        let count = all.entry(operation).or_default();
+        match served.status {
+            0..400 => count.ok += 1,
+            503 | 507 => count.slowed += 1,
+            STATUS_OF_GONE => count.gone += 1,
+            400..500 => count.client_errors += 1,
+            _ => count.server_errors += 1,
+        }
+        count.received_bytes += served.received_bytes;
+        count.sent_bytes += served.sent_bytes;
+        count.durations.record(served.timing.total_ns());
+        served.first_byte_ns.iter().for_each(|ns| count.first_bytes.record(*ns));
+        let mut phases = self.phases.borrow_mut();
+        for (phase, ns) in served.timing.ns.into_iter().enumerate().filter(|(_, ns)| *ns > 0) {
+            count.phase_ns[phase] += ns;
+            phases[phase].record(ns);
+        }
+    }
+}
+
+/// A copy of everything one core counts.
+#[derive(Clone, Debug, Default)]
+pub struct CoreReport {
+    /// Id of the core whose counters these are.
+    pub core: u16,
+    /// Names of the operations, and the outcomes of their requests.
+    pub operations: Vec<(&'static str, OperationCount)>,
+    /// How long the phases of requests took.
+    pub phases: Phases,
+    /// Number of requests that named no S3 operation.
+    pub unrouted: u64,
+    /// Number of requests that are being served.
+    pub under_way: u64,
+    /// Number of open connections.
+    pub connections: u64,
+    /// Number of connections accepted since the start.
+    pub accepted: u64,
+    /// Number of connections refused at the limit of connections.
+    pub refused: u64,
+    /// Number of connections cut off because other clients needed their memory or their place.
+    pub gave_way: u64,
+    /// Number of connections whose TLS handshake failed.
+    pub handshakes_failed: u64,
+    /// Figures of the body cache: bytes in use, hits, misses.
+    pub cache: (usize, u64, u64),
+    /// How many calls of each kind the core made to the engines of all cores, in the order of [`CallKind::NAMES`].
+    pub calls: [u64; CallKind::NAMES.len()],
+    /// Number of changes of buckets and their configurations that requests asked for.
+    pub bucket_changes: u64,
+    /// How many changes of each kind the core committed, in the order of [`EventKind::ALL`].
+    pub events: [u64; EventKind::ALL.len()],
+    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`Deed::ALL`].
+    pub lifecycle: Deeds,
+    /// Counters of the core's reactor (its event loop).
+    pub runtime: CoreStats,
+    /// Counters and sizes of the core's store.
+    pub store: StoreStats,
+    /// How far nodes of the cluster are behind in the placement groups of the core.
+    pub lag: Lag,
+    /// How full each volume of the core is.
+    pub volumes: Vec<VolumeUse>,
+    /// Number of placement groups of the store.
+    pub pg_count: u16,
+    /// Whether I/O goes through io_uring.
+    pub uring: bool,
+}
+
+/// What the buckets have on one core.
+#[derive(Clone, Debug)]
+pub struct BucketsReport {
+    /// The state of all buckets as the core knows it, for their names.
+    pub snapshot: Arc<Snapshot>,
+    /// What each bucket with rows has on the core.
+    pub used: Vec<BucketUse>,
+}
+
+impl crate::context::CoreState {
+    /// Says what the buckets have on this core.
+    #[must_use]
+    pub fn report_buckets(&self) -> BucketsReport {
+        let snapshot = self.snapshot.borrow().clone();
+        BucketsReport { snapshot, used: self.router.engine().bucket_use() }
+    }
+
+    /// Copies this core's counters.
+    #[must_use]
+    pub fn report(&self) -> CoreReport {
+        let runtime = self.env.runtime();
+        let counters = &self.counters;
+        CoreReport {
+            core: runtime.id().0,
+            operations: counters
+                .by_operation
+                .borrow()
+                .iter()
+                .map(|(op, count)| (op.name(), *count))
+                .collect(),
+            phases: *counters.phases.borrow(),
+            unrouted: counters.unrouted.get(),
+            under_way: counters.under_way.get(),
+            connections: u64::from(self.connections.get()),
+            accepted: counters.accepted.get(),
+            refused: counters.refused.get(),
+            gave_way: self.shares.gave_way.get(),
+            handshakes_failed: counters.handshakes_failed.get(),
+            cache: self.router.engine().cache().borrow().stats(),
+            calls: self.router.calls(),
+            bucket_changes: counters.bucket_changes.get(),
+            events: self.events.counts(),
+            lifecycle: std::array::from_fn(|deed| counters.lifecycle[deed].get()),
+            runtime: runtime.stats(),
+            store: self.router.engine().store().stats(),
+            lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
+            volumes: self.router.engine().store().volume_use(),
+            pg_count: self.shared.pg_count,
+            uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The part of the page `/metrics` that is not about cores: the build, the process, file systems, and what buckets have.
+//!
+//! Invariant: what is not known is left out of the page. Runs on the control thread.
+
+use std::{collections::BTreeMap, fmt::Write};
+
+use stria_base::{Amount, BucketId};
+use stria_meta::{Bucket, Snapshot};
+use stria_store::VolumeUse;
+
+use super::{BucketsReport, CoreReport, page::begin};
+use crate::{
+    COMMIT,
+    handlers::quota_reservation::used,
+    server::volume_watch::Watched,
+    telemetry::{logs::Writers, process},
+};
+
+/// Appends the figures of this process, of its logs of requests, and of the file systems with its files; `memory_bytes` is its
+/// memory budget.
+pub fn node(out: &mut String, memory_bytes: u64, watched: &[Watched], logs: &Writers) {
+    let (name, version) = ("stria_build_info", env!("CARGO_PKG_VERSION"));
+    begin(out, name, "Always 1; the labels say which release runs.", "gauge");
+    let _ = writeln!(out, "{name}{{version=\"{version}\",commit=\"{COMMIT}\"}} 1");
+    let name = "stria_memory_budget_bytes";
+    begin(out, name, "Memory budget of the process.", "gauge");
+    let _ = writeln!(out, "{name} {memory_bytes}");
+    for (name, help, kind, value) in process::figures() {
+        begin(out, name, help, kind);
+        let _ = writeln!(out, "{name} {value}");
+    }
+    for log in logs.all() {
+        let name = format!("stria_{}_dropped_total", log.name().replace(' ', "_"));
+        begin(
+            out,
+            &name,
+            "Lines that the log lacks because it is written too slowly, or not at all.",
+            "counter",
+        );
+        let _ = writeln!(out, "{name} {}", log.dropped());
+    }
+    let rooms: Vec<_> = watched
+        .iter()
+        .filter_map(|file| Some((label(&file.path().to_string_lossy()), file.room()?)))
+        .collect();
+    let metrics: [(_, _, fn((u64, u64)) -> u64); 2] = [
+        ("stria_file_system_bytes", "Size of the file system with this file of the store.", |(_, all)| all),
+        (
+            "stria_file_system_free_bytes",
+            "What programs may still write to that file system.",
+            |(free, _)| free,
+        ),
+    ];
+    for (name, help, value) in metrics {
+        begin(out, name, help, "gauge");
+        for (path, room) in &rooms {
+            let _ = writeln!(out, "{name}{{path=\"{path}\"}} {}", value(*room));
+        }
+    }
+}
+
+/// Escapes the value of a label.
+fn label(text: &str) -> String {
+    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+/// How full a volume is.
+pub struct VolumeRoom {
+    /// Id of the core that owns the volume.
+    pub core: u16,
+    /// Number of the volume.
+    pub volume: u16,
+    /// Size of the volume, with what it can still grow by, bytes.
+    pub bytes: u64,
+    /// Bytes of it that are free.
+    pub free_bytes: u64,
+}
+
+/// How full the volumes of all cores are. Volumes that are files usually lie on one file system: each counts its share of what is
+/// left there, so that the sums are right.
+pub fn rooms(reports: &[CoreReport]) -> Vec<VolumeRoom> {
+    let all = || reports.iter().flat_map(|report| report.volumes.iter().map(|volume| (report.core, volume)));
+    let growing = all().filter(|(_, volume)| volume.growable_bytes > 0).count().max(1) as u64;
+    let room = |(core, volume): (u16, &VolumeUse)| {
+        let share = volume.growable_bytes / growing;
+        let (bytes, free_bytes) = (volume.total_bytes + share, volume.free_bytes + share);
+        VolumeRoom { core, volume: volume.volume.0, bytes, free_bytes }
+    };
+    all().map(room).collect()
+}
+
+/// What each bucket has on all cores together: the number of its objects, and its stored bytes.
+pub fn bucket_sums(reports: &[BucketsReport]) -> Vec<(&Bucket, (u64, u64))> {
+    let Some(first) = reports.first() else { return Vec::new() };
+    let mut sums = BTreeMap::<BucketId, (u64, u64)>::new();
+    for used in reports.iter().flat_map(|report| &report.used) {
+        let (objects, bytes) = sums.entry(used.bucket).or_default();
+        (*objects, *bytes) = (*objects + used.objects, *bytes + used.body_bytes);
+    }
+    let sum = |bucket: &Bucket| sums.get(&bucket.bucket_id()).copied().unwrap_or_default();
+    first.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket))).collect()
+}
+
+/// Appends what each bucket has, and the quotas, from the reports of all cores.
+pub fn buckets(out: &mut String, reports: &[BucketsReport]) {
+    let Some(first) = reports.first() else { return };
+    let sums = bucket_sums(reports);
+    let metrics: [(_, _, fn((u64, u64)) -> u64); 2] = [
+        ("stria_bucket_objects", "Objects that a listing of the bucket shows.", |(objects, _)| objects),
+        (
+            "stria_bucket_bytes",
+            "Stored bytes of the bucket: objects, their older versions, and parts of uploads.",
+            |(_, bytes)| bytes,
+        ),
+    ];
+    for (name, help, value) in metrics {
+        begin(out, name, help, "gauge");
+        for (bucket, sum) in &sums {
+            let _ = writeln!(out, "{name}{{bucket=\"{}\"}} {}", bucket.name, value(*sum));
+        }
+    }
+    quotas(out, &first.snapshot, reports);
+}
+
+/// Appends the quotas and what counts for them, from the reports of all cores.
+fn quotas(out: &mut String, snapshot: &Snapshot, reports: &[BucketsReport]) {
+    let used = used(snapshot, reports.iter().flat_map(|report| &report.used));
+    let metrics: [(_, _, fn(Amount, Amount) -> u64); 4] = [
+        ("stria_quota_bytes", "Most bytes that the quota permits.", |limit, _| limit.bytes),
+        ("stria_quota_objects", "Most objects that the quota permits.", |limit, _| limit.objects),
+        ("stria_quota_used_bytes", "Stored bytes that count for the quota.", |_, used| used.bytes),
+        ("stria_quota_used_objects", "Objects that count for the quota.", |_, used| used.objects),
+    ];
+    for (name, help, value) in metrics.into_iter().filter(|_| !used.is_empty()) {
+        begin(out, name, help, "gauge");
+        for (arn, limit) in &snapshot.quotas.limits {
+            let value = value(*limit, used.get(arn).copied().unwrap_or_default());
+            // What is not limited has no figure.
+            if value != u64::MAX {
+                let _ = writeln!(out, "{name}{{resource=\"{arn}\"}} {value}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::label;
+
+    #[test]
+    fn a_label_ends_where_its_text_ends() {
+        assert_eq!(label("/a \"b\"\\\nc"), r#"/a \"b\"\\\nc"#);
+    }
+}

@@ -1,0 +1,6 @@
+//! Metrics, request logs, hot-key tracking and process statistics.
+
+pub mod hot_keys;
+pub mod logs;
+pub mod metrics;
+pub mod process;
