@@ -23,7 +23,7 @@ use stria::{
 use stria_base::{BucketId, ids::pg_of};
 use stria_engine::{
     Engine, EngineConfig, ObjectMeta,
-    calls::{Operation, Place, PutObject},
+    calls::{ObjectLocator, Operation, PutObject},
     events::CountingSink,
     precondition::WriteCondition,
 };
@@ -88,7 +88,8 @@ fn main() {
 
 async fn fill(env: RealEnv, job: Job, port: MeshPort<Message>) {
     let router = Router::start(env.clone(), port);
-    let store = StoreFiles { identity: job.identity, volumes: job.volumes.clone(), may_miss: false };
+    let store =
+        StoreFiles { identity: job.identity, volumes: job.volumes.clone(), allow_missing_volumes: false };
     let index = job.config.index_bytes / u64::from(job.config.cores);
     let opened = store.open(&router, &job.config, StoreMemory { index, feed: 0 }).await;
     let opened = opened.unwrap_or_else(|error| panic!("{error}"));
@@ -109,7 +110,7 @@ async fn fill(env: RealEnv, job: Job, port: MeshPort<Message>) {
     let store = engine.store().clone();
     while left.get() > 0 {
         env.sleep(250_000_000).await;
-        store.all_reached(store.checkpoint_progress());
+        store.set_node_migration_phase(store.migration_phase());
         if store.checkpoint_due() {
             store.checkpoint().await.unwrap_or_else(|error| panic!("{error}"));
         }
@@ -130,11 +131,11 @@ fn next_of(env: &RealEnv, job: &Job, next: &Cell<u64>) -> Option<PutObject> {
             continue;
         }
         return Some(PutObject {
-            place: Place { pg, bucket: job.bucket.0, key },
+            locator: ObjectLocator { pg, bucket: job.bucket.0, key },
             meta: ObjectMeta::new(job.body.len() as u64, [7; 16]),
             body: NewBody::Inline { id: data_id(env), bytes: job.body.clone() },
             condition: WriteCondition::Always,
-            room: None,
+            reservation: None,
         });
     }
 }

@@ -8,7 +8,7 @@
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use stria_http::base64;
-use stria_store::{NoQuarantine, VolumeImage};
+use stria_store::{BackupHoldError, VolumeImage};
 
 use super::TEXT;
 use crate::{
@@ -53,12 +53,12 @@ impl Image {
     }
 }
 
-fn refused(why: NoQuarantine) -> (StatusCode, &'static str, String) {
+fn refused(why: BackupHoldError) -> (StatusCode, &'static str, String) {
     let status = match why {
         // The server is still starting. `stria backup` repeats its request after this status.
-        NoQuarantine::Starting => StatusCode::SERVICE_UNAVAILABLE,
-        NoQuarantine::Taken | NoQuarantine::Absent => StatusCode::CONFLICT,
-        NoQuarantine::Ended => StatusCode::GONE,
+        BackupHoldError::Starting => StatusCode::SERVICE_UNAVAILABLE,
+        BackupHoldError::Taken | BackupHoldError::Absent => StatusCode::CONFLICT,
+        BackupHoldError::Ended => StatusCode::GONE,
     };
     (status, TEXT, why.to_string())
 }

@@ -6,7 +6,7 @@
 
 use std::{future::Future, sync::Arc, time::Instant};
 
-use stria_store::Damage;
+use stria_store::Corruption;
 use tokio::sync::Mutex;
 
 use crate::{
@@ -23,7 +23,7 @@ pub struct Questions {
     /// The cores, for requests whose answers are not shared.
     pub cores: Cores,
     reports: Last<CoreReport>,
-    damage: Last<Damage>,
+    damage: Last<Corruption>,
     buckets: Last<BucketsReport>,
 }
 
@@ -45,7 +45,7 @@ impl Questions {
     }
 
     /// What the cores know to be damaged, as [`Cores::damage`] gives it.
-    pub async fn damage(&self) -> Arc<Vec<Damage>> {
+    pub async fn damage(&self) -> Arc<Vec<Corruption>> {
         share(&self.damage, || self.cores.damage()).await
     }
 }

@@ -28,7 +28,7 @@ use hyper::{HeaderMap, Method, Request, Response, StatusCode, body::Bytes, servi
 use hyper_util::rt::TokioIo;
 use stria_meta::Bucket;
 use stria_node::{Pass, describe, hex};
-use stria_store::Damage;
+use stria_store::Corruption;
 use subtle::ConstantTimeEq;
 
 pub use self::cluster::Answer;
@@ -174,7 +174,7 @@ async fn answer(
         (&Method::POST, path) if ORDERS.contains(&path) && !request.headers().contains_key(ADMIN_HEADER) => {
             (StatusCode::FORBIDDEN, TEXT, format!("send the header {ADMIN_HEADER}\n"))
         }
-        (&Method::POST, "/scrub/light") => begin_scrub(&questions.cores, &about, Pass::Light).await,
+        (&Method::POST, "/scrub/light") => begin_scrub(&questions.cores, &about, Pass::Shallow).await,
         (&Method::POST, "/scrub/deep") => begin_scrub(&questions.cores, &about, Pass::Deep).await,
         (&Method::POST, "/backup") => backup::begin(&questions.cores).await,
         (&Method::POST, "/backup/renew") => {
@@ -323,10 +323,10 @@ async fn scrub_page(cores: &Questions, about: &About) -> (StatusCode, &'static s
             "bytes_in_use": scrub.total_bytes,
             "position": scrub.position(report.pg_count),
             "deep_passes": scrub.deep_passes,
-            "light_passes": scrub.light_passes,
+            "light_passes": scrub.shallow_passes,
             "deep_begun_ms": scrub.mark.deep_begun_ms,
             "deep_done_ms": scrub.mark.deep_done_ms,
-            "light_done_ms": scrub.mark.light_done_ms,
+            "light_done_ms": scrub.mark.shallow_done_ms,
             "writes_read_back": scrub.read_back,
             "damage_open": scrub.open,
             "read_only": report.store.needs_repair,
@@ -346,7 +346,7 @@ async fn scrub_page(cores: &Questions, about: &About) -> (StatusCode, &'static s
 }
 
 /// One damage as JSON.
-fn damage_json(damage: &Damage) -> serde_json::Value {
+fn damage_json(damage: &Corruption) -> serde_json::Value {
     serde_json::json!({
         "kind": damage.kind.name(),
         "volume": damage.volume.0,

@@ -14,7 +14,7 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError,
-    calls::{FindUpload, Found, Lookup, UploadPlace},
+    calls::{FindUpload, Found, Lookup, UploadLocator},
     object::{ObjectMeta, VersionSelector},
 };
 use stria_http::Head;
@@ -352,7 +352,7 @@ pub async fn look_up(
     want: Want,
 ) -> Result<Result<(Found, Option<PinGuard>), EngineError>, Failure> {
     let state = request.state;
-    let (pg, key, version) = (lookup.place.pg, lookup.place.key.clone(), lookup.version);
+    let (pg, key, version) = (lookup.locator.pg, lookup.locator.key.clone(), lookup.version);
     let mut target = Target { key: std::str::from_utf8(&key).ok(), version, ..Target::BUCKET };
     match state.call(pg, lookup).await {
         Ok(found) => {
@@ -397,7 +397,7 @@ pub async fn find_version(
     version: VersionSelector,
     body: bool,
 ) -> Result<(Found, Option<PinGuard>), Failure> {
-    let lookup = Lookup { place: request.place(bucket), version, body };
+    let lookup = Lookup { locator: request.locator(bucket), version, body };
     let found = look_up(request, bucket, lookup, required_access::of(request.route.op())).await?;
     found.map_err(|error| match error {
         // These operations answer `MethodNotAllowed` for a delete marker, even when the request does not name its version.
@@ -420,7 +420,7 @@ fn is_about_marker(op: Op) -> bool {
 pub async fn check_upload(
     request: &Request<'_>,
     bucket: &Bucket,
-    upload: &UploadPlace,
+    upload: &UploadLocator,
 ) -> Result<(), Failure> {
     let want = upload_want(request);
     let target = Target::of(request);
@@ -429,7 +429,7 @@ pub async fn check_upload(
         Decision::Denied => return Err(ErrorCode::AccessDenied.into()),
         Decision::Later => {}
     }
-    match request.state.call(upload.place.pg, FindUpload { upload: upload.clone() }).await {
+    match request.state.call(upload.locator.pg, FindUpload { upload: upload.clone() }).await {
         Ok(meta) => Ok(check(request, bucket, want, &Target { object: Some(&meta), ..target })?),
         Err(error @ EngineError::NoSuchUpload) => {
             check(request, bucket, required_access::WRITE, &target)?;

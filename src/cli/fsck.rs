@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use stria_engine::keys;
 use stria_store::{
-    BodyRef, CopyState, DamageKind, Extent, ExtentBody, PgState, ReplayReport, StoreError, VolumeHead,
-    Volumes, WholePg, read_extents, read_head, read_inline, repair_header, replay,
+    BodyRef, CopyState, CorruptionKind, Extent, ExtentBody, PgState, RecoveredPg, ReplayReport, StoreError,
+    VolumeHead, Volumes, read_extents, read_head, read_inline, repair_header, replay,
 };
 
 use crate::{
@@ -167,8 +167,9 @@ async fn check(env: &RealEnv, store: &Store, options: &Options) -> Result<Findin
     let (mut is_readable, mut manifests_bad) = (true, 0);
     for (id, disk) in &disks {
         let head = read_head(env, disk).await?;
-        let bad =
-            |copy: &&stria_store::Copy| copy.kind == DamageKind::Manifest && copy.state == CopyState::Damaged;
+        let bad = |copy: &&stria_store::Copy| {
+            copy.kind == CorruptionKind::Manifest && copy.state == CopyState::Corrupt
+        };
         manifests_bad += head.copies.iter().filter(bad).count() as u64;
         is_readable &= check_head(id.0, &head, &mut findings);
     }
@@ -179,14 +180,14 @@ async fn check(env: &RealEnv, store: &Store, options: &Options) -> Result<Findin
     findings.report = replayed.report;
     let volumes = Volumes::new(env.clone(), disks, true);
     let (mut bodies, mut space) = (Vec::new(), Vec::new());
-    let pgs = replayed.into_whole();
+    let pgs = replayed.into_recovered_pgs();
     note_lost(&pgs, options, &mut findings);
     for pg in pgs {
         collect(&pg, &store.buckets, &mut findings, &mut bodies, &mut space);
     }
-    if findings.report.damaged > manifests_bad && findings.read_only.is_empty() {
+    if findings.report.corrupt_checkpoints > manifests_bad && findings.read_only.is_empty() {
         findings.needs_index = true;
-        let runs = findings.report.damaged - manifests_bad;
+        let runs = findings.report.corrupt_checkpoints - manifests_bad;
         let line = format!("runs of {runs} placement groups do not verify; the log has their rows");
         findings.repairable.push(line);
     }
@@ -198,11 +199,11 @@ async fn check(env: &RealEnv, store: &Store, options: &Options) -> Result<Findin
 /// Reports damaged copies of a volume's superblock, device map and manifest. Returns whether the volume can be opened as it is.
 fn check_head(volume: u16, head: &VolumeHead, findings: &mut Findings) -> bool {
     let kinds = [
-        (DamageKind::Superblock, "superblock"),
-        (DamageKind::Map, "device map"),
-        (DamageKind::Manifest, "manifest"),
+        (CorruptionKind::Superblock, "superblock"),
+        (CorruptionKind::Map, "device map"),
+        (CorruptionKind::Manifest, "manifest"),
     ];
-    for copy in head.copies.iter().filter(|copy| copy.state == CopyState::Damaged) {
+    for copy in head.copies.iter().filter(|copy| copy.state == CopyState::Corrupt) {
         let name = kinds.iter().find(|(kind, _)| *kind == copy.kind).map_or("head", |(_, name)| name);
         let line =
             format!("volume {volume}: the copy of the {name} at offset {} does not verify", copy.offset);
@@ -211,17 +212,17 @@ fn check_head(volume: u16, head: &VolumeHead, findings: &mut Findings) -> bool {
     if head.info.as_ref().is_some_and(|info| info.manifest.is_some()) && head.manifest.is_none() {
         findings.add(format!("volume {volume}: the manifest is lost; `stria rebuild-index` makes a new one"));
     }
-    if head.is_lone {
+    if head.lacks_agreement {
         findings.repairable.push(format!(
             "volume {volume}: only one superblock verifies; no server opens it before it is written again"
         ));
     }
-    head.info.is_some() && head.map.is_some() && !head.is_lone
+    head.info.is_some() && head.map.is_some() && !head.lacks_agreement
 }
 
 /// Reports the placement groups that are read-only because changes to them may be lost: those with known losses one by one, the
 /// others in one line.
-fn note_lost(pgs: &[WholePg], options: &Options, findings: &mut Findings) {
+fn note_lost(pgs: &[RecoveredPg], options: &Options, findings: &mut Findings) {
     let mut perhaps = Vec::new();
     for pg in pgs.iter().filter(|pg| pg.state == PgState::NeedsRepair) {
         let number = pg.pg.0;
@@ -255,7 +256,7 @@ fn note_lost(pgs: &[WholePg], options: &Options, findings: &mut Findings) {
 
 /// Counts the rows of a placement group, and collects their bodies and the extents that these lie in.
 fn collect(
-    pg: &WholePg,
+    pg: &RecoveredPg,
     buckets: &BTreeMap<u64, String>,
     findings: &mut Findings,
     bodies: &mut Vec<Body>,

@@ -93,7 +93,11 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
         let scrub = info.scrub;
         line(
             &format!("  scrub {}", info.identity.volume.0),
-            format!("every byte {}, copies and index {}", ago(scrub.deep_done_ms), ago(scrub.light_done_ms)),
+            format!(
+                "every byte {}, copies and index {}",
+                ago(scrub.deep_done_ms),
+                ago(scrub.shallow_done_ms)
+            ),
         );
         if head.needs_repair() {
             line("  WARNING", "copies in its header do not verify: `stria fsck --repair` writes them".into());

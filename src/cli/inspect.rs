@@ -149,9 +149,9 @@ fn copies(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
     for (head, path) in heads.iter().zip(paths) {
         for copy in &head.copies {
             let state = match copy.state {
-                CopyState::Counts => "counts",
-                CopyState::Other => "older or interrupted",
-                CopyState::Damaged => "DAMAGED",
+                CopyState::Current => "counts",
+                CopyState::Stale => "older or interrupted",
+                CopyState::Corrupt => "DAMAGED",
             };
             table.push(vec![
                 json!(path.id.0),
@@ -192,7 +192,7 @@ fn superblocks(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
         }
         row("scrub goes on at", json!(format!("{:?}", info.scrub.next)));
         row("deep scrub ended, ms since 1970", json!(info.scrub.deep_done_ms));
-        row("light scrub ended, ms since 1970", json!(info.scrub.light_done_ms));
+        row("light scrub ended, ms since 1970", json!(info.scrub.shallow_done_ms));
     }
     table
 }
@@ -339,7 +339,7 @@ async fn extents(
             found.push((extent, 0, "manifest".to_owned()));
         }
     }
-    for pg in replay(env, uuid_of(heads), disks).await?.into_whole() {
+    for pg in replay(env, uuid_of(heads), disks).await?.into_recovered_pgs() {
         pg.each(|key, row| {
             if let BodyRef::Extents(body) = row.body() {
                 found.extend(body.extents.iter().map(|extent| (*extent, pg.pg.0, name_of(key, buckets))));
@@ -372,7 +372,7 @@ async fn key_rows(
     let mut table = Table::new("rows of the key", columns);
     let Some((&number, _)) = buckets.iter().find(|(_, name)| *name == bucket) else { return Ok(table) };
     let bucket = BucketId(number);
-    for pg in replay(env, uuid_of(heads), disks).await?.into_whole() {
+    for pg in replay(env, uuid_of(heads), disks).await?.into_recovered_pgs() {
         // The bytes of a multipart object lie in part rows, which have the id of its upload instead of the key.
         let mut uploads = Vec::new();
         pg.each(|found, row| {
@@ -405,7 +405,7 @@ fn push_places(table: &mut Table, name: &str, pg: u16, row: RowView<'_>) {
             json!(bytes),
             json!(volume),
             offset,
-            json!(row.home.segment),
+            json!(row.location.segment),
             id,
         ]);
     };
@@ -419,7 +419,7 @@ fn push_places(table: &mut Table, name: &str, pg: u16, row: RowView<'_>) {
                 _ => "no body",
             };
             let bytes = meta.map_or(0, |meta| meta.size);
-            push(kind, bytes, row.home.volume.0, Value::Null, Value::Null);
+            push(kind, bytes, row.location.volume.0, Value::Null, Value::Null);
         }
         BodyRef::Inline(inline) => {
             let id = json!(hex(&inline.id.0.to_be_bytes()));

@@ -18,8 +18,7 @@ use stria_engine::keys;
 use stria_meta::{MetaStore, MetaStoreError};
 use stria_runtime::{CoreConfig, SlabConfig, run};
 use stria_store::{
-    FlushMethod, PgState, Progress as CheckpointProgress, Replayed, Store, StoreConfig, StoreError,
-    SyncPolicy, Volumes,
+    FlushMethod, MigrationPhase, PgState, Replayed, Store, StoreConfig, StoreError, SyncPolicy, Volumes,
 };
 
 use crate::{
@@ -201,7 +200,7 @@ pub async fn write_index(
         checkpoint_log_bytes: u64::MAX,
         index_bytes_max: u64::MAX,
         feed_bytes_max: 0,
-        upkeep_share_percent: 100,
+        maintenance_share_percent: 100,
     };
     let volumes = Volumes::new(env.clone(), disks, true);
     let (found, rows) = (replayed.volumes, replayed.pgs);
@@ -215,8 +214,8 @@ pub async fn write_index(
     }
     for _ in 0..CHECKPOINTS_MAX {
         store.checkpoint().await?;
-        store.all_reached(store.checkpoint_progress());
-        if store.rows_are_home() && store.checkpoint_progress() == CheckpointProgress::Moved {
+        store.set_node_migration_phase(store.migration_phase());
+        if store.rows_are_local() && store.migration_phase() == MigrationPhase::Moved {
             break;
         }
     }

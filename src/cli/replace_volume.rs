@@ -117,7 +117,7 @@ async fn look(
     };
     let mut loss = Loss { why, ..Loss::default() };
     let replayed = replay(env, uuid, open_disks(env, others).await?).await?;
-    for pg in replayed.into_whole() {
+    for pg in replayed.into_recovered_pgs() {
         pg.each(|key, row| {
             let Some((bucket, kind)) = keys::bucket_and_kind(key) else { return };
             *loss.left.entry(bucket.0).or_default() += u64::from(kind == keys::kind::OBJECT);

@@ -33,19 +33,19 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::Locked => {
             S3Error::new(ErrorCode::AccessDenied, "Access Denied because object protected by object lock.")
         }
-        EngineError::Overtaken => ErrorCode::OperationAborted.into(),
+        EngineError::ConcurrentUpdate => ErrorCode::OperationAborted.into(),
         EngineError::NoSuchUpload => ErrorCode::NoSuchUpload.into(),
         EngineError::PreconditionFailed { condition } => {
             S3Error::from(ErrorCode::PreconditionFailed).with("Condition", condition.as_bytes())
         }
-        EngineError::ChangedMeanwhile { condition } => {
+        EngineError::ChangedDuringUpload { condition } => {
             S3Error::from(ErrorCode::ConditionalRequestConflict).with("Condition", condition.as_bytes())
         }
         EngineError::InvalidPart { number } => {
             S3Error::from(ErrorCode::InvalidPart).with("PartNumber", number.to_string().as_bytes())
         }
         EngineError::OverBudget => ErrorCode::SlowDown.into(),
-        EngineError::Elsewhere | EngineError::Unreachable => ErrorCode::ServiceUnavailable.into(),
+        EngineError::WrongShard | EngineError::Unreachable => ErrorCode::ServiceUnavailable.into(),
         EngineError::UnreadableRow => {
             tracing::error!(
                 "a row cannot be decoded although its checksum verifies; a newer release wrote it, or this is a bug"
@@ -60,7 +60,7 @@ pub fn s3_error(error: EngineError) -> S3Error {
 #[must_use]
 pub fn store_error(error: &StoreError) -> S3Error {
     match error {
-        StoreError::NoBuffer | StoreError::Deposed => ErrorCode::SlowDown.into(),
+        StoreError::NoBuffer | StoreError::RolledBack => ErrorCode::SlowDown.into(),
         StoreError::Full { volume } => S3Error::new(
             ErrorCode::InsufficientStorage,
             "A volume has no room for new data. Delete objects, or free space on its file system; in a cluster, stria cluster status says which node is FULL.",
@@ -74,7 +74,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
             ErrorCode::ServiceUnavailable,
             "The placement group that holds this key needs repair and is read-only; its operator finds the remedy in the server's log and with stria fsck.",
         ),
-        StoreError::Absent { .. } => S3Error::new(
+        StoreError::VolumeMissing { .. } => S3Error::new(
             ErrorCode::ServiceUnavailable,
             "The drive that holds this part of the store is missing; nothing else is affected.",
         ),
@@ -82,7 +82,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
             ErrorCode::SlowDown,
             "This server is starting and still reads its index; reads are served, try the write again.",
         ),
-        StoreError::Unanswered => ErrorCode::ServiceUnavailable.into(),
+        StoreError::NoResponse => ErrorCode::ServiceUnavailable.into(),
         StoreError::Io { .. } => {
             tracing::error!("{error}");
             ErrorCode::ServiceUnavailable.into()
@@ -92,9 +92,9 @@ pub fn store_error(error: &StoreError) -> S3Error {
         | StoreError::NotAVolume { .. }
         | StoreError::NoSuperblock { .. }
         | StoreError::NoMap { .. }
-        | StoreError::CutShort { .. }
+        | StoreError::VolumeTruncated { .. }
         | StoreError::NewerFormat { .. }
-        | StoreError::Foreign { .. } => {
+        | StoreError::WrongVolume { .. } => {
             tracing::error!("{error}");
             ErrorCode::InternalError.into()
         }

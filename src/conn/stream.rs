@@ -9,7 +9,7 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::{
     EngineError,
-    calls::{FindPart, Found, FoundBody, Place},
+    calls::{FindPart, Found, FoundBody, ObjectLocator},
     keys,
     object::PartTable,
 };
@@ -72,7 +72,7 @@ struct Ahead {
 /// A range of an object that is being sent or copied.
 pub struct ObjectStream {
     state: Rc<CoreState>,
-    place: Place,
+    locator: ObjectLocator,
     parts: Option<PartTable>,
     /// The keys of an encrypted object; `None` when the object is not encrypted.
     keys: Option<BodyKeys>,
@@ -101,7 +101,7 @@ impl ObjectStream {
     pub fn new(
         state: &Rc<CoreState>,
         client: &Rc<Holder>,
-        place: &Place,
+        locator: &ObjectLocator,
         found: &Found,
         range: Range<u64>,
         pin: Option<PinGuard>,
@@ -113,14 +113,14 @@ impl ObjectStream {
             FoundBody::None | FoundBody::Parts => (Source::Bytes(Bytes::new()), 0),
             FoundBody::Bytes(bytes) => (Source::Bytes(bytes.clone()), found.meta.size),
             FoundBody::Extents(body) => {
-                let rows = || place.rows(found.meta.version.map(|version| version.id));
-                let stored = Stored::new(state, place.pg, rows, body, keys.as_ref());
+                let rows = || locator.rows(found.meta.version.map(|version| version.id));
+                let stored = Stored::new(state, locator.pg, rows, body, keys.as_ref());
                 (Source::Extents(stored), found.meta.size)
             }
         };
         Self {
             state: state.clone(),
-            place: place.clone(),
+            locator: locator.clone(),
             parts: found.meta.parts.clone(),
             keys,
             source,
@@ -257,8 +257,8 @@ impl ObjectStream {
         let (Some(part), Some(parts)) = (part, &self.parts) else {
             panic!("offset {} of an object without that part: sizes are sums of parts", self.at)
         };
-        let call = FindPart { place: self.place.clone(), id: parts.id, number: part.number };
-        let found = self.state.call(self.place.pg, call).await?;
+        let call = FindPart { locator: self.locator.clone(), id: parts.id, number: part.number };
+        let found = self.state.call(self.locator.pg, call).await?;
         if found.meta.size != part.bytes {
             return Err(EngineError::UnreadableRow);
         }
@@ -269,8 +269,8 @@ impl ObjectStream {
                 None => bytes,
             }),
             FoundBody::Extents(body) => {
-                let rows = || vec![keys::part(self.place.bucket, parts.id, part.number)];
-                Source::Extents(Stored::new(&self.state, self.place.pg, rows, &body, keys.as_ref()))
+                let rows = || vec![keys::part(self.locator.bucket, parts.id, part.number)];
+                Source::Extents(Stored::new(&self.state, self.locator.pg, rows, &body, keys.as_ref()))
             }
             FoundBody::None | FoundBody::Parts => return Err(EngineError::UnreadableRow),
         };

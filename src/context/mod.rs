@@ -18,7 +18,7 @@ use stria_env::{Env, sync::Notify};
 use stria_http::{Head, date::DateCache};
 use stria_md5lanes::Md5Lanes;
 use stria_meta::{Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot};
-use stria_node::Upkeep;
+use stria_node::Maintenance;
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, RouteConfig, S3Error};
 use stria_sigv4::KeyCache;
@@ -148,7 +148,7 @@ pub struct CoreState {
     /// Counts the changes that this core's engine has committed, by their kind.
     pub events: CountingSink,
     /// Scrub passes an operator asked for.
-    pub upkeep: Rc<Upkeep<RealEnv>>,
+    pub upkeep: Rc<Maintenance<RealEnv>>,
     /// Set when the process is to end.
     pub stopping: Cell<bool>,
     /// Set when the process is to end without waiting for requests under way.
@@ -381,7 +381,7 @@ impl CoreState {
     /// Ends a stop that is under way at once: connections are cut off, and no last checkpoint is written.
     pub fn stop_now(&self) {
         self.hurries.set(true);
-        self.router.engine().store().hurry_shutdown();
+        self.router.engine().store().skip_shutdown_checkpoint();
         self.stop.notify_all();
     }
 }

@@ -4,7 +4,7 @@ use std::{io, os::unix::fs::MetadataExt, path::PathBuf};
 
 use stria_base::{MIB, VolumeId};
 use stria_env::Env;
-use stria_node::{Drives, FlushChoice, Opened, Plan, Planned, StartError};
+use stria_node::{Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError};
 use stria_store::{FlushMethod, Geometry, StoreConfig, StoreError, SyncPolicy};
 
 use crate::{
@@ -50,8 +50,8 @@ impl VolumePath {
 
     /// The volume as the start of a node sees it.
     #[must_use]
-    pub fn planned(&self) -> Planned {
-        Planned { id: self.id, new: self.new }
+    pub fn planned(&self) -> PlannedVolume {
+        PlannedVolume { id: self.id, new: self.new }
     }
 }
 
@@ -81,7 +81,7 @@ impl OpenError {
     pub fn is_missing(&self) -> bool {
         match self {
             Self::Volume { error, .. } => stria_store::is_drive_failure(error),
-            Self::Store(error) => error.is_of_drive(),
+            Self::Store(error) => error.is_drive_fault(),
             Self::Port(..) | Self::Reactor(_) | Self::OtherCore => false,
         }
     }
@@ -174,7 +174,7 @@ pub struct StoreFiles {
     /// All volumes of the store.
     pub volumes: Vec<VolumePath>,
     /// Whether the store is opened even when a volume is missing.
-    pub may_miss: bool,
+    pub allow_missing_volumes: bool,
 }
 
 impl StoreFiles {
@@ -189,9 +189,9 @@ impl StoreFiles {
         memory: StoreMemory,
     ) -> Result<Opened<RealEnv>, OpenError> {
         // The node of a cluster answers nothing before it has joined the others, which takes a store that is read.
-        let may_be_early = config.cluster.is_none();
+        let allow_early_reads = config.cluster.is_none();
         let drives = VolumePaths { env: router.env(), cores: config.cores, paths: &self.volumes };
-        let opened = stria_node::open(router, &self.plan(config, memory), &drives, may_be_early).await;
+        let opened = stria_node::open(router, &self.plan(config, memory), &drives, allow_early_reads).await;
         opened.map_err(|error| OpenError::of(error, &self.volumes))
     }
 
@@ -211,7 +211,7 @@ impl StoreFiles {
         Plan {
             store_uuid,
             volumes: self.volumes.iter().map(VolumePath::planned).collect(),
-            may_miss: self.may_miss,
+            allow_missing_volumes: self.allow_missing_volumes,
             flush,
             config: StoreConfig {
                 cores: config.cores,
@@ -221,7 +221,7 @@ impl StoreFiles {
                 checkpoint_log_bytes: CHECKPOINT_LOG_BYTES,
                 index_bytes_max: memory.index,
                 feed_bytes_max: memory.feed,
-                upkeep_share_percent: config.upkeep_share,
+                maintenance_share_percent: config.upkeep_share,
             },
             checkpoint_share: CHECKPOINT_LOG_SHARE,
         }

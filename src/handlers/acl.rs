@@ -6,7 +6,7 @@
 
 use stria_bucket::{Acl, Grantee, Ownership};
 use stria_engine::{
-    calls::{Amend, Amendment},
+    calls::{MetadataChange, UpdateMetadata},
     object::Versioning,
 };
 use stria_meta::Bucket;
@@ -81,10 +81,12 @@ pub async fn put_acl(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply
     let parties = Parties { owner, bucket_owner: Some(bucket_owner), directory: identities };
     let acl = acl::of_put(request.head, &xml, &parties)?;
     check_public(bucket, &acl)?;
-    let amendment =
-        Amendment::Acl { judged: found.meta.acl, acl: stored(&acl, bucket_owner).into_bytes().into() };
-    let place = request.place(bucket);
-    let amended = request.state.call(place.pg, Amend { place, version, amendment }).await;
+    let change = MetadataChange::Acl {
+        authorized_acl: found.meta.acl,
+        acl: stored(&acl, bucket_owner).into_bytes().into(),
+    };
+    let locator = request.locator(bucket);
+    let amended = request.state.call(locator.pg, UpdateMetadata { locator, version, change }).await;
     let version = amended.map_err(|error| name_key(error.into(), request.route.key()))?;
     Ok(request.to.empty(200, |out| {
         if version.is_some() {

@@ -21,7 +21,7 @@ use stria_accounts::Identity;
 use stria_base::ids::pg_of;
 use stria_bucket::ANONYMOUS_ID;
 use stria_engine::{
-    calls::{Place, UploadPlace},
+    calls::{ObjectLocator, UploadLocator},
     keys::UploadId,
 };
 use stria_http::{
@@ -144,23 +144,23 @@ impl Request<'_> {
     }
 
     /// Placement group, bucket and key of the request's object.
-    pub fn place(&self, bucket: &Bucket) -> Place {
+    pub fn locator(&self, bucket: &Bucket) -> ObjectLocator {
         self.place_of(bucket, self.route.key())
     }
 
     /// Placement group, bucket and key of any object of a bucket.
-    pub fn place_of(&self, bucket: &Bucket, key: &str) -> Place {
+    pub fn place_of(&self, bucket: &Bucket, key: &str) -> ObjectLocator {
         let id = bucket.bucket_id();
         let pg = pg_of(id, key.as_bytes(), bucket.pgs, self.state.shared.pg_count);
-        Place { pg, bucket: id, key: Bytes::copy_from_slice(key.as_bytes()) }
+        ObjectLocator { pg, bucket: id, key: Bytes::copy_from_slice(key.as_bytes()) }
     }
 
     /// The place of a multipart upload of the request's key, once the caller is authorised to use it.
     ///
     /// # Errors
     /// `NoSuchUpload` for a malformed id, `AccessDenied` when the caller may not use the upload.
-    pub async fn upload(&self, bucket: &Bucket, id: &str) -> Result<UploadPlace, Failure> {
-        let upload = UploadPlace { place: self.place(bucket), id: parse_upload_id(id)? };
+    pub async fn upload(&self, bucket: &Bucket, id: &str) -> Result<UploadLocator, Failure> {
+        let upload = UploadLocator { locator: self.locator(bucket), id: parse_upload_id(id)? };
         auth::check_upload(self, bucket, &upload).await?;
         Ok(upload)
     }

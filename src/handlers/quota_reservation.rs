@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use stria_base::Amount;
 use stria_engine::{
-    BucketUse,
-    calls::Place,
-    quota::{AskUse, GiveBack, Promise, Promised, RoomId, Shortage},
+    BucketUsage,
+    calls::ObjectLocator,
+    quota::{GetBucketUsage, QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
 use stria_env::{Env, sync::join_all};
 use stria_meta::Snapshot;
@@ -32,8 +32,8 @@ const WAIT_NS_MAX: u64 = 10_000_000_000;
 /// Room that a write was promised. Dropping it gives the room back, unless the write is done.
 pub struct Room {
     state: Rc<CoreState>,
-    place: Place,
-    id: RoomId,
+    locator: ObjectLocator,
+    id: ReservationId,
     is_spent: bool,
 }
 
@@ -42,13 +42,17 @@ impl Room {
     ///
     /// # Errors
     /// `QuotaExceeded`; `SlowDown` when other writes are always faster; errors of the engine.
-    pub async fn get(state: &Rc<CoreState>, place: &Place, amount: Amount) -> Result<Option<Self>, Failure> {
-        if !state.router.engine().has_quota(place.bucket) {
+    pub async fn get(
+        state: &Rc<CoreState>,
+        locator: &ObjectLocator,
+        amount: Amount,
+    ) -> Result<Option<Self>, Failure> {
+        if !state.router.engine().has_quota(locator.bucket) {
             return Ok(None);
         }
         // The rest is boxed, so that writes without quotas do not carry its state.
-        let id = Box::pin(promised(state, place, amount, None)).await?;
-        Ok(id.map(|id| Self { state: state.clone(), place: place.clone(), id, is_spent: false }))
+        let id = Box::pin(promised(state, locator, amount, None)).await?;
+        Ok(id.map(|id| Self { state: state.clone(), locator: locator.clone(), id, is_spent: false }))
     }
 
     /// Gets room for `bytes` more.
@@ -57,11 +61,11 @@ impl Room {
     /// As [`Room::get`].
     pub async fn grow(&self, bytes: u64) -> Result<(), Failure> {
         let more = Amount { bytes, objects: 0 };
-        Box::pin(promised(&self.state, &self.place, more, Some(self.id))).await.map(drop)
+        Box::pin(promised(&self.state, &self.locator, more, Some(self.id))).await.map(drop)
     }
 
     /// The id by which the call of the write names its room.
-    pub fn id(&self) -> RoomId {
+    pub fn id(&self) -> ReservationId {
         self.id
     }
 
@@ -78,29 +82,32 @@ impl Drop for Room {
         if self.is_spent {
             return;
         }
-        let (router, pg, room) = (self.state.router.clone(), self.place.pg, self.id);
+        let (router, pg, room) = (self.state.router.clone(), self.locator.pg, self.id);
         let owner = router.owner(pg);
         // A core that has ended holds no room.
         self.state.env.spawn(async move {
-            let _ = router.run_on(owner, GiveBack { room }).await;
+            let _ = router.run_on(owner, ReleaseQuota { reservation: room }).await;
         });
     }
 }
 
 async fn promised(
     state: &CoreState,
-    place: &Place,
+    locator: &ObjectLocator,
     amount: Amount,
-    room: Option<RoomId>,
-) -> Result<Option<RoomId>, Failure> {
-    let (router, core) = (&state.router, state.router.owner(place.pg));
+    room: Option<ReservationId>,
+) -> Result<Option<ReservationId>, Failure> {
+    let (router, core) = (&state.router, state.router.owner(locator.pg));
     let give_up_ns = state.env.mono_ns() + WAIT_NS_MAX;
     let mut seems_full = false;
     while state.env.mono_ns() < give_up_ns {
-        let shortage = match router.call_core(core, Promise { place: place.clone(), amount, room }).await? {
-            Promised::Unlimited => return Ok(None),
-            Promised::Room(id) => return Ok(Some(id)),
-            Promised::Short(shortage) => shortage,
+        let shortage = match router
+            .call_core(core, ReserveQuota { locator: locator.clone(), amount, reservation: room })
+            .await?
+        {
+            ReserveOutcome::Unlimited => return Ok(None),
+            ReserveOutcome::Reserved(id) => return Ok(Some(id)),
+            ReserveOutcome::Exhausted(shortage) => shortage,
         };
         let _storage = state.env.stopwatch().during(Phase::Storage);
         let shortfall = Shortfall { shortage: shortage.clone(), core };
@@ -118,8 +125,8 @@ async fn promised(
     Err(ErrorCode::SlowDown.into())
 }
 
-fn exceeded(shortage: &Shortage, taken: Amount) -> S3Error {
-    let Shortage { quota, limit, want } = shortage;
+fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
+    let QuotaShortage { quota, limit, needed: want } = shortage;
     let are_bytes = want.bytes > limit.bytes.saturating_sub(taken.bytes);
     let (limit, taken, what) = match are_bytes {
         true => (limit.bytes, taken.bytes, "bytes"),
@@ -132,7 +139,7 @@ fn exceeded(shortage: &Shortage, taken: Amount) -> S3Error {
 /// What the buckets of every quota have together, by the quota's ARN. `used` has what the buckets have on each core.
 pub fn used<'u>(
     snapshot: &Snapshot,
-    used: impl Iterator<Item = &'u BucketUse>,
+    used: impl Iterator<Item = &'u BucketUsage>,
 ) -> BTreeMap<Arc<str>, Amount> {
     let quotas = &snapshot.quotas;
     let mut sums: BTreeMap<Arc<str>, Amount> =
@@ -148,7 +155,7 @@ pub fn used<'u>(
 }
 
 /// What each bucket has on every core.
-pub async fn ask_use(router: &Router) -> Vec<BucketUse> {
-    let used = join_all(router.cores().map(|core| router.run_on(core, AskUse))).await;
+pub async fn ask_use(router: &Router) -> Vec<BucketUsage> {
+    let used = join_all(router.cores().map(|core| router.run_on(core, GetBucketUsage))).await;
     used.into_iter().flatten().flatten().collect()
 }

@@ -56,7 +56,7 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
         // Other nodes may have written, and nothing is left to wait for.
         return reply.add_lines(format!("{DURABLE}: quorum\r\n").as_bytes());
     }
-    let frames = cores.into_iter().map(|core| (core, state.router.log_reached(core))).collect();
+    let frames = cores.into_iter().map(|core| (core, state.router.last_written_frame(core))).collect();
     let receipt = Receipt { life: state.shared.host_id.clone(), frames };
     let durable = if state.shared.is_durable_at_once { "local" } else { "none" };
     let mut lines = String::with_capacity(96);

@@ -103,10 +103,10 @@ impl Banner<'_> {
 
     /// Prints warnings about data that is damaged or missing.
     fn warnings(&self, print: &mut dyn FnMut(&str)) {
-        for core in self.ready.iter().filter(|core| core.report.rot > 0) {
+        for core in self.ready.iter().filter(|core| core.report.corrupt_logs > 0) {
             print(&format!(
                 "  WARNING     {} logs have an unreadable frame that was acknowledged; their placement groups are read-only",
-                core.report.rot
+                core.report.corrupt_logs
             ));
         }
         for missing in self.ready.iter().filter_map(|core| core.missing.as_deref()) {
@@ -114,7 +114,7 @@ impl Banner<'_> {
                 "  WARNING     a drive is missing; what lies on it answers 503 until it is back and the server restarted: {missing}"
             ));
         }
-        let damaged = self.ready.iter().map(|core| core.report.damaged).sum::<u64>();
+        let damaged = self.ready.iter().map(|core| core.report.corrupt_checkpoints).sum::<u64>();
         if damaged > 0 {
             print(&format!(
                 "  WARNING     {damaged} parts of the checkpoint do not verify; placement groups whose log does not have it all are read-only"

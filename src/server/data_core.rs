@@ -24,7 +24,7 @@ use stria_env::{
 use stria_http::date::DateCache;
 use stria_md5lanes::Md5Lanes;
 use stria_meta::{Command, Snapshot};
-use stria_node::{Joining, Upkeep};
+use stria_node::{ClusterJoin, Maintenance};
 use stria_pg::{Identity, Message};
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
@@ -65,7 +65,7 @@ pub struct Start {
     /// All volumes of the store.
     pub volumes: Vec<VolumePath>,
     /// Whether the store is opened even when a volume is missing.
-    pub may_miss: bool,
+    pub allow_missing_volumes: bool,
     /// This core's ends of the message rings between the cores.
     pub port: MeshPort<Message>,
     /// Receives messages of the control thread.
@@ -94,7 +94,7 @@ pub struct Ready {
     /// Address on which the core serves S3.
     pub listen: SocketAddr,
     /// Whether every core's rows are on its own volume and nowhere else.
-    pub rows_are_home: bool,
+    pub rows_are_local: bool,
     /// The volume of this core that is missing, and why; `None` when none is.
     pub missing: Option<String>,
     /// Whether the core still reads rows from runs, so that writes wait.
@@ -138,7 +138,11 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let Start { config, shared, port, inbox, control, snapshot, ready, tls, seat, .. } = start;
     let router = Router::start(env.clone(), port);
     let figures = seat.as_ref().map(|(seat, _)| seat.figures.clone());
-    let store = StoreFiles { identity: start.identity, volumes: start.volumes, may_miss: start.may_miss };
+    let store = StoreFiles {
+        identity: start.identity,
+        volumes: start.volumes,
+        allow_missing_volumes: start.allow_missing_volumes,
+    };
     let is_in_cluster = seat.is_some();
     let joining = seat.map(|seat| joining(seat, &env, &config, shares.feed, &snapshot));
     let state = (snapshot.clone(), joining, control.clone());
@@ -158,7 +162,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let state = Rc::new(CoreState {
         logs: CoreLogs::new(&env, &shared.logs),
         env: env.clone(),
-        upkeep: Upkeep::new(router.clone()),
+        upkeep: Maintenance::new(router.clone()),
         router,
         shared,
         control,
@@ -208,7 +212,7 @@ fn joining(
     config: &Config,
     record_bytes_max: usize,
     snapshot: &Snapshot,
-) -> Joining<RealEnv> {
+) -> ClusterJoin<RealEnv> {
     let learn_bytes_per_s = config.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.rebalance_bytes_per_s);
     let me = Identity {
         node: identity.node,
@@ -217,7 +221,7 @@ fn joining(
         record_bytes_max,
         learn_bytes_per_s: (learn_bytes_per_s / u64::from(config.cores)).max(1),
     };
-    Joining { me, net: RealNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
+    ClusterJoin { me, net: RealNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
 }
 
 /// Begins what a core does beside requests.
@@ -236,7 +240,7 @@ fn scrubbing(config: &Config) -> ScrubConfig {
     const NS_PER_S: u64 = 1_000_000_000;
     ScrubConfig {
         deep_ns: config.scrub_period_s * NS_PER_S,
-        light_ns: config.scrub_light_period_s * NS_PER_S,
+        shallow_ns: config.scrub_light_period_s * NS_PER_S,
         share_percent: config.scrub_share,
         read_back_one_in: config.scrub_readback,
     }
@@ -257,7 +261,7 @@ async fn open_core(
     config: &Config,
     shared: &Arc<Shared>,
     store: StoreFiles,
-    state: (Arc<Snapshot>, Option<Joining<RealEnv>>, ControlSender),
+    state: (Arc<Snapshot>, Option<ClusterJoin<RealEnv>>, ControlSender),
     shares: MemoryShares,
 ) -> Result<OpenCore<impl Future<Output = Result<ReplayReport, OpenError>> + use<>>, OpenError> {
     let (env, named) = (router.env(), |error| OpenError::of(error, &store.volumes));
@@ -272,7 +276,7 @@ async fn open_core(
         uring: !matches!(env.runtime().backend(), stria_runtime::ActiveBackend::Epoll),
         flush_method: opened.flush_method,
         listen: config.listen,
-        rows_are_home: opened.rows_are_home,
+        rows_are_local: opened.rows_are_local,
         missing: opened.missing.map(|(_, error)| named(error).to_string()),
         is_reading: false,
     };
@@ -293,7 +297,7 @@ async fn open_core(
 /// those that accept writes.
 async fn begin_writes(
     router: Router,
-    (snapshot, joining, control): (Arc<Snapshot>, Option<Joining<RealEnv>>, ControlSender),
+    (snapshot, joining, control): (Arc<Snapshot>, Option<ClusterJoin<RealEnv>>, ControlSender),
     shared: Arc<Shared>,
     volumes: Vec<VolumePath>,
 ) -> Result<ReplayReport, OpenError> {
@@ -301,7 +305,7 @@ async fn begin_writes(
     let report = stria_node::begin(&router, engine.store(), joining).await;
     let report = report.map_err(|error| OpenError::of(error, &volumes))?;
     if is_alone {
-        stria_node::settle_for_what_is_here(engine.store()).await;
+        stria_node::accept_incomplete_pgs(engine.store()).await;
     }
     if let Some(last) = engine.sweep().await?.filter(|last| last.0 >= snapshot.next_bucket_id) {
         tracing::warn!(
@@ -364,11 +368,11 @@ async fn tell_ready(
 
 fn tell_of_runs(state: &CoreState, report: &ReplayReport) {
     let core = state.env.core().0;
-    if report.damaged + report.rot > 0 {
+    if report.corrupt_checkpoints + report.corrupt_logs > 0 {
         tracing::warn!(
             "core {core}: {} placement groups have runs that do not verify, {} logs an unreadable frame; those whose log does not have it all are read-only",
-            report.damaged,
-            report.rot
+            report.corrupt_checkpoints,
+            report.corrupt_logs
         );
     }
     let ms = report.ns / 1_000_000;
@@ -400,9 +404,9 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
                 let _ = reply.send(state.report_buckets());
             }
             CoreMessage::Tls(settings) => *state.tls.borrow_mut() = Some(settings),
-            CoreMessage::Scrub(pass) => state.upkeep.wish(pass),
-            CoreMessage::Damage(reply, _asked) => {
-                let _ = reply.send(state.router.engine().store().damage());
+            CoreMessage::Scrub(pass) => state.upkeep.request_scrub(pass),
+            CoreMessage::Corruption(reply, _asked) => {
+                let _ = reply.send(state.router.engine().store().corruptions());
             }
             CoreMessage::FlushThrough(frame, reply, asked) => {
                 let store = state.router.engine().store().clone();
@@ -415,9 +419,9 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
                 let store = state.router.engine().store().clone();
                 state.env.spawn(async move {
                     let _ = reply.send(match step {
-                        QuarantineStep::Begin => store.begin_quarantine(id).await,
-                        QuarantineStep::Renew => store.renew_quarantine(id),
-                        QuarantineStep::End => store.end_quarantine(id),
+                        QuarantineStep::Begin => store.begin_backup_hold(id).await,
+                        QuarantineStep::Renew => store.renew_backup_hold(id),
+                        QuarantineStep::End => store.end_backup_hold(id),
                     });
                 });
             }
@@ -471,7 +475,7 @@ async fn report_to_map(state: Rc<CoreState>) {
 
 /// Makes the log durable up to the frame `frame`. When no such frame was written yet, nothing is flushed.
 async fn flush_through(store: &Store<RealEnv>, frame: u64) -> Flushed {
-    if frame > store.log_reached() {
+    if frame > store.last_written_frame() {
         return Flushed::Never;
     }
     store.flush_through(frame).await.map_or(Flushed::Failed, |()| Flushed::Durable)

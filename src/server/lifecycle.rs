@@ -13,7 +13,10 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError, Operation,
-    calls::{AbortUpload, Amend, Amendment, ListUploads, ListVersions, Lookup, Place, UploadPlace},
+    calls::{
+        AbortUpload, ListUploads, ListVersions, Lookup, MetadataChange, ObjectLocator, UpdateMetadata,
+        UploadLocator,
+    },
     codec::RowHead,
     expire::{self, Expire},
     object::{Version, VersionId, VersionSelector},
@@ -169,7 +172,7 @@ impl Walk {
         seen.extend(marker.map(|version| Seen {
             key: self.key.clone(),
             version,
-            standing: Standing::LoneMarker,
+            standing: Standing::LoneDeleteMarker,
         }));
     }
 }
@@ -302,13 +305,13 @@ impl<'a> Pass<'a> {
     /// Judges one version, and does what the rules demand: deletes it or changes its storage class, if anything.
     async fn act(&self, pg: PgId, seen: &Seen) -> Result<(), EngineError> {
         let key = bytes::Bytes::copy_from_slice(&seen.key);
-        let place = Place { pg, bucket: self.bucket.bucket_id(), key };
+        let locator = ObjectLocator { pg, bucket: self.bucket.bucket_id(), key };
         let (id, head) = &seen.version;
         let version = Version { id: *id, is_null: head.is_null };
         let named = if version.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
         let mut verdict = self.judge(seen, None);
         if self.rules.has_tags() && !head.is_delete_marker {
-            let found = self.call(Lookup { place: place.clone(), version: named, body: false }).await?;
+            let found = self.call(Lookup { locator: locator.clone(), version: named, body: false }).await?;
             verdict = self.judge(seen, Some(&TagSet::decode(&found.meta.tags)));
         }
         match verdict {
@@ -317,20 +320,20 @@ impl<'a> Pass<'a> {
             Verdict::Stays => {}
             Verdict::Goes => {
                 let (standing, deed) = match seen.standing {
-                    Standing::Current => (expire::Standing::Current, Deed::Expired),
-                    Standing::Noncurrent { .. } => (expire::Standing::Noncurrent, Deed::Noncurrent),
-                    Standing::LoneMarker => (expire::Standing::LoneMarker, Deed::Marker),
+                    Standing::Current => (expire::VersionState::Current, Deed::Expired),
+                    Standing::Noncurrent { .. } => (expire::VersionState::Noncurrent, Deed::Noncurrent),
+                    Standing::LoneDeleteMarker => (expire::VersionState::LoneDeleteMarker, Deed::Marker),
                 };
                 let mode = self.state.bucket(&self.bucket.name).map(|bucket| bucket.settings.versioning);
                 let mode = mode.ok_or(EngineError::NoSuchBucket)?;
-                if self.state.router.call(pg, Expire { place, version, standing, mode }).await? {
+                if self.state.router.call(pg, Expire { locator, version, state: standing, mode }).await? {
                     self.count(deed);
                 }
             }
             Verdict::Moves(class) => {
                 let Ok(class) = stored_class(class) else { return Ok(()) };
-                let amendment = Amendment::Class { of: *id, class };
-                self.state.router.call(pg, Amend { place, version: named, amendment }).await?;
+                let change = MetadataChange::Class { of: *id, class };
+                self.state.router.call(pg, UpdateMetadata { locator, version: named, change }).await?;
                 self.count(Deed::Moved);
             }
         }
@@ -360,7 +363,7 @@ impl<'a> Pass<'a> {
                 .filter(|upload| is_due(&upload.key, upload.meta.modified_ms) && self.holds());
             let aborts = due.map(async |upload| {
                 let key = bytes::Bytes::copy_from_slice(&upload.key);
-                let upload = UploadPlace { place: Place { pg, bucket, key }, id: upload.id };
+                let upload = UploadLocator { locator: ObjectLocator { pg, bucket, key }, id: upload.id };
                 self.call(AbortUpload { upload }).await?;
                 self.count(Deed::Upload);
                 Ok(())
@@ -382,7 +385,7 @@ impl<'a> Pass<'a> {
         if let Err(
             error @ (EngineError::Store(_)
             | EngineError::OverBudget
-            | EngineError::Elsewhere
+            | EngineError::WrongShard
             | EngineError::Unreachable),
         ) = outcome
         {

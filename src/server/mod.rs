@@ -182,7 +182,7 @@ fn note_settled(ready: &[Ready], record: &mut StoreRecord, cores: u16) -> Result
     match missing.first() {
         Some(first) if missing.len() == ready.len() => return Err(ServeError::AllMissing((*first).clone())),
         Some(_) => {}
-        None => record.settled_cores = ready.iter().all(|core| core.rows_are_home).then_some(cores),
+        None => record.settled_cores = ready.iter().all(|core| core.rows_are_local).then_some(cores),
     }
     Ok(())
 }
@@ -565,7 +565,7 @@ fn start_cores(
             identity: (uuid, record.pg_count),
             volumes: volumes.to_vec(),
             // In a cluster, the PGs of an unreadable volume would report empty logs in peering.
-            may_miss: record.settled_cores == Some(config.cores) && config.cluster.is_none(),
+            allow_missing_volumes: record.settled_cores == Some(config.cores) && config.cluster.is_none(),
             port,
             inbox: receiver,
             control: control.clone(),

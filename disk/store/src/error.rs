@@ -11,7 +11,7 @@ pub enum StoreError {
     /// An operation on a volume failed.
     Io {
         /// The operation that failed, as the words before "volume" in a message: "write to", "flush".
-        #[serde(skip, default = "use_of_another_node")]
+        #[serde(skip, default = "remote_operation")]
         doing: Operation,
         /// The volume that the operation was for.
         volume: VolumeId,
@@ -44,9 +44,9 @@ pub enum StoreError {
         pg: PgId,
     },
     /// The record was taken back, or would have been: others decided without it. The change did not happen.
-    Deposed,
+    RolledBack,
     /// Another node of the cluster did not answer, or lacks what it was asked for.
-    Unanswered,
+    NoResponse,
     /// The volume carries no superblock of Stria.
     NotAVolume {
         /// The volume without a superblock.
@@ -65,7 +65,7 @@ pub enum StoreError {
         volume: VolumeId,
     },
     /// The volume is shorter than its device map says: copying it broke off, or the new drive is smaller.
-    CutShort {
+    VolumeTruncated {
         /// The volume that is too short.
         volume: VolumeId,
         /// Bytes that the volume has.
@@ -81,14 +81,14 @@ pub enum StoreError {
         found: u32,
     },
     /// The volume found belongs to another store, or has another number than expected.
-    Foreign {
+    WrongVolume {
         /// The number of the volume that was expected.
         volume: VolumeId,
         /// The number of the volume that was found instead.
         found: VolumeId,
     },
     /// The volume was not there when the store was opened.
-    Absent {
+    VolumeMissing {
         /// The volume that was missing.
         volume: VolumeId,
     },
@@ -105,7 +105,7 @@ pub enum StoreError {
 pub type Operation = &'static str;
 
 /// Stands for an operation of another node, of which only the error travels.
-fn use_of_another_node() -> &'static str {
+fn remote_operation() -> &'static str {
     "use, on another node,"
 }
 
@@ -128,7 +128,7 @@ impl StoreError {
     /// Whether a drive is missing, exchanged or unreadable. Errors that come from this release or from its memory budget do not
     /// count.
     #[must_use]
-    pub fn is_of_drive(&self) -> bool {
+    pub fn is_drive_fault(&self) -> bool {
         if let Self::Io { error, .. } = self {
             return is_drive_failure(error);
         }
@@ -137,8 +137,8 @@ impl StoreError {
             Self::NotAVolume { .. }
                 | Self::NoSuperblock { .. }
                 | Self::NoMap { .. }
-                | Self::CutShort { .. }
-                | Self::Foreign { .. }
+                | Self::VolumeTruncated { .. }
+                | Self::WrongVolume { .. }
         )
     }
 
@@ -150,17 +150,18 @@ impl StoreError {
             | Self::Failed
             | Self::ReadOnly { .. }
             | Self::NoBuffer
-            | Self::Deposed
-            | Self::Unanswered
-            | Self::Absent { .. }
+            | Self::RolledBack
+            | Self::NoResponse
+            | Self::VolumeMissing { .. }
             | Self::Starting => ErrorClass::Retry,
             Self::Full { .. } => ErrorClass::Full,
-            Self::Corrupt { .. } | Self::NoSuperblock { .. } | Self::NoMap { .. } | Self::CutShort { .. } => {
-                ErrorClass::Corrupt
-            }
+            Self::Corrupt { .. }
+            | Self::NoSuperblock { .. }
+            | Self::NoMap { .. }
+            | Self::VolumeTruncated { .. } => ErrorClass::Corrupt,
             Self::NotAVolume { .. }
             | Self::NewerFormat { .. }
-            | Self::Foreign { .. }
+            | Self::WrongVolume { .. }
             | Self::TooLarge { .. } => ErrorClass::Client,
         }
     }
@@ -203,8 +204,8 @@ impl fmt::Display for StoreError {
                 write!(f, "block {block} of body {:032x} on volume {} does not verify", id.0, volume.0)
             }
             Self::ReadOnly { pg } => write!(f, "placement group {} needs repair and is read-only", pg.0),
-            Self::Deposed => f.write_str("the change was taken back; repeat it"),
-            Self::Unanswered => f.write_str("another node does not answer"),
+            Self::RolledBack => f.write_str("the change was taken back; repeat it"),
+            Self::NoResponse => f.write_str("another node does not answer"),
             Self::NotAVolume { volume } => write!(
                 f,
                 "volume {} carries no store; a drive may be missing or exchanged: attach the one it was on",
@@ -222,7 +223,7 @@ impl fmt::Display for StoreError {
                     volume.0
                 )
             }
-            Self::CutShort { volume, bytes, named } => write!(
+            Self::VolumeTruncated { volume, bytes, named } => write!(
                 f,
                 "volume {} has {bytes} of its {named} bytes, its end is missing; restore the whole file or attach the whole device (`stria fsck` names what is lost)",
                 volume.0
@@ -234,14 +235,14 @@ impl fmt::Display for StoreError {
                     volume.0
                 )
             }
-            Self::Foreign { volume, found } => {
+            Self::WrongVolume { volume, found } => {
                 write!(
                     f,
                     "in the place of volume {} lies volume {} or one of another store; attach the drive it was on",
                     volume.0, found.0
                 )
             }
-            Self::Absent { volume } => write!(
+            Self::VolumeMissing { volume } => write!(
                 f,
                 "volume {} was missing or unreadable at the start; attach its drive and start again",
                 volume.0

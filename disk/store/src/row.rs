@@ -44,7 +44,7 @@ pub(crate) fn pieces(
 
 /// Space that was given out for a body and that no row names yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
+pub struct Allocation {
     /// The extents of this space, in the order in which the body fills them.
     pub extents: Vec<Extent>,
 }
@@ -252,12 +252,12 @@ pub struct Row {
     /// Where the row's body is.
     pub body: BodyRef,
     /// Where the row's record lies in the log.
-    pub home: Home,
+    pub location: LogLocation,
 }
 
 /// The log segment that holds a row's record, and the bytes that the row takes there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Home {
+pub struct LogLocation {
     /// The volume that the log segment lies on.
     pub volume: VolumeId,
     /// The number of the log segment.
@@ -267,14 +267,14 @@ pub struct Home {
 }
 
 /// The row that a change makes; `None` when the description of its body is broken, which the record's checksum excludes.
-pub(crate) fn row_of(change: &stria_wal::Change<'_>, home: Home, payload_at: u64) -> Option<Row> {
+pub(crate) fn row_of(change: &stria_wal::Change<'_>, location: LogLocation, payload_at: u64) -> Option<Row> {
     let body = match change.body_kind {
         BodyKind::None => BodyRef::None,
         BodyKind::Inline => {
             let (header, bytes) = InlineHeader::split(change.body)?;
             BodyRef::Inline(InlineRef {
                 id: header.id,
-                volume: home.volume,
+                volume: location.volume,
                 bytes: bytes.len() as u32,
                 crc: header.crc,
                 offset: payload_at + (change.body_at + INLINE_HEADER_BYTES) as u64,
@@ -282,7 +282,7 @@ pub(crate) fn row_of(change: &stria_wal::Change<'_>, home: Home, payload_at: u64
         }
         BodyKind::Extents => BodyRef::Extents(Arc::new(ExtentBody::decode(change.body)?)),
     };
-    Some(Row { seq: change.seq, hlc: change.hlc, meta: change.meta.into(), body, home })
+    Some(Row { seq: change.seq, hlc: change.hlc, meta: change.meta.into(), body, location })
 }
 
 #[cfg(test)]

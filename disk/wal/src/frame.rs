@@ -190,9 +190,9 @@ mod tests {
     fn any_flipped_bit_is_seen() {
         let (_, bytes, seed) = sample();
         for at in 0..FRAME_HEADER_BYTES + 5000 {
-            let mut hurt = bytes.clone();
-            hurt[at] ^= 1 << (at % 8);
-            assert!(decode_frame(&hurt, seed, 9).is_none(), "byte {at}");
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1 << (at % 8);
+            assert!(decode_frame(&corrupted, seed, 9).is_none(), "byte {at}");
         }
     }
 

@@ -11,7 +11,7 @@ mod tail;
 pub use frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, FrameHeader, Seed, decode_frame, frame_bytes};
 pub use record::{
     BodyKind, Change, INLINE_HEADER_BYTES, InlineHeader, RECORD_HEADER_BYTES, Record, RecordBuilder,
-    RecordKind, begins_epoch, change_bytes, next_epoch, number_of, records, takes_back,
+    RecordKind, begins_epoch, change_bytes, next_epoch, number_of, records, rolls_back,
 };
 pub use tail::{Chain, End, find_end};
 

@@ -73,7 +73,7 @@ pub fn next_epoch(pg_seq: u64) -> u64 {
 
 /// Whether an epoch that kept the records up to `kept` and has the first number `begin` takes back the record with this number.
 #[must_use]
-pub fn takes_back((kept, begin): (u64, u64), pg_seq: u64) -> bool {
+pub fn rolls_back((kept, begin): (u64, u64), pg_seq: u64) -> bool {
     kept < pg_seq && pg_seq < begin
 }
 
@@ -214,8 +214,8 @@ impl<'a> Record<'a> {
     /// that it had acknowledged before.
     #[must_use]
     pub fn mark(&self) -> Option<Option<u64>> {
-        let partial = Some(self.kept).filter(|kept| *kept > 0);
-        (self.kind == RecordKind::Relocated && self.count == 0).then_some(partial)
+        let incomplete_since = Some(self.kept).filter(|kept| *kept > 0);
+        (self.kind == RecordKind::Relocated && self.count == 0).then_some(incomplete_since)
     }
 
     /// The changes of the record, in order.
@@ -311,11 +311,11 @@ impl RecordBuilder {
     }
 
     /// A mark: `pg` has come to the record with the number `reached`. When it lacks rows that other nodes have, records above that number do not
-    /// count, and `partial` is the number of the last record that it had acknowledged before.
+    /// count, and `incomplete_since` is the number of the last record that it had acknowledged before.
     #[must_use]
-    pub fn mark(pg: PgId, reached: u64, partial: Option<u64>) -> Self {
+    pub fn mark(pg: PgId, reached: u64, incomplete_since: Option<u64>) -> Self {
         // 0 says that the PG lacks nothing, and to have acknowledged record 1 promises no less than to have acknowledged none.
-        let kept = partial.map_or(0, |acknowledged| acknowledged.max(1));
+        let kept = incomplete_since.map_or(0, |acknowledged| acknowledged.max(1));
         Self { kept, ..Self::new(RecordKind::Relocated, pg, reached, Hlc(0)) }
     }
 
@@ -464,9 +464,9 @@ mod tests {
     fn any_flipped_byte_is_seen() {
         let payload = payload();
         for at in 0..payload.len() {
-            let mut hurt = payload.clone();
-            hurt[at] ^= 0x10;
-            assert!(records(&hurt).any(|r| r.is_err()), "byte {at}");
+            let mut corrupted = payload.clone();
+            corrupted[at] ^= 0x10;
+            assert!(records(&corrupted).any(|r| r.is_err()), "byte {at}");
         }
     }
 

@@ -8,7 +8,7 @@ pub enum End {
     /// A write that a crash interrupted, or corruption of a frame that no later one proves durable.
     Torn,
     /// A frame that had been acknowledged and can no longer be read.
-    Rot,
+    Corrupt,
 }
 
 /// Checks that the frames of one log segment follow each other.
@@ -36,7 +36,7 @@ impl Chain {
 /// frame that was written when `bad_seq` was already durable proves that the bad frame had been acknowledged.
 pub fn find_end(bad_seq: u64, behind: impl IntoIterator<Item = FrameHeader>) -> End {
     let proves = |header: FrameHeader| header.seq > bad_seq && header.durable_upto >= bad_seq;
-    if behind.into_iter().any(proves) { End::Rot } else { End::Torn }
+    if behind.into_iter().any(proves) { End::Corrupt } else { End::Torn }
 }
 
 #[cfg(test)]
@@ -59,7 +59,7 @@ mod tests {
     fn only_a_later_frame_that_knew_it_durable_proves_rot() {
         assert_eq!(find_end(5, []), End::Torn);
         assert_eq!(find_end(5, [header(6, 4)]), End::Torn, "6 was in flight beside 5");
-        assert_eq!(find_end(5, [header(6, 4), header(7, 5)]), End::Rot);
+        assert_eq!(find_end(5, [header(6, 4), header(7, 5)]), End::Corrupt);
         assert_eq!(find_end(5, [header(4, 9)]), End::Torn, "not later");
     }
 

@@ -73,7 +73,7 @@ pub enum Standing {
         newer: u64,
     },
     /// The version is a delete marker without an older version.
-    LoneMarker,
+    LoneDeleteMarker,
 }
 
 /// The version to which lifecycle rules are applied.
@@ -151,7 +151,7 @@ impl Rule {
         let expires = |when: When| when.due_ms(subject.modified_ms, day_ms) <= now_ms;
         match subject.standing {
             Standing::Current => self.expiration.is_some_and(expires),
-            Standing::LoneMarker => self.removes_markers || self.expiration.is_some_and(expires),
+            Standing::LoneDeleteMarker => self.removes_markers || self.expiration.is_some_and(expires),
             Standing::Noncurrent { since_ms, newer } => {
                 self.noncurrent.is_some_and(|when| when.is_due(since_ms, newer, (now_ms, day_ms)))
             }
@@ -180,7 +180,7 @@ impl Rule {
                     .filter(|(when, _)| when.is_due(since_ms, newer, (now_ms, day_ms)))
                     .map(|(_, class)| *class),
             ),
-            Standing::LoneMarker => None,
+            Standing::LoneDeleteMarker => None,
         }
     }
 }

@@ -26,28 +26,28 @@ struct Entry {
 
 /// Approximate number of recent requests per body: each body has two counters, shared with other bodies, and the
 /// smaller is the better estimate. All counters are halved from time to time, so that old popularity fades.
-struct Sightings {
+struct FrequencySketch {
     counts: Box<[u8]>,
     /// Number of requests until all counters are halved again.
     left: usize,
 }
 
 /// Number of counters in each of the two rows of `counts`; a power of two.
-const SIGHTING_COUNTERS: usize = 1 << 15;
+const SKETCH_COUNTERS: usize = 1 << 15;
 /// Number of requests between two halvings of the counters: enough that a counter means something, few enough that it stays
 /// below 255.
-const SIGHTINGS_PER_AGE: usize = 4 * SIGHTING_COUNTERS;
-const _: () = assert!(SIGHTING_COUNTERS.is_power_of_two());
+const SKETCH_AGING_INTERVAL: usize = 4 * SKETCH_COUNTERS;
+const _: () = assert!(SKETCH_COUNTERS.is_power_of_two());
 
-impl Sightings {
+impl FrequencySketch {
     fn new() -> Self {
-        Self { counts: vec![0; 2 * SIGHTING_COUNTERS].into(), left: SIGHTINGS_PER_AGE }
+        Self { counts: vec![0; 2 * SKETCH_COUNTERS].into(), left: SKETCH_AGING_INTERVAL }
     }
 
     /// Indexes of a body's two counters. Ids are random, so their own bits are the hash.
     fn slots(id: DataId) -> [usize; 2] {
         let (low, high) = (id.0 as usize, (id.0 >> 64) as usize);
-        [low % SIGHTING_COUNTERS, SIGHTING_COUNTERS + high % SIGHTING_COUNTERS]
+        [low % SKETCH_COUNTERS, SKETCH_COUNTERS + high % SKETCH_COUNTERS]
     }
 
     fn note(&mut self, id: DataId) {
@@ -56,7 +56,7 @@ impl Sightings {
         }
         self.left -= 1;
         if self.left == 0 {
-            self.left = SIGHTINGS_PER_AGE;
+            self.left = SKETCH_AGING_INTERVAL;
             self.counts.iter_mut().for_each(|count| *count /= 2);
         }
     }
@@ -71,7 +71,7 @@ impl Sightings {
 pub struct BodyCache {
     entries: FixedMap<DataId, Entry>,
     clock: VecDeque<DataId>,
-    sightings: Sightings,
+    frequencies: FrequencySketch,
     bytes: usize,
     bytes_max: usize,
     /// Bytes of `bytes_max` that something else takes now.
@@ -89,7 +89,7 @@ impl BodyCache {
         Self {
             entries: FixedMap::default(),
             clock: VecDeque::new(),
-            sightings: Sightings::new(),
+            frequencies: FrequencySketch::new(),
             bytes: 0,
             bytes_max,
             shared: Rc::default(),
@@ -112,7 +112,7 @@ impl BodyCache {
 
     /// The body with this id; `None` when it is not cached. Counts the request either way.
     pub fn get(&mut self, id: DataId) -> Option<Bytes> {
-        self.sightings.note(id);
+        self.frequencies.note(id);
         match self.entries.get_mut(&id) {
             Some(entry) => {
                 entry.referenced = true;
@@ -130,7 +130,7 @@ impl BodyCache {
     /// often than the body that it would replace.
     #[must_use]
     pub fn admits(&mut self, id: DataId, bytes: usize) -> bool {
-        let (cost, seen) = (bytes + ENTRY_OVERHEAD_BYTES, self.sightings.count(id));
+        let (cost, seen) = (bytes + ENTRY_OVERHEAD_BYTES, self.frequencies.count(id));
         if cost > self.bytes_max / 8 || seen < 2 {
             return false;
         }
@@ -138,7 +138,7 @@ impl BodyCache {
             return true;
         }
         let Some(victim) = self.victim() else { return false };
-        let better = seen > self.sightings.count(victim);
+        let better = seen > self.frequencies.count(victim);
         if !better {
             // Moves on to another entry, with which the next body that asks for a place is compared.
             self.clock.rotate_left(1);
@@ -278,12 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn sightings_fade() {
-        let mut sightings = Sightings::new();
-        (0..8).for_each(|_| sightings.note(DataId(5)));
-        assert_eq!(sightings.count(DataId(5)), 8);
-        (8..SIGHTINGS_PER_AGE).for_each(|_| sightings.note(DataId(7)));
-        assert_eq!(sightings.count(DataId(5)), 4);
+    fn frequencies_decay() {
+        let mut frequencies = FrequencySketch::new();
+        (0..8).for_each(|_| frequencies.note(DataId(5)));
+        assert_eq!(frequencies.count(DataId(5)), 8);
+        (8..SKETCH_AGING_INTERVAL).for_each(|_| frequencies.note(DataId(7)));
+        assert_eq!(frequencies.count(DataId(5)), 4);
     }
 
     #[test]

@@ -10,12 +10,13 @@ use bytes::Bytes;
 use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
 use stria_env::Env;
 use stria_store::{
-    Extent, ExtentBody, Grant, LogSegment, NamedSpace, NewBody, Progress, SpaceWindow, StoreError,
+    Allocation, Extent, ExtentBody, LogSegment, MigrationPhase, NewBody, ReferencedSpace, SpaceWindow,
+    StoreError,
 };
 
-pub use crate::place::{Place, UploadPlace};
+pub use crate::locator::{ObjectLocator, UploadLocator};
 use crate::{
-    engine::{BucketUse, Engine},
+    engine::{BucketUsage, Engine},
     error::EngineError,
     expire::Expire,
     keys::UploadId,
@@ -23,7 +24,10 @@ use crate::{
     lock::Retention,
     object::{ObjectMeta, StorageClass, Version, VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
-    quota::{AskUse, GiveBack, Level, Promise, Promised, Raise, RoomId},
+    quota::{
+        FreezeAllotment, GetBucketUsage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota,
+        SetAllotment,
+    },
     version_list::{VersionEntry, VersionQuery},
 };
 
@@ -43,32 +47,32 @@ pub trait Operation: Into<Call> {
 }
 
 /// The answer to a call, which can say that the volume with the PG's rows is absent.
-pub(crate) trait Answer: Sized {
+pub(crate) trait CallOutput: Sized {
     /// The answer when the volume is absent; `None` for calls that may run without it.
-    fn absent(_: StoreError) -> Option<Self> {
+    fn volume_missing(_: StoreError) -> Option<Self> {
         None
     }
 }
 
-impl<T> Answer for Result<T, EngineError> {
-    fn absent(error: StoreError) -> Option<Self> {
+impl<T> CallOutput for Result<T, EngineError> {
+    fn volume_missing(error: StoreError) -> Option<Self> {
         Some(Err(error.into()))
     }
 }
 
-impl Answer for () {}
+impl CallOutput for () {}
 
-impl Answer for Progress {
-    fn absent(_: StoreError) -> Option<Self> {
+impl CallOutput for MigrationPhase {
+    fn volume_missing(_: StoreError) -> Option<Self> {
         // A store opens with an absent volume only when all rows are home: no row is left to move.
         Some(Self::Moved)
     }
 }
 
-impl Answer for Result<NamedSpace, StoreError> {}
+impl CallOutput for Result<ReferencedSpace, StoreError> {}
 
 /// `Store::relocate` checks for the absent volume itself.
-impl Answer for Result<(), StoreError> {}
+impl CallOutput for Result<(), StoreError> {}
 
 /// Declares the calls: the two enums, the conversions and the dispatch, from one list. Calls that `serde` skips stay on their node.
 macro_rules! calls {
@@ -99,7 +103,7 @@ macro_rules! calls {
                 const KIND: CallKind = CallKind::$name;
                 async fn run<E: Env>(self, engine: &Engine<E>) -> Self::Output {
                     if let Err(error) = engine.store().check_present()
-                        && let Some(answer) = <$output as Answer>::absent(error)
+                        && let Some(answer) = <$output as CallOutput>::volume_missing(error)
                     {
                         return answer;
                     }
@@ -126,7 +130,7 @@ calls! {
     DeleteVersion => Result<Deleted, EngineError>, delete_version;
     Expire => Result<bool, EngineError>, expire;
     ListVersions => Result<(Vec<VersionEntry>, bool), EngineError>, list_versions;
-    Amend => Result<Option<Version>, EngineError>, amend;
+    UpdateMetadata => Result<Option<Version>, EngineError>, update_metadata;
     CreateUpload => Result<UploadId, EngineError>, create_upload;
     FindUpload => Result<ObjectMeta, EngineError>, find_upload;
     PutPart => Result<Written, EngineError>, put_part;
@@ -140,32 +144,32 @@ calls! {
     #[serde(skip)]
     FindCopy => Result<Option<Arc<ExtentBody>>, EngineError>, find_copy;
     #[serde(skip)]
-    Allocate => Result<Grant, EngineError>, allocate;
+    Allocate => Result<Allocation, EngineError>, allocate;
     #[serde(skip)]
     Release => (), release;
     #[serde(skip)]
     Relocate => Result<(), StoreError>, relocate;
     #[serde(skip)]
-    AskProgress => Progress, ask_progress;
+    GetMigrationPhase => MigrationPhase, get_migration_phase;
     #[serde(skip)]
-    NameSpace => Result<NamedSpace, StoreError>, name_space;
+    GetReferencedSpace => Result<ReferencedSpace, StoreError>, get_referenced_space;
     #[serde(skip)]
-    Promise => Result<Promised, EngineError>, promise;
+    ReserveQuota => Result<ReserveOutcome, EngineError>, reserve;
     #[serde(skip)]
-    GiveBack => (), give_back;
+    ReleaseQuota => (), release_quota;
     #[serde(skip)]
-    Level => Option<Amount>, level;
+    FreezeAllotment => Option<Amount>, freeze_allotment;
     #[serde(skip)]
-    Raise => (), raise;
+    SetAllotment => (), set_allotment;
     #[serde(skip)]
-    AskUse => Vec<BucketUse>, ask_use;
+    GetBucketUsage => Vec<BucketUsage>, get_bucket_usage;
 }
 
 /// Finds a version of a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Lookup {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// The version to find.
     pub version: VersionSelector,
     /// Whether the body will be read: then its space is pinned until [`Unpin`].
@@ -184,7 +188,7 @@ pub struct Found {
     /// Keeps the body's space until [`Unpin`] gives the pin back; `None` when nothing has to be kept.
     pub pin: Option<Pin>,
     /// The node that has the pin; 0 for this one.
-    pub lender: u16,
+    pub pin_node: u16,
 }
 
 /// A body as its owner core hands it out.
@@ -213,7 +217,7 @@ pub enum Pin {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FindPart {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// Id of the upload from which the part came.
     pub id: UploadId,
     /// The part's number.
@@ -266,7 +270,7 @@ pub struct Release {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PutObject {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// The object's metadata; `modified_ms` is set at sequencing.
     pub meta: ObjectMeta,
     /// The body of the object.
@@ -274,7 +278,7 @@ pub struct PutObject {
     /// The precondition on the key's current object.
     pub condition: WriteCondition,
     /// The room that the write was promised, if its bucket has quotas.
-    pub room: Option<RoomId>,
+    pub reservation: Option<ReservationId>,
 }
 
 /// The answer to a write, which is durable by then.
@@ -292,7 +296,7 @@ pub struct Written {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PutVersion {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// The version's metadata; `modified_ms` and `version` are set at sequencing.
     pub meta: ObjectMeta,
     /// The body of the version.
@@ -302,14 +306,14 @@ pub struct PutVersion {
     /// The bucket's versioning; never `Off`.
     pub mode: Versioning,
     /// The room that the write was promised, if its bucket has quotas.
-    pub room: Option<RoomId>,
+    pub reservation: Option<ReservationId>,
 }
 
 /// Puts a delete marker, or removes one version for good.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeleteVersion {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// The precondition on the version to remove, or, for a delete marker, on the current one.
     pub condition: WriteCondition,
     /// What to delete: `Current` puts a delete marker; any other version is removed for good.
@@ -337,7 +341,7 @@ pub struct ListVersions {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeleteObject {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// The precondition on the key's current object.
     pub condition: WriteCondition,
 }
@@ -355,29 +359,29 @@ pub struct Deleted {
 
 /// Changes tags, lock, storage class or access control list of a version. Body and Last-Modified stay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Amend {
+pub struct UpdateMetadata {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// The version to change.
     pub version: VersionSelector,
     /// The change to make.
-    pub amendment: Amendment,
+    pub change: MetadataChange,
 }
 
-/// What [`Amend`] changes.
+/// What [`UpdateMetadata`] changes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Amendment {
+pub enum MetadataChange {
     /// Replaces the tags. Refused when the access control list is no longer the one by which the request was allowed.
     Tags {
         /// The access control list by which the request was allowed.
-        judged: Box<[u8]>,
+        authorized_acl: Box<[u8]>,
         /// The new tags, as `stria_bucket::TagSet` encodes them; empty for none.
         tags: Box<[u8]>,
     },
     /// Replaces the retention; refused as `Locked` when the old retention forbids the change.
     Retention {
         /// The access control list by which the request was allowed.
-        judged: Box<[u8]>,
+        authorized_acl: Box<[u8]>,
         /// The new retention; `None` removes it.
         retention: Option<Retention>,
         /// Whether the caller may disregard a retention in governance mode.
@@ -386,7 +390,7 @@ pub enum Amendment {
     /// Sets or lifts the legal hold of the version.
     Hold {
         /// The access control list by which the request was allowed.
-        judged: Box<[u8]>,
+        authorized_acl: Box<[u8]>,
         /// Whether the version is held from now on.
         on: bool,
     },
@@ -397,10 +401,10 @@ pub enum Amendment {
         /// The new storage class.
         class: StorageClass,
     },
-    /// Replaces the access control list. Refused when the version's present list is not the one in `judged` any more.
+    /// Replaces the access control list. Refused when the version's present list is not the one in `authorized_acl` any more.
     Acl {
         /// The access control list by which the request was allowed.
-        judged: Box<[u8]>,
+        authorized_acl: Box<[u8]>,
         /// The new access control list, as `stria_bucket::Acl` encodes it.
         acl: Box<[u8]>,
     },
@@ -410,7 +414,7 @@ pub enum Amendment {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreateUpload {
     /// The key of the object to come.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// Random bits for the id of the upload, so that nobody can guess it.
     pub random: u64,
     /// Metadata for the object to come: headers, user metadata, class, checksum algorithm.
@@ -421,14 +425,14 @@ pub struct CreateUpload {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FindUpload {
     /// The upload to find.
-    pub upload: UploadPlace,
+    pub upload: UploadLocator,
 }
 
 /// Puts a part of a multipart upload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PutPart {
     /// The upload to which the part belongs.
-    pub upload: UploadPlace,
+    pub upload: UploadLocator,
     /// The part's number, `1..=10000`.
     pub number: u16,
     /// Size, ETag and checksum of the part.
@@ -436,14 +440,14 @@ pub struct PutPart {
     /// The body of the part.
     pub body: NewBody,
     /// The room that the write was promised, if its bucket has quotas.
-    pub room: Option<RoomId>,
+    pub reservation: Option<ReservationId>,
 }
 
 /// Lists the uploaded parts of a multipart upload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ListParts {
     /// The upload whose parts are listed.
-    pub upload: UploadPlace,
+    pub upload: UploadLocator,
     /// Only parts with a number above this are listed.
     pub after: u16,
     /// The largest number of parts that the answer may have.
@@ -487,7 +491,7 @@ pub struct PickedPart {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CompleteUpload {
     /// The upload to complete.
-    pub upload: UploadPlace,
+    pub upload: UploadLocator,
     /// The parts of the object, in the order of their numbers.
     pub parts: Vec<PickedPart>,
     /// The object's metadata, with size, ETag and checksum computed from the parts.
@@ -497,14 +501,14 @@ pub struct CompleteUpload {
     /// The bucket's versioning.
     pub mode: Versioning,
     /// The room that the write was promised, if its bucket has quotas.
-    pub room: Option<RoomId>,
+    pub reservation: Option<ReservationId>,
 }
 
 /// Drops a multipart upload and its parts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AbortUpload {
     /// The upload to drop.
-    pub upload: UploadPlace,
+    pub upload: UploadLocator,
 }
 
 /// Lists the objects of a bucket in those PGs that the called core owns.
@@ -572,11 +576,11 @@ pub struct Relocate {
 
 /// Asks how far the called core has come with its checkpoints since the store was opened.
 #[derive(Clone, Debug)]
-pub struct AskProgress;
+pub struct GetMigrationPhase;
 
 /// Asks which space in a part (window) of a volume belongs to rows of the called core.
 #[derive(Clone, Debug)]
-pub struct NameSpace {
+pub struct GetReferencedSpace {
     /// The part of the volume that is asked about.
     pub window: SpaceWindow,
 }

@@ -15,8 +15,8 @@ use crate::{
     error::EngineError,
     events::{EventKind, EventSink, StorageEvent},
     keys::{self, UploadId},
-    ledger::Ledger,
     object::PartTable,
+    quota_account::QuotaAccount,
     versions::LockedKeys,
 };
 
@@ -31,7 +31,7 @@ pub struct EngineConfig {
 
 /// What a bucket has on one core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BucketUse {
+pub struct BucketUsage {
     /// The bucket.
     pub bucket: BucketId,
     /// The number of objects that a listing would show; versions that are not current do not count.
@@ -62,7 +62,7 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) locked_keys: RefCell<LockedKeys>,
     pub(crate) key_unlocked: Notify,
     /// This core's part in the quotas.
-    pub(crate) ledger: RefCell<Ledger>,
+    pub(crate) quota_account: RefCell<QuotaAccount>,
     sink: Box<dyn EventSink>,
 }
 
@@ -102,7 +102,7 @@ impl<E: Env> Engine<E> {
             part_readers: RefCell::default(),
             locked_keys: RefCell::default(),
             key_unlocked: Notify::default(),
-            ledger: RefCell::default(),
+            quota_account: RefCell::default(),
             sink,
         }))
     }
@@ -133,12 +133,12 @@ impl<E: Env> Engine<E> {
 
     /// What each bucket has on this core, in the order of the buckets' ids. Buckets without rows are left out.
     #[must_use]
-    pub fn bucket_use(&self) -> Vec<BucketUse> {
-        let mut all: Vec<BucketUse> = Vec::new();
-        for (group, sum) in self.0.store.use_by_key() {
+    pub fn bucket_use(&self) -> Vec<BucketUsage> {
+        let mut all: Vec<BucketUsage> = Vec::new();
+        for (group, sum) in self.0.store.usage_by_key_prefix() {
             let Some((bucket, kind)) = keys::bucket_and_kind(&group) else { continue };
             if all.last().is_none_or(|last| last.bucket != bucket) {
-                all.push(BucketUse { bucket, objects: 0, body_bytes: 0 });
+                all.push(BucketUsage { bucket, objects: 0, body_bytes: 0 });
             }
             let last = all.last_mut().expect("it was just pushed");
             last.objects += if kind == keys::kind::OBJECT { sum.rows } else { 0 };
@@ -177,7 +177,7 @@ impl<E: Env> Engine<E> {
 
     /// Waits until every judged part write of the upload `id` is durable or refused, so that the visible part rows are
     /// complete.
-    pub(crate) async fn settle_parts(&self, id: UploadId) {
+    pub(crate) async fn drain_part_writes(&self, id: UploadId) {
         loop {
             let drained = self.0.drained.notified();
             if !self.0.part_writes.borrow().contains_key(&id) {
@@ -207,14 +207,14 @@ impl<E: Env> Engine<E> {
         self.0.bucket_states.borrow().of(bucket)
     }
 
-    /// The versioning under which a write is made that was judged under `judged`. That may have been long ago, or at a node with an old state: then it must not
+    /// The versioning under which a write is made that was judged under `requested`. That may have been long ago, or at a node with an old state: then it must not
     /// remove what the bucket keeps by now.
-    pub(crate) fn versioning(&self, bucket: BucketId, judged: Versioning) -> Versioning {
-        judged.safer(self.0.bucket_states.borrow().versioning(bucket))
+    pub(crate) fn versioning(&self, bucket: BucketId, requested: Versioning) -> Versioning {
+        requested.safer(self.0.bucket_states.borrow().versioning(bucket))
     }
 
     /// Waits for the writes in flight to a bucket that takes no new ones.
-    pub(crate) async fn settle_bucket(&self, bucket: BucketId) {
+    pub(crate) async fn drain_bucket_writes(&self, bucket: BucketId) {
         assert_ne!(self.bucket_state(bucket), BucketState::Open, "bucket {} takes writes", bucket.0);
         loop {
             let drained = self.0.drained.notified();

@@ -37,13 +37,13 @@ pub enum EngineError {
         condition: Header,
     },
     /// CompleteMultipartUpload had a condition, and the key was written or deleted after the upload began.
-    ChangedMeanwhile {
+    ChangedDuringUpload {
         /// The header with the condition, as S3 names it.
         #[serde(with = "header")]
         condition: Header,
     },
     /// After the request was allowed, the object got another access control list, or another version took its place.
-    Overtaken,
+    ConcurrentUpdate,
     /// A part that CompleteMultipartUpload names was never uploaded, or its ETag or checksum differs.
     InvalidPart {
         /// Number of the part.
@@ -54,7 +54,7 @@ pub enum EngineError {
     /// A row passed its checksum but cannot be decoded: a newer release wrote it, or this one has a bug.
     UnreadableRow,
     /// Another core owns the placement group. The call was not run.
-    Elsewhere,
+    WrongShard,
     /// The core that owns the placement group has ended. It is unknown whether the call took effect.
     Unreachable,
     /// The store refused or failed.
@@ -86,10 +86,10 @@ impl EngineError {
         match self {
             Self::Store(error) => error.class(),
             Self::OverBudget
-            | Self::Overtaken
-            | Self::ChangedMeanwhile { .. }
+            | Self::ConcurrentUpdate
+            | Self::ChangedDuringUpload { .. }
             | Self::BucketBeingDeleted
-            | Self::Elsewhere
+            | Self::WrongShard
             | Self::Unreachable => ErrorClass::Retry,
             Self::UnreadableRow => ErrorClass::Corrupt,
             _ => ErrorClass::Client,

@@ -8,13 +8,13 @@ use stria_env::Env;
 use stria_store::Change;
 
 use crate::{
-    calls::Place,
+    calls::ObjectLocator,
     engine::Engine,
     error::EngineError,
     keys,
     object::{Version, VersionSelector, Versioning},
     precondition::WriteCondition,
-    versions::Settled,
+    versions::StableRow,
 };
 
 /// Removes a version that a lifecycle rule expires, or covers it with a delete marker. Answers false when the version's
@@ -22,48 +22,50 @@ use crate::{
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Expire {
     /// The object key, with its bucket and PG.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// The version to remove, as a listing showed it.
     pub version: Version,
     /// Where the version stood among those of its key when the rule was applied.
-    pub standing: Standing,
+    pub state: VersionState,
     /// The bucket's versioning.
     pub mode: Versioning,
 }
 
 /// Where a version stands among the versions of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum VersionState {
     /// The current version: it is covered with a delete marker, or removed for good in a bucket without versions.
     Current,
     /// A version with a newer one: it is removed for good.
     Noncurrent,
     /// A delete marker that is the only version left: it is removed for good.
-    LoneMarker,
+    LoneDeleteMarker,
 }
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn expire(&self, call: Expire) -> Result<bool, EngineError> {
-        let Expire { place, version, standing, mode } = call;
-        let mode = self.versioning(place.bucket, mode);
-        let _in_flight = self.begin_write(place.bucket)?;
-        let row_key = keys::object(place.bucket, &place.key);
+        let Expire { locator, version, state, mode } = call;
+        let mode = self.versioning(locator.bucket, mode);
+        let _in_flight = self.begin_write(locator.bucket)?;
+        let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
         loop {
-            let mut current = self.current_of(&place, mode).await?;
-            if !self.stands(&place, current.as_ref(), version, standing).await? {
+            let mut current = self.current_of(&locator, mode).await?;
+            if !self.has_state(&locator, current.as_ref(), version, state).await? {
                 return Ok(false);
             }
-            let is_gone = match standing {
-                Standing::Current if mode == Versioning::Off => {
-                    self.remove_plain(&place, current.as_ref()).await?
+            let is_gone = match state {
+                VersionState::Current if mode == Versioning::Off => {
+                    self.remove_plain(&locator, current.as_ref()).await?
                 }
-                Standing::Current => self.put_marker(&place, &[], current.as_mut(), mode).await?.is_some(),
-                Standing::Noncurrent | Standing::LoneMarker => {
+                VersionState::Current => {
+                    self.put_marker(&locator, &[], current.as_mut(), mode).await?.is_some()
+                }
+                VersionState::Noncurrent | VersionState::LoneDeleteMarker => {
                     let named =
                         if version.is_null { VersionSelector::Null } else { VersionSelector::Id(version.id) };
                     let always = WriteCondition::Always;
-                    self.remove_version(&place, current.as_ref(), named, always, false).await?.is_some()
+                    self.remove_version(&locator, current.as_ref(), named, always, false).await?.is_some()
                 }
             };
             if is_gone {
@@ -73,38 +75,42 @@ impl<E: Env> Engine<E> {
     }
 
     /// Whether the version still stands among those of its key as the lifecycle rule saw it.
-    async fn stands(
+    async fn has_state(
         &self,
-        place: &Place,
-        current: Option<&Settled>,
+        locator: &ObjectLocator,
+        current: Option<&StableRow>,
         version: Version,
-        standing: Standing,
+        state: VersionState,
     ) -> Result<bool, EngineError> {
-        let newest = self.newest_version(place, None).await?.map(|(id, _)| id);
-        let is_newest = newest.max(current.map(Settled::id)) == Some(version.id);
-        Ok(match standing {
-            Standing::Current => is_newest && current.is_some(),
-            Standing::LoneMarker => {
-                let below = self.newest_version(place, Some(version.id)).await?;
+        let newest = self.newest_version(locator, None).await?.map(|(id, _)| id);
+        let is_newest = newest.max(current.map(StableRow::id)) == Some(version.id);
+        Ok(match state {
+            VersionState::Current => is_newest && current.is_some(),
+            VersionState::LoneDeleteMarker => {
+                let below = self.newest_version(locator, Some(version.id)).await?;
                 is_newest && current.is_none() && below.is_none()
             }
             // A key has at most one null version; a newer write may have replaced the one that the rule saw.
-            Standing::Noncurrent if version.is_null => {
-                !is_newest && self.null_version(place).await? == Some(version.id)
+            VersionState::Noncurrent if version.is_null => {
+                !is_newest && self.null_version(locator).await? == Some(version.id)
             }
-            Standing::Noncurrent => !is_newest,
+            VersionState::Noncurrent => !is_newest,
         })
     }
 
     /// Removes the object of a key without versions; false when a write came in between.
-    async fn remove_plain(&self, place: &Place, current: Option<&Settled>) -> Result<bool, EngineError> {
+    async fn remove_plain(
+        &self,
+        locator: &ObjectLocator,
+        current: Option<&StableRow>,
+    ) -> Result<bool, EngineError> {
         self.check_removal(current.map(|row| &row.meta))?;
-        let removal = Change::Delete { key: keys::object(place.bucket, &place.key) };
+        let removal = Change::Delete { key: keys::object(locator.bucket, &locator.key) };
         let hlc = self.0.store.next_hlc();
-        let Some(commit) = self.commit_on(place, current, vec![removal]).await? else { return Ok(false) };
+        let Some(commit) = self.commit_on(locator, current, vec![removal]).await? else { return Ok(false) };
         commit.wait().await?;
-        self.retire_replaced(place, current.map(|row| &row.meta));
-        self.emit_deleted(place, None, hlc, false);
+        self.retire_replaced(locator, current.map(|row| &row.meta));
+        self.emit_deleted(locator, None, hlc, false);
         Ok(true)
     }
 }

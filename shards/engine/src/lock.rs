@@ -30,14 +30,14 @@ const BYTES: usize = 9;
 mod flag {
     pub const GOVERNANCE: u8 = 1;
     pub const COMPLIANCE: u8 = 2;
-    pub const HOLD_SAID: u8 = 4;
+    pub const HOLD_SET: u8 = 4;
     pub const HOLD: u8 = 8;
 }
 
 impl Lock {
     /// Whether the lock forbids the removal of the version now. With `bypass`, the caller may disregard governance mode.
     #[must_use]
-    pub fn keeps(&self, now_ms: u64, bypass: bool) -> bool {
+    pub fn prevents_removal(&self, now_ms: u64, bypass: bool) -> bool {
         let retained = self
             .retention
             .is_some_and(|retention| retention.until_ms > now_ms && (retention.is_compliance || !bypass));
@@ -45,13 +45,13 @@ impl Lock {
     }
 
     /// Whether the retention may become `new` now. The end of a retention may always be put off in the same mode; any other
-    /// change is allowed only when the old retention does not keep the version, as [`Lock::keeps`] judges it.
+    /// change is allowed only when the old retention does not keep the version, as [`Lock::prevents_removal`] judges it.
     #[must_use]
-    pub fn may_become(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
+    pub fn allows_retention(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
         let Some(old) = self.retention else { return true };
         let is_longer =
             new.is_some_and(|new| new.is_compliance == old.is_compliance && new.until_ms >= old.until_ms);
-        is_longer || !Self { hold: None, ..*self }.keeps(now_ms, bypass)
+        is_longer || !Self { hold: None, ..*self }.prevents_removal(now_ms, bypass)
     }
 
     /// The stored form of the object lock; `None` for a version that was never locked.
@@ -61,7 +61,7 @@ impl Lock {
         }
         let of_mode =
             |retention: Retention| if retention.is_compliance { flag::COMPLIANCE } else { flag::GOVERNANCE };
-        let of_hold = |on: bool| flag::HOLD_SAID | if on { flag::HOLD } else { 0 };
+        let of_hold = |on: bool| flag::HOLD_SET | if on { flag::HOLD } else { 0 };
         let mut out = [0; BYTES];
         out[0] = self.retention.map_or(0, of_mode) | self.hold.map_or(0, of_hold);
         out[1..].copy_from_slice(&self.retention.map_or(0, |retention| retention.until_ms).to_le_bytes());
@@ -78,12 +78,12 @@ impl Lock {
             flag::COMPLIANCE => Some(Retention { is_compliance: true, until_ms }),
             _ => return None,
         };
-        let hold = match flags & (flag::HOLD_SAID | flag::HOLD) {
+        let hold = match flags & (flag::HOLD_SET | flag::HOLD) {
             0 => None,
-            flag::HOLD_SAID => Some(false),
+            flag::HOLD_SET => Some(false),
             _ => Some(true),
         };
-        let is_known = flags & !(flag::GOVERNANCE | flag::COMPLIANCE | flag::HOLD_SAID | flag::HOLD) == 0;
+        let is_known = flags & !(flag::GOVERNANCE | flag::COMPLIANCE | flag::HOLD_SET | flag::HOLD) == 0;
         is_known.then_some(Self { retention, hold })
     }
 }
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn what_keeps_a_version() {
-        for (retention, hold, bypass, keeps) in [
+        for (retention, hold, bypass, prevents_removal) in [
             (None, None, false, false),
             (None, Some(true), true, true),
             (until(false, 11), None, false, true),
@@ -121,7 +121,11 @@ mod tests {
             (until(true, 11), None, true, true),
             (until(true, 10), Some(false), false, false),
         ] {
-            assert_eq!(Lock { retention, hold }.keeps(10, bypass), keeps, "{retention:?} {hold:?} {bypass}");
+            assert_eq!(
+                Lock { retention, hold }.prevents_removal(10, bypass),
+                prevents_removal,
+                "{retention:?} {hold:?} {bypass}"
+            );
         }
     }
 
@@ -140,7 +144,7 @@ mod tests {
             (until(true, 10), None, true, true),
         ] {
             let lock = Lock { retention: old, hold: Some(true) };
-            let found = [false, true].map(|bypass| lock.may_become(new, 10, bypass));
+            let found = [false, true].map(|bypass| lock.allows_retention(new, 10, bypass));
             assert_eq!(found, [freely, with_leave], "{old:?} to {new:?}");
         }
     }

@@ -9,8 +9,8 @@ use stria_store::{Change, NewBody};
 
 use crate::{
     calls::{
-        AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, PartEntry, PartsPage,
-        PickedPart, Place, PutPart, UploadEntry, UploadPlace, UploadsPage, Written,
+        AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, ObjectLocator,
+        PartEntry, PartsPage, PickedPart, PutPart, UploadEntry, UploadLocator, UploadsPage, Written,
     },
     codec,
     engine::Engine,
@@ -18,26 +18,26 @@ use crate::{
     keys::{self, UploadId},
     object::{ObjectMeta, PartTable, Versioning},
     precondition::WriteCondition,
-    quota::Writing,
+    quota::ReservationGuard,
     reads::decode_row,
 };
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn create_upload(&self, call: CreateUpload) -> Result<UploadId, EngineError> {
-        let CreateUpload { place, random, mut meta } = call;
-        let _in_flight = self.begin_write(place.bucket)?;
+        let CreateUpload { locator, random, mut meta } = call;
+        let _in_flight = self.begin_write(locator.bucket)?;
         self.admit_row()?;
         // An upload's id begins with a stamp, so ids sort by the time at which the uploads began: listings show them in
         // this order.
         let id = UploadId(u128::from(self.0.store.next_hlc().0) << 64 | u128::from(random));
         meta.modified_ms = self.0.store.wall_ms();
-        let key = keys::upload(place.bucket, &place.key, id);
-        let object_key = keys::object(place.bucket, &place.key);
-        let _held = self.0.store.resolve(place.pg, &[&key, &object_key]).await?;
-        let replaced = self.newest(place.pg, &object_key)?.meta;
+        let key = keys::upload(locator.bucket, &locator.key, id);
+        let object_key = keys::object(locator.bucket, &locator.key);
+        let _held = self.0.store.resolve(locator.pg, &[&key, &object_key]).await?;
+        let replaced = self.newest(locator.pg, &object_key)?.meta;
         meta.replaces_ms = Some(replaced.map_or(0, |meta| meta.modified_ms));
         let put = Change::Put { key, meta: codec::encode(&meta), body: NewBody::None };
-        self.0.store.commit(place.pg, vec![put])?.wait().await?;
+        self.0.store.commit(locator.pg, vec![put])?.wait().await?;
         Ok(id)
     }
 
@@ -47,10 +47,10 @@ impl<E: Env> Engine<E> {
 
     /// The metadata in the newest row of an upload. The row may be not durable yet: until it is, no client knows the upload's
     /// id.
-    async fn upload_row(&self, upload: &UploadPlace) -> Result<ObjectMeta, EngineError> {
-        let key = keys::upload(upload.place.bucket, &upload.place.key, upload.id);
-        let _held = self.0.store.resolve(upload.place.pg, &[&key]).await?;
-        let newest = self.newest(upload.place.pg, &key)?;
+    async fn upload_row(&self, upload: &UploadLocator) -> Result<ObjectMeta, EngineError> {
+        let key = keys::upload(upload.locator.bucket, &upload.locator.key, upload.id);
+        let _held = self.0.store.resolve(upload.locator.pg, &[&key]).await?;
+        let newest = self.newest(upload.locator.pg, &key)?;
         if let (None, Some(ticket)) = (&newest.meta, newest.pending) {
             // The upload row's deletion is pending: a client that hears "no such upload" must find the completed object.
             ticket.wait().await?;
@@ -63,31 +63,31 @@ impl<E: Env> Engine<E> {
             NewBody::Extents(extents) => extents.extents.clone(),
             _ => Vec::new(),
         };
-        let written = self.put_part_judged(call).await;
+        let written = self.put_part_reserved(call).await;
         if written.is_err() && !self.0.store.is_failed() {
             self.0.store.release(unused);
         }
         written
     }
 
-    async fn put_part_judged(&self, call: PutPart) -> Result<Written, EngineError> {
-        let PutPart { upload, number, mut meta, body, room } = call;
-        let _room = self.write_in(room);
+    async fn put_part_reserved(&self, call: PutPart) -> Result<Written, EngineError> {
+        let PutPart { upload, number, mut meta, body, reservation } = call;
+        let _room = self.begin_reserved_write(reservation);
         assert!((1..=PART_COUNT_MAX).contains(&number), "the handler refuses part number {number}");
-        let upload_key = keys::upload(upload.place.bucket, &upload.place.key, upload.id);
-        let key = keys::part(upload.place.bucket, upload.id, number);
+        let upload_key = keys::upload(upload.locator.bucket, &upload.locator.key, upload.id);
+        let key = keys::part(upload.locator.bucket, upload.id, number);
         // No part write begins while the upload is being completed or aborted.
         self.unlocked(&upload_key).await;
-        let _in_flight = self.begin_part_write(upload.place.bucket, upload.id)?;
+        let _in_flight = self.begin_part_write(upload.locator.bucket, upload.id)?;
         self.admit_row()?;
-        let _held = self.0.store.resolve(upload.place.pg, &[&upload_key, &key]).await?;
-        if self.newest(upload.place.pg, &upload_key)?.meta.is_none() {
+        let _held = self.0.store.resolve(upload.locator.pg, &[&upload_key, &key]).await?;
+        if self.newest(upload.locator.pg, &upload_key)?.meta.is_none() {
             return Err(EngineError::NoSuchUpload);
         }
         let hlc = self.0.store.next_hlc();
         meta.modified_ms = self.modified_ms(hlc);
         let put = Change::Put { key, meta: codec::encode(&meta), body };
-        self.0.store.commit(upload.place.pg, vec![put])?.wait().await?;
+        self.0.store.commit(upload.locator.pg, vec![put])?.wait().await?;
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
 
@@ -96,105 +96,114 @@ impl<E: Env> Engine<E> {
         let meta = self.upload_row(&upload).await?;
         let mut page = PartsPage { upload: meta, parts: Vec::new(), more: false };
         let Some(first) = after.checked_add(1) else { return Ok(page) };
-        let (bucket, from) = (upload.place.bucket, keys::part(upload.place.bucket, upload.id, first));
+        let (bucket, from) = (upload.locator.bucket, keys::part(upload.locator.bucket, upload.id, first));
         let mut unreadable = false;
-        let scan = self.0.store.scan_rows(upload.place.pg, Bound::Included(&from), |key, row| {
-            match keys::part_of(bucket, key) {
-                Some((id, number)) if id == upload.id => {
-                    if page.parts.len() == parts_max {
-                        page.more = true;
-                        return ControlFlow::Break(());
+        let scan =
+            self.0.store.scan_rows(
+                upload.locator.pg,
+                Bound::Included(&from),
+                |key, row| match keys::part_of(bucket, key) {
+                    Some((id, number)) if id == upload.id => {
+                        if page.parts.len() == parts_max {
+                            page.more = true;
+                            return ControlFlow::Break(());
+                        }
+                        match decode_row(row) {
+                            Ok(meta) => page.parts.push(PartEntry { number, hlc: row.hlc, meta }),
+                            Err(_) => unreadable = true,
+                        }
+                        ControlFlow::Continue(())
                     }
-                    match decode_row(row) {
-                        Ok(meta) => page.parts.push(PartEntry { number, hlc: row.hlc, meta }),
-                        Err(_) => unreadable = true,
-                    }
-                    ControlFlow::Continue(())
-                }
-                _ => ControlFlow::Break(()),
-            }
-        });
+                    _ => ControlFlow::Break(()),
+                },
+            );
         scan.await?;
         if unreadable { Err(EngineError::UnreadableRow) } else { Ok(page) }
     }
 
     pub(crate) async fn complete_upload(&self, call: CompleteUpload) -> Result<Written, EngineError> {
-        let CompleteUpload { upload: UploadPlace { place, id }, parts, mut meta, condition, mode, room } =
-            call;
-        let room = self.write_in(room);
-        let _in_flight = self.begin_write(place.bucket)?;
-        let object_key = keys::object(place.bucket, &place.key);
-        let upload_key = keys::upload(place.bucket, &place.key, id);
+        let CompleteUpload {
+            upload: UploadLocator { locator, id },
+            parts,
+            mut meta,
+            condition,
+            mode,
+            reservation,
+        } = call;
+        let reservation = self.begin_reserved_write(reservation);
+        let _in_flight = self.begin_write(locator.bucket)?;
+        let object_key = keys::object(locator.bucket, &locator.key);
+        let upload_key = keys::upload(locator.bucket, &locator.key, id);
         let _upload_lock = self.lock_key(&upload_key).await;
-        self.settle_parts(id).await;
-        let mode = self.versioning(place.bucket, mode);
+        self.drain_part_writes(id).await;
+        let mode = self.versioning(locator.bucket, mode);
         if mode != Versioning::Off {
-            return self.complete_version(&place, id, parts, meta, (condition, mode), &room).await;
+            return self.complete_version(&locator, id, parts, meta, (condition, mode), &reservation).await;
         }
-        let checked = self.check_picked(&place, id, &parts).await;
-        let gone = unpicked_keys(&place, id, &checked);
-        let _parts_held = self.0.store.resolve(place.pg, &gone).await?;
-        let _held = self.0.store.resolve(place.pg, &[&object_key, &upload_key]).await?;
-        let Some(upload) = self.newest(place.pg, &upload_key)?.meta else {
-            return self.completed_before(&place, id, &meta).await;
+        let checked = self.check_picked(&locator, id, &parts).await;
+        let gone = unpicked_keys(&locator, id, &checked);
+        let _parts_held = self.0.store.resolve(locator.pg, &gone).await?;
+        let _held = self.0.store.resolve(locator.pg, &[&object_key, &upload_key]).await?;
+        let Some(upload) = self.newest(locator.pg, &upload_key)?.meta else {
+            return self.completed_before(&locator, id, &meta).await;
         };
-        let mut newest = self.newest(place.pg, &object_key)?;
-        let verdict = condition.judge_upload(&upload, newest.meta.as_ref());
+        let mut newest = self.newest(locator.pg, &object_key)?;
+        let verdict = condition.evaluate_for_upload(&upload, newest.meta.as_ref());
         Self::durable(&mut newest, verdict).await?;
         checked?;
         self.check_removal(newest.meta.as_ref())?;
-        room.claim(newest.meta.is_none())?;
+        reservation.claim(newest.meta.is_none())?;
         let hlc = self.0.store.next_hlc();
         meta.modified_ms = self.modified_ms(hlc);
         meta.parts = Some(PartTable::new(id, parts.iter().map(|part| (part.number, part.bytes))));
         let object = Change::Put { key: object_key, meta: codec::encode(&meta), body: NewBody::None };
         let mut changes = vec![object, Change::Delete { key: upload_key }];
         changes.extend(gone.into_iter().map(|key| Change::Delete { key }));
-        self.0.store.commit(place.pg, changes)?.wait().await?;
-        self.retire_replaced(&place, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
-        self.emit_created(&place, &meta, hlc);
+        self.0.store.commit(locator.pg, changes)?.wait().await?;
+        self.retire_replaced(&locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
+        self.emit_created(&locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
 
     /// Completes an upload in a bucket with versions.
     async fn complete_version(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         id: UploadId,
         parts: Vec<PickedPart>,
         mut meta: ObjectMeta,
         (condition, mode): (WriteCondition, Versioning),
-        room: &Writing<'_, E>,
+        reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
-        let object_key = keys::object(place.bucket, &place.key);
+        let object_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&object_key).await;
-        let upload_key = keys::upload(place.bucket, &place.key, id);
-        let _held = self.0.store.resolve(place.pg, &[&object_key, &upload_key]).await?;
-        let checked = self.check_picked(place, id, &parts).await;
-        let gone = unpicked_keys(place, id, &checked);
+        let upload_key = keys::upload(locator.bucket, &locator.key, id);
+        let _held = self.0.store.resolve(locator.pg, &[&object_key, &upload_key]).await?;
+        let checked = self.check_picked(locator, id, &parts).await;
+        let gone = unpicked_keys(locator, id, &checked);
         let (hlc, retired) = loop {
-            let mut current = self.current_of(place, mode).await?;
-            let Some(upload) = self.newest(place.pg, &upload_key)?.meta else {
+            let mut current = self.current_of(locator, mode).await?;
+            let Some(upload) = self.newest(locator.pg, &upload_key)?.meta else {
                 // Another Complete or an Abort of the same upload had its turn first.
-                return self.completed_before(place, id, &meta).await;
+                return self.completed_before(locator, id, &meta).await;
             };
-            condition.judge_upload(&upload, current.as_ref().map(|row| &row.meta))?;
+            condition.evaluate_for_upload(&upload, current.as_ref().map(|row| &row.meta))?;
             if let Err(error) = checked {
                 return Err(error);
             }
-            room.claim(current.is_none())?;
+            reservation.claim(current.is_none())?;
             meta.parts = Some(PartTable::new(id, parts.iter().map(|part| (part.number, part.bytes))));
             let (hlc, mut changes, retired) =
-                self.version_changes(place, &mut meta, NewBody::None, current.as_mut(), mode).await?;
+                self.version_changes(locator, &mut meta, NewBody::None, current.as_mut(), mode).await?;
             changes.push(Change::Delete { key: upload_key.clone() });
             changes.extend(gone.iter().map(|key| Change::Delete { key: key.clone() }));
-            if let Some(commit) = self.commit_on(place, current.as_ref(), changes).await? {
+            if let Some(commit) = self.commit_on(locator, current.as_ref(), changes).await? {
                 commit.wait().await?;
                 break (hlc, retired);
             }
         };
-        self.retire_replaced(place, retired.as_ref());
-        self.emit_created(place, &meta, hlc);
+        self.retire_replaced(locator, retired.as_ref());
+        self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version })
     }
 
@@ -202,13 +211,13 @@ impl<E: Env> Engine<E> {
     /// made, it gets the same answer as the first one.
     async fn completed_before(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         id: UploadId,
         wanted: &ObjectMeta,
     ) -> Result<Written, EngineError> {
-        let object_key = keys::object(place.bucket, &place.key);
-        let _held = self.0.store.resolve(place.pg, &[&object_key]).await?;
-        let newest = self.newest(place.pg, &object_key)?;
+        let object_key = keys::object(locator.bucket, &locator.key);
+        let _held = self.0.store.resolve(locator.pg, &[&object_key]).await?;
+        let newest = self.newest(locator.pg, &object_key)?;
         let Some(meta) = newest.meta else { return Err(EngineError::NoSuchUpload) };
         if meta.parts.as_ref().is_none_or(|parts| parts.id != id) || meta.etag != wanted.etag {
             return Err(EngineError::NoSuchUpload);
@@ -227,16 +236,17 @@ impl<E: Env> Engine<E> {
     /// of uploaded parts that were not picked.
     async fn check_picked(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         id: UploadId,
         picked: &[PickedPart],
     ) -> Result<Vec<u16>, EngineError> {
         let mut unpicked = Vec::new();
         let mut next = picked.iter().peekable();
         let mut stale = None;
-        let from = keys::part(place.bucket, id, 0);
-        let scan = self.0.store.scan_rows(place.pg, Bound::Included(&from), |key, row| {
-            let Some((_, number)) = keys::part_of(place.bucket, key).filter(|(owner, _)| *owner == id) else {
+        let from = keys::part(locator.bucket, id, 0);
+        let scan = self.0.store.scan_rows(locator.pg, Bound::Included(&from), |key, row| {
+            let Some((_, number)) = keys::part_of(locator.bucket, key).filter(|(owner, _)| *owner == id)
+            else {
                 return ControlFlow::Break(());
             };
             match next.peek() {
@@ -258,15 +268,15 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn abort_upload(&self, call: AbortUpload) -> Result<(), EngineError> {
-        let UploadPlace { place, id } = call.upload;
-        let _in_flight = self.begin_write(place.bucket)?;
-        let upload_key = keys::upload(place.bucket, &place.key, id);
+        let UploadLocator { locator, id } = call.upload;
+        let _in_flight = self.begin_write(locator.bucket)?;
+        let upload_key = keys::upload(locator.bucket, &locator.key, id);
         let _lock = self.lock_key(&upload_key).await;
-        self.settle_parts(id).await;
+        self.drain_part_writes(id).await;
         let mut gone = vec![upload_key.clone()];
-        let from = keys::part(place.bucket, id, 0);
-        let scan = self.0.store.scan_rows(place.pg, Bound::Included(&from), |key, _| {
-            match keys::part_of(place.bucket, key) {
+        let from = keys::part(locator.bucket, id, 0);
+        let scan = self.0.store.scan_rows(locator.pg, Bound::Included(&from), |key, _| {
+            match keys::part_of(locator.bucket, key) {
                 Some((owner, _)) if owner == id => {
                     gone.push(key.into());
                     ControlFlow::Continue(())
@@ -275,12 +285,12 @@ impl<E: Env> Engine<E> {
             }
         });
         scan.await?;
-        let _held = self.0.store.resolve(place.pg, &gone).await?;
-        if self.newest(place.pg, &upload_key)?.meta.is_none() {
+        let _held = self.0.store.resolve(locator.pg, &gone).await?;
+        if self.newest(locator.pg, &upload_key)?.meta.is_none() {
             return Err(EngineError::NoSuchUpload);
         }
         let changes = gone.into_iter().map(|key| Change::Delete { key }).collect();
-        self.0.store.commit(place.pg, changes)?.wait().await?;
+        self.0.store.commit(locator.pg, changes)?.wait().await?;
         Ok(())
     }
 
@@ -326,7 +336,11 @@ impl<E: Env> Engine<E> {
 }
 
 /// Row keys of uploaded parts that were not picked.
-fn unpicked_keys(place: &Place, id: UploadId, checked: &Result<Vec<u16>, EngineError>) -> Vec<Box<[u8]>> {
+fn unpicked_keys(
+    locator: &ObjectLocator,
+    id: UploadId,
+    checked: &Result<Vec<u16>, EngineError>,
+) -> Vec<Box<[u8]>> {
     let numbers = checked.as_ref().map(Vec::as_slice).unwrap_or_default();
-    numbers.iter().map(|number| keys::part(place.bucket, id, *number)).collect()
+    numbers.iter().map(|number| keys::part(locator.bucket, id, *number)).collect()
 }

@@ -26,7 +26,7 @@ impl WriteCondition {
     ///
     /// # Errors
     /// `PreconditionFailed`, or `NoSuchKey` when an object is demanded and there is none.
-    pub fn judge(self, newest: Option<Etag>) -> Result<(), EngineError> {
+    pub fn evaluate(self, newest: Option<Etag>) -> Result<(), EngineError> {
         match (self, newest) {
             (Self::Always, _) | (Self::Absent, None) | (Self::Present, Some(_)) => Ok(()),
             (Self::Absent, Some(_)) => Err(EngineError::PreconditionFailed { condition: "If-None-Match" }),
@@ -40,9 +40,9 @@ impl WriteCondition {
     /// `PreconditionFailed` (S3 User Guide, "How to perform conditional deletes").
     ///
     /// # Errors
-    /// As [`WriteCondition::judge`].
+    /// As [`WriteCondition::evaluate`].
     pub fn check_delete(self, etag: Option<Etag>, is_marker: bool) -> Result<(), EngineError> {
-        match self.judge(etag) {
+        match self.evaluate(etag) {
             Err(_) if is_marker => Err(EngineError::PreconditionFailed { condition: "If-Match" }),
             verdict => verdict,
         }
@@ -54,10 +54,14 @@ impl WriteCondition {
     /// release began are not checked for this, because they do not say what the key had.
     ///
     /// # Errors
-    /// The errors of [`WriteCondition::judge`]; `ChangedMeanwhile` when the key was written or deleted since the upload
+    /// The errors of [`WriteCondition::evaluate`]; `ChangedDuringUpload` when the key was written or deleted since the upload
     /// began.
-    pub fn judge_upload(self, upload: &ObjectMeta, newest: Option<&ObjectMeta>) -> Result<(), EngineError> {
-        self.judge(newest.map(|meta| meta.etag))?;
+    pub fn evaluate_for_upload(
+        self,
+        upload: &ObjectMeta,
+        newest: Option<&ObjectMeta>,
+    ) -> Result<(), EngineError> {
+        self.evaluate(newest.map(|meta| meta.etag))?;
         let condition = match self {
             Self::Always => return Ok(()),
             Self::Absent => "If-None-Match",
@@ -65,7 +69,9 @@ impl WriteCondition {
         };
         let newest_ms = newest.map_or(0, |meta| meta.modified_ms);
         match upload.replaces_ms {
-            Some(replaces_ms) if replaces_ms != newest_ms => Err(EngineError::ChangedMeanwhile { condition }),
+            Some(replaces_ms) if replaces_ms != newest_ms => {
+                Err(EngineError::ChangedDuringUpload { condition })
+            }
             _ => Ok(()),
         }
     }

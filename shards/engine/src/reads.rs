@@ -11,7 +11,7 @@ use stria_env::Env;
 use stria_store::{BodyRef, ExtentBody, InlineRef, RowView, Store};
 
 use crate::{
-    calls::{FindCopy, FindPart, Found, FoundBody, FoundPart, List, Lookup, Pin, Place, Unpin},
+    calls::{FindCopy, FindPart, Found, FoundBody, FoundPart, List, Lookup, ObjectLocator, Pin, Unpin},
     codec,
     engine::Engine,
     error::EngineError,
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The decoded copy of a row, which outlives the borrow of the index.
-struct Seen {
+struct RowSnapshot {
     seq: u64,
     meta: ObjectMeta,
     row: RowBody,
@@ -38,9 +38,9 @@ pub(crate) fn decode_row(row: RowView<'_>) -> Result<ObjectMeta, EngineError> {
     codec::decode(row.meta).ok_or(EngineError::UnreadableRow)
 }
 
-fn see(row: Option<RowView<'_>>) -> Option<Result<Seen, EngineError>> {
+fn snapshot_row(row: Option<RowView<'_>>) -> Option<Result<RowSnapshot, EngineError>> {
     let row = row?;
-    Some(decode_row(row).map(|meta| Seen {
+    Some(decode_row(row).map(|meta| RowSnapshot {
         seq: row.seq,
         meta,
         hlc: row.hlc,
@@ -54,13 +54,14 @@ fn see(row: Option<RowView<'_>>) -> Option<Result<Seen, EngineError>> {
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn lookup(&self, call: Lookup) -> Result<Found, EngineError> {
-        let Seen { meta, row, hlc, .. } = self.see_version(&call.place, call.version, call.body).await?;
+        let RowSnapshot { meta, row, hlc, .. } =
+            self.read_version(&call.locator, call.version, call.body).await?;
         if !call.body {
-            return Ok(Found { meta, hlc, body: FoundBody::None, pin: None, lender: 0 });
+            return Ok(Found { meta, hlc, body: FoundBody::None, pin: None, pin_node: 0 });
         }
         if let Some(parts) = &meta.parts {
             let pin = self.pin_parts(parts.id);
-            return Ok(Found { meta, hlc, body: FoundBody::Parts, pin: Some(pin), lender: 0 });
+            return Ok(Found { meta, hlc, body: FoundBody::Parts, pin: Some(pin), pin_node: 0 });
         }
         let (body, pin) = match row {
             RowBody::None => (FoundBody::None, None),
@@ -71,61 +72,70 @@ impl<E: Env> Engine<E> {
                 (FoundBody::Extents(extents), Some(pin))
             }
         };
-        Ok(Found { meta, hlc, body, pin, lender: 0 })
+        Ok(Found { meta, hlc, body, pin, pin_node: 0 })
     }
 
     /// Copies a row; if its PG is paged, the row is first read into memory.
-    async fn see_row(&self, pg: PgId, row_key: &[u8]) -> Result<Option<Seen>, EngineError> {
+    async fn read_row(&self, pg: PgId, row_key: &[u8]) -> Result<Option<RowSnapshot>, EngineError> {
         let _held = self.0.store.resolve(pg, &[row_key]).await?;
-        self.0.store.row(pg, row_key, see).transpose()
+        self.0.store.row(pg, row_key, snapshot_row).transpose()
     }
 
-    async fn see_version_row(&self, place: &Place, id: VersionId) -> Result<Seen, EngineError> {
-        let row_key = keys::version(place.bucket, &place.key, id);
-        self.see_row(place.pg, &row_key).await?.ok_or(EngineError::NoSuchVersion)
+    async fn read_version_row(
+        &self,
+        locator: &ObjectLocator,
+        id: VersionId,
+    ) -> Result<RowSnapshot, EngineError> {
+        let row_key = keys::version(locator.bucket, &locator.key, id);
+        self.read_row(locator.pg, &row_key).await?.ok_or(EngineError::NoSuchVersion)
     }
 
     /// The row of a key's current version. `with_body` asks for the row that carries the body.
-    async fn see_current(&self, place: &Place, with_body: bool) -> Result<Seen, EngineError> {
-        let row_key = keys::object(place.bucket, &place.key);
+    async fn read_current(
+        &self,
+        locator: &ObjectLocator,
+        with_body: bool,
+    ) -> Result<RowSnapshot, EngineError> {
+        let row_key = keys::object(locator.bucket, &locator.key);
         loop {
-            let Some(seen) = self.see_row(place.pg, &row_key).await? else {
-                return Err(self.no_current(place).await?);
+            let Some(seen) = self.read_row(locator.pg, &row_key).await? else {
+                return Err(self.no_current_error(locator).await?);
             };
             let Some(version) = seen.meta.version.filter(|_| with_body) else { return Ok(seen) };
-            match self.see_version_row(place, version.id).await {
+            match self.read_version_row(locator, version.id).await {
                 // Another version became current in the meantime: start again.
-                Err(EngineError::NoSuchVersion) if !self.is_visible(place.pg, &row_key, seen.seq).await? => {}
+                Err(EngineError::NoSuchVersion)
+                    if !self.is_visible(locator.pg, &row_key, seen.seq).await? => {}
                 found => return found,
             }
         }
     }
 
     async fn is_visible(&self, pg: PgId, row_key: &[u8], seq: u64) -> Result<bool, EngineError> {
-        Ok(self.see_row(pg, row_key).await?.is_some_and(|seen| seen.seq == seq))
+        Ok(self.read_row(pg, row_key).await?.is_some_and(|seen| seen.seq == seq))
     }
 
     /// The row of the wanted version. `with_body` asks for the row that carries the body: the row of the current version may
     /// carry none.
-    async fn see_version(
+    async fn read_version(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         wanted: VersionSelector,
         with_body: bool,
-    ) -> Result<Seen, EngineError> {
+    ) -> Result<RowSnapshot, EngineError> {
         let seen = match wanted {
-            VersionSelector::Current => self.see_current(place, with_body).await?,
+            VersionSelector::Current => self.read_current(locator, with_body).await?,
             VersionSelector::Null => {
-                let current = self.see_row(place.pg, &keys::object(place.bucket, &place.key)).await?;
+                let current = self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
                 match current.filter(|seen| seen.meta.version.is_none()) {
                     Some(seen) => seen,
                     None => {
-                        let id = self.null_version(place).await?.ok_or(EngineError::NoSuchVersion)?;
-                        self.see_version_row(place, id).await?
+                        let id = self.null_version(locator).await?.ok_or(EngineError::NoSuchVersion)?;
+                        self.read_version_row(locator, id).await?
                     }
                 }
             }
-            VersionSelector::Id(id) => self.see_version_row(place, id).await?,
+            VersionSelector::Id(id) => self.read_version_row(locator, id).await?,
         };
         let by_number = matches!(wanted, VersionSelector::Id(_));
         match seen.meta.version {
@@ -140,8 +150,8 @@ impl<E: Env> Engine<E> {
     }
 
     /// Why a key has no current row: it has no object at all, or its newest version is a delete marker.
-    pub(crate) async fn no_current(&self, place: &Place) -> Result<EngineError, EngineError> {
-        Ok(match self.newest_version(place, None).await? {
+    pub(crate) async fn no_current_error(&self, locator: &ObjectLocator) -> Result<EngineError, EngineError> {
+        Ok(match self.newest_version(locator, None).await? {
             Some((id, head)) if head.is_delete_marker => EngineError::IsDeleteMarker {
                 version: Version { id, is_null: head.is_null },
                 modified_ms: head.modified_ms,
@@ -163,8 +173,8 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn find_part(&self, call: FindPart) -> Result<FoundPart, EngineError> {
-        let row_key = keys::part(call.place.bucket, call.id, call.number);
-        let seen = self.see_row(call.place.pg, &row_key).await?;
+        let row_key = keys::part(call.locator.bucket, call.id, call.number);
+        let seen = self.read_row(call.locator.pg, &row_key).await?;
         let seen = seen.ok_or(EngineError::InvalidPart { number: call.number })?;
         let body = match seen.row {
             RowBody::None => FoundBody::None,

@@ -139,8 +139,9 @@ impl<E: Env> Engine<E> {
     /// Whether the entry is the newest version of its key, judged by the rows: for a page that begins in the middle of a key.
     async fn is_latest(&self, pg: PgId, bucket: BucketId, entry: &VersionEntry) -> Result<bool, EngineError> {
         let Some((id, head)) = &entry.version else { return Ok(false) };
-        let place = crate::calls::Place { pg, bucket, key: bytes::Bytes::copy_from_slice(&entry.key) };
-        let newest = self.newest_version(&place, None).await?.map(|(newest, _)| newest);
+        let locator =
+            crate::calls::ObjectLocator { pg, bucket, key: bytes::Bytes::copy_from_slice(&entry.key) };
+        let newest = self.newest_version(&locator, None).await?.map(|(newest, _)| newest);
         if !head.is_versioned {
             return Ok(newest.is_none_or(|newest| newest < *id));
         }

@@ -14,10 +14,10 @@ use std::{
 
 use stria_base::{Hlc, PgId, hash::hash64};
 use stria_env::Env;
-use stria_store::{BodyRef, Change, Commit, InPlace, NewBody, RowView};
+use stria_store::{BodyRef, Change, Commit, MoveGuard, NewBody, RowView};
 
 use crate::{
-    calls::{DeleteVersion, Deleted, Place, PutVersion, Written},
+    calls::{DeleteVersion, Deleted, ObjectLocator, PutVersion, Written},
     codec,
     engine::Engine,
     error::EngineError,
@@ -26,7 +26,7 @@ use crate::{
     lock::Lock,
     object::{ObjectMeta, Version, VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
-    quota::Writing,
+    quota::ReservationGuard,
     reads::decode_row,
 };
 
@@ -34,7 +34,7 @@ use crate::{
 pub(crate) type LockedKeys = BTreeSet<Box<[u8]>>;
 
 /// A durable row to which no change is pending.
-pub(crate) struct Settled {
+pub(crate) struct StableRow {
     pub(crate) seq: u64,
     pub(crate) hlc: Hlc,
     pub(crate) meta: ObjectMeta,
@@ -42,10 +42,10 @@ pub(crate) struct Settled {
     /// The body for the new version row, when a row from before versioning is to become one.
     moved: NewBody,
     /// Keeps the body's extents in place until the changes that name them again are sequenced.
-    pub(crate) stays: Option<InPlace>,
+    pub(crate) move_guard: Option<MoveGuard>,
 }
 
-impl Settled {
+impl StableRow {
     /// Id of the version that the row is; for a row from before versioning, the id that orders it among versions.
     pub(crate) fn id(&self) -> VersionId {
         self.meta.version.map_or(VersionId::of_plain(self.hlc), |version| version.id)
@@ -89,20 +89,24 @@ impl<E: Env> Engine<E> {
     }
 
     /// The row with this row key, once no change to it is pending; `None` when there is none.
-    pub(crate) async fn settled(&self, pg: PgId, row_key: &[u8]) -> Result<Option<Settled>, EngineError> {
+    pub(crate) async fn stable_row(
+        &self,
+        pg: PgId,
+        row_key: &[u8],
+    ) -> Result<Option<StableRow>, EngineError> {
         let _held = self.0.store.resolve(pg, &[row_key]).await?;
         loop {
             let (row, pending) = self.0.store.newest(pg, row_key, |row, pending| {
-                let settled = row.map(|row| {
+                let stable_row = row.map(|row| {
                     let meta = decode_row(row)?;
                     let body = row.body();
-                    let stays = match &body {
-                        BodyRef::Extents(body) => Some(self.0.store.keep_in_place(body.id)),
+                    let move_guard = match &body {
+                        BodyRef::Extents(body) => Some(self.0.store.prevent_move(body.id)),
                         _ => None,
                     };
-                    Ok(Settled { seq: row.seq, hlc: row.hlc, meta, body, moved: NewBody::None, stays })
+                    Ok(StableRow { seq: row.seq, hlc: row.hlc, meta, body, moved: NewBody::None, move_guard })
                 });
-                (settled, pending)
+                (stable_row, pending)
             });
             match pending {
                 Some(ticket) => ticket.wait().await?,
@@ -114,19 +118,19 @@ impl<E: Env> Engine<E> {
     /// The current row of a key whose newest version is about to change.
     pub(crate) async fn current_of(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         mode: Versioning,
-    ) -> Result<Option<Settled>, EngineError> {
-        let row_key = keys::object(place.bucket, &place.key);
-        let _held = self.0.store.resolve(place.pg, &[&row_key]).await?;
+    ) -> Result<Option<StableRow>, EngineError> {
+        let row_key = keys::object(locator.bucket, &locator.key);
+        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
         loop {
-            let Some(mut row) = self.settled(place.pg, &row_key).await? else { return Ok(None) };
+            let Some(mut row) = self.stable_row(locator.pg, &row_key).await? else { return Ok(None) };
             if row.meta.version.is_some() || mode != Versioning::Enabled {
                 return Ok(Some(row));
             }
-            row.moved = self.body_again(&row.body).await?;
+            row.moved = self.body_for_rewrite(&row.body).await?;
             // A write judged before the bucket had versions may have come in between.
-            if self.is_newest(place.pg, &row_key, row.seq) {
+            if self.is_newest(locator.pg, &row_key, row.seq) {
                 return Ok(Some(row));
             }
         }
@@ -141,7 +145,7 @@ impl<E: Env> Engine<E> {
 
     /// The body for a change that writes its row again: extents stay where they are, an inline body is written again,
     /// because the old frame may be cleaned away.
-    pub(crate) async fn body_again(&self, body: &BodyRef) -> Result<NewBody, EngineError> {
+    pub(crate) async fn body_for_rewrite(&self, body: &BodyRef) -> Result<NewBody, EngineError> {
         Ok(match body {
             BodyRef::None => NewBody::None,
             BodyRef::Extents(extents) => NewBody::Extents(Box::new((**extents).clone())),
@@ -155,16 +159,16 @@ impl<E: Env> Engine<E> {
     /// lock the key: then no version is pending.
     async fn versions(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         mut each: impl FnMut(VersionId, codec::RowHead) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        let from = keys::versions_from(place.bucket, &place.key, None);
+        let from = keys::versions_from(locator.bucket, &locator.key, None);
         let prefix = from.clone();
-        let scan = self.0.store.scan_rows(place.pg, Bound::Included(&from), |row_key, row| {
+        let scan = self.0.store.scan_rows(locator.pg, Bound::Included(&from), |row_key, row| {
             if !row_key.starts_with(&prefix) {
                 return ControlFlow::Break(());
             }
-            match (keys::version_of(place.bucket, row_key), codec::decode_head(row.meta)) {
+            match (keys::version_of(locator.bucket, row_key), codec::decode_head(row.meta)) {
                 (Some((_, id)), Some(head)) => each(id, head),
                 _ => ControlFlow::Continue(()),
             }
@@ -175,7 +179,7 @@ impl<E: Env> Engine<E> {
     /// The newest version of a key, leaving out `except`; `None` when there is none.
     pub(crate) async fn newest_version(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         except: Option<VersionId>,
     ) -> Result<Option<(VersionId, codec::RowHead)>, EngineError> {
         let mut found = None;
@@ -186,12 +190,15 @@ impl<E: Env> Engine<E> {
             found = Some((id, head));
             ControlFlow::Break(())
         };
-        self.versions(place, look).await?;
+        self.versions(locator, look).await?;
         Ok(found)
     }
 
     /// Id of the key's version that clients call `null`; `None` when there is none.
-    pub(crate) async fn null_version(&self, place: &Place) -> Result<Option<VersionId>, EngineError> {
+    pub(crate) async fn null_version(
+        &self,
+        locator: &ObjectLocator,
+    ) -> Result<Option<VersionId>, EngineError> {
         let mut found = None;
         let look = |id, head: codec::RowHead| {
             if head.is_null {
@@ -200,35 +207,40 @@ impl<E: Env> Engine<E> {
             }
             ControlFlow::Continue(())
         };
-        self.versions(place, look).await?;
+        self.versions(locator, look).await?;
         Ok(found)
     }
 
-    async fn version_meta(&self, place: &Place, id: VersionId) -> Result<Option<ObjectMeta>, EngineError> {
-        let row_key = keys::version(place.bucket, &place.key, id);
-        let _held = self.0.store.resolve(place.pg, &[&row_key]).await?;
-        self.0.store.row(place.pg, &row_key, |row| row.map(decode_row).transpose())
+    async fn version_meta(
+        &self,
+        locator: &ObjectLocator,
+        id: VersionId,
+    ) -> Result<Option<ObjectMeta>, EngineError> {
+        let row_key = keys::version(locator.bucket, &locator.key, id);
+        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
+        self.0.store.row(locator.pg, &row_key, |row| row.map(decode_row).transpose())
     }
 
     /// Makes a stamp, and a version id above every version that the key has.
     async fn next_version(
         &self,
-        place: &Place,
-        current: Option<&Settled>,
+        locator: &ObjectLocator,
+        current: Option<&StableRow>,
     ) -> Result<(Hlc, VersionId), EngineError> {
         let hlc = self.0.store.next_hlc();
-        let drawn = u128::from(hlc.0) << 64 | u128::from(hash64(hlc.0, &place.key));
-        let newest = self.newest_version(place, None).await?.map(|(id, _)| id).max(current.map(Settled::id));
+        let drawn = u128::from(hlc.0) << 64 | u128::from(hash64(hlc.0, &locator.key));
+        let newest =
+            self.newest_version(locator, None).await?.map(|(id, _)| id).max(current.map(StableRow::id));
         let least = newest.map_or(0, |id| id.0 + 1);
         Ok((hlc, VersionId(drawn.max(least))))
     }
 
     /// Prepares the old rows for a new newest version: a row from before versioning becomes a version row, or, if the new
     /// version is `null`, the old null version is removed. Returns the metadata of the removed version.
-    async fn make_room(
+    async fn demote_previous_versions(
         &self,
-        place: &Place,
-        current: Option<&mut Settled>,
+        locator: &ObjectLocator,
+        current: Option<&mut StableRow>,
         mode: Versioning,
         changes: &mut Vec<Change>,
     ) -> Result<Option<ObjectMeta>, EngineError> {
@@ -238,7 +250,7 @@ impl<E: Env> Engine<E> {
                 let version = Version { id: old.id(), is_null: true };
                 let meta = ObjectMeta { version: Some(version), ..old.meta.clone() };
                 changes.push(Change::Put {
-                    key: keys::version(place.bucket, &place.key, version.id),
+                    key: keys::version(locator.bucket, &locator.key, version.id),
                     meta: codec::encode(&meta),
                     body: std::mem::replace(&mut old.moved, NewBody::None),
                 });
@@ -250,9 +262,9 @@ impl<E: Env> Engine<E> {
             }
             (None, Versioning::Enabled) => Ok(None),
             (None, _) => {
-                let Some(id) = self.null_version(place).await? else { return Ok(None) };
-                changes.push(Change::Delete { key: keys::version(place.bucket, &place.key, id) });
-                let gone = self.version_meta(place, id).await?;
+                let Some(id) = self.null_version(locator).await? else { return Ok(None) };
+                changes.push(Change::Delete { key: keys::version(locator.bucket, &locator.key, id) });
+                let gone = self.version_meta(locator, id).await?;
                 gone.iter().try_for_each(|meta| self.check_lock(meta, false))?;
                 Ok(gone)
             }
@@ -261,7 +273,7 @@ impl<E: Env> Engine<E> {
 
     /// Refuses the removal of a version that its lock keeps.
     pub(crate) fn check_lock(&self, meta: &ObjectMeta, bypass: bool) -> Result<(), EngineError> {
-        if meta.lock != Lock::default() && meta.lock.keeps(self.0.store.wall_ms(), bypass) {
+        if meta.lock != Lock::default() && meta.lock.prevents_removal(self.0.store.wall_ms(), bypass) {
             return Err(EngineError::Locked);
         }
         Ok(())
@@ -271,20 +283,21 @@ impl<E: Env> Engine<E> {
     /// remove.
     pub(crate) async fn version_changes(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         meta: &mut ObjectMeta,
         body: NewBody,
-        mut current: Option<&mut Settled>,
+        mut current: Option<&mut StableRow>,
         mode: Versioning,
     ) -> Result<(Hlc, Vec<Change>, Option<ObjectMeta>), EngineError> {
         let mut changes = Vec::with_capacity(3);
-        let retired = self.make_room(place, current.as_deref_mut(), mode, &mut changes).await?;
-        let (hlc, id) = self.next_version(place, current.as_deref()).await?;
+        let retired =
+            self.demote_previous_versions(locator, current.as_deref_mut(), mode, &mut changes).await?;
+        let (hlc, id) = self.next_version(locator, current.as_deref()).await?;
         meta.modified_ms = self.modified_ms(hlc);
         meta.version = Some(Version { id, is_null: mode != Versioning::Enabled });
         let encoded = codec::encode(meta);
-        let current_key = keys::object(place.bucket, &place.key);
-        let version_key = keys::version(place.bucket, &place.key, id);
+        let current_key = keys::object(locator.bucket, &locator.key);
+        let version_key = keys::version(locator.bucket, &locator.key, id);
         if meta.is_delete_marker {
             if current.is_some() {
                 changes.push(Change::Delete { key: current_key });
@@ -297,75 +310,75 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn put_version(&self, call: PutVersion) -> Result<Written, EngineError> {
-        let PutVersion { place, meta, body, condition, mode, room } = call;
-        let mode = self.versioning(place.bucket, mode);
-        let room = self.write_in(room);
+        let PutVersion { locator, meta, body, condition, mode, reservation } = call;
+        let mode = self.versioning(locator.bucket, mode);
+        let reservation = self.begin_reserved_write(reservation);
         let unused = match &body {
             NewBody::Extents(extents) => extents.extents.clone(),
             _ => Vec::new(),
         };
-        let written = self.put_version_judged(&place, meta, body, (condition, mode), &room).await;
+        let written = self.put_version_reserved(&locator, meta, body, (condition, mode), &reservation).await;
         if written.is_err() && !self.0.store.is_failed() {
             self.0.store.release(unused);
         }
         written
     }
 
-    async fn put_version_judged(
+    async fn put_version_reserved(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         mut meta: ObjectMeta,
         body: NewBody,
         (condition, mode): (WriteCondition, Versioning),
-        room: &Writing<'_, E>,
+        reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
-        let _in_flight = self.begin_write(place.bucket)?;
+        let _in_flight = self.begin_write(locator.bucket)?;
         self.admit_row()?;
-        let row_key = keys::object(place.bucket, &place.key);
+        let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
         let cached = match &body {
             NewBody::Inline { id, bytes } => Some((*id, bytes.clone())),
             _ => None,
         };
         let (hlc, retired) = loop {
-            let mut current = self.current_of(place, mode).await?;
-            condition.judge(current.as_ref().map(|row| row.meta.etag))?;
-            room.claim(current.is_none())?;
-            let changes = self.version_changes(place, &mut meta, body.clone(), current.as_mut(), mode);
+            let mut current = self.current_of(locator, mode).await?;
+            condition.evaluate(current.as_ref().map(|row| row.meta.etag))?;
+            reservation.claim(current.is_none())?;
+            let changes = self.version_changes(locator, &mut meta, body.clone(), current.as_mut(), mode);
             let (hlc, changes, retired) = changes.await?;
-            if let Some(commit) = self.commit_on(place, current.as_ref(), changes).await? {
+            if let Some(commit) = self.commit_on(locator, current.as_ref(), changes).await? {
                 commit.wait().await?;
                 break (hlc, retired);
             }
         };
-        self.retire_replaced(place, retired.as_ref());
+        self.retire_replaced(locator, retired.as_ref());
         if let Some((id, bytes)) = cached {
             self.0.cache.borrow_mut().put(id, bytes);
         }
-        self.emit_created(place, &meta, hlc);
+        self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version })
     }
 
     pub(crate) async fn delete_version(&self, call: DeleteVersion) -> Result<Deleted, EngineError> {
-        let DeleteVersion { place, condition, version, mode, bypass, owner } = call;
-        let mode = self.versioning(place.bucket, mode);
-        let _in_flight = self.begin_write(place.bucket)?;
-        let row_key = keys::object(place.bucket, &place.key);
+        let DeleteVersion { locator, condition, version, mode, bypass, owner } = call;
+        let mode = self.versioning(locator.bucket, mode);
+        let _in_flight = self.begin_write(locator.bucket)?;
+        let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
         match version {
             VersionSelector::Current => loop {
-                let mut current = self.current_of(&place, mode).await?;
+                let mut current = self.current_of(&locator, mode).await?;
                 let is_marker = current.is_none()
                     && condition != WriteCondition::Always
-                    && matches!(self.no_current(&place).await?, EngineError::IsDeleteMarker { .. });
+                    && matches!(self.no_current_error(&locator).await?, EngineError::IsDeleteMarker { .. });
                 condition.check_delete(current.as_ref().map(|row| row.meta.etag), is_marker)?;
-                if let Some(deleted) = self.put_marker(&place, &owner, current.as_mut(), mode).await? {
+                if let Some(deleted) = self.put_marker(&locator, &owner, current.as_mut(), mode).await? {
                     return Ok(deleted);
                 }
             },
             VersionSelector::Null | VersionSelector::Id(_) => loop {
-                let current = self.settled(place.pg, &row_key).await?;
-                let removed = self.remove_version(&place, current.as_ref(), version, condition, bypass);
+                let current = self.stable_row(locator.pg, &row_key).await?;
+                let removed = self.remove_version(&locator, current.as_ref(), version, condition, bypass);
                 if let Some(deleted) = removed.await? {
                     return Ok(deleted);
                 }
@@ -377,40 +390,42 @@ impl<E: Env> Engine<E> {
     /// write judged before the bucket had versions came in between.
     pub(crate) async fn commit_on(
         &self,
-        place: &Place,
-        current: Option<&Settled>,
+        locator: &ObjectLocator,
+        current: Option<&StableRow>,
         changes: Vec<Change>,
     ) -> Result<Option<Commit>, EngineError> {
-        let row_key = keys::object(place.bucket, &place.key);
+        let row_key = keys::object(locator.bucket, &locator.key);
         let mut keys: Vec<&[u8]> = changes.iter().map(Change::key).collect();
         keys.push(&row_key);
-        let _held = self.0.store.resolve(place.pg, &keys).await?;
+        let _held = self.0.store.resolve(locator.pg, &keys).await?;
         let seq = current.map(|row| row.seq);
         let is_newest = |row: Option<RowView<'_>>, pending: bool| !pending && row.map(|row| row.seq) == seq;
-        if !self.0.store.newest(place.pg, &row_key, |row, pending| is_newest(row, pending.is_some())) {
+        if !self.0.store.newest(locator.pg, &row_key, |row, pending| is_newest(row, pending.is_some())) {
             return Ok(None);
         }
-        Ok(Some(self.0.store.commit(place.pg, changes)?))
+        Ok(Some(self.0.store.commit(locator.pg, changes)?))
     }
 
     /// Covers the key with a delete marker that belongs to `owner`; `None` when a write came in between.
     pub(crate) async fn put_marker(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         owner: &[u8],
-        current: Option<&mut Settled>,
+        current: Option<&mut StableRow>,
         mode: Versioning,
     ) -> Result<Option<Deleted>, EngineError> {
         let existed = current.is_some();
         let mut meta =
             ObjectMeta { is_delete_marker: true, acl: owner.into(), ..ObjectMeta::new(0, [0; 16]) };
         let mut current = current;
-        let changes = self.version_changes(place, &mut meta, NewBody::None, current.as_deref_mut(), mode);
+        let changes = self.version_changes(locator, &mut meta, NewBody::None, current.as_deref_mut(), mode);
         let (hlc, changes, retired) = changes.await?;
-        let Some(commit) = self.commit_on(place, current.as_deref(), changes).await? else { return Ok(None) };
+        let Some(commit) = self.commit_on(locator, current.as_deref(), changes).await? else {
+            return Ok(None);
+        };
         commit.wait().await?;
-        self.retire_replaced(place, retired.as_ref());
-        self.emit_deleted(place, meta.version, hlc, true);
+        self.retire_replaced(locator, retired.as_ref());
+        self.emit_deleted(locator, meta.version, hlc, true);
         Ok(Some(Deleted { existed, version: meta.version, is_delete_marker: true }))
     }
 
@@ -418,8 +433,8 @@ impl<E: Env> Engine<E> {
     /// came in between.
     pub(crate) async fn remove_version(
         &self,
-        place: &Place,
-        current: Option<&Settled>,
+        locator: &ObjectLocator,
+        current: Option<&StableRow>,
         wanted: VersionSelector,
         condition: WriteCondition,
         bypass: bool,
@@ -427,15 +442,17 @@ impl<E: Env> Engine<E> {
         let old = current.filter(|row| row.meta.version.is_none());
         let (id, meta, key) = match (wanted, old) {
             (VersionSelector::Null, Some(old)) => {
-                (old.id(), Some(old.meta.clone()), keys::object(place.bucket, &place.key))
+                (old.id(), Some(old.meta.clone()), keys::object(locator.bucket, &locator.key))
             }
             (VersionSelector::Id(id), _) => {
-                (id, self.version_meta(place, id).await?, keys::version(place.bucket, &place.key, id))
+                (id, self.version_meta(locator, id).await?, keys::version(locator.bucket, &locator.key, id))
             }
-            _ => match self.null_version(place).await? {
-                Some(id) => {
-                    (id, self.version_meta(place, id).await?, keys::version(place.bucket, &place.key, id))
-                }
+            _ => match self.null_version(locator).await? {
+                Some(id) => (
+                    id,
+                    self.version_meta(locator, id).await?,
+                    keys::version(locator.bucket, &locator.key, id),
+                ),
                 None => (VersionId(0), None, Box::default()),
             },
         };
@@ -443,7 +460,7 @@ impl<E: Env> Engine<E> {
         let by_number = matches!(wanted, VersionSelector::Id(_));
         let is_null = |meta: &ObjectMeta| meta.version.is_none_or(|version| version.is_null);
         let Some(meta) = meta.filter(|meta| !(by_number && is_null(meta))) else {
-            condition.judge(None)?;
+            condition.evaluate(None)?;
             return Ok(Some(Deleted { existed: false, version: None, is_delete_marker: false }));
         };
         condition.check_delete(Some(meta.etag).filter(|_| !meta.is_delete_marker), meta.is_delete_marker)?;
@@ -451,34 +468,34 @@ impl<E: Env> Engine<E> {
         let mut changes = vec![Change::Delete { key }];
         let was_current = match current {
             Some(row) => row.id() == id,
-            None => self.newest_version(place, None).await?.is_some_and(|(newest, _)| newest == id),
+            None => self.newest_version(locator, None).await?.is_some_and(|(newest, _)| newest == id),
         };
         if was_current {
-            self.promote(place, id, current.is_some() && old.is_none(), &mut changes).await?;
+            self.promote(locator, id, current.is_some() && old.is_none(), &mut changes).await?;
         }
         let hlc = self.0.store.next_hlc();
-        let Some(commit) = self.commit_on(place, current, changes).await? else { return Ok(None) };
+        let Some(commit) = self.commit_on(locator, current, changes).await? else { return Ok(None) };
         commit.wait().await?;
-        self.retire_replaced(place, Some(&meta));
+        self.retire_replaced(locator, Some(&meta));
         let version = meta.version.unwrap_or(Version { id, is_null: true });
-        self.emit_deleted(place, Some(version), hlc, false);
+        self.emit_deleted(locator, Some(version), hlc, false);
         Ok(Some(Deleted { existed: true, version: Some(version), is_delete_marker: meta.is_delete_marker }))
     }
 
     /// Adds the changes that make the newest remaining version the current one, in place of `gone`.
     async fn promote(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         gone: VersionId,
         has_row: bool,
         changes: &mut Vec<Change>,
     ) -> Result<(), EngineError> {
-        let current_key = keys::object(place.bucket, &place.key);
-        let next = self.newest_version(place, Some(gone)).await?;
+        let current_key = keys::object(locator.bucket, &locator.key);
+        let next = self.newest_version(locator, Some(gone)).await?;
         let next = next.filter(|(_, head)| !head.is_delete_marker);
         match next {
             Some((id, _)) => {
-                if let Some(meta) = self.version_meta(place, id).await? {
+                if let Some(meta) = self.version_meta(locator, id).await? {
                     // A removed row from before versioning has the same row key: this put replaces its deletion.
                     changes.retain(|change| !matches!(change, Change::Delete { key } if *key == current_key));
                     let meta = codec::encode(&meta);
@@ -493,14 +510,14 @@ impl<E: Env> Engine<E> {
 
     pub(crate) fn emit_deleted(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         version: Option<Version>,
         hlc: Hlc,
         is_delete_marker: bool,
     ) {
         self.emit(EventKind::ObjectDeleted, || StorageEvent::ObjectDeleted {
-            bucket: place.bucket,
-            key: place.key.as_ref().into(),
+            bucket: locator.bucket,
+            key: locator.key.as_ref().into(),
             version_id: version.filter(|version| !version.is_null).map(|version| version.id.0),
             hlc,
             is_delete_marker,

@@ -4,12 +4,14 @@ use std::ops::{Bound, ControlFlow};
 
 use stria_base::{BucketId, BucketState, Hlc, PgId};
 use stria_env::Env;
-use stria_store::{Change, Grant, NamedSpace, NewBody, Progress, RowView, StoreError, Ticket};
+use stria_store::{
+    Allocation, Change, MigrationPhase, NewBody, ReferencedSpace, RowView, StoreError, Ticket,
+};
 
 use crate::{
     calls::{
-        Allocate, AskProgress, DeleteObject, DeleteVersion, Deleted, IsEmpty, NameSpace, Place, PutObject,
-        PutVersion, Release, Relocate, Written,
+        Allocate, DeleteObject, DeleteVersion, Deleted, GetMigrationPhase, GetReferencedSpace, IsEmpty,
+        ObjectLocator, PutObject, PutVersion, Release, Relocate, Written,
     },
     codec,
     engine::Engine,
@@ -18,7 +20,7 @@ use crate::{
     keys,
     object::{ObjectMeta, PartTable, VersionSelector, Versioning},
     precondition::WriteCondition,
-    quota::Writing,
+    quota::ReservationGuard,
     reads::decode_row,
 };
 
@@ -45,8 +47,8 @@ impl<E: Env> Engine<E> {
     }
 
     /// Judges `condition` against the newest state of a key.
-    pub(crate) async fn judge(newest: &mut Newest, condition: WriteCondition) -> Result<(), EngineError> {
-        let verdict = condition.judge(newest.meta.as_ref().map(|meta| meta.etag));
+    pub(crate) async fn evaluate(newest: &mut Newest, condition: WriteCondition) -> Result<(), EngineError> {
+        let verdict = condition.evaluate(newest.meta.as_ref().map(|meta| meta.etag));
         Self::durable(newest, verdict).await
     }
 
@@ -65,39 +67,47 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn put_object(&self, call: PutObject) -> Result<Written, EngineError> {
-        let PutObject { place, meta, body, condition, room } = call;
-        let mode = self.versioning(place.bucket, Versioning::Off);
+        let PutObject { locator, meta, body, condition, reservation } = call;
+        let mode = self.versioning(locator.bucket, Versioning::Off);
         if mode != Versioning::Off {
-            return Box::pin(self.put_version(PutVersion { place, meta, body, condition, mode, room })).await;
+            return Box::pin(self.put_version(PutVersion {
+                locator,
+                meta,
+                body,
+                condition,
+                mode,
+                reservation,
+            }))
+            .await;
         }
-        let room = self.write_in(room);
+        let reservation = self.begin_reserved_write(reservation);
         let unused = match &body {
             NewBody::Extents(extents) => extents.extents.clone(),
             _ => Vec::new(),
         };
-        let written = self.put_judged(&place, meta, body, condition, &room).await;
+        let written = self.put_reserved(&locator, meta, body, condition, &reservation).await;
         if written.is_err() && !self.0.store.is_failed() {
             self.0.store.release(unused);
         }
         written
     }
 
-    async fn put_judged(
+    async fn put_reserved(
         &self,
-        place: &Place,
+        locator: &ObjectLocator,
         mut meta: ObjectMeta,
         body: NewBody,
         condition: WriteCondition,
-        room: &Writing<'_, E>,
+        reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
-        let _in_flight = self.begin_write(place.bucket)?;
+        let _in_flight = self.begin_write(locator.bucket)?;
         self.admit_row()?;
-        let row_key = keys::object(place.bucket, &place.key);
-        let _held = self.0.store.resolve(place.pg, &[&row_key]).await?;
-        let mut newest = self.newest(place.pg, &row_key)?;
-        Self::judge(&mut newest, condition).await?;
+        let row_key = keys::object(locator.bucket, &locator.key);
+        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
+        let mut newest = self.newest(locator.pg, &row_key)?;
+        Self::evaluate(&mut newest, condition).await?;
         self.check_removal(newest.meta.as_ref())?;
-        room.claim(newest.meta.is_none())?;
+        reservation.claim(newest.meta.is_none())?;
         let hlc = self.0.store.next_hlc();
         meta.modified_ms = self.modified_ms(hlc);
         let cached = match &body {
@@ -105,12 +115,12 @@ impl<E: Env> Engine<E> {
             _ => None,
         };
         let put = Change::Put { key: row_key, meta: codec::encode(&meta), body };
-        self.0.store.commit(place.pg, vec![put])?.wait().await?;
-        self.retire_replaced(place, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
+        self.0.store.commit(locator.pg, vec![put])?.wait().await?;
+        self.retire_replaced(locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
         if let Some((id, bytes)) = cached {
             self.0.cache.borrow_mut().put(id, bytes);
         }
-        self.emit_created(place, &meta, hlc);
+        self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
 
@@ -121,16 +131,16 @@ impl<E: Env> Engine<E> {
 
     /// Drops the parts of the object that `newest` says was replaced or deleted, if it had any. Not to be called for the newest version of a key that
     /// stays as a version: its row repeats which parts that has.
-    pub(crate) fn retire_replaced(&self, place: &Place, newest: Option<&ObjectMeta>) {
+    pub(crate) fn retire_replaced(&self, locator: &ObjectLocator, newest: Option<&ObjectMeta>) {
         if let Some(parts) = newest.and_then(|meta| meta.parts.as_ref()) {
-            self.retire_parts(place.pg, place.bucket, parts);
+            self.retire_parts(locator.pg, locator.bucket, parts);
         }
     }
 
-    pub(crate) fn emit_created(&self, place: &Place, meta: &ObjectMeta, hlc: Hlc) {
+    pub(crate) fn emit_created(&self, locator: &ObjectLocator, meta: &ObjectMeta, hlc: Hlc) {
         self.emit(EventKind::ObjectCreated, || StorageEvent::ObjectCreated {
-            bucket: place.bucket,
-            key: place.key.as_ref().into(),
+            bucket: locator.bucket,
+            key: locator.key.as_ref().into(),
             version_id: meta.version.filter(|version| !version.is_null).map(|version| version.id.0),
             hlc,
             size: meta.size,
@@ -139,18 +149,18 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn delete_object(&self, call: DeleteObject) -> Result<Deleted, EngineError> {
-        let DeleteObject { place, condition } = call;
-        let mode = self.versioning(place.bucket, Versioning::Off);
+        let DeleteObject { locator, condition } = call;
+        let mode = self.versioning(locator.bucket, Versioning::Off);
         if mode != Versioning::Off {
             let (version, owner) = (VersionSelector::Current, Box::default());
-            let call = DeleteVersion { place, condition, version, mode, bypass: false, owner };
+            let call = DeleteVersion { locator, condition, version, mode, bypass: false, owner };
             return Box::pin(self.delete_version(call)).await;
         }
-        let _in_flight = self.begin_write(place.bucket)?;
-        let row_key = keys::object(place.bucket, &place.key);
-        let _held = self.0.store.resolve(place.pg, &[&row_key]).await?;
-        let mut newest = self.newest(place.pg, &row_key)?;
-        Self::judge(&mut newest, condition).await?;
+        let _in_flight = self.begin_write(locator.bucket)?;
+        let row_key = keys::object(locator.bucket, &locator.key);
+        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
+        let mut newest = self.newest(locator.pg, &row_key)?;
+        Self::evaluate(&mut newest, condition).await?;
         self.check_removal(newest.meta.as_ref())?;
         let Some(meta) = newest.meta else {
             // The answer "no object" must hold after a crash: wait until the deletion before this one is durable.
@@ -160,11 +170,11 @@ impl<E: Env> Engine<E> {
             return Ok(Deleted { existed: false, version: None, is_delete_marker: false });
         };
         let hlc = self.0.store.next_hlc();
-        self.0.store.commit(place.pg, vec![Change::Delete { key: row_key }])?.wait().await?;
-        self.retire_replaced(&place, Some(&meta).filter(|meta| meta.version.is_none()));
+        self.0.store.commit(locator.pg, vec![Change::Delete { key: row_key }])?.wait().await?;
+        self.retire_replaced(&locator, Some(&meta).filter(|meta| meta.version.is_none()));
         self.emit(EventKind::ObjectDeleted, || StorageEvent::ObjectDeleted {
-            bucket: place.bucket,
-            key: place.key.as_ref().into(),
+            bucket: locator.bucket,
+            key: locator.key.as_ref().into(),
             version_id: None,
             hlc,
             is_delete_marker: false,
@@ -172,7 +182,7 @@ impl<E: Env> Engine<E> {
         Ok(Deleted { existed: true, version: None, is_delete_marker: false })
     }
 
-    pub(crate) async fn allocate(&self, call: Allocate) -> Result<Grant, EngineError> {
+    pub(crate) async fn allocate(&self, call: Allocate) -> Result<Allocation, EngineError> {
         self.admit_row()?;
         Ok(self.0.store.allocate(call.bytes).await?)
     }
@@ -186,12 +196,15 @@ impl<E: Env> Engine<E> {
     }
 
     #[expect(clippy::unused_async, reason = "calls are awaited, whichever they are")]
-    pub(crate) async fn ask_progress(&self, _: AskProgress) -> Progress {
-        self.0.store.checkpoint_progress()
+    pub(crate) async fn get_migration_phase(&self, _: GetMigrationPhase) -> MigrationPhase {
+        self.0.store.migration_phase()
     }
 
-    pub(crate) async fn name_space(&self, call: NameSpace) -> Result<NamedSpace, StoreError> {
-        self.0.store.named_space(call.window).await
+    pub(crate) async fn get_referenced_space(
+        &self,
+        call: GetReferencedSpace,
+    ) -> Result<ReferencedSpace, StoreError> {
+        self.0.store.referenced_space(call.window).await
     }
 
     pub(crate) async fn is_empty(&self, call: IsEmpty) -> Result<bool, EngineError> {
@@ -200,12 +213,12 @@ impl<E: Env> Engine<E> {
             if self.bucket_state(call.bucket) == BucketState::Open {
                 return Err(EngineError::BucketBeingDeleted);
             }
-            self.settle_bucket(call.bucket).await;
+            self.drain_bucket_writes(call.bucket).await;
         }
         // Object rows sort first in a bucket, then versions, delete markers among them: one row tells whether the bucket is
         // empty.
         let first = keys::object(call.bucket, b"");
-        for pg in self.0.store.led_pgs() {
+        for pg in self.0.store.primary_pgs() {
             let mut empty = true;
             let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |row, _| {
                 empty = !keys::bucket_and_kind(row).is_some_and(|(bucket, kind)| {
@@ -226,9 +239,9 @@ impl<E: Env> Engine<E> {
     /// # Errors
     /// When the log fails or a run cannot be read.
     pub async fn purge(&self, bucket: BucketId) -> Result<(), StoreError> {
-        self.settle_bucket(bucket).await;
+        self.drain_bucket_writes(bucket).await;
         let first = bucket.0.to_be_bytes();
-        for pg in self.0.store.led_pgs() {
+        for pg in self.0.store.primary_pgs() {
             let mut dead: Vec<Box<[u8]>> = Vec::new();
             let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |row_key, _| {
                 if !row_key.starts_with(&first) {
@@ -240,7 +253,7 @@ impl<E: Env> Engine<E> {
             scan.await?;
             match self.drop_rows(pg, &dead, &|| true).await {
                 // The next primary sweeps.
-                Ok(()) | Err(StoreError::Deposed) => {}
+                Ok(()) | Err(StoreError::RolledBack) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -255,7 +268,7 @@ impl<E: Env> Engine<E> {
     /// When the log fails or a run cannot be read.
     pub async fn sweep(&self) -> Result<Option<BucketId>, StoreError> {
         let mut highest = None;
-        for pg in self.0.store.led_pgs() {
+        for pg in self.0.store.primary_pgs() {
             let (dead, last_bucket) = self.garbage(pg).await?;
             self.drop_rows(pg, &dead, &|| true).await?;
             highest = highest.max(last_bucket);

@@ -3,12 +3,13 @@
 //! Invariant: the server and the simulator run this same code, so it gets everything from `stria_env::Env`. Deliberately absent:
 //! clients, options, and paths of files.
 
+mod maintenance;
 mod scrub;
 mod start;
-mod upkeep;
 
+pub use maintenance::{Maintenance, compact_segment, release_foreign_extents, sync_migration_phase};
 pub use scrub::{Pass, describe, hex};
 pub use start::{
-    Drives, FlushChoice, Joining, Opened, Plan, Planned, StartError, begin, open, settle_for_what_is_here,
+    ClusterJoin, Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError, accept_incomplete_pgs, begin,
+    open,
 };
-pub use upkeep::{Upkeep, clean, give_back_foreign, note_progress};

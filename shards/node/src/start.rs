@@ -11,13 +11,13 @@ use stria_env::{Disk, Durability, Env};
 use stria_pg::{Cluster, Identity, Router, Undelivered};
 use stria_placement::ClusterMap;
 use stria_store::{
-    Budget, ExtentsInUse, FlushMethod, Geometry, LogReplay, PgRows, ReplayReport, Replayed, Store,
+    ExtentsInUse, FlushMethod, Geometry, IndexBudget, LogReplay, PgRows, ReplayReport, Replayed, Store,
     StoreConfig, StoreError, SyncPolicy, VolumeIdentity, VolumeReplay, Volumes, format_volume, replay_logs,
 };
 
 /// A volume of the store, as it is known before the start.
 #[derive(Clone, Copy, Debug)]
-pub struct Planned {
+pub struct PlannedVolume {
     /// Number of the volume.
     pub id: VolumeId,
     /// How the volume is cut into segments if it is still to be made; `None` for an existing volume.
@@ -45,9 +45,9 @@ pub struct Plan {
     /// Identity of the store.
     pub store_uuid: u128,
     /// All volumes of the store.
-    pub volumes: Vec<Planned>,
+    pub volumes: Vec<PlannedVolume>,
     /// Whether a volume that is missing or unreadable makes only its own part of the store unavailable.
-    pub may_miss: bool,
+    pub allow_missing_volumes: bool,
     /// How the log reaches stable media; decides `config.flush_method`.
     pub flush: FlushChoice,
     /// The configuration of each core's store.
@@ -79,7 +79,7 @@ impl StartError {
     pub fn is_missing(&self) -> bool {
         match self {
             Self::Drive { error, .. } => stria_store::is_drive_failure(error),
-            Self::Store(error) => error.is_of_drive(),
+            Self::Store(error) => error.is_drive_fault(),
             Self::OtherCore => false,
         }
     }
@@ -120,7 +120,7 @@ pub struct Opened<E: Env> {
     /// How this core's log reaches stable media.
     pub flush_method: FlushMethod,
     /// Whether every core's rows are on its own volume and nowhere else.
-    pub rows_are_home: bool,
+    pub rows_are_local: bool,
     /// The volume of this core that is missing, and why; `None` when none is. This core's part of the store answers 503 without
     /// it.
     pub missing: Option<(VolumeId, StartError)>,
@@ -130,14 +130,14 @@ pub struct Opened<E: Env> {
 
 /// What each core tells the others about its own volumes, so that all cores open the store in the same way.
 #[derive(Clone, Copy)]
-struct State {
+struct ShardStartState {
     /// Whether all rows on the core's volumes were written with the present number of cores.
-    rows_are_home: bool,
+    rows_are_local: bool,
     /// Whether the core can serve reads before it has read its runs.
     is_early: bool,
 }
 
-/// Opens this core's store together with all other cores. `may_be_early` is false when reads have to wait until the runs are read.
+/// Opens this core's store together with all other cores. `allow_early_reads` is false when reads have to wait until the runs are read.
 ///
 /// # Errors
 /// See [`StartError`]. When a core fails, it has to end its router; every other core then fails with `OtherCore`.
@@ -145,14 +145,14 @@ pub async fn open<E: Env>(
     router: &Router<E>,
     plan: &Plan,
     drives: &impl Drives<E::Disk>,
-    may_be_early: bool,
+    allow_early_reads: bool,
 ) -> Result<Opened<E>, StartError> {
     let (env, me, cores) = (router.env(), router.env().core(), router.core_count());
-    let mine: Vec<Planned> =
+    let mine: Vec<PlannedVolume> =
         plan.volumes.iter().filter(|volume| volume.id.owner(cores) == me).copied().collect();
-    let (mut disks, mut logs, missing) = match open_mine(env, plan, drives, &mine).await {
+    let (mut disks, mut logs, missing) = match open_own_volumes(env, plan, drives, &mine).await {
         Ok((disks, logs)) => (disks, Ok(logs), None),
-        Err((volume, error)) if plan.may_miss && error.is_missing() => {
+        Err((volume, error)) if plan.allow_missing_volumes && error.is_missing() => {
             let identity =
                 VolumeIdentity { store_uuid: plan.store_uuid, volume, pg_count: plan.config.pg_count };
             (Vec::new(), Err(identity), Some((volume, error)))
@@ -160,10 +160,13 @@ pub async fn open<E: Env>(
         Err((_, error)) => return Err(error),
     };
     let config = configure(env, plan, disks.first().map(|(_, disk)| disk)).await;
-    let State { rows_are_home, is_early } = agree(router, logs.as_mut().ok(), may_be_early).await?;
+    let ShardStartState { rows_are_local, is_early } =
+        agree(router, logs.as_mut().ok(), allow_early_reads).await?;
     let mut replayed = match logs {
-        Ok(logs) if is_early => logs.leave_runs(),
-        Ok(logs) => logs.read_runs(env, Budget { cores, index_bytes_max: config.index_bytes_max }).await?,
+        Ok(logs) if is_early => logs.defer_runs(),
+        Ok(logs) => {
+            logs.read_runs(env, IndexBudget { cores, index_bytes_max: config.index_bytes_max }).await?
+        }
         Err(absent) => Replayed { volumes: vec![VolumeReplay::absent(absent)], ..Replayed::default() },
     };
     for torn in replayed.volumes.iter().filter(|volume| volume.is_torn()) {
@@ -176,24 +179,25 @@ pub async fn open<E: Env>(
     if !is_early {
         rows = exchange_rows(router, rows).await?;
     }
-    for Planned { id: volume, .. } in plan.volumes.iter().filter(|volume| volume.id.owner(cores) != me) {
+    for PlannedVolume { id: volume, .. } in plan.volumes.iter().filter(|volume| volume.id.owner(cores) != me)
+    {
         match drives.open(*volume).await.map_err(|error| StartError::Drive { volume: *volume, error }) {
             Ok(disk) => disks.push((*volume, disk)),
             // The core that owns the missing volume reports the error, and answers requests for the volume's rows
             // with 503.
-            Err(error) if plan.may_miss && error.is_missing() => {}
+            Err(error) if plan.allow_missing_volumes && error.is_missing() => {}
             Err(error) => return Err(error),
         }
     }
     let volumes = Volumes::new(env.clone(), disks, config.sync == SyncPolicy::Always);
     let store =
-        Store::open(env.clone(), config, volumes.clone(), replayed.volumes, rows, rows_are_home).await?;
+        Store::open(env.clone(), config, volumes.clone(), replayed.volumes, rows, rows_are_local).await?;
     let (report, flush_method) = (replayed.report, config.flush_method);
-    Ok(Opened { store, volumes, report, flush_method, rows_are_home, missing, is_early })
+    Ok(Opened { store, volumes, report, flush_method, rows_are_local, missing, is_early })
 }
 
 /// How a core joins those of other nodes that store the same placement groups.
-pub struct Joining<E: Env> {
+pub struct ClusterJoin<E: Env> {
     /// The network between the nodes.
     pub net: E::Net,
     /// What the core knows of its own node.
@@ -210,15 +214,15 @@ pub struct Joining<E: Env> {
 pub async fn begin<E: Env>(
     router: &Router<E>,
     store: &Store<E>,
-    joining: Option<Joining<E>>,
+    joining: Option<ClusterJoin<E>>,
 ) -> Result<ReplayReport, StartError> {
     let report = store.load().await?;
     exchange_extents(router, store).await?;
-    if let Some(Joining { net, me, map }) = joining {
+    if let Some(ClusterJoin { net, me, map }) = joining {
         let node = me.node;
         let others_have =
             |pg: &PgId| map.mapping(*pg).is_some_and(|of| of.last_acting.iter().any(|id| *id != node));
-        if let Some(pg) = store.damaged_pgs().find(others_have) {
+        if let Some(pg) = store.corrupt_pgs().find(others_have) {
             // The others would take what is missing here for deleted.
             tracing::error!(
                 "this node lost acknowledged writes to damage, which others have: start a node with another number and an empty data directory in its place, and then stria cluster remove-node {node}"
@@ -226,9 +230,9 @@ pub async fn begin<E: Env>(
             return Err(StartError::Store(StoreError::ReadOnly { pg }));
         }
         let is_alone = map.nodes.keys().all(|id| *id == node);
-        if is_alone && store.pgs().any(|pg| store.is_partial(pg)) {
+        if is_alone && store.pgs().any(|pg| store.is_incomplete(pg)) {
             store.start()?;
-            settle_for_what_is_here(store).await;
+            accept_incomplete_pgs(store).await;
             router.join(Cluster::start(router.engine(), net, me, map));
             return Ok(report);
         }
@@ -240,9 +244,9 @@ pub async fn begin<E: Env>(
 
 /// Takes the rows that are here for all there are. A copy of a node that was copying, or had given placement groups away, knows that rows are missing; but
 /// where it serves alone or founds a cluster, nobody has them.
-pub async fn settle_for_what_is_here<E: Env>(store: &Store<E>) {
-    for pg in store.pgs().filter(|pg| store.is_partial(*pg)) {
-        if let Err(error) = store.set_partial(pg, Some(store.last_record(pg))).await {
+pub async fn accept_incomplete_pgs<E: Env>(store: &Store<E>) {
+    for pg in store.pgs().filter(|pg| store.is_incomplete(*pg)) {
+        if let Err(error) = store.set_incomplete(pg, Some(store.last_record(pg))).await {
             tracing::warn!("placement group {} still counts as incomplete: {error}", pg.0);
         }
         // Nobody else says which of the next records count.
@@ -251,15 +255,15 @@ pub async fn settle_for_what_is_here<E: Env>(store: &Store<E>) {
 }
 
 /// Opens the volumes of this core, makes those that are new, and reads their logs.
-async fn open_mine<E: Env>(
+async fn open_own_volumes<E: Env>(
     env: &E,
     plan: &Plan,
     drives: &impl Drives<E::Disk>,
-    mine: &[Planned],
+    mine: &[PlannedVolume],
 ) -> Result<(Vec<(VolumeId, E::Disk)>, LogReplay<E>), (VolumeId, StartError)> {
     let (store_uuid, pg_count) = (plan.store_uuid, plan.config.pg_count);
     let mut disks = Vec::new();
-    for Planned { id: volume, new } in mine.iter().copied() {
+    for PlannedVolume { id: volume, new } in mine.iter().copied() {
         let opened = drives.open(volume).await;
         let disk = opened.map_err(|error| (volume, StartError::Drive { volume, error }))?;
         if let Some(geometry) = new {
@@ -324,16 +328,16 @@ async fn fastest_flush<E: Env>(env: &E, disk: &E::Disk) -> FlushMethod {
 async fn agree<E: Env>(
     router: &Router<E>,
     logs: Option<&mut LogReplay<E>>,
-    may_be_early: bool,
-) -> Result<State, StartError> {
+    allow_early_reads: bool,
+) -> Result<ShardStartState, StartError> {
     let (env, cores) = (router.env(), router.core_count());
-    let mut state = State { rows_are_home: true, is_early: may_be_early };
+    let mut state = ShardStartState { rows_are_local: true, is_early: allow_early_reads };
     if let Some(logs) = logs {
-        state.rows_are_home = logs.rows_are_home(cores);
-        state.is_early = may_be_early && logs.open_runs(env, cores).await?;
+        state.rows_are_local = logs.rows_are_local(cores);
+        state.is_early = allow_early_reads && logs.open_runs(env, cores).await?;
     }
     for other in router.exchange(vec![state; usize::from(cores)]).await? {
-        state.rows_are_home &= other.rows_are_home;
+        state.rows_are_local &= other.rows_are_local;
         state.is_early &= other.is_early;
     }
     Ok(state)

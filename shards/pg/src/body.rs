@@ -82,12 +82,12 @@ impl<E: Env> BodyFan<E> {
             relay.push(&buf).await;
         }
         let grant_bytes_max = if self.length == u64::MAX { OPEN_GRANT_BYTES_MAX } else { GRANT_BYTES_MAX };
-        while self.writer.room() < buf.len() as u64 {
+        while self.writer.remaining_bytes() < buf.len() as u64 {
             let wanted = (self.granted * GRANT_FACTOR).clamp(GRANT_BYTES_MIN, grant_bytes_max);
             let bytes = (self.length - self.granted).min(wanted);
             let grant = self.router.call_core(self.router.owner(self.pg), Allocate { bytes }).await?;
             self.granted += bytes;
-            self.writer.give(grant.extents);
+            self.writer.add_extents(grant.extents);
         }
         Ok(self.writer.push(buf).await?)
     }
@@ -103,7 +103,7 @@ impl<E: Env> BodyFan<E> {
             }
             match remote.begin(length).await {
                 Ok(()) => *is_begun = true,
-                Err(StoreError::Deposed | StoreError::Unanswered) if env.mono_ns() < until_ns => {
+                Err(StoreError::RolledBack | StoreError::NoResponse) if env.mono_ns() < until_ns => {
                     env.sleep(RETRY_NS).await;
                     // What was said of the first one may still arrive.
                     self.id = data_id(&env);

@@ -51,7 +51,7 @@ impl<E: Env> Copies<E> {
                 // Other nodes have the body too, so the client does not wait for long for the drives here.
                 let (volumes, body) = (router.engine().volumes().clone(), body.clone());
                 let reading = async move { read_extents(&volumes, &body, from, bytes).await };
-                self.cluster.in_time(reading).await.unwrap_or(Err(StoreError::Unanswered))
+                self.cluster.in_time(reading).await.unwrap_or(Err(StoreError::NoResponse))
             } else {
                 read_extents(router.engine().volumes(), &body, from, bytes).await
             };

@@ -54,7 +54,7 @@ pub enum Message {
         /// Number of the call.
         number: u32,
         /// Number of the last frame in the answering core's log.
-        log_reached: u64,
+        last_written_frame: u64,
         /// The answer.
         reply: Box<Reply>,
     },
@@ -84,7 +84,7 @@ pub enum Undelivered {
 impl From<Undelivered> for EngineError {
     fn from(undelivered: Undelivered) -> Self {
         match undelivered {
-            Undelivered::Elsewhere => Self::Elsewhere,
+            Undelivered::Elsewhere => Self::WrongShard,
             Undelivered::Unreachable => Self::Unreachable,
         }
     }
@@ -112,7 +112,7 @@ struct Inner<E: Env> {
 #[derive(Default)]
 struct Other {
     /// Number of the last frame that the core's log had when it last answered.
-    log_reached: Cell<u64>,
+    last_written_frame: Cell<u64>,
     /// Parts of exchanges that the core has sent and this one has not asked for yet, oldest first.
     parts: RefCell<VecDeque<Box<dyn Any + Send>>>,
     has_ended: Cell<bool>,
@@ -198,11 +198,11 @@ impl<E: Env> Router<E> {
     /// Number of the last frame that the log of `core` is known to have: every write that `core` has answered to this core is
     /// in that frame or an earlier one.
     #[must_use]
-    pub fn log_reached(&self, core: CoreId) -> u64 {
+    pub fn last_written_frame(&self, core: CoreId) -> u64 {
         if core == self.0.env.core() {
-            return self.engine().store().log_reached();
+            return self.engine().store().last_written_frame();
         }
-        self.other(core).log_reached.get()
+        self.other(core).last_written_frame.get()
     }
 
     /// Joins the core with those of other nodes that store the same placement groups.
@@ -399,7 +399,7 @@ impl<E: Env> Router<E> {
     /// Makes the guard that gives back the pin of an object of `pg`; `None` when it has none.
     #[must_use]
     pub fn guard(&self, pg: PgId, found: &calls::Found) -> Option<PinGuard<E>> {
-        let (owner, lender) = (self.owner(pg), NodeId(found.lender));
+        let (owner, lender) = (self.owner(pg), NodeId(found.pin_node));
         found.pin.map(|pin| PinGuard { router: self.clone(), owner, lender, pin })
     }
 
@@ -432,8 +432,8 @@ impl<E: Env> Router<E> {
             Message::Led { number, pgs, call } => {
                 self.0.env.spawn(self.clone().answer_led(from, number, pgs, *call));
             }
-            Message::Reply { number, log_reached, reply } => {
-                self.other(from).log_reached.set(log_reached);
+            Message::Reply { number, last_written_frame, reply } => {
+                self.other(from).last_written_frame.set(last_written_frame);
                 self.0.calling.borrow_mut().take(number).send(Ok(*reply));
             }
             Message::Elsewhere(number) => {
@@ -475,8 +475,8 @@ impl<E: Env> Router<E> {
             }
         };
         let reply = Box::new(call.run(engine).await);
-        let log_reached = engine.store().log_reached();
-        self.reply(from, Message::Reply { number, log_reached, reply }).await;
+        let last_written_frame = engine.store().last_written_frame();
+        self.reply(from, Message::Reply { number, last_written_frame, reply }).await;
     }
 }
 
@@ -489,8 +489,8 @@ impl<E: Env> Router<E> {
         };
         let message = match outcome {
             Ok(reply) => {
-                let log_reached = self.engine().store().log_reached();
-                Message::Reply { number, log_reached, reply: Box::new(reply) }
+                let last_written_frame = self.engine().store().last_written_frame();
+                Message::Reply { number, last_written_frame, reply: Box::new(reply) }
             }
             Err(Undelivered::Elsewhere) => Message::Elsewhere(number),
             Err(Undelivered::Unreachable) => Message::Unknown(number),

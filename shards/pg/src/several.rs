@@ -33,7 +33,7 @@ impl<E: Env> Router<E> {
             for (pgs, answer) in parts.iter().zip(join_all(calls).await) {
                 match answer {
                     Ok(answer) => answers.push(answer),
-                    Err(EngineError::Elsewhere) if self.env().mono_ns() < until_ns => left.extend(pgs),
+                    Err(EngineError::WrongShard) if self.env().mono_ns() < until_ns => left.extend(pgs),
                     Err(error) => return Err(error),
                 }
             }

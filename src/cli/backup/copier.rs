@@ -87,7 +87,7 @@ impl Copier {
                 self.progress.step();
                 self.keep_pace();
                 if lease.is_some_and(Lease::is_lost) {
-                    return Err(BackupError::Refused(stria_store::NoQuarantine::Ended.to_string()));
+                    return Err(BackupError::Refused(stria_store::BackupHoldError::Ended.to_string()));
                 }
             }
         }

@@ -13,13 +13,13 @@ use std::{
     time::Duration,
 };
 
-use stria_store::{QUARANTINE_NS, VolumeImage};
+use stria_store::{BACKUP_HOLD_TTL_NS, VolumeImage};
 
 use super::BackupError;
 use crate::{admin::backup::Begun, cli::admin_client::AdminClient};
 
 /// Pause between two renewals.
-const RENEW_PAUSE: Duration = Duration::from_nanos(QUARANTINE_NS / 5);
+const RENEW_PAUSE: Duration = Duration::from_nanos(BACKUP_HOLD_TTL_NS / 5);
 /// Pause between two attempts to begin a lease while the server starts.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 

@@ -13,6 +13,6 @@ pub async fn abort_multipart_upload(request: &Request<'_>) -> Result<Reply, Fail
     let wanted = AbortMultipartUpload::parse(request.route)?;
     let bucket = request.bucket()?;
     let upload = request.upload(bucket, &wanted.upload_id).await?;
-    request.state.call(upload.place.pg, AbortUpload { upload }).await?;
+    request.state.call(upload.locator.pg, AbortUpload { upload }).await?;
     Ok(request.to.empty(204, |_| {}))
 }

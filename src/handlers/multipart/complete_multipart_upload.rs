@@ -6,7 +6,7 @@ use stria_base::{
 };
 use stria_engine::{
     EngineError,
-    calls::{CompleteUpload, ListParts, Lookup, PartEntry, PickedPart, UploadPlace, Written},
+    calls::{CompleteUpload, ListParts, Lookup, PartEntry, PickedPart, UploadLocator, Written},
     object::{Etag, ObjectMeta, VersionSelector},
 };
 use stria_meta::Bucket;
@@ -49,7 +49,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     let upload = request.upload(bucket, &upload_id(route.query)?).await?;
     let xml = read_xml(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
     let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
-    let pg = upload.place.pg;
+    let pg = upload.locator.pg;
     let list = ListParts { upload: upload.clone(), after: 0, parts_max: usize::from(PART_COUNT_MAX) };
     let page = match state.call(pg, list).await {
         Ok(page) => page,
@@ -61,14 +61,14 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     assembled.meta.lock = object_lock::of_new(request, bucket, assembled.meta.lock);
     let meta = assembled.meta.clone();
     // The bytes of the object are counted as its parts already.
-    let room = Room::get(state, &upload.place, Amount { bytes: 0, objects: 1 }).await?;
+    let room = Room::get(state, &upload.locator, Amount { bytes: 0, objects: 1 }).await?;
     let complete = CompleteUpload {
         upload: upload.clone(),
         parts: assembled.picked,
         meta: assembled.meta,
         condition: write_condition(&wanted.conditions),
         mode: bucket.settings.versioning,
-        room: room.as_ref().map(Room::id),
+        reservation: room.as_ref().map(Room::id),
     };
     match state.call(pg, complete).await {
         Ok(written) => {
@@ -102,13 +102,13 @@ fn answer(made: &Made<'_>, request: &Request<'_>) -> Reply {
 async fn completed_before(
     request: &Request<'_>,
     bucket: &Bucket,
-    upload: &UploadPlace,
+    upload: &UploadLocator,
     wanted: &CompleteMultipartUpload,
 ) -> Result<Reply, Failure> {
     let missing = || S3Error::from(ErrorCode::NoSuchUpload).with("UploadId", wanted.upload_id.as_bytes());
     let version = VersionSelector::Current;
-    let lookup = Lookup { place: upload.place.clone(), version, body: false };
-    let found = request.state.call(upload.place.pg, lookup).await.map_err(|error| match error {
+    let lookup = Lookup { locator: upload.locator.clone(), version, body: false };
+    let found = request.state.call(upload.locator.pg, lookup).await.map_err(|error| match error {
         EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. } => {
             missing().into()
         }

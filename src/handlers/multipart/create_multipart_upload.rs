@@ -41,9 +41,9 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
         composite: kind == ChecksumType::Composite,
         value: Box::default(),
     });
-    let place = request.place(bucket);
-    let pg = place.pg;
-    let id = state.call(pg, CreateUpload { place, random: state.env.random(), meta }).await?;
+    let locator = request.locator(bucket);
+    let pg = locator.pg;
+    let id = state.call(pg, CreateUpload { locator, random: state.env.random(), meta }).await?;
     let mut out = Vec::with_capacity(512);
     create_upload(&mut out, &bucket.name, route.key(), &print_upload_id(id));
     Ok(to.bytes(200, Some("application/xml"), out.into(), |out| {

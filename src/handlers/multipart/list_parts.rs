@@ -28,7 +28,7 @@ pub async fn list_parts(request: &Request<'_>) -> Result<Reply, Failure> {
         after: wanted.part_number_marker,
         parts_max: wanted.max_parts,
     };
-    let page = request.state.call(upload.place.pg, list).await?;
+    let page = request.state.call(upload.locator.pg, list).await?;
     let etags: Vec<String> = page.parts.iter().map(|part| part.meta.etag.to_string()).collect();
     let parts: Vec<PartEntry<'_>> = page
         .parts

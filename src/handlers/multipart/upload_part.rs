@@ -34,7 +34,7 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let length = stored_length(head.framing(), body.decoded())?;
     let bucket = request.bucket()?;
     let upload = request.upload(bucket, &wanted.upload_id).await?;
-    let pg = upload.place.pg;
+    let pg = upload.locator.pg;
     let started = state.call(pg, FindUpload { upload: upload.clone() }).await?;
     let asked = asked_algorithm(&started);
     check_algorithm(asked, wanted.checksums.algorithm())?;
@@ -45,7 +45,7 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         // The checksum of the whole object will be its CRC64NVME, which follows from those of the parts.
         hasher = hasher.with_crc64nvme();
     }
-    let destination = Destination { place: &upload.place, sealing: sealing.as_ref(), is_part: true };
+    let destination = Destination { locator: &upload.locator, sealing: sealing.as_ref(), is_part: true };
     let stored = from_request(state, &destination, body, hasher, length).await?;
     let mut meta = ObjectMeta::new(length, stored.digests.md5);
     meta.seal = encryption::stored(sealing.as_ref());
@@ -53,7 +53,7 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     meta.crc64nvme = stored.digests.crc64nvme;
     let (etag, checksum) = (meta.etag.to_string(), meta.checksum.as_ref().and_then(wire_checksum));
     let room = stored.room.as_ref().map(Room::id);
-    let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, room };
+    let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     state.call(pg, put).await?;
     Room::spent(stored.room);
     Ok(to.empty(200, |out| {

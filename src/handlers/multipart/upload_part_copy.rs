@@ -34,7 +34,7 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = UploadPartCopy::parse(route, head)?;
     let bucket = request.bucket()?;
     let upload = request.upload(bucket, &wanted.upload_id).await?;
-    let pg = upload.place.pg;
+    let pg = upload.locator.pg;
     let started = state.call(pg, FindUpload { upload: upload.clone() }).await?;
     let sealing = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
     let (source_bucket, source_place, found, (pin, keys)) =
@@ -52,14 +52,14 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     let algorithm = asked_algorithm(&started).unwrap_or(Algorithm::Crc64Nvme);
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, start..end, pin, keys);
     let (hasher, bytes) = (plain_hasher(algorithm), end - start);
-    let destination = Destination { place: &upload.place, sealing: sealing.as_ref(), is_part: true };
+    let destination = Destination { locator: &upload.locator, sealing: sealing.as_ref(), is_part: true };
     let stored = from_object(state, &destination, &mut source, hasher, bytes).await?;
     let mut meta = ObjectMeta::new(end - start, stored.digests.md5);
     meta.seal = encryption::stored(sealing.as_ref());
     meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
     let (etag, checksum) = (meta.etag.to_string(), meta.checksum.as_ref().and_then(wire_checksum));
     let room = stored.room.as_ref().map(Room::id);
-    let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, room };
+    let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     let written = state.call(pg, put).await?;
     Room::spent(stored.room);
     let mut out = Vec::with_capacity(512);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use stria_engine::{
     EngineError,
-    calls::{Found, Lookup, Place},
+    calls::{Found, Lookup, ObjectLocator},
     object::ObjectMeta,
 };
 use stria_meta::Bucket;
@@ -64,13 +64,13 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     check_write(&Request { tags: Some(tags), ..*request }, bucket)?;
     let meta = target_meta(&wanted, &found.meta)?;
     let object = NewObject::begin(request, bucket, wanted.encryption.as_ref(), meta)?;
-    let place = object.place();
+    let locator = object.locator();
     let algorithm = wanted.checksum_algorithm.unwrap_or_else(|| source_algorithm(&found.meta));
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys);
     let hasher = plain_hasher(algorithm);
-    let destination = Destination { place: &place, sealing: object.sealing.as_ref(), is_part: false };
+    let destination = Destination { locator: &locator, sealing: object.sealing.as_ref(), is_part: false };
     let stored = from_object(state, &destination, &mut source, hasher, size).await?;
-    let made = object.put(place, stored, size, write_condition(&wanted.conditions)).await?;
+    let made = object.put(locator, stored, size, write_condition(&wanted.conditions)).await?;
     let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
     let (etag, mut out) = (made.etag(), Vec::with_capacity(512));
     let result = CopyResult {
@@ -109,7 +109,7 @@ pub async fn find_source(
     source: &CopySource,
     conditions: &Conditions,
     key: Option<&ClientKey>,
-) -> Result<(Arc<Bucket>, Place, Found, Held), Failure> {
+) -> Result<(Arc<Bucket>, ObjectLocator, Found, Held), Failure> {
     let bucket = request.bucket_named(&source.bucket)?;
     let version = versions::parse(source.version_id.as_deref())?;
     check(
@@ -119,8 +119,8 @@ pub async fn find_source(
         &Target { key: Some(&source.key), version, ..Target::BUCKET },
     )?;
     check_terms(request, &bucket, "x-amz-source-expected-bucket-owner")?;
-    let place = request.place_of(&bucket, &source.key);
-    let lookup = Lookup { place: place.clone(), version, body: true };
+    let locator = request.place_of(&bucket, &source.key);
+    let lookup = Lookup { locator: locator.clone(), version, body: true };
     let (mut found, pin) = match look_up(request, &bucket, lookup, required_access::READ).await? {
         Err(EngineError::IsDeleteMarker { named: true, .. }) => {
             let message =
@@ -132,7 +132,7 @@ pub async fn find_source(
     let etag = found.meta.etag.to_string();
     conditions.decide_copy_source(object_state(&found.meta, &etag, request.state.now_ms())).into_result()?;
     let keys = encryption::open(request, &bucket, &mut found, key)?;
-    Ok((bucket, place, found, (pin, keys)))
+    Ok((bucket, locator, found, (pin, keys)))
 }
 
 /// Metadata of the copy: from the source or from the request, as the request's directives say. Storage class and redirect

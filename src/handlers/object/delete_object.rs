@@ -2,7 +2,7 @@
 
 use stria_engine::{
     EngineError,
-    calls::{self, Deleted, Place},
+    calls::{self, Deleted, ObjectLocator},
     object::{VersionSelector, Versioning},
     precondition::WriteCondition,
 };
@@ -28,7 +28,7 @@ pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let condition = condition(&wanted.conditions)?;
     let bucket = request.bucket()?;
     let bypass = object_lock::bypasses(request, bucket, &Target { version, ..Target::of(request) });
-    let call = Deletion::new(request, bucket, request.place(bucket), (version, condition), bypass);
+    let call = Deletion::new(request, bucket, request.locator(bucket), (version, condition), bypass);
     let deleted = call.run(request.state).await?;
     Ok(request.to.empty(204, |out| {
         let id = deleted.version.map(versions::print).or(wanted.version_id);
@@ -45,7 +45,7 @@ pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
 
 /// A deletion that follows the versioning of its bucket.
 pub struct Deletion {
-    place: Place,
+    locator: ObjectLocator,
     version: VersionSelector,
     condition: WriteCondition,
     mode: Versioning,
@@ -56,16 +56,16 @@ pub struct Deletion {
 }
 
 impl Deletion {
-    /// Prepares the deletion of the key at `place`, or of the version of that key that `version` names.
+    /// Prepares the deletion of the key at `locator`, or of the version of that key that `version` names.
     pub fn new(
         request: &Request<'_>,
         bucket: &Bucket,
-        place: Place,
+        locator: ObjectLocator,
         (version, condition): (VersionSelector, WriteCondition),
         bypass: bool,
     ) -> Self {
         let owner = acl::of_marker(request, bucket);
-        Self { place, version, condition, mode: bucket.settings.versioning, bypass, owner }
+        Self { locator, version, condition, mode: bucket.settings.versioning, bypass, owner }
     }
 
     /// Runs the deletion on the owner core.
@@ -73,14 +73,14 @@ impl Deletion {
     /// # Errors
     /// Errors of the engine.
     pub async fn run(self, state: &CoreState) -> Result<Deleted, EngineError> {
-        let Self { place, version, condition, mode, bypass, owner } = self;
-        let pg = place.pg;
+        let Self { locator, version, condition, mode, bypass, owner } = self;
+        let pg = locator.pg;
         match (mode, version) {
             (Versioning::Off, VersionSelector::Current) => {
-                state.call(pg, calls::DeleteObject { place, condition }).await
+                state.call(pg, calls::DeleteObject { locator, condition }).await
             }
             _ => {
-                let call = calls::DeleteVersion { place, condition, version, mode, bypass, owner };
+                let call = calls::DeleteVersion { locator, condition, version, mode, bypass, owner };
                 match state.call(pg, call.clone()).await {
                     // Clients do not repeat the keys of a batch. The id of a version never comes again, so a second deletion does no harm.
                     Err(EngineError::Unreachable) if matches!(version, VersionSelector::Id(_)) => {

@@ -51,8 +51,8 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             Ok((version, condition, object_lock::bypasses(request, bucket, &target)))
         });
         waiting.push(checked.map(|(version, condition, bypass)| {
-            let place = request.place_of(bucket, &entry.key);
-            let call = Deletion::new(request, bucket, place, (version, condition), bypass);
+            let locator = request.place_of(bucket, &entry.key);
+            let call = Deletion::new(request, bucket, locator, (version, condition), bypass);
             let (sender, receiver) = oneshot();
             let state = request.state.clone();
             request.state.env.spawn(async move { sender.send(call.run(&state).await.map_err(s3_error)) });

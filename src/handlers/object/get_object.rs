@@ -81,9 +81,9 @@ pub async fn send_object(
             ReplyBody::Bytes(bytes.slice(selected.start as usize..selected.end as usize))
         }
         _ => {
-            let place = request.place(bucket);
+            let locator = request.locator(bucket);
             let (start, end) = (selected.start, selected.end);
-            let stream = ObjectStream::new(state, to.holder, &place, &found, start..end, pin, keys);
+            let stream = ObjectStream::new(state, to.holder, &locator, &found, start..end, pin, keys);
             first_piece(stream).await?
         }
     };
@@ -129,9 +129,9 @@ async fn checksum_of_part(
     ordinal: u16,
 ) -> Result<Option<Checksum>, Failure> {
     let Some(part) = parts.at_ordinal(ordinal) else { return Ok(None) };
-    let place = request.place(bucket);
-    let find = FindPart { place: place.clone(), id: parts.id, number: part.number };
-    let found = request.state.call(place.pg, find).await?;
+    let locator = request.locator(bucket);
+    let find = FindPart { locator: locator.clone(), id: parts.id, number: part.number };
+    let found = request.state.call(locator.pg, find).await?;
     Ok(found.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum))
 }
 

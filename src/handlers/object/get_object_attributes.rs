@@ -1,7 +1,7 @@
 //! The S3 operation GetObjectAttributes.
 
 use stria_engine::{
-    calls::{FindPart, Place},
+    calls::{FindPart, ObjectLocator},
     object::{ObjectMeta, PartTable},
 };
 use stria_s3::{
@@ -31,14 +31,14 @@ pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failu
     // The object is pinned as for a read, so that the rows of its parts stay until they were looked up.
     let (mut found, _pin) = find(request, bucket, wanted.parts).await?;
     encryption::open(request, bucket, &mut found, wanted.key.as_ref())?;
-    let place = request.place(bucket);
+    let locator = request.locator(bucket);
     let meta = &found.meta;
     let etag = meta.etag.to_string();
     let attributes = ObjectAttributes {
         etag: wanted.etag.then_some(etag.as_str()),
         checksum: meta.checksum.as_ref().filter(|_| wanted.checksum).and_then(wire_checksum),
         parts: match &meta.parts {
-            Some(table) if wanted.parts => Some(parts_of(request, &place, &wanted, meta, table).await?),
+            Some(table) if wanted.parts => Some(parts_of(request, &locator, &wanted, meta, table).await?),
             _ => None,
         },
         storage_class: wanted.storage_class.then(|| wire_class(meta.storage_class)),
@@ -57,7 +57,7 @@ pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failu
 /// object does not count as asked for, because it is also the default.
 async fn parts_of(
     request: &Request<'_>,
-    place: &Place,
+    locator: &ObjectLocator,
     wanted: &GetObjectAttributes,
     meta: &ObjectMeta,
     table: &PartTable,
@@ -74,8 +74,8 @@ async fn parts_of(
     let mut parts = Vec::new();
     for ordinal in first..=last {
         let Some(part) = table.at_ordinal(ordinal).filter(|_| asked) else { break };
-        let find = FindPart { place: place.clone(), id: table.id, number: part.number };
-        let found = request.state.call(place.pg, find).await?;
+        let find = FindPart { locator: locator.clone(), id: table.id, number: part.number };
+        let found = request.state.call(locator.pg, find).await?;
         if let Some((checksum, _)) = found.meta.checksum.as_ref().and_then(wire_checksum) {
             parts.push(PartAttributes { number: part.number, bytes: part.bytes, checksum });
         }

@@ -6,7 +6,7 @@
 use stria_base::Versioning;
 use stria_engine::{
     EngineError,
-    calls::{self, Place, Written},
+    calls::{self, ObjectLocator, Written},
     object::{ObjectMeta, Version},
     precondition::WriteCondition,
 };
@@ -74,8 +74,8 @@ impl<'r> NewObject<'r> {
     }
 
     /// Placement group, bucket and key of the object.
-    pub fn place(&self) -> Place {
-        self.request.place(self.bucket)
+    pub fn locator(&self) -> ObjectLocator {
+        self.request.locator(self.bucket)
     }
 
     /// Writes the row that makes the stored body the object; `bytes` is the length of the object.
@@ -84,7 +84,7 @@ impl<'r> NewObject<'r> {
     /// Errors of the engine.
     pub async fn put(
         self,
-        place: Place,
+        locator: ObjectLocator,
         stored: StoredBody,
         bytes: u64,
         condition: WriteCondition,
@@ -94,7 +94,7 @@ impl<'r> NewObject<'r> {
         meta.etag.md5 = stored.digests.md5;
         meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
         let written =
-            put_in(request, bucket, place, meta.clone(), (stored.body, stored.room), condition).await;
+            put_in(request, bucket, locator, meta.clone(), (stored.body, stored.room), condition).await;
         let written = written.map_err(|error| name_key(error.into(), request.route.key()))?;
         Ok(Made::new(request, bucket, meta, &written, key))
     }
@@ -135,17 +135,23 @@ impl<'r> Made<'r> {
 async fn put_in(
     request: &Request<'_>,
     bucket: &Bucket,
-    place: Place,
+    locator: ObjectLocator,
     meta: ObjectMeta,
     (body, promised): (NewBody, Option<Room>),
     condition: WriteCondition,
 ) -> Result<Written, EngineError> {
-    let (state, pg, room) = (request.state, place.pg, promised.as_ref().map(Room::id));
+    let (state, pg, room) = (request.state, locator.pg, promised.as_ref().map(Room::id));
     // The body may have taken long, and versioning may have been switched on since. The owner core looks too, but may be of a node that does not know yet.
     let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
     let written = match now.as_deref().unwrap_or(bucket).settings.versioning {
-        Versioning::Off => state.call(pg, calls::PutObject { place, meta, body, condition, room }).await?,
-        mode => state.call(pg, calls::PutVersion { place, meta, body, condition, mode, room }).await?,
+        Versioning::Off => {
+            state.call(pg, calls::PutObject { locator, meta, body, condition, reservation: room }).await?
+        }
+        mode => {
+            state
+                .call(pg, calls::PutVersion { locator, meta, body, condition, mode, reservation: room })
+                .await?
+        }
     };
     Room::spent(promised);
     Ok(written)

@@ -5,7 +5,7 @@
 
 use stria_bucket::{LockSettings, settings::DefaultRetention};
 use stria_engine::{
-    calls::{Amend, Amendment},
+    calls::{MetadataChange, UpdateMetadata},
     lock::{Lock, Retention as Stored},
     object::ObjectMeta,
 };
@@ -101,7 +101,7 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
     let bucket = request.bucket()?;
     settings(bucket)?;
     let version = versions::wanted(request)?;
-    let place = request.place(bucket);
+    let locator = request.locator(bucket);
     let (found, _) = find_version(request, bucket, version, false).await?;
     let target = Target { version, object: Some(&found.meta), ..Target::of(request) };
     // Policies may have conditions on the new lock, which is known only now.
@@ -113,8 +113,8 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
             &Target { values: Some(values), ..target },
         )
     };
-    let (judged, now_ms) = (found.meta.acl.clone(), request.state.now_ms());
-    let amendment = match request.route.op() {
+    let (authorized_acl, now_ms) = (found.meta.acl.clone(), request.state.now_ms());
+    let change = match request.route.op() {
         Op::PutObjectRetention => {
             let retention = parse_retention(&xml, now_ms)?;
             let texts = retention.map(|it| (it.mode.name(), iso(&it), remaining_days(it.until_ms, now_ms)));
@@ -124,16 +124,16 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
             let values = values.as_ref().map_or(&[][..], |values| values);
             check_with(values)?;
             let bypass = bypasses(request, bucket, &Target { values: Some(values), ..Target::of(request) });
-            Amendment::Retention { judged, retention: retention.map(stored), bypass }
+            MetadataChange::Retention { authorized_acl, retention: retention.map(stored), bypass }
         }
         _ => {
             let on = parse_hold(&xml)?;
             check_with(&[(Key::LegalHold, hold_word(on))])?;
-            Amendment::Hold { judged, on }
+            MetadataChange::Hold { authorized_acl, on }
         }
     };
-    let change = Amend { place: place.clone(), version, amendment };
-    let changed = request.state.call(place.pg, change).await;
+    let update = UpdateMetadata { locator: locator.clone(), version, change };
+    let changed = request.state.call(locator.pg, update).await;
     changed.map_err(|error| name_key(error.into(), request.route.key()))?;
     Ok(request.to.empty(200, |_| {}))
 }

@@ -1,7 +1,7 @@
 //! The S3 operations GetObjectTagging, PutObjectTagging and DeleteObjectTagging.
 
 use stria_engine::{
-    calls::{Amend, Amendment, Found},
+    calls::{Found, MetadataChange, UpdateMetadata},
     object::VersionSelector,
 };
 use stria_meta::Bucket;
@@ -53,10 +53,10 @@ async fn set(
     tags: &TagSet,
     status: u16,
 ) -> Result<Reply, Failure> {
-    let place = request.place(bucket);
-    let amendment = Amendment::Tags { judged: found.meta.acl, tags: tags.encode().into() };
-    let change = Amend { place: place.clone(), version, amendment };
-    let changed = request.state.call(place.pg, change).await;
+    let locator = request.locator(bucket);
+    let change = MetadataChange::Tags { authorized_acl: found.meta.acl, tags: tags.encode().into() };
+    let update = UpdateMetadata { locator: locator.clone(), version, change };
+    let changed = request.state.call(locator.pg, update).await;
     let version = changed.map_err(|error| name_key(error.into(), request.route.key()))?;
     Ok(request.to.empty(status, |out| versions::write_id(out, bucket, version)))
 }

@@ -125,13 +125,13 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     }
     let asked = Encryption::parse(&head)?;
     let object = NewObject::begin(request, bucket, asked.as_ref(), meta)?;
-    let place = object.place();
+    let locator = object.locator();
     let hasher = BodyHasher::new(RequestChecksums::parse(&head, false)?, None, Algorithm::Crc64Nvme);
     let bounds = bounds.map_or((0, PUT_BYTES_MAX), |(min, max)| (min, max.min(PUT_BYTES_MAX)));
     let pieces = FilePieces { body, file, first: Some(first) };
-    let to = Destination { place: &place, sealing: object.sealing.as_ref(), is_part: false };
+    let to = Destination { locator: &locator, sealing: object.sealing.as_ref(), is_part: false };
     let (stored, bytes) = from_pieces(request.state, &to, pieces, hasher, bounds).await?;
-    let made = object.put(place, stored, bytes, WriteCondition::Always).await?;
+    let made = object.put(locator, stored, bytes, WriteCondition::Always).await?;
     Ok(answer(request, &form, &key, made.etag().text(), |out| made.write(out)))
 }
 

@@ -28,11 +28,11 @@ pub async fn put_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Re
     let mut meta = ObjectMeta::new(length, [0; 16]);
     put_content(&mut meta, &wanted.content)?;
     let object = NewObject::begin(request, request.bucket()?, wanted.encryption.as_ref(), meta)?;
-    let place = object.place();
+    let locator = object.locator();
     let hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), Algorithm::Crc64Nvme);
-    let to = Destination { place: &place, sealing: object.sealing.as_ref(), is_part: false };
+    let to = Destination { locator: &locator, sealing: object.sealing.as_ref(), is_part: false };
     let stored = from_request(state, &to, body, hasher, length).await?;
-    let made = object.put(place, stored, length, write_condition(&wanted.conditions)).await?;
+    let made = object.put(locator, stored, length, write_condition(&wanted.conditions)).await?;
     Ok(request.to.empty(200, |out| {
         field(out, "ETag", made.etag().quoted());
         if let Some((checksum, _)) = made.meta.checksum.as_ref().and_then(wire_checksum) {

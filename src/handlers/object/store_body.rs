@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use stria_base::{Amount, KIB, limits::INLINE_BYTES_MAX};
-use stria_engine::calls::Place;
+use stria_engine::calls::ObjectLocator;
 use stria_env::Env;
 use stria_pg::{BodyFan, data_id};
 use stria_runtime::SlabBuf;
@@ -48,7 +48,7 @@ pub struct StoredBody {
 /// What a body is to become.
 pub struct Destination<'a> {
     /// Placement group, bucket and key of the object.
-    pub place: &'a Place,
+    pub locator: &'a ObjectLocator,
     /// How the body is encrypted; `None` when it is not.
     pub sealing: Option<&'a Sealing>,
     /// Whether the body is a part of an upload, and no object yet.
@@ -69,7 +69,7 @@ impl Destination<'_> {
     /// Gets room for a body of `length` bytes under the quotas of the bucket.
     async fn room(&self, state: &Rc<CoreState>, length: u64) -> Result<Option<Room>, Failure> {
         let amount = Amount { bytes: self.stored_bytes(length), objects: u64::from(!self.is_part) };
-        Room::get(state, self.place, amount).await
+        Room::get(state, self.locator, amount).await
     }
 }
 
@@ -331,7 +331,7 @@ struct Sink<'a> {
 impl<'a> Sink<'a> {
     /// Begins a body of `length` bytes before encryption; `None` when that is unknown.
     fn new(state: &'a Rc<CoreState>, to: &Destination<'a>, length: Option<u64>) -> Self {
-        let fan = BodyFan::new(&state.router, to.place.pg, length.map(|length| to.stored_bytes(length)));
+        let fan = BodyFan::new(&state.router, to.locator.pg, length.map(|length| to.stored_bytes(length)));
         Self { state, sealing: to.sealing, fan, sealer: to.sealing.map(Sealing::sealer), held: None }
     }
 

@@ -183,8 +183,9 @@ fn row<'r>(
 /// The id of a key's null version, so that a page of the listing can begin after it; `None` when there is no such
 /// version.
 async fn null_of(request: &Request<'_>, bucket: &Bucket, key: &str) -> Result<Option<VersionId>, Failure> {
-    let lookup = Lookup { place: request.place_of(bucket, key), version: VersionSelector::Null, body: false };
-    match request.state.call(lookup.place.pg, lookup).await {
+    let lookup =
+        Lookup { locator: request.place_of(bucket, key), version: VersionSelector::Null, body: false };
+    match request.state.call(lookup.locator.pg, lookup).await {
         Ok(found) => {
             let plain = VersionId::of_plain(found.hlc);
             Ok(Some(found.meta.version.map_or(plain, |version| version.id)))

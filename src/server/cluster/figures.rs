@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::CoreId;
 use stria_pg::Cluster;
 use stria_placement::NodeId;
-use stria_store::{Room, Store};
+use stria_store::{SpaceLevel, Store};
 use tokio::time::Instant;
 
 use super::links::Peer;
@@ -46,7 +46,7 @@ impl Condition {
     pub fn of_core(store: &Store<RealEnv>, cluster: &Cluster<RealEnv>) -> Self {
         let lag = cluster.lag();
         let flush_us = store.flush_ns().map(|ns| ns / 1_000);
-        let is_full = store.room() != Room::Data;
+        let is_full = store.space_level() != SpaceLevel::All;
         Self {
             flush_us,
             copying: lag.copying,

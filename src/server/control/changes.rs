@@ -112,7 +112,7 @@ impl<C: Consensus + 'static> Changes<C> {
 
     /// Notes in the map of the cluster how far PGs have come in their epochs. An epoch that is over by now is left out; when the cluster does
     /// not decide, the core that asked sees it in the map and asks again.
-    pub async fn note_progress(&self, pgs: Vec<(PgId, u32, PgReport)>) {
+    pub async fn sync_migration_phase(&self, pgs: Vec<(PgId, u32, PgReport)>) {
         let map = self.consensus.snapshots().borrow().cluster.clone();
         let entries: Vec<_> = pgs.into_iter().filter_map(|report| apply_report(&map, report)).collect();
         if !entries.is_empty() {

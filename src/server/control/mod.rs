@@ -27,7 +27,7 @@ use tokio::{
     task::{JoinSet, LocalSet, spawn_local},
 };
 
-use stria_store::{Damage, NoQuarantine, VolumeImage};
+use stria_store::{BackupHoldError, Corruption, VolumeImage};
 
 use self::changes::Changes;
 pub use self::locks::LockAuthorization;
@@ -129,11 +129,11 @@ pub enum CoreMessage {
     /// Asks what each bucket has on the core.
     Buckets(oneshot::Sender<BucketsReport>, Asked),
     /// Asks for a copy of what the core knows to be damaged.
-    Damage(oneshot::Sender<Vec<Damage>>, Asked),
+    Corruption(oneshot::Sender<Vec<Corruption>>, Asked),
     /// Asks the core to flush its log up to the frame with this number, that frame included, and to say how this ended.
     FlushThrough(u64, oneshot::Sender<Flushed>, Asked),
     /// Asks the core to begin, renew or end the quarantine for the backup with this number.
-    Quarantine(QuarantineStep, u64, oneshot::Sender<Result<(), NoQuarantine>>),
+    Quarantine(QuarantineStep, u64, oneshot::Sender<Result<(), BackupHoldError>>),
     /// Asks what a backup has to copy of each of the core's volumes (its image).
     Images(oneshot::Sender<Vec<VolumeImage>>),
     /// Asks the core to authorize a lock request that arrived on the admin port.
@@ -279,8 +279,8 @@ impl Cores {
     }
 
     /// What every core that answers knows to be damaged.
-    pub async fn damage(&self) -> Vec<Damage> {
-        self.ask_all(CoreMessage::Damage).await.into_iter().flatten().collect()
+    pub async fn damage(&self) -> Vec<Corruption> {
+        self.ask_all(CoreMessage::Corruption).await.into_iter().flatten().collect()
     }
 
     async fn ask_all<T>(&self, question: fn(oneshot::Sender<T>, Asked) -> CoreMessage) -> Vec<T> {
@@ -326,7 +326,7 @@ impl Cores {
     ///
     /// # Errors
     /// The error of the first core that has no quarantine.
-    pub async fn quarantine(&self, step: QuarantineStep, id: u64) -> Result<(), NoQuarantine> {
+    pub async fn quarantine(&self, step: QuarantineStep, id: u64) -> Result<(), BackupHoldError> {
         let mut asked = Vec::new();
         for core in &self.0 {
             let (sender, receiver) = oneshot::channel();
@@ -336,7 +336,7 @@ impl Cores {
         let mut all = Ok(());
         for answer in asked {
             // A core that has ended has no quarantine.
-            all = all.and(answer.await.unwrap_or(Err(NoQuarantine::Ended)));
+            all = all.and(answer.await.unwrap_or(Err(BackupHoldError::Ended)));
         }
         all
     }
@@ -553,7 +553,7 @@ fn answer<C: Consensus + 'static>(
         }
         ControlRequest::Progress(pgs) => {
             let changes = changes.clone();
-            under_way.spawn_local(async move { changes.note_progress(pgs).await });
+            under_way.spawn_local(async move { changes.sync_migration_phase(pgs).await });
         }
         ControlRequest::Verify { provider, reachable, token, reply } => {
             let verifier = verifier.clone();

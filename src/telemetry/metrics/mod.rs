@@ -15,12 +15,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_engine::{BucketUse, calls::CallKind, events::EventKind};
+use stria_engine::{BucketUsage, calls::CallKind, events::EventKind};
 use stria_meta::Snapshot;
 use stria_pg::{Cluster, Lag};
 use stria_runtime::CoreStats;
 use stria_s3::Op;
-use stria_store::{StoreStats, VolumeUse};
+use stria_store::{StoreStats, VolumeUsage};
 
 pub use self::{
     cluster::cluster,
@@ -203,7 +203,7 @@ pub struct CoreReport {
     /// How far nodes of the cluster are behind in the placement groups of the core.
     pub lag: Lag,
     /// How full each volume of the core is.
-    pub volumes: Vec<VolumeUse>,
+    pub volumes: Vec<VolumeUsage>,
     /// Number of placement groups of the store.
     pub pg_count: u16,
     /// Whether I/O goes through io_uring.
@@ -216,7 +216,7 @@ pub struct BucketsReport {
     /// The state of all buckets as the core knows it, for their names.
     pub snapshot: Arc<Snapshot>,
     /// What each bucket with rows has on the core.
-    pub used: Vec<BucketUse>,
+    pub used: Vec<BucketUsage>,
 }
 
 impl crate::context::CoreState {
@@ -256,7 +256,7 @@ impl crate::context::CoreState {
             runtime: runtime.stats(),
             store: self.router.engine().store().stats(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
-            volumes: self.router.engine().store().volume_use(),
+            volumes: self.router.engine().store().volume_usage(),
             pg_count: self.shared.pg_count,
             uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
         }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use stria_base::{Amount, BucketId};
 use stria_meta::{Bucket, Snapshot};
-use stria_store::VolumeUse;
+use stria_store::VolumeUsage;
 
 use super::{BucketsReport, CoreReport, page::begin};
 use crate::{
@@ -81,7 +81,7 @@ pub struct VolumeRoom {
 pub fn rooms(reports: &[CoreReport]) -> Vec<VolumeRoom> {
     let all = || reports.iter().flat_map(|report| report.volumes.iter().map(|volume| (report.core, volume)));
     let growing = all().filter(|(_, volume)| volume.growable_bytes > 0).count().max(1) as u64;
-    let room = |(core, volume): (u16, &VolumeUse)| {
+    let room = |(core, volume): (u16, &VolumeUsage)| {
         let share = volume.growable_bytes / growing;
         let (bytes, free_bytes) = (volume.total_bytes + share, volume.free_bytes + share);
         VolumeRoom { core, volume: volume.volume.0, bytes, free_bytes }

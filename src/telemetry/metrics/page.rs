@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, fmt::Write};
 
 use stria_engine::{calls::CallKind, events::EventKind};
-use stria_store::DamageKind;
+use stria_store::CorruptionKind;
 
 use super::{CoreReport, Histogram, OperationCount, Phases, VolumeRoom, rooms};
 use crate::{host::phases::Phase, server::lifecycle::Deed};
@@ -87,10 +87,10 @@ const METRICS: &[Metric] = &[
         r.store.paged.cache_hits as f64
     }),
     ("stria_index_filter_denials_total", "Runs passed over by their filter.", "counter", |r| {
-        r.store.paged.filter_denials as f64
+        r.store.paged.filter_negatives as f64
     }),
     ("stria_index_filter_misses_total", "Blocks looked at in vain.", "counter", |r| {
-        r.store.paged.filter_misses as f64
+        r.store.paged.filter_false_positives as f64
     }),
     ("stria_log_frames_total", "Log frames written.", "counter", |r| r.store.frames as f64),
     ("stria_log_bytes_total", "Log bytes written.", "counter", |r| r.store.log_bytes_written as f64),
@@ -112,10 +112,10 @@ const METRICS: &[Metric] = &[
         r.store.write_errors as f64
     }),
     ("stria_withheld_bytes", "Space not used before a restart because a write in it failed.", "gauge", |r| {
-        r.store.withheld_bytes as f64
+        r.store.unusable_bytes as f64
     }),
     ("stria_log_segments_cleaned_total", "Log segments cleaned.", "counter", |r| {
-        r.store.cleaned_segments as f64
+        r.store.compacted_segments as f64
     }),
     ("stria_log_relocated_bytes_total", "Log bytes rewritten by cleaning.", "counter", |r| {
         r.store.relocated_bytes as f64
@@ -124,10 +124,10 @@ const METRICS: &[Metric] = &[
         r.store.moved_bytes as f64
     }),
     ("stria_upkeep_busy_seconds_total", "Time spent in cleaning and checkpoints.", "counter", |r| {
-        r.store.upkeep.busy_ns as f64 / 1e9
+        r.store.maintenance.busy_ns as f64 / 1e9
     }),
     ("stria_upkeep_rested_seconds_total", "Time they rested to keep to upkeep-share.", "counter", |r| {
-        r.store.upkeep.rested_ns as f64 / 1e9
+        r.store.maintenance.throttled_ns as f64 / 1e9
     }),
     ("stria_volume_full", "Volumes that take no new data for want of room.", "gauge", |r| {
         r.store.full_volumes as f64
@@ -172,7 +172,7 @@ const METRICS: &[Metric] = &[
     }),
     ("stria_scrub_deep_passes_total", "Deep passes ended.", "counter", |r| r.store.scrub.deep_passes as f64),
     ("stria_scrub_light_passes_total", "Light passes ended.", "counter", |r| {
-        r.store.scrub.light_passes as f64
+        r.store.scrub.shallow_passes as f64
     }),
     (
         "stria_scrub_deep_done_timestamp_seconds",
@@ -184,7 +184,7 @@ const METRICS: &[Metric] = &[
         "stria_scrub_light_done_timestamp_seconds",
         "When the last light pass ended, since 1970; 0 never.",
         "gauge",
-        |r| r.store.scrub.mark.light_done_ms as f64 / 1e3,
+        |r| r.store.scrub.mark.shallow_done_ms as f64 / 1e3,
     ),
     ("stria_scrub_position", "How far the deep pass is: 0 log, 1 runs, 2 to 3 bodies.", "gauge", |r| {
         r.store.scrub.position(r.pg_count)
@@ -238,7 +238,7 @@ pub fn prometheus(reports: &[CoreReport]) -> String {
             let _ = writeln!(out, "{name}{{core=\"{}\"}} {}", report.core, value(report));
         }
     }
-    let damage = DamageKind::ALL.map(DamageKind::name);
+    let damage = CorruptionKind::ALL.map(CorruptionKind::name);
     let found = ("stria_damage_found_total", "Damage found by scrubbing.");
     by_kind(&mut out, reports, found, damage, |r| r.store.scrub.found);
     let repaired = ("stria_damage_repaired_total", "Damage repaired by scrubbing.");

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId, VolumeId};
 use stria_env::{Disk, Env};
 use stria_store::{
-    BodyRef, Change, DamageKind, InlineRef, NewBody, StoreConfig, StoreError, SyncPolicy, rebuild,
+    BodyRef, Change, CorruptionKind, InlineRef, NewBody, StoreConfig, StoreError, SyncPolicy, rebuild,
 };
 
 use crate::{
@@ -41,7 +41,7 @@ fn place_of(machine: &Machine, node: &Node, key: &[u8]) -> (BodyRef, u32) {
     let (store, key) = (node.stores[0].clone(), Box::<[u8]>::from(key));
     run(machine, async move {
         let _held = store.resolve(PG, &[&key]).await?;
-        store.row(PG, &key, |row| row.map(|row| (row.body(), row.home.segment))).ok_or(StoreError::Failed)
+        store.row(PG, &key, |row| row.map(|row| (row.body(), row.location.segment))).ok_or(StoreError::Failed)
     })
     .expect("it is there")
 }
@@ -84,8 +84,8 @@ fn a_hurt_segment_is_cleaned_and_its_damage_stays_known() {
         machine.disks[0].poke(hurt.offset + 7, &[byte ^ 1]);
         assert!(clean_oldest(&machine, &node), "rot does not keep a segment");
         let damage: Vec<_> =
-            node.stores[0].damage().iter().map(|found| (found.kind, found.is_repaired)).collect();
-        assert_eq!(damage, [(DamageKind::Body, false), (DamageKind::Log, true)]);
+            node.stores[0].corruptions().iter().map(|found| (found.kind, found.is_repaired)).collect();
+        assert_eq!(damage, [(CorruptionKind::Body, false), (CorruptionKind::Log, true)]);
         assert_eq!(bodies(&machine, &node), [true, false, true, true]);
         assert!(KEYS.iter().all(|key| place_of(&machine, &node, key).1 != segment), "no row is left behind");
         // The same is found after a start that replays the log, and after one that reads runs.
@@ -174,7 +174,7 @@ fn a_row_that_is_current_again_leaves_the_segment_too() {
         }
         let node = restart(&machine, &node);
         let (store, segment) = (node.stores[0].clone(), place_of(&machine, &node, b"b").1);
-        let kept = store.hold_back(PG);
+        let kept = store.defer_commits(PG);
         drop(store.commit(PG, vec![Change::Delete { key: (*b"b").into() }]).expect("no faults"));
         let env = node.envs[0].clone();
         machine.world.spawn(async move {
@@ -355,7 +355,8 @@ fn what_a_segment_held_before_stays_away() {
 #[test]
 fn upkeep_keeps_to_its_share() {
     for (segments, rests) in [(100, true), (7, false)] {
-        let (machine, config) = (machine(segments), StoreConfig { upkeep_share_percent: 20, ..config(1) });
+        let (machine, config) =
+            (machine(segments), StoreConfig { maintenance_share_percent: 20, ..config(1) });
         let node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
         for number in 0..600 {
             // The same twenty keys are overwritten again and again, so most of the log can be cleaned.
@@ -364,9 +365,9 @@ fn upkeep_keeps_to_its_share() {
             }
         }
         let stats = node.stores[0].stats();
-        assert!(stats.cleaned_segments > 0 && stats.checkpoints.count > 0, "{stats:?}");
-        let upkeep = stats.upkeep;
-        assert_eq!(upkeep.rested_ns >= 3 * upkeep.busy_ns, rests, "{segments} segments: {upkeep:?}");
+        assert!(stats.compacted_segments > 0 && stats.checkpoints.count > 0, "{stats:?}");
+        let upkeep = stats.maintenance;
+        assert_eq!(upkeep.throttled_ns >= 3 * upkeep.busy_ns, rests, "{segments} segments: {upkeep:?}");
     }
 }
 
@@ -521,7 +522,7 @@ fn a_full_volume_of_live_rows_is_left_alone() {
     while let Ok(()) = put_numbered(&machine, &node, written) {
         written += 1;
     }
-    let before = node.stores[0].stats().cleaned_segments;
+    let before = node.stores[0].stats().compacted_segments;
     let upkeep = node.clone();
     run(&machine, async move {
         for _ in 0..200 {
@@ -534,6 +535,6 @@ fn a_full_volume_of_live_rows_is_left_alone() {
         Ok::<_, StoreError>(())
     })
     .expect("no faults");
-    let cleaned = node.stores[0].stats().cleaned_segments - before;
+    let cleaned = node.stores[0].stats().compacted_segments - before;
     assert!(cleaned <= 4, "{cleaned} segments were cleaned of a volume nobody writes to");
 }

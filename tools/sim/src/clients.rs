@@ -253,7 +253,7 @@ impl Life {
         let total = u64::from(value.bytes);
         let expected = self.rng(|rng| rng.chance(3, 4)).then_some(total);
         let mut writer = BodyWriter::new(volumes.clone(), DataId(u128::from(value.body)), expected);
-        writer.give(store.allocate(total).await?.extents);
+        writer.add_extents(store.allocate(total).await?.extents);
         self.model.borrow_mut().lax_bodies.extend(self.is_lax().then_some(value.body));
         let gives_up = self.rng(|rng| rng.chance(1, 20));
         let mut at = 0;
@@ -461,7 +461,7 @@ impl Life {
             StoreError::NoBuffer => self.plan.refuse_buffers > 0,
             StoreError::Io { .. } => faulty || hard_to_read,
             StoreError::Failed => faulty,
-            StoreError::Deposed => self.plan.holds_commits,
+            StoreError::RolledBack => self.plan.holds_commits,
             StoreError::ReadOnly { pg } => self.node.needs_repair(*pg),
             _ => false,
         };
@@ -526,7 +526,7 @@ impl Life {
                 true if pick < 4 => self.node.clean_eagerly(core, pick, self.plan.cleans_only).await,
                 true if pick == 4 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
-                    self.node.stores[core].empty_any(any).await
+                    self.node.stores[core].defragment_any(any).await
                 }
                 _ => self.node.clean(core).await,
             };

@@ -13,7 +13,7 @@ use std::{
 
 use stria_base::{PgId, VolumeId};
 use stria_env::{Env, sync::Notify};
-use stria_node::{Joining, Upkeep};
+use stria_node::{ClusterJoin, Maintenance};
 use stria_pg::{Identity, Router};
 use stria_placement::{
     ClusterMap, MapChange, Node as NodeEntry, NodeId, NodeState, RebalanceLimits, apply_report,
@@ -220,7 +220,7 @@ impl Nodes {
             ));
         }
         let map = self.map.borrow().clone();
-        let joining = move |env: &SimEnv| Joining {
+        let joining = move |env: &SimEnv| ClusterJoin {
             net: network.join(env, address(node)),
             me: Identity {
                 node: NodeId(node),
@@ -235,9 +235,9 @@ impl Nodes {
         let config = StoreConfig { cores: machine.cores(), ..self.config };
         let up = node::open(machine, config).await.expect("the node comes up");
         let period_ns = if self.scrubs.get() { 0 } else { SCRUB_NS };
-        let scrubbing = ScrubConfig { deep_ns: period_ns, light_ns: period_ns, ..ScrubConfig::default() };
+        let scrubbing = ScrubConfig { deep_ns: period_ns, shallow_ns: period_ns, ..ScrubConfig::default() };
         for router in &up.routers {
-            Upkeep::new(router.clone()).start(scrubbing);
+            Maintenance::new(router.clone()).start(scrubbing);
             router.env().spawn(self.clone().report(node, router.clone()));
         }
         *self.up[nth].borrow_mut() = Some(up);
@@ -476,7 +476,7 @@ impl Nodes {
             let leads = |router: &Router<SimEnv>| router.leads(pg);
             let reached = |node: &NodeId| {
                 let up = self.up[usize::from(node.0) - 1].borrow();
-                up.as_ref().map(|up| (up.store_of(pg).last_record(pg), up.store_of(pg).is_partial(pg)))
+                up.as_ref().map(|up| (up.store_of(pg).last_record(pg), up.store_of(pg).is_incomplete(pg)))
             };
             let of_primary = reached(&entry.primary);
             self.routers(entry.primary.0).iter().any(leads)

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId};
 use stria_engine::{
     EngineError, ObjectMeta,
-    calls::{DeleteObject, DeleteVersion, FoundBody, Lookup, Place, PutObject, PutVersion},
+    calls::{DeleteObject, DeleteVersion, FoundBody, Lookup, ObjectLocator, PutObject, PutVersion},
     object::{VersionSelector, Versioning},
     precondition::WriteCondition,
 };
@@ -68,8 +68,8 @@ fn has_versions(key: u64) -> bool {
     key % 4 == 3
 }
 
-fn place(key: u64) -> Place {
-    Place { pg: pg_of(key), bucket: BucketId(7), key: Bytes::copy_from_slice(&key.to_be_bytes()) }
+fn locator(key: u64) -> ObjectLocator {
+    ObjectLocator { pg: pg_of(key), bucket: BucketId(7), key: Bytes::copy_from_slice(&key.to_be_bytes()) }
 }
 
 /// Writes the object of a key; its size and content tell the number of the write.
@@ -99,28 +99,28 @@ pub(crate) async fn put(
     };
     // The number of the write is in the size, so that even an empty body tells which write it is.
     let meta = ObjectMeta::new(number << 32 | bytes, [0; 16]);
-    let (place, condition) = (place(key), WriteCondition::Always);
+    let (locator, condition) = (locator(key), WriteCondition::Always);
     if has_versions(key) {
-        let put = PutVersion { place, meta, body, condition, mode: Versioning::Enabled, room: None };
+        let put = PutVersion { locator, meta, body, condition, mode: Versioning::Enabled, reservation: None };
         return router.call(pg_of(key), put).await.map(drop);
     }
-    router.call(pg_of(key), PutObject { place, meta, body, condition, room: None }).await.map(drop)
+    router.call(pg_of(key), PutObject { locator, meta, body, condition, reservation: None }).await.map(drop)
 }
 
 /// Deletes the object of a key.
 pub(crate) async fn delete(router: &Router<SimEnv>, key: u64) -> Result<(), EngineError> {
-    let (place, condition) = (place(key), WriteCondition::Always);
+    let (locator, condition) = (locator(key), WriteCondition::Always);
     if !has_versions(key) {
-        return router.call(pg_of(key), DeleteObject { place, condition }).await.map(drop);
+        return router.call(pg_of(key), DeleteObject { locator, condition }).await.map(drop);
     }
     let (version, mode) = (VersionSelector::Current, Versioning::Enabled);
-    let delete = DeleteVersion { place, condition, version, mode, bypass: false, owner: Box::default() };
+    let delete = DeleteVersion { locator, condition, version, mode, bypass: false, owner: Box::default() };
     router.call(pg_of(key), delete).await.map(drop)
 }
 
 /// The number of the write that made an object, whose body is compared; 0 when there is none.
 pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, EngineError> {
-    let lookup = Lookup { place: place(key), version: VersionSelector::Current, body: true };
+    let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: true };
     let found = match router.call(pg_of(key), lookup).await {
         Ok(found) => found,
         Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => return Ok(0),
@@ -132,7 +132,7 @@ pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, Engine
         FoundBody::None => Bytes::new(),
         FoundBody::Bytes(bytes) => bytes,
         FoundBody::Extents(body) => {
-            let rows = || place(key).rows(found.meta.version.map(|version| version.id));
+            let rows = || locator(key).rows(found.meta.version.map(|version| version.id));
             BodySource::new(router, body, pg_of(key), rows).read_range(0, bytes).await?
         }
         FoundBody::Parts => panic!("no parts were put"),

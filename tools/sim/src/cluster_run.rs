@@ -79,7 +79,7 @@ pub(crate) fn nodes_of(seed: u64, cores: u16, shape: Shape, segments: [u64; MACH
         index_bytes_max: world.rng(|rng| *rng.pick(&[0, 3_000, u64::MAX, u64::MAX])),
         feed_bytes_max: 1 << 20,
         checkpoint_log_bytes: world.rng(|rng| *rng.pick(&[100_000, 1 << 20])),
-        upkeep_share_percent: 100,
+        maintenance_share_percent: 100,
     };
     let states: &[NodeState] = match shape {
         Shape::Three => &[NodeState::Active; 3],
@@ -262,7 +262,7 @@ async fn storm(nodes: Rc<Nodes>, plan: Plan, blows: u64) -> u64 {
     let serving: Vec<u16> = (1..=MACHINES).filter(|node| nodes.serves(*node)).collect();
     assert!(serving.len() >= usize::from(NODES));
     for node in serving {
-        let damage: Vec<_> = nodes.node(node).stores.iter().flat_map(Store::damage).collect();
+        let damage: Vec<_> = nodes.node(node).stores.iter().flat_map(Store::corruptions).collect();
         assert!(damage.is_empty(), "scrubbing found damage at node {node}: {damage:?}");
         for key in 0..KEYS {
             let is_read = clients.read(node, key, 10 * SECOND_NS).await;

@@ -211,7 +211,7 @@ fn a_slow_copy_does_not_cost_the_last_other_one() {
         for node in 1..=3 {
             nodes.start(node).await;
         }
-        let copies = |node: &u16| nodes.node(*node).store_of(PgId(0)).is_partial(PgId(0));
+        let copies = |node: &u16| nodes.node(*node).store_of(PgId(0)).is_incomplete(PgId(0));
         let (taught, other) = loop {
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 1_000).await;
             if let Some(taught) = (2..=3).find(copies) {

@@ -114,7 +114,7 @@ fn removing_the_lost_replica_unblocks_peering() {
 fn leftovers_in_a_reused_segment_are_no_discarded_tail() {
     on_three(nodes(1, 1, Shape::Three), async |nodes| {
         let mut number = 0;
-        while nodes.node(1).stores[0].stats().cleaned_segments < 4 {
+        while nodes.node(1).stores[0].stats().compacted_segments < 4 {
             number += 1;
             assert!(number < 10_000, "the log is cleaned");
             put(&nodes.routers(1)[0], KEY, number, 30_000).await.expect("all nodes are up");
@@ -150,9 +150,9 @@ fn stray_replica_stays_until_the_primary_reports_the_pg_clean() {
         // The map still says that all nodes are up.
         nodes.cut_links(node, true, true);
         sleep(&nodes, 60).await;
-        assert!(!nodes.node(node).store_of(pg).is_partial(pg), "nobody has confirmed the map");
+        assert!(!nodes.node(node).store_of(pg).is_incomplete(pg), "nobody has confirmed the map");
         nodes.cut_links(node, false, true);
         sleep(&nodes, 60).await;
-        assert!(nodes.node(node).store_of(pg).is_partial(pg), "the stray replica is removed");
+        assert!(nodes.node(node).store_of(pg).is_incomplete(pg), "the stray replica is removed");
     });
 }

@@ -15,11 +15,11 @@ use crate::{model::Model, node::Node, oplog, world::World};
 
 /// Holds the records of one random PG back after the other, and lets them commit one by one, or all at once, or late. With a
 /// `model`, which then hears of it, some of them are taken back instead.
-pub async fn hold_back(node: Node, world: Rc<World>, pg_count: u16, model: Option<Rc<RefCell<Model>>>) {
+pub async fn defer_commits(node: Node, world: Rc<World>, pg_count: u16, model: Option<Rc<RefCell<Model>>>) {
     loop {
         let pg = PgId(world.rng(|rng| rng.below(u64::from(pg_count))) as u16);
         let store = node.store_of(pg);
-        let mut upto = store.hold_back(pg);
+        let mut upto = store.defer_commits(pg);
         let steps = world.rng(|rng| rng.below(5));
         for _ in 0..steps {
             node.envs[0].sleep(world.rng(|rng| rng.between(1_000, 30_000_000))).await;

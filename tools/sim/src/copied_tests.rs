@@ -40,8 +40,8 @@ async fn has_body(node: &Node, number: u64) -> Result<bool, StoreError> {
 fn begin_to_copy(machine: &Machine, node: &Node, rows: Vec<(Change, Hlc)>) {
     let store = node.stores[0].clone();
     let copied = async move {
-        store.set_partial(PG, None).await?;
-        store.copy_rows(PG, REACHED, rows).await
+        store.set_incomplete(PG, None).await?;
+        store.backfill_rows(PG, REACHED, rows).await
     };
     run(machine, copied).expect("no faults");
 }
@@ -55,7 +55,7 @@ fn a_copy_that_brought_no_row_yet_goes_on_after_a_restart() {
     // The log has nothing behind the copy that would flush it.
     put(&machine, &node, 1, b"next", 2).expect("no faults");
     cut(&machine);
-    assert!(up(&machine, 1).stores[0].is_partial(PG), "rows are missing, and the node does not know");
+    assert!(up(&machine, 1).stores[0].is_incomplete(PG), "rows are missing, and the node does not know");
 }
 
 /// A copy that is broken off and begun again may bring a row twice with the same number, the second time as it has become meanwhile.
@@ -74,7 +74,7 @@ fn cleaning_does_not_bring_back_what_a_copy_replaced() {
         let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
         machine.world.spawn(async move {
             env.sleep(delay_ns).await;
-            store.copy_rows(PG, REACHED, vec![row(3)]).await.expect("no faults");
+            store.backfill_rows(PG, REACHED, vec![row(3)]).await.expect("no faults");
         });
         let test = async move {
             let is_clean = node.clean_eagerly(0, 0, None).await?;
@@ -100,9 +100,10 @@ fn a_restart_knows_the_numbers_of_copied_rows() {
     cut(&machine);
     let node = up(&machine, 1);
     let store = node.stores[0].clone();
-    assert!(store.is_partial(PG) && store.last_record(PG) >= REACHED, "{}", store.last_record(PG));
+    assert!(store.is_incomplete(PG) && store.last_record(PG) >= REACHED, "{}", store.last_record(PG));
     let gone = vec![(Change::Delete { key: KEY.into() }, Hlc(9))];
-    run(&machine, async move { store.copy_rows(PG, store.last_record(PG), gone).await }).expect("no faults");
+    run(&machine, async move { store.backfill_rows(PG, store.last_record(PG), gone).await })
+        .expect("no faults");
 }
 
 /// A node that gave rows away, or still copies them, is stopped for maintenance.
@@ -119,11 +120,11 @@ fn an_orderly_stop_does_not_forget_that_rows_are_missing() {
         stop(&machine, &node);
         drop(node);
         let node = up(&machine, 1);
-        assert!(node.stores[0].is_partial(PG), "after {checkpoints} checkpoints");
+        assert!(node.stores[0].is_incomplete(PG), "after {checkpoints} checkpoints");
         // And after another one.
         stop(&machine, &node);
         drop(node);
-        assert!(up(&machine, 1).stores[0].is_partial(PG), "after {checkpoints} checkpoints and two stops");
+        assert!(up(&machine, 1).stores[0].is_incomplete(PG), "after {checkpoints} checkpoints and two stops");
     }
 }
 
@@ -132,14 +133,14 @@ fn a_copy_of_a_node_serves_alone() {
     let machine = machine(100);
     let node = up(&machine, 1);
     let store = node.stores[0].clone();
-    run(&machine, async move { store.set_partial(PG, None).await }).expect("no faults");
+    run(&machine, async move { store.set_incomplete(PG, None).await }).expect("no faults");
     cut(&machine);
     drop(node);
     let node = up(&machine, 1);
     let store = node.stores[0].clone();
-    run(&machine, async move { stria_node::settle_for_what_is_here(&store).await });
+    run(&machine, async move { stria_node::accept_incomplete_pgs(&store).await });
     put(&machine, &node, PG.0, b"next", 2).expect("it takes writes");
-    assert!(!node.stores[0].is_partial(PG));
+    assert!(!node.stores[0].is_incomplete(PG));
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn a_copy_of_a_node_founds_a_cluster_with_what_it_has() {
     let cores = machine.cores();
     let node = up(&machine, cores);
     let store = node.stores[0].clone();
-    run(&machine, async move { store.set_partial(PG, None).await }).expect("no faults");
+    run(&machine, async move { store.set_incomplete(PG, None).await }).expect("no faults");
     cut(&machine);
     drop(node);
     let nodes = Nodes::new(vec![machine.clone()], config(cores), &[NodeState::Active]);

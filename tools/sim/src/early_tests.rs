@@ -56,7 +56,7 @@ fn a_row_held_since_the_start_does_not_come_back() {
     let open = async move {
         let mut logs = replay_logs(&env, node::STORE_UUID, disks).await?;
         assert!(logs.open_runs(&env, 1).await?, "nothing is damaged");
-        let replayed = logs.leave_runs();
+        let replayed = logs.defer_runs();
         let store = Store::open(env, config, volumes, replayed.volumes, replayed.pgs, true).await?;
         let held = store.resolve(PgId(0), &[b"k"]).await?;
         store.load().await?;

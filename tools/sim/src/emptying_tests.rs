@@ -6,8 +6,8 @@ use stria_base::{BucketId, DataId, PgId};
 use stria_engine::{
     EngineError, ObjectMeta,
     calls::{
-        CompleteUpload, CreateUpload, FindPart, FoundBody, ListParts, Lookup, PickedPart, Place, PutPart,
-        UploadPlace,
+        CompleteUpload, CreateUpload, FindPart, FoundBody, ListParts, Lookup, ObjectLocator, PickedPart,
+        PutPart, UploadLocator,
     },
     object::{VersionSelector, Versioning},
     precondition::WriteCondition,
@@ -83,7 +83,7 @@ fn a_body_moves_between_changes_of_its_row() {
         let (emptying, resting) = (store.clone(), env.clone());
         env.spawn(async move {
             for pick in 0..200 {
-                match emptying.empty_any(pick).await {
+                match emptying.defragment_any(pick).await {
                     // The bodies at the end of this test may fill the volume already.
                     Ok(_) | Err(StoreError::Full { .. }) => {}
                     Err(error) => panic!("no faults: {error}"),
@@ -102,7 +102,7 @@ fn a_body_moves_between_changes_of_its_row() {
                     continue;
                 }
                 let Some(BodyRef::Extents(body)) = found else { panic!("it is there") };
-                let _stays = store.keep_in_place(body.id);
+                let _stays = store.prevent_move(body.id);
                 env.sleep(3_000_000).await;
                 let body = NewBody::Extents(Box::new((*body).clone()));
                 let put = Change::Put { key: key.into(), meta: round.to_be_bytes().into(), body };
@@ -169,7 +169,8 @@ fn a_deep_scrub_pass_finds_damaged_bodies_in_all_placement_groups() {
     }
     let scrubbing = store.clone();
     run(&machine, async move { scrubbing.scrub_deep().await }).expect("no faults");
-    let mut found: Vec<_> = store.take_new_damage().iter().map(|damage| damage.pg.map(|pg| pg.0)).collect();
+    let mut found: Vec<_> =
+        store.take_new_corruptions().iter().map(|damage| damage.pg.map(|pg| pg.0)).collect();
     found.sort_unstable();
     assert_eq!(found, [Some(0), Some(1), Some(2), Some(3)]);
 }
@@ -180,33 +181,35 @@ fn a_deep_scrub_pass_finds_damaged_bodies_in_all_placement_groups() {
 fn a_part_can_be_read_to_its_end_while_it_moves() {
     let machine = machine(20);
     let node = up(&machine, 1);
-    let (router, place) =
-        (node.routers[0].clone(), Place { pg: PG, bucket: BucketId(7), key: Bytes::from_static(b"key") });
+    let (router, locator) = (
+        node.routers[0].clone(),
+        ObjectLocator { pg: PG, bucket: BucketId(7), key: Bytes::from_static(b"key") },
+    );
     let reading = router.clone();
     let (body, pin) = run(&machine, async move {
-        let created = CreateUpload { place: place.clone(), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
-        let upload = UploadPlace { id: router.call(PG, created).await?, place: place.clone() };
+        let created = CreateUpload { locator: locator.clone(), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
+        let upload = UploadLocator { id: router.call(PG, created).await?, locator: locator.clone() };
         let mut fan = BodyFan::new(&router, PG, Some(500_000));
         let mut buf = router.env().buf(500_000).expect("none is refused");
         fill_body(1, 0, &mut buf);
         fan.push(buf).await?;
         let (meta, body) =
             (ObjectMeta::new(500_000, [0; 16]), NewBody::Extents(Box::new(fan.finish().await?)));
-        let part = PutPart { upload: upload.clone(), number: 1, meta: meta.clone(), body, room: None };
+        let part = PutPart { upload: upload.clone(), number: 1, meta: meta.clone(), body, reservation: None };
         router.call(PG, part).await?;
         let listed = router.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 9 }).await?;
         let parts = vec![PickedPart { number: 1, hlc: listed.parts[0].hlc, bytes: 500_000 }];
         let (condition, mode, id) = (WriteCondition::Always, Versioning::Off, upload.id);
-        router.call(PG, CompleteUpload { upload, parts, meta, condition, mode, room: None }).await?;
+        router.call(PG, CompleteUpload { upload, parts, meta, condition, mode, reservation: None }).await?;
         let version = VersionSelector::Current;
-        let found = router.call(PG, Lookup { place: place.clone(), version, body: true }).await?;
-        let part = router.call(PG, FindPart { place, id, number: 1 }).await?;
+        let found = router.call(PG, Lookup { locator: locator.clone(), version, body: true }).await?;
+        let part = router.call(PG, FindPart { locator, id, number: 1 }).await?;
         let FoundBody::Extents(body) = part.body else { panic!("it is large") };
         Ok::<_, EngineError>((body, router.guard(PG, &found).expect("it has parts")))
     })
     .expect("no faults");
     let emptying = node.stores[0].clone();
-    run(&machine, async move { emptying.empty_any(0).await }).expect("no faults");
+    run(&machine, async move { emptying.defragment_any(0).await }).expect("no faults");
     assert!(fill(&machine, &node, 1) > 10);
     let there = run(&machine, async move {
         let there = BodySource::new(&reading, body, PG, Vec::new).read_range(0, 500_000).await;
@@ -243,7 +246,7 @@ fn a_body_stays_while_another_log_may_name_its_place() {
     let emptying = node.stores[0].clone();
     run(&machine, async move {
         for pick in 0..8 {
-            emptying.empty_any(pick).await?;
+            emptying.defragment_any(pick).await?;
         }
         Ok::<_, StoreError>(())
     })

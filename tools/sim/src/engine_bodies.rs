@@ -10,7 +10,7 @@ use bytes::Bytes;
 use stria_base::{BucketId, CoreId, DataId, PgId};
 use stria_engine::{
     EngineError,
-    calls::{FindPart, FoundBody, Lookup, Operation, Place},
+    calls::{FindPart, FoundBody, Lookup, ObjectLocator, Operation},
     object::VersionSelector,
 };
 use stria_env::Env;
@@ -45,7 +45,7 @@ impl Drop for Waiting<'_> {
 /// An object that was looked up, and whose body is still to be read.
 pub(crate) struct Opened {
     router: Router<SimEnv>,
-    place: Place,
+    locator: ObjectLocator,
     object: Object,
     body: FoundBody,
     /// Keeps the space of the body; `None` when nothing has to be kept.
@@ -160,17 +160,17 @@ impl EngineLife {
         key: usize,
         version: VersionSelector,
     ) -> Result<Opened, EngineError> {
-        let place = self.place(bucket, key);
+        let locator = self.locator(bucket, key);
         let (router, _connected) = self.connect().await;
-        let lookup = Lookup { place: place.clone(), version, body: true };
-        let found = self.hear(router.call(place.pg, lookup)).await?;
-        let _pin = router.guard(place.pg, &found);
-        Ok(Opened { object: object_of(&found.meta), body: found.body, router, place, _pin })
+        let lookup = Lookup { locator: locator.clone(), version, body: true };
+        let found = self.hear(router.call(locator.pg, lookup)).await?;
+        let _pin = router.guard(locator.pg, &found);
+        Ok(Opened { object: object_of(&found.meta), body: found.body, router, locator, _pin })
     }
 
     /// Reads all of an object, and checks every byte. The pauses between two reads have up to `pause_ns_max` nanoseconds.
     pub(crate) async fn read(&self, opened: Opened, pause_ns_max: u64) -> Object {
-        let Opened { router, place, object, body, _pin } = opened;
+        let Opened { router, locator, object, body, _pin } = opened;
         let _connected = self.world().visit(router.env().core()).await;
         let FoundBody::Parts = body else {
             let (_, number, bytes) = object.parts[0];
@@ -179,9 +179,9 @@ impl EngineLife {
         };
         let id = object.upload.expect("only multipart objects lie in parts");
         for (number, body, bytes) in &object.parts {
-            let call = FindPart { place: place.clone(), id, number: *number };
-            let part = self.hear(router.call(place.pg, call)).await;
-            let part = part.unwrap_or_else(|error| panic!("part {number} of {:?}: {error}", place.key));
+            let call = FindPart { locator: locator.clone(), id, number: *number };
+            let part = self.hear(router.call(locator.pg, call)).await;
+            let part = part.unwrap_or_else(|error| panic!("part {number} of {:?}: {error}", locator.key));
             self.judge_body(&router, part.body, (*body, *bytes), pause_ns_max).await;
         }
         object

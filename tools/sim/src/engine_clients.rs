@@ -14,8 +14,8 @@ use stria_base::{BucketId, ids::pg_of};
 use stria_engine::{
     Engine, EngineError, Etag, ObjectMeta,
     calls::{
-        AbortUpload, CompleteUpload, CreateUpload, DeleteObject, ListParts, PickedPart, Place, PutObject,
-        PutPart, UploadPlace,
+        AbortUpload, CompleteUpload, CreateUpload, DeleteObject, ListParts, ObjectLocator, PickedPart,
+        PutObject, PutPart, UploadLocator,
     },
     events::CollectingSink,
     keys::{self, UploadId},
@@ -24,7 +24,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_node::give_back_foreign;
+use stria_node::release_foreign_extents;
 
 use crate::{
     engine_run::{BUCKETS, EngineModel, KEYS},
@@ -113,10 +113,10 @@ impl EngineLife {
         if self.plan.pg_count >= 8 { 8 } else { 4 }
     }
 
-    pub(crate) fn place(&self, bucket: BucketId, key: usize) -> Place {
+    pub(crate) fn locator(&self, bucket: BucketId, key: usize) -> ObjectLocator {
         let bytes = KEYS[key].as_bytes();
         let pg = pg_of(bucket, bytes, self.pgs_in_bucket(), self.plan.pg_count);
-        Place { pg, bucket, key: Bytes::from_static(bytes) }
+        ObjectLocator { pg, bucket, key: Bytes::from_static(bytes) }
     }
 
     pub(crate) fn next_id(&self) -> u64 {
@@ -170,18 +170,24 @@ impl EngineLife {
     }
 
     async fn put(&self, at: (BucketId, usize)) {
-        let place = self.place(at.0, at.1);
+        let locator = self.locator(at.0, at.1);
         let bytes = self.random_bytes();
         let (id, number) = (self.next_id(), self.next_id());
         let object = Object { id, parts: vec![(0, number, bytes)], upload: None };
-        let body = self.new_body(place.pg, number, bytes).await;
+        let body = self.new_body(locator.pg, number, bytes).await;
         let there = self.model.borrow().objects.get(&at).cloned();
         let (condition, passes) = self.condition(there.as_ref());
         if passes {
             self.announce(at, Some(object.clone()));
         }
-        let call = PutObject { place: place.clone(), meta: meta_of(&object), body, condition, room: None };
-        let done = self.call(place.pg, call).await;
+        let call = PutObject {
+            locator: locator.clone(),
+            meta: meta_of(&object),
+            body,
+            condition,
+            reservation: None,
+        };
+        let done = self.call(locator.pg, call).await;
         assert_eq!(done.is_ok(), passes, "put of {:?} under {condition:?}: {done:?}", KEYS[at.1]);
         if passes {
             self.acknowledged(at, Some(object), 1);
@@ -213,33 +219,33 @@ impl EngineLife {
     }
 
     async fn delete(&self, at: (BucketId, usize)) {
-        let place = self.place(at.0, at.1);
+        let locator = self.locator(at.0, at.1);
         let there = self.model.borrow().objects.contains_key(&at);
         self.announce(at, None);
-        let call = DeleteObject { place: place.clone(), condition: WriteCondition::Always };
-        let done = self.call(place.pg, call).await;
+        let call = DeleteObject { locator: locator.clone(), condition: WriteCondition::Always };
+        let done = self.call(locator.pg, call).await;
         let done = done.unwrap_or_else(|error| panic!("deleting {:?}: {error}", KEYS[at.1]));
         assert_eq!(done.existed, there, "whether {:?} existed", KEYS[at.1]);
         self.acknowledged(at, None, u64::from(there));
     }
 
-    async fn put_part(&self, upload: &UploadPlace, number: u16) -> Result<(u64, u32), EngineError> {
-        let pg = upload.place.pg;
+    async fn put_part(&self, upload: &UploadLocator, number: u16) -> Result<(u64, u32), EngineError> {
+        let pg = upload.locator.pg;
         let (body, bytes) = (self.next_id(), self.random_bytes().max(1));
         let meta = ObjectMeta::new(u64::from(bytes), u128::from(body).to_le_bytes());
         let new_body = self.new_body(pg, body, bytes).await;
-        let call = PutPart { upload: upload.clone(), number, meta, body: new_body, room: None };
+        let call = PutPart { upload: upload.clone(), number, meta, body: new_body, reservation: None };
         self.call(pg, call).await?;
         Ok((body, bytes))
     }
 
     async fn multipart(self: &Rc<Self>, at: (BucketId, usize)) {
-        let place = self.place(at.0, at.1);
+        let locator = self.locator(at.0, at.1);
         let meta = ObjectMeta::new(0, [0; 16]);
-        let created = CreateUpload { place: place.clone(), random: self.next_id(), meta };
-        let pg = place.pg;
+        let created = CreateUpload { locator: locator.clone(), random: self.next_id(), meta };
+        let pg = locator.pg;
         let id = self.call(pg, created).await.unwrap_or_else(|error| panic!("creating an upload: {error}"));
-        let upload = UploadPlace { place, id };
+        let upload = UploadLocator { locator, id };
         let mut parts: BTreeMap<u16, (u64, u32)> = BTreeMap::new();
         for _ in 0..self.rng(|rng| rng.between(1, 6)) {
             let number = self.rng(|rng| rng.between(1, 5)) as u16;
@@ -267,8 +273,8 @@ impl EngineLife {
         self.complete(at, upload, parts).await;
     }
 
-    async fn complete(&self, at: (BucketId, usize), upload: UploadPlace, parts: BTreeMap<u16, (u64, u32)>) {
-        let pg = upload.place.pg;
+    async fn complete(&self, at: (BucketId, usize), upload: UploadLocator, parts: BTreeMap<u16, (u64, u32)>) {
+        let pg = upload.locator.pg;
         let listing = ListParts { upload: upload.clone(), after: 0, parts_max: 100 };
         let page = self.call(pg, listing).await.unwrap_or_else(|error| panic!("listing parts: {error}"));
         let mut listed: Vec<(PickedPart, u64)> = Vec::new();
@@ -294,7 +300,7 @@ impl EngineLife {
             meta: meta_of(&object),
             condition: WriteCondition::Always,
             mode: Versioning::Off,
-            room: None,
+            reservation: None,
         };
         match self.call(pg, call(&listed)).await {
             Ok(_) => {
@@ -395,7 +401,7 @@ impl EngineLife {
             oplog::record(self.world().now_ns(), "call", [u64::from(core), at.0.0, at.1 as u64, what]);
             match what {
                 0..=3 if self.rng(|rng| rng.chance(1, 12)) => {
-                    self.give_up_body(self.place(at.0, at.1).pg).await
+                    self.give_up_body(self.locator(at.0, at.1).pg).await
                 }
                 0..=3 => self.put(at).await,
                 4 => self.delete(at).await,
@@ -416,12 +422,12 @@ impl EngineLife {
         loop {
             let pause = self.rng(|rng| rng.between(500_000, 10_000_000));
             env.sleep(pause * self.plan.calm * u64::from(self.node.cores())).await;
-            give_back_foreign(&self.node.routers[core]).await;
+            release_foreign_extents(&self.node.routers[core]).await;
             let cleaned = match self.rng(|rng| rng.below(8)) as usize {
                 pick if self.wants_cleaning.take() => self.node.clean_eagerly(core, pick, None).await,
                 0 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
-                    self.node.stores[core].empty_any(any).await
+                    self.node.stores[core].defragment_any(any).await
                 }
                 pick @ 1..=3 if self.plan.cleans_eagerly => {
                     self.node.clean_eagerly(core, pick, self.plan.cleans_only).await

@@ -19,7 +19,7 @@ use stria_engine::{
     list,
 };
 use stria_env::Env;
-use stria_node::Upkeep;
+use stria_node::Maintenance;
 use stria_store::{ScrubConfig, SyncPolicy};
 
 use crate::{
@@ -42,8 +42,12 @@ pub const KEYS: [&str; 10] =
     ["a", "a/", "a/b", "a/b/c", "a/c", "b/x", "b/y/z", "c", "long/er/key", "z\u{ff}"];
 
 /// How a calm node scrubs: so often that its passes come between calls.
-const SCRUBBING: ScrubConfig =
-    ScrubConfig { deep_ns: 20_000_000_000, light_ns: 5_000_000_000, share_percent: 50, read_back_one_in: 4 };
+const SCRUBBING: ScrubConfig = ScrubConfig {
+    deep_ns: 20_000_000_000,
+    shallow_ns: 5_000_000_000,
+    share_percent: 50,
+    read_back_one_in: 4,
+};
 
 /// What must be found of each key.
 #[derive(Default)]
@@ -124,7 +128,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         live(&machine, &plan, &up, life + 1 == plan.lives);
         go_down(&machine, &plan, &mut outcome);
         for stats in up.node.stores.iter().map(|store| store.stats()) {
-            outcome.cleaned += stats.cleaned_segments;
+            outcome.cleaned += stats.compacted_segments;
             outcome.checkpoints += stats.checkpoints.count;
         }
         outcome.from_runs += u64::from(up.node.report.run_rows > 0);
@@ -226,7 +230,7 @@ fn live(machine: &Machine, plan: &Plan, life: &Rc<EngineLife>, last: bool) {
     // The product's own background work rests so long that only calm nodes get to it.
     if plan.calm > 1 && world.rng(|rng| rng.chance(1, 2)) {
         for router in &life.node.routers {
-            Upkeep::new(router.clone()).start(SCRUBBING);
+            Maintenance::new(router.clone()).start(SCRUBBING);
         }
     } else {
         for core in 0..life.node.cores() {
@@ -234,7 +238,7 @@ fn live(machine: &Machine, plan: &Plan, life: &Rc<EngineLife>, last: bool) {
         }
     }
     if plan.holds_commits {
-        world.spawn(commits::hold_back(life.node.clone(), world.clone(), plan.pg_count, None));
+        world.spawn(commits::defer_commits(life.node.clone(), world.clone(), plan.pg_count, None));
     }
     let limit = if last || world.rng(|rng| rng.chance(1, 4)) {
         20_000_000
@@ -252,7 +256,7 @@ fn live(machine: &Machine, plan: &Plan, life: &Rc<EngineLife>, last: bool) {
         }
     }
     check_events(life);
-    let damage: Vec<_> = life.node.stores.iter().flat_map(|store| store.damage()).collect();
+    let damage: Vec<_> = life.node.stores.iter().flat_map(|store| store.corruptions()).collect();
     assert!(damage.is_empty(), "scrubbing found what nobody hurt: {damage:?}");
     if world.failed().is_none() && all_done() {
         let is_busy = || machine.traffic.is_writing() || life.slow_readers.get() > 0;

@@ -134,8 +134,8 @@ impl EngineLife {
     }
 
     async fn put_new_version(&self, key: usize, versions: Vec<Kept>) {
-        let place = self.place(BUCKET, key);
-        let pg = place.pg;
+        let locator = self.locator(BUCKET, key);
+        let pg = locator.pg;
         let bytes = self.random_bytes();
         let (id, number) = (self.next_id(), self.next_id());
         let object = Object { id, parts: vec![(0, number, bytes)], upload: None };
@@ -145,9 +145,9 @@ impl EngineLife {
         let mut after = with_newest(versions, Some(object), mode);
         self.announce_versions(key, &after);
         let done = if mode == Versioning::Off {
-            self.call(pg, PutObject { place, meta, body, condition, room: None }).await
+            self.call(pg, PutObject { locator, meta, body, condition, reservation: None }).await
         } else {
-            self.call(pg, PutVersion { place, meta, body, condition, mode, room: None }).await
+            self.call(pg, PutVersion { locator, meta, body, condition, mode, reservation: None }).await
         };
         let written = done.unwrap_or_else(|error| panic!("putting a version of {:?}: {error}", KEYS[key]));
         assert_eq!(written.version.is_none_or(|version| version.is_null), mode != Versioning::Enabled);
@@ -156,8 +156,8 @@ impl EngineLife {
     }
 
     async fn put_delete_marker(&self, key: usize, versions: Vec<Kept>) {
-        let place = self.place(BUCKET, key);
-        let pg = place.pg;
+        let locator = self.locator(BUCKET, key);
+        let pg = locator.pg;
         let mode = match self.mode(key) {
             Versioning::Off => return,
             mode => mode,
@@ -166,7 +166,7 @@ impl EngineLife {
         self.announce_versions(key, &after);
         let version = VersionSelector::Current;
         let call = DeleteVersion {
-            place,
+            locator,
             condition: WriteCondition::Always,
             version,
             mode,
@@ -181,8 +181,8 @@ impl EngineLife {
     }
 
     async fn delete_one_version(&self, key: usize, mut versions: Vec<Kept>) {
-        let place = self.place(BUCKET, key);
-        let pg = place.pg;
+        let locator = self.locator(BUCKET, key);
+        let pg = locator.pg;
         let nth = self.rng(|rng| rng.below(versions.len() as u64 + 1)) as usize;
         let gone = (nth < versions.len()).then(|| versions.remove(nth));
         let version = match &gone {
@@ -193,7 +193,7 @@ impl EngineLife {
         self.announce_versions(key, &versions);
         let mode = Versioning::Enabled;
         let call = DeleteVersion {
-            place,
+            locator,
             condition: WriteCondition::Always,
             version,
             mode,

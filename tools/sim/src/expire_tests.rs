@@ -5,9 +5,9 @@ use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId};
 use stria_engine::{
     Engine, EngineConfig, EngineError, ObjectMeta,
-    calls::{ListVersions, Lookup, Operation, Place, PutObject, PutVersion, Written},
+    calls::{ListVersions, Lookup, ObjectLocator, Operation, PutObject, PutVersion, Written},
     events::CollectingSink,
-    expire::{Expire, Standing},
+    expire::{Expire, VersionState},
     object::{Version, VersionSelector, Versioning},
     precondition::WriteCondition,
     version_list::VersionQuery,
@@ -30,26 +30,30 @@ struct Key {
 }
 
 impl Key {
-    fn place(&self) -> Place {
-        Place { pg: PgId(0), bucket: BucketId(7), key: Bytes::from_static(b"key") }
+    fn locator(&self) -> ObjectLocator {
+        ObjectLocator { pg: PgId(0), bucket: BucketId(7), key: Bytes::from_static(b"key") }
     }
 
     /// Puts an object whose body is `number`.
     async fn put(&self, number: u8) -> Written {
-        let (place, mode, condition) = (self.place(), self.mode, WriteCondition::Always);
+        let (locator, mode, condition) = (self.locator(), self.mode, WriteCondition::Always);
         let bytes = Bytes::copy_from_slice(&[number]);
         let body = NewBody::Inline { id: DataId(u128::from(number)), bytes };
         let meta = ObjectMeta::new(1, [number; 16]);
         let put = match mode {
-            Versioning::Off => PutObject { place, meta, body, condition, room: None }.run(&self.engine).await,
-            _ => PutVersion { place, meta, body, condition, mode, room: None }.run(&self.engine).await,
+            Versioning::Off => {
+                PutObject { locator, meta, body, condition, reservation: None }.run(&self.engine).await
+            }
+            _ => {
+                PutVersion { locator, meta, body, condition, mode, reservation: None }.run(&self.engine).await
+            }
         };
         put.expect("no faults")
     }
 
     /// The number with which the current object was put; `None` when there is no object.
     async fn number(&self) -> Option<u8> {
-        let lookup = Lookup { place: self.place(), version: VersionSelector::Current, body: false };
+        let lookup = Lookup { locator: self.locator(), version: VersionSelector::Current, body: false };
         match lookup.run(&self.engine).await {
             Ok(found) => Some(found.meta.etag.md5[0]),
             Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => None,
@@ -66,8 +70,8 @@ impl Key {
         versions.map(|(id, head)| Version { id, is_null: head.is_null }).collect()
     }
 
-    async fn expire(&self, version: Version, standing: Standing) -> bool {
-        let expire = Expire { place: self.place(), version, standing, mode: self.mode };
+    async fn expire(&self, version: Version, state: VersionState) -> bool {
+        let expire = Expire { locator: self.locator(), version, state, mode: self.mode };
         expire.run(&self.engine).await.expect("no faults")
     }
 }
@@ -110,19 +114,21 @@ fn a_version_goes_only_where_it_was_seen() {
         key.put(1).await;
         key.put(2).await;
         let [second, first] = key.versions().await[..] else { panic!("two versions") };
-        for (version, standing) in
-            [(first, Standing::Current), (second, Standing::Noncurrent), (second, Standing::LoneMarker)]
-        {
-            assert!(!key.expire(version, standing).await, "{version:?} is not {standing:?}");
+        for (version, state) in [
+            (first, VersionState::Current),
+            (second, VersionState::Noncurrent),
+            (second, VersionState::LoneDeleteMarker),
+        ] {
+            assert!(!key.expire(version, state).await, "{version:?} is not {state:?}");
         }
-        assert!(key.expire(second, Standing::Current).await);
+        assert!(key.expire(second, VersionState::Current).await);
         assert_eq!(key.number().await, None, "a delete marker covers it");
         let marker = key.versions().await[0];
-        assert!(!key.expire(marker, Standing::LoneMarker).await, "two versions are below");
-        assert!(key.expire(first, Standing::Noncurrent).await);
-        assert!(!key.expire(marker, Standing::LoneMarker).await, "one version is below");
-        assert!(key.expire(second, Standing::Noncurrent).await);
-        assert!(key.expire(marker, Standing::LoneMarker).await);
+        assert!(!key.expire(marker, VersionState::LoneDeleteMarker).await, "two versions are below");
+        assert!(key.expire(first, VersionState::Noncurrent).await);
+        assert!(!key.expire(marker, VersionState::LoneDeleteMarker).await, "one version is below");
+        assert!(key.expire(second, VersionState::Noncurrent).await);
+        assert!(key.expire(marker, VersionState::LoneDeleteMarker).await);
         assert_eq!(key.versions().await, []);
     });
 }
@@ -135,9 +141,9 @@ fn the_object_of_a_key_without_versions_goes_for_good() {
         key.put(1).await;
         let before = key.versions().await[0];
         key.put(2).await;
-        assert!(!key.expire(before, Standing::Current).await, "it was replaced");
+        assert!(!key.expire(before, VersionState::Current).await, "it was replaced");
         assert_eq!(key.number().await, Some(2));
-        assert!(key.expire(key.versions().await[0], Standing::Current).await);
+        assert!(key.expire(key.versions().await[0], VersionState::Current).await);
         assert_eq!(key.versions().await, []);
     });
 }
@@ -158,7 +164,7 @@ fn a_put_beside_it_wins() {
             let both = delays_ns.into_iter().enumerate().map(async |(who, delay_ns)| {
                 env.sleep(delay_ns).await;
                 if who == 0 {
-                    return key.expire(seen, Standing::Current).await;
+                    return key.expire(seen, VersionState::Current).await;
                 }
                 key.put(2).await;
                 false

@@ -50,7 +50,7 @@ fn a_reader_waits_until_a_record_is_committed() {
     let machine = machine(100);
     let node = up(&machine, 1);
     let (got, reader, store) = (Rc::new(RefCell::new(None)), feed(&node), node.stores[0].clone());
-    store.hold_back(PG);
+    store.defer_commits(PG);
     machine.world.spawn({
         let got = got.clone();
         async move { *got.borrow_mut() = Some(reader.next(0).await) }
@@ -73,7 +73,7 @@ fn a_reader_compares_after_what_was_held_back_before_it_came() {
     let node = up(&machine, 1);
     let store = node.stores[0].clone();
     put(&machine, &node, 0, b"a", 1).expect("no faults");
-    store.hold_back(PG);
+    store.defer_commits(PG);
     let put = |key: &[u8]| Change::Put { key: key.into(), meta: Box::default(), body: NewBody::None };
     drop(store.commit(PG, vec![put(b"b")]).expect("no faults"));
     let env = node.envs[0].clone();

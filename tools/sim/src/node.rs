@@ -13,7 +13,8 @@ use stria_env::{
     sync::{Receiver, oneshot},
 };
 use stria_node::{
-    Drives, FlushChoice, Joining, Plan, Planned, StartError, clean, give_back_foreign, note_progress,
+    ClusterJoin, Drives, FlushChoice, Plan, PlannedVolume, StartError, compact_segment,
+    release_foreign_extents, sync_migration_phase,
 };
 use stria_pg::Router;
 use stria_store::{Geometry, LogSegment, PgState, ReplayReport, Store, StoreConfig, StoreError, Volumes};
@@ -59,7 +60,7 @@ pub struct Machine {
     /// What the cores of the node are in the middle of.
     pub traffic: Rc<Traffic>,
     /// How each core joins those of other nodes; `None` for a node that is alone.
-    pub joining: Option<Rc<dyn Fn(&SimEnv) -> Joining<SimEnv>>>,
+    pub joining: Option<Rc<dyn Fn(&SimEnv) -> ClusterJoin<SimEnv>>>,
 }
 
 impl Machine {
@@ -131,13 +132,13 @@ impl Node {
     /// Gives space that cores have freed on volumes of other cores back to those.
     pub async fn exchange_frees(&self) {
         for router in &self.routers {
-            give_back_foreign(router).await;
+            release_foreign_extents(router).await;
         }
     }
 
     /// Tells `core` how far all cores have come with their checkpoints.
     pub async fn exchange_progress(&self, core: usize) {
-        note_progress(&self.routers[core]).await;
+        sync_migration_phase(&self.routers[core]).await;
     }
 
     /// Runs checkpoints and cleaning on all cores until neither finds anything to do.
@@ -161,7 +162,7 @@ impl Node {
                     idle = false;
                 }
             }
-            if idle && self.stores.iter().all(Store::rows_are_home) {
+            if idle && self.stores.iter().all(Store::rows_are_local) {
                 return Ok(());
             }
         }
@@ -197,9 +198,9 @@ impl Node {
     /// An error of any core.
     pub async fn clean(&self, core: usize) -> Result<bool, StoreError> {
         let owner = &self.stores[core];
-        match owner.cleaning_candidate() {
+        match owner.compaction_candidate() {
             Some(segment) => self.clean_segment(core, segment).await,
-            None => owner.empty_segments().await,
+            None => owner.defragment().await,
         }
     }
 
@@ -225,7 +226,7 @@ impl Node {
     async fn clean_segment(&self, core: usize, segment: LogSegment) -> Result<bool, StoreError> {
         let router = &self.routers[core];
         self.traffic.cleans(router.env().core(), true);
-        let cleaned = clean(router, segment).await;
+        let cleaned = compact_segment(router, segment).await;
         self.traffic.cleans(router.env().core(), false);
         match cleaned {
             Ok(()) => Ok(true),
@@ -333,11 +334,11 @@ fn begin_with(
 ) -> Vec<Starting> {
     let (made, count) = (machine.formatted.get(), machine.formatted.get().max(usize::from(config.cores)));
     let geometry = Geometry::new(machine.segment_log2).expect("a plan names a size in range");
-    let volume = |nth| Planned { id: VolumeId(nth as u16), new: (nth >= made).then_some(geometry) };
+    let volume = |nth| PlannedVolume { id: VolumeId(nth as u16), new: (nth >= made).then_some(geometry) };
     let plan = Rc::new(Plan {
         store_uuid: STORE_UUID,
         volumes: (0..count).map(volume).collect(),
-        may_miss: false,
+        allow_missing_volumes: false,
         flush: FlushChoice::Fixed(config.flush_method),
         config,
         checkpoint_share: 0,

@@ -44,14 +44,14 @@ fn what_left_memory_comes_back_when_there_is_room() {
     }
     checkpoint(&machine, &node);
     run(&machine, change(node.clone(), 0..1, Some(b"a"))).expect("no faults");
-    assert!(!store.is_resident(PG) && store.returning_pg().is_none(), "there is no room");
+    assert!(!store.is_resident(PG) && store.page_in_candidate().is_none(), "there is no room");
     run(&machine, change(node.clone(), 100..1_000, None)).expect("no faults");
     checkpoint(&machine, &node);
     checkpoint(&machine, &node);
-    assert_eq!(store.returning_pg(), None, "it has just gone");
+    assert_eq!(store.page_in_candidate(), None, "it has just gone");
     let env = node.envs[0].clone();
     run(&machine, async move { env.sleep(11 * 60 * 1_000_000_000).await });
-    assert_eq!(store.returning_pg(), Some(PG));
+    assert_eq!(store.page_in_candidate(), Some(PG));
     // These changes are made while the rows of the placement group are read back into memory.
     machine.world.spawn({
         let node = node.clone();
@@ -65,7 +65,7 @@ fn what_left_memory_comes_back_when_there_is_room() {
     assert!(run(&machine, async move { coming.page_in(PG).await }).expect("no faults"));
     let env = node.envs[0].clone();
     run(&machine, async move { env.sleep(1_000_000_000).await });
-    assert!(store.is_resident(PG) && store.returning_pg().is_none());
+    assert!(store.is_resident(PG) && store.page_in_candidate().is_none());
     let found = |number| store.row(PG, &key(number), |row| row.map(|row| row.meta[0]));
     assert_eq!(
         [0, 1, 2, 99, 100, 2_000].map(found),

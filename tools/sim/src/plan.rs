@@ -62,7 +62,7 @@ pub struct Plan {
     /// Memory of one core for changes that followers of PGs have still to get, bytes; 0 when no PG is followed.
     pub feed_bytes_max: u64,
     /// How much of the time cleaning and checkpoints may take, in percent.
-    pub upkeep_share_percent: u32,
+    pub maintenance_share_percent: u32,
     /// Whether checkpoints are also written when none is due.
     pub checkpoints_eagerly: bool,
     /// Whether records are held back after they were written, as a quorum of other nodes may do.
@@ -119,7 +119,7 @@ impl Plan {
             checkpoint_log_bytes: rng.between(segment_bytes / 32, 2 * segment_bytes),
             index_bytes_max: *rng.pick(&[0, 300, 3_000, 30_000, 1 << 30]),
             feed_bytes_max: 0,
-            upkeep_share_percent: *rng.pick(&[100, 100, 50, 5]),
+            maintenance_share_percent: *rng.pick(&[100, 100, 50, 5]),
             checkpoints: true,
             checkpoints_eagerly: rng.chance(2, 3),
             cleans_eagerly: rng.chance(2, 5),
@@ -227,7 +227,7 @@ impl Plan {
             checkpoint_log_bytes: self.checkpoint_log_bytes,
             index_bytes_max: self.index_bytes_max,
             feed_bytes_max: self.feed_bytes_max,
-            upkeep_share_percent: self.upkeep_share_percent,
+            maintenance_share_percent: self.maintenance_share_percent,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::{cell::Cell, rc::Rc};
 
 use stria_base::PgId;
 use stria_env::{Disk, Env};
-use stria_store::{Change, NoQuarantine, QUARANTINE_NS, VolumeImage};
+use stria_store::{BACKUP_HOLD_TTL_NS, BackupHoldError, Change, VolumeImage};
 
 use crate::{
     clean_tests::change,
@@ -16,9 +16,9 @@ use crate::{
 const BODIES: std::ops::RangeInclusive<u64> = 1..=12;
 const SMALL: [&[u8]; 3] = [b"one", b"two", b"three"];
 
-fn quarantine(machine: &Machine, node: &Node, id: u64) -> Result<(), NoQuarantine> {
+fn quarantine(machine: &Machine, node: &Node, id: u64) -> Result<(), BackupHoldError> {
     let store = node.stores[0].clone();
-    run(machine, async move { store.begin_quarantine(id).await })
+    run(machine, async move { store.begin_backup_hold(id).await })
 }
 
 /// A node with large and small bodies, some of them in runs and some in the log only.
@@ -77,11 +77,11 @@ fn what_an_image_names_stays_while_all_of_it_is_replaced() {
         quarantine(&machine, &node, 7).expect("the node is settled");
         let [image] = &node.stores[0].images()[..] else { panic!("one volume") };
         if !is_kept {
-            node.stores[0].end_quarantine(7).expect("it lasted");
+            node.stores[0].end_backup_hold(7).expect("it lasted");
         }
         replace_everything(&machine, &node);
         let copy = copied(&machine, image);
-        assert_eq!(node.stores[0].end_quarantine(7).is_ok(), is_kept);
+        assert_eq!(node.stores[0].end_backup_hold(7).is_ok(), is_kept);
         cut(&machine);
         let node = up(&copy, 1);
         let whole = BODIES.filter(|number| read_back(&copy, &node, PgId(0), *number)).count();
@@ -102,19 +102,22 @@ fn a_quarantine_without_its_backup_ends_and_gives_the_space_back() {
     let store = &node.stores[0];
     let free_bytes = || store.stats().free_bytes;
     quarantine(&machine, &node, 1).expect("the node is settled");
-    assert_eq!(quarantine(&machine, &node, 2), Err(NoQuarantine::Taken));
+    assert_eq!(quarantine(&machine, &node, 2), Err(BackupHoldError::Taken));
     let before = free_bytes();
     for number in BODIES {
         change(&machine, &node, Change::Delete { key: number.to_be_bytes().into() }).expect("no faults");
     }
-    assert!(free_bytes() <= before && store.check_quarantine().is_none(), "deleted bodies are in quarantine");
+    assert!(
+        free_bytes() <= before && store.expire_backup_hold().is_none(),
+        "deleted bodies are in quarantine"
+    );
     let env = node.envs[0].clone();
-    run(&machine, async move { env.sleep(QUARANTINE_NS).await });
-    assert!(store.check_quarantine().is_some());
+    run(&machine, async move { env.sleep(BACKUP_HOLD_TTL_NS).await });
+    assert!(store.expire_backup_hold().is_some());
     assert!(free_bytes() >= before + 12 * 500_000, "the space is back");
     assert_eq!(
-        (store.renew_quarantine(1), store.end_quarantine(1)),
-        (Err(NoQuarantine::Ended), Err(NoQuarantine::Ended))
+        (store.renew_backup_hold(1), store.end_backup_hold(1)),
+        (Err(BackupHoldError::Ended), Err(BackupHoldError::Ended))
     );
 }
 
@@ -134,7 +137,7 @@ fn a_full_volume_does_not_wait_for_a_backup() {
     let mut ended = None;
     for number in 1..=written {
         change(&machine, &node, Change::Delete { key: number.to_be_bytes().into() }).expect("no faults");
-        ended = ended.or(node.stores[0].check_quarantine());
+        ended = ended.or(node.stores[0].expire_backup_hold());
     }
     assert!(ended.is_some(), "{written} bodies were deleted");
     assert!(put_large(&machine, &node, 1_000).is_ok(), "space returns");

@@ -44,7 +44,7 @@ pub(crate) fn config(cores: u16) -> StoreConfig {
         index_bytes_max: u64::MAX,
         feed_bytes_max: 1 << 20,
         checkpoint_log_bytes: 1 << 20,
-        upkeep_share_percent: 100,
+        maintenance_share_percent: 100,
     }
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn put_large_in(machine: &Machine, node: &Node, pg: PgId, number: u64
     let (store, volumes, env) = (node.store_of(pg).clone(), node.volumes[0].clone(), node.envs[0].clone());
     run(machine, async move {
         let mut writer = BodyWriter::new(volumes, DataId(u128::from(number)), Some(500_000));
-        writer.give(store.allocate(500_000).await?.extents);
+        writer.add_extents(store.allocate(500_000).await?.extents);
         let mut buf = env.buf(500_000).expect("none is refused");
         fill_body(number, 0, &mut buf);
         writer.push(buf).await?;
@@ -250,7 +250,7 @@ fn an_emptied_log_does_not_repeat_its_generations() {
     cut(&machine);
     let node = up(&machine, 2);
     assert!(is_there(&node, 1, b"other") && is_there(&node, 1, b"k") && !node.needs_repair(PgId(1)));
-    assert_eq!(node.report.rot, 0);
+    assert_eq!(node.report.corrupt_logs, 0);
 }
 
 /// A former bug: cleaning chose a log segment without a frame. Meanwhile the log went on, freed that segment itself and
@@ -295,12 +295,12 @@ fn after_an_orderly_stop_nothing_is_replayed() {
     // replayed either.
     stop(&machine, &node);
     let node = up(&machine, 3);
-    assert!(!node.stores.iter().any(stria_store::Store::rows_are_home));
+    assert!(!node.stores.iter().any(stria_store::Store::rows_are_local));
     let settling = node.clone();
     run(&machine, async move { settling.tidy_up().await }).expect("no faults");
     stop(&machine, &node);
     let node = up(&machine, 3);
-    assert!(node.stores.iter().all(stria_store::Store::rows_are_home));
+    assert!(node.stores.iter().all(stria_store::Store::rows_are_local));
     assert_eq!((node.report.frames, node.report.run_rows), (0, 3));
 }
 
@@ -420,7 +420,7 @@ fn older_log_under_newer_runs(machine: &Machine) {
             assert!(store.checkpoint().await?);
         }
         // The power is cut before core 2 has moved the position of its log.
-        stores.iter().for_each(|store| store.all_reached(stria_store::Progress::Covered));
+        stores.iter().for_each(|store| store.set_node_migration_phase(stria_store::MigrationPhase::Covered));
         stores[0].checkpoint().await
     })
     .expect("no faults");
@@ -481,9 +481,9 @@ fn rot_far_inside_a_run_is_found() {
     let byte = machine.disks[0].peek(at, 1)[0];
     machine.disks[0].poke(at, &[byte ^ 1]);
     let store = node.stores[0].clone();
-    run(&machine, async move { store.scrub_light().await }).expect("the pass ends");
-    let found: Vec<_> = node.stores[0].damage().iter().map(|damage| damage.kind).collect();
-    assert_eq!(found, [stria_store::DamageKind::Run]);
+    run(&machine, async move { store.scrub_shallow().await }).expect("the pass ends");
+    let found: Vec<_> = node.stores[0].corruptions().iter().map(|damage| damage.kind).collect();
+    assert_eq!(found, [stria_store::CorruptionKind::Run]);
 }
 
 /// Scrubbing compares the space in use with what rows name. Space that is taken or freed meanwhile is no damage.
@@ -495,7 +495,7 @@ fn space_that_changes_hands_during_a_check_is_no_damage() {
     let (store, window) = (node.stores[0].clone(), node.stores[0].space_windows()[0]);
     store.begin_space_check(window);
     let looking = store.clone();
-    let named = run(&machine, async move { looking.named_space(window).await }).expect("no faults");
+    let named = run(&machine, async move { looking.referenced_space(window).await }).expect("no faults");
     put_large(&machine, &node, 4).expect("there is room");
     let deleting = store.clone();
     run(&machine, async move {
@@ -504,7 +504,7 @@ fn space_that_changes_hands_during_a_check_is_no_damage() {
     })
     .expect("no faults");
     store.end_space_check(window, vec![named]);
-    assert_eq!(store.damage(), []);
+    assert_eq!(store.corruptions(), []);
 }
 
 /// A former bug: a manifest was lost, so its PGs needed repair, and some of them had moved to other cores. A new
@@ -581,7 +581,7 @@ fn a_deleted_row_stays_deleted_while_a_log_of_another_core_has_it() {
         deleting.checkpoint().await
     })
     .expect("no faults");
-    store.all_reached(store.checkpoint_progress());
+    store.set_node_migration_phase(store.migration_phase());
     let other = &machine.disks[2];
     let end = other.header_writes() + 1;
     machine.world.spawn(async move { drop(store.checkpoint().await) });

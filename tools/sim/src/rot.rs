@@ -102,7 +102,7 @@ fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     flip(run, extent.volume, extent.offset, extent.bytes);
     run.note("rot in a run of PG", u64::from(pg.0));
     let node = run.bring_up(cores, end);
-    assert!(node.report.damaged > 0, "a run of PG {} does not verify and nobody says so", pg.0);
+    assert!(node.report.corrupt_checkpoints > 0, "a run of PG {} does not verify and nobody says so", pg.0);
     for other in (0..run.plan.pg_count).map(PgId).filter(|other| *other != pg) {
         assert!(!node.needs_repair(other), "PG {} fell with PG {}", other.0, pg.0);
     }
@@ -125,7 +125,11 @@ fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     }
     run.note("rot in the manifest of volume", u64::from(copies[0].volume.0));
     let node = run.bring_up(cores, end);
-    assert_eq!(node.report.damaged, 1 + u64::from(both), "copies of a manifest that do not verify");
+    assert_eq!(
+        node.report.corrupt_checkpoints,
+        1 + u64::from(both),
+        "copies of a manifest that do not verify"
+    );
     for (pg, _) in runs {
         assert_eq!(node.needs_repair(*pg), both, "PG {} of the lost manifest", pg.0);
     }

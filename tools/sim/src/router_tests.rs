@@ -7,7 +7,7 @@ use bytes::Bytes;
 use stria_base::{BucketId, CoreId, PgId};
 use stria_engine::{
     EngineError, ObjectMeta,
-    calls::{AskProgress, IsEmpty, Lookup, Place, PutObject},
+    calls::{GetMigrationPhase, IsEmpty, Lookup, ObjectLocator, PutObject},
     object::VersionSelector,
     precondition::WriteCondition,
 };
@@ -15,7 +15,7 @@ use stria_env::{
     Env, Port,
     sync::{Either, join_all, race},
 };
-use stria_node::note_progress;
+use stria_node::sync_migration_phase;
 use stria_pg::{Message, Router, Undelivered};
 use stria_store::{NewBody, StoreError};
 
@@ -44,7 +44,7 @@ fn calls_for_placement_groups_of_others_come_back() {
     let (port, router, mine) = (ports.remove(0), routers[0].clone(), PgId(0));
     assert_eq!(router.owner(mine), CoreId(0));
     run(&machine, async move {
-        let call = Box::new(AskProgress.into());
+        let call = Box::new(GetMigrationPhase.into());
         port.send(CoreId(1), Message::Call { number: 7, pg: Some(mine), call }).await;
         let (_, answer) = port.recv().await;
         assert!(matches!(answer, Message::Elsewhere(7)), "{answer:?}");
@@ -53,7 +53,7 @@ fn calls_for_placement_groups_of_others_come_back() {
             let (from, Message::Call { number, .. }) = port.recv().await else { panic!("a call was sent") };
             port.send(from, Message::Elsewhere(number)).await;
         });
-        assert!(matches!(router.call(mine, IS_EMPTY).await, Err(EngineError::Elsewhere)));
+        assert!(matches!(router.call(mine, IS_EMPTY).await, Err(EngineError::WrongShard)));
     });
 }
 
@@ -75,10 +75,10 @@ fn who_waits_for_a_core_that_ends_is_told() {
             }
         });
         // More calls than the ring has room for: some have not been sent yet when the core ends.
-        let waiting = join_all((0..10).map(|_| router.run_on(CoreId(0), AskProgress))).await;
+        let waiting = join_all((0..10).map(|_| router.run_on(CoreId(0), GetMigrationPhase))).await;
         assert!(waiting.iter().all(|answer| *answer == Err(Undelivered::Unreachable)), "{waiting:?}");
         let now_ns = router.env().mono_ns();
-        assert_eq!(router.run_on(CoreId(0), AskProgress).await, Err(Undelivered::Unreachable));
+        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(Undelivered::Unreachable));
         assert_eq!(router.env().mono_ns(), now_ns, "later calls are not sent");
     });
 }
@@ -94,7 +94,7 @@ fn who_waits_for_room_at_a_core_that_ends_is_told() {
             // The core receives nothing any more.
             std::future::pending::<()>().await;
         });
-        let calls = join_all((0..10).map(|_| router.run_on(CoreId(0), AskProgress))).await;
+        let calls = join_all((0..10).map(|_| router.run_on(CoreId(0), GetMigrationPhase))).await;
         assert!(calls.iter().all(|answer| *answer == Err(Undelivered::Unreachable)), "{calls:?}");
     });
 }
@@ -110,8 +110,12 @@ fn a_core_that_has_ended_gets_no_answers() {
             ending.env().sleep(1_000_000).await;
             ending.end().await;
         });
-        assert_eq!(router.run_on(CoreId(0), AskProgress).await, Err(Undelivered::Unreachable), "before");
-        assert_eq!(router.run_on(CoreId(0), AskProgress).await, Err(Undelivered::Unreachable), "after");
+        assert_eq!(
+            router.run_on(CoreId(0), GetMigrationPhase).await,
+            Err(Undelivered::Unreachable),
+            "before"
+        );
+        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(Undelivered::Unreachable), "after");
         assert_eq!(router.exchange(vec![(), ()]).await, Err(Undelivered::Unreachable));
     });
 }
@@ -120,7 +124,7 @@ fn a_core_that_has_ended_gets_no_answers() {
 async fn begun(router: &Router<SimEnv>, core: CoreId) -> Pin<Box<dyn Future<Output = ()>>> {
     let calling = router.clone();
     let mut call: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
-        let _ = calling.run_on(core, AskProgress).await;
+        let _ = calling.run_on(core, GetMigrationPhase).await;
     });
     assert!(matches!(race(call.as_mut(), router.env().sleep(1_000_000)).await, Either::Second(())));
     call
@@ -161,7 +165,7 @@ fn a_number_that_was_given_back_is_that_of_its_new_call() {
         ending.send(CoreId(2), Message::Ended).await;
         router.env().sleep(1_000_000).await;
         // All numbers are free. The new calls take them before the old ones are dropped.
-        let calls = join_all((0..=RING_MESSAGES).map(|_| router.run_on(CoreId(0), AskProgress)));
+        let calls = join_all((0..=RING_MESSAGES).map(|_| router.run_on(CoreId(0), GetMigrationPhase)));
         let answering = async {
             let mut numbers = Vec::new();
             for _ in 0..=RING_MESSAGES {
@@ -208,9 +212,9 @@ fn rows_are_not_home_while_a_core_that_has_ended_may_have_some_elsewhere() {
         node.routers[1].end().await;
         for _ in 0..3 {
             node.stores[0].checkpoint().await?;
-            note_progress(&node.routers[0]).await;
+            sync_migration_phase(&node.routers[0]).await;
         }
-        assert!(!node.stores[0].rows_are_home());
+        assert!(!node.stores[0].rows_are_local());
         Ok::<_, StoreError>(())
     })
     .expect("no faults");
@@ -236,7 +240,7 @@ fn a_call_waits_until_the_core_has_opened_its_store() {
 #[test]
 fn every_call_gets_its_own_answer() {
     const KEYS: u64 = 60;
-    let place = |number: u64| Place {
+    let locator = |number: u64| ObjectLocator {
         pg: PgId((number % 4) as u16),
         bucket: BucketId(7),
         key: Bytes::copy_from_slice(&number.to_be_bytes()),
@@ -246,18 +250,18 @@ fn every_call_gets_its_own_answer() {
         let node = up(&machine, 3);
         run(&machine, async move {
             let put = |number| PutObject {
-                place: place(number),
+                locator: locator(number),
                 meta: ObjectMeta::new(number, [0; 16]),
                 body: NewBody::None,
                 condition: WriteCondition::Always,
-                room: None,
+                reservation: None,
             };
             let any = |number: u64| &node.routers[(number / 4 % 3) as usize];
-            let written = join_all((0..KEYS).map(|number| any(number).call(place(number).pg, put(number))));
+            let written = join_all((0..KEYS).map(|number| any(number).call(locator(number).pg, put(number))));
             assert!(written.await.iter().all(Result::is_ok));
             let version = VersionSelector::Current;
-            let find = |number| Lookup { place: place(number), version, body: false };
-            let found = join_all((0..KEYS).map(|number| any(number).call(place(number).pg, find(number))));
+            let find = |number| Lookup { locator: locator(number), version, body: false };
+            let found = join_all((0..KEYS).map(|number| any(number).call(locator(number).pg, find(number))));
             for (number, found) in (0..).zip(found.await) {
                 assert_eq!(found.expect("it was put").meta.size, number);
             }

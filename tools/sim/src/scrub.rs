@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use stria_base::{VolumeId, units::align_up};
 use stria_env::Env;
-use stria_store::{Damage, DamageKind, Extent, StoreError, SyncPolicy};
+use stria_store::{Corruption, CorruptionKind, Extent, StoreError, SyncPolicy};
 
 use crate::{clients::Life, node::Node, oplog, rot, store_run::Run};
 
@@ -22,27 +22,27 @@ impl Node {
     /// An error of any core.
     pub async fn scrub(&self) -> Result<(), StoreError> {
         for store in &self.stores {
-            store.scrub_light().await?;
+            store.scrub_shallow().await?;
             'windows: for window in store.space_windows() {
                 store.begin_space_check(window);
                 let mut named = Vec::new();
                 for other in &self.stores {
-                    match other.named_space(window).await {
+                    match other.referenced_space(window).await {
                         Err(StoreError::Corrupt { .. }) => break 'windows,
                         space => named.push(space?),
                     }
                 }
                 store.end_space_check(window, named);
             }
-            store.end_scrub_light().await?;
+            store.end_scrub_shallow().await?;
             store.scrub_deep().await?;
             store.read_back().await?;
         }
         Ok(())
     }
 
-    fn new_damage(&self) -> Vec<Damage> {
-        self.stores.iter().flat_map(stria_store::Store::take_new_damage).collect()
+    fn new_damage(&self) -> Vec<Corruption> {
+        self.stores.iter().flat_map(stria_store::Store::take_new_corruptions).collect()
     }
 }
 
@@ -75,7 +75,7 @@ impl Life {
 pub(crate) fn run(run: &mut Run, node: Node) {
     let life = rot::live(run, node);
     rot::checkpoint_all(run, &life.node);
-    if life.node.stores.iter().any(|store| store.is_failed() || !store.rows_are_home()) || !life.is_sound() {
+    if life.node.stores.iter().any(|store| store.is_failed() || !store.rows_are_local()) || !life.is_sound() {
         return;
     }
     pass(run, &life.node);
@@ -90,17 +90,17 @@ pub(crate) fn run(run: &mut Run, node: Node) {
     let found = life.node.new_damage();
     assert!(found.iter().any(|one| one.kind == kind && one.volume == volume), "missed {kind:?}: {found:?}");
     // A damaged run can be written anew only if the rows of its PG are in memory.
-    let is_kept = |one: &Damage| one.pg.is_none_or(|pg| life.node.store_of(pg).is_resident(pg));
+    let is_kept = |one: &Corruption| one.pg.is_none_or(|pg| life.node.store_of(pg).is_resident(pg));
     let repairs = match kind {
-        DamageKind::Superblock | DamageKind::Map | DamageKind::Manifest => true,
-        DamageKind::Run => found.iter().all(is_kept),
+        CorruptionKind::Superblock | CorruptionKind::Map | CorruptionKind::Manifest => true,
+        CorruptionKind::Run => found.iter().all(is_kept),
         _ => false,
     };
-    let of_kind = |one: &&Damage| one.kind == kind;
+    let of_kind = |one: &&Corruption| one.kind == kind;
     assert!(found.iter().filter(of_kind).all(|one| one.is_repaired == repairs), "{found:?}");
     // Nothing more can be checked when space in use counts as free, because the next write may take it, or
     // when there may be no new run for want of room or of the rows.
-    if kind == DamageKind::SpaceFree || run.plan.is_small || (kind == DamageKind::Run && !repairs) {
+    if kind == CorruptionKind::SpaceFree || run.plan.is_small || (kind == CorruptionKind::Run && !repairs) {
         return;
     }
     rot::checkpoint_all(run, &life.node);
@@ -126,7 +126,7 @@ fn sleep_long(run: &Run, node: &Node) {
 }
 
 /// Damages one thing. Returns what it is and where, or `None` if there is nothing of this kind.
-fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(DamageKind, VolumeId, u64)> {
+fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(CorruptionKind, VolumeId, u64)> {
     let node = &life.node;
     let volume = VolumeId(run.world().rng(|rng| rng.below(u64::from(node.cores()))) as u16);
     let (manifests, runs) = node.owner_of(volume).checkpoint_extents();
@@ -135,7 +135,7 @@ fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(DamageKind, Volume
             let (offset, bytes) = run.world().rng(|rng| *rng.pick(&rot::PAGES));
             rot::flip(run, volume, offset, bytes as u32);
             let is_map = (1 << 20..3 << 20).contains(&offset);
-            Some((if is_map { DamageKind::Map } else { DamageKind::Superblock }, volume, offset))
+            Some((if is_map { CorruptionKind::Map } else { CorruptionKind::Superblock }, volume, offset))
         }
         1 | 2 => {
             let extents = if kind == 1 { manifests } else { runs.into_iter().map(|(_, at)| at).collect() };
@@ -144,13 +144,13 @@ fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(DamageKind, Volume
             }
             let extent = run.world().rng(|rng| *rng.pick(&extents));
             rot::flip(run, extent.volume, extent.offset, extent.bytes);
-            let kind = if kind == 1 { DamageKind::Manifest } else { DamageKind::Run };
+            let kind = if kind == 1 { CorruptionKind::Manifest } else { CorruptionKind::Run };
             Some((kind, extent.volume, extent.offset))
         }
         3 | 4 => {
             let victim = rot::victim(run, life, false, kind == 3)?;
             rot::flip(run, victim.volume, victim.offset, victim.bytes);
-            Some((DamageKind::Body, victim.volume, victim.offset))
+            Some((CorruptionKind::Body, victim.volume, victim.offset))
         }
         5 => {
             let store = node.owner_of(volume).clone();
@@ -158,14 +158,14 @@ fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(DamageKind, Volume
             let grant = run.world().run(granted).expect("it ends").ok()?;
             pass(run, node);
             sleep_long(run, node);
-            Some((DamageKind::SpaceUnnamed, grant.extents[0].volume, grant.extents[0].offset))
+            Some((CorruptionKind::SpaceLeaked, grant.extents[0].volume, grant.extents[0].offset))
         }
         _ => {
             let victim = rot::victim(run, life, false, true)?;
             let bytes = align_up(u64::from(victim.bytes), 4096) as u32;
             let extent = Extent { volume: victim.volume, offset: victim.offset, bytes };
             node.owner_of(extent.volume).release(vec![extent]);
-            Some((DamageKind::SpaceFree, extent.volume, extent.offset))
+            Some((CorruptionKind::SpaceFree, extent.volume, extent.offset))
         }
     }
 }

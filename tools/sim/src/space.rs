@@ -21,7 +21,7 @@ const ROUNDS_MAX: u32 = 1_000;
 pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
     let named = named_bytes(world, node);
     // A checkpoint that is being written holds space that nothing names yet, so it must end first.
-    let is_idle = || !node.stores.iter().any(|store| store.is_checkpointing() || store.is_emptying());
+    let is_idle = || !node.stores.iter().any(|store| store.is_checkpointing() || store.is_defragmenting());
     let mut used = 0;
     for _ in 0..ROUNDS_MAX {
         world.run_until(&is_idle);
@@ -54,7 +54,7 @@ pub(crate) fn used_bytes(node: &Node, segment_log2: u32) -> u64 {
     let (mut taken, mut others) = (0, 0);
     for stats in node.stores.iter().map(stria_store::Store::stats) {
         taken += stats.volume_bytes - stats.free_bytes - (stats.log_segments << segment_log2);
-        others += stats.checkpoints.run_bytes + stats.withheld_bytes;
+        others += stats.checkpoints.run_bytes + stats.unusable_bytes;
     }
     taken - others
 }
@@ -72,7 +72,7 @@ pub(crate) fn named_bytes(world: &Rc<World>, node: &Node) -> u64 {
                 }
             };
             let extents =
-                in_use.into_values().flat_map(|in_use| in_use.sure.into_iter().chain(in_use.suspect));
+                in_use.into_values().flat_map(|in_use| in_use.trusted.into_iter().chain(in_use.suspect));
             named += extents.map(|extent| u64::from(extent.bytes)).sum::<u64>();
         }
         Ok::<u64, StoreError>(named)

@@ -12,7 +12,7 @@ use std::{
 
 use stria_base::{PgId, VolumeId};
 use stria_env::Env;
-use stria_store::{BodyRef, Progress, Store, StoreError, SyncPolicy};
+use stria_store::{BodyRef, MigrationPhase, Store, StoreError, SyncPolicy};
 
 use crate::{
     clients::Life,
@@ -160,7 +160,7 @@ impl Run {
         self.outcome.torn += node.report.torn;
         self.outcome.from_runs += u64::from(node.report.run_rows > 0);
         // Even if the log makes up for a damaged run, it is wrong that the run is damaged.
-        let damaged = node.report.damaged;
+        let damaged = node.report.corrupt_checkpoints;
         assert!(!hurt_bodies.is_empty() || damaged == 0, "{damaged} parts of a checkpoint fell to no fault");
         let life = Rc::new(self.new_life(node.clone(), hurt_bodies.clone()));
         let mut found: BTreeMap<Key, Value> = BTreeMap::new();
@@ -227,7 +227,7 @@ impl Run {
             // Under another policy a power cut may lose what took records back, and they return.
             let model = Some(self.model.clone()).filter(|_| self.plan.sync == SyncPolicy::Always);
             let (node, world) = (life.node.clone(), self.world().clone());
-            self.world().spawn(commits::hold_back(node, world, self.plan.pg_count, model));
+            self.world().spawn(commits::defer_commits(node, world, self.plan.pg_count, model));
         }
         if self.plan.checkpoints {
             self.world().spawn(life.clone().checkpoints());
@@ -259,7 +259,7 @@ impl Run {
         assert!(crashes || all_done(), "stuck: clients wait for something that never comes");
         let stats = life.node.stores.iter().map(|store| store.stats());
         for stats in stats {
-            self.outcome.cleaned += stats.cleaned_segments;
+            self.outcome.cleaned += stats.compacted_segments;
             self.outcome.checkpoints += stats.checkpoints.count;
         }
         if all_done() && !is_aimed {
@@ -300,7 +300,7 @@ impl Run {
         const STEPS_MAX: u64 = 20_000;
         let world = self.world();
         let moved = || {
-            let has_moved = |store: &&Store<_>| store.checkpoint_progress() == Progress::Moved;
+            let has_moved = |store: &&Store<_>| store.migration_phase() == MigrationPhase::Moved;
             node.stores.iter().filter(has_moved).count() as u64
         };
         let wanted = world.rng(|rng| rng.below(u64::from(node.cores()) + 1));

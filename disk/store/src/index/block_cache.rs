@@ -13,7 +13,7 @@ const BLOCK_OVERHEAD_BYTES: u64 = 96;
 
 struct Cached {
     bytes: Rc<Vec<u8>>,
-    is_wanted: bool,
+    is_referenced: bool,
 }
 
 /// A cache of verified blocks, by the number of the run and the number of the block in the run.
@@ -34,14 +34,14 @@ impl BlockCache {
     /// A cached block of a run; `None` when it is not in the cache. A block that is asked for stays in the cache for longer.
     pub(crate) fn get(&mut self, run: u64, number: u32) -> Option<Rc<Vec<u8>>> {
         let cached = self.blocks.get_mut(&(run, number))?;
-        cached.is_wanted = true;
+        cached.is_referenced = true;
         Some(cached.bytes.clone())
     }
 
     /// Caches a block of a run, then drops blocks until the cache takes `bytes_max` at most.
     pub(crate) fn put(&mut self, run: u64, number: u32, bytes: Rc<Vec<u8>>, bytes_max: u64) {
         self.bytes += bytes.len() as u64 + BLOCK_OVERHEAD_BYTES;
-        let cached = Cached { bytes, is_wanted: false };
+        let cached = Cached { bytes, is_referenced: false };
         match self.blocks.insert((run, number), cached) {
             Some(old) => self.bytes -= old.bytes.len() as u64 + BLOCK_OVERHEAD_BYTES,
             None => self.order.push_back((run, number)),
@@ -55,7 +55,7 @@ impl BlockCache {
             && let Some(next) = self.order.pop_front()
         {
             let cached = self.blocks.get_mut(&next).expect("every block is in the order");
-            if std::mem::take(&mut cached.is_wanted) {
+            if std::mem::take(&mut cached.is_referenced) {
                 self.order.push_back(next);
                 continue;
             }

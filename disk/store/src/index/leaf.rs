@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 4;
 const _: () = assert!(LEAF_BYTES_MAX <= u16::MAX as usize, "offsets inside a leaf of several entries");
 
 /// Appends a number to `out` in as few bytes as it takes, seven bits in each byte.
-pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -36,11 +36,11 @@ pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Takes a number that [`put_number`] wrote off the front of `bytes`.
+/// Takes a number that [`put_varint`] wrote off the front of `bytes`.
 ///
 /// # Panics
 /// When `bytes` do not begin with a whole number: only bytes that this process wrote are read.
-pub(crate) fn take_number(bytes: &mut &[u8]) -> u64 {
+pub(crate) fn take_varint(bytes: &mut &[u8]) -> u64 {
     let (mut number, mut shift) = (0, 0);
     loop {
         let (first, rest) = bytes.split_first().expect("a number was put here");
@@ -63,7 +63,7 @@ struct Leaf(Box<[u8]>);
 
 /// Where an edit changes a leaf (a piece of the map): the entry that it replaces or removes, or before which it puts a new one.
 #[derive(Clone, Copy)]
-struct Place {
+struct EditPosition {
     at: usize,
     /// Whether the entry at index `at` is replaced or removed.
     replaces: bool,
@@ -92,7 +92,7 @@ impl Leaf {
         let offset = |at: usize| usize::from(u16::from_le_bytes(offsets[at]));
         let end = if at + 1 < offsets.len() { offset(at + 1) } else { entries.len() };
         let mut entry = &entries[offset(at)..end];
-        let rest_bytes = take_number(&mut entry) as usize;
+        let rest_bytes = take_varint(&mut entry) as usize;
         entry.split_at(rest_bytes)
     }
 
@@ -115,34 +115,35 @@ impl Leaf {
     }
 
     /// A copy of this leaf with one entry put in, replaced or taken out. `new` is a key without the leaf's prefix, and a value.
-    fn edited(&self, place: Place, new: Option<(&[u8], &[u8])>) -> Self {
+    fn edited(&self, position: EditPosition, new: Option<(&[u8], &[u8])>) -> Self {
         let (offsets, entries) = self.parts();
         let offset = |at: usize| match offsets.get(at) {
             Some(offset) => usize::from(u16::from_le_bytes(*offset)),
             None => entries.len(),
         };
-        let (head_end, tail_start) = (offset(place.at), offset(place.at + usize::from(place.replaces)));
+        let (head_end, tail_start) =
+            (offset(position.at), offset(position.at + usize::from(position.replaces)));
         let mut entry = Vec::with_capacity(new.map_or(0, |(rest, value)| rest.len() + value.len() + 2));
         if let Some((rest, value)) = new {
-            put_number(&mut entry, rest.len() as u64);
+            put_varint(&mut entry, rest.len() as u64);
             entry.extend_from_slice(rest);
             entry.extend_from_slice(value);
         }
-        let count = offsets.len() + usize::from(new.is_some()) - usize::from(place.replaces);
+        let count = offsets.len() + usize::from(new.is_some()) - usize::from(position.replaces);
         let prefix = self.prefix();
         let body_bytes = head_end + entry.len() + entries.len() - tail_start;
         let mut out = Vec::with_capacity(HEADER_BYTES + prefix.len() + 2 * count + body_bytes);
         out.extend_from_slice(&(count as u16).to_le_bytes());
         out.extend_from_slice(&(prefix.len() as u16).to_le_bytes());
         out.extend_from_slice(prefix);
-        out.extend_from_slice(offsets[..place.at].as_flattened());
+        out.extend_from_slice(offsets[..position.at].as_flattened());
         if new.is_some() {
             out.extend_from_slice(&(head_end as u16).to_le_bytes());
         }
         // The offsets of entries fit into 16 bits: a leaf that outgrows `LEAF_BYTES_MAX` is split by `rebuild` and never comes
         // here.
         let shifted = head_end + entry.len();
-        for offset in &offsets[place.at + usize::from(place.replaces)..] {
+        for offset in &offsets[position.at + usize::from(position.replaces)..] {
             let at = usize::from(u16::from_le_bytes(*offset)) - tail_start + shifted;
             out.extend_from_slice(&(at as u16).to_le_bytes());
         }
@@ -209,7 +210,7 @@ impl Entries {
             let offset = (out.len() - entries_at) as u16;
             out[offsets_at + 2 * nth..][..2].copy_from_slice(&offset.to_le_bytes());
             let rest = &self.key(at)[shared..];
-            put_number(&mut out, rest.len() as u64);
+            put_varint(&mut out, rest.len() as u64);
             out.extend_from_slice(rest);
             out.extend_from_slice(self.value(at));
         }
@@ -217,7 +218,7 @@ impl Entries {
     }
 
     /// Cuts a range of entries that is too large for one leaf of the map into halves, until every piece fits into a leaf.
-    fn cut(&self, range: std::ops::Range<usize>, pieces: &mut Vec<std::ops::Range<usize>>) {
+    fn split_range(&self, range: std::ops::Range<usize>, pieces: &mut Vec<std::ops::Range<usize>>) {
         if range.len() == 1 || self.leaf_bytes(range.clone()) <= LEAF_BYTES_MAX {
             pieces.push(range);
             return;
@@ -226,8 +227,8 @@ impl Entries {
         let middle = (range.start + 1..range.end - 1)
             .find(|&at| self.leaf_bytes(range.start..at + 1) > half)
             .unwrap_or(range.end - 1);
-        self.cut(range.start..middle, pieces);
-        self.cut(middle..range.end, pieces);
+        self.split_range(range.start..middle, pieces);
+        self.split_range(middle..range.end, pieces);
     }
 }
 
@@ -298,36 +299,36 @@ impl LeafMap {
         let found = leaf.search(key);
         let (Ok(at) | Err(at)) = found;
         let before = found.ok().map(|at| old(leaf.entry(at).1));
-        let place = Place { at, replaces: found.is_ok() };
+        let position = EditPosition { at, replaces: found.is_ok() };
         let grown = leaf.0.len() + key.len() + value.len() + HEADER_BYTES;
         let most = if at == leaf.len() { LEAF_BYTES_FILLED } else { LEAF_BYTES_MAX };
         match key.strip_prefix(leaf.prefix()) {
             Some(rest) if grown <= most => {
-                let edited = leaf.edited(place, Some((rest, value)));
+                let edited = leaf.edited(position, Some((rest, value)));
                 self.replace_leaf(&fence, edited);
             }
-            _ => self.rebuild(fence, place, (key, value)),
+            _ => self.rebuild(fence, position, (key, value)),
         }
-        self.entries += u64::from(!place.replaces);
+        self.entries += u64::from(!position.replaces);
         before
     }
 
     /// Writes a leaf of the map anew with one more entry, for which it has no room, or whose key does not start as the other
     /// keys do. The result may be several leaves.
-    fn rebuild(&mut self, fence: Box<[u8]>, place: Place, (key, value): (&[u8], &[u8])) {
+    fn rebuild(&mut self, fence: Box<[u8]>, position: EditPosition, (key, value): (&[u8], &[u8])) {
         let leaf = self.remove_leaf(&fence).expect("the leaf was found under this fence");
         let mut entries = Entries::default();
-        entries.take_from(&leaf, 0..place.at);
+        entries.take_from(&leaf, 0..position.at);
         entries.push(&[key], value);
-        entries.take_from(&leaf, place.at + usize::from(place.replaces)..leaf.len());
+        entries.take_from(&leaf, position.at + usize::from(position.replaces)..leaf.len());
         let count = entries.ends.len();
         let mut pieces = Vec::new();
-        let is_last = !place.replaces && place.at + 1 == count && count > 1;
+        let is_last = !position.replaces && position.at + 1 == count && count > 1;
         if is_last && entries.leaf_bytes(0..count) > LEAF_BYTES_FILLED {
             // When keys come in ascending order, the leaf stays full and the new entry begins a leaf of its own.
             pieces.extend([0..count - 1, count - 1..count]);
         } else {
-            entries.cut(0..count, &mut pieces);
+            entries.split_range(0..count, &mut pieces);
         }
         self.insert_pieces(fence, &entries, &pieces);
     }
@@ -351,7 +352,7 @@ impl LeafMap {
         let fence: Box<[u8]> = fence.into();
         let at = leaf.search(key).ok()?;
         let before = old(leaf.entry(at).1);
-        let edited = (leaf.len() > 1).then(|| leaf.edited(Place { at, replaces: true }, None));
+        let edited = (leaf.len() > 1).then(|| leaf.edited(EditPosition { at, replaces: true }, None));
         self.entries -= 1;
         let Some(edited) = edited else {
             self.remove_leaf(&fence);
@@ -360,14 +361,14 @@ impl LeafMap {
         let is_small = edited.0.len() < LEAF_BYTES_MIN;
         self.replace_leaf(&fence, edited);
         if is_small {
-            self.join(&fence);
+            self.merge_with_next(&fence);
         }
         Some(before)
     }
 
     /// Joins the leaf that is filed under `fence` with the next leaf of the map, when the entries of both fit into one with
     /// room to spare.
-    fn join(&mut self, fence: &[u8]) {
+    fn merge_with_next(&mut self, fence: &[u8]) {
         let behind = (Bound::Excluded(fence), Bound::Unbounded);
         let Some((next, other)) = self.leaves.range::<[u8], _>(behind).next() else { return };
         let mut entries = Entries::default();
@@ -484,7 +485,7 @@ mod tests {
         found
     }
 
-    fn counted(map: &LeafMap) -> usize {
+    fn commit_limit(map: &LeafMap) -> usize {
         map.leaves.iter().map(|(fence, leaf)| fence.len() + leaf.0.len() + LEAF_OVERHEAD_BYTES).sum()
     }
 
@@ -510,7 +511,7 @@ mod tests {
                     prop_assert_eq!(map.put(&key, &value, <[u8]>::to_vec), model.insert(key, value));
                 }
             }
-            prop_assert_eq!((map.len(), map.bytes), (model.len() as u64, counted(&map)));
+            prop_assert_eq!((map.len(), map.bytes), (model.len() as u64, commit_limit(&map)));
             for number in 0..600 {
                 let key = key_of(number);
                 prop_assert_eq!(map.get(&key), model.get(&key).map(Vec::as_slice));
@@ -523,7 +524,7 @@ mod tests {
             let mut builder = LeafMapBuilder::default();
             model.iter().for_each(|(key, value)| builder.push_with(key, |out| out.extend_from_slice(value)));
             let built = builder.finish();
-            prop_assert_eq!((built.len(), built.bytes), (model.len() as u64, counted(&built)));
+            prop_assert_eq!((built.len(), built.bytes), (model.len() as u64, commit_limit(&built)));
             prop_assert_eq!(all(&built, Bound::Unbounded), all(&map, Bound::Unbounded));
             for key in model.keys() {
                 prop_assert_eq!(built.get(key), map.get(key));

@@ -98,7 +98,7 @@ impl Manifest {
 
     /// Decodes a manifest of `volume` whose hash was checked; `None` when it is malformed.
     pub fn decode(bytes: &[u8], volume: VolumeId) -> Option<Self> {
-        let mut left = Left(bytes);
+        let mut left = Remaining(bytes);
         let head = left.take(HEADER_BYTES)?;
         let count = u32_at(head, 12);
         if head[..8] != MAGIC || u32_at(head, 8) != FORMAT || u32_at(head, 16) & 0xffff != u32::from(volume.0)
@@ -139,7 +139,7 @@ fn encode_run(run: &Run, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_run(left: &mut Left<'_>) -> Option<Run> {
+fn decode_run(left: &mut Remaining<'_>) -> Option<Run> {
     let head = left.take(RUN_BYTES)?;
     let mut run = Run {
         id: u64_at(head, 0),
@@ -166,9 +166,9 @@ fn decode_run(left: &mut Left<'_>) -> Option<Run> {
 }
 
 /// The bytes of a manifest that are not decoded yet.
-struct Left<'a>(&'a [u8]);
+struct Remaining<'a>(&'a [u8]);
 
-impl<'a> Left<'a> {
+impl<'a> Remaining<'a> {
     fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(bytes)?;
         self.0 = rest;

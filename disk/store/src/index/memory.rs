@@ -8,7 +8,7 @@ use stria_base::Hlc;
 
 use crate::{
     index::{
-        leaf::{LeafMap, LeafMapBuilder, put_number, take_number},
+        leaf::{LeafMap, LeafMapBuilder, put_varint, take_varint},
         packed::{RowView, pack},
     },
     row::Row,
@@ -95,14 +95,14 @@ impl MetaIndex for MemoryIndex {
 pub(crate) struct Changed(LeafMap);
 
 fn number_of(mut bytes: &[u8]) -> (u64, Hlc) {
-    (take_number(&mut bytes), Hlc(take_number(&mut bytes)))
+    (take_varint(&mut bytes), Hlc(take_varint(&mut bytes)))
 }
 
 impl Changed {
     pub(crate) fn insert(&mut self, key: &[u8], (seq, hlc): (u64, Hlc)) {
         let mut value = Vec::with_capacity(16);
-        put_number(&mut value, seq);
-        put_number(&mut value, hlc.0);
+        put_varint(&mut value, seq);
+        put_varint(&mut value, hlc.0);
         self.0.put(key, &value, |_| ());
     }
 
@@ -167,7 +167,7 @@ mod tests {
     use stria_base::VolumeId;
 
     use super::*;
-    use crate::row::{BodyRef, Home};
+    use crate::row::{BodyRef, LogLocation};
 
     /// A plain map, with which the tests compare the index.
     #[derive(Default)]
@@ -218,9 +218,9 @@ mod tests {
             let (mut index, mut model) = (MemoryIndex::default(), Model::default());
             for (key, seq, removes) in steps {
                 let key = format!("some/folder/{key}");
-                let home = Home { volume: VolumeId(1), segment: seq as u32, bytes: 9 };
+                let location = LogLocation { volume: VolumeId(1), segment: seq as u32, bytes: 9 };
                 let meta = vec![7; seq as usize % 300].into();
-                let row = Row { seq, hlc: Hlc(seq << 7), meta, body: BodyRef::None, home };
+                let row = Row { seq, hlc: Hlc(seq << 7), meta, body: BodyRef::None, location };
                 let (one, other) = if removes {
                     (index.remove(key.as_bytes()), model.remove(key.as_bytes()))
                 } else {

@@ -3,14 +3,14 @@
 //! Invariant: everything here belongs to one PG or one run; what a core does with all of its PGs is the store's.
 
 pub(crate) mod block_cache;
-pub(crate) mod found;
-pub(crate) mod key_use;
+pub(crate) mod key_usage;
 pub(crate) mod leaf;
 pub(crate) mod manifest;
 pub(crate) mod memory;
 pub(crate) mod packed;
 pub(crate) mod pg;
 pub(crate) mod pg_cell;
+pub(crate) mod recovered;
 pub(crate) mod run;
 pub(crate) mod run_cursor;
 pub(crate) mod run_reader;

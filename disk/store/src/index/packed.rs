@@ -7,8 +7,8 @@ use std::sync::Arc;
 use stria_base::{DataId, Hlc, VolumeId};
 
 use crate::{
-    index::leaf::{put_number, take_number},
-    row::{BodyRef, ExtentBody, Home, InlineRef, Row},
+    index::leaf::{put_varint, take_varint},
+    row::{BodyRef, ExtentBody, InlineRef, LogLocation, Row},
 };
 
 const NONE: u8 = 0;
@@ -25,7 +25,7 @@ pub struct RowView<'a> {
     /// The metadata of the row, opaque bytes for the store.
     pub meta: &'a [u8],
     /// Where the row's record lies in the log.
-    pub home: Home,
+    pub location: LogLocation,
     body: BodyView<'a>,
 }
 
@@ -75,8 +75,8 @@ impl RowView<'_> {
     /// An owned copy of the row.
     #[must_use]
     pub fn to_row(&self) -> Row {
-        let Self { seq, hlc, meta, home, .. } = *self;
-        Row { seq, hlc, meta: meta.into(), body: self.body(), home }
+        let Self { seq, hlc, meta, location, .. } = *self;
+        Row { seq, hlc, meta: meta.into(), body: self.body(), location }
     }
 }
 
@@ -89,7 +89,7 @@ impl Row {
             BodyRef::Inline(inline) => BodyView::Inline(*inline),
             BodyRef::Extents(body) => BodyView::Extents(body),
         };
-        RowView { seq: self.seq, hlc: self.hlc, meta: &self.meta, home: self.home, body }
+        RowView { seq: self.seq, hlc: self.hlc, meta: &self.meta, location: self.location, body }
     }
 }
 
@@ -104,9 +104,9 @@ pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
         BodyView::Extents(_) | BodyView::Described(_) => EXTENTS,
     });
     out.extend_from_slice(&row.hlc.0.to_le_bytes());
-    let Home { volume, segment, bytes } = row.home;
+    let LogLocation { volume, segment, bytes } = row.location;
     for number in [row.seq, volume.0.into(), segment.into(), bytes.into(), row.meta.len() as u64] {
-        put_number(out, number);
+        put_varint(out, number);
     }
     out.extend_from_slice(row.meta);
     match row.body {
@@ -115,8 +115,8 @@ pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
             assert_eq!(inline.volume, volume, "an inline body lies in its record");
             out.extend_from_slice(&inline.id.0.to_le_bytes());
             out.extend_from_slice(&inline.crc.to_le_bytes());
-            put_number(out, inline.bytes.into());
-            put_number(out, inline.offset);
+            put_varint(out, inline.bytes.into());
+            put_varint(out, inline.offset);
         }
         BodyView::Extents(body) => out.extend_from_slice(&body.encode()),
         BodyView::Described(bytes) => out.extend_from_slice(bytes),
@@ -131,8 +131,8 @@ fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> &'a [u8; N] {
 
 impl<'a> RowView<'a> {
     /// A view of a row that has no body.
-    pub(crate) fn bare(seq: u64, hlc: Hlc, meta: &'a [u8], home: Home) -> Self {
-        Self { seq, hlc, meta, home, body: BodyView::None }
+    pub(crate) fn bare(seq: u64, hlc: Hlc, meta: &'a [u8], location: LogLocation) -> Self {
+        Self { seq, hlc, meta, location, body: BodyView::None }
     }
 
     /// The same row with an inline body.
@@ -149,22 +149,22 @@ impl<'a> RowView<'a> {
     pub(crate) fn of(mut bytes: &'a [u8]) -> Self {
         let [kind] = *take::<1>(&mut bytes);
         let hlc = Hlc(u64::from_le_bytes(*take(&mut bytes)));
-        let seq = take_number(&mut bytes);
-        let volume = VolumeId(take_number(&mut bytes) as u16);
-        let (segment, home_bytes) = (take_number(&mut bytes) as u32, take_number(&mut bytes) as u32);
-        let meta_bytes = take_number(&mut bytes) as usize;
+        let seq = take_varint(&mut bytes);
+        let volume = VolumeId(take_varint(&mut bytes) as u16);
+        let (segment, home_bytes) = (take_varint(&mut bytes) as u32, take_varint(&mut bytes) as u32);
+        let meta_bytes = take_varint(&mut bytes) as usize;
         let (meta, mut rest) = bytes.split_at(meta_bytes);
         let body = match kind {
             NONE => BodyView::None,
             INLINE => {
                 let id = DataId(u128::from_le_bytes(*take(&mut rest)));
                 let crc = u32::from_le_bytes(*take(&mut rest));
-                let (bytes, offset) = (take_number(&mut rest) as u32, take_number(&mut rest));
+                let (bytes, offset) = (take_varint(&mut rest) as u32, take_varint(&mut rest));
                 BodyView::Inline(InlineRef { id, volume, bytes, crc, offset })
             }
             _ => BodyView::Described(rest),
         };
-        Self { seq, hlc, meta, home: Home { volume, segment, bytes: home_bytes }, body }
+        Self { seq, hlc, meta, location: LogLocation { volume, segment, bytes: home_bytes }, body }
     }
 }
 
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_row_comes_back_as_it_was() {
-        let home = Home { volume: VolumeId(300), segment: 70_000, bytes: 1130 };
+        let location = LogLocation { volume: VolumeId(300), segment: 70_000, bytes: 1130 };
         let inline = InlineRef {
             id: DataId(u128::MAX - 5),
             volume: VolumeId(300),
@@ -192,7 +192,7 @@ mod tests {
             crcs: vec![1, 2],
         };
         for body in [BodyRef::None, BodyRef::Inline(inline), BodyRef::Extents(Arc::new(extents))] {
-            let row = Row { seq: u64::MAX, hlc: Hlc(77), meta: Box::from(&b"meta"[..]), body, home };
+            let row = Row { seq: u64::MAX, hlc: Hlc(77), meta: Box::from(&b"meta"[..]), body, location };
             let mut bytes = Vec::new();
             pack(&row.view(), &mut bytes);
             let back = RowView::of(&bytes);

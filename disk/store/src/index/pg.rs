@@ -32,13 +32,13 @@ use stria_base::{DataId, Hlc};
 
 use crate::{
     index::{
-        found::PgRows,
         memory::{Changed, IndexBuilder, MemoryIndex, MetaIndex},
         packed::RowView,
+        recovered::PgRows,
         run::RunRow,
         view::RunView,
     },
-    log::frames::{FrameFate, Origin, PendingChange, Ticket, Watermark, WrittenRecord},
+    log::frames::{FrameCompletion, Origin, PendingChange, Ticket, Watermark, WrittenRecord},
     row::{BodyRef, Extent, Row},
 };
 
@@ -46,12 +46,12 @@ use crate::{
 pub(crate) struct PendingRow {
     pub(crate) row: Option<Row>,
     pub(crate) seq: u64,
-    pub(crate) fate: Rc<FrameFate>,
+    pub(crate) completion: Rc<FrameCompletion>,
 }
 
 /// A row of a run that calls hold in memory.
 #[derive(Default)]
-pub(crate) struct Held {
+pub(crate) struct HeldRow {
     /// How many calls hold the row. When no call holds it, the row stays for as long as a change of it is pending.
     pub(crate) holders: u32,
     /// `None` before the key was looked up in the runs; then the row, or `Some(None)` when the runs have no row.
@@ -60,14 +60,14 @@ pub(crate) struct Held {
 
 /// What a PG knows of its runs, and which of their rows calls hold in memory.
 #[derive(Default)]
-pub(crate) struct Pages {
+pub(crate) struct PagingState {
     /// Whether the rows of the PG are left to its runs.
     pub(crate) is_paged: bool,
     /// Views, with which the PG's runs are read, the newest first; empty when one of the runs is damaged.
     pub(crate) views: Rc<Vec<Rc<RunView>>>,
     /// A number that grows whenever the PG gets other runs.
     pub(crate) version: u64,
-    pub(crate) held: BTreeMap<Box<[u8]>, Held>,
+    pub(crate) held: BTreeMap<Box<[u8]>, HeldRow>,
     /// How many calls rely on all rows of the PG being in memory.
     pub(crate) holders: u32,
 }
@@ -88,9 +88,9 @@ pub(crate) struct Pg {
     /// Whether the PG takes and commits no changes, because some of its records are being taken back.
     pub(crate) is_closed: bool,
     /// Whether another node sequences the changes of the PG.
-    pub(crate) is_follower: bool,
+    pub(crate) is_replica: bool,
     /// While the PG lacks rows that other nodes have: number of the last record that it had acknowledged before.
-    pub(crate) partial: Option<u64>,
+    pub(crate) incomplete_since: Option<u64>,
     pub(crate) state: PgState,
     /// Keys changed since the PG's last checkpoint; `None` when the PG has no run on this core's volume to build on.
     pub(crate) changed: Option<Changed>,
@@ -102,7 +102,7 @@ pub(crate) struct Pg {
     pub(crate) tombstones: Option<Changed>,
     /// Whether the PG's runs are damaged: a checkpoint must not replace what is left of them.
     pub(crate) keeps_runs: bool,
-    pub(crate) pages: Pages,
+    pub(crate) pages: PagingState,
     /// The extents that rows named at the start, until `Store::extents_in_use` takes them.
     pub(crate) start_extents: Option<Vec<Extent>>,
     /// What the log says of the PG while its runs are still to be read; `None` once they are read.
@@ -138,7 +138,7 @@ impl Pg {
 
     /// Drops all records above the number `kept`, which are on stable media and not committed. Returns the bodies that no row names
     /// any more.
-    pub(crate) fn forget_above(&mut self, kept: u64) -> Vec<(DataId, Vec<Extent>)> {
+    pub(crate) fn discard_above(&mut self, kept: u64) -> Vec<(DataId, Vec<Extent>)> {
         let stay = self.written.partition_point(|record| record.pg_seq <= kept);
         let dropped = self.written.split_off(stay);
         let gone = self.pending.iter().filter(|(_, row)| row.seq > kept);
@@ -147,50 +147,55 @@ impl Pg {
         for record in &self.written {
             // The newest of the records that stay makes the row that is pending now.
             for change in record.changes.iter().filter(|change| gone.contains(&change.key)) {
-                let fate = FrameFate::durable(record.frame);
-                let row = PendingRow { row: change.row.clone(), seq: change.seq, fate };
+                let completion = FrameCompletion::durable(record.frame);
+                let row = PendingRow { row: change.row.clone(), seq: change.seq, completion };
                 self.pending.insert(change.key.clone(), row);
             }
         }
-        let given_up = self.given_up_by(&dropped);
-        gone.iter().for_each(|key| self.let_go(key));
-        given_up
+        let released_extents = self.bodies_released_by(&dropped);
+        gone.iter().for_each(|key| self.release_if_unused(key));
+        released_extents
     }
 
     /// The bodies in extents that only the dropped records name: a record may also give a new row the body that a row has already. Who
     /// made a record here frees its body himself.
-    fn given_up_by(&self, dropped: &VecDeque<WrittenRecord>) -> Vec<(DataId, Vec<Extent>)> {
+    fn bodies_released_by(&self, dropped: &VecDeque<WrittenRecord>) -> Vec<(DataId, Vec<Extent>)> {
         let extents = |body: &BodyRef| match body {
             BodyRef::Extents(body) => Some((body.id, body.extents.clone())),
             BodyRef::None | BodyRef::Inline(_) => None,
         };
-        let followed = || dropped.iter().filter(|record| record.origin == Origin::Followed);
+        let followed = || dropped.iter().filter(|record| record.origin == Origin::Replicated);
         let changes = || followed().flat_map(|record| &record.changes);
         let new = changes().filter_map(|change| extents(&change.row.as_ref()?.body));
-        let mut given_up: BTreeMap<DataId, Vec<Extent>> = new.collect();
+        let mut released_extents: BTreeMap<DataId, Vec<Extent>> = new.collect();
         for change in changes() {
             let visible = self.known(&change.key).flatten().and_then(|row| extents(&row.body()));
             let pending = self.pending.get(&change.key).and_then(|row| extents(&row.row.as_ref()?.body));
             for (named, _) in visible.into_iter().chain(pending) {
-                given_up.remove(&named);
+                released_extents.remove(&named);
             }
         }
-        given_up.into_iter().collect()
+        released_extents.into_iter().collect()
     }
 
     /// Takes note of changes that are on their way with the fate of their frame: rows by their keys, which get the number `seq`.
-    pub(crate) fn expect(&mut self, seq: u64, rows: Vec<(Box<[u8]>, Option<Row>)>, fate: &Rc<FrameFate>) {
+    pub(crate) fn add_pending(
+        &mut self,
+        seq: u64,
+        rows: Vec<(Box<[u8]>, Option<Row>)>,
+        completion: &Rc<FrameCompletion>,
+    ) {
         for (key, row) in rows {
             if self.pages.is_paged {
                 self.pages.held.entry(key.clone()).or_default();
             }
-            self.pending.insert(key, PendingRow { row, seq, fate: fate.clone() });
+            self.pending.insert(key, PendingRow { row, seq, completion: completion.clone() });
         }
     }
 
     /// What a caller waits with until a pending row is visible.
     pub(crate) fn ticket(&self, row: &PendingRow) -> Ticket {
-        Ticket { fate: row.fate.clone(), watermark: self.watermark.clone(), pg_seq: row.seq }
+        Ticket { completion: row.completion.clone(), watermark: self.watermark.clone(), pg_seq: row.seq }
     }
 
     /// Remembers a visible change for the next checkpoint.
@@ -290,7 +295,7 @@ impl Pg {
     }
 
     /// Drops a held row from memory when no call holds it any more and no change of it is pending.
-    pub(crate) fn let_go(&mut self, key: &[u8]) {
+    pub(crate) fn release_if_unused(&mut self, key: &[u8]) {
         let is_unheld = self.pages.held.get(key).is_some_and(|held| held.holders == 0);
         if is_unheld && !self.pending.contains_key(key) {
             self.pages.held.remove(key);

@@ -13,7 +13,7 @@ use crate::{
         packed::RowView,
         view::{RunRowView, build_filter, filter_hash},
     },
-    row::{BodyRef, Extent, Home, Row},
+    row::{BodyRef, Extent, LogLocation, Row},
 };
 
 pub(crate) const MAGIC: [u8; 8] = *b"STRIARUN";
@@ -151,17 +151,18 @@ impl RunBuilder {
         if self.open_rows == 0 {
             self.open_first = key.into();
         }
-        let home = row.map_or(Home { volume: VolumeId(0), segment: 0, bytes: 0 }, |row| row.home);
+        let location =
+            row.map_or(LogLocation { volume: VolumeId(0), segment: 0, bytes: 0 }, |row| row.location);
         self.open.extend_from_slice(&[flags(row.as_ref()), 0]);
         self.open.extend_from_slice(&(shared as u16).to_le_bytes());
         self.open.extend_from_slice(&((key.len() - shared) as u16).to_le_bytes());
-        self.open.extend_from_slice(&home.volume.0.to_le_bytes());
+        self.open.extend_from_slice(&location.volume.0.to_le_bytes());
         self.open.extend_from_slice(&(meta.len() as u32).to_le_bytes());
         self.open.extend_from_slice(&(described.len() as u32).to_le_bytes());
         self.open.extend_from_slice(&seq.to_le_bytes());
         self.open.extend_from_slice(&hlc.0.to_le_bytes());
-        self.open.extend_from_slice(&home.segment.to_le_bytes());
-        self.open.extend_from_slice(&home.bytes.to_le_bytes());
+        self.open.extend_from_slice(&location.segment.to_le_bytes());
+        self.open.extend_from_slice(&location.bytes.to_le_bytes());
         for part in [&key[shared..], meta, &described] {
             self.open.extend_from_slice(part);
         }
@@ -247,7 +248,7 @@ mod tests {
     use crate::{
         index::{
             run_cursor::RunCursor,
-            view::{RowPlace, RunView},
+            view::{BlockCursor, RunView},
         },
         row::{ExtentBody, InlineRef},
     };
@@ -260,7 +261,7 @@ mod tests {
         /// Rows of the blocks that verify, in order.
         rows: Vec<RunRow>,
         /// Whether the index or a block does not verify.
-        is_damaged: bool,
+        is_corrupt: bool,
     }
 
     /// Decodes a whole run: `bytes` are its blocks and index as they lie in its extents.
@@ -269,14 +270,14 @@ mod tests {
         let split = blocks_bytes.and_then(|blocks| bytes.split_at_checked(blocks as usize));
         let view = split
             .and_then(|(_, index)| RunView::parse(uuid, pg, run, index.get(..run.index_bytes as usize)?));
-        let Some(view) = view else { return DecodedRun { is_damaged: true, ..DecodedRun::default() } };
+        let Some(view) = view else { return DecodedRun { is_corrupt: true, ..DecodedRun::default() } };
         let mut decoded = DecodedRun::default();
         let (blocks, bytes) = (view.blocks(), Rc::new(bytes.to_vec()));
         let mut cursor = RunCursor::new(Rc::new(view), 0);
-        cursor.take_in(blocks, bytes);
+        cursor.push_blocks(blocks, bytes);
         loop {
             if cursor.advance().is_err() {
-                decoded.is_damaged = true;
+                decoded.is_corrupt = true;
                 continue;
             }
             let Some(key) = cursor.key() else { break };
@@ -284,7 +285,7 @@ mod tests {
             let (seq, hlc) = (found.seq, found.hlc);
             decoded.rows.push(RunRow { key: key.into(), seq, hlc, row: found.row.map(|row| row.to_row()) });
         }
-        decoded.is_damaged |= decoded.rows.len() as u64 != run.rows;
+        decoded.is_corrupt |= decoded.rows.len() as u64 != run.rows;
         decoded
     }
 
@@ -295,7 +296,7 @@ mod tests {
             let (run, mut whole) = sample(9);
             whole[at] = byte;
             for block in [&whole[..4096], &bytes] {
-                let mut place = RowPlace::before(rows);
+                let mut place = BlockCursor::before(rows);
                 while let Ok(Some(row)) = place.advance(block) {
                     let _ = row.view().map(|found| found.row.map(|row| row.to_row()));
                 }
@@ -308,8 +309,8 @@ mod tests {
     }
 
     fn row(seq: u64, body: BodyRef) -> Row {
-        let home = Home { volume: VolumeId(2), segment: 5, bytes: 77 };
-        Row { seq, hlc: Hlc(seq + 1), meta: Box::from(&b"metadata"[..]), body, home }
+        let location = LogLocation { volume: VolumeId(2), segment: 5, bytes: 77 };
+        Row { seq, hlc: Hlc(seq + 1), meta: Box::from(&b"metadata"[..]), body, location }
     }
 
     fn sample(rows: u32) -> (Run, Vec<u8>) {
@@ -362,7 +363,7 @@ mod tests {
         let (run, bytes) = sample(500);
         assert_eq!(run.bytes % BLOCK_BYTES, 0);
         let decoded = decode(9, PgId(3), &run, &bytes);
-        assert!(!decoded.is_damaged && decoded.rows.len() == 500);
+        assert!(!decoded.is_corrupt && decoded.rows.len() == 500);
         for (i, found) in decoded.rows.iter().enumerate() {
             assert_eq!(&found.key[..], format!("some/prefix/{i:06}").as_bytes());
             assert_eq!((found.seq, found.hlc.0), (i as u64, i as u64 + 1));
@@ -375,7 +376,10 @@ mod tests {
                 other => panic!("{other:?}"),
             }
             assert!(
-                found.row.as_ref().is_none_or(|row| row.home.segment == 5 && &row.meta[..] == b"metadata")
+                found
+                    .row
+                    .as_ref()
+                    .is_none_or(|row| row.location.segment == 5 && &row.meta[..] == b"metadata")
             );
         }
     }
@@ -392,22 +396,22 @@ mod tests {
             Run { id: 44, rows: 2, bytes: bytes.len() as u64, index_bytes, index_hash, extents: Vec::new() };
         assert_eq!(run.bytes, 4 * 4096 + 4096, "12 KiB, 4 KiB, the index");
         let decoded = decode(9, PgId(3), &run, &bytes);
-        assert!(!decoded.is_damaged && decoded.rows.len() == 2);
+        assert!(!decoded.is_corrupt && decoded.rows.len() == 2);
     }
 
     #[test]
     fn any_flipped_bit_is_seen() {
         let (run, bytes) = sample(60);
         for at in 0..bytes.len() {
-            let mut hurt = bytes.clone();
-            hurt[at] ^= 1 << (at % 8);
-            let decoded = decode(9, PgId(3), &run, &hurt);
-            assert!(decoded.is_damaged && decoded.rows.len() < 60, "byte {at}");
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1 << (at % 8);
+            let decoded = decode(9, PgId(3), &run, &corrupted);
+            assert!(decoded.is_corrupt && decoded.rows.len() < 60, "byte {at}");
         }
-        assert!(decode(8, PgId(3), &run, &bytes).is_damaged, "of another store");
-        assert!(decode(9, PgId(4), &run, &bytes).is_damaged, "of another PG");
+        assert!(decode(8, PgId(3), &run, &bytes).is_corrupt, "of another store");
+        assert!(decode(9, PgId(4), &run, &bytes).is_corrupt, "of another PG");
         for end in (0..bytes.len()).step_by(511) {
-            assert!(decode(9, PgId(3), &run, &bytes[..end]).is_damaged);
+            assert!(decode(9, PgId(3), &run, &bytes[..end]).is_corrupt);
         }
     }
 }

@@ -9,7 +9,7 @@ use stria_base::DataId;
 
 use crate::{
     error::StoreError,
-    index::view::{RowPlace, RunRowView, RunView},
+    index::view::{BlockCursor, RunRowView, RunView},
 };
 
 /// A place among the rows of a run, and the neighbouring blocks that were read.
@@ -20,7 +20,7 @@ pub(crate) struct RunCursor {
     ahead: Range<usize>,
     /// The range of `bytes` that the cursor's current block takes.
     block: Range<usize>,
-    rows: RowPlace,
+    rows: BlockCursor,
     /// Whether the cursor stands at a row; if not, it has passed all rows that were read.
     has_row: bool,
 }
@@ -29,7 +29,7 @@ impl RunCursor {
     /// A cursor before the block `first` of a run, which is still to be read.
     pub(crate) fn new(view: Rc<RunView>, first: usize) -> Self {
         let bytes = Rc::default();
-        Self { view, bytes, ahead: first..first, block: 0..0, rows: RowPlace::default(), has_row: false }
+        Self { view, bytes, ahead: first..first, block: 0..0, rows: BlockCursor::default(), has_row: false }
     }
 
     /// The key of the row at which the cursor stands; `None` when it stands at none.
@@ -40,7 +40,7 @@ impl RunCursor {
     /// The row at which the cursor stands.
     pub(crate) fn row(&self) -> Result<RunRowView<'_>, StoreError> {
         let row = self.rows.row(&self.bytes[self.block.clone()]).and_then(|row| row.view());
-        row.map_err(|_| self.damaged())
+        row.map_err(|_| self.corrupt())
     }
 
     /// The first key of the run's first block that was not read; `None` when all blocks were read.
@@ -52,13 +52,13 @@ impl RunCursor {
     /// stands at a row, or when all blocks were read.
     pub(crate) fn unread(&self, most: usize) -> Option<Range<usize>> {
         let first = self.ahead.end;
-        let is_wanted = !self.has_row && first < self.view.blocks();
-        is_wanted.then(|| first..self.view.blocks().min(first + most))
+        let is_referenced = !self.has_row && first < self.view.blocks();
+        is_referenced.then(|| first..self.view.blocks().min(first + most))
     }
 
     /// Gives the cursor the bytes of the run's next blocks, which end before block `end`. To be called when the cursor
     /// has passed all rows that were read. Returns the bytes that the cursor had before.
-    pub(crate) fn take_in(&mut self, end: usize, bytes: Rc<Vec<u8>>) -> Rc<Vec<u8>> {
+    pub(crate) fn push_blocks(&mut self, end: usize, bytes: Rc<Vec<u8>>) -> Rc<Vec<u8>> {
         assert!(!self.has_row && self.ahead.is_empty(), "what was read is behind it");
         self.ahead.end = end;
         self.block = 0..0;
@@ -76,25 +76,25 @@ impl RunCursor {
                 return Ok(());
             }
             // A new block begins with its own first row and whole key, so nothing of the place in the old block is kept.
-            self.rows = RowPlace::default();
-            row.map_err(|_| self.damaged())?;
+            self.rows = BlockCursor::default();
+            row.map_err(|_| self.corrupt())?;
             let Some(number) = self.ahead.next() else { return Ok(()) };
             let block = self.view.block(number);
             self.block = self.block.end..self.block.end + block.bytes as usize;
             let bytes = self.bytes.get(self.block.clone()).unwrap_or_default();
             if !self.view.verifies(number, bytes) {
-                return Err(self.damaged());
+                return Err(self.corrupt());
             }
-            self.rows = RowPlace::before(block.rows);
+            self.rows = BlockCursor::before(block.rows);
         }
     }
 
     /// The error for damage in the cursor's current block.
-    fn damaged(&self) -> StoreError {
-        damaged(&self.view, self.ahead.start - 1)
+    fn corrupt(&self) -> StoreError {
+        corrupt(&self.view, self.ahead.start - 1)
     }
 }
-pub(crate) fn damaged(view: &RunView, number: usize) -> StoreError {
+pub(crate) fn corrupt(view: &RunView, number: usize) -> StoreError {
     let volume = view.run.extents.first().map_or(stria_base::VolumeId(0), |extent| extent.volume);
     StoreError::Corrupt { id: DataId(view.run.id.into()), block: number as u64, volume }
 }

@@ -19,9 +19,9 @@ use crate::{
         run_cursor::RunCursor,
         view::{RunRowView, RunView},
     },
-    log::window::read_or_zeros,
+    log::segment_reader::read_or_zeros,
     row::pieces,
-    space::volume::patient_buf,
+    space::volume::wait_for_buf,
 };
 
 /// At most this many bytes of a run are read at once.
@@ -45,7 +45,7 @@ fn read_part<E: Env>(
     env.spawn(async move {
         into.clear();
         for (_, offset, bytes) in parts {
-            let buf = patient_buf(&own, bytes as usize).await;
+            let buf = wait_for_buf(&own, bytes as usize).await;
             let (_, buf) = read_or_zeros(&disk, offset, buf).await;
             into.extend_from_slice(&buf);
         }
@@ -66,29 +66,29 @@ pub(crate) struct MergedRuns<'a, E: Env> {
     /// Readers of the PG's runs, the newest run first, without runs whose index does not verify.
     runs: Vec<RunReader<'a, E>>,
     /// Whether an index or a block of these runs did not verify.
-    pub(crate) is_damaged: bool,
+    pub(crate) is_corrupt: bool,
 }
 
 impl<'a, E: Env> MergedRuns<'a, E> {
     /// Opens the runs that an entry of a manifest names, and stands before their first row.
     pub(crate) async fn open(medium: Medium<'a, E>, uuid: u128, entry: &Entry) -> Result<Self, StoreError> {
         let indexes: Vec<_> = entry.runs.iter().map(|run| read_index(medium, run)).collect();
-        let mut merged = Self { runs: Vec::new(), is_damaged: false };
+        let mut merged = Self { runs: Vec::new(), is_corrupt: false };
         for (run, index) in entry.runs.iter().zip(indexes) {
             let index = index.await.ok_or(StoreError::Failed)?;
             match RunView::parse(uuid, entry.pg, run, &index) {
                 Some(view) => merged.runs.push(RunReader::new(medium, view)),
-                None => merged.is_damaged = true,
+                None => merged.is_corrupt = true,
             }
         }
         Ok(merged)
     }
 
     /// Reads on in the runs until the next row is known. Returns whether there is another row.
-    pub(crate) async fn read_on(&mut self) -> Result<bool, StoreError> {
+    pub(crate) async fn read_more(&mut self) -> Result<bool, StoreError> {
         let mut has_row = false;
         for run in &mut self.runs {
-            self.is_damaged |= !run.read_on().await?;
+            self.is_corrupt |= !run.read_more().await?;
             has_row |= run.cursor.key().is_some();
         }
         Ok(has_row)
@@ -105,13 +105,13 @@ impl<'a, E: Env> MergedRuns<'a, E> {
             let Some((_, nth)) = keys.min() else { return };
             let [newest, older @ ..] = &mut self.runs[nth..] else { return };
             for run in older.iter_mut().filter(|run| run.cursor.key() == newest.cursor.key()) {
-                self.is_damaged |= !pass(&mut run.cursor);
+                self.is_corrupt |= !pass(&mut run.cursor);
             }
             match (newest.cursor.key(), newest.cursor.row()) {
                 (Some(key), Ok(row)) => each(key, row),
-                _ => self.is_damaged = true,
+                _ => self.is_corrupt = true,
             }
-            self.is_damaged |= !pass(&mut newest.cursor);
+            self.is_corrupt |= !pass(&mut newest.cursor);
         }
     }
 
@@ -124,11 +124,11 @@ impl<'a, E: Env> MergedRuns<'a, E> {
 
 /// Moves a cursor to the next row that was read and verifies. Returns false when the cursor passed over a damaged block.
 fn pass(cursor: &mut RunCursor) -> bool {
-    let mut is_whole = true;
+    let mut is_intact = true;
     while cursor.advance().is_err() {
-        is_whole = false;
+        is_intact = false;
     }
-    is_whole
+    is_intact
 }
 
 /// A run that is read from start to end, several reads ahead.
@@ -168,16 +168,16 @@ impl<'a, E: Env> RunReader<'a, E> {
     }
 
     /// Moves the cursor of the run to the next row, or to the end. Returns false when it passed over a damaged block.
-    async fn read_on(&mut self) -> Result<bool, StoreError> {
-        let mut is_whole = true;
+    async fn read_more(&mut self) -> Result<bool, StoreError> {
+        let mut is_intact = true;
         while self.cursor.unread(1).is_some()
             && let Some((end, read)) = self.in_flight.pop_front()
         {
             let bytes = read.await.ok_or(StoreError::Failed)?;
-            let spent = self.cursor.take_in(end, Rc::new(bytes));
+            let spent = self.cursor.push_blocks(end, Rc::new(bytes));
             self.begin_read(Rc::into_inner(spent).unwrap_or_default());
-            is_whole &= pass(&mut self.cursor);
+            is_intact &= pass(&mut self.cursor);
         }
-        Ok(is_whole)
+        Ok(is_intact)
     }
 }

@@ -15,7 +15,7 @@ use crate::{
             ROW_HEADER_BYTES, Run, TOMBSTONE, block_seed,
         },
     },
-    row::{ExtentBody, Home, InlineRef},
+    row::{ExtentBody, InlineRef, LogLocation},
 };
 
 /// Bits for each row in the Bloom filter of a run, which rules out most keys that the run does not have.
@@ -170,7 +170,7 @@ impl RunView {
 pub(crate) fn fuzz_decode(bytes: &[u8]) {
     let count = bytes.first().copied().map_or(0, u32::from);
     for expected in [1, count] {
-        let mut rows = RowPlace::before(expected);
+        let mut rows = BlockCursor::before(expected);
         let mut found = 0;
         while let Ok(Some(row)) = rows.advance(bytes) {
             let _ = row.view();
@@ -232,18 +232,21 @@ impl<'a> RowBytes<'a> {
     pub(crate) fn view(&self) -> Result<RunRowView<'a>, Malformed> {
         let Self { head, meta, body, .. } = *self;
         let (seq, hlc) = (u64_at(head, 16), Hlc(u64_at(head, 24)));
-        let home =
-            Home { volume: VolumeId(u16_at(head, 6)), segment: u32_at(head, 32), bytes: u32_at(head, 36) };
+        let location = LogLocation {
+            volume: VolumeId(u16_at(head, 6)),
+            segment: u32_at(head, 32),
+            bytes: u32_at(head, 36),
+        };
         let row = match head[0] {
             TOMBSTONE => None,
-            0 => Some(RowView::bare(seq, hlc, meta, home)),
+            0 => Some(RowView::bare(seq, hlc, meta, location)),
             BODY_INLINE => {
-                let inline = inline_of(body, home).ok_or(Malformed)?;
-                Some(RowView::bare(seq, hlc, meta, home).with_inline(inline))
+                let inline = inline_of(body, location).ok_or(Malformed)?;
+                Some(RowView::bare(seq, hlc, meta, location).with_inline(inline))
             }
             BODY_EXTENTS => {
                 ExtentBody::decode(body).ok_or(Malformed)?;
-                Some(RowView::bare(seq, hlc, meta, home).with_described(body))
+                Some(RowView::bare(seq, hlc, meta, location).with_described(body))
             }
             _ => return Err(Malformed),
         };
@@ -253,7 +256,7 @@ impl<'a> RowBytes<'a> {
 
 /// A place among the rows of a block that verified. The caller passes the block to each call.
 #[derive(Debug, Default)]
-pub(crate) struct RowPlace {
+pub(crate) struct BlockCursor {
     /// Byte offset of the current row in the block; `next` is that of the row after it.
     at: usize,
     next: usize,
@@ -261,7 +264,7 @@ pub(crate) struct RowPlace {
     key: Vec<u8>,
 }
 
-impl RowPlace {
+impl BlockCursor {
     /// The place before the first row of a block that has `rows` rows.
     pub(crate) fn before(rows: u32) -> Self {
         Self { left: rows, ..Self::default() }
@@ -297,7 +300,7 @@ impl RowPlace {
 }
 
 /// Decodes where an inline body lies; `None` when its volume is not that of the row's record, which holds the body.
-fn inline_of(body: &[u8], home: Home) -> Option<InlineRef> {
+fn inline_of(body: &[u8], location: LogLocation) -> Option<InlineRef> {
     let body = body.first_chunk::<INLINE_BYTES>()?;
     let inline = InlineRef {
         id: DataId(u128::from(u64_at(body, 0)) | u128::from(u64_at(body, 8)) << 64),
@@ -306,5 +309,5 @@ fn inline_of(body: &[u8], home: Home) -> Option<InlineRef> {
         crc: u32_at(body, 24),
         offset: u64_at(body, 32),
     };
-    (inline.volume == home.volume).then_some(inline)
+    (inline.volume == location.volume).then_some(inline)
 }

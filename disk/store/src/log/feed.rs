@@ -86,7 +86,7 @@ impl Feeds {
         let ring = self.rings.get_mut(&pg).expect("a reader has a ring");
         ring.readers -= 1;
         if ring.readers == 0 {
-            self.forget_above(pg, 0);
+            self.discard_above(pg, 0);
             self.rings.remove(&pg);
         }
     }
@@ -114,15 +114,15 @@ impl Feeds {
     }
 
     /// Drops the records of a PG above the number `kept`, because they are taken back.
-    pub(crate) fn take_back(&mut self, pg: PgId, kept: u64) {
-        self.forget_above(pg, kept);
+    pub(crate) fn truncate_log(&mut self, pg: PgId, kept: u64) {
+        self.discard_above(pg, kept);
         if let Some(ring) = self.rings.get_mut(&pg) {
             // Records that left the ring for want of room may be among those that are taken back.
             ring.above = ring.above.min(kept);
         }
     }
 
-    fn forget_above(&mut self, pg: PgId, kept: u64) {
+    fn discard_above(&mut self, pg: PgId, kept: u64) {
         let Some(ring) = self.rings.get_mut(&pg) else { return };
         let stay = ring.records.partition_point(|record| record.pg_seq <= kept);
         let gone: u64 = ring.records.drain(stay..).map(|record| record.cost()).sum();
@@ -214,7 +214,7 @@ mod tests {
         let mut feeds = feeds(2);
         feeds.enter(PG, 0);
         write(&mut feeds, PG, 1..=5);
-        feeds.take_back(PG, 2);
+        feeds.truncate_log(PG, 2);
         assert_eq!((feeds.bytes.get(), feeds.order.len()), (0, 0));
         feeds.push(PG, 100, &[]);
         assert_eq!(answer(&feeds, 2, 100), Ok(vec![100]), "3 left for want of room, and never counted");

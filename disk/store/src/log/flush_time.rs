@@ -4,7 +4,7 @@
 //! whether many frames are written or few. Owned by one core.
 
 /// The figure follows a drive that becomes slower or faster within about this time, nanoseconds.
-const MEMORY_NS: u64 = 2_000_000_000;
+const AVERAGING_WINDOW_NS: u64 = 2_000_000_000;
 /// After this time without a frame the figure says nothing of the drive any more, nanoseconds. One slow frame must not make a cluster call its node slow, which
 /// takes five seconds.
 const STALE_NS: u64 = 4_000_000_000;
@@ -29,16 +29,16 @@ impl FlushTime {
     pub(crate) fn end(&mut self, now_ns: u64) {
         let took_ns = now_ns - self.begun_ns.take().unwrap_or(now_ns);
         let passed_ns = self.ended_ns.replace(now_ns).map_or(u64::MAX, |ended_ns| now_ns - ended_ns);
-        let weight = passed_ns as f64 / (passed_ns as f64 + MEMORY_NS as f64);
+        let weight = passed_ns as f64 / (passed_ns as f64 + AVERAGING_WINDOW_NS as f64);
         self.mean_ns = (self.mean_ns as f64 * (1.0 - weight) + took_ns as f64 * weight).round() as u64;
     }
 
     /// The figure now, nanoseconds: at least as long as the frame under way takes already, because a drive that hangs ends none. `None` when no frame
     /// was written for a while.
     pub(crate) fn now(&self, now_ns: u64) -> Option<u64> {
-        let under_way_ns = self.begun_ns.map(|begun_ns| now_ns - begun_ns);
+        let in_flight_ns = self.begun_ns.map(|begun_ns| now_ns - begun_ns);
         let is_fresh = self.ended_ns.is_some_and(|ended_ns| now_ns - ended_ns < STALE_NS);
-        (is_fresh || under_way_ns.is_some()).then(|| self.mean_ns.max(under_way_ns.unwrap_or(0)))
+        (is_fresh || in_flight_ns.is_some()).then(|| self.mean_ns.max(in_flight_ns.unwrap_or(0)))
     }
 }
 

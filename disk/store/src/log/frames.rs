@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::{Hlc, PgId};
 use stria_env::sync::Notify;
-use stria_wal::takes_back;
+use stria_wal::rolls_back;
 
 use crate::{
     error::StoreError,
@@ -85,12 +85,12 @@ pub(crate) enum FrameState {
 }
 
 /// Whether one log frame became durable or failed: shared by every commit that waits for the frame.
-pub(crate) struct FrameFate {
+pub(crate) struct FrameCompletion {
     state: Cell<FrameState>,
     decided: Notify,
 }
 
-impl FrameFate {
+impl FrameCompletion {
     fn pending() -> Rc<Self> {
         Rc::new(Self { state: Cell::new(FrameState::Pending), decided: Notify::default() })
     }
@@ -124,7 +124,7 @@ pub(crate) struct Watermark {
     committed: Cell<u64>,
     is_failed: Cell<bool>,
     /// Records that were taken back: those between the two numbers of each pair.
-    taken_back: RefCell<Vec<(u64, u64)>>,
+    rolled_back: RefCell<Vec<(u64, u64)>>,
     moved: Notify,
 }
 
@@ -153,8 +153,8 @@ impl Watermark {
     }
 
     /// Tells everybody who waits for a record between `kept` and `begin` that it does not count any more.
-    pub(crate) fn take_back(&self, kept: u64, begin: u64) {
-        self.taken_back.borrow_mut().push((kept, begin));
+    pub(crate) fn truncate_log(&self, kept: u64, begin: u64) {
+        self.rolled_back.borrow_mut().push((kept, begin));
         self.moved.notify_all();
     }
 
@@ -176,8 +176,8 @@ impl Watermark {
     pub(crate) async fn reach(&self, number: u64) -> Result<(), StoreError> {
         loop {
             let moved = self.moved.notified();
-            if self.taken_back.borrow().iter().any(|epoch| takes_back(*epoch, number)) {
-                return Err(StoreError::Deposed);
+            if self.rolled_back.borrow().iter().any(|epoch| rolls_back(*epoch, number)) {
+                return Err(StoreError::RolledBack);
             }
             if self.committed.get() >= number {
                 return Ok(());
@@ -193,7 +193,7 @@ impl Watermark {
 /// A ticket for a row that a caller saw while the row was pending: with it the caller waits until the row is visible.
 #[derive(Clone)]
 pub struct Ticket {
-    pub(crate) fate: Rc<FrameFate>,
+    pub(crate) completion: Rc<FrameCompletion>,
     pub(crate) watermark: Rc<Watermark>,
     pub(crate) pg_seq: u64,
 }
@@ -204,14 +204,14 @@ impl Ticket {
     /// # Errors
     /// `Failed` when the log failed: the row may or may not be there after a restart.
     pub async fn wait(&self) -> Result<(), StoreError> {
-        self.fate.wait().await?;
+        self.completion.wait().await?;
         self.watermark.reach(self.pg_seq).await
     }
 }
 
 /// A record that was sequenced and may not be committed yet. Dropping the `Commit` does not undo the record.
 pub struct Commit {
-    pub(crate) fate: Rc<FrameFate>,
+    pub(crate) completion: Rc<FrameCompletion>,
     pub(crate) watermark: Rc<Watermark>,
     pub(crate) pg_seq: u64,
 }
@@ -226,9 +226,9 @@ impl Commit {
     /// Completes when the record is committed: durable at the promised level, and its rows visible.
     ///
     /// # Errors
-    /// `Failed` when the log failed: the record may or may not be there after a restart. `Deposed` when the record was taken back.
+    /// `Failed` when the log failed: the record may or may not be there after a restart. `RolledBack` when the record was taken back.
     pub async fn wait(self) -> Result<CommitInfo, StoreError> {
-        let frame = self.fate.wait().await?;
+        let frame = self.completion.wait().await?;
         self.watermark.reach(self.pg_seq).await?;
         Ok(CommitInfo { pg_seq: self.pg_seq, frame })
     }
@@ -250,17 +250,17 @@ pub(crate) enum Origin {
     /// The record changes rows, and has a number in its PG.
     New,
     /// As [`Origin::New`], but another node made the record.
-    Followed,
+    Replicated,
     /// Cleaning or emptying moves the rows: they keep their numbers.
     Moved,
     /// The rows are those of another node, and replace whatever is there.
-    Copied,
+    Backfilled,
 }
 
 impl Origin {
     /// Whether the record has a number in its PG.
     pub(crate) fn has_number(self) -> bool {
-        matches!(self, Self::New | Self::Followed)
+        matches!(self, Self::New | Self::Replicated)
     }
 }
 
@@ -308,12 +308,12 @@ pub(crate) struct OpenFrame {
     pub(crate) records: Vec<PendingRecord>,
     pub(crate) pieces: Vec<Bytes>,
     pub(crate) bytes: u64,
-    pub(crate) fate: Rc<FrameFate>,
+    pub(crate) completion: Rc<FrameCompletion>,
 }
 
 impl OpenFrame {
     fn new() -> Self {
-        Self { records: Vec::new(), pieces: Vec::new(), bytes: 0, fate: FrameFate::pending() }
+        Self { records: Vec::new(), pieces: Vec::new(), bytes: 0, completion: FrameCompletion::pending() }
     }
 }
 
@@ -322,7 +322,7 @@ pub(crate) struct LogEnd {
     /// Log segments that were open, with the bytes of log in each.
     pub(crate) unsealed: Vec<(u32, u32)>,
     /// The segment in which the log may go on; `None` when a part of the log was lost.
-    pub(crate) left_at: Option<OpenSegment>,
+    pub(crate) resume_at: Option<OpenSegment>,
     /// Number of the next frame.
     pub(crate) next_seq: u64,
     /// Hash of the last frame's header.
@@ -336,15 +336,15 @@ pub(crate) struct Log {
     closed: VecDeque<OpenFrame>,
     open: OpenFrame,
     /// The fate (durable or failed) of the frame that is being written, or of the last one written.
-    pub(crate) current: Rc<FrameFate>,
-    /// Bytes of the frame that is being written, after the end of `place`.
+    pub(crate) current: Rc<FrameCompletion>,
+    /// Bytes of the frame that is being written, after the end of `open_segment`.
     pub(crate) writing_bytes: u64,
     /// The segment that the log is filling; `None` before the first frame after a start, because opening the store takes no
     /// space.
-    pub(crate) place: Option<OpenSegment>,
+    pub(crate) open_segment: Option<OpenSegment>,
     /// Where the log ended when the store was opened. On a volume that is nearly full the log goes on there, or every start
     /// would take one of the last segments. `None` after the first frame, and when a frame of the old log is damaged.
-    pub(crate) left_at: Option<OpenSegment>,
+    pub(crate) resume_at: Option<OpenSegment>,
     /// Log segments that were open at the start, with the bytes of log in each. They are sealed when the log begins its next
     /// segment.
     pub(crate) unsealed: Vec<(u32, u32)>,
@@ -374,19 +374,19 @@ pub(crate) struct Log {
 impl Log {
     /// The state of the log at a start. The log goes on where it ended, as soon as there is a frame to write.
     pub(crate) fn new(end: LogEnd) -> Self {
-        let LogEnd { unsealed, left_at, next_seq, prev_hash, segment_bytes } = end;
+        let LogEnd { unsealed, resume_at, next_seq, prev_hash, segment_bytes } = end;
         // After a crash no frame proves that the last one was durable: a marker (a frame without records) in the new segment
         // will.
         let proven_seq = if unsealed.iter().any(|(_, end)| *end > 0) { 0 } else { next_seq - 1 };
-        let current = FrameFate::pending();
+        let current = FrameCompletion::pending();
         current.decide(FrameState::Durable(next_seq - 1));
         Self {
             closed: VecDeque::new(),
             open: OpenFrame::new(),
             current,
             writing_bytes: 0,
-            place: None,
-            left_at,
+            open_segment: None,
+            resume_at,
             unsealed,
             next_seq,
             prev_hash,
@@ -408,15 +408,15 @@ impl Log {
 
     /// The log segments to seal when the log goes on in another one, with the bytes of log in each.
     pub(crate) fn ends(&self) -> Vec<(u32, u32)> {
-        match self.place {
-            Some(place) => vec![(place.segment, place.end as u32)],
+        match self.open_segment {
+            Some(open_segment) => vec![(open_segment.segment, open_segment.end as u32)],
             None => self.unsealed.clone(),
         }
     }
 
     /// Bytes that still fit into the log's present segment, after its last frame.
-    pub(crate) fn room_here(&self) -> u64 {
-        self.place.or(self.left_at).map_or(0, |place| self.segment_bytes - place.end)
+    pub(crate) fn segment_bytes_left(&self) -> u64 {
+        self.open_segment.or(self.resume_at).map_or(0, |open_segment| self.segment_bytes - open_segment.end)
     }
 
     /// Bytes of the records that are not written to the device yet.
@@ -428,7 +428,8 @@ impl Log {
     fn frame_bytes_max(&self) -> u64 {
         let target = FRAME_BYTES_TARGET.min(self.segment_bytes / 2);
         let closed = self.closed.iter().map(|frame| frame.bytes + FRAME_OVERHEAD_BYTES).sum::<u64>();
-        let room = self.room_here().saturating_sub(self.writing_bytes + closed + FRAME_OVERHEAD_BYTES);
+        let room =
+            self.segment_bytes_left().saturating_sub(self.writing_bytes + closed + FRAME_OVERHEAD_BYTES);
         if room < TAIL_BYTES_MIN { target } else { target.min(room) }
     }
 
@@ -439,11 +440,11 @@ impl Log {
         mut record: PendingRecord,
         pieces: Vec<Bytes>,
         bytes: u64,
-    ) -> Rc<FrameFate> {
+    ) -> Rc<FrameCompletion> {
         if self.failed || self.writer_gone {
-            let fate = FrameFate::pending();
-            fate.decide(FrameState::Failed);
-            return fate;
+            let completion = FrameCompletion::pending();
+            completion.decide(FrameState::Failed);
+            return completion;
         }
         if self.open.bytes > 0 && self.open.bytes + bytes > self.frame_bytes_max() {
             self.closed.push_back(std::mem::replace(&mut self.open, OpenFrame::new()));
@@ -452,7 +453,7 @@ impl Log {
         self.open.records.push(record);
         self.open.pieces.extend(pieces);
         self.open.bytes += bytes;
-        self.open.fate.clone()
+        self.open.completion.clone()
     }
 
     /// Takes the next frame to write; `None` when no record waits.
@@ -462,16 +463,16 @@ impl Log {
             None if self.open.bytes > 0 => std::mem::replace(&mut self.open, OpenFrame::new()),
             None => return None,
         };
-        self.current = frame.fate.clone();
+        self.current = frame.completion.clone();
         self.writing_bytes = frame.bytes + FRAME_OVERHEAD_BYTES;
         Some(frame)
     }
 
     /// The fate (durable or failed) of the log's newest frame, whether it is filling, waiting or written.
-    pub(crate) fn last_fate(&self) -> Rc<FrameFate> {
+    pub(crate) fn last_completion(&self) -> Rc<FrameCompletion> {
         if self.open.bytes > 0 {
-            return self.open.fate.clone();
+            return self.open.completion.clone();
         }
-        self.closed.back().map_or_else(|| self.current.clone(), |frame| frame.fate.clone())
+        self.closed.back().map_or_else(|| self.current.clone(), |frame| frame.completion.clone())
     }
 }

@@ -5,5 +5,5 @@
 pub(crate) mod feed;
 pub(crate) mod flush_time;
 pub(crate) mod frames;
+pub(crate) mod segment_reader;
 pub(crate) mod usage;
-pub(crate) mod window;

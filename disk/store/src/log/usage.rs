@@ -5,28 +5,28 @@
 
 use stria_base::VolumeId;
 
-use crate::row::Home;
+use crate::row::LogLocation;
 
 /// How many bytes of changes lie in each log segment.
 #[derive(Default)]
-pub(crate) struct LogUse {
+pub(crate) struct LogUsage {
     /// Bytes of changes that make visible rows, by number of the volume and of the segment.
     live: Vec<Vec<u64>>,
     /// Bytes of deletions, by number of the volume and of the segment.
     deletions: Vec<Vec<u64>>,
 }
 
-impl LogUse {
+impl LogUsage {
     /// Adds the bytes of a row that became visible to the log segment that holds its record.
-    pub(crate) fn add(&mut self, home: &Home) {
-        *entry(&mut self.live, home.volume, home.segment) += u64::from(home.bytes);
+    pub(crate) fn add(&mut self, location: &LogLocation) {
+        *entry(&mut self.live, location.volume, location.segment) += u64::from(location.bytes);
     }
 
     /// Takes the bytes of a row that was replaced or deleted off the log segment that holds its record.
-    pub(crate) fn remove(&mut self, home: &Home) {
-        let live = entry(&mut self.live, home.volume, home.segment);
+    pub(crate) fn remove(&mut self, location: &LogLocation) {
+        let live = entry(&mut self.live, location.volume, location.segment);
         // These sums only choose which segment is cleaned: a wrong sum is not worth a crash.
-        *live = live.saturating_sub(u64::from(home.bytes));
+        *live = live.saturating_sub(u64::from(location.bytes));
     }
 
     /// Adds the bytes of a deletion that was written to the log segment that holds it.
@@ -54,7 +54,7 @@ impl LogUse {
     }
 
     /// Bytes of changes in a log segment that cleaning writes again, without the frames around them.
-    pub(crate) fn carried_bytes(&self, segment: &LogSegment) -> u64 {
+    pub(crate) fn rewrite_bytes(&self, segment: &LogSegment) -> u64 {
         let of = |all: &Vec<Vec<u64>>| {
             let segments = all.get(usize::from(segment.volume.0))?;
             segments.get(segment.segment as usize).copied()
@@ -93,8 +93,8 @@ pub struct LogSegment {
 }
 
 impl LogSegment {
-    /// Whether the row's record, which lies at `home`, is in this log segment.
-    pub(crate) fn holds(&self, home: &Home) -> bool {
-        (home.volume, home.segment) == (self.volume, self.segment)
+    /// Whether the row's record, which lies at `location`, is in this log segment.
+    pub(crate) fn holds(&self, location: &LogLocation) -> bool {
+        (location.volume, location.segment) == (self.volume, self.segment)
     }
 }

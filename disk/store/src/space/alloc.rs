@@ -12,7 +12,7 @@ use crate::space::blocks::Blocks;
 /// remembered that are in use but named by no row.
 const SUSPECTS_MAX: usize = 1024;
 /// Nanoseconds after which space in use that no row names counts as lost: no request takes that long to send its body.
-const LOST_AFTER_NS: u64 = 12 * 3_600_000_000_000;
+const LEAK_AGE_NS: u64 = 12 * 3_600_000_000_000;
 
 /// The free ranges in the extent segments of one volume, each with start and length in bytes.
 #[derive(Debug, Default)]
@@ -68,25 +68,25 @@ impl Allocator {
         self.by_start.iter().for_each(|(&start, &bytes)| each(start, bytes));
     }
 
-    /// `unnamed` are the ranges of the volume that a space check found in use but named by no row. Returns those that are lost:
-    /// a check found them `LOST_AFTER_NS` ago already, and they did not change since. Younger ones may be for bodies that
+    /// `unreferenced` are the ranges of the volume that a space check found in use but named by no row. Returns those that are lost:
+    /// a check found them `LEAK_AGE_NS` ago already, and they did not change since. Younger ones may be for bodies that
     /// clients still send.
-    pub fn suspect_unnamed(
+    pub fn find_leaks(
         &mut self,
         first: u64,
         bytes: u64,
-        unnamed: Vec<(u64, u64)>,
+        unreferenced: Vec<(u64, u64)>,
         now_ns: u64,
     ) -> Vec<(u64, u64)> {
         let since = |&(at, len): &(u64, u64)| {
             let overlaps = |&&(start, bytes, _): &&(u64, u64, u64)| at < start + bytes && start < at + len;
             self.suspects.iter().find(overlaps).map_or(now_ns, |&(_, _, since_ns)| since_ns)
         };
-        let found: Vec<_> = unnamed.iter().map(|range| (range.0, range.1, since(range))).collect();
+        let found: Vec<_> = unreferenced.iter().map(|range| (range.0, range.1, since(range))).collect();
         self.suspects.retain(|&(at, _, _)| at < first || first + bytes <= at);
         let room = SUSPECTS_MAX.saturating_sub(self.suspects.len());
         self.suspects.extend(found.iter().take(room));
-        let is_lost = |&(_, _, since_ns): &(u64, u64, u64)| now_ns - since_ns >= LOST_AFTER_NS;
+        let is_lost = |&(_, _, since_ns): &(u64, u64, u64)| now_ns - since_ns >= LEAK_AGE_NS;
         found.into_iter().filter(is_lost).map(|(at, len, _)| (at, len)).collect()
     }
 
@@ -138,7 +138,7 @@ impl Allocator {
     }
 
     /// Takes those parts of a range that are free out of the free space. Returns start and bytes of each part.
-    pub fn take_what_is_free(&mut self, start: u64, bytes: u64) -> Vec<(u64, u64)> {
+    pub fn take_free_parts(&mut self, start: u64, bytes: u64) -> Vec<(u64, u64)> {
         let end = start + bytes;
         let before = self.by_start.range(..start).next_back().map(|(&from, _)| from);
         let ranges: Vec<(u64, u64)> = self
@@ -178,7 +178,7 @@ impl Allocator {
 
     /// Takes free space as [`Allocator::take`] does, but leaves wholly free segments whole. Each segment has
     /// `segment_bytes` bytes, and the first one begins at byte `first` of the volume.
-    pub fn take_beside_segments(
+    pub fn take_from_partial_segments(
         &mut self,
         bytes: u64,
         unit: u64,
@@ -269,7 +269,7 @@ mod tests {
         allocator.free(120, 150);
         allocator.free(310, 40);
         let mut taken = Vec::new();
-        while let Some(piece) = allocator.take_beside_segments(35, 10, 50, 100) {
+        while let Some(piece) = allocator.take_from_partial_segments(35, 10, 50, 100) {
             taken.push(piece);
         }
         assert_eq!(taken, [(310, 35), (120, 30), (250, 20)]);
@@ -282,7 +282,7 @@ mod tests {
         allocator.free(0, 100);
         allocator.free(200, 100);
         allocator.free(400, 100);
-        allocator.take_what_is_free(50, 400);
+        allocator.take_free_parts(50, 400);
         assert_eq!(allocator.free_bytes(), 100);
         assert!(allocator.take_exact(0, 50) && allocator.take_exact(450, 50));
     }

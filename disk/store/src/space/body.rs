@@ -128,7 +128,7 @@ impl<E: Env> BodyWriter<E> {
 
     /// Bytes of the space given to the writer that it has not filled yet.
     #[must_use]
-    pub fn room(&self) -> u64 {
+    pub fn remaining_bytes(&self) -> u64 {
         self.given_bytes - self.bytes
     }
 
@@ -137,7 +137,7 @@ impl<E: Env> BodyWriter<E> {
     /// # Panics
     /// When an extent other than the last one given ends inside a checksum block, the part of the body that one checksum
     /// covers.
-    pub fn give(&mut self, extents: Vec<Extent>) {
+    pub fn add_extents(&mut self, extents: Vec<Extent>) {
         for extent in extents {
             assert!(self.given_bytes.is_multiple_of(1 << self.block_log2), "only the last piece may be odd");
             self.given_bytes += u64::from(extent.bytes);
@@ -152,9 +152,14 @@ impl<E: Env> BodyWriter<E> {
     /// The error of an earlier write of this body, or `NoBuffer`.
     ///
     /// # Panics
-    /// When `buf` is longer than [`BodyWriter::room`], or after a buffer whose length was no multiple of 4 KiB.
+    /// When `buf` is longer than [`BodyWriter::remaining_bytes`], or after a buffer whose length was no multiple of 4 KiB.
     pub async fn push(&mut self, mut buf: E::Buf) -> Result<(), StoreError> {
-        assert!(buf.len() as u64 <= self.room(), "{} bytes for {} of room", buf.len(), self.room());
+        assert!(
+            buf.len() as u64 <= self.remaining_bytes(),
+            "{} bytes for {} of room",
+            buf.len(),
+            self.remaining_bytes()
+        );
         assert!(self.bytes.is_multiple_of(BLOCK_BYTES), "an odd piece was the last");
         self.checksum(&buf);
         if buf.is_empty() {
@@ -249,7 +254,7 @@ impl<E: Env> BodyWriter<E> {
         }
         if let Some(error) = self.failed {
             let mut space = [self.given, unused].concat();
-            space.retain(|extent| self.volumes.is_sound(extent));
+            space.retain(|extent| self.volumes.is_healthy(extent));
             return Err((error, space));
         }
         let body = ExtentBody {
@@ -290,7 +295,7 @@ impl<E: Env> BodyWriter<E> {
             // The body is given up; whether its writes succeeded is of no interest.
             let _ = self.reap().await;
         }
-        self.given.retain(|extent| self.volumes.is_sound(extent));
+        self.given.retain(|extent| self.volumes.is_healthy(extent));
         self.given
     }
 }

@@ -253,9 +253,9 @@ mod tests {
         assert_eq!(DeviceMap::decode(&bytes, 6, VolumeId(1)), None);
         assert_eq!(DeviceMap::decode(&bytes, 5, VolumeId(2)), None);
         for at in 0..HEAD_BYTES + 4 * ENTRY_BYTES {
-            let mut hurt = bytes.clone();
-            hurt[at] ^= 1;
-            assert_eq!(DeviceMap::decode(&hurt, 5, VolumeId(1)), None, "byte {at}");
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1;
+            assert_eq!(DeviceMap::decode(&corrupted, 5, VolumeId(1)), None, "byte {at}");
         }
     }
 

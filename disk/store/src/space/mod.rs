@@ -3,12 +3,12 @@
 //! Invariant: this layer knows neither rows nor the log.
 
 pub(crate) mod alloc;
+pub(crate) mod backup_hold;
 pub(crate) mod blocks;
 pub(crate) mod body;
-pub(crate) mod emptying;
+pub(crate) mod defrag;
 pub(crate) mod map;
 pub(crate) mod pins;
-pub(crate) mod quarantine;
 pub(crate) mod superblock;
 pub(crate) mod volume;
 pub(crate) mod volumes;

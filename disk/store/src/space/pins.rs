@@ -22,16 +22,16 @@ struct Pinned {
     dropped: Vec<Extent>,
 }
 
-/// Bodies that must stay where they are, and how many [`InPlace`] values keep each there.
+/// Bodies that must stay where they are, and how many [`MoveGuard`] values keep each there.
 type Kept = Rc<RefCell<BTreeMap<DataId, u32>>>;
 
 /// While this value lives, its body is not moved: a call is about to write a row that names the body's place.
-pub struct InPlace {
+pub struct MoveGuard {
     kept: Kept,
     id: DataId,
 }
 
-impl Drop for InPlace {
+impl Drop for MoveGuard {
     fn drop(&mut self) {
         let mut kept = self.kept.borrow_mut();
         if let Some(count) = kept.get_mut(&self.id) {
@@ -49,30 +49,30 @@ pub struct Pins {
     kept: Kept,
     bodies: RefCell<BTreeMap<DataId, Pinned>>,
     /// Readers of inline bodies, which lie in log segments.
-    pub log: Grace,
+    pub log: ReadBarrier,
     /// Readers of blocks of runs.
-    pub runs: Grace,
+    pub runs: ReadBarrier,
 }
 
 /// Counts short reads in progress, and lets others wait for the reads that began before.
 #[derive(Default)]
-pub struct Grace {
+pub struct ReadBarrier {
     phase: Cell<usize>,
     readers: [Cell<u32>; 2],
     reader_gone: Notify,
 }
 
 /// A short read in progress, which ends when this value is dropped.
-pub struct Reading<'g> {
-    grace: &'g Grace,
+pub struct ReadGuard<'g> {
+    barrier: &'g ReadBarrier,
     phase: usize,
 }
 
 impl Pins {
     /// Keeps a body where it is until the returned value is dropped.
-    pub fn keep(&self, id: DataId) -> InPlace {
+    pub fn keep(&self, id: DataId) -> MoveGuard {
         *self.kept.borrow_mut().entry(id).or_default() += 1;
-        InPlace { kept: self.kept.clone(), id }
+        MoveGuard { kept: self.kept.clone(), id }
     }
 
     /// Whether a body may move: no call is about to write a row that names its place.
@@ -110,16 +110,16 @@ impl Pins {
     }
 }
 
-impl Grace {
+impl ReadBarrier {
     /// Begins a short read, which ends when the returned value is dropped.
-    pub fn begin(&self) -> Reading<'_> {
+    pub fn begin(&self) -> ReadGuard<'_> {
         let phase = self.phase.get();
         self.readers[phase].set(self.readers[phase].get() + 1);
-        Reading { grace: self, phase }
+        ReadGuard { barrier: self, phase }
     }
 
     /// Waits until every read that began before this call has ended.
-    pub async fn period(&self) {
+    pub async fn wait_for_readers(&self) {
         // A read belongs to the phase, one of two, in which it began. The phase changes twice: to wait for readers of the
         // current phase, and for those of the other one, which an earlier call may still be waiting for.
         for _ in 0..2 {
@@ -136,12 +136,12 @@ impl Grace {
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
-        let readers = &self.grace.readers[self.phase];
+        let readers = &self.barrier.readers[self.phase];
         readers.set(readers.get() - 1);
         if readers.get() == 0 {
-            self.grace.reader_gone.notify_all();
+            self.barrier.reader_gone.notify_all();
         }
     }
 }

@@ -58,7 +58,7 @@ pub struct VolumeInfo {
     /// records. `Writers::None` when there was none, or once peers have confirmed all these PGs.
     pub discarded_tail: Writers,
     /// How far scrubbing of a core has come; only the core's first volume keeps it.
-    pub scrub: ScrubMark,
+    pub scrub: ScrubProgress,
 }
 
 impl VolumeInfo {
@@ -86,7 +86,7 @@ impl VolumeInfo {
             manifest: None,
             lost: Writers::None,
             discarded_tail: Writers::None,
-            scrub: ScrubMark::default(),
+            scrub: ScrubProgress::default(),
         }
     }
 }
@@ -205,7 +205,7 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
     out[128..130].copy_from_slice(&kind.to_le_bytes());
     out[130..132].copy_from_slice(&of.to_le_bytes());
     out[136..144].copy_from_slice(&generation.to_le_bytes());
-    let times = [info.scrub.deep_begun_ms, info.scrub.deep_done_ms, info.scrub.light_done_ms];
+    let times = [info.scrub.deep_begun_ms, info.scrub.deep_done_ms, info.scrub.shallow_done_ms];
     for (at, time_ms) in (144..).step_by(8).zip(times) {
         out[at..at + 8].copy_from_slice(&time_ms.to_le_bytes());
     }
@@ -223,7 +223,7 @@ pub enum BadCopy {
     /// The bytes are no superblock of Stria.
     NoMagic,
     /// The copy does not verify.
-    Hurt,
+    Corrupt,
     /// A newer release wrote the copy, in this format version.
     Newer(u32),
 }
@@ -238,7 +238,7 @@ pub fn geometry_of(start: &[u8]) -> Option<Geometry> {
 
 /// Decodes copy number `copy` of the superblock.
 pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
-    let bytes = bytes.first_chunk::<SUPERBLOCK_BYTES>().ok_or(BadCopy::Hurt)?;
+    let bytes = bytes.first_chunk::<SUPERBLOCK_BYTES>().ok_or(BadCopy::Corrupt)?;
     let u16_at = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
     let u32_at = |at: usize| u32::from(u16_at(at)) | u32::from(u16_at(at + 2)) << 16;
     let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
@@ -247,15 +247,15 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
     }
     let epoch = u64_at(40);
     if u32_at(CRC_AT) != crc32c(&bytes[..CRC_AT]) || u64_at(HASH_AT) != hash64(epoch, &bytes[..HASH_AT]) {
-        return Err(BadCopy::Hurt);
+        return Err(BadCopy::Corrupt);
     }
     if u32_at(8) > FORMAT {
         return Err(BadCopy::Newer(u32_at(8)));
     }
     if u32_at(12) != copy {
-        return Err(BadCopy::Hurt);
+        return Err(BadCopy::Corrupt);
     }
-    let geometry = Geometry::new(u32_at(56)).ok_or(BadCopy::Hurt)?;
+    let geometry = Geometry::new(u32_at(56)).ok_or(BadCopy::Corrupt)?;
     let position =
         Position { generation: u64_at(64), offset: u64_at(72), next_seq: u64_at(80), prev_hash: u64_at(88) };
     let manifest = ManifestRef { offsets: [u64_at(96), u64_at(104)], bytes: u32_at(112), hash: u64_at(120) };
@@ -265,8 +265,12 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
         // Kind 0 is a step of the log; a step of a kind that this release does not know is read as one, too.
         _ => ScrubStep::Log { nth: u16_at(130), generation: u64_at(136) },
     };
-    let scrub =
-        ScrubMark { next, deep_begun_ms: u64_at(144), deep_done_ms: u64_at(152), light_done_ms: u64_at(160) };
+    let scrub = ScrubProgress {
+        next,
+        deep_begun_ms: u64_at(144),
+        deep_done_ms: u64_at(152),
+        shallow_done_ms: u64_at(160),
+    };
     Ok(VolumeInfo {
         scrub,
         identity: VolumeIdentity {
@@ -330,7 +334,7 @@ pub enum ScrubStep {
 
 /// How far scrubbing of a core has come; kept in the superblock of its first volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScrubMark {
+pub struct ScrubProgress {
     /// What a deep pass verifies next.
     pub next: ScrubStep,
     /// When the deep pass that is running began, milliseconds since 1970; 0 when none is running.
@@ -338,16 +342,16 @@ pub struct ScrubMark {
     /// When the last deep pass ended, milliseconds since 1970; 0 when none ever ended.
     pub deep_done_ms: u64,
     /// When the last light pass ended, milliseconds since 1970; 0 when none ever ended.
-    pub light_done_ms: u64,
+    pub shallow_done_ms: u64,
 }
 
-impl Default for ScrubMark {
+impl Default for ScrubProgress {
     fn default() -> Self {
         Self {
             next: ScrubStep::Log { nth: 0, generation: 0 },
             deep_begun_ms: 0,
             deep_done_ms: 0,
-            light_done_ms: 0,
+            shallow_done_ms: 0,
         }
     }
 }
@@ -369,11 +373,11 @@ mod tests {
             lost: Writers::Cores(3),
             discarded_tail: Writers::Cores(2),
             manifest: Some(ManifestRef { offsets: [1 << 22, 1 << 23], bytes: 4096, hash: 11 }),
-            scrub: ScrubMark {
+            scrub: ScrubProgress {
                 next: ScrubStep::Rows(PgId(7)),
                 deep_begun_ms: 12,
                 deep_done_ms: 13,
-                light_done_ms: 14,
+                shallow_done_ms: 14,
             },
         }
     }
@@ -391,7 +395,7 @@ mod tests {
         bytes[8..12].copy_from_slice(&1u32.to_le_bytes());
         bytes[62..HASH_AT].fill(0);
         seal(&mut bytes, 9);
-        let (scrub, lost, discarded_tail) = (ScrubMark::default(), Writers::None, Writers::None);
+        let (scrub, lost, discarded_tail) = (ScrubProgress::default(), Writers::None, Writers::None);
         assert_eq!(
             decode(&bytes, 0),
             Ok(VolumeInfo { position: None, manifest: None, lost, discarded_tail, scrub, ..info(9) })
@@ -402,11 +406,11 @@ mod tests {
     fn any_flipped_bit_is_seen() {
         let bytes = encode(&info(9), 1);
         assert_eq!(decode(&bytes, 1), Ok(info(9)));
-        assert_eq!(decode(&bytes, 2), Err(BadCopy::Hurt), "a copy in another's place");
+        assert_eq!(decode(&bytes, 2), Err(BadCopy::Corrupt), "a copy in another's place");
         for at in 0..SUPERBLOCK_BYTES {
-            let mut hurt = bytes;
-            hurt[at] ^= 4;
-            assert!(decode(&hurt, 1).is_err(), "byte {at}");
+            let mut corrupted = bytes;
+            corrupted[at] ^= 4;
+            assert!(decode(&corrupted, 1).is_err(), "byte {at}");
         }
     }
 
@@ -420,10 +424,10 @@ mod tests {
 
     #[test]
     fn a_lone_newer_copy_does_not_hide_two_older_ones() {
-        let hurt = Err(BadCopy::Hurt);
-        assert_eq!(elect(&[Ok(info(5)), Ok(info(4)), Ok(info(4)), hurt]), Ok(info(4)));
+        let corrupted = Err(BadCopy::Corrupt);
+        assert_eq!(elect(&[Ok(info(5)), Ok(info(4)), Ok(info(4)), corrupted]), Ok(info(4)));
         assert_eq!(elect(&[Ok(info(5)), Ok(info(5)), Ok(info(4)), Ok(info(4))]), Ok(info(5)));
-        assert_eq!(elect(&[Ok(info(5)), Ok(info(4)), hurt, hurt]), Err(2));
-        assert_eq!(elect(&[hurt, hurt, hurt, Ok(info(1))]), Err(1));
+        assert_eq!(elect(&[Ok(info(5)), Ok(info(4)), corrupted, corrupted]), Err(2));
+        assert_eq!(elect(&[corrupted, corrupted, corrupted, Ok(info(1))]), Err(1));
     }
 }

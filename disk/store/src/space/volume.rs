@@ -19,9 +19,9 @@ use crate::{
     row::Extent,
     space::{
         alloc::Allocator,
-        emptying::Emptying,
+        backup_hold::BackupHold,
+        defrag::DefragState,
         map::{DeviceMap, Geometry, OpenSegment, RESERVED_LOG_SEGMENTS, SEGMENTS_MAX, SLOT_OFFSETS, Segment},
-        quarantine::Quarantine,
         superblock::{self, BadCopy, COPY_OFFSETS, HEADER_BYTES, SUPERBLOCK_BYTES, VolumeInfo},
         volumes::Volumes,
     },
@@ -33,7 +33,7 @@ const PIECE_BYTES_MIN: u64 = 64 << 10;
 
 /// The file system's answer about its free space is used for this many nanoseconds: asking is a system call, too much
 /// for each request.
-const LEN_MAX_BELIEVED_NS: u64 = 200_000_000;
+const LEN_MAX_CACHE_NS: u64 = 200_000_000;
 
 /// A volume on which this core allocates space.
 pub struct Volume<E: Env> {
@@ -50,7 +50,7 @@ pub struct Volume<E: Env> {
     has_suspects: Cell<bool>,
     /// Whether both copies of the device map have been whole since the volume was opened. Before, one that does not verify may be
     /// what a crash left of a write.
-    has_whole_maps: Cell<bool>,
+    has_intact_maps: Cell<bool>,
     /// Lets only one task at a time write the device map.
     map_writer: Rc<Semaphore>,
     /// The number of free segments; `None` after a change, until it is counted again.
@@ -58,13 +58,13 @@ pub struct Volume<E: Env> {
     /// The numbers of the segments in which a write of the log failed.
     withdrawn: RefCell<BTreeSet<u32>>,
     /// Segments that are being emptied, with their free space, which is not given out.
-    pub(crate) emptying: RefCell<Emptying>,
+    pub(crate) defrag: RefCell<DefragState>,
     /// Space that came free while a backup copies the volume, which is not given out; `None` while none does.
-    pub(crate) quarantine: RefCell<Option<Quarantine>>,
+    pub(crate) backup_hold: RefCell<Option<BackupHold>>,
     /// Bytes of the runs on this volume that count.
     pub(crate) run_bytes: Cell<u64>,
     /// Whether rows of lost runs come from the log: a start reads all of the log until a manifest names new runs.
-    pub(crate) log_rescues: Cell<bool>,
+    pub(crate) needs_full_replay: Cell<bool>,
     /// Whether the file system refused growth, whatever free space it reports: only the volume's present length counts then.
     pub(crate) cannot_grow: Cell<bool>,
     /// Until when the file system's limit for the length of the volume is used without asking again, in nanoseconds on
@@ -91,14 +91,14 @@ impl<E: Env> Volume<E> {
             alloc: RefCell::new(alloc),
             good_slot: Cell::new(good_slot),
             has_suspects: Cell::new(false),
-            has_whole_maps: Cell::new(false),
+            has_intact_maps: Cell::new(false),
             map_writer: Semaphore::new(1),
             free_count: Cell::new(None),
             withdrawn: RefCell::default(),
-            emptying: RefCell::default(),
-            quarantine: RefCell::default(),
+            defrag: RefCell::default(),
+            backup_hold: RefCell::default(),
             run_bytes: Cell::new(0),
-            log_rescues: Cell::new(false),
+            needs_full_replay: Cell::new(false),
             cannot_grow: Cell::new(false),
             len_max: Cell::new((0, 0)),
         }
@@ -113,7 +113,7 @@ impl<E: Env> Volume<E> {
             return Ok(());
         }
         if self.has_suspects.get() {
-            self.alloc.borrow_mut().take_what_is_free(extent.offset, u64::from(extent.bytes));
+            self.alloc.borrow_mut().take_free_parts(extent.offset, u64::from(extent.bytes));
             return Ok(());
         }
         Err(StoreError::Corrupt { id: stria_base::DataId(0), block: extent.offset, volume: self.id })
@@ -124,7 +124,7 @@ impl<E: Env> Volume<E> {
     pub(crate) fn adopt_suspect(&self, extents: &[Extent]) {
         for extent in extents {
             self.has_suspects.set(true);
-            self.alloc.borrow_mut().take_what_is_free(extent.offset, u64::from(extent.bytes));
+            self.alloc.borrow_mut().take_free_parts(extent.offset, u64::from(extent.bytes));
         }
     }
 
@@ -153,8 +153,8 @@ impl<E: Env> Volume<E> {
     }
 
     /// Notes that both copies of the device map are whole. Returns whether that was known before.
-    pub(crate) fn note_whole_maps(&self) -> bool {
-        self.has_whole_maps.replace(true)
+    pub(crate) fn mark_maps_intact(&self) -> bool {
+        self.has_intact_maps.replace(true)
     }
 
     /// Whether rows that need repair name space on this volume.
@@ -219,7 +219,7 @@ impl<E: Env> Volume<E> {
         let now = self.volumes.env.mono_ns();
         let (mut until, mut bytes_max) = self.len_max.get();
         if now >= until {
-            (until, bytes_max) = (now + LEN_MAX_BELIEVED_NS, disk.len_bytes_max());
+            (until, bytes_max) = (now + LEN_MAX_CACHE_NS, disk.len_bytes_max());
             self.len_max.set((until, bytes_max));
         }
         let bytes_max = if self.cannot_grow.get() { disk.len_bytes() } else { bytes_max };
@@ -244,7 +244,7 @@ impl<E: Env> Volume<E> {
     /// Bytes of the volume that neither log nor extents use, not counting growth.
     pub(crate) fn free_bytes(&self) -> u64 {
         let free = self.free_count();
-        let pieces = self.alloc.borrow().free_bytes() + self.emptying.borrow().free.free_bytes();
+        let pieces = self.alloc.borrow().free_bytes() + self.defrag.borrow().free.free_bytes();
         free * self.geometry.segment_bytes() + pieces
     }
 
@@ -290,7 +290,9 @@ impl<E: Env> Volume<E> {
     fn take(&self, bytes: u64, unit: u64, is_low: bool) -> Option<(u64, u64)> {
         let mut alloc = self.alloc.borrow_mut();
         match is_low {
-            true => alloc.take_beside_segments(bytes, unit, HEADER_BYTES, self.geometry.segment_bytes()),
+            true => {
+                alloc.take_from_partial_segments(bytes, unit, HEADER_BYTES, self.geometry.segment_bytes())
+            }
             false => alloc.take(bytes, unit),
         }
     }
@@ -342,18 +344,13 @@ impl<E: Env> Volume<E> {
 
     /// Makes extents free again, but for those in which a write failed.
     pub(crate) fn free(&self, extents: &[Extent]) {
-        if self.quarantine_extents(extents) {
+        if self.hold_for_backup(extents) {
             return;
         }
-        let mut emptying = self.emptying.borrow_mut();
-        for extent in extents.iter().filter(|extent| self.volumes.is_sound(extent)) {
+        let mut defrag = self.defrag.borrow_mut();
+        for extent in extents.iter().filter(|extent| self.volumes.is_healthy(extent)) {
             assert_eq!(extent.volume, self.id);
-            emptying.free(
-                &mut self.alloc.borrow_mut(),
-                self.geometry,
-                extent.offset,
-                u64::from(extent.bytes),
-            );
+            defrag.free(&mut self.alloc.borrow_mut(), self.geometry, extent.offset, u64::from(extent.bytes));
         }
     }
 
@@ -366,7 +363,7 @@ impl<E: Env> Volume<E> {
         if self.segments_left() <= reserved {
             return Err(self.full());
         }
-        self.hold(reserved + 1).await?;
+        self.preallocate(reserved + 1).await?;
         let segment = self.free_segment().await?;
         let mut next = self.map.borrow().clone();
         next.segments[segment as usize] = Segment::Extents;
@@ -427,26 +424,31 @@ impl<E: Env> Volume<E> {
 
     /// Writes zeros after the end of a log that goes on in the same segment. Frames of a torn tail may be left there:
     /// they would match later, because the segment keeps its generation.
-    pub(crate) async fn clear_behind(&self, place: OpenSegment) -> Result<(), StoreError> {
+    pub(crate) async fn zero_tail(&self, open_segment: OpenSegment) -> Result<(), StoreError> {
         const PIECE_BYTES: u64 = 1 << 20;
-        let (mut at, end) = (place.end, self.geometry.segment_bytes());
+        let (mut at, end) = (open_segment.end, self.geometry.segment_bytes());
         while at < end {
             let bytes = PIECE_BYTES.min(end - at);
-            let mut buf = patient_buf(&self.volumes.env, bytes as usize).await;
+            let mut buf = wait_for_buf(&self.volumes.env, bytes as usize).await;
             buf.fill(0);
-            let offset = self.geometry.offset(place.segment) + at;
+            let offset = self.geometry.offset(open_segment.segment) + at;
             self.volumes.write(self.id, offset, buf, Durability::Cached).await?;
             at += bytes;
         }
         self.volumes.flush(self.id).await
     }
 
-    /// Lets the log go on in the segment `place`, where it ended before the start. Other open segments are sealed at `ends`.
-    pub(crate) async fn reopen_log(&self, place: OpenSegment, ends: &[(u32, u32)]) -> Result<(), StoreError> {
+    /// Lets the log go on in the segment `open_segment`, where it ended before the start. Other open segments are sealed at `ends`.
+    pub(crate) async fn reopen_log(
+        &self,
+        open_segment: OpenSegment,
+        ends: &[(u32, u32)],
+    ) -> Result<(), StoreError> {
         let _writer = self.map_writer.take(1).await;
         let mut next = self.map.borrow().clone();
         seal(&mut next, ends);
-        next.segments[place.segment as usize] = Segment::Log { generation: place.generation, end: None };
+        next.segments[open_segment.segment as usize] =
+            Segment::Log { generation: open_segment.generation, end: None };
         self.write_map(next).await
     }
 
@@ -460,7 +462,7 @@ impl<E: Env> Volume<E> {
 
     /// Whether the next replay leaves out all of a sealed log segment, which has `end` bytes of log.
     pub(crate) fn is_below_position(&self, generation: u64, end: u32) -> bool {
-        let position = self.info.get().position.filter(|_| !self.log_rescues.get());
+        let position = self.info.get().position.filter(|_| !self.needs_full_replay.get());
         position.is_some_and(|position| position.covers(generation, end))
     }
 
@@ -472,7 +474,7 @@ impl<E: Env> Volume<E> {
     pub(crate) async fn free_log(&self, segment: u32, generation: u64, end: u32) -> Result<bool, StoreError> {
         assert!(self.is_below_position(generation, end), "segment {segment} is replayed at the next start");
         let _writer = self.map_writer.take(1).await;
-        if self.has_quarantine() {
+        if self.has_backup_hold() {
             return Ok(false);
         }
         let mut next = self.map.borrow().clone();
@@ -500,7 +502,7 @@ impl<E: Env> Volume<E> {
             self.volumes.flush(self.id).await?;
             self.good_slot.set(slot);
         }
-        self.note_whole_maps();
+        self.mark_maps_intact();
         self.change_map(|map| *map = next);
         Ok(())
     }
@@ -539,9 +541,9 @@ pub(crate) async fn write_superblock<E: Env>(
 
 /// Reads the four superblock copies. A copy that cannot be read is as bad as one that does not verify.
 pub(crate) async fn superblock_copies<E: Env>(env: &E, disk: &E::Disk) -> [Result<VolumeInfo, BadCopy>; 4] {
-    let mut copies = [Err(BadCopy::Hurt); 4];
+    let mut copies = [Err(BadCopy::Corrupt); 4];
     for (number, offset) in COPY_OFFSETS.into_iter().enumerate() {
-        let (result, buf) = disk.read(offset, patient_buf(env, SUPERBLOCK_BYTES).await).await;
+        let (result, buf) = disk.read(offset, wait_for_buf(env, SUPERBLOCK_BYTES).await).await;
         if result.is_ok() {
             copies[number] = superblock::decode(&buf, number as u32);
         }
@@ -558,7 +560,7 @@ pub(crate) async fn write_padded<E: Env>(
 ) -> Result<(), StoreError> {
     const PIECE_BYTES: usize = 64 << 10;
     for (i, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
-        let mut buf = patient_buf(&volumes.env, piece.len()).await;
+        let mut buf = wait_for_buf(&volumes.env, piece.len()).await;
         buf.copy_from_slice(piece);
         volumes.write(volume, offset + (i * PIECE_BYTES) as u64, buf, Durability::Cached).await?;
     }
@@ -567,7 +569,7 @@ pub(crate) async fn write_padded<E: Env>(
 
 /// Waits for an I/O buffer. Superblock, map and runs are written rarely and by few tasks; giving up for want of a buffer
 /// would fail the whole log.
-pub(crate) async fn patient_buf<E: Env>(env: &E, bytes: usize) -> E::Buf {
+pub(crate) async fn wait_for_buf<E: Env>(env: &E, bytes: usize) -> E::Buf {
     loop {
         if let Some(buf) = env.buf(bytes) {
             return buf;

@@ -13,14 +13,14 @@ use stria_env::{Disk, Durability, Env, disk::is_flush_failure, sync::Notify};
 
 use crate::{error::StoreError, row::Extent};
 
-struct Slot<E: Env> {
+struct VolumeHandle<E: Env> {
     id: VolumeId,
     disk: E::Disk,
     failed: Cell<bool>,
     /// Ranges of the volume in which writes of this core failed: start and end, bytes.
     bad: RefCell<Vec<(u64, u64)>>,
     /// Bytes of extents that stay taken because a write in them failed.
-    withheld_bytes: Cell<u64>,
+    unusable_bytes: Cell<u64>,
     /// How many flushes of the volume were begun.
     begun: Cell<u64>,
     /// The number of the last flush of the volume that succeeded.
@@ -32,7 +32,7 @@ struct Slot<E: Env> {
 /// All volumes of the node, as one core reads and writes them. Cheap to clone.
 pub struct Volumes<E: Env> {
     pub(crate) env: E,
-    slots: Rc<Vec<Slot<E>>>,
+    slots: Rc<Vec<VolumeHandle<E>>>,
     flushes: bool,
 }
 
@@ -47,12 +47,12 @@ impl<E: Env> Volumes<E> {
     /// a row may name it (sync = always).
     #[must_use]
     pub fn new(env: E, disks: Vec<(VolumeId, E::Disk)>, flush_bodies: bool) -> Self {
-        let slot = |(id, disk)| Slot {
+        let slot = |(id, disk)| VolumeHandle {
             id,
             disk,
             failed: Cell::new(false),
             bad: RefCell::default(),
-            withheld_bytes: Cell::new(0),
+            unusable_bytes: Cell::new(0),
             begun: Cell::new(0),
             ended: Cell::new(0),
             running: Cell::new(false),
@@ -69,7 +69,7 @@ impl<E: Env> Volumes<E> {
         self.slot(id).map(|slot| &slot.disk)
     }
 
-    fn slot(&self, id: VolumeId) -> Result<&Slot<E>, StoreError> {
+    fn slot(&self, id: VolumeId) -> Result<&VolumeHandle<E>, StoreError> {
         self.slots.iter().find(|slot| slot.id == id).ok_or(StoreError::NotAVolume { volume: id })
     }
 
@@ -112,28 +112,29 @@ impl<E: Env> Volumes<E> {
 
     /// Whether an extent may be freed: no write of this core failed in it. Otherwise the extent stays taken until a restart,
     /// because the next body would fail there too.
-    pub(crate) fn is_sound(&self, extent: &Extent) -> bool {
+    pub(crate) fn is_healthy(&self, extent: &Extent) -> bool {
         let Ok(slot) = self.slot(extent.volume) else { return false };
         let end = extent.offset + u64::from(extent.bytes);
         let is_bad = slot.bad.borrow().iter().any(|&(from, to)| from < end && extent.offset < to);
         if is_bad {
-            slot.withheld_bytes.set(slot.withheld_bytes.get() + u64::from(extent.bytes));
+            slot.unusable_bytes.set(slot.unusable_bytes.get() + u64::from(extent.bytes));
         }
         !is_bad
     }
 
     /// Whether a range of a volume stays taken because a write in it failed.
-    pub(crate) fn is_withheld(&self, id: VolumeId, start: u64, bytes: u64) -> bool {
-        let bad =
-            |slot: &Slot<E>| slot.bad.borrow().iter().any(|&(from, to)| from < start + bytes && start < to);
+    pub(crate) fn is_unusable(&self, id: VolumeId, start: u64, bytes: u64) -> bool {
+        let bad = |slot: &VolumeHandle<E>| {
+            slot.bad.borrow().iter().any(|&(from, to)| from < start + bytes && start < to)
+        };
         self.slot(id).is_ok_and(bad)
     }
 
     /// Bytes that this core does not give back because a write in them failed, and the number of writes that failed.
     #[must_use]
-    pub fn withheld(&self) -> (u64, u64) {
+    pub fn unusable(&self) -> (u64, u64) {
         self.slots.iter().fold((0, 0), |(bytes, writes), slot| {
-            (bytes + slot.withheld_bytes.get(), writes + slot.bad.borrow().len() as u64)
+            (bytes + slot.unusable_bytes.get(), writes + slot.bad.borrow().len() as u64)
         })
     }
 
@@ -188,7 +189,7 @@ impl<E: Env> Volumes<E> {
 }
 
 /// A flush that is running. It ends when this value is dropped, also half-way: the next waiter takes over.
-struct Running<'s, E: Env>(&'s Slot<E>);
+struct Running<'s, E: Env>(&'s VolumeHandle<E>);
 
 impl<E: Env> Drop for Running<'_, E> {
     fn drop(&mut self) {

@@ -9,16 +9,16 @@ use stria_base::{PgId, VolumeId};
 
 use crate::{
     index::{
-        found::PgRows,
         memory::{MemoryIndex, MetaIndex},
         packed::RowView,
         pg::PgState,
+        recovered::PgRows,
     },
     start::{open::into_pg, report::Replayed},
 };
 
 /// All rows that were found of one PG, and what is known to be lost of it.
-pub struct WholePg {
+pub struct RecoveredPg {
     /// The number of the PG.
     pub pg: PgId,
     /// Whether an acknowledged write to the PG may be lost.
@@ -30,7 +30,7 @@ pub struct WholePg {
     index: MemoryIndex,
 }
 
-impl WholePg {
+impl RecoveredPg {
     /// The number of rows in the PG.
     #[must_use]
     pub fn rows(&self) -> u64 {
@@ -49,11 +49,11 @@ impl WholePg {
 impl Replayed {
     /// All PGs that replay found. They are complete only when every volume of the store was replayed.
     #[must_use]
-    pub fn into_whole(self) -> Vec<WholePg> {
+    pub fn into_recovered_pgs(self) -> Vec<RecoveredPg> {
         let whole = |rows: PgRows| {
             let (number, lost, seq_high) = (rows.pg, rows.lost(), rows.seq_high);
             let (pg, ..) = into_pg(rows, VolumeId(0), false);
-            WholePg { pg: number, state: pg.state, lost, seq_high, index: pg.index }
+            RecoveredPg { pg: number, state: pg.state, lost, seq_high, index: pg.index }
         };
         self.pgs.into_iter().map(whole).collect()
     }

@@ -10,22 +10,22 @@ use stria_wal::{FRAME_ALIGN, FrameHeader, RecordKind, records};
 use crate::{
     error::StoreError,
     index::manifest::{self, Manifest},
-    log::window::{Place, Window},
+    log::segment_reader::{SegmentId, SegmentReader},
+    maintenance::scrub_header::{Header, bad_copies, rewrite},
     space::{
         map::{DeviceMap, SLOT_BYTES_MAX, SLOT_OFFSETS},
         superblock::{self, COPY_OFFSETS, SUPERBLOCK_BYTES, VolumeInfo},
         volume::{read_padded, superblock_copies},
         volumes::Volumes,
     },
-    store::scrubbing::DamageKind,
-    upkeep::scrub_header::{Header, bad_copies, rewrite},
+    store::scrub_state::CorruptionKind,
 };
 
 /// A copy of the superblock, of the device map or of a manifest: where it lies, and whether it verifies.
 #[derive(Clone, Copy, Debug)]
 pub struct Copy {
     /// What this is a copy of: superblock, device map or manifest.
-    pub kind: DamageKind,
+    pub kind: CorruptionKind,
     /// Byte offset of the copy in the volume.
     pub offset: u64,
     /// Length of the copy, bytes.
@@ -40,11 +40,11 @@ pub struct Copy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyState {
     /// The copy equals the version that is in force.
-    Counts,
+    Current,
     /// The copy verifies and is another version, because a write of the copies was interrupted. This is harmless.
-    Other,
+    Stale,
     /// The copy does not verify.
-    Damaged,
+    Corrupt,
 }
 
 /// What the first part of a volume says: superblock, device map and manifest.
@@ -53,7 +53,7 @@ pub struct VolumeHead {
     /// The superblock in force; `None` when no copy verifies.
     pub info: Option<VolumeInfo>,
     /// Whether no two copies of the superblock agree: a server refuses to open such a volume.
-    pub is_lone: bool,
+    pub lacks_agreement: bool,
     /// The device map in force; `None` when no copy verifies.
     pub map: Option<DeviceMap>,
     /// The manifest that the superblock names; `None` when it names none, or when no copy verifies.
@@ -67,18 +67,19 @@ pub struct VolumeHead {
 /// # Errors
 /// Errors of the device when it fails as a whole, `NoBuffer`.
 pub async fn read_head<E: Env>(env: &E, disk: &E::Disk) -> Result<VolumeHead, StoreError> {
-    let mut head = VolumeHead { info: None, is_lone: false, map: None, manifest: None, copies: Vec::new() };
+    let mut head =
+        VolumeHead { info: None, lacks_agreement: false, map: None, manifest: None, copies: Vec::new() };
     let found = superblock_copies(env, disk).await;
     head.info = superblock::elect(&found).ok();
     if head.info.is_none() {
         head.info = found.iter().filter_map(|copy| copy.ok()).max_by_key(|info| info.epoch);
-        head.is_lone = head.info.is_some();
+        head.lacks_agreement = head.info.is_some();
     }
     for (copy, offset) in found.iter().zip(COPY_OFFSETS) {
         let state = state_of(copy.as_ref().ok(), head.info.as_ref());
         let version = copy.map_or(0, |info| info.epoch);
         let bytes = SUPERBLOCK_BYTES as u64;
-        head.copies.push(Copy { kind: DamageKind::Superblock, offset, bytes, state, version });
+        head.copies.push(Copy { kind: CorruptionKind::Superblock, offset, bytes, state, version });
     }
     let Some(info) = head.info else { return Ok(head) };
     read_maps(env, disk, &info, &mut head).await?;
@@ -103,7 +104,7 @@ async fn read_maps<E: Env>(
         let state = state_of(map.as_ref(), head.map.as_ref());
         let version = map.as_ref().map_or(0, |map| map.seq);
         let bytes = map.as_ref().map_or(0, |map| map.encode(uuid, volume).len() as u64);
-        head.copies.push(Copy { kind: DamageKind::Map, offset, bytes, state, version });
+        head.copies.push(Copy { kind: CorruptionKind::Map, offset, bytes, state, version });
     }
     Ok(())
 }
@@ -118,12 +119,12 @@ async fn read_manifests<E: Env>(
     let (uuid, volume) = (info.identity.store_uuid, info.identity.volume);
     for offset in named.offsets {
         let bytes = read_or_nothing(env, disk, volume, offset, named.bytes as usize).await?;
-        let is_whole = manifest::hash(uuid, &bytes) == named.hash;
-        let found = is_whole.then(|| Manifest::decode(&bytes, volume)).flatten();
-        let state = if found.is_some() { CopyState::Counts } else { CopyState::Damaged };
+        let is_intact = manifest::hash(uuid, &bytes) == named.hash;
+        let found = is_intact.then(|| Manifest::decode(&bytes, volume)).flatten();
+        let state = if found.is_some() { CopyState::Current } else { CopyState::Corrupt };
         let version = found.as_ref().map_or(0, |found| found.entries.len() as u64);
         let bytes = u64::from(named.bytes);
-        head.copies.push(Copy { kind: DamageKind::Manifest, offset, bytes, state, version });
+        head.copies.push(Copy { kind: CorruptionKind::Manifest, offset, bytes, state, version });
         head.manifest = head.manifest.take().or(found);
     }
     Ok(())
@@ -131,9 +132,9 @@ async fn read_manifests<E: Env>(
 
 fn state_of<T: PartialEq>(copy: Option<&T>, counts: Option<&T>) -> CopyState {
     match copy {
-        None => CopyState::Damaged,
-        Some(copy) if Some(copy) == counts => CopyState::Counts,
-        Some(_) => CopyState::Other,
+        None => CopyState::Corrupt,
+        Some(copy) if Some(copy) == counts => CopyState::Current,
+        Some(_) => CopyState::Stale,
     }
 }
 
@@ -226,35 +227,35 @@ pub async fn each_frame<E: Env>(
     let (Some(info), Some(map)) = (&head.info, &head.map) else { return Ok(()) };
     for (segment, generation, end) in map.log_segments() {
         let (uuid, volume) = (info.identity.store_uuid, info.identity.volume);
-        let place = Place { uuid, volume, geometry: info.geometry, segment, generation };
+        let segment_id = SegmentId { uuid, volume, geometry: info.geometry, segment, generation };
         let end_bytes = end.map_or(info.geometry.segment_bytes(), u64::from);
-        let mut window = Window::new(env, disk, place, end_bytes);
-        let mut hole: Option<(u64, u64)> = None;
+        let mut window = SegmentReader::new(env, disk, segment_id, end_bytes);
+        let mut corrupt_range: Option<(u64, u64)> = None;
         while window.at < end_bytes {
             let at = window.at;
             let Some(header) = window.frame().await? else {
-                hole = Some((hole.map_or(at, |(from, _)| from), at + FRAME_ALIGN));
+                corrupt_range = Some((corrupt_range.map_or(at, |(from, _)| from), at + FRAME_ALIGN));
                 window.advance(FRAME_ALIGN);
                 continue;
             };
-            if let Some((from, to)) = hole.take() {
-                each(hole_at(place, from, to));
+            if let Some((from, to)) = corrupt_range.take() {
+                each(corrupt_range_at(segment_id, from, to));
             }
             let bytes = header.frame_bytes();
-            let (offset, records) = (place.offset() + at, entries(window.payload(&header)));
+            let (offset, records) = (segment_id.offset() + at, entries(window.payload(&header)));
             each(LogEntry { segment, generation, offset, frame: Some(header), bytes, records });
             window.advance(bytes);
         }
-        if let Some((from, to)) = hole.filter(|_| end.is_some()) {
-            each(hole_at(place, from, to));
+        if let Some((from, to)) = corrupt_range.filter(|_| end.is_some()) {
+            each(corrupt_range_at(segment_id, from, to));
         }
     }
     Ok(())
 }
 
-fn hole_at(place: Place, from: u64, to: u64) -> LogEntry {
-    let Place { segment, generation, .. } = place;
-    let offset = place.offset() + from;
+fn corrupt_range_at(segment_id: SegmentId, from: u64, to: u64) -> LogEntry {
+    let SegmentId { segment, generation, .. } = segment_id;
+    let offset = segment_id.offset() + from;
     LogEntry { segment, generation, offset, frame: None, bytes: to - from, records: Vec::new() }
 }
 
@@ -276,13 +277,13 @@ impl VolumeHead {
     /// Whether a copy of superblock, device map or manifest should be written again from the others.
     #[must_use]
     pub fn needs_repair(&self) -> bool {
-        self.is_lone || self.copies.iter().any(|copy| copy.state == CopyState::Damaged)
+        self.lacks_agreement || self.copies.iter().any(|copy| copy.state == CopyState::Corrupt)
     }
 
     /// The number of copies of this kind (superblock, device map or manifest) that equal the version in force.
     #[must_use]
-    pub fn good(&self, kind: DamageKind) -> usize {
-        let counts = |copy: &&Copy| copy.kind == kind && copy.state == CopyState::Counts;
+    pub fn good(&self, kind: CorruptionKind) -> usize {
+        let counts = |copy: &&Copy| copy.kind == kind && copy.state == CopyState::Current;
         self.copies.iter().filter(counts).count()
     }
 }

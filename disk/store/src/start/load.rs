@@ -11,14 +11,14 @@ use stria_env::Env;
 use crate::{
     error::StoreError,
     index::{
-        found::{Base, PgRows},
         manifest::{Entry, Manifest},
-        pg::{Pages, PgState, Unread},
+        pg::{PagingState, PgState, Unread},
+        recovered::{CheckpointRows, PgRows},
     },
     start::{
         log_reader::read_log,
         open::into_pg,
-        recover::{BaseReader, Budget},
+        recover::{CheckpointReader, IndexBudget},
         replay::{bases_of, part_of, rescued},
         report::ReplayReport,
     },
@@ -32,7 +32,7 @@ impl<E: Env> Store<E> {
         self.0.pgs.iter().flatten().any(|pg| pg.borrow().unread.is_some())
     }
 
-    /// Reads and verifies the runs that [`crate::LogReplay::leave_runs`] left unread, if any, while reads are served. The
+    /// Reads and verifies the runs that [`crate::LogReplay::defer_runs`] left unread, if any, while reads are served. The
     /// report has the figures of reading runs, not of the log.
     ///
     /// # Errors
@@ -43,23 +43,24 @@ impl<E: Env> Store<E> {
             return Ok(report);
         }
         let manifest = self.own_manifest();
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let disk = self.0.volumes.disk(volume.id)?.clone();
-        let budget = Budget { cores: self.0.config.cores, index_bytes_max: self.0.config.index_bytes_max };
-        let mut reader = BaseReader::new((&self.0.env, &disk), volume.info(), budget);
-        let mut damaged = Vec::new();
+        let budget =
+            IndexBudget { cores: self.0.config.cores, index_bytes_max: self.0.config.index_bytes_max };
+        let mut reader = CheckpointReader::new((&self.0.env, &disk), volume.info(), budget);
+        let mut corrupt = Vec::new();
         for entry in &manifest.entries {
             let unread = self.unread(entry);
             let base = reader.read(entry, &unread.log.rows, &mut report).await?;
             drop(unread);
-            if base.is_damaged {
-                damaged.push(base);
+            if base.is_corrupt {
+                corrupt.push(base);
             } else {
-                self.take_over(entry, |log| log.merge(part_of(base, manifest.hlc_high)));
+                self.install_loaded_pg(entry, |log| log.merge(part_of(base, manifest.hlc_high)));
             }
         }
-        if !damaged.is_empty() {
-            report.rot = self.rescue(&manifest, damaged, &disk).await?;
+        if !corrupt.is_empty() {
+            report.corrupt_logs = self.rescue(&manifest, corrupt, &disk).await?;
         }
         report.ns = self.0.env.mono_ns() - start_ns;
         Ok(report)
@@ -74,48 +75,48 @@ impl<E: Env> Store<E> {
     async fn rescue(
         &self,
         manifest: &Manifest,
-        damaged: Vec<Base>,
+        corrupt: Vec<CheckpointRows>,
         disk: &E::Disk,
     ) -> Result<u64, StoreError> {
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let info = volume.info();
-        let log = read_log(&self.0.env, disk, &info, rescued(&info, Some(manifest), &damaged)).await?;
+        let log = read_log(&self.0.env, disk, &info, rescued(&info, Some(manifest), &corrupt)).await?;
         let mut rows = log.rows;
-        let parts = bases_of(damaged, manifest.hlc_high, log.rescue, volume.id);
-        if parts.iter().any(PgRows::is_rescued) {
-            volume.log_rescues.set(true);
+        let parts = bases_of(corrupt, manifest.hlc_high, log.rescue, volume.id);
+        if parts.iter().any(PgRows::is_rebuilt_from_log) {
+            volume.needs_full_replay.set(true);
             self.0.checkpoints.wanted.set(true);
         }
         let mut parts: BTreeMap<_, _> = parts.into_iter().map(|part| (part.pg, part)).collect();
         for entry in &manifest.entries {
             let Some(part) = parts.remove(&entry.pg) else { continue };
             let again = rows.remove(&entry.pg);
-            self.take_over(entry, |log| {
+            self.install_loaded_pg(entry, |log| {
                 *log = again.unwrap_or_else(|| PgRows::new(entry.pg));
                 log.merge(part);
             });
         }
-        if log.volume.rot {
+        if log.volume.is_corrupt {
             // It is unknown which rows the lost frame had: they may be of any PG of this core.
             self.0.pgs.iter().flatten().for_each(|pg| pg.borrow_mut().state = PgState::NeedsRepair);
         }
-        Ok(u64::from(log.volume.rot))
+        Ok(u64::from(log.volume.is_corrupt))
     }
 
     /// Merges what log and runs say of a PG; from now on the PG's reads are answered from memory. Rows that a call holds stay
     /// held.
-    fn take_over(&self, entry: &Entry, add_runs: impl FnOnce(&mut PgRows)) {
+    fn install_loaded_pg(&self, entry: &Entry, add_runs: impl FnOnce(&mut PgRows)) {
         let mut pg = self.pg(entry.pg).borrow_mut();
         let unread = pg.unread.take().and_then(Rc::into_inner);
         let mut log = unread.expect("nobody else keeps it between two steps").log;
         add_runs(&mut log);
         self.0.hlc.borrow_mut().observe(log.hlc_high);
-        let (next, log_use, key_use) = into_pg(log, self.0.mine[0].id, true);
+        let (next, log_usage, key_usage) = into_pg(log, self.0.own_volumes[0].id, true);
         let before = std::mem::replace(&mut *pg, next);
         let (held, holders) = (before.pages.held, before.pages.holders);
         let pages = std::mem::take(&mut pg.pages);
-        pg.pages = Pages { held, holders, version: before.pages.version, ..pages };
-        self.0.log_use.borrow_mut().merge(&log_use);
-        self.0.key_use.borrow_mut().merge(&key_use);
+        pg.pages = PagingState { held, holders, version: before.pages.version, ..pages };
+        self.0.log_usage.borrow_mut().merge(&log_usage);
+        self.0.key_usage.borrow_mut().merge(&key_usage);
     }
 }

@@ -11,9 +11,9 @@ use stria_wal::{Chain, End, FRAME_HEADER_BYTES, FrameHeader, Record, RecordKind,
 
 use crate::{
     error::StoreError,
-    index::found::{PgRows, Slot, put},
-    log::window::{Place, Window},
-    row::{Home, row_of},
+    index::recovered::{PgRows, ReplayedChange, put},
+    log::segment_reader::{SegmentId, SegmentReader},
+    row::{LogLocation, row_of},
     space::{
         map::DeviceMap,
         superblock::{Position, VolumeInfo},
@@ -28,7 +28,7 @@ use crate::{
 pub(crate) struct LogRead {
     pub(crate) volume: VolumeReplay,
     pub(crate) rows: BTreeMap<PgId, PgRows>,
-    pub(crate) rescue: BTreeMap<PgId, Rescued>,
+    pub(crate) rescue: BTreeMap<PgId, FullReplayRows>,
     pub(crate) report: ReplayReport,
 }
 
@@ -37,7 +37,7 @@ pub(crate) async fn read_log<E: Env>(
     env: &E,
     disk: &E::Disk,
     info: &VolumeInfo,
-    rescue: BTreeMap<PgId, Rescued>,
+    rescue: BTreeMap<PgId, FullReplayRows>,
 ) -> Result<LogRead, StoreError> {
     let (map, map_slot) = read_map(env, disk, info).await?;
     let (mut rows, mut report) = (BTreeMap::new(), ReplayReport::default());
@@ -48,13 +48,13 @@ pub(crate) async fn read_log<E: Env>(
 
 /// What log frames before the position say of a PG whose runs are damaged or lost.
 #[derive(Default)]
-pub(crate) struct Rescued {
-    pub(crate) rows: BTreeMap<Box<[u8]>, Slot>,
+pub(crate) struct FullReplayRows {
+    pub(crate) rows: BTreeMap<Box<[u8]>, ReplayedChange>,
     /// All records of the PG from number 1 up to this number were found.
     pub(crate) number: u64,
 }
 
-impl Rescued {
+impl FullReplayRows {
     /// Notes the next record of the PG in the log.
     fn found(&mut self, record: &Record<'_>) {
         let follows = match record.kind {
@@ -75,7 +75,7 @@ struct LogReader<'a, E: Env> {
     rows: &'a mut BTreeMap<PgId, PgRows>,
     report: &'a mut ReplayReport,
     /// PGs whose records before the position count too, because their runs are damaged or lost.
-    rescue: BTreeMap<PgId, Rescued>,
+    rescue: BTreeMap<PgId, FullReplayRows>,
 }
 
 /// Where reading one log segment ended.
@@ -83,7 +83,7 @@ struct SegmentEnd {
     /// Bytes of log in the segment.
     bytes: u64,
     /// Whether a frame before the segment's sealed end, or a frame that had been acknowledged, is unreadable.
-    rot: bool,
+    is_corrupt: bool,
 }
 
 impl<E: Env> LogReader<'_, E> {
@@ -91,7 +91,7 @@ impl<E: Env> LogReader<'_, E> {
         mut self,
         map: DeviceMap,
         map_slot: usize,
-    ) -> Result<(VolumeReplay, BTreeMap<PgId, Rescued>), StoreError> {
+    ) -> Result<(VolumeReplay, BTreeMap<PgId, FullReplayRows>), StoreError> {
         let start = self.info.position;
         let is_rescue = !self.rescue.is_empty();
         let mut segments = map.log_segments();
@@ -106,20 +106,20 @@ impl<E: Env> LogReader<'_, E> {
             open_ends: Vec::new(),
             next_seq: follows.map_or(1, |start| start.next_seq),
             prev_hash: follows.map_or(0, |start| start.prev_hash),
-            rot: false,
+            is_corrupt: false,
             is_torn: false,
             manifest: None,
             end: start,
             has_content: false,
             replayed_bytes: 0,
-            log_rescues: false,
+            needs_full_replay: false,
             is_absent: false,
         };
         let (frames_before, bytes_before) = (self.report.frames, self.report.bytes);
         for (segment, generation, end) in segments {
             let from = follows.filter(|start| start.generation == generation).map_or(0, |start| start.offset);
             let found = self.read_segment((segment, generation, end), from, &mut volume).await?;
-            volume.rot |= found.rot;
+            volume.is_corrupt |= found.is_corrupt;
             if end.is_none() {
                 volume.open_ends.push((segment, found.bytes as u32));
             }
@@ -135,9 +135,9 @@ impl<E: Env> LogReader<'_, E> {
         for (id, pg) in self.rows.iter_mut() {
             pg.settle(self.rescue.get_mut(id).map(|rescued| &mut rescued.rows));
         }
-        volume.has_content = self.report.frames > frames_before || volume.rot;
+        volume.has_content = self.report.frames > frames_before || volume.is_corrupt;
         volume.replayed_bytes = self.report.bytes - bytes_before;
-        self.report.rot += u64::from(volume.rot);
+        self.report.corrupt_logs += u64::from(volume.is_corrupt);
         Ok((volume, self.rescue))
     }
 
@@ -151,9 +151,9 @@ impl<E: Env> LogReader<'_, E> {
     ) -> Result<SegmentEnd, StoreError> {
         let geometry = self.info.geometry;
         let uuid = self.info.identity.store_uuid;
-        let place = Place { uuid, volume: volume.volume(), geometry, segment, generation };
+        let segment_id = SegmentId { uuid, volume: volume.volume(), geometry, segment, generation };
         let end_bytes = end.map_or(geometry.segment_bytes(), u64::from);
-        let mut window = Window::new(self.env, self.disk, place, end_bytes);
+        let mut window = SegmentReader::new(self.env, self.disk, segment_id, end_bytes);
         window.skip_to(from.min(end_bytes));
         // After a position no frame may be missing. Without a position the log begins with the first frame found,
         // because older segments may have been cleaned; from there on no frame of the segment may be missing.
@@ -172,34 +172,34 @@ impl<E: Env> LogReader<'_, E> {
         self.report.bytes += window.at - from.min(end_bytes);
         let log_bytes = window.at;
         if log_bytes == end_bytes {
-            return Ok(SegmentEnd { bytes: log_bytes, rot: false });
+            return Ok(SegmentEnd { bytes: log_bytes, is_corrupt: false });
         }
         let next = Chain { next_seq: volume.next_seq, prev_hash: volume.prev_hash };
-        let behind = window.frames_behind(next).await?;
-        let proven = find_end(volume.next_seq, behind.iter().map(|(_, header)| *header)) == End::Rot;
+        let behind = window.frames_after_end(next).await?;
+        let proven = find_end(volume.next_seq, behind.iter().map(|(_, header)| *header)) == End::Corrupt;
         // Without a proof of rot the log ends here, perhaps in a torn tail. But a block that cannot be read may hold anything:
         // it counts as rot.
         if end.is_none() && !proven && !window.unreadable {
             self.report.torn += u64::from(window.tail_was_written);
             volume.is_torn |= window.tail_was_written;
-            return Ok(SegmentEnd { bytes: log_bytes, rot: false });
+            return Ok(SegmentEnd { bytes: log_bytes, is_corrupt: false });
         }
-        let kept_end = self.keep_behind(place, end_bytes, behind, volume).await?;
-        Ok(SegmentEnd { bytes: end.map_or(kept_end.max(log_bytes), u64::from), rot: true })
+        let kept_end = self.apply_frames_after_gap(segment_id, end_bytes, behind, volume).await?;
+        Ok(SegmentEnd { bytes: end.map_or(kept_end.max(log_bytes), u64::from), is_corrupt: true })
     }
 
     /// Reads on after an unreadable part of a log segment: adds the changes of the frames that verify there to the rows
     /// found so far. Returns the byte offset in the segment at which the last of these frames ends.
-    async fn keep_behind(
+    async fn apply_frames_after_gap(
         &mut self,
-        place: Place,
+        segment_id: SegmentId,
         end_bytes: u64,
         behind: Vec<(u64, FrameHeader)>,
         volume: &mut VolumeReplay,
     ) -> Result<u64, StoreError> {
         let mut last_end = 0;
         for (at, header) in behind {
-            let mut window = Window::new(self.env, self.disk, place, end_bytes);
+            let mut window = SegmentReader::new(self.env, self.disk, segment_id, end_bytes);
             window.skip_to(at);
             // The frame verified a moment ago; if it no longer does, the medium is dying and more of the log is lost.
             if window.frame().await?.is_some_and(|again| again == header) {
@@ -215,10 +215,10 @@ impl<E: Env> LogReader<'_, E> {
     }
 
     /// Adds the changes of the log frame that `window` stands at to the rows found so far.
-    fn apply(&mut self, window: &Window<'_, E>, header: &FrameHeader) {
+    fn apply(&mut self, window: &SegmentReader<'_, E>, header: &FrameHeader) {
         let payload = window.payload(header);
-        let place = window.place;
-        let payload_at = place.offset() + window.at + FRAME_HEADER_BYTES as u64;
+        let segment_id = window.segment_id;
+        let payload_at = segment_id.offset() + window.at + FRAME_HEADER_BYTES as u64;
         self.report.frames += 1;
         let is_before = self.info.position.is_some_and(|start| header.seq < start.next_seq);
         // Records that do not decode are left out. There are none: only a newer release could write one into a frame that
@@ -234,8 +234,8 @@ impl<E: Env> LogReader<'_, E> {
             if !is_before && record.kind != RecordKind::Relocated {
                 pg.found_number(record.pg_seq);
             }
-            if let Some(partial) = record.mark() {
-                pg.found_mark(record.pg_seq, partial);
+            if let Some(incomplete_since) = record.mark() {
+                pg.found_mark(record.pg_seq, incomplete_since);
             }
             if record.kind == RecordKind::Epoch {
                 pg.add_epoch(record.kept, record.pg_seq);
@@ -248,15 +248,19 @@ impl<E: Env> LogReader<'_, E> {
                 }
                 None => &mut pg.rows,
             };
-            let mut uncommitted: Vec<(Box<[u8]>, Slot)> = Vec::new();
+            let mut uncommitted: Vec<(Box<[u8]>, ReplayedChange)> = Vec::new();
             for change in record.changes() {
                 pg.seq_high = pg.seq_high.max(change.seq);
                 // The stamps of single rows count too: a row that cleaning wrote again keeps its stamp, and the record that it
                 // was first written in may be gone.
                 pg.hlc_high = pg.hlc_high.max(change.hlc);
-                let home = Home { volume: place.volume, segment: place.segment, bytes: change.bytes as u32 };
-                let row = if change.delete { None } else { row_of(&change, home, payload_at) };
-                let slot = Slot { seq: change.seq, hlc: change.hlc, row };
+                let location = LogLocation {
+                    volume: segment_id.volume,
+                    segment: segment_id.segment,
+                    bytes: change.bytes as u32,
+                };
+                let row = if change.delete { None } else { row_of(&change, location, payload_at) };
+                let slot = ReplayedChange { seq: change.seq, hlc: change.hlc, row };
                 if record.kind == RecordKind::Replicated {
                     uncommitted.push((change.key.into(), slot));
                 } else {

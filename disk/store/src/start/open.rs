@@ -15,16 +15,16 @@ use stria_env::{Disk, Env, disk::BLOCK_BYTES, sync::Notify};
 use crate::{
     error::StoreError,
     index::{
-        found::{Base, Counts, PgRows, Slot},
-        key_use::KeyUse,
+        key_usage::KeyUsage,
         memory::{Changed, MemoryIndex, MetaIndex},
-        pg::{Pages, Pg, PgState, Unread},
+        pg::{PagingState, Pg, PgState, Unread},
         pg_cell::PgCell,
+        recovered::{CheckpointRows, Counts, PgRows, ReplayedChange},
     },
     log::{
         feed::Feeds,
         frames::{Log, SyncPolicy, Watermark},
-        usage::LogUse,
+        usage::LogUsage,
     },
     row::Extent,
     space::{
@@ -40,13 +40,13 @@ use crate::{
     },
     store::{
         Inner, Store, StoreConfig, checkpoints::Checkpoints, log_writer::FRAME_BUFFER_BYTES,
-        scrubbing::ScrubState,
+        scrub_state::ScrubState,
     },
 };
 
 /// Makes an empty volume out of a disk. What was on the disk is lost. All volumes of a store have segments of the same
 /// size. When the new volume replaces one that was lost, rows on other volumes may name space in it up to
-/// `named_bytes`: the new volume is made long enough to have that space, and bodies that are read from there do not
+/// `mapped_bytes`: the new volume is made long enough to have that space, and bodies that are read from there do not
 /// verify.
 ///
 /// # Errors
@@ -56,10 +56,10 @@ pub async fn format_volume<E: Env>(
     disk: E::Disk,
     identity: VolumeIdentity,
     geometry: Geometry,
-    named_bytes: u64,
+    mapped_bytes: u64,
 ) -> Result<(), StoreError> {
     let volume = identity.volume;
-    let named = named_bytes.saturating_sub(HEADER_BYTES).div_ceil(geometry.segment_bytes());
+    let named = mapped_bytes.saturating_sub(HEADER_BYTES).div_ceil(geometry.segment_bytes());
     let end = geometry.offset(named as u32);
     if disk.len_bytes() < end {
         disk.grow(end).await.map_err(StoreError::io("grow", volume))?;
@@ -147,7 +147,7 @@ async fn read_slot<E: Env>(
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExtentsInUse {
     /// Extents named by rows that are certainly current.
-    pub sure: Vec<Extent>,
+    pub trusted: Vec<Extent>,
     /// Space named by rows of PGs that need repair. Such a row may be outdated, and its space given to another row since:
     /// checksums tell whose bytes are there.
     pub suspect: Vec<Extent>,
@@ -166,8 +166,8 @@ fn rows_by_pg(config: &StoreConfig, core: CoreId, rows: Vec<PgRows>) -> Vec<Opti
 }
 
 impl<E: Env> Store<E> {
-    /// Opens this core's store: `mine` are the volumes it allocates on, in order of their numbers, as
-    /// replayed; `rows` are the rows of its PGs from all volumes; `rows_are_home` is [`crate::Replayed::rows_are_home`] of all
+    /// Opens this core's store: `own_volumes` are the volumes it allocates on, in order of their numbers, as
+    /// replayed; `rows` are the rows of its PGs from all volumes; `rows_are_local` is [`crate::Replayed::rows_are_local`] of all
     /// cores. Call [`Store::load`] when runs were left unread, [`Store::adopt`] with the extents of every core, then
     /// [`Store::start`]; until then the store can be read.
     ///
@@ -175,48 +175,48 @@ impl<E: Env> Store<E> {
     /// Errors of the device; `Corrupt` when runs share space.
     ///
     /// # Panics
-    /// When `mine` is empty or `rows` has a PG of another core.
+    /// When `own_volumes` is empty or `rows` has a PG of another core.
     pub async fn open(
         env: E,
         config: StoreConfig,
         volumes: Volumes<E>,
-        mine: Vec<VolumeReplay>,
+        own_volumes: Vec<VolumeReplay>,
         rows: Vec<PgRows>,
-        rows_are_home: bool,
+        rows_are_local: bool,
     ) -> Result<Self, StoreError> {
         let core = env.core();
         let has_discarded_tail = rows.iter().any(|rows| rows.has_discarded_tail);
         let mut pgs = rows_by_pg(&config, core, rows);
         let mut hlc = HlcClock::default();
-        mine.iter().for_each(|replayed| hlc.observe(replayed.info.hlc_high));
-        let owned = own(&volumes, &mine, config.cores, has_discarded_tail).await?;
+        own_volumes.iter().for_each(|replayed| hlc.observe(replayed.info.hlc_high));
+        let owned = claim_volumes(&volumes, &own_volumes, config.cores, has_discarded_tail).await?;
         // The log takes its new segment with the first frame, not here: extents in use are not known before they are adopted,
         // and a full volume has to open.
-        let log = Log::new(mine[0].log_end());
-        let (mut log_use, mut key_use, pg_bytes) =
-            (LogUse::default(), KeyUse::default(), Rc::<Cell<u64>>::default());
-        if !rows_are_home {
+        let log = Log::new(own_volumes[0].log_end());
+        let (mut log_usage, mut key_usage, pg_bytes) =
+            (LogUsage::default(), KeyUsage::default(), Rc::<Cell<u64>>::default());
+        if !rows_are_local {
             load_all(&env, &volumes, owned[0].uuid, &mut pgs).await?;
         }
         let pgs = pgs.into_iter().map(|rows| {
             rows.map(|rows| {
                 hlc.observe(rows.hlc_high);
-                let (pg, in_log, by_key) = into_pg(rows, owned[0].id, rows_are_home);
-                log_use.merge(&in_log);
-                key_use.merge(&by_key);
+                let (pg, in_log, by_key) = into_pg(rows, owned[0].id, rows_are_local);
+                log_usage.merge(&in_log);
+                key_usage.merge(&by_key);
                 PgCell::new(pg, pg_bytes.clone())
             })
         });
         let (pgs, opened_ns, checkpointed) =
-            (pgs.collect(), env.mono_ns(), mine.iter().map(VolumeReplay::checkpointed));
+            (pgs.collect(), env.mono_ns(), own_volumes.iter().map(VolumeReplay::checkpointed));
         Ok(Self(Rc::new(Inner {
-            checkpoints: Checkpoints::new(checkpointed, rows_are_home, opened_ns),
-            upkeep: Cell::default(),
-            scrub: ScrubState::new(mine[0].info.scrub, opened_ns),
+            checkpoints: Checkpoints::new(checkpointed, rows_are_local, opened_ns),
+            maintenance: Cell::default(),
+            scrub: ScrubState::new(own_volumes[0].info.scrub, opened_ns),
             env,
             config,
             volumes,
-            mine: owned,
+            own_volumes: owned,
             pgs,
             pg_bytes,
             log: RefCell::new(log),
@@ -227,15 +227,15 @@ impl<E: Env> Store<E> {
             hlc: RefCell::new(hlc),
             dropped: RefCell::new(VecDeque::new()),
             foreign_frees: RefCell::default(),
-            log_use: RefCell::new(log_use),
-            key_use: RefCell::new(key_use),
-            cleaning: Cell::new(false),
-            cleaned_segments: Cell::new(0),
+            log_usage: RefCell::new(log_usage),
+            key_usage: RefCell::new(key_usage),
+            is_compacting: Cell::new(false),
+            compacted_segments: Cell::new(0),
             relocated_bytes: Cell::new(0),
-            take_backs: Cell::new(0),
+            rollback_count: Cell::new(0),
             moved_bytes: Cell::new(0),
-            retry_emptying: Cell::default(),
-            absent: mine.iter().find(|volume| volume.is_absent).map(VolumeReplay::volume),
+            retry_defrag: Cell::default(),
+            absent: own_volumes.iter().find(|volume| volume.is_absent).map(VolumeReplay::volume),
             block_cache: RefCell::default(),
             paged_stats: Cell::default(),
             paged_out_ns: Cell::new(opened_ns),
@@ -262,7 +262,7 @@ impl<E: Env> Store<E> {
             };
             for extent in extents {
                 let of = found.entry(extent.volume).or_default();
-                if state == PgState::NeedsRepair { of.suspect.push(extent) } else { of.sure.push(extent) }
+                if state == PgState::NeedsRepair { of.suspect.push(extent) } else { of.trusted.push(extent) }
             }
         }
         Ok(found)
@@ -284,11 +284,11 @@ impl<E: Env> Store<E> {
     /// `Corrupt` when two rows name the same extent, or when an extent lies in a segment that the map does not have for
     /// extents.
     pub fn adopt(&self, volume: VolumeId, extents: &ExtentsInUse) -> Result<(), StoreError> {
-        let Some(volume) = self.0.mine.iter().find(|mine| mine.id == volume) else {
+        let Some(volume) = self.0.own_volumes.iter().find(|own_volumes| own_volumes.id == volume) else {
             return Err(StoreError::NotAVolume { volume });
         };
         volume.adopt_suspect(&extents.suspect);
-        extents.sure.iter().try_for_each(|extent| volume.adopt(*extent))
+        extents.trusted.iter().try_for_each(|extent| volume.adopt(*extent))
     }
 
     /// Starts the log: from here on writes are accepted.
@@ -318,14 +318,14 @@ impl<E: Env> Store<E> {
 ///
 /// A discarded tail is recorded before the log is sealed or overwritten there. `has_discarded_tail`
 /// says that this core has inherited PGs with such a tail from the volume of another core.
-async fn own<E: Env>(
+async fn claim_volumes<E: Env>(
     volumes: &Volumes<E>,
-    mine: &[VolumeReplay],
+    own_volumes: &[VolumeReplay],
     cores: u16,
     has_discarded_tail: bool,
 ) -> Result<Vec<Volume<E>>, StoreError> {
     let mut owned = Vec::new();
-    for (nth, replayed) in mine.iter().enumerate() {
+    for (nth, replayed) in own_volumes.iter().enumerate() {
         let mut info = VolumeInfo { clean: false, ..replayed.info };
         info.writers = if replayed.has_content { info.writers } else { Writers::None };
         info.lost = replayed.lost();
@@ -336,10 +336,10 @@ async fn own<E: Env>(
         // Of a core's volumes only the first one carries a log from now on.
         info.writers = if nth == 0 { info.writers.joined_by(cores) } else { info.writers };
         let volume = Volume::new(volumes.clone(), info, replayed.map.clone(), replayed.map_slot);
-        volume.log_rescues.set(replayed.log_rescues);
+        volume.needs_full_replay.set(replayed.needs_full_replay);
         // An orderly shutdown leaves no write half done; the first two copies of a new volume differ.
         if replayed.info.clean && replayed.map.seq > 1 {
-            volume.note_whole_maps();
+            volume.mark_maps_intact();
         }
         adopt_runs(&volume, replayed)?;
         if !replayed.is_absent {
@@ -347,7 +347,7 @@ async fn own<E: Env>(
         }
         owned.push(volume);
     }
-    for (volume, replayed) in owned.iter().zip(mine).skip(1) {
+    for (volume, replayed) in owned.iter().zip(own_volumes).skip(1) {
         volume.seal_log(&replayed.open_ends).await?;
     }
     Ok(owned)
@@ -375,16 +375,17 @@ async fn load_all<E: Env>(
     Ok(())
 }
 
-/// Makes a PG of the rows of its runs and, over them, the changes of the log. `home`: the volume of this core's runs. Also
+/// Makes a PG of the rows of its runs and, over them, the changes of the log. `location`: the volume of this core's runs. Also
 /// returns how many bytes the PG's rows take in each log segment, and how many there are by their keys.
-pub(crate) fn into_pg(rows: PgRows, home: VolumeId, rows_are_home: bool) -> (Pg, LogUse, KeyUse) {
+pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) -> (Pg, LogUsage, KeyUsage) {
     if rows.base.as_ref().is_some_and(|base| base.is_unread) {
-        return (unread_pg(rows), LogUse::default(), KeyUse::default());
+        return (unread_pg(rows), LogUsage::default(), KeyUsage::default());
     }
-    let PgRows { pg, base, mut rows, version_high, seq_high, suspect, partial, .. } = rows;
-    let base = base.unwrap_or_else(|| Base { is_replaced: true, ..Base::new(pg, 0, home) });
-    let has_runs = base.volume == home && !base.is_replaced;
-    let Base {
+    let PgRows { pg, base, mut rows, version_high, seq_high, suspect, incomplete_since, .. } = rows;
+    let base =
+        base.unwrap_or_else(|| CheckpointRows { is_replaced: true, ..CheckpointRows::new(pg, 0, location) });
+    let has_runs = base.volume == location && !base.is_replaced;
+    let CheckpointRows {
         mut index,
         mut tombstones,
         is_paged,
@@ -393,11 +394,11 @@ pub(crate) fn into_pg(rows: PgRows, home: VolumeId, rows_are_home: bool) -> (Pg,
         outdated,
         rescued,
         needs_repair,
-        is_damaged,
+        is_corrupt,
         ..
     } = base;
     let mut changed = has_runs.then(Changed::default);
-    assert!(!is_paged || (has_runs && rows_are_home), "rows stay in runs of this core's own only");
+    assert!(!is_paged || (has_runs && rows_are_local), "rows stay in runs of this core's own only");
     for key in outdated {
         rows.remove(&key);
     }
@@ -412,11 +413,12 @@ pub(crate) fn into_pg(rows: PgRows, home: VolumeId, rows_are_home: bool) -> (Pg,
             changed.insert(&key, number);
         }
     }
-    let needs_repair = needs_repair || suspect || is_damaged;
-    let views = if has_runs && !is_damaged { views.into_iter().map(Rc::new).collect() } else { Vec::new() };
-    let (log_use, key_use) = (std::mem::take(&mut counts.log_use), std::mem::take(&mut counts.key_use));
+    let needs_repair = needs_repair || suspect || is_corrupt;
+    let views = if has_runs && !is_corrupt { views.into_iter().map(Rc::new).collect() } else { Vec::new() };
+    let (log_usage, key_usage) =
+        (std::mem::take(&mut counts.log_usage), std::mem::take(&mut counts.key_usage));
     let pg = Pg {
-        rows: key_use.rows(),
+        rows: key_usage.rows(),
         index,
         pending: BTreeMap::new(),
         seq: seq_high,
@@ -424,19 +426,19 @@ pub(crate) fn into_pg(rows: PgRows, home: VolumeId, rows_are_home: bool) -> (Pg,
         written: VecDeque::new(),
         may_commit: u64::MAX,
         is_closed: false,
-        is_follower: false,
-        partial,
+        is_replica: false,
+        incomplete_since,
         state: if needs_repair { PgState::NeedsRepair } else { PgState::Active },
         changed,
         taken: None,
         version: version_high,
-        tombstones: (!rows_are_home).then_some(tombstones),
-        keeps_runs: is_damaged,
-        pages: Pages { is_paged, views: Rc::new(views), ..Pages::default() },
+        tombstones: (!rows_are_local).then_some(tombstones),
+        keeps_runs: is_corrupt,
+        pages: PagingState { is_paged, views: Rc::new(views), ..PagingState::default() },
         start_extents: Some(counts.into_extents()),
         unread: None,
     };
-    (pg, log_use, key_use)
+    (pg, log_usage, key_usage)
 }
 
 /// A PG that is read from its runs and the log until [`Store::load`] has read the runs.
@@ -451,18 +453,18 @@ fn unread_pg(mut log: PgRows) -> Pg {
         written: VecDeque::new(),
         may_commit: u64::MAX,
         is_closed: false,
-        is_follower: false,
-        partial: log.partial,
+        is_replica: false,
+        incomplete_since: log.incomplete_since,
         state: PgState::Active,
         changed: None,
         taken: None,
         version: log.version_high,
         tombstones: None,
         keeps_runs: false,
-        pages: Pages {
+        pages: PagingState {
             is_paged: true,
             views: Rc::new(base.views.into_iter().map(Rc::new).collect()),
-            ..Pages::default()
+            ..PagingState::default()
         },
         start_extents: None,
         unread: Some(Rc::new(Unread { log, pg_seq: base.pg_seq })),
@@ -473,7 +475,7 @@ fn unread_pg(mut log: PgRows) -> Pg {
 fn apply(
     (index, tombstones, counts): (&mut MemoryIndex, &mut Changed, &mut Counts),
     key: &[u8],
-    slot: Slot,
+    slot: ReplayedChange,
 ) -> (u64, Hlc) {
     let there = index.get(key).map(|row| (row.seq, row.hlc)).or_else(|| tombstones.get(key));
     if let Some(there) = there.filter(|there| there.0 > slot.seq) {

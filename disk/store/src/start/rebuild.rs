@@ -15,9 +15,9 @@ use stria_env::Env;
 use crate::{
     error::StoreError,
     index::{
-        found::{PgRows, Slot},
         memory::{Changed, MemoryIndex, MetaIndex},
         pg::PgState,
+        recovered::{PgRows, ReplayedChange},
     },
     start::{
         replay::{replay, replay_whole_log},
@@ -57,13 +57,13 @@ pub async fn rebuild<E: Env>(
     let mut whole = replay_whole_log(env, store_uuid, volumes).await?;
     let mut report = RebuildReport::default();
     for pg in &mut found.pgs {
-        if trust_runs && pg.is_sound() {
+        if trust_runs && pg.is_healthy() {
             report.kept.push(pg.pg);
             continue;
         }
         let at = whole.pgs.iter().position(|other| other.pg == pg.pg);
         let log = at.map(|at| whole.pgs.swap_remove(at));
-        put_together(pg, log, &mut report);
+        rebuild_pg(pg, log, &mut report);
     }
     // The PGs left in `whole` may be added too: they are found only in the part of the log before the positions, which replay
     // leaves out.
@@ -72,7 +72,7 @@ pub async fn rebuild<E: Env>(
         let is_lost = found.volumes.iter().any(|volume| volume.manifest.is_none());
         if is_lost || !trust_runs {
             let mut pg = PgRows::new(log.pg);
-            put_together(&mut pg, Some(log), &mut report);
+            rebuild_pg(&mut pg, Some(log), &mut report);
             found.pgs.push(pg);
         }
     }
@@ -80,19 +80,19 @@ pub async fn rebuild<E: Env>(
 }
 
 /// Takes the rows of a PG from the log and, when frames of the log are lost, from the runs as well.
-fn put_together(pg: &mut PgRows, log: Option<PgRows>, report: &mut RebuildReport) {
+fn rebuild_pg(pg: &mut PgRows, log: Option<PgRows>, report: &mut RebuildReport) {
     let before = std::mem::replace(pg, PgRows::new(pg.pg));
     pg.version_high = before.version_high;
     pg.seq_high = before.seq_high;
     pg.hlc_high = before.hlc_high;
-    let is_whole = log.as_ref().is_some_and(|log| !log.suspect);
+    let is_intact = log.as_ref().is_some_and(|log| !log.suspect);
     if let Some(log) = log {
         pg.seq_high = pg.seq_high.max(log.seq_high);
         pg.hlc_high = pg.hlc_high.max(log.hlc_high);
         pg.rows = log.rows;
     }
     // A PG without a row is complete when no change number says that it ever had a row.
-    let is_complete = is_whole || (pg.rows.is_empty() && pg.seq_high == 0);
+    let is_complete = is_intact || (pg.rows.is_empty() && pg.seq_high == 0);
     if !is_complete {
         pg.add_older(before.rows);
         let Some(base) = before.base else { return finish(pg, is_complete, report) };
@@ -103,12 +103,12 @@ fn put_together(pg: &mut PgRows, log: Option<PgRows>, report: &mut RebuildReport
 }
 
 /// The rows and tombstones that were read from runs, in the form in which replay keeps changes.
-fn slots_of(index: &MemoryIndex, tombstones: &Changed) -> BTreeMap<Box<[u8]>, Slot> {
+fn slots_of(index: &MemoryIndex, tombstones: &Changed) -> BTreeMap<Box<[u8]>, ReplayedChange> {
     let gone = tombstones.some(Bound::Unbounded, usize::MAX).into_iter();
-    let mut slots: BTreeMap<Box<[u8]>, Slot> =
-        gone.map(|(key, seq, hlc)| (key, Slot { seq, hlc, row: None })).collect();
+    let mut slots: BTreeMap<Box<[u8]>, ReplayedChange> =
+        gone.map(|(key, seq, hlc)| (key, ReplayedChange { seq, hlc, row: None })).collect();
     index.scan(Bound::Unbounded, &mut |key, row| {
-        slots.insert(key.into(), Slot { seq: row.seq, hlc: row.hlc, row: Some(row.to_row()) });
+        slots.insert(key.into(), ReplayedChange { seq: row.seq, hlc: row.hlc, row: Some(row.to_row()) });
         ControlFlow::Continue(())
     });
     slots
@@ -118,7 +118,7 @@ fn finish(pg: &mut PgRows, is_complete: bool, report: &mut RebuildReport) {
     pg.suspect = !is_complete;
     let rows = || pg.rows.values().filter_map(|slot| slot.row.as_ref());
     report.rows += rows().count() as u64;
-    let homes: BTreeSet<VolumeId> = rows().map(|row| row.home.volume).collect();
+    let homes: BTreeSet<VolumeId> = rows().map(|row| row.location.volume).collect();
     if homes.len() > 1 {
         report.may_have_deleted.push(pg.pg);
     }

@@ -11,10 +11,10 @@ use stria_env::Env;
 use crate::{
     error::StoreError,
     index::{
-        found::{Base, Counts, Slots},
         manifest::{self, Entry, Manifest},
         memory::{IndexBuilder, MetaIndex},
         packed::RowView,
+        recovered::{CheckpointRows, Counts, ReplayedChanges},
         run_reader::{Medium, MergedRuns, read_index},
         view::RunView,
     },
@@ -32,32 +32,32 @@ const INDEXES_IN_FLIGHT: usize = 4;
 
 /// How much of the index may be kept in memory.
 #[derive(Clone, Copy, Debug)]
-pub struct Budget {
+pub struct IndexBudget {
     /// The number of data cores of the node.
     pub cores: u16,
     /// Memory that this core's rows may take, bytes; rows beyond it stay in runs.
     pub index_bytes_max: u64,
 }
 
-impl Budget {
+impl IndexBudget {
     /// No limit: all rows are kept in memory.
-    pub const WHOLE: Self = Self { cores: 1, index_bytes_max: u64::MAX };
+    pub const UNLIMITED: Self = Self { cores: 1, index_bytes_max: u64::MAX };
 }
 
 /// Reads and verifies the runs of a volume, entry after entry of its manifest.
-pub(crate) struct BaseReader<'a, E: Env> {
+pub(crate) struct CheckpointReader<'a, E: Env> {
     medium: Medium<'a, E>,
     info: VolumeInfo,
-    budget: Budget,
+    budget: IndexBudget,
 }
 
-impl<'a, E: Env> BaseReader<'a, E> {
-    pub(crate) fn new(medium: Medium<'a, E>, info: VolumeInfo, budget: Budget) -> Self {
+impl<'a, E: Env> CheckpointReader<'a, E> {
+    pub(crate) fn new(medium: Medium<'a, E>, info: VolumeInfo, budget: IndexBudget) -> Self {
         Self { medium, info, budget }
     }
 
     /// What remains of the memory budget after the rows that were read so far.
-    pub(crate) fn budget(&self) -> Budget {
+    pub(crate) fn budget(&self) -> IndexBudget {
         self.budget
     }
 
@@ -66,25 +66,25 @@ impl<'a, E: Env> BaseReader<'a, E> {
     pub(crate) async fn read(
         &mut self,
         entry: &Entry,
-        log: &Slots,
+        log: &ReplayedChanges,
         report: &mut ReplayReport,
-    ) -> Result<Base, StoreError> {
+    ) -> Result<CheckpointRows, StoreError> {
         let (volume, budget) = (self.info.identity.volume, &mut self.budget);
         let run_bytes: u64 = entry.runs.iter().map(|run| run.bytes).sum();
         report.run_rows += entry.runs.iter().map(|run| run.rows).sum::<u64>();
         report.run_bytes += run_bytes;
-        let rows_are_home = self.info.writers == Writers::Cores(budget.cores);
+        let rows_are_local = self.info.writers == Writers::Cores(budget.cores);
         let is_home = entry.pg.owner(budget.cores) == volume.owner(budget.cores);
-        let pages = rows_are_home && is_home && !entry.needs_repair && run_bytes > budget.index_bytes_max;
+        let pages = rows_are_local && is_home && !entry.needs_repair && run_bytes > budget.index_bytes_max;
         let uuid = self.info.identity.store_uuid;
         let mut base = base_of(self.medium, uuid, entry, volume, pages.then_some(log)).await?;
-        if base.is_damaged && base.is_paged {
+        if base.is_corrupt && base.is_paged {
             // Of a damaged PG only the rows that still verify are left: they stay in memory.
             base = base_of(self.medium, uuid, entry, volume, None).await?;
         }
         let kept = base.index.bytes() + base.views.iter().map(RunView::bytes).sum::<u64>();
         budget.index_bytes_max = budget.index_bytes_max.saturating_sub(kept);
-        report.damaged += u64::from(base.is_damaged);
+        report.corrupt_checkpoints += u64::from(base.is_corrupt);
         Ok(base)
     }
 }
@@ -94,13 +94,13 @@ pub(crate) async fn read_views<E: Env>(
     medium: Medium<'_, E>,
     info: &VolumeInfo,
     manifest: &Manifest,
-) -> Result<Option<Vec<Base>>, StoreError> {
+) -> Result<Option<Vec<CheckpointRows>>, StoreError> {
     let mut unread = manifest.runs();
     let mut indexes: VecDeque<_> =
         unread.by_ref().take(INDEXES_IN_FLIGHT).map(|run| read_index(medium, run)).collect();
     let mut bases = Vec::new();
     for entry in &manifest.entries {
-        let mut base = Base::of(entry, info.identity.volume);
+        let mut base = CheckpointRows::of(entry, info.identity.volume);
         for run in &entry.runs {
             let Some(index) = indexes.pop_front() else { return Ok(None) };
             let index = index.await.ok_or(StoreError::Failed)?;
@@ -124,18 +124,18 @@ const ROWS_PER_STEP: usize = 2048;
 /// runs, and has the changes that the log has of this PG: rows are then only counted, without those that the log
 /// changed. The log may also have changes that are older than the runs: after the number of cores changed twice, the
 /// log's position stays, while the runs take in what another core's log said. The keys of such changes are
-/// [`Base::outdated`], because no newer row is in memory that would win over them.
+/// [`CheckpointRows::outdated`], because no newer row is in memory that would win over them.
 async fn base_of<E: Env>(
     medium: Medium<'_, E>,
     uuid: u128,
     entry: &Entry,
     volume: VolumeId,
-    paged: Option<&Slots>,
-) -> Result<Base, StoreError> {
+    paged: Option<&ReplayedChanges>,
+) -> Result<CheckpointRows, StoreError> {
     let mut merged = MergedRuns::open(medium, uuid, entry).await?;
-    let mut base = Base::of(entry, volume);
+    let mut base = CheckpointRows::of(entry, volume);
     let mut rows = IndexBuilder::default();
-    while merged.read_on().await? {
+    while merged.read_more().await? {
         merged.step(ROWS_PER_STEP, |key, found| match (found.row, paged) {
             (None, None) => base.tombstones.insert(key, (found.seq, found.hlc)),
             (Some(row), None) => {
@@ -152,7 +152,7 @@ async fn base_of<E: Env>(
         });
         yield_now().await;
     }
-    base.is_damaged = merged.is_damaged;
+    base.is_corrupt = merged.is_corrupt;
     base.index = rows.finish();
     base.views = merged.into_views();
     base.is_paged = paged.is_some();
@@ -162,15 +162,15 @@ async fn base_of<E: Env>(
 impl Counts {
     /// Adds a visible row to the counts of its PG.
     pub(crate) fn add(&mut self, key: &[u8], row: &RowView<'_>) {
-        self.key_use.add(key, row);
-        self.log_use.add(&row.home);
+        self.key_usage.add(key, row);
+        self.log_usage.add(&row.location);
         self.extents.append(&mut extents_of(row));
     }
 
     /// Takes a row that was replaced or deleted off the counts of its PG.
     pub(crate) fn drop_row(&mut self, key: &[u8], row: &RowView<'_>) {
-        self.key_use.remove(key, row.body_bytes());
-        self.log_use.remove(&row.home);
+        self.key_usage.remove(key, row.body_bytes());
+        self.log_usage.remove(&row.location);
         self.gone.append(&mut extents_of(row));
     }
 
@@ -202,7 +202,7 @@ pub(crate) fn extents_of(row: &RowView<'_>) -> Vec<Extent> {
 pub(crate) async fn load_whole<E: Env>(
     medium: Medium<'_, E>,
     uuid: u128,
-    base: &mut Base,
+    base: &mut CheckpointRows,
 ) -> Result<(), StoreError> {
     if !base.is_paged {
         return Ok(());
@@ -235,9 +235,9 @@ pub(crate) async fn read_manifest<E: Env>(
             Err(StoreError::Io { .. }) => Vec::new(),
             Err(other) => return Err(other),
         };
-        let is_whole = manifest::hash(uuid, &bytes) == named.hash;
-        let manifest = is_whole.then(|| Manifest::decode(&bytes, volume)).flatten();
-        report.damaged += u64::from(manifest.is_none());
+        let is_intact = manifest::hash(uuid, &bytes) == named.hash;
+        let manifest = is_intact.then(|| Manifest::decode(&bytes, volume)).flatten();
+        report.corrupt_checkpoints += u64::from(manifest.is_none());
         found = found.or(manifest);
     }
     Ok(found)

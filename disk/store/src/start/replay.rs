@@ -12,15 +12,15 @@ use stria_env::{Disk, Env};
 use crate::{
     error::StoreError,
     index::{
-        found::{Base, PgRows, Slots},
         manifest::Manifest,
+        recovered::{CheckpointRows, PgRows, ReplayedChanges},
     },
     space::superblock::{VolumeInfo, Writers},
     start::{
-        log_reader::{LogRead, Rescued, read_log},
+        log_reader::{FullReplayRows, LogRead, read_log},
         open::probe_volume,
-        recover::{BaseReader, Budget, read_manifest, read_views},
-        report::{ReplayReport, Replayed, VolumeReplay, all_rows_are_home},
+        recover::{CheckpointReader, IndexBudget, read_manifest, read_views},
+        report::{ReplayReport, Replayed, VolumeReplay, all_rows_are_local},
     },
 };
 
@@ -34,7 +34,7 @@ pub async fn replay<E: Env>(
     store_uuid: u128,
     volumes: Vec<(VolumeId, E::Disk)>,
 ) -> Result<Replayed, StoreError> {
-    replay_from(env, store_uuid, volumes, Budget::WHOLE, true).await
+    replay_from(env, store_uuid, volumes, IndexBudget::UNLIMITED, true).await
 }
 
 /// Does the same as [`replay`], but keeps no more rows in memory than the budget allows. Every block is still read and
@@ -46,7 +46,7 @@ pub async fn replay_within<E: Env>(
     env: &E,
     store_uuid: u128,
     volumes: Vec<(VolumeId, E::Disk)>,
-    budget: Budget,
+    budget: IndexBudget,
 ) -> Result<Replayed, StoreError> {
     replay_from(env, store_uuid, volumes, budget, true).await
 }
@@ -62,14 +62,14 @@ pub async fn replay_whole_log<E: Env>(
     store_uuid: u128,
     volumes: Vec<(VolumeId, E::Disk)>,
 ) -> Result<Replayed, StoreError> {
-    replay_from(env, store_uuid, volumes, Budget::WHOLE, false).await
+    replay_from(env, store_uuid, volumes, IndexBudget::UNLIMITED, false).await
 }
 
 async fn replay_from<E: Env>(
     env: &E,
     store_uuid: u128,
     volumes: Vec<(VolumeId, E::Disk)>,
-    budget: Budget,
+    budget: IndexBudget,
     from_checkpoints: bool,
 ) -> Result<Replayed, StoreError> {
     read_logs(env, store_uuid, volumes, from_checkpoints).await?.read_runs(env, budget).await
@@ -80,13 +80,13 @@ pub struct LogReplay<E: Env> {
     logs: Vec<(E::Disk, LogRead)>,
     report: ReplayReport,
     /// The indexes of runs, when they are enough to serve reads: [`LogReplay::open_runs`].
-    unread: Vec<Base>,
+    unread: Vec<CheckpointRows>,
 }
 
 /// Reads manifests and logs of `volumes`, which belong to store `store_uuid` and are to be served.
 ///
 /// # Errors
-/// The errors of [`replay`]; `CutShort` when a volume is shorter than its device map says.
+/// The errors of [`replay`]; `VolumeTruncated` when a volume is shorter than its device map says.
 pub async fn replay_logs<E: Env>(
     env: &E,
     store_uuid: u128,
@@ -96,9 +96,9 @@ pub async fn replay_logs<E: Env>(
     for (disk, log) in &replay.logs {
         // A volume that is too short is refused: its missing end would read as zeros, and a log that lost its last frames looks
         // like one that ends there.
-        let (bytes, named) = (disk.len_bytes(), log.volume.named_bytes());
+        let (bytes, named) = (disk.len_bytes(), log.volume.mapped_bytes());
         if bytes < named {
-            return Err(StoreError::CutShort { volume: log.volume.volume(), bytes, named });
+            return Err(StoreError::VolumeTruncated { volume: log.volume.volume(), bytes, named });
         }
     }
     Ok(replay)
@@ -115,7 +115,7 @@ async fn read_logs<E: Env>(
     for (id, disk) in volumes {
         let mut info = probe_volume(env, &disk, id).await?;
         if info.identity.store_uuid != store_uuid || info.identity.volume != id {
-            return Err(StoreError::Foreign { volume: id, found: info.identity.volume });
+            return Err(StoreError::WrongVolume { volume: id, found: info.identity.volume });
         }
         if !from_checkpoints {
             // It is not known which cores wrote the older part of the log.
@@ -136,8 +136,8 @@ async fn read_logs<E: Env>(
 impl<E: Env> LogReplay<E> {
     /// Whether everything on these volumes was written by `cores` cores, each on its own volume.
     #[must_use]
-    pub fn rows_are_home(&self, cores: u16) -> bool {
-        all_rows_are_home(self.logs.iter().map(|(_, log)| &log.volume), cores)
+    pub fn rows_are_local(&self, cores: u16) -> bool {
+        all_rows_are_local(self.logs.iter().map(|(_, log)| &log.volume), cores)
     }
 
     /// Reads the indexes of all runs. Returns whether reads can be served with these indexes before the runs are read: when no
@@ -146,8 +146,8 @@ impl<E: Env> LogReplay<E> {
     /// # Errors
     /// When the medium cannot be read.
     pub async fn open_runs(&mut self, env: &E, cores: u16) -> Result<bool, StoreError> {
-        let is_sound = |log: &LogRead| !log.volume.rot && log.volume.lost() == Writers::None;
-        if !self.rows_are_home(cores) || !self.logs.iter().all(|(_, log)| is_sound(log)) {
+        let is_healthy = |log: &LogRead| !log.volume.is_corrupt && log.volume.lost() == Writers::None;
+        if !self.rows_are_local(cores) || !self.logs.iter().all(|(_, log)| is_healthy(log)) {
             return Ok(false);
         }
         let mut unread = Vec::new();
@@ -165,7 +165,7 @@ impl<E: Env> LogReplay<E> {
     /// Ends the replay without reading the runs, for a store that serves reads before it has read its runs: see
     /// [`crate::Store::load`]. Only after [`LogReplay::open_runs`] returned true.
     #[must_use]
-    pub fn leave_runs(self) -> Replayed {
+    pub fn defer_runs(self) -> Replayed {
         let (mut rows, mut replayed) =
             (BTreeMap::new(), Replayed { report: self.report, ..Replayed::default() });
         let mut hlc_high = Hlc(0);
@@ -185,7 +185,7 @@ impl<E: Env> LogReplay<E> {
     ///
     /// # Errors
     /// When the medium cannot be read.
-    pub async fn read_runs(self, env: &E, mut budget: Budget) -> Result<Replayed, StoreError> {
+    pub async fn read_runs(self, env: &E, mut budget: IndexBudget) -> Result<Replayed, StoreError> {
         let start_ns = env.mono_ns();
         let (mut rows, mut replayed) =
             (BTreeMap::new(), Replayed { report: self.report, ..Replayed::default() });
@@ -194,15 +194,15 @@ impl<E: Env> LogReplay<E> {
             let (id, report) = (info.identity.volume, &mut replayed.report);
             let mut bases = Vec::new();
             if let Some(manifest) = &manifest {
-                let mut reader = BaseReader::new((env, &disk), info, budget);
+                let mut reader = CheckpointReader::new((env, &disk), info, budget);
                 for entry in &manifest.entries {
-                    let unchanged = Slots::new();
+                    let unchanged = ReplayedChanges::new();
                     let slots = log.rows.get(&entry.pg).map_or(&unchanged, |pg| &pg.rows);
                     bases.push(reader.read(entry, slots, report).await?);
                 }
                 budget = reader.budget();
             }
-            if bases.iter().any(|base| base.is_damaged) {
+            if bases.iter().any(|base| base.is_corrupt) {
                 // The whole log is read again: it may have the rows that the damaged runs lost.
                 let has_content = log.volume.has_content;
                 log = read_log(env, &disk, &info, rescued(&info, manifest.as_ref(), &bases)).await?;
@@ -214,7 +214,7 @@ impl<E: Env> LogReplay<E> {
             add_parts(&mut rows, log.rows.into_values());
             mark_suspects(&mut rows, &log.volume);
             let parts = bases_of(bases, hlc_high, log.rescue, id);
-            log.volume.log_rescues = parts.iter().any(PgRows::is_rescued);
+            log.volume.needs_full_replay = parts.iter().any(PgRows::is_rebuilt_from_log);
             add_parts(&mut rows, parts.into_iter());
             replayed.volumes.push(log.volume);
         }
@@ -235,8 +235,9 @@ fn add_parts(rows: &mut BTreeMap<PgId, PgRows>, parts: impl Iterator<Item = PgRo
 /// of a discarded log tail get a mark of their own.
 fn mark_suspects(rows: &mut BTreeMap<PgId, PgRows>, volume: &VolumeReplay) {
     let (info, id, lost) = (volume.info, volume.volume(), volume.lost());
-    let is_suspect =
-        |pg: &PgId| (volume.rot && info.writers.may_have_written(*pg, id)) || lost.may_have_written(*pg, id);
+    let is_suspect = |pg: &PgId| {
+        (volume.is_corrupt && info.writers.may_have_written(*pg, id)) || lost.may_have_written(*pg, id)
+    };
     for pg in (0..info.identity.pg_count).map(PgId).filter(is_suspect) {
         rows.entry(pg).or_insert_with(|| PgRows::new(pg)).suspect = true;
     }
@@ -250,46 +251,49 @@ fn mark_suspects(rows: &mut BTreeMap<PgId, PgRows>, volume: &VolumeReplay) {
 pub(crate) fn rescued(
     info: &VolumeInfo,
     manifest: Option<&Manifest>,
-    bases: &[Base],
-) -> BTreeMap<PgId, Rescued> {
-    let damaged = bases.iter().filter(|base| base.is_damaged).map(|base| base.pg);
+    bases: &[CheckpointRows],
+) -> BTreeMap<PgId, FullReplayRows> {
+    let corrupt = bases.iter().filter(|base| base.is_corrupt).map(|base| base.pg);
     let writers = info.lost_with(info.manifest.is_some() && manifest.is_none());
     // A manifest that was written after the loss tells what became of the PGs that it names.
     let lost = (0..info.identity.pg_count).map(PgId).filter(|pg| {
         writers.may_have_written(*pg, info.identity.volume)
             && manifest.is_none_or(|manifest| manifest.entry(*pg).is_none())
     });
-    damaged.chain(lost).map(|pg| (pg, Rescued::default())).collect()
+    corrupt.chain(lost).map(|pg| (pg, FullReplayRows::default())).collect()
 }
 
 /// What the runs of a PG say, in the form in which replay merges it with the logs.
-pub(crate) fn part_of(base: Base, hlc_high: Hlc) -> PgRows {
+pub(crate) fn part_of(base: CheckpointRows, hlc_high: Hlc) -> PgRows {
     let (version_high, seq_high) = (base.version, base.pg_seq);
     PgRows::of_base(base, version_high, seq_high, hlc_high)
 }
 
 /// What the runs of a volume say, put right by what was found in the log of the volume.
 pub(crate) fn bases_of(
-    bases: Vec<Base>,
+    bases: Vec<CheckpointRows>,
     hlc_high: Hlc,
-    mut rescue: BTreeMap<PgId, Rescued>,
+    mut rescue: BTreeMap<PgId, FullReplayRows>,
     volume: VolumeId,
 ) -> Vec<PgRows> {
     let mut parts = Vec::with_capacity(bases.len());
     for mut base in bases {
-        if let Some(Rescued { rows, number }) = rescue.remove(&base.pg) {
+        if let Some(FullReplayRows { rows, number }) = rescue.remove(&base.pg) {
             if number >= base.pg_seq && !base.needs_repair {
                 // The log has every record of the PG: its runs are not needed, and are written anew.
-                base =
-                    Base { is_damaged: false, is_replaced: true, ..Base::new(base.pg, base.version, volume) };
+                base = CheckpointRows {
+                    is_corrupt: false,
+                    is_replaced: true,
+                    ..CheckpointRows::new(base.pg, base.version, volume)
+                };
             }
             base.rescued = rows;
         }
         parts.push(part_of(base, hlc_high));
     }
     // A PG of a lost manifest gets what the log has of it, as version 0: an entry for the PG in another manifest wins.
-    for (pg, Rescued { rows, .. }) in rescue {
-        let base = Base { is_replaced: true, rescued: rows, ..Base::new(pg, 0, volume) };
+    for (pg, FullReplayRows { rows, .. }) in rescue {
+        let base = CheckpointRows { is_replaced: true, rescued: rows, ..CheckpointRows::new(pg, 0, volume) };
         parts.push(part_of(base, hlc_high));
     }
     parts

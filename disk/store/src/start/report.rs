@@ -5,7 +5,7 @@
 use stria_base::VolumeId;
 
 use crate::{
-    index::{found::PgRows, manifest::Manifest},
+    index::{manifest::Manifest, recovered::PgRows},
     log::frames::LogEnd,
     space::{
         map::{DeviceMap, Geometry, OpenSegment},
@@ -26,7 +26,7 @@ pub struct VolumeReplay {
     pub(crate) next_seq: u64,
     pub(crate) prev_hash: u64,
     /// Whether an acknowledged frame of the log cannot be read.
-    pub(crate) rot: bool,
+    pub(crate) is_corrupt: bool,
     /// Whether this replay discarded a non-empty tail of the log.
     pub(crate) is_torn: bool,
     /// The manifest of the volume; `None` when there is none, or when it is lost.
@@ -39,14 +39,14 @@ pub struct VolumeReplay {
     pub(crate) replayed_bytes: u64,
     /// Whether rows of lost runs come from the volume's log: a start reads all of this log until a manifest names new
     /// runs.
-    pub(crate) log_rescues: bool,
+    pub(crate) needs_full_replay: bool,
     /// Whether the volume could not be read at all: nothing is known of what it holds.
     pub(crate) is_absent: bool,
 }
 
 impl VolumeReplay {
     /// What stands for a volume whose drive is missing. Only for a store whose rows are home: the volume then has rows of this
-    /// core's PGs and of no others, and these PGs answer [`crate::StoreError::Absent`].
+    /// core's PGs and of no others, and these PGs answer [`crate::StoreError::VolumeMissing`].
     #[must_use]
     pub fn absent(identity: VolumeIdentity) -> Self {
         Self {
@@ -56,13 +56,13 @@ impl VolumeReplay {
             open_ends: Vec::new(),
             next_seq: 1,
             prev_hash: 0,
-            rot: false,
+            is_corrupt: false,
             is_torn: false,
             manifest: None,
             end: None,
             has_content: false,
             replayed_bytes: 0,
-            log_rescues: false,
+            needs_full_replay: false,
             is_absent: true,
         }
     }
@@ -85,25 +85,25 @@ impl VolumeReplay {
     }
 
     /// Bytes the volume has at least, by its device map.
-    pub(crate) fn named_bytes(&self) -> u64 {
+    pub(crate) fn mapped_bytes(&self) -> u64 {
         self.info.geometry.offset(self.map.segments.len() as u32)
     }
 
     /// The segment in which the log of the volume ended, so that the log can go on there; `None` when a part of the log was
     /// lost.
-    pub(crate) fn left_at(&self) -> Option<OpenSegment> {
+    pub(crate) fn resume_at(&self) -> Option<OpenSegment> {
         let (segment, generation, sealed) = self.map.log_segments().pop()?;
         let open = self.open_ends.iter().find(|(open, _)| *open == segment).map(|(_, end)| *end);
         let end = u64::from(sealed.or(open)?);
         let is_newest = generation == self.map.generation_high();
-        (is_newest && !self.rot).then_some(OpenSegment { segment, generation, end })
+        (is_newest && !self.is_corrupt).then_some(OpenSegment { segment, generation, end })
     }
 
     /// Where the volume's log ended.
     pub(crate) fn log_end(&self) -> LogEnd {
         LogEnd {
             unsealed: self.open_ends.clone(),
-            left_at: self.left_at(),
+            resume_at: self.resume_at(),
             next_seq: self.next_seq,
             prev_hash: self.prev_hash,
             segment_bytes: self.info.geometry.segment_bytes(),
@@ -119,7 +119,7 @@ impl VolumeReplay {
             },
             end: self.end,
             replayed_bytes: self.replayed_bytes,
-            log_rescues: self.log_rescues,
+            needs_full_replay: self.needs_full_replay,
         }
     }
 
@@ -144,7 +144,7 @@ pub struct ReplayReport {
     /// The number of logs that ended in a torn tail, which was left out.
     pub torn: u64,
     /// The number of logs in which an acknowledged frame cannot be read.
-    pub rot: u64,
+    pub corrupt_logs: u64,
     /// The number of volumes that were shut down in order.
     pub clean: u64,
     /// Rows read from runs, tombstones included.
@@ -152,7 +152,7 @@ pub struct ReplayReport {
     /// Bytes of runs read.
     pub run_bytes: u64,
     /// The number of PGs whose runs do not verify, plus the number of manifest copies that do not verify.
-    pub damaged: u64,
+    pub corrupt_checkpoints: u64,
 }
 
 impl ReplayReport {
@@ -160,8 +160,8 @@ impl ReplayReport {
     pub fn add_runs(&mut self, runs: &Self) {
         self.run_rows += runs.run_rows;
         self.run_bytes += runs.run_bytes;
-        self.damaged += runs.damaged;
-        self.rot += runs.rot;
+        self.corrupt_checkpoints += runs.corrupt_checkpoints;
+        self.corrupt_logs += runs.corrupt_logs;
         self.ns += runs.ns;
     }
 
@@ -171,7 +171,7 @@ impl ReplayReport {
         self.records += log.records;
         self.bytes += log.bytes;
         self.torn += log.torn;
-        self.rot += log.rot;
+        self.corrupt_logs += log.corrupt_logs;
     }
 }
 
@@ -188,18 +188,22 @@ pub struct Replayed {
 
 impl Replayed {
     /// Whether everything on these volumes was written by `cores` cores, each on its own volume. A store may be opened with
-    /// `rows_are_home` only when this is so for all cores.
+    /// `rows_are_local` only when this is so for all cores.
     #[must_use]
-    pub fn rows_are_home(&self, cores: u16) -> bool {
-        all_rows_are_home(self.volumes.iter(), cores)
+    pub fn rows_are_local(&self, cores: u16) -> bool {
+        all_rows_are_local(self.volumes.iter(), cores)
     }
 }
 
-pub(super) fn all_rows_are_home<'a>(volumes: impl Iterator<Item = &'a VolumeReplay>, cores: u16) -> bool {
+pub(super) fn all_rows_are_local<'a>(volumes: impl Iterator<Item = &'a VolumeReplay>, cores: u16) -> bool {
     volumes.enumerate().all(|(nth, volume)| {
-        let mine = volume.volume().owner(cores);
+        let own_volumes = volume.volume().owner(cores);
         let written_so = volume.info.writers == Writers::Cores(cores)
-            && volume.manifest.iter().flat_map(|m| &m.entries).all(|entry| entry.pg.owner(cores) == mine);
+            && volume
+                .manifest
+                .iter()
+                .flat_map(|m| &m.entries)
+                .all(|entry| entry.pg.owner(cores) == own_volumes);
         !volume.has_content || (nth == 0 && written_so)
     })
 }

@@ -12,7 +12,7 @@ use stria_env::sync::{Permit, Semaphore};
 use crate::{
     index::manifest::Manifest,
     space::superblock::{ManifestRef, Position},
-    store::figures::CheckpointStats,
+    store::stats::CheckpointStats,
 };
 
 /// How far the checkpoints of a core have come since the store was opened with another number of cores, or other volumes, than
@@ -22,7 +22,7 @@ use crate::{
 /// then positions move. Only when all positions have moved may a run that replaces all others leave tombstones out: until then
 /// some log may hold the rows that the tombstones hide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Progress {
+pub enum MigrationPhase {
     /// Some PGs of this core are not in runs on its own volume yet.
     Opened,
     /// All PGs of this core are in runs on its own volume.
@@ -46,15 +46,15 @@ pub(crate) struct Checkpointed {
     /// Bytes of the volume's log that were replayed.
     pub(crate) replayed_bytes: u64,
     /// Whether rows of lost runs come from the volume's log, until a checkpoint writes them anew.
-    pub(crate) log_rescues: bool,
+    pub(crate) needs_full_replay: bool,
 }
 
 /// What one core knows of its checkpoints: how far they are, which one counts, and whether the next one is wanted.
 pub(crate) struct Checkpoints {
     pub(crate) turn: Rc<Semaphore>,
-    pub(crate) progress: Cell<Progress>,
+    pub(crate) progress: Cell<MigrationPhase>,
     /// The progress of the slowest core of the node, as far as this core was told.
-    pub(crate) reached: Cell<Progress>,
+    pub(crate) reached: Cell<MigrationPhase>,
     /// The current manifests, one per volume of this core.
     pub(crate) held: RefCell<Vec<HeldManifest>>,
     /// Where the log of each volume of this core ended when the store was opened; `None` for a volume without a log.
@@ -69,25 +69,30 @@ pub(crate) struct Checkpoints {
     /// them.
     pub(crate) wanted_for_memory: Cell<bool>,
     /// Whether the last checkpoint found no room: the next one merges no runs and writes changed rows only.
-    pub(crate) is_cramped: Cell<bool>,
+    pub(crate) is_low_on_space: Cell<bool>,
     pub(crate) retry_at_ns: Cell<u64>,
     pub(crate) begun_ns: Cell<u64>,
     pub(crate) stats: Cell<CheckpointStats>,
     /// Whether a shutdown has to end at once, without a last checkpoint: the next start replays more of the log
     /// instead.
-    pub(crate) hurries: Cell<bool>,
+    pub(crate) is_expedited: Cell<bool>,
 }
 
 impl Checkpoints {
-    /// The state at a start, which goes on from the checkpoints that were found on this core's volumes, `mine`.
-    pub(crate) fn new(mine: impl Iterator<Item = Checkpointed>, rows_are_home: bool, now_ns: u64) -> Self {
-        let progress = if rows_are_home { Progress::Moved } else { Progress::Opened };
-        let (mut held, mut ends, mut replayed_bytes, mut log_rescues) = (Vec::new(), Vec::new(), 0, false);
-        for volume in mine {
+    /// The state at a start, which goes on from the checkpoints that were found on this core's volumes, `own_volumes`.
+    pub(crate) fn new(
+        own_volumes: impl Iterator<Item = Checkpointed>,
+        rows_are_local: bool,
+        now_ns: u64,
+    ) -> Self {
+        let progress = if rows_are_local { MigrationPhase::Moved } else { MigrationPhase::Opened };
+        let (mut held, mut ends, mut replayed_bytes, mut needs_full_replay) =
+            (Vec::new(), Vec::new(), 0, false);
+        for volume in own_volumes {
             held.push(volume.held);
             ends.push(volume.end);
             replayed_bytes += volume.replayed_bytes;
-            log_rescues |= volume.log_rescues;
+            needs_full_replay |= volume.needs_full_replay;
         }
         Self {
             turn: Semaphore::new(1),
@@ -97,18 +102,18 @@ impl Checkpoints {
             ends,
             replayed_bytes: Cell::new(replayed_bytes),
             log_bytes_at: Cell::new(0),
-            wanted: Cell::new(log_rescues),
+            wanted: Cell::new(needs_full_replay),
             wanted_for_memory: Cell::new(false),
-            is_cramped: Cell::new(false),
+            is_low_on_space: Cell::new(false),
             retry_at_ns: Cell::new(0),
             begun_ns: Cell::new(now_ns),
             stats: Cell::default(),
-            hurries: Cell::new(false),
+            is_expedited: Cell::new(false),
         }
     }
 
     /// Waits until no checkpoint is being written. No checkpoint begins while the caller keeps the permit.
-    pub(crate) async fn take_turn(&self) -> Permit {
+    pub(crate) async fn lock_checkpoints(&self) -> Permit {
         self.turn.take(1).await
     }
 }

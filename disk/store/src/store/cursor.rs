@@ -30,7 +30,7 @@ const BLOCKS_AHEAD_MAX: usize = 16;
 
 /// Which rows of a PG a cursor shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shows {
+pub(crate) enum CursorMode {
     /// The cursor shows visible rows.
     Rows,
     /// The cursor shows rows and tombstones, out of the changes in memory and this many of the newest runs.
@@ -41,7 +41,7 @@ pub(crate) enum Shows {
 pub(crate) struct Cursor<E: Env> {
     store: Store<E>,
     pg: PgId,
-    shows: Shows,
+    mode: CursorMode,
     /// The lowest key that may still have to be shown.
     from: Vec<u8>,
     /// The version of the PG's list of runs when the cursor opened `runs`; `None` before the first step.
@@ -51,15 +51,15 @@ pub(crate) struct Cursor<E: Env> {
 }
 
 /// A callback that is shown each key with its newest row or tombstone, until it returns `Break`.
-pub(crate) type Each<'a> = dyn FnMut(&[u8], RunRowView<'_>) -> ControlFlow<()> + 'a;
+pub(crate) type Visitor<'a> = dyn FnMut(&[u8], RunRowView<'_>) -> ControlFlow<()> + 'a;
 
 /// The lowest key above `key`.
-fn behind(key: &[u8]) -> Vec<u8> {
+fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
 /// Sets `from` to the lowest key above `key`. Returns `key`, borrowed from `from`.
-fn reach<'a>(from: &'a mut Vec<u8>, key: &[u8]) -> &'a [u8] {
+fn seek_after<'a>(from: &'a mut Vec<u8>, key: &[u8]) -> &'a [u8] {
     from.clear();
     from.extend_from_slice(key);
     from.push(0);
@@ -67,18 +67,18 @@ fn reach<'a>(from: &'a mut Vec<u8>, key: &[u8]) -> &'a [u8] {
 }
 
 impl<E: Env> Cursor<E> {
-    pub(crate) fn new(store: &Store<E>, pg: PgId, from: Bound<&[u8]>, shows: Shows) -> Self {
+    pub(crate) fn new(store: &Store<E>, pg: PgId, from: Bound<&[u8]>, mode: CursorMode) -> Self {
         let from = match from {
             Bound::Unbounded => Vec::new(),
             Bound::Included(key) => key.to_vec(),
-            Bound::Excluded(key) => behind(key),
+            Bound::Excluded(key) => successor(key),
         };
-        Self { store: store.clone(), pg, shows, from, version: None, runs: Vec::new(), ahead: 1 }
+        Self { store: store.clone(), pg, mode, from, version: None, runs: Vec::new(), ahead: 1 }
     }
 
     /// Shows the next rows of the PG to `each`, at most `most`. Returns true when there may be more rows and `each` did
     /// not return `Break`.
-    pub(crate) async fn next(&mut self, most: usize, each: &mut Each<'_>) -> Result<bool, StoreError> {
+    pub(crate) async fn next(&mut self, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
         let store = self.store.clone();
         loop {
             self.follow_runs();
@@ -86,7 +86,7 @@ impl<E: Env> Cursor<E> {
                 // Runs that a checkpoint replaces meanwhile keep their space until this read has ended.
                 let _reading = store.0.pins.runs.begin();
                 for run in &mut self.runs {
-                    store.read_on(run, &self.from, self.ahead).await?;
+                    store.read_more(run, &self.from, self.ahead).await?;
                 }
             }
             let pg = store.pg(self.pg).borrow();
@@ -120,9 +120,9 @@ impl<E: Env> Cursor<E> {
             return;
         }
         self.version = Some(pg.pages.version);
-        let count = match self.shows {
-            Shows::Rows => usize::MAX,
-            Shows::Newest(count) => count,
+        let count = match self.mode {
+            CursorMode::Rows => usize::MAX,
+            CursorMode::Newest(count) => count,
         };
         let at =
             |view: &Rc<RunView>| RunCursor::new(view.clone(), view.block_of(&self.from).unwrap_or_default());
@@ -130,11 +130,13 @@ impl<E: Env> Cursor<E> {
     }
 
     /// Shows rows of a PG that was brought back into memory since the scan began. Returns whether these were the last rows.
-    fn step_in_memory(&mut self, pg: &Pg, each: &mut Each<'_>) -> bool {
+    fn step_in_memory(&mut self, pg: &Pg, each: &mut Visitor<'_>) -> bool {
         let (first, mut is_end) = (self.from.clone(), true);
         pg.index.scan(Bound::Included(&first), &mut |key, row| {
-            let flow =
-                each(reach(&mut self.from, key), RunRowView { seq: row.seq, hlc: row.hlc, row: Some(row) });
+            let flow = each(
+                seek_after(&mut self.from, key),
+                RunRowView { seq: row.seq, hlc: row.hlc, row: Some(row) },
+            );
             is_end = flow.is_continue();
             flow
         });
@@ -143,12 +145,12 @@ impl<E: Env> Cursor<E> {
 
     /// Merges the blocks read so far with up to `most` changes, and shows the rows below the first key that is still unread.
     /// Returns whether these were the last rows of the PG.
-    fn step(&mut self, pg: &Pg, most: usize, each: &mut Each<'_>) -> Result<bool, StoreError> {
-        let Self { runs, from, shows, .. } = self;
+    fn step(&mut self, pg: &Pg, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
+        let Self { runs, from, mode, .. } = self;
         let changes = pg.changes(Bound::Included(from), most);
         let unread = runs.iter().filter_map(|run| run.unread_key()).min().map(Box::from);
         // At most `most` changes were asked for. When exactly `most` were found, further ones may follow.
-        let unseen = changes.last().filter(|_| changes.len() == most).map(|last| behind(&last.key).into());
+        let unseen = changes.last().filter(|_| changes.len() == most).map(|last| successor(&last.key).into());
         let end: Option<Box<[u8]>> = unread.into_iter().chain(unseen).min();
         let mut changes = changes.into_iter().peekable();
         loop {
@@ -159,10 +161,10 @@ impl<E: Env> Cursor<E> {
             if end.as_ref().is_some_and(|end| *key >= **end) {
                 return Ok(false);
             }
-            let key = reach(from, key);
+            let key = seek_after(from, key);
             let mut flow = ControlFlow::Continue(());
             let mut show = |row: RunRowView<'_>| {
-                if row.row.is_some() || *shows != Shows::Rows {
+                if row.row.is_some() || *mode != CursorMode::Rows {
                     flow = each(key, row);
                 }
             };
@@ -185,14 +187,14 @@ impl<E: Env> Cursor<E> {
 impl<E: Env> Store<E> {
     /// Reads on in a run, `ahead` blocks at once, until its cursor stands at a row whose key is not below `from`, or the run
     /// ends.
-    async fn read_on(&self, run: &mut RunCursor, from: &[u8], ahead: usize) -> Result<(), StoreError> {
+    async fn read_more(&self, run: &mut RunCursor, from: &[u8], ahead: usize) -> Result<(), StoreError> {
         while let Some(numbers) = run.unread(ahead) {
             let end = numbers.end;
             let bytes = match numbers.len() {
                 1 => self.read_block(&run.view, numbers.start).await?,
                 _ => Rc::new(self.read_blocks(&run.view, numbers).await?),
             };
-            run.take_in(end, bytes);
+            run.push_blocks(end, bytes);
             run.advance()?;
             while run.key().is_some_and(|key| key < from) {
                 run.advance()?;
@@ -216,7 +218,7 @@ impl<E: Env> Store<E> {
             self.scan(pg, from, each);
             return Ok(());
         }
-        let mut cursor = Cursor::new(self, pg, from, Shows::Rows);
+        let mut cursor = Cursor::new(self, pg, from, CursorMode::Rows);
         let mut show = |key: &[u8], found: RunRowView<'_>| match found.row {
             Some(row) => each(key, row),
             None => ControlFlow::Continue(()),

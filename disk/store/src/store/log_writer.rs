@@ -16,7 +16,7 @@ use stria_wal::{FRAME_HEADER_BYTES, FrameHeader, Seed, frame_bytes};
 use crate::{
     error::StoreError,
     log::frames::{FlushMethod, FrameState, OpenFrame, SyncPolicy},
-    space::{map::OpenSegment, superblock::Position, volume::patient_buf},
+    space::{map::OpenSegment, superblock::Position, volume::wait_for_buf},
     store::Store,
 };
 
@@ -26,7 +26,7 @@ pub(crate) const FRAME_BUFFER_BYTES: usize = 1 << 20;
 const MARKER_DELAY_NS: u64 = 100_000_000;
 
 /// Where a log frame that was written lies.
-pub(crate) struct Placed {
+pub(crate) struct WrittenFrame {
     /// The number of the frame.
     pub(crate) seq: u64,
     pub(crate) segment: u32,
@@ -39,10 +39,10 @@ pub(crate) struct Placed {
 impl<E: Env> Store<E> {
     /// The writer task: runs until the store is shut down or the log fails.
     pub(crate) async fn run_log(self, buf: E::Buf) {
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         // An error is ignored: segments that the file system has no room for do not count as free, so new data is refused in
         // time.
-        let _ = volume.hold(volume.reserved_segments()).await;
+        let _ = volume.preallocate(volume.reserved_segments()).await;
         self.write_until_stopped(buf).await;
         self.0.log.borrow_mut().writer_gone = true;
         self.0.writer_gone.notify_all();
@@ -73,8 +73,8 @@ impl<E: Env> Store<E> {
         let proven = {
             let log = self.0.log.borrow();
             // A marker (a frame without records) alone is not worth one of the last free segments.
-            let volume = &self.0.mine[0];
-            let is_dear = log.room_here() == 0 && volume.is_low();
+            let volume = &self.0.own_volumes[0];
+            let is_dear = log.segment_bytes_left() == 0 && volume.is_low();
             log.proven_seq >= log.flushed_seq || is_dear
         };
         if proven {
@@ -85,22 +85,22 @@ impl<E: Env> Store<E> {
 
     /// Writes a frame and publishes its records. Returns the buffer, or `None` when the log failed.
     async fn write_records(&self, frame: OpenFrame, buf: E::Buf) -> Option<E::Buf> {
-        let OpenFrame { records, pieces, fate, .. } = frame;
+        let OpenFrame { records, pieces, completion, .. } = frame;
         let durable = self.0.config.sync == SyncPolicy::Always;
         self.0.log.borrow_mut().flush_time.begin(self.0.env.mono_ns());
         let written = self.write_frame(records.len() as u32, &pieces, buf, durable).await;
         self.0.log.borrow_mut().flush_time.end(self.0.env.mono_ns());
         match written {
-            Ok((placed, buf)) => {
-                let frame = placed.seq;
-                self.publish(records, &pieces, placed);
-                fate.decide(FrameState::Durable(frame));
+            Ok((written_frame, buf)) => {
+                let frame = written_frame.seq;
+                self.publish(records, &pieces, written_frame);
+                completion.decide(FrameState::Durable(frame));
                 self.flush_by_policy();
                 Some(buf)
             }
             Err(_) => {
                 self.fail_log();
-                fate.decide(FrameState::Failed);
+                completion.decide(FrameState::Failed);
                 None
             }
         }
@@ -128,25 +128,25 @@ impl<E: Env> Store<E> {
         pieces: &[Bytes],
         buf: E::Buf,
         durable: bool,
-    ) -> Result<(Placed, E::Buf), StoreError> {
+    ) -> Result<(WrittenFrame, E::Buf), StoreError> {
         let payload_bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
         let bytes = frame_bytes(payload_bytes);
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let method = if durable { self.0.config.flush_method } else { FlushMethod::Flush };
-        let open = self.0.log.borrow().place;
-        let mut place = match open {
-            Some(place) if place.end + bytes <= volume.geometry.segment_bytes() => place,
-            _ => match self.go_on_where_it_ended(bytes).await? {
-                Some(place) => place,
+        let open = self.0.log.borrow().open_segment;
+        let mut open_segment = match open {
+            Some(open_segment) if open_segment.end + bytes <= volume.geometry.segment_bytes() => open_segment,
+            _ => match self.resume_last_segment(bytes).await? {
+                Some(open_segment) => open_segment,
                 None => self.roll().await?,
             },
         };
-        let (header, offset, buf) = match self.write_at(place, count, pieces, buf, method).await {
+        let (header, offset, buf) = match self.write_at(open_segment, count, pieces, buf, method).await {
             Ok(written) => written,
             Err(StoreError::Io { .. }) if !self.0.volumes.is_failed(volume.id) => {
-                place = self.leave_segment(place).await?;
-                let buf = patient_buf(&self.0.env, FRAME_BUFFER_BYTES).await;
-                self.write_at(place, count, pieces, buf, method).await?
+                open_segment = self.leave_segment(open_segment).await?;
+                let buf = wait_for_buf(&self.0.env, FRAME_BUFFER_BYTES).await;
+                self.write_at(open_segment, count, pieces, buf, method).await?
             }
             Err(error) => return Err(error),
         };
@@ -156,46 +156,46 @@ impl<E: Env> Store<E> {
         self.frame_written(&header, bytes, durable);
         let payload_at = offset + FRAME_HEADER_BYTES as u64;
         let begin = Position {
-            generation: place.generation,
-            offset: place.end,
+            generation: open_segment.generation,
+            offset: open_segment.end,
             next_seq: header.seq,
             prev_hash: header.prev_hash,
         };
-        Ok((Placed { seq: header.seq, segment: place.segment, payload_at, begin }, buf))
+        Ok((WrittenFrame { seq: header.seq, segment: open_segment.segment, payload_at, begin }, buf))
     }
 
-    /// Writes one frame into the log segment `place`, after the frames that it has. Returns the frame's header, its
+    /// Writes one frame into the log segment `open_segment`, after the frames that it has. Returns the frame's header, its
     /// offset in the volume, and the buffer.
     async fn write_at(
         &self,
-        place: OpenSegment,
+        open_segment: OpenSegment,
         count: u32,
         pieces: &[Bytes],
         buf: E::Buf,
         method: FlushMethod,
     ) -> Result<(FrameHeader, u64, E::Buf), StoreError> {
-        let volume = &self.0.mine[0];
-        let (header, offset) = self.next_header(count, pieces, place);
+        let volume = &self.0.own_volumes[0];
+        let (header, offset) = self.next_header(count, pieces, open_segment);
         let head = header.encode(Seed::new(volume.uuid, volume.id.0, offset));
         let bytes = header.frame_bytes();
         let buf = self.write_pieces((volume.id, offset), bytes, &head, pieces, buf, method).await?;
         Ok((header, offset, buf))
     }
 
-    /// Lets the log go on in a new segment after a write to the segment `place` failed. That segment is sealed before the
+    /// Lets the log go on in a new segment after a write to the segment `open_segment` failed. That segment is sealed before the
     /// failed frame, so that whatever reached the medium of the frame is never read; the frame was not acknowledged.
-    async fn leave_segment(&self, place: OpenSegment) -> Result<OpenSegment, StoreError> {
-        self.0.mine[0].withdraw_segment(place.segment);
+    async fn leave_segment(&self, open_segment: OpenSegment) -> Result<OpenSegment, StoreError> {
+        self.0.own_volumes[0].withdraw_segment(open_segment.segment);
         let next = self.roll().await?;
         self.0.log.borrow_mut().moves += 1;
         Ok(next)
     }
 
-    fn next_header(&self, count: u32, pieces: &[Bytes], place: OpenSegment) -> (FrameHeader, u64) {
+    fn next_header(&self, count: u32, pieces: &[Bytes], open_segment: OpenSegment) -> (FrameHeader, u64) {
         let log = self.0.log.borrow();
         let mut header = FrameHeader {
             count,
-            generation: place.generation,
+            generation: open_segment.generation,
             seq: log.next_seq,
             prev_hash: log.prev_hash,
             durable_upto: log.flushed_seq,
@@ -203,13 +203,13 @@ impl<E: Env> Store<E> {
             payload_crc: 0,
         };
         header.of_payload(pieces.iter().map(|piece| &piece[..]));
-        (header, self.0.mine[0].geometry.offset(place.segment) + place.end)
+        (header, self.0.own_volumes[0].geometry.offset(open_segment.segment) + open_segment.end)
     }
 
     fn frame_written(&self, header: &FrameHeader, bytes: u64, durable: bool) {
         let mut log = self.0.log.borrow_mut();
-        if let Some(place) = &mut log.place {
-            place.end += bytes;
+        if let Some(open_segment) = &mut log.open_segment {
+            open_segment.end += bytes;
         }
         log.writing_bytes = 0;
         log.next_seq += 1;
@@ -267,28 +267,30 @@ impl<E: Env> Store<E> {
     /// After an orderly shutdown, and on a volume that is nearly full, the first frame goes after the last frame of the
     /// old log: otherwise every start would take a new segment. Returns that place; `None` when the frame does not fit
     /// there, or has to go to a new segment.
-    async fn go_on_where_it_ended(&self, bytes: u64) -> Result<Option<OpenSegment>, StoreError> {
-        let volume = &self.0.mine[0];
-        let (left_at, ends) = {
+    async fn resume_last_segment(&self, bytes: u64) -> Result<Option<OpenSegment>, StoreError> {
+        let volume = &self.0.own_volumes[0];
+        let (resume_at, ends) = {
             let log = self.0.log.borrow();
-            (log.left_at, log.ends())
+            (log.resume_at, log.ends())
         };
-        let fits = |place: &OpenSegment| place.end + bytes <= volume.geometry.segment_bytes();
+        let fits = |open_segment: &OpenSegment| open_segment.end + bytes <= volume.geometry.segment_bytes();
         // Frames of a torn tail may lie after the log's end, and clearing them takes longer than beginning a new
         // segment. A segment that was sealed at an orderly shutdown has no such frames.
-        let was_open = |place: &OpenSegment| ends.iter().any(|(segment, _)| *segment == place.segment);
-        let mut place = left_at.filter(fits).filter(|place| volume.is_low() || !was_open(place));
-        if let Some(there) = place {
-            match if was_open(&there) { volume.clear_behind(there).await } else { Ok(()) } {
+        let was_open =
+            |open_segment: &OpenSegment| ends.iter().any(|(segment, _)| *segment == open_segment.segment);
+        let mut open_segment =
+            resume_at.filter(fits).filter(|open_segment| volume.is_low() || !was_open(open_segment));
+        if let Some(there) = open_segment {
+            match if was_open(&there) { volume.zero_tail(there).await } else { Ok(()) } {
                 Ok(()) => volume.reopen_log(there, &ends).await?,
-                Err(_) => place = None,
+                Err(_) => open_segment = None,
             }
         }
         let mut log = self.0.log.borrow_mut();
-        // `left_at` is cleared only now, because it keeps the segment from being cleaned until the device map says that
+        // `resume_at` is cleared only now, because it keeps the segment from being cleaned until the device map says that
         // the segment is open.
-        (log.place, log.left_at) = (place.or(log.place), None);
-        Ok(place)
+        (log.open_segment, log.resume_at) = (open_segment.or(log.open_segment), None);
+        Ok(open_segment)
     }
 
     /// Seals the open log segment and lets the log go on in a new one.
@@ -296,14 +298,14 @@ impl<E: Env> Store<E> {
         // The end of the segment goes into the device map, and a sealed end says that everything before it was flushed.
         self.flush_log().await?;
         let ends = self.0.log.borrow().ends();
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let (segment, generation) = volume.roll_log(&ends).await?;
         // An error is ignored: segments that the file system has no room for do not count as free, so new data is refused in
         // time.
-        let _ = volume.hold(volume.reserved_segments()).await;
-        let place = OpenSegment { segment, generation, end: 0 };
-        self.0.log.borrow_mut().place = Some(place);
-        Ok(place)
+        let _ = volume.preallocate(volume.reserved_segments()).await;
+        let open_segment = OpenSegment { segment, generation, end: 0 };
+        self.0.log.borrow_mut().open_segment = Some(open_segment);
+        Ok(open_segment)
     }
 
     /// Makes every log frame that was written durable.
@@ -315,7 +317,7 @@ impl<E: Env> Store<E> {
         if flushed >= written {
             return Ok(());
         }
-        self.0.volumes.flush(self.0.mine[0].id).await?;
+        self.0.volumes.flush(self.0.own_volumes[0].id).await?;
         {
             let mut log = self.0.log.borrow_mut();
             log.flushed_seq = log.flushed_seq.max(written);
@@ -334,7 +336,7 @@ impl<E: Env> Store<E> {
 
     /// The number of the last log frame that was written.
     #[must_use]
-    pub fn log_reached(&self) -> u64 {
+    pub fn last_written_frame(&self) -> u64 {
         self.0.log.borrow().written_seq
     }
 
@@ -360,7 +362,7 @@ impl<E: Env> Store<E> {
     /// Flushes all volumes of this core, the one with the log last: a frame must not be durable before the bodies that it
     /// names.
     async fn flush_all(&self) -> Result<(), StoreError> {
-        for volume in self.0.mine.iter().skip(1) {
+        for volume in self.0.own_volumes.iter().skip(1) {
             self.0.volumes.flush(volume.id).await?;
         }
         self.flush_log().await
@@ -395,7 +397,7 @@ impl<E: Env> Store<E> {
     /// Reads go on for as long as they succeed.
     pub fn lose(&self, volume: VolumeId) {
         self.0.volumes.lose(volume);
-        if self.0.mine[0].id == volume {
+        if self.0.own_volumes[0].id == volume {
             self.fail_log();
         }
     }
@@ -409,13 +411,13 @@ impl<E: Env> Store<E> {
         };
         self.forget_pending();
         for frame in frames {
-            frame.fate.decide(FrameState::Failed);
+            frame.completion.decide(FrameState::Failed);
         }
     }
 
     /// Waits until all records that were appended to the log so far are written.
     pub(crate) async fn drain_log(&self) -> Result<(), StoreError> {
-        let last = self.0.log.borrow().last_fate();
+        let last = self.0.log.borrow().last_completion();
         self.0.log_work.notify_all();
         last.wait().await.map(drop)
     }

@@ -22,10 +22,10 @@ const RUNS_MAX: usize = 6;
 impl<E: Env> Store<E> {
     /// How many of its newest runs each PG replaces by one new run. PGs that replace none are left out.
     pub(crate) fn merges(&self, manifest: &Manifest) -> BTreeMap<PgId, usize> {
-        if self.0.checkpoints.is_cramped.get() {
+        if self.0.checkpoints.is_low_on_space.get() {
             return BTreeMap::new();
         }
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         // A manifest that is half full has no room for many more runs: PGs that take more than their share are merged whole.
         let half = MANIFEST_BYTES_MAX.min(volume.geometry.segment_bytes() / 2) / 2;
         let bytes: u64 = manifest.entries.iter().map(Entry::stored_bytes).sum();
@@ -37,7 +37,7 @@ impl<E: Env> Store<E> {
             // Nobody should wait long for a shutdown: merging runs can wait for the next start, unless there are very many.
             let can_wait = self.is_stopping() && entry.runs.len() < 2 * RUNS_MAX;
             let is_in_the_way =
-                entry.runs.iter().flat_map(|run| &run.extents).any(|extent| volume.is_emptying(extent));
+                entry.runs.iter().flat_map(|run| &run.extents).any(|extent| volume.is_defragmenting(extent));
             // Merging shortens an entry only by its newer runs: while these are a small part of it, each checkpoint would merge the
             // PG again for nothing.
             let newer_bytes = entry.runs.split_last().map_or(0, |(_, newer)| stored_bytes(newer));
@@ -55,11 +55,11 @@ impl<E: Env> Store<E> {
         }
         worn.sort_by_key(|(runs, ..)| Reverse(runs.len()));
         // Merged runs take at most three quarters of the room; the rest is for runs of changed rows.
-        let mut room_bytes = volume.checkpoint_room_bytes() / 4 * 3;
+        let mut available_bytes = volume.checkpoint_free_bytes() / 4 * 3;
         let mut merges = BTreeMap::new();
         for (runs, pg, count) in worn {
-            if let Some(left) = room_bytes.checked_sub(runs[..count].iter().map(|run| run.bytes).sum()) {
-                room_bytes = left;
+            if let Some(left) = available_bytes.checked_sub(runs[..count].iter().map(|run| run.bytes).sum()) {
+                available_bytes = left;
                 merges.insert(pg, count);
             }
         }

@@ -4,19 +4,19 @@
 //! is durable at the promised level; an extent is freed only after the record that drops it is on stable
 //! media. Owned by one core.
 
+pub(crate) mod admission;
 pub(crate) mod checkpoints;
 pub(crate) mod cursor;
 pub(crate) mod feed;
-pub(crate) mod figures;
 pub(crate) mod log_writer;
 mod merge;
 pub(crate) mod paged;
 mod publish;
-pub(crate) mod room;
+pub(crate) mod replication;
 pub(crate) mod run_writer;
-pub(crate) mod scrubbing;
-pub(crate) mod shared;
+pub(crate) mod scrub_state;
 pub(crate) mod stats;
+pub(crate) mod usage;
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -34,7 +34,7 @@ use stria_wal::{InlineHeader, RecordBuilder, RecordKind};
 use crate::{
     error::StoreError,
     index::{
-        block_cache::BlockCache, key_use::KeyUse, memory::MetaIndex, packed::RowView, pg::PgState,
+        block_cache::BlockCache, key_usage::KeyUsage, memory::MetaIndex, packed::RowView, pg::PgState,
         pg_cell::PgCell,
     },
     log::{
@@ -43,20 +43,20 @@ use crate::{
             Commit, FRAME_OVERHEAD_BYTES, FlushMethod, Log, Origin, PendingChange, PendingRecord,
             RECORD_BYTES_MAX, SyncPolicy, Ticket,
         },
-        usage::LogUse,
+        usage::LogUsage,
     },
-    row::{BodyRef, Change, Extent, Grant, Home, InlineRef, NewBody, Row, block_log2},
+    row::{Allocation, BodyRef, Change, Extent, InlineRef, LogLocation, NewBody, Row, block_log2},
     space::{
         body::read_inline,
-        pins::{InPlace, Pins},
+        pins::{MoveGuard, Pins},
         volume::Volume,
         volumes::Volumes,
     },
     store::{
         checkpoints::Checkpoints,
-        figures::{PagedStats, UpkeepStats},
-        scrubbing::ScrubState,
-        shared::Replicator,
+        replication::Replicator,
+        scrub_state::ScrubState,
+        stats::{MaintenanceStats, PagedStats},
     },
 };
 
@@ -78,7 +78,7 @@ pub struct StoreConfig {
     /// Memory that the changes take which this core keeps for readers of feeds, bytes; none while nobody reads one.
     pub feed_bytes_max: u64,
     /// Percent of the time, 1 to 100, that cleaning and checkpoints take each while no write or shutdown waits for them.
-    pub upkeep_share_percent: u32,
+    pub maintenance_share_percent: u32,
 }
 
 /// One core's store. Cheap to clone: all clones are the same store.
@@ -95,7 +95,7 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) config: StoreConfig,
     pub(crate) volumes: Volumes<E>,
     /// The volumes that this core allocates on; the first one carries its log.
-    pub(crate) mine: Vec<Volume<E>>,
+    pub(crate) own_volumes: Vec<Volume<E>>,
     /// This core's PGs, by the number of the PG; `None` for PGs of other cores.
     pub(crate) pgs: Vec<Option<PgCell>>,
     /// Memory that all PGs of this core take, bytes.
@@ -111,19 +111,19 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) dropped: RefCell<VecDeque<(u64, DataId, Vec<Extent>)>>,
     /// Extents on volumes of other cores that no row names any more, to be freed by those cores.
     pub(crate) foreign_frees: RefCell<Vec<Extent>>,
-    pub(crate) log_use: RefCell<LogUse>,
-    pub(crate) key_use: RefCell<KeyUse>,
-    pub(crate) cleaning: Cell<bool>,
-    pub(crate) cleaned_segments: Cell<u64>,
+    pub(crate) log_usage: RefCell<LogUsage>,
+    pub(crate) key_usage: RefCell<KeyUsage>,
+    pub(crate) is_compacting: Cell<bool>,
+    pub(crate) compacted_segments: Cell<u64>,
     pub(crate) relocated_bytes: Cell<u64>,
     /// How many times sequenced records were taken back: rows that they had replaced are current again.
-    pub(crate) take_backs: Cell<u64>,
+    pub(crate) rollback_count: Cell<u64>,
     pub(crate) checkpoints: Checkpoints,
     /// The time that upkeep took of this core since start.
-    pub(crate) upkeep: Cell<UpkeepStats>,
+    pub(crate) maintenance: Cell<MaintenanceStats>,
     pub(crate) moved_bytes: Cell<u64>,
     /// Until when no extent segment is emptied, because the last attempt freed none, and how long that wait is, nanoseconds.
-    pub(crate) retry_emptying: Cell<(u64, u64)>,
+    pub(crate) retry_defrag: Cell<(u64, u64)>,
     /// A volume of this core that was missing when the store was opened: the store then knows no rows and takes none.
     pub(crate) absent: Option<VolumeId>,
     pub(crate) scrub: ScrubState,
@@ -169,13 +169,15 @@ impl<E: Env> Store<E> {
     /// # Errors
     /// `Absent` when the volume was missing.
     pub fn check_present(&self) -> Result<(), StoreError> {
-        self.0.absent.map_or(Ok(()), |volume| Err(StoreError::Absent { volume }))
+        self.0.absent.map_or(Ok(()), |volume| Err(StoreError::VolumeMissing { volume }))
     }
 
     /// Whether the log failed: no write is accepted before a restart.
     #[must_use]
     pub fn is_failed(&self) -> bool {
-        self.0.absent.is_some() || self.0.log.borrow().failed || self.0.volumes.is_failed(self.0.mine[0].id)
+        self.0.absent.is_some()
+            || self.0.log.borrow().failed
+            || self.0.volumes.is_failed(self.0.own_volumes[0].id)
     }
 
     /// How many times the log left a segment because a write failed.
@@ -250,15 +252,15 @@ impl<E: Env> Store<E> {
     /// Sequences one atomic set of changes. The order of calls is the order of the changes.
     ///
     /// # Errors
-    /// `Failed`, `ReadOnly`, `TooLarge`, `Deposed` while records of the PG are taken back or another node leads, or `Full` for changes
+    /// `Failed`, `ReadOnly`, `TooLarge`, `RolledBack` while records of the PG are taken back or another node leads, or `Full` for changes
     /// that add data.
     /// Nothing is sequenced then.
     pub fn commit(&self, pg: PgId, changes: Vec<Change>) -> Result<Commit, StoreError> {
         self.admit(pg, &changes)?;
         let pg_seq = {
             let state = self.pg(pg).borrow();
-            if state.is_closed || state.is_follower {
-                return Err(StoreError::Deposed);
+            if state.is_closed || state.is_replica {
+                return Err(StoreError::RolledBack);
             }
             state.seq + 1
         };
@@ -286,7 +288,7 @@ impl<E: Env> Store<E> {
         let pending: Vec<PendingChange> =
             changes.into_iter().map(|change| self.encode_change(&mut builder, change, pg_seq, hlc)).collect();
         let bytes = builder.bytes() as u64;
-        let segment_bytes = self.0.mine[0].geometry.segment_bytes();
+        let segment_bytes = self.0.own_volumes[0].geometry.segment_bytes();
         if bytes > RECORD_BYTES_MAX.min(segment_bytes - FRAME_OVERHEAD_BYTES) {
             return Err(StoreError::TooLarge { bytes });
         }
@@ -296,15 +298,15 @@ impl<E: Env> Store<E> {
         let record = PendingRecord { origin, ..PendingRecord::new(pg, pg_seq, pending) };
         let pieces = builder.finish();
         let replicator = self.0.replicator.get().map(|replicator| (replicator, pieces.clone()));
-        let fate = self.0.log.borrow_mut().append(record, pieces, bytes);
-        state.expect(pg_seq, overlay, &fate);
+        let completion = self.0.log.borrow_mut().append(record, pieces, bytes);
+        state.add_pending(pg_seq, overlay, &completion);
         let watermark = state.watermark.clone();
         drop(state);
         self.0.log_work.notify_all();
         if let Some((replicator, pieces)) = replicator {
             replicator.sequenced(pg, pg_seq, &pieces);
         }
-        Ok(Commit { fate, watermark, pg_seq })
+        Ok(Commit { completion, watermark, pg_seq })
     }
 
     fn encode_change(
@@ -315,7 +317,7 @@ impl<E: Env> Store<E> {
         hlc: Hlc,
     ) -> PendingChange {
         let before = builder.bytes();
-        let (volume, segment) = (self.0.mine[0].id, 0);
+        let (volume, segment) = (self.0.own_volumes[0].id, 0);
         match change {
             Change::Delete { key } => {
                 builder.delete(&key, seq, hlc);
@@ -338,8 +340,8 @@ impl<E: Env> Store<E> {
                         BodyRef::Extents(Arc::from(extents))
                     }
                 };
-                let home = Home { volume, segment, bytes: (builder.bytes() - before) as u32 };
-                PendingChange { key, row: Some(Row { seq, hlc, meta, body, home }), seq, hlc }
+                let location = LogLocation { volume, segment, bytes: (builder.bytes() - before) as u32 };
+                PendingChange { key, row: Some(Row { seq, hlc, meta, body, location }), seq, hlc }
             }
         }
     }
@@ -364,20 +366,20 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Full`, `Failed`, or errors of the device while the volume grows.
-    pub async fn allocate(&self, bytes: u64) -> Result<Grant, StoreError> {
+    pub async fn allocate(&self, bytes: u64) -> Result<Allocation, StoreError> {
         self.check_started()?;
         if self.is_failed() {
             return Err(StoreError::Failed);
         }
-        if !self.log_takes_rows() {
+        if !self.log_accepts_rows() {
             return Err(self.full());
         }
         let unit = 1u64 << block_log2(u64::MAX);
         let wanted = align_up(bytes, 4096);
         let mut last = self.full();
-        for volume in self.0.mine.iter().filter(|volume| !self.0.volumes.is_failed(volume.id)) {
+        for volume in self.0.own_volumes.iter().filter(|volume| !self.0.volumes.is_failed(volume.id)) {
             match volume.allocate(wanted, EXTENT_BYTES_MAX, unit).await {
-                Ok(extents) => return Ok(Grant { extents }),
+                Ok(extents) => return Ok(Allocation { extents }),
                 Err(error) => last = error,
             }
         }
@@ -387,7 +389,7 @@ impl<E: Env> Store<E> {
     /// Gives back extents that no row names.
     pub fn release(&self, extents: Vec<Extent>) {
         for extent in extents {
-            match self.0.mine.iter().find(|volume| volume.id == extent.volume) {
+            match self.0.own_volumes.iter().find(|volume| volume.id == extent.volume) {
                 Some(volume) => volume.free(&[extent]),
                 None => self.0.foreign_frees.borrow_mut().push(extent),
             }
@@ -402,7 +404,7 @@ impl<E: Env> Store<E> {
 
     /// Keeps a body in extents where it is, for a caller that is about to commit a row that names this place.
     #[must_use]
-    pub fn keep_in_place(&self, id: DataId) -> InPlace {
+    pub fn prevent_move(&self, id: DataId) -> MoveGuard {
         self.0.pins.keep(id)
     }
 
@@ -463,7 +465,7 @@ impl<E: Env> Store<E> {
         }
         self.flush_log().await?;
         let ends = self.0.log.borrow().ends();
-        self.0.mine[0].seal_log(&ends).await?;
+        self.0.own_volumes[0].seal_log(&ends).await?;
         self.close_volumes().await
     }
 }

@@ -19,23 +19,23 @@ use crate::{
         packed::RowView,
         pg::{Pg, PgState},
         run::Run,
-        run_cursor::damaged,
-        view::{RowPlace, RunRowView, RunView},
+        run_cursor::corrupt,
+        view::{BlockCursor, RunRowView, RunView},
     },
-    log::window::BLOCK_READS_MAX,
+    log::segment_reader::BLOCK_READS_MAX,
     row::{Change, Row, pieces},
     store::{
         Store,
-        cursor::{Cursor, Shows},
-        figures::PagedStats,
+        cursor::{Cursor, CursorMode},
+        stats::PagedStats,
     },
 };
 
 /// A paged PG comes back into memory only when for this many nanoseconds no PG had to leave memory and none failed to
 /// come back: a load that outgrows the budget again and again would have the same PGs read each time.
-const RETURN_AFTER_NS: u64 = 600_000_000_000;
+const PAGE_IN_DELAY_NS: u64 = 600_000_000_000;
 /// At most this many rows are read in one step when a PG comes back into memory.
-const RETURN_ROWS: usize = 1024;
+const PAGE_IN_ROWS_PER_STEP: usize = 1024;
 
 /// Keys whose rows stay in memory until this value is dropped.
 pub struct Resolved<E: Env> {
@@ -56,7 +56,7 @@ impl<E: Env> Drop for Resolved<E> {
             if let Some(held) = pg.pages.held.get_mut(key) {
                 held.holders -= 1;
             }
-            pg.let_go(key);
+            pg.release_if_unused(key);
         }
     }
 }
@@ -147,24 +147,24 @@ impl<E: Env> Store<E> {
     ) -> Result<Option<(u64, Option<Row>)>, StoreError> {
         for view in views {
             if !view.may_hold(key) {
-                self.note_paged(|stats| stats.filter_denials += 1);
+                self.note_paged(|stats| stats.filter_negatives += 1);
                 continue;
             }
             let Some(number) = view.block_of(key) else { continue };
             let block = self.read_block(view, number).await?;
-            let mut rows = RowPlace::before(view.block(number).rows);
+            let mut rows = BlockCursor::before(view.block(number).rows);
             loop {
                 match rows.advance(&block) {
                     Ok(Some(row)) if rows.key() == key => {
-                        let found = row.view().map_err(|_| damaged(view, number))?;
+                        let found = row.view().map_err(|_| corrupt(view, number))?;
                         return Ok(Some((found.seq, found.row.map(|row| row.to_row()))));
                     }
                     Ok(Some(_)) => {}
                     Ok(None) => break,
-                    Err(_) => return Err(damaged(view, number)),
+                    Err(_) => return Err(corrupt(view, number)),
                 }
             }
-            self.note_paged(|stats| stats.filter_misses += 1);
+            self.note_paged(|stats| stats.filter_false_positives += 1);
         }
         Ok(None)
     }
@@ -177,7 +177,7 @@ impl<E: Env> Store<E> {
         }
         let bytes = self.read_blocks(view, number..number + 1).await?;
         if !view.verifies(number, &bytes) {
-            return Err(damaged(view, number));
+            return Err(corrupt(view, number));
         }
         let block = Rc::new(bytes);
         let most = self.cache_bytes_max();
@@ -231,7 +231,7 @@ impl<E: Env> Store<E> {
         if self.index_bytes() <= most {
             return;
         }
-        if self.rows_are_home() {
+        if self.rows_are_local() {
             while self.index_bytes() > most / 2
                 && let Some(pg) = self.largest_resident()
             {
@@ -274,8 +274,8 @@ impl<E: Env> Store<E> {
     /// A paged PG that would fit into half of the budget beside all others; `None` when there is none, and for a while after a
     /// PG had to leave memory.
     #[must_use]
-    pub fn returning_pg(&self) -> Option<PgId> {
-        if self.0.env.mono_ns() - self.0.paged_out_ns.get() < RETURN_AFTER_NS {
+    pub fn page_in_candidate(&self) -> Option<PgId> {
+        if self.0.env.mono_ns() - self.0.paged_out_ns.get() < PAGE_IN_DELAY_NS {
             return None;
         }
         let (row_bytes, id) =
@@ -291,22 +291,22 @@ impl<E: Env> Store<E> {
     /// `Corrupt` when a block of a run does not verify; `NoBuffer`; errors of the device. The PG stays as it is.
     pub async fn page_in(&self, id: PgId) -> Result<bool, StoreError> {
         // No checkpoint runs meanwhile: rows that change before the PG is in memory are in no run, and are marked as changed.
-        let _turn = self.0.checkpoints.take_turn().await;
+        let _turn = self.0.checkpoints.lock_checkpoints().await;
         if self.is_resident(id) || self.has_unread() {
             return Ok(false);
         }
         let before_ns = self.0.paged_out_ns.replace(self.0.env.mono_ns());
         let (mut rows, mut pace) = (IndexBuilder::default(), self.pace());
-        let mut cursor = Cursor::new(self, id, Bound::Unbounded, Shows::Rows);
+        let mut cursor = Cursor::new(self, id, Bound::Unbounded, CursorMode::Rows);
         let mut add = |key: &[u8], found: RunRowView<'_>| {
             found.row.iter().for_each(|row| rows.push(key, row));
             ControlFlow::Continue(())
         };
-        while cursor.next(RETURN_ROWS, &mut add).await? {
+        while cursor.next(PAGE_IN_ROWS_PER_STEP, &mut add).await? {
             if self.is_stopping() {
                 return Ok(false);
             }
-            self.rest_of_upkeep(&mut pace).await;
+            self.throttle_maintenance(&mut pace).await;
         }
         self.pg(id).borrow_mut().page_in(rows.finish());
         self.0.paged_out_ns.set(before_ns);

@@ -15,14 +15,19 @@ use crate::{
     index::{memory::MetaIndex, packed::RowView, pg::Pg, pg_cell::PgCell},
     log::frames::{Origin, PendingChange, PendingRecord, WrittenRecord},
     row::{BodyRef, Extent, ExtentBody, Row},
-    store::{Store, log_writer::Placed},
+    store::{Store, log_writer::WrittenFrame},
 };
 
 impl<E: Env> Store<E> {
     /// Notes where the records of a written frame lie, and makes their rows visible, but for those of PGs that are held.
     /// `pieces` are those that the frame was written from.
-    pub(crate) fn publish(&self, records: Vec<PendingRecord>, mut pieces: &[Bytes], placed: Placed) {
-        let Placed { seq: frame, segment, payload_at, begin } = placed;
+    pub(crate) fn publish(
+        &self,
+        records: Vec<PendingRecord>,
+        mut pieces: &[Bytes],
+        written_frame: WrittenFrame,
+    ) {
+        let WrittenFrame { seq: frame, segment, payload_at, begin } = written_frame;
         let (frame_at, mut is_committed) = (payload_at - FRAME_HEADER_BYTES as u64, true);
         let has_readers = self.0.feeds.borrow().has_readers();
         let mut shared = Vec::new();
@@ -35,7 +40,7 @@ impl<E: Env> Store<E> {
             }
             for change in &mut changes {
                 let Some(row) = &mut change.row else { continue };
-                row.home.segment = segment;
+                row.location.segment = segment;
                 if let BodyRef::Inline(inline) = &mut row.body {
                     inline.offset += payload_at + at;
                 }
@@ -75,14 +80,14 @@ impl<E: Env> Store<E> {
 
     /// Holds the next records of a PG back, until [`Store::advance`] says how far they may commit. Returns the number of the last
     /// record that is not held.
-    pub fn hold_back(&self, pg: PgId) -> u64 {
+    pub fn defer_commits(&self, pg: PgId) -> u64 {
         let mut pg = self.pg(pg).borrow_mut();
         pg.may_commit = pg.may_commit.min(pg.seq);
         pg.may_commit
     }
 
     /// Takes back all records of a PG above the number `kept`, and begins another epoch. Who waits for one of them gets
-    /// [`StoreError::Deposed`] once no restart can bring it back. Meanwhile the PG takes no changes.
+    /// [`StoreError::RolledBack`] once no restart can bring it back. Meanwhile the PG takes no changes.
     ///
     /// # Errors
     /// `Full` when the log has no room to say so: then nothing is taken back. `Failed`: what the restart finds then decides.
@@ -90,7 +95,7 @@ impl<E: Env> Store<E> {
     /// # Panics
     /// When a record above `kept` may have been committed.
     pub async fn roll_back(&self, pg: PgId, kept: u64) -> Result<(), StoreError> {
-        if !self.log_takes_rows() {
+        if !self.log_accepts_rows() {
             return Err(self.full());
         }
         let begin = self.next_epoch(pg);
@@ -121,7 +126,7 @@ impl<E: Env> Store<E> {
             );
             state.is_closed = true;
         }
-        let ended = self.take_back(pg, kept, begin).await;
+        let ended = self.truncate_log(pg, kept, begin).await;
         let may_commit = {
             let mut state = self.pg(pg).borrow_mut();
             state.is_closed = false;
@@ -131,50 +136,50 @@ impl<E: Env> Store<E> {
         ended
     }
 
-    async fn take_back(&self, id: PgId, kept: u64, begin: u64) -> Result<(), StoreError> {
+    async fn truncate_log(&self, id: PgId, kept: u64, begin: u64) -> Result<(), StoreError> {
         // Afterwards all records of the PG are written.
         self.drain_log().await?;
         let hlc = self.next_hlc();
-        let (fate, pieces, given_up) = {
+        let (completion, pieces, released_extents) = {
             let mut pg = self.pg(id).borrow_mut();
             assert!(begin > pg.seq, "epochs follow one another");
-            let given_up = pg.forget_above(kept);
-            self.0.take_backs.set(self.0.take_backs.get() + 1);
-            self.0.feeds.borrow_mut().take_back(id, kept);
+            let released_extents = pg.discard_above(kept);
+            self.0.rollback_count.set(self.0.rollback_count.get() + 1);
+            self.0.feeds.borrow_mut().truncate_log(id, kept);
             pg.seq = begin;
             let builder = RecordBuilder::epoch(id, kept, begin, hlc);
             let bytes = builder.bytes() as u64;
             let (record, pieces) = (PendingRecord::new(id, begin, Vec::new()), builder.finish());
-            (self.0.log.borrow_mut().append(record, pieces.clone(), bytes), pieces, given_up)
+            (self.0.log.borrow_mut().append(record, pieces.clone(), bytes), pieces, released_extents)
         };
         self.0.log_work.notify_all();
         if let Some(replicator) = self.0.replicator.get() {
             replicator.sequenced(id, begin, &pieces);
         }
-        fate.wait().await?;
-        for (body, extents) in given_up {
+        completion.wait().await?;
+        for (body, extents) in released_extents {
             self.release(self.0.pins.drop_body(body, extents));
         }
-        self.pg(id).borrow().watermark.take_back(kept, begin);
+        self.pg(id).borrow().watermark.truncate_log(kept, begin);
         Ok(())
     }
 
     /// Waits until every record that was sequenced before this call is committed.
     ///
     /// # Errors
-    /// `Deposed` when some were taken back, `Failed` with the log.
+    /// `RolledBack` when some were taken back, `Failed` with the log.
     pub(crate) async fn all_committed(&self) -> Result<(), StoreError> {
         let waits = |pg: &PgCell| {
             let pg = pg.borrow();
             // A partial PG has forgotten what was not committed.
-            let is_waiting = pg.partial.is_none() && pg.watermark.committed() < pg.seq;
+            let is_waiting = pg.incomplete_since.is_none() && pg.watermark.committed() < pg.seq;
             is_waiting.then(|| (pg.watermark.clone(), pg.seq))
         };
         let waiting: Vec<_> = self.0.pgs.iter().flatten().filter_map(waits).collect();
         for (watermark, number) in waiting {
             // Those of a PG that copies rows now were taken back too.
             let reached = watermark.reach(number).await;
-            reached.map_err(|error| if self.is_failed() { error } else { StoreError::Deposed })?;
+            reached.map_err(|error| if self.is_failed() { error } else { StoreError::RolledBack })?;
         }
         Ok(())
     }
@@ -198,7 +203,7 @@ impl<E: Env> Store<E> {
         let moved = moved_extents(&changes);
         for change in changes {
             if change.row.is_none() {
-                self.0.log_use.borrow_mut().add_deletion(self.0.mine[0].id, segment, &change.key);
+                self.0.log_usage.borrow_mut().add_deletion(self.0.own_volumes[0].id, segment, &change.key);
             }
             if pg.pending.get(&change.key).is_some_and(|pending| pending.seq == change.seq) {
                 pg.pending.remove(&change.key);
@@ -225,7 +230,7 @@ impl<E: Env> Store<E> {
             return;
         };
         let body = |row: &RowView<'_>| row.has_extents().then(|| row.body());
-        let old = current.map(|row| (row.seq, row.home, row.body_bytes(), body(&row)));
+        let old = current.map(|row| (row.seq, row.location, row.body_bytes(), body(&row)));
         let current = old.as_ref().map(|(seq, ..)| *seq);
         // A row that cleaning or emptying moved is published only while it is still the current one.
         if origin == Origin::Moved && current != Some(change.seq) {
@@ -236,37 +241,37 @@ impl<E: Env> Store<E> {
             "rows become visible in the order of their numbers"
         );
         pg.note(&change);
-        self.note_named(&change);
-        let given_up = match &old {
-            Some((.., Some(BodyRef::Extents(body)))) => given_up(body, change.row.as_ref(), moved),
+        self.mark_referenced(&change);
+        let released_extents = match &old {
+            Some((.., Some(BodyRef::Extents(body)))) => released_extents(body, change.row.as_ref(), moved),
             _ => Vec::new(),
         };
         pg.rows = pg.rows + u64::from(change.row.is_some()) - u64::from(old.is_some());
-        let mut key_use = self.0.key_use.borrow_mut();
-        old.iter().for_each(|(.., body_bytes, _)| key_use.remove(&change.key, *body_bytes));
-        change.row.iter().for_each(|row| key_use.add(&change.key, &row.view()));
-        let mut log_use = self.0.log_use.borrow_mut();
-        old.iter().for_each(|(_, home, ..)| log_use.remove(home));
+        let mut key_usage = self.0.key_usage.borrow_mut();
+        old.iter().for_each(|(.., body_bytes, _)| key_usage.remove(&change.key, *body_bytes));
+        change.row.iter().for_each(|row| key_usage.add(&change.key, &row.view()));
+        let mut log_usage = self.0.log_usage.borrow_mut();
+        old.iter().for_each(|(_, location, ..)| log_usage.remove(location));
         match change.row {
             Some(row) => {
-                log_use.add(&row.home);
+                log_usage.add(&row.location);
                 drop(pg.index.put(&change.key, &row));
             }
             None => drop(pg.index.remove(&change.key)),
         }
         if let Some((.., Some(BodyRef::Extents(body)))) = old
-            && !given_up.is_empty()
+            && !released_extents.is_empty()
         {
-            self.0.dropped.borrow_mut().push_back((frame, body.id, given_up));
+            self.0.dropped.borrow_mut().push_back((frame, body.id, released_extents));
         }
-        pg.let_go(&change.key);
+        pg.release_if_unused(&change.key);
     }
 
     /// Tells a running space check that a row names these extents now, so that the check leaves them out.
-    fn note_named(&self, change: &PendingChange) {
+    fn mark_referenced(&self, change: &PendingChange) {
         let Some(Row { body: BodyRef::Extents(body), .. }) = &change.row else { return };
         for extent in &body.extents {
-            if let Some(volume) = self.0.mine.iter().find(|volume| volume.id == extent.volume) {
+            if let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == extent.volume) {
                 volume.alloc.borrow_mut().touch(extent.offset, u64::from(extent.bytes));
             }
         }
@@ -297,7 +302,7 @@ fn moved_extents(changes: &[PendingChange]) -> BTreeSet<Extent> {
 }
 
 /// The extents of the body `old` that `new`, the row that replaces the body's own row, does not name any more.
-fn given_up(old: &ExtentBody, new: Option<&Row>, moved: &BTreeSet<Extent>) -> Vec<Extent> {
+fn released_extents(old: &ExtentBody, new: Option<&Row>, moved: &BTreeSet<Extent>) -> Vec<Extent> {
     match new.map(|row| &row.body) {
         Some(BodyRef::Extents(new)) if new.id == old.id && new.extents == old.extents => Vec::new(),
         Some(BodyRef::Extents(new)) if new.id == old.id => {

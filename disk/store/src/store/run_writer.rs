@@ -20,10 +20,10 @@ use crate::{
         view::{RunRowView, RunView},
     },
     row::Extent,
-    space::volume::patient_buf,
+    space::volume::wait_for_buf,
     store::{
         Store,
-        cursor::{Cursor, Shows},
+        cursor::{Cursor, CursorMode},
     },
 };
 
@@ -42,7 +42,7 @@ pub(crate) enum Rows {
     /// The run gets the rows whose changes were taken for this checkpoint, as they are when they are copied.
     Changed,
     /// The run gets changed rows, merged with the rows of older runs.
-    Merged(Shows),
+    Merged(CursorMode),
 }
 
 /// A run that was written, and the view with which it is read.
@@ -59,11 +59,11 @@ impl<E: Env> Store<E> {
         rows: Rows,
         extents: &mut Vec<Extent>,
     ) -> Result<Option<Written>, StoreError> {
-        let (id, uuid) = (self.0.env.random(), self.0.mine[0].uuid);
+        let (id, uuid) = (self.0.env.random(), self.0.own_volumes[0].uuid);
         let mut builder = RunBuilder::new(uuid, pg, id);
         let mut run = Run { id, rows: 0, bytes: 0, index_bytes: 0, index_hash: 0, extents: Vec::new() };
         let mut cursor = match rows {
-            Rows::Merged(shows) => Some(Cursor::new(self, pg, Bound::Unbounded, shows)),
+            Rows::Merged(mode) => Some(Cursor::new(self, pg, Bound::Unbounded, mode)),
             Rows::All | Rows::Changed => None,
         };
         let (mut last, mut pace): (Option<Box<[u8]>>, _) = (None, self.pace());
@@ -85,7 +85,7 @@ impl<E: Env> Store<E> {
                 let blocks = builder.take_blocks();
                 run.bytes += blocks.len() as u64;
                 join(&mut run.extents, self.write_extents(&blocks, false, extents).await?);
-                self.rest_of_upkeep(&mut pace).await;
+                self.throttle_maintenance(&mut pace).await;
             }
             let Some(next) = next else { break };
             last = Some(next);
@@ -111,7 +111,7 @@ impl<E: Env> Store<E> {
         in_one_piece: bool,
         extents: &mut Vec<Extent>,
     ) -> Result<Vec<Extent>, StoreError> {
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let taken = volume.allocate_reserved(bytes.len() as u64, in_one_piece).await?;
         extents.extend_from_slice(&taken);
         for extent in &taken {
@@ -119,7 +119,7 @@ impl<E: Env> Store<E> {
             let mut offset = extent.offset;
             while !piece.is_empty() {
                 let (now, later) = piece.split_at(piece.len().min(WRITE_BUFFER_BYTES));
-                let mut buf = patient_buf(&self.0.env, now.len()).await;
+                let mut buf = wait_for_buf(&self.0.env, now.len()).await;
                 buf.copy_from_slice(now);
                 self.0.volumes.write(volume.id, offset, buf, Durability::Cached).await?;
                 offset += now.len() as u64;

@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn markers_that_cover_nothing() {
-        let marker = Subject { bytes: 0, standing: Standing::LoneMarker, ..SUBJECT };
+        let marker = Subject { bytes: 0, standing: Standing::LoneDeleteMarker, ..SUBJECT };
         let at_once = rules(&rule(
             "",
             "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>",

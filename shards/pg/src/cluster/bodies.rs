@@ -152,7 +152,7 @@ impl<E: Env> Cluster<E> {
 impl<E: Env> Remote<E> {
     async fn ask(&self, question: Question) -> Result<Answer, StoreError> {
         if !self.cluster.0.is_worth_asking(self.node, self.pg) {
-            return Err(StoreError::Unanswered);
+            return Err(StoreError::NoResponse);
         }
         self.cluster.0.ask(self.node, self.pg, &question).await
     }
@@ -172,7 +172,7 @@ impl<E: Env> Remote<E> {
     pub(crate) async fn finish(&self) -> Result<ExtentBody, StoreError> {
         match self.ask(Question::EndBody(self.id)).await? {
             Answer::Body(body) => Ok(ExtentBody { node: self.node.0, ..*body }),
-            _ => Err(StoreError::Unanswered),
+            _ => Err(StoreError::NoResponse),
         }
     }
 
@@ -191,7 +191,7 @@ impl<E: Env> Inner<E> {
         bytes: Option<u64>,
     ) -> Answer {
         if !self.members.get(&pg).is_some_and(|member| member.borrow().leads()) {
-            return Answer::Failed(StoreError::Deposed);
+            return Answer::Failed(StoreError::RolledBack);
         }
         let writer = BodyWriter::new(self.engine.volumes().clone(), id, bytes);
         let relay = Cluster(self.clone()).relay(pg, id, bytes);
@@ -212,7 +212,7 @@ impl<E: Env> Inner<E> {
         };
         if !self.members.get(&pg).is_some_and(follows) || self.bodies.coming.borrow().len() >= PASSED_AT_ONCE
         {
-            return Answer::Failed(StoreError::Deposed);
+            return Answer::Failed(StoreError::RolledBack);
         }
         self.bodies.passed.borrow_mut().insert(id, (from, self.env.mono_ns() + PASSED_NS));
         let writer = BodyWriter::new(self.engine.volumes().clone(), id, bytes);
@@ -247,7 +247,7 @@ impl<E: Env> Inner<E> {
 
     pub(super) async fn add_piece(self: &Rc<Self>, id: DataId, bytes: &[u8]) -> Answer {
         let found = self.bodies.coming.borrow_mut().get_mut(&id).and_then(|(_, coming)| coming.take());
-        let Some(mut coming) = found else { return Answer::Failed(StoreError::Unanswered) };
+        let Some(mut coming) = found else { return Answer::Failed(StoreError::NoResponse) };
         if let Some((_, until_ns)) = self.bodies.passed.borrow_mut().get_mut(&id) {
             *until_ns = self.env.mono_ns() + PASSED_NS;
         }
@@ -268,14 +268,14 @@ impl<E: Env> Inner<E> {
                 }
                 drop(all);
                 self.give_up(Some(coming));
-                Answer::Failed(written.err().unwrap_or(StoreError::Unanswered))
+                Answer::Failed(written.err().unwrap_or(StoreError::NoResponse))
             }
         }
     }
 
     async fn write_piece(&self, writer: &mut BodyWriter<E>, bytes: &[u8]) -> Result<(), StoreError> {
-        if writer.room() < bytes.len() as u64 {
-            writer.give(self.store().allocate(PIECE_BYTES.max(bytes.len() as u64)).await?.extents);
+        if writer.remaining_bytes() < bytes.len() as u64 {
+            writer.add_extents(self.store().allocate(PIECE_BYTES.max(bytes.len() as u64)).await?.extents);
         }
         let mut buf = loop {
             let returned = self.env.buf_returned();
@@ -306,7 +306,7 @@ impl<E: Env> Inner<E> {
                     Err(error) => Answer::Failed(error),
                 }
             }
-            _ => Answer::Failed(StoreError::Unanswered),
+            _ => Answer::Failed(StoreError::NoResponse),
         };
         self.end_passed(id);
         answer
@@ -356,7 +356,7 @@ impl<E: Env> Inner<E> {
     /// Reads bytes of a body on this node's drives for another node.
     pub(super) async fn read_here(&self, body: &ExtentBody, from: u64, bytes: u64) -> Answer {
         if from >= body.bytes || bytes == 0 {
-            return Answer::Failed(StoreError::Unanswered);
+            return Answer::Failed(StoreError::NoResponse);
         }
         loop {
             let returned = self.env.buf_returned();
@@ -489,9 +489,9 @@ impl<E: Env> Inner<E> {
                 answer => answer,
             }
         } else {
-            let place = self.core_of(node, CoreId(volume_of(body).0)).ok_or(StoreError::Unanswered)?;
+            let place = self.core_of(node, CoreId(volume_of(body).0)).ok_or(StoreError::NoResponse)?;
             let question = Question::Read(Box::new(ExtentBody { node: 0, ..body.clone() }), from, bytes);
-            self.links.ask(place, &question, ANSWER_NS_MAX).await.map_err(|_| StoreError::Unanswered)?
+            self.links.ask(place, &question, ANSWER_NS_MAX).await.map_err(|_| StoreError::NoResponse)?
         };
         match answer {
             Answer::Bytes(bytes) if !bytes.is_empty() => Ok(bytes),
@@ -500,7 +500,7 @@ impl<E: Env> Inner<E> {
                 Err(StoreError::Corrupt { id: body.id, block: 0, volume })
             }
             Answer::Failed(error) => Err(error),
-            _ => Err(StoreError::Unanswered),
+            _ => Err(StoreError::NoResponse),
         }
     }
 
@@ -522,7 +522,7 @@ impl<E: Env> Inner<E> {
             }
             // Its space was given to others: the body was moved, or its row is gone.
             let rows = self.ask(from, pg, &Question::Rows(pg, vec![key.into()])).await?;
-            let Answer::Rows(visible @ 1.., rows) = rows else { return Err(StoreError::Unanswered) };
+            let Answer::Rows(visible @ 1.., rows) = rows else { return Err(StoreError::NoResponse) };
             if visible < number {
                 // The row is not there yet, so nothing has moved its body or freed it.
                 return Err(StoreError::Corrupt { id: body.id, block: 0, volume: volume_of(&there) });

@@ -9,15 +9,15 @@ use stria_base::{CoreId, PgId, VolumeId};
 use stria_engine::{
     Call, EngineError, Reply,
     calls::{FoundBody, Operation, Pin, Release, Unpin},
-    expire::Standing,
+    expire::VersionState,
     object::{VersionSelector, Versioning},
-    quota::{GiveBack, RoomId},
+    quota::{ReleaseQuota, ReservationId},
 };
 use stria_env::{
     Env,
     sync::{Either, oneshot, race},
 };
-use stria_store::{ExtentBody, NewBody, Room, StoreError};
+use stria_store::{ExtentBody, NewBody, SpaceLevel, StoreError};
 
 use super::{
     Cluster, Inner,
@@ -106,7 +106,7 @@ impl<E: Env> Cluster<E> {
                     if outcome.is_ok()
                         && let Some(room) = room_of(&mut call).and_then(Option::take)
                     {
-                        let _ = router.run_on(router.owner(pgs[0]), GiveBack { room }).await;
+                        let _ = router.run_on(router.owner(pgs[0]), ReleaseQuota { reservation: room }).await;
                     }
                     outcome
                 }
@@ -243,7 +243,7 @@ impl<E: Env> Inner<E> {
         drop(entered);
         match error_of(&reply) {
             // The change was taken back, so it can be made again.
-            Some(EngineError::Store(StoreError::Deposed)) => {}
+            Some(EngineError::Store(StoreError::RolledBack)) => {}
             Some(EngineError::Store(_)) => return Ok(reply),
             None if changes(&reply) && is_certain => return Ok(reply),
             None if changes(&reply) => return Err(Undelivered::Unreachable),
@@ -258,14 +258,14 @@ impl<E: Env> Inner<E> {
     /// The reply to a call for which there is no room.
     async fn refuse(&self, mut call: Call, error: StoreError) -> Result<Reply, Undelivered> {
         if let Some(room) = room_of(&mut call).and_then(Option::take) {
-            GiveBack { room }.run(&self.engine).await;
+            ReleaseQuota { reservation: room }.run(&self.engine).await;
         }
         match call {
             Call::PutObject(_) => Ok(Reply::PutObject(Err(error.into()))),
             Call::PutVersion(_) => Ok(Reply::PutVersion(Err(error.into()))),
             Call::PutPart(_) => Ok(Reply::PutPart(Err(error.into()))),
             Call::CreateUpload(_) => Ok(Reply::CreateUpload(Err(error.into()))),
-            Call::Amend(_) => Ok(Reply::Amend(Err(error.into()))),
+            Call::UpdateMetadata(_) => Ok(Reply::UpdateMetadata(Err(error.into()))),
             Call::DeleteVersion(_) => Ok(Reply::DeleteVersion(Err(error.into()))),
             Call::Expire(_) => Ok(Reply::Expire(Err(error.into()))),
             _ => Err(Undelivered::Unreachable),
@@ -344,7 +344,7 @@ impl<E: Env> Inner<E> {
                     claimed = Some(stored.clone());
                     *body = stored;
                 }
-                None if body.node == self.me.node.0 => return Answer::Failed(StoreError::Unanswered),
+                None if body.node == self.me.node.0 => return Answer::Failed(StoreError::NoResponse),
                 None => {}
             }
         }
@@ -361,7 +361,7 @@ impl<E: Env> Inner<E> {
                 claimed.into_iter().for_each(|body| self.keep_body(body));
                 Answer::Elsewhere
             }
-            Err(Undelivered::Unreachable) => Answer::Failed(StoreError::Unanswered),
+            Err(Undelivered::Unreachable) => Answer::Failed(StoreError::NoResponse),
         }
     }
 }
@@ -386,12 +386,12 @@ fn body_of(call: &mut Call) -> Option<&mut ExtentBody> {
 }
 
 /// The room that a call was promised, in a bucket with quotas.
-fn room_of(call: &mut Call) -> Option<&mut Option<RoomId>> {
+fn room_of(call: &mut Call) -> Option<&mut Option<ReservationId>> {
     match call {
-        Call::PutObject(call) => Some(&mut call.room),
-        Call::PutVersion(call) => Some(&mut call.room),
-        Call::PutPart(call) => Some(&mut call.room),
-        Call::CompleteUpload(call) => Some(&mut call.room),
+        Call::PutObject(call) => Some(&mut call.reservation),
+        Call::PutVersion(call) => Some(&mut call.reservation),
+        Call::PutPart(call) => Some(&mut call.reservation),
+        Call::CompleteUpload(call) => Some(&mut call.reservation),
         _ => None,
     }
 }
@@ -405,7 +405,7 @@ fn pin_of(reply: &Reply) -> Option<Pin> {
 fn taken_from(node: NodeId, mut reply: Reply) -> Reply {
     let body = match &mut reply {
         Reply::Lookup(Ok(found)) => {
-            found.lender = node.0;
+            found.pin_node = node.0;
             &mut found.body
         }
         Reply::FindPart(Ok(found)) => &mut found.body,
@@ -419,16 +419,16 @@ fn taken_from(node: NodeId, mut reply: Reply) -> Reply {
 }
 
 /// What the members of a PG need room for to take a call.
-fn needed_room(call: &Call) -> Room {
+fn needed_room(call: &Call) -> SpaceLevel {
     match call {
-        Call::PutObject(_) | Call::PutVersion(_) | Call::PutPart(_) => Room::Data,
-        Call::CreateUpload(_) | Call::Amend(_) => Room::Rows,
+        Call::PutObject(_) | Call::PutVersion(_) | Call::PutPart(_) => SpaceLevel::All,
+        Call::CreateUpload(_) | Call::UpdateMetadata(_) => SpaceLevel::Rows,
         // Delete markers.
-        Call::DeleteVersion(call) if call.version == VersionSelector::Current => Room::Rows,
-        Call::Expire(call) if call.standing == Standing::Current && call.mode != Versioning::Off => {
-            Room::Rows
+        Call::DeleteVersion(call) if call.version == VersionSelector::Current => SpaceLevel::Rows,
+        Call::Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {
+            SpaceLevel::Rows
         }
-        _ => Room::Deletions,
+        _ => SpaceLevel::Deletions,
     }
 }
 
@@ -455,7 +455,7 @@ fn changes(reply: &Reply) -> bool {
         Reply::PutObject(Ok(_))
         | Reply::PutVersion(Ok(_))
         | Reply::Expire(Ok(true))
-        | Reply::Amend(Ok(_))
+        | Reply::UpdateMetadata(Ok(_))
         | Reply::CreateUpload(Ok(_))
         | Reply::PutPart(Ok(_))
         | Reply::CompleteUpload(Ok(_))
@@ -474,7 +474,7 @@ pub(super) fn error_of(reply: &Reply) -> Option<&EngineError> {
         | Reply::DeleteVersion(Err(error))
         | Reply::Expire(Err(error))
         | Reply::ListVersions(Err(error))
-        | Reply::Amend(Err(error))
+        | Reply::UpdateMetadata(Err(error))
         | Reply::CreateUpload(Err(error))
         | Reply::FindUpload(Err(error))
         | Reply::PutPart(Err(error))

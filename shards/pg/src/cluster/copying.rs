@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::{PgId, hash::hash64};
 use stria_env::Env;
-use stria_store::{Change, NewBody, RowView, SharedRecord, StoreError};
+use stria_store::{Change, NewBody, ReplicatedRecord, RowView, StoreError};
 
 use super::{
     Inner,
@@ -46,7 +46,7 @@ const ROOM_RETRY_NS: (u64, u64) = (2_000_000_000, 30_000_000_000);
 /// rows have to be compared.
 pub(super) fn is_passed(last: u64, common: u64, records: &[Bytes]) -> bool {
     let first =
-        records.iter().filter_map(|record| SharedRecord::number(record)).find(|number| *number > common);
+        records.iter().filter_map(|record| ReplicatedRecord::number(record)).find(|number| *number > common);
     first.is_some_and(|first| first <= last)
 }
 
@@ -99,7 +99,7 @@ impl<E: Env> Inner<E> {
             let group = &self.members[&pg].borrow().group;
             (group.entry().epoch, group.log().common(log), group.log().last())
         };
-        let is_visible = common != last && common < self.store().counted(pg);
+        let is_visible = common != last && common < self.store().commit_limit(pg);
         let Some(place) = self.place(from, pg) else { return false };
         if is_visible || !self.members[&pg].borrow().group.is_whole() {
             return self.copy_as_primary(pg, epoch, from).await;
@@ -110,7 +110,7 @@ impl<E: Env> Inner<E> {
             }
             Ok(Answer::Records(log, records)) if !records.is_empty() && self.is_in(pg, epoch) => {
                 let writes = self.members[&pg].borrow_mut().group.fetched(&log);
-                let numbered = |record: Bytes| Some((from, SharedRecord::number(&record)?, record));
+                let numbered = |record: Bytes| Some((from, ReplicatedRecord::number(&record)?, record));
                 self.write(pg, writes, &records.into_iter().filter_map(numbered).collect::<Vec<_>>());
                 true
             }
@@ -232,7 +232,7 @@ impl<E: Env> Inner<E> {
         }
         let copied = async {
             self.members[&pg].borrow_mut().group.begin_copying();
-            self.store().set_partial(pg, None).await?;
+            self.store().set_incomplete(pg, None).await?;
             let mut after: Option<Box<[u8]>> = None;
             // Without room the comparison goes on: what is gone on later pages makes some.
             let mut room = Ok(());
@@ -251,7 +251,7 @@ impl<E: Env> Inner<E> {
                 page = self.ask_keys((pg, epoch), from, after.clone()).await?;
             }
             room?;
-            self.store().set_partial(pg, Some(reached)).await
+            self.store().set_incomplete(pg, Some(reached)).await
         };
         let copied = copied.await;
         let writes = {
@@ -261,7 +261,7 @@ impl<E: Env> Inner<E> {
                     self.records.borrow_mut().begin(pg, reached);
                     member.group.copied(base)
                 }
-                Err(_) if !self.store().is_partial(pg) => member.group.keeps_rows(),
+                Err(_) if !self.store().is_incomplete(pg) => member.group.keeps_rows(),
                 Err(_) => Vec::new(),
             }
         };
@@ -281,9 +281,9 @@ impl<E: Env> Inner<E> {
             group.is_whole().then(|| group.log().last())
         };
         match self.ask(from, pg, &Question::Keys(pg, epoch, after, last)).await? {
-            Answer::Keys(_) if !self.is_in(pg, epoch) => Err(StoreError::Deposed),
+            Answer::Keys(_) if !self.is_in(pg, epoch) => Err(StoreError::RolledBack),
             Answer::Keys(page) => Ok(page),
-            _ => Err(StoreError::Unanswered),
+            _ => Err(StoreError::NoResponse),
         }
     }
 
@@ -293,11 +293,11 @@ impl<E: Env> Inner<E> {
         pg: PgId,
         question: &Question,
     ) -> Result<Answer, StoreError> {
-        let place = self.place(node, pg).ok_or(StoreError::Unanswered)?;
+        let place = self.place(node, pg).ok_or(StoreError::NoResponse)?;
         match self.links.ask(place, question, ANSWER_NS_MAX).await {
             Ok(Answer::Failed(error)) => Err(error),
             Ok(answer) => Ok(answer),
-            Err(_) => Err(StoreError::Unanswered),
+            Err(_) => Err(StoreError::NoResponse),
         }
     }
 
@@ -330,7 +330,7 @@ impl<E: Env> Inner<E> {
         while gone.peek().is_some() {
             // A record has to fit into a frame.
             let some = gone.by_ref().take(KEYS_PER_PAGE).collect();
-            self.store().copy_rows(pg, reached, some).await?;
+            self.store().backfill_rows(pg, reached, some).await?;
         }
         Ok(wanted)
     }
@@ -346,12 +346,12 @@ impl<E: Env> Inner<E> {
         while !wanted.is_empty() {
             let keys = wanted.iter().cloned().collect();
             let Answer::Rows(1.., mut rows) = self.ask(from, pg, &Question::Rows(pg, keys)).await? else {
-                return Err(StoreError::Unanswered);
+                return Err(StoreError::NoResponse);
             };
             let Some(last) = rows.last().map(|row| row.key.clone()) else { break };
             while !rows.is_empty() {
                 if !self.is_in(pg, epoch) {
-                    return Err(StoreError::Deposed);
+                    return Err(StoreError::RolledBack);
                 }
                 let mut bytes = 0;
                 let is_enough = |row: &CopiedRow| {
@@ -399,7 +399,7 @@ impl<E: Env> Inner<E> {
                 }
                 changes.push((Change::Put { key, meta, body }, hlc));
             }
-            self.store().copy_rows(pg, reached, changes).await
+            self.store().backfill_rows(pg, reached, changes).await
         };
         let copied = copied.await;
         // After `Failed` a restart may find the rows.

@@ -110,9 +110,9 @@ impl<E: Env> Inner<E> {
             Call::Lookup(lookup) => {
                 let found = Lookup { body: false, ..lookup.clone() }.run(&self.engine).await;
                 let Ok(found) = found else { return false };
-                lookup.place.rows(found.meta.version.map(|version| version.id))
+                lookup.locator.rows(found.meta.version.map(|version| version.id))
             }
-            Call::FindPart(part) => vec![keys::part(part.place.bucket, part.id, part.number)],
+            Call::FindPart(part) => vec![keys::part(part.locator.bucket, part.id, part.number)],
             _ => return false,
         };
         for key in rows {

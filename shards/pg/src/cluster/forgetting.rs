@@ -45,8 +45,8 @@ impl<E: Env> Inner<E> {
             let is_old = member.named_ns.is_some_and(|at_ns| now_ns >= at_ns + FORGET_AFTER_NS);
             let is_idle = is_settled && is_old && !member.is_catching_up && !entry.includes(self.me.node);
             // Records that never counted would keep the log from being cleaned.
-            let has_open =
-                !self.store().is_partial(pg) && self.store().last_record(pg) > self.store().counted(pg);
+            let has_open = !self.store().is_incomplete(pg)
+                && self.store().last_record(pg) > self.store().commit_limit(pg);
             is_idle && (has_open || entry.acting.iter().all(|id| self.is_up(*id)) && !self.gets_back(pg))
         };
         // The longest wait goes first, so that PGs which are not clean hold up no others.
@@ -108,7 +108,7 @@ impl<E: Env> Inner<E> {
                 });
                 scan.await?;
                 // Records that never counted would keep the log from being cleaned.
-                let has_open = self.store().last_record(pg) > self.store().counted(pg);
+                let has_open = self.store().last_record(pg) > self.store().commit_limit(pg);
                 if keys.is_empty() && (is_stopped || !has_open) {
                     break;
                 }
@@ -123,14 +123,14 @@ impl<E: Env> Inner<E> {
                     is_stopped = true;
                     // Should this node store the PG again, it copies all rows.
                     self.members[&pg].borrow_mut().group.begin_copying();
-                    self.store().set_partial(pg, None).await?;
+                    self.store().set_incomplete(pg, None).await?;
                     if !is_clean || self.gets_back(pg) {
                         return Ok(false);
                     }
                 }
                 let (last, hlc) = (self.store().last_record(pg), self.store().next_hlc());
                 let gone = keys.into_iter().map(|key| (Change::Delete { key }, hlc)).collect();
-                self.store().copy_rows(pg, last, gone).await?;
+                self.store().backfill_rows(pg, last, gone).await?;
             }
             Ok(true)
         };

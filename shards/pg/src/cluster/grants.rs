@@ -11,7 +11,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::{Env, sync::race};
-use stria_store::Room;
+use stria_store::SpaceLevel;
 
 use super::{
     Inner,
@@ -46,17 +46,17 @@ impl<E: Env> Inner<E> {
 
     /// Tells a primary what this core has room for, if that has changed: before it asks for the next grant, it could use up what is kept for deletions.
     pub(super) fn tell_of_room(self: &Rc<Self>, pg: PgId, primary: NodeId) {
-        let room = self.store().room();
+        let room = self.store().space_level();
         let Some(place) = self.place(primary, pg) else { return };
-        if self.told_room.borrow_mut().insert(place, room).unwrap_or(Room::Data) != room {
-            self.say(pg, primary, GroupNote::Room(room));
+        if self.told_room.borrow_mut().insert(place, room).unwrap_or(SpaceLevel::All) != room {
+            self.say(pg, primary, GroupNote::SpaceLevel(room));
         }
     }
 
     /// Whether a living member of a PG that this node leads has no room for something: if the others went on without it, the PG would wait for it once
     /// one of them died. The last room is for deletions, which have to be written behind what came before.
-    pub(super) fn lacks_room(&self, pg: PgId, needed: Room) -> bool {
-        if needed == Room::Deletions {
+    pub(super) fn lacks_room(&self, pg: PgId, needed: SpaceLevel) -> bool {
+        if needed == SpaceLevel::Deletions {
             return false;
         }
         let Some(member) = self.members.get(&pg).map(RefCell::borrow).filter(|member| member.leads()) else {

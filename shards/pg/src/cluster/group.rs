@@ -13,7 +13,7 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
 use stria_placement::PgReport;
-use stria_store::{Change, Extent, InPlace, NewBody, SharedRecord, StoreError};
+use stria_store::{Change, Extent, MoveGuard, NewBody, ReplicatedRecord, StoreError};
 
 use super::{
     Identity, Inner,
@@ -267,7 +267,7 @@ impl<E: Env> Inner<E> {
             member.committed = member.committed.max(committed);
             if member.leads && !member.group.takes_calls() {
                 member.leads = false;
-                self.store().lead(pg, false);
+                self.store().set_primary(pg, false);
                 self.news.notify_all();
             }
             if member.group.wants_served() {
@@ -300,13 +300,13 @@ impl<E: Env> Inner<E> {
             news.await;
         }
         if is_current(&self.members[&pg].borrow()) {
-            self.store().lead(pg, true);
+            self.store().set_primary(pg, true);
             self.sweep(pg, || is_current(&self.members[&pg].borrow())).await;
         }
         {
             let mut member = self.members[&pg].borrow_mut();
             member.leads = is_current(&member);
-            self.store().lead(pg, member.leads);
+            self.store().set_primary(pg, member.leads);
         }
         self.news.notify_all();
         self.needs_grants.notify_all();
@@ -384,21 +384,21 @@ impl<E: Env> Inner<E> {
                 self.store().begin_epoch(pg, kept, begin).await
             }
             Step::Follow(from, record) => {
-                let mut record = SharedRecord::decode(&record).ok_or(StoreError::Unanswered)?;
+                let mut record = ReplicatedRecord::decode(&record).ok_or(StoreError::NoResponse)?;
                 if let Some(kept) = record.kept {
                     self.records.borrow_mut().cut(pg, kept);
                 }
                 if record.pg_seq <= self.members[&pg].borrow().group.committed() {
-                    self.store().check_catching_up(record.changes.iter())?;
+                    self.store().check_recovery_space(record.changes.iter())?;
                 }
                 let mut space = Vec::new();
                 let followed = async {
                     // In a box, because every task that writes records would have room for it.
-                    let _in_place = match record.names_extents() {
+                    let _in_place = match record.references_extents() {
                         true => Box::pin(self.fetch_bodies(from, pg, &mut record, &mut space)).await?,
                         false => Vec::new(),
                     };
-                    self.store().follow(pg, record).await
+                    self.store().append_replicated(pg, record).await
                 };
                 let followed = followed.await;
                 // After `Failed` a restart may find the rows.
@@ -416,9 +416,9 @@ impl<E: Env> Inner<E> {
         self: &Rc<Self>,
         from: NodeId,
         pg: PgId,
-        record: &mut SharedRecord,
+        record: &mut ReplicatedRecord,
         space: &mut Vec<Extent>,
-    ) -> Result<Vec<InPlace>, StoreError> {
+    ) -> Result<Vec<MoveGuard>, StoreError> {
         let mut in_place = Vec::new();
         let keys: Vec<Box<[u8]>> = record.changes.iter().map(|change| change.key().into()).collect();
         let number = record.pg_seq;
@@ -428,7 +428,7 @@ impl<E: Env> Inner<E> {
             // A row that changed without its body has it here already.
             let _held = self.store().resolve(pg, &keys).await?;
             if let Some(here) = self.known_body(pg, &keys, body.id) {
-                in_place.push(self.store().keep_in_place(here.id));
+                in_place.push(self.store().prevent_move(here.id));
                 *new = NewBody::Extents(Box::new(here));
                 continue;
             }
@@ -516,7 +516,7 @@ impl<E: Env> Inner<E> {
                     self.tell(pg, from);
                 }
             }
-            GroupNote::Room(room) => {
+            GroupNote::SpaceLevel(room) => {
                 if let Some(place) = self.place(from, pg) {
                     self.room.borrow_mut().insert(place, room);
                 }
@@ -555,7 +555,7 @@ impl<E: Env> Inner<E> {
             return self.tell(pg, from);
         }
         let is_passed = common >= after && is_passed(group.log().last(), common, &records);
-        if !group.is_whole() || (has_more && (common < self.store().counted(pg) || is_passed)) {
+        if !group.is_whole() || (has_more && (common < self.store().commit_limit(pg) || is_passed)) {
             // Records that do not count are visible here.
             drop(member);
             return self.copy_from(pg, from, committed);
@@ -580,7 +580,7 @@ impl<E: Env> Inner<E> {
         }
         drop(member);
         let numbered =
-            records.into_iter().filter_map(|record| Some((from, SharedRecord::number(&record)?, record)));
+            records.into_iter().filter_map(|record| Some((from, ReplicatedRecord::number(&record)?, record)));
         self.write(pg, writes, &numbered.collect::<Vec<_>>());
     }
 }

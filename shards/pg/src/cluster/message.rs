@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use stria_base::{DataId, Hlc, PgId};
 use stria_engine::{Call, Reply, calls::Pin};
-use stria_store::{ExtentBody, Room, StoreError};
+use stria_store::{ExtentBody, SpaceLevel, StoreError};
 
 use crate::protocol::{Log, Message};
 
@@ -26,7 +26,7 @@ pub(crate) enum GroupNote {
     /// From a member: it lacks the records behind the one with the number `after`.
     Wants { epoch: u32, after: u64 },
     /// From a member: what its core has room for now.
-    Room(Room),
+    SpaceLevel(SpaceLevel),
     /// From the primary: it has the records no more that the member wants, which copies rows instead.
     TooOld {
         epoch: u32,
@@ -91,7 +91,7 @@ pub(crate) enum Answer {
     /// The node is not the primary of the PGs. Nothing was done.
     Elsewhere,
     /// The PGs for which the grant is given, and what the core has room for.
-    Granted(Vec<PgId>, Room),
+    Granted(Vec<PgId>, SpaceLevel),
     /// The log up to the last of the records that follow.
     Records(Log, Vec<Bytes>),
     /// The records are not there any more.

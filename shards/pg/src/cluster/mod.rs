@@ -37,7 +37,7 @@ use stria_env::{
     sync::{Notify, race},
 };
 use stria_placement::{ClusterMap, Node, NodeId, NodeState, PgReport, should_store};
-use stria_store::{Replicator, Room, Store, StoreError};
+use stria_store::{Replicator, SpaceLevel, Store, StoreError};
 
 pub use self::links::FORMS;
 use self::{
@@ -112,9 +112,9 @@ struct Inner<E: Env> {
     members: BTreeMap<PgId, RefCell<Member>>,
     records: RefCell<Records>,
     /// What cores of other nodes have room for, as they last said.
-    room: RefCell<BTreeMap<Place, Room>>,
+    room: RefCell<BTreeMap<Place, SpaceLevel>>,
     /// What this core has room for, as each of them was told last.
-    told_room: RefCell<BTreeMap<Place, Room>>,
+    told_room: RefCell<BTreeMap<Place, SpaceLevel>>,
     incoming: RefCell<Incoming>,
     /// PGs about which there is something to say to a core of another node.
     to_tell: RefCell<BTreeMap<Place, Outbox>>,
@@ -166,7 +166,7 @@ impl<E: Env> Cluster<E> {
         let mut records = Records::new(me.record_bytes_max);
         let members = store.pgs().map(|pg| {
             records.begin(pg, store.last_record(pg));
-            let mut member = Member::new(me, store.acknowledged(pg), !store.is_partial(pg), env.mono_ns());
+            let mut member = Member::new(me, store.acknowledged(pg), !store.is_incomplete(pg), env.mono_ns());
             if store.has_discarded_tail() {
                 member.group.discarded_tail();
             }
@@ -199,7 +199,7 @@ impl<E: Env> Cluster<E> {
             needs_grants: Notify::default(),
             env: env.clone(),
         });
-        store.share(Rc::new(Listener(Rc::downgrade(&inner))));
+        store.enable_replication(Rc::new(Listener(Rc::downgrade(&inner))));
         env.spawn(links::accept(env.clone(), net, inner.clone()));
         env.spawn(inner.clone().ask_for_grants());
         env.spawn(inner.clone().look_after());
@@ -395,7 +395,7 @@ impl<E: Env> Serve for Inner<E> {
             Question::Call(..) if !self.is_up(from) => Answer::Elsewhere,
             Question::Call(pgs, call) => self.run_for_another(&pgs, *call).await,
             Question::Beat(epochs) => {
-                let room = self.store().room();
+                let room = self.store().space_level();
                 if let Some(place) = epochs.first().and_then(|(pg, _)| self.place(from, *pg)) {
                     // Should the answer be lost, the next record brings a note.
                     self.told_room.borrow_mut().remove(&place);
@@ -413,7 +413,7 @@ impl<E: Env> Serve for Inner<E> {
                 self.note_wanted();
                 self.read_here(&body, at, bytes).await
             }
-            Question::BeginBody(..) if !self.is_up(from) => Answer::Failed(StoreError::Deposed),
+            Question::BeginBody(..) if !self.is_up(from) => Answer::Failed(StoreError::RolledBack),
             Question::BeginBody(pg, id, bytes) => self.begin_body(from, (pg, id), bytes),
             Question::PassBody(pg, id, bytes) => self.begin_passed(from, (pg, id), bytes),
             Question::Piece(id, bytes) => self.add_piece(id, &bytes).await,

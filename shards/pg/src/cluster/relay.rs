@@ -160,7 +160,7 @@ impl<E: Env> Inner<E> {
     /// Passes the pieces of a body on to a member.
     async fn pass(self: Rc<Self>, to: NodeId, (pg, id, bytes): (PgId, DataId, Option<u64>), way: Rc<Way>) {
         let begun = self.ask(to, pg, &Question::PassBody(pg, id, bytes)).await;
-        if let Err(StoreError::Deposed) = begun {
+        if let Err(StoreError::RolledBack) = begun {
             return way.end(State::GivenUp);
         }
         let mut is_there = begun.is_ok();

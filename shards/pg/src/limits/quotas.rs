@@ -11,7 +11,7 @@ use std::{
 };
 
 use stria_base::{Amount, CoreId};
-use stria_engine::quota::{Level, Raise, Shortage};
+use stria_engine::quota::{FreezeAllotment, QuotaShortage, SetAllotment};
 use stria_env::{
     Env,
     sync::{Semaphore, join_all},
@@ -23,7 +23,7 @@ use crate::Router;
 #[derive(Debug)]
 pub struct Shortfall {
     /// What the core lacks.
-    pub shortage: Shortage,
+    pub shortage: QuotaShortage,
     /// The core.
     pub core: CoreId,
 }
@@ -57,12 +57,12 @@ impl Turns {
         let new =
             || Rc::new(Turn { free: Semaphore::new(1), divisions: Cell::new(0), refused: Cell::new(None) });
         let turn = self.0.borrow_mut().entry(shortfall.shortage.quota.clone()).or_insert_with(new).clone();
-        let (before, want) = (turn.divisions.get(), shortfall.shortage.want);
+        let (before, needed) = (turn.divisions.get(), shortfall.shortage.needed);
         let _turn = turn.free.take(1).await;
         if turn.divisions.get() != before {
             // Another write asked meanwhile, and all cores got their parts: that may be enough, unless less was too much.
             return match turn.refused.get() {
-                Some((other, taken)) if other.bytes <= want.bytes && other.objects <= want.objects => {
+                Some((other, taken)) if other.bytes <= needed.bytes && other.objects <= needed.objects => {
                     Outcome::Full(taken)
                 }
                 _ => Outcome::Divided,
@@ -73,7 +73,7 @@ impl Turns {
             turn.divisions.set(before + 1);
         }
         turn.refused.set(match outcome {
-            Outcome::Full(taken) => Some((want, taken)),
+            Outcome::Full(taken) => Some((needed, taken)),
             _ => None,
         });
         outcome
@@ -81,14 +81,15 @@ impl Turns {
 }
 
 async fn divide<E: Env>(router: &Router<E>, Shortfall { shortage, core: asking }: Shortfall) -> Outcome {
-    let Shortage { quota, limit, want } = shortage;
-    let level = |core| router.run_on(core, Level { quota: quota.clone(), limit });
+    let QuotaShortage { quota, limit, needed } = shortage;
+    let level = |core| router.run_on(core, FreezeAllotment { quota: quota.clone(), limit });
     let levels = join_all(router.cores().map(level)).await;
     let taken: Option<Vec<Amount>> = levels.into_iter().map(|level| level.ok().flatten()).collect();
     let Some(taken) = taken else { return Outcome::NotYet };
-    let (ceilings, is_enough) = stria_engine::divide(limit, &taken, want, usize::from(asking.0));
-    let raise = |(core, ceiling)| router.run_on(core, Raise { quota: quota.clone(), limit, ceiling });
-    join_all(router.cores().zip(ceilings).map(raise)).await;
+    let (allotments, is_enough) = stria_engine::divide_quota(limit, &taken, needed, usize::from(asking.0));
+    let raise =
+        |(core, allotment)| router.run_on(core, SetAllotment { quota: quota.clone(), limit, allotment });
+    join_all(router.cores().zip(allotments).map(raise)).await;
     if is_enough {
         return Outcome::Divided;
     }

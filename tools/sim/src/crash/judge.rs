@@ -58,7 +58,7 @@ pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Re
 pub fn up(machine: &Machine, config: StoreConfig) -> Node {
     let opened = machine.world.run(node::open(machine.clone(), config)).expect("opening ends");
     let node = opened.unwrap_or_else(|error| panic!("the node does not come up: {error}"));
-    let (rot, damaged) = (node.report.rot, node.report.damaged);
+    let (rot, damaged) = (node.report.corrupt_logs, node.report.corrupt_checkpoints);
     assert!(
         rot == 0 && damaged == 0,
         "{rot} rotten logs, {damaged} damaged parts of checkpoints by no fault"

@@ -88,7 +88,7 @@ fn config(cores: u16, flush_method: FlushMethod) -> StoreConfig {
         checkpoint_log_bytes: 1 << 40,
         index_bytes_max: u64::MAX,
         feed_bytes_max: 0,
-        upkeep_share_percent: 100,
+        maintenance_share_percent: 100,
     }
 }
 

@@ -224,7 +224,7 @@ impl Driver {
         let (env, volumes) = (&self.node.envs[core], self.node.volumes[core].clone());
         let id = DataId(u128::from(value.body));
         let mut writer = BodyWriter::new(volumes, id, Some(u64::from(bytes)));
-        writer.give(store.allocate(u64::from(bytes)).await.expect("there is room").extents);
+        writer.add_extents(store.allocate(u64::from(bytes)).await.expect("there is room").extents);
         let mut buf = env.buf(bytes as usize).expect("none is refused");
         fill_body(value.body, 0, &mut buf);
         writer.push(buf).await.expect("there are no faults");

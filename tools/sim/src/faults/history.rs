@@ -114,7 +114,7 @@ impl History {
         let (store, volumes) = (&self.node.stores[0], self.node.volumes[0].clone());
         let bytes = u64::from(value.bytes);
         let mut writer = BodyWriter::new(volumes, DataId(u128::from(value.body)), Some(bytes));
-        writer.give(store.allocate(bytes).await?.extents);
+        writer.add_extents(store.allocate(bytes).await?.extents);
         let mut buf = self.node.envs[0].buf(value.bytes as usize).ok_or(StoreError::NoBuffer)?;
         fill_body(value.body, 0, &mut buf);
         writer.push(buf).await?;

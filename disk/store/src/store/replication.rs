@@ -13,7 +13,7 @@ use stria_wal::{BodyKind, InlineHeader, RecordBuilder, RecordKind, records};
 use crate::{
     error::StoreError,
     index::pg::PgState,
-    log::frames::{FrameFate, Origin, PendingChange, PendingRecord, Watermark},
+    log::frames::{FrameCompletion, Origin, PendingChange, PendingRecord, Watermark},
     row::{Change, ExtentBody, NewBody},
     space::superblock::{VolumeInfo, Writers},
     store::Store,
@@ -21,7 +21,7 @@ use crate::{
 
 /// Hears of the records of PGs that several nodes store. Called on the owner core, between two steps of its store.
 pub trait Replicator {
-    /// A record was sequenced. `pieces` are its bytes: joined, they are what [`SharedRecord::decode`] reads.
+    /// A record was sequenced. `pieces` are its bytes: joined, they are what [`ReplicatedRecord::decode`] reads.
     fn sequenced(&self, pg: PgId, pg_seq: u64, pieces: &[Bytes]);
     /// These records are on stable media here, and those before them: of each the PG and the number, in the order of the log.
     fn flushed(&self, records: &[(PgId, u64)]);
@@ -29,7 +29,7 @@ pub trait Replicator {
 
 /// A record of a PG as its leader made it.
 #[derive(Clone, Debug)]
-pub struct SharedRecord {
+pub struct ReplicatedRecord {
     /// The number of the record.
     pub pg_seq: u64,
     /// The stamp of the record and its changes.
@@ -40,7 +40,7 @@ pub struct SharedRecord {
     pub changes: Vec<Change>,
 }
 
-impl SharedRecord {
+impl ReplicatedRecord {
     /// The number of an encoded record, which is not verified; `None` when it is too short.
     #[must_use]
     pub fn number(bytes: &[u8]) -> Option<u64> {
@@ -49,7 +49,7 @@ impl SharedRecord {
 
     /// Whether a change has a body in extents.
     #[must_use]
-    pub fn names_extents(&self) -> bool {
+    pub fn references_extents(&self) -> bool {
         self.changes.iter().any(|change| matches!(change, Change::Put { body: NewBody::Extents(_), .. }))
     }
 
@@ -93,22 +93,22 @@ impl<E: Env> Store<E> {
     ///
     /// # Panics
     /// When the store shares its PGs already.
-    pub fn share(&self, replicator: Rc<dyn Replicator>) {
+    pub fn enable_replication(&self, replicator: Rc<dyn Replicator>) {
         assert!(self.0.replicator.set(replicator).is_ok(), "a store is shared once");
         for pg in self.0.pgs.iter().flatten() {
             let mut pg = pg.borrow_mut();
-            (pg.is_follower, pg.may_commit) = (true, pg.seq);
+            (pg.is_replica, pg.may_commit) = (true, pg.seq);
         }
     }
 
-    /// Makes this node lead in a PG, or follow: a follower refuses [`Store::commit`] as [`StoreError::Deposed`].
-    pub fn lead(&self, pg: PgId, leads: bool) {
-        self.pg(pg).borrow_mut().is_follower = !leads;
+    /// Makes this node lead in a PG, or follow: a follower refuses [`Store::commit`] as [`StoreError::RolledBack`].
+    pub fn set_primary(&self, pg: PgId, is_primary: bool) {
+        self.pg(pg).borrow_mut().is_replica = !is_primary;
     }
 
     /// The PGs of this core in which this node leads: all of them where no other node shares the store.
-    pub fn led_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
-        self.pgs().filter(|pg| !self.pg(*pg).borrow().is_follower)
+    pub fn primary_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
+        self.pgs().filter(|pg| !self.pg(*pg).borrow().is_replica)
     }
 
     /// The number of the last record of a PG, committed or not.
@@ -119,12 +119,12 @@ impl<E: Env> Store<E> {
 
     /// The number of the last record of a PG that counts, as [`Store::advance`] said: no record up to it can be taken back here.
     #[must_use]
-    pub fn counted(&self, pg: PgId) -> u64 {
+    pub fn commit_limit(&self, pg: PgId) -> u64 {
         self.pg(pg).borrow().may_commit
     }
 
     /// The PGs that may have lost acknowledged writes to damage.
-    pub fn damaged_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
+    pub fn corrupt_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         self.pgs().filter(|pg| self.pg(*pg).borrow().state == PgState::NeedsRepair)
     }
 
@@ -132,7 +132,7 @@ impl<E: Env> Store<E> {
     /// of this core's PGs. Stays true across restarts until [`Store::confirm_tail`].
     #[must_use]
     pub fn has_discarded_tail(&self) -> bool {
-        self.0.mine.iter().any(|volume| volume.info().discarded_tail != Writers::None)
+        self.0.own_volumes.iter().any(|volume| volume.info().discarded_tail != Writers::None)
     }
 
     /// Records durably that no PG of this core misses anything that a discarded tail had.
@@ -141,9 +141,10 @@ impl<E: Env> Store<E> {
     /// `Failed`, or errors of the device; the log has failed then.
     pub async fn confirm_tail(&self) -> Result<(), StoreError> {
         self.flush().await?;
-        let _turn = self.0.checkpoints.take_turn().await;
-        self.check_going()?;
-        for volume in self.0.mine.iter().filter(|volume| volume.info().discarded_tail != Writers::None) {
+        let _turn = self.0.checkpoints.lock_checkpoints().await;
+        self.check_running()?;
+        for volume in self.0.own_volumes.iter().filter(|volume| volume.info().discarded_tail != Writers::None)
+        {
             let confirmed = VolumeInfo { discarded_tail: Writers::None, ..volume.info() };
             volume.write_superblock(confirmed).await.inspect_err(|_| self.fail_log())?;
         }
@@ -152,15 +153,15 @@ impl<E: Env> Store<E> {
 
     /// Whether a PG lacks rows that other nodes have.
     #[must_use]
-    pub fn is_partial(&self, pg: PgId) -> bool {
-        self.pg(pg).borrow().partial.is_some()
+    pub fn is_incomplete(&self, pg: PgId) -> bool {
+        self.pg(pg).borrow().incomplete_since.is_some()
     }
 
     /// The number of the last record of a PG that this node may have acknowledged to others. Rows that it copied since may have higher ones.
     #[must_use]
     pub fn acknowledged(&self, pg: PgId) -> u64 {
         let pg = self.pg(pg).borrow();
-        pg.partial.unwrap_or(pg.seq)
+        pg.incomplete_since.unwrap_or(pg.seq)
     }
 
     /// Writes the next record of a PG's leader. Its rows become visible when [`Store::advance`] says that it counts.
@@ -170,17 +171,17 @@ impl<E: Env> Store<E> {
     ///
     /// # Panics
     /// When a later record is there.
-    pub async fn follow(&self, pg: PgId, record: SharedRecord) -> Result<(), StoreError> {
+    pub async fn append_replicated(&self, pg: PgId, record: ReplicatedRecord) -> Result<(), StoreError> {
         if let Some(kept) = record.kept {
             self.check_mark()?;
             return self.begin_epoch(pg, kept, record.pg_seq).await;
         }
-        self.check_follower()?;
+        self.check_replica()?;
         let keys: Vec<&[u8]> = record.changes.iter().map(Change::key).collect();
         let _held = self.resolve(pg, &keys).await?;
         self.0.hlc.borrow_mut().observe(record.hlc);
         assert!(record.pg_seq > self.last_record(pg), "records come in the order of their numbers");
-        self.sequence(pg, (record.pg_seq, record.hlc), Origin::Followed, record.changes).map(drop)
+        self.sequence(pg, (record.pg_seq, record.hlc), Origin::Replicated, record.changes).map(drop)
     }
 
     /// Refuses changes that other nodes have made without this one, when they would take the room that is kept for deletions and cleaning. Those that
@@ -188,19 +189,19 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Full`.
-    pub fn check_catching_up<'a>(
+    pub fn check_recovery_space<'a>(
         &self,
         mut changes: impl Iterator<Item = &'a Change>,
     ) -> Result<(), StoreError> {
         let adds = changes.any(|change| matches!(change, Change::Put { .. }));
-        if adds && !self.log_takes_rows() { Err(self.full()) } else { Ok(()) }
+        if adds && !self.log_accepts_rows() { Err(self.full()) } else { Ok(()) }
     }
 
-    fn check_follower(&self) -> Result<(), StoreError> {
+    fn check_replica(&self) -> Result<(), StoreError> {
         self.check_started()?;
         match self.is_failed() || self.is_stopping() {
             true => Err(StoreError::Failed),
-            false if self.log_takes_deletions() => Ok(()),
+            false if self.log_accepts_deletions() => Ok(()),
             false => Err(self.full()),
         }
     }
@@ -209,10 +210,10 @@ impl<E: Env> Store<E> {
     /// from being cleaned.
     fn check_mark(&self) -> Result<(), StoreError> {
         self.check_started()?;
-        let least_bytes = self.0.mine[0].geometry.segment_bytes() / 16;
+        let least_bytes = self.0.own_volumes[0].geometry.segment_bytes() / 16;
         match self.is_failed() || self.is_stopping() {
             true => Err(StoreError::Failed),
-            false if self.log_room_bytes() >= least_bytes => Ok(()),
+            false if self.log_free_bytes() >= least_bytes => Ok(()),
             false => Err(self.full()),
         }
     }
@@ -222,49 +223,49 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Full` or `Failed`.
-    pub async fn set_partial(&self, pg: PgId, reached: Option<u64>) -> Result<(), StoreError> {
+    pub async fn set_incomplete(&self, pg: PgId, reached: Option<u64>) -> Result<(), StoreError> {
         self.check_mark()?;
-        if reached.is_none() && self.is_partial(pg) {
+        if reached.is_none() && self.is_incomplete(pg) {
             return Ok(());
         }
         self.drain_log().await?;
-        let (committed, partial, given_up, before) = {
+        let (committed, incomplete_since, released_extents, before) = {
             let mut state = self.pg(pg).borrow_mut();
             let committed = state.watermark.committed();
-            let given_up = state.forget_above(committed);
-            self.0.take_backs.set(self.0.take_backs.get() + 1);
+            let released_extents = state.discard_above(committed);
+            self.0.rollback_count.set(self.0.rollback_count.get() + 1);
             let last = state.seq;
-            let partial = *state.partial.get_or_insert(last);
+            let incomplete_since = *state.incomplete_since.get_or_insert(last);
             // A checkpoint that begins now says what the mark says.
             let watermark = Watermark::at(reached.unwrap_or(committed).max(committed));
             let before = std::mem::replace(&mut state.watermark, watermark);
-            (committed, partial, given_up, before)
+            (committed, incomplete_since, released_extents, before)
         };
-        let partial = Some(partial).filter(|_| reached.is_none());
-        let marked = self.mark(pg, reached.unwrap_or(committed), partial);
+        let incomplete_since = Some(incomplete_since).filter(|_| reached.is_none());
+        let with_scrub_progress = self.mark(pg, reached.unwrap_or(committed), incomplete_since);
         if let Some(reached) = reached {
             let mut state = self.pg(pg).borrow_mut();
-            (state.partial, state.seq, state.may_commit) = (None, reached, reached);
+            (state.incomplete_since, state.seq, state.may_commit) = (None, reached, reached);
         }
-        let marked = marked.wait().await;
+        let with_scrub_progress = with_scrub_progress.wait().await;
         // Whether other nodes kept these records is unknown here. Who waits for one frees its body when he hears that, and until the mark is written a
         // restart would find the record.
         before.fail();
-        marked?;
-        for (body, extents) in given_up {
+        with_scrub_progress?;
+        for (body, extents) in released_extents {
             self.release(self.0.pins.drop_body(body, extents));
         }
         Ok(())
     }
 
     /// Appends a mark to the log: how far a PG has come, and what it had acknowledged if it is partial.
-    pub(crate) fn mark(&self, pg: PgId, reached: u64, partial: Option<u64>) -> Rc<FrameFate> {
-        let builder = RecordBuilder::mark(pg, reached, partial);
+    pub(crate) fn mark(&self, pg: PgId, reached: u64, incomplete_since: Option<u64>) -> Rc<FrameCompletion> {
+        let builder = RecordBuilder::mark(pg, reached, incomplete_since);
         let bytes = builder.bytes() as u64;
         let record = PendingRecord::moved(pg, Vec::new());
-        let fate = self.0.log.borrow_mut().append(record, builder.finish(), bytes);
+        let completion = self.0.log.borrow_mut().append(record, builder.finish(), bytes);
         self.0.log_work.notify_all();
-        fate
+        completion
     }
 
     /// Replaces rows of a partial PG by those of another node, which had come to the record with the number `reached`; each change has
@@ -275,15 +276,15 @@ impl<E: Env> Store<E> {
     ///
     /// # Panics
     /// When the PG is not partial.
-    pub async fn copy_rows(
+    pub async fn backfill_rows(
         &self,
         pg: PgId,
         reached: u64,
         rows: Vec<(Change, Hlc)>,
     ) -> Result<(), StoreError> {
-        self.check_follower()?;
-        self.check_catching_up(rows.iter().map(|(change, _)| change))?;
-        assert!(self.is_partial(pg), "a PG says that it is partial before rows are copied");
+        self.check_replica()?;
+        self.check_recovery_space(rows.iter().map(|(change, _)| change))?;
+        assert!(self.is_incomplete(pg), "a PG says that it is partial before rows are copied");
         if rows.is_empty() {
             // A record without changes is a mark, and would say that nothing is missing.
             return Ok(());
@@ -302,12 +303,12 @@ impl<E: Env> Store<E> {
         });
         let copied: Vec<PendingChange> = copied.collect();
         let pending = copied.iter().map(|change| (change.key.clone(), change.row.clone())).collect();
-        let record = PendingRecord { origin: Origin::Copied, ..PendingRecord::moved(pg, copied) };
+        let record = PendingRecord { origin: Origin::Backfilled, ..PendingRecord::moved(pg, copied) };
         let bytes = builder.bytes() as u64;
-        let fate = self.0.log.borrow_mut().append(record, builder.finish(), bytes);
+        let completion = self.0.log.borrow_mut().append(record, builder.finish(), bytes);
         // Cleaning would write the rows again that these replace, behind them.
-        self.pg(pg).borrow_mut().expect(reached, pending, &fate);
+        self.pg(pg).borrow_mut().add_pending(reached, pending, &completion);
         self.0.log_work.notify_all();
-        fate.wait().await.map(drop)
+        completion.wait().await.map(drop)
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     error::StoreError,
     row::BodyRef,
     space::{blocks::Blocks, map::Segment, superblock::HEADER_BYTES},
-    store::{Store, scrubbing::DamageKind},
+    store::{Store, scrub_state::CorruptionKind},
 };
 
 /// Scrubbing compares rows and space in this many bytes of a volume at once. This takes four sets with a bit for each 4
@@ -33,7 +33,7 @@ pub struct SpaceWindow {
 
 /// The 4 KiB blocks in a range of a volume that the rows of one core name.
 #[derive(Clone, Debug)]
-pub struct NamedSpace {
+pub struct ReferencedSpace {
     named: Blocks,
     /// Blocks that two rows of the core name.
     twice: Blocks,
@@ -44,7 +44,7 @@ impl<E: Env> Store<E> {
     #[must_use]
     pub fn space_windows(&self) -> Vec<SpaceWindow> {
         let mut windows = Vec::new();
-        for volume in &self.0.mine {
+        for volume in &self.0.own_volumes {
             let end = HEADER_BYTES + volume.total_bytes();
             let firsts = (HEADER_BYTES..end).step_by(WINDOW_BYTES as usize);
             windows.extend(firsts.map(|first| SpaceWindow {
@@ -57,9 +57,9 @@ impl<E: Env> Store<E> {
     }
 
     /// Begins to compare rows and space in a window, a range of a volume of this core: from now on changes of the window's
-    /// space are noted. Then every core is asked for [`Store::named_space`], and [`Store::end_space_check`] concludes.
+    /// space are noted. Then every core is asked for [`Store::referenced_space`], and [`Store::end_space_check`] concludes.
     pub fn begin_space_check(&self, window: SpaceWindow) {
-        if let Some(volume) = self.0.mine.iter().find(|volume| volume.id == window.volume) {
+        if let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) {
             volume.alloc.borrow_mut().watch(window.first, window.bytes);
         }
     }
@@ -68,14 +68,14 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Failed` when the store is being shut down; `Absent` when the volume with this core's rows is missing.
-    pub async fn named_space(&self, window: SpaceWindow) -> Result<NamedSpace, StoreError> {
+    pub async fn referenced_space(&self, window: SpaceWindow) -> Result<ReferencedSpace, StoreError> {
         self.check_present()?;
         let mut named = Blocks::new(window.first, window.bytes);
         let mut twice = named.clone();
         for pg in self.pgs() {
             let mut last: Option<Box<[u8]>> = None;
             loop {
-                self.check_going()?;
+                self.check_running()?;
                 let begun_ns = self.0.env.mono_ns();
                 let rows = self.bodies_from(pg, last.as_deref()).await?;
                 let Some((key, _)) = rows.last() else { break };
@@ -86,16 +86,18 @@ impl<E: Env> Store<E> {
                         named.add_counting(extent.offset, u64::from(extent.bytes), &mut twice);
                     }
                 }
-                self.rest(0, self.0.env.mono_ns() - begun_ns, false).await;
+                self.throttle_scrub(0, self.0.env.mono_ns() - begun_ns, false).await;
             }
         }
-        Ok(NamedSpace { named, twice })
+        Ok(ReferencedSpace { named, twice })
     }
 
     /// Ends the comparison of rows and space in a window, a range of a volume. `cores` says which blocks the rows of each core
     /// name there. Notes the damage found.
-    pub fn end_space_check(&self, window: SpaceWindow, cores: Vec<NamedSpace>) {
-        let Some(volume) = self.0.mine.iter().find(|volume| volume.id == window.volume) else { return };
+    pub fn end_space_check(&self, window: SpaceWindow, cores: Vec<ReferencedSpace>) {
+        let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) else {
+            return;
+        };
         let mut alloc = volume.alloc.borrow_mut();
         let Some(touched) = alloc.unwatch() else { return };
         let mut named = Blocks::new(window.first, window.bytes);
@@ -110,7 +112,7 @@ impl<E: Env> Store<E> {
         }
         let mut free = Blocks::new(window.first, window.bytes);
         alloc.each_free(|start, bytes| free.add(start, bytes));
-        volume.each_quarantined(|start, bytes| free.add(start, bytes));
+        volume.each_held_extent(|start, bytes| free.add(start, bytes));
         let segment_bytes = volume.geometry.segment_bytes();
         for (number, segment) in volume.map().segments.iter().enumerate() {
             if *segment != Segment::Extents {
@@ -124,21 +126,23 @@ impl<E: Env> Store<E> {
         for extent in self.checkpoint_extents_all().iter().filter(|extent| extent.volume == volume.id) {
             named.add(extent.offset, u64::from(extent.bytes));
         }
-        let mut unnamed = free;
-        unnamed.combine(&named, |free, named| !(free | named));
-        unnamed.combine(&touched, |unnamed, touched| unnamed & !touched);
-        let mut unnamed = unnamed.ranges();
-        unnamed.retain(|&(start, bytes)| !self.0.volumes.is_withheld(volume.id, start, bytes));
-        let unnamed = alloc.suspect_unnamed(window.first, window.bytes, unnamed, self.0.env.mono_ns());
+        let mut unreferenced = free;
+        unreferenced.combine(&named, |free, named| !(free | named));
+        unreferenced.combine(&touched, |unreferenced, touched| unreferenced & !touched);
+        let mut unreferenced = unreferenced.ranges();
+        unreferenced.retain(|&(start, bytes)| !self.0.volumes.is_unusable(volume.id, start, bytes));
+        let unreferenced = alloc.find_leaks(window.first, window.bytes, unreferenced, self.0.env.mono_ns());
         drop(alloc);
         let shared = if volume.has_suspects() { Vec::new() } else { shared.ranges() };
         let found = [
-            (DamageKind::SpaceShared, shared),
-            (DamageKind::SpaceFree, named_free.ranges()),
-            (DamageKind::SpaceUnnamed, unnamed),
+            (CorruptionKind::SpaceShared, shared),
+            (CorruptionKind::SpaceFree, named_free.ranges()),
+            (CorruptionKind::SpaceLeaked, unreferenced),
         ];
         for (kind, ranges) in found {
-            ranges.into_iter().for_each(|(at, _)| self.note_damage(self.damage_at(kind, volume.id, at)));
+            ranges
+                .into_iter()
+                .for_each(|(at, _)| self.record_corruption(self.corruption_at(kind, volume.id, at)));
         }
     }
 
@@ -147,7 +151,7 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Failed` when the store is being shut down; errors of the device when it fails as a whole.
-    pub async fn scrub_light(&self) -> Result<(), StoreError> {
+    pub async fn scrub_shallow(&self) -> Result<(), StoreError> {
         self.scrub_headers().await?;
         self.scrub_all_runs().await
     }
@@ -155,12 +159,12 @@ impl<E: Env> Store<E> {
     /// Notes that a light pass of scrubbing ends now.
     ///
     /// # Errors
-    /// The errors of [`Store::scrub_light`].
-    pub async fn end_scrub_light(&self) -> Result<(), StoreError> {
+    /// The errors of [`Store::scrub_shallow`].
+    pub async fn end_scrub_shallow(&self) -> Result<(), StoreError> {
         let state = &self.0.scrub;
         state.forget_unseen(true);
-        state.update(|stats| stats.light_passes += 1);
+        state.update(|stats| stats.shallow_passes += 1);
         let now_ms = self.0.env.wall_ms();
-        self.move_mark(|mark| mark.light_done_ms = now_ms).await
+        self.update_scrub_progress(|mark| mark.shallow_done_ms = now_ms).await
     }
 }

@@ -15,7 +15,7 @@ use stria_wal::{Chain, FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Seed, decod
 use crate::{
     error::StoreError,
     log::frames::RECORD_BYTES_MAX,
-    space::{map::Geometry, volume::patient_buf},
+    space::{map::Geometry, volume::wait_for_buf},
 };
 
 /// At most this many bytes of log are read at once.
@@ -30,7 +30,7 @@ const SCAN_BYTES: u64 = RECORD_BYTES_MAX + 2 * FRAME_ALIGN;
 
 /// A log segment in one of its uses as log, which the generation tells apart.
 #[derive(Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct SegmentId {
     pub(crate) uuid: u128,
     pub(crate) volume: VolumeId,
     pub(crate) geometry: Geometry,
@@ -38,7 +38,7 @@ pub(crate) struct Place {
     pub(crate) generation: u64,
 }
 
-impl Place {
+impl SegmentId {
     pub(crate) fn offset(self) -> u64 {
         self.geometry.offset(self.segment)
     }
@@ -61,10 +61,10 @@ pub(crate) async fn read_or_zeros<D: Disk>(disk: &D, offset: u64, mut buf: D::Bu
 type Read<E> = Receiver<(u64, std::io::Result<()>, <E as Env>::Buf)>;
 
 /// A log segment that is read from start to end, several reads ahead.
-pub(crate) struct Window<'a, E: Env> {
+pub(crate) struct SegmentReader<'a, E: Env> {
     env: &'a E,
     disk: &'a E::Disk,
-    pub(crate) place: Place,
+    pub(crate) segment_id: SegmentId,
     /// Bytes of the log segment that may hold frames.
     end: u64,
     /// Byte offset in the log segment of the place that was reached: the next frame begins there.
@@ -76,16 +76,16 @@ pub(crate) struct Window<'a, E: Env> {
     in_flight_max: usize,
     /// Whether a block of the log segment could not be read, also when asked again.
     pub(crate) unreadable: bool,
-    /// Whether the remains of a frame follow the last valid one. Set by [`Window::frames_behind`].
+    /// Whether the remains of a frame follow the last valid one. Set by [`SegmentReader::frames_after_end`].
     pub(crate) tail_was_written: bool,
 }
 
-impl<'a, E: Env> Window<'a, E> {
-    pub(crate) fn new(env: &'a E, disk: &'a E::Disk, place: Place, end: u64) -> Self {
+impl<'a, E: Env> SegmentReader<'a, E> {
+    pub(crate) fn new(env: &'a E, disk: &'a E::Disk, segment_id: SegmentId, end: u64) -> Self {
         Self {
             env,
             disk,
-            place,
+            segment_id,
             end,
             at: 0,
             bytes: Vec::new(),
@@ -118,7 +118,7 @@ impl<'a, E: Env> Window<'a, E> {
     }
 
     fn seed(&self) -> Seed {
-        Seed::new(self.place.uuid, self.place.volume.0, self.place.offset() + self.at)
+        Seed::new(self.segment_id.uuid, self.segment_id.volume.0, self.segment_id.offset() + self.at)
     }
 
     /// Reads the next log frame and returns its header, without passing the frame; `None` when no valid frame is there.
@@ -128,10 +128,10 @@ impl<'a, E: Env> Window<'a, E> {
         }
         let Some(header) = FrameHeader::decode(self.data(), self.seed()) else { return Ok(None) };
         let bytes = header.frame_bytes();
-        if header.generation != self.place.generation || !self.have(bytes).await? {
+        if header.generation != self.segment_id.generation || !self.have(bytes).await? {
             return Ok(None);
         }
-        Ok(decode_frame(self.data(), self.seed(), self.place.generation).map(|frame| frame.header))
+        Ok(decode_frame(self.data(), self.seed(), self.segment_id.generation).map(|frame| frame.header))
     }
 
     pub(crate) fn advance(&mut self, bytes: u64) {
@@ -150,17 +150,25 @@ impl<'a, E: Env> Window<'a, E> {
     /// Segments are reused without being erased, so not every byte after the end is a discarded
     /// tail. The tail counts as written if the expected header is recognizable, if valid frames
     /// follow, or if there is any data in a segment that shows no sign of an earlier use.
-    pub(crate) async fn frames_behind(&mut self, next: Chain) -> Result<Vec<(u64, FrameHeader)>, StoreError> {
+    pub(crate) async fn frames_after_end(
+        &mut self,
+        next: Chain,
+    ) -> Result<Vec<(u64, FrameHeader)>, StoreError> {
         let mut found = Vec::new();
         let mut limit = self.at + SCAN_BYTES;
         let has_header = self.have(FRAME_ALIGN).await?
-            && FrameHeader::is_remnant(self.data(), self.place.generation, next.next_seq, next.prev_hash);
+            && FrameHeader::is_remnant(
+                self.data(),
+                self.segment_id.generation,
+                next.next_seq,
+                next.prev_hash,
+            );
         let (mut has_data, mut has_old_frames, mut ends_blank) = (false, false, false);
         while self.at < self.end.min(limit) && self.have(FRAME_ALIGN).await? {
             ends_blank = self.data().starts_with(&[0; FRAME_ALIGN as usize]);
             has_data |= !ends_blank;
             has_old_frames |= FrameHeader::decode(self.data(), self.seed())
-                .is_some_and(|header| header.generation != self.place.generation);
+                .is_some_and(|header| header.generation != self.segment_id.generation);
             match self.frame().await? {
                 Some(header) => {
                     found.push((self.at, header));
@@ -201,8 +209,8 @@ impl<'a, E: Env> Window<'a, E> {
         let end = (offset + READ_BYTES).min(self.end);
         for block in (offset..end).step_by(FRAME_ALIGN as usize) {
             // Waits for a buffer instead of failing, because the range is already read in part.
-            let buf = patient_buf(self.env, FRAME_ALIGN as usize).await;
-            let (is_read, buf) = read_or_zeros(self.disk, self.place.offset() + block, buf).await;
+            let buf = wait_for_buf(self.env, FRAME_ALIGN as usize).await;
+            let (is_read, buf) = read_or_zeros(self.disk, self.segment_id.offset() + block, buf).await;
             self.unreadable |= !is_read;
             self.bytes.extend_from_slice(&buf);
         }
@@ -217,7 +225,7 @@ impl<'a, E: Env> Window<'a, E> {
             };
             let (done, read) = oneshot();
             let disk = self.disk.clone();
-            let from = self.place.offset() + offset;
+            let from = self.segment_id.offset() + offset;
             self.env.spawn(async move {
                 let (result, buf) = disk.read(from, buf).await;
                 done.send((offset, result, buf));

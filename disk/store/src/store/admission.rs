@@ -58,7 +58,7 @@ impl<E: Env> Volume<E> {
     }
 
     /// Bytes of the volume that a checkpoint can still take.
-    pub(crate) fn checkpoint_room_bytes(&self) -> u64 {
+    pub(crate) fn checkpoint_free_bytes(&self) -> u64 {
         let segment_bytes = self.geometry.segment_bytes();
         let free_bytes = self.segments_left() * segment_bytes + self.alloc.borrow().free_bytes();
         free_bytes.saturating_sub(RESERVED_LOG_SEGMENTS * segment_bytes)
@@ -69,7 +69,7 @@ impl<E: Env> Volume<E> {
     ///
     /// # Errors
     /// `Full` when the file system has no room for all these segments; those that it has room for are held.
-    pub(crate) async fn hold(&self, segments: u64) -> Result<(), StoreError> {
+    pub(crate) async fn preallocate(&self, segments: u64) -> Result<(), StoreError> {
         let whole = self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes());
         let missing = segments.saturating_sub(self.free_count() + whole);
         let count = self.total_bytes() / self.geometry.segment_bytes();
@@ -104,44 +104,44 @@ impl<E: Env> Volume<E> {
 
 /// What a core has room for: each of these, and those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Room {
+pub enum SpaceLevel {
     /// Changes that take rows or bodies away.
     Deletions,
     /// Rows without bodies, or with bodies in space that came free.
     Rows,
     /// Everything.
-    Data,
+    All,
 }
 
 impl<E: Env> Store<E> {
     /// What this core has room for now.
     #[must_use]
-    pub fn room(&self) -> Room {
-        match self.0.mine[0].is_low() {
-            false => Room::Data,
-            true if self.log_takes_rows() => Room::Rows,
-            true => Room::Deletions,
+    pub fn space_level(&self) -> SpaceLevel {
+        match self.0.own_volumes[0].is_low() {
+            false => SpaceLevel::All,
+            true if self.log_accepts_rows() => SpaceLevel::Rows,
+            true => SpaceLevel::Deletions,
         }
     }
 
     /// The error of a write that finds no room on the volume with the log.
     pub(crate) fn full(&self) -> StoreError {
-        self.0.mine[0].full()
+        self.0.own_volumes[0].full()
     }
 
     /// Tries again to grow volumes that could not grow: their file system may have got room since. Does nothing for other
     /// volumes.
     pub async fn retry_growth(&self) {
-        for volume in self.0.mine.iter().filter(|volume| volume.cannot_grow.get()) {
+        for volume in self.0.own_volumes.iter().filter(|volume| volume.cannot_grow.get()) {
             // An error says that the volume still cannot grow, which is known already.
-            let _ = volume.hold(volume.reserved_segments() + 1).await;
+            let _ = volume.preallocate(volume.reserved_segments() + 1).await;
         }
     }
 
     /// Volumes of this core that take no new data for want of room; deletions and reads go on.
     #[must_use]
     pub fn full_volumes(&self) -> Vec<VolumeId> {
-        self.0.mine.iter().filter(|volume| volume.is_low()).map(|volume| volume.id).collect()
+        self.0.own_volumes.iter().filter(|volume| volume.is_low()).map(|volume| volume.id).collect()
     }
 
     pub(crate) fn check_started(&self) -> Result<(), StoreError> {
@@ -153,7 +153,7 @@ impl<E: Env> Store<E> {
         self.check_started()?;
         if self.is_stopping() && self.0.replicator.get().is_some() {
             // Other nodes take over.
-            return Err(StoreError::Deposed);
+            return Err(StoreError::RolledBack);
         }
         if self.is_failed() || self.is_stopping() {
             return Err(StoreError::Failed);
@@ -162,40 +162,40 @@ impl<E: Env> Store<E> {
             return Err(StoreError::ReadOnly { pg });
         }
         let is_inline = |change: &Change| matches!(change, Change::Put { body: NewBody::Inline { .. }, .. });
-        let has_room = if changes.iter().any(is_inline) {
-            !self.0.mine[0].is_low()
+        let has_space = if changes.iter().any(is_inline) {
+            !self.0.own_volumes[0].is_low()
         } else if changes.iter().any(|change| matches!(change, Change::Put { .. })) {
-            self.log_takes_rows()
+            self.log_accepts_rows()
         } else {
             true
         };
-        if has_room && self.log_takes_deletions() { Ok(()) } else { Err(self.full()) }
+        if has_space && self.log_accepts_deletions() { Ok(()) } else { Err(self.full()) }
     }
 
     /// Whether the log has room for rows whose bodies lie in extents. Such bodies may lie in space that came free, so
     /// their rows are accepted for longer than other new data: until one of the segments that new data must leave free
     /// is used and half of the log's present segment is full.
-    pub(crate) fn log_takes_rows(&self) -> bool {
-        let segment_bytes = self.0.mine[0].geometry.segment_bytes();
+    pub(crate) fn log_accepts_rows(&self) -> bool {
+        let segment_bytes = self.0.own_volumes[0].geometry.segment_bytes();
         let log = self.0.log.borrow();
-        match self.0.mine[0].missing_segments() {
+        match self.0.own_volumes[0].missing_segments() {
             0 => true,
-            1 => log.room_here() >= segment_bytes / 2 + log.waiting_bytes(),
+            1 => log.segment_bytes_left() >= segment_bytes / 2 + log.waiting_bytes(),
             _ => false,
         }
     }
 
     /// Whether the log has room for deletions beside what rewriting one segment takes: a log that finds no room fails for good.
-    pub(crate) fn log_takes_deletions(&self) -> bool {
-        self.log_room_bytes() >= self.0.mine[0].geometry.segment_bytes()
+    pub(crate) fn log_accepts_deletions(&self) -> bool {
+        self.log_free_bytes() >= self.0.own_volumes[0].geometry.segment_bytes()
     }
 
     /// Bytes that the log can still take. Segments whose extents are all free count only while fewer than three others are
     /// left.
-    pub(crate) fn log_room_bytes(&self) -> u64 {
-        let segment_bytes = self.0.mine[0].geometry.segment_bytes();
-        let whole = self.0.mine[0].segments_for_log(3) * segment_bytes;
+    pub(crate) fn log_free_bytes(&self) -> u64 {
+        let segment_bytes = self.0.own_volumes[0].geometry.segment_bytes();
+        let whole = self.0.own_volumes[0].segments_for_log(3) * segment_bytes;
         let log = self.0.log.borrow();
-        (whole + log.room_here()).saturating_sub(log.waiting_bytes())
+        (whole + log.segment_bytes_left()).saturating_sub(log.waiting_bytes())
     }
 }

@@ -13,12 +13,12 @@ use stria_wal::FRAME_ALIGN;
 use crate::{
     error::StoreError,
     index::{run::Run, view::RunView},
-    log::window::{BLOCK_READS_MAX, Place, Window},
+    log::segment_reader::{BLOCK_READS_MAX, SegmentId, SegmentReader},
     row::{BodyRef, Extent, ExtentBody, pieces},
-    space::{body::read_extents, superblock::ScrubStep, volume::patient_buf},
+    space::{body::read_extents, superblock::ScrubStep, volume::wait_for_buf},
     store::{
         Store,
-        scrubbing::{Damage, DamageKind},
+        scrub_state::{Corruption, CorruptionKind},
     },
 };
 
@@ -38,23 +38,23 @@ impl<E: Env> Store<E> {
         let state = &self.0.scrub;
         let now_ms = self.0.env.wall_ms();
         if state.mark.get().deep_begun_ms == 0 {
-            self.move_mark(|mark| mark.deep_begun_ms = now_ms).await?;
+            self.update_scrub_progress(|mark| mark.deep_begun_ms = now_ms).await?;
         }
         state.update(|stats| stats.pass_bytes = 0);
         loop {
-            self.check_going()?;
+            self.check_running()?;
             let next = match state.mark.get().next {
                 ScrubStep::Log { nth, generation } => self.scrub_log(nth, generation).await?,
                 ScrubStep::Runs(pg) => self.scrub_runs_of(pg).await?,
                 ScrubStep::Rows(pg) => self.scrub_rows_of(pg).await?,
             };
             let Some(next) = next else { break };
-            self.move_mark(|mark| mark.next = next).await?;
+            self.update_scrub_progress(|mark| mark.next = next).await?;
         }
         state.forget_unseen(false);
         state.update(|stats| stats.deep_passes += 1);
         let now_ms = self.0.env.wall_ms();
-        self.move_mark(|mark| {
+        self.update_scrub_progress(|mark| {
             mark.next = ScrubStep::Log { nth: 0, generation: 0 };
             (mark.deep_begun_ms, mark.deep_done_ms) = (0, now_ms);
         })
@@ -63,11 +63,11 @@ impl<E: Env> Store<E> {
 
     /// The PG of this core with the lowest number that is not below `pg`; `None` when there is none.
     fn pg_from(&self, pg: PgId) -> Option<PgId> {
-        self.pgs().find(|mine| *mine >= pg)
+        self.pgs().find(|own_volumes| *own_volumes >= pg)
     }
 
     async fn scrub_log(&self, nth: u16, generation: u64) -> Result<Option<ScrubStep>, StoreError> {
-        let Some(volume) = self.0.mine.get(usize::from(nth)) else {
+        let Some(volume) = self.0.own_volumes.get(usize::from(nth)) else {
             return Ok(Some(ScrubStep::Runs(PgId(0))));
         };
         let sealed = volume.log_segments().into_iter().find_map(|(segment, found, end)| {
@@ -77,23 +77,23 @@ impl<E: Env> Store<E> {
             return Ok(Some(ScrubStep::Log { nth: nth + 1, generation: 0 }));
         };
         let (uuid, id, geometry) = (volume.uuid, volume.id, volume.geometry);
-        let place = Place { uuid, volume: id, geometry, segment, generation };
+        let place = SegmentId { uuid, volume: id, geometry, segment, generation };
         for at in self.scrub_segment(place, u64::from(end)).await? {
             if volume.has_log(segment, generation) {
                 // If this frame lies after the position, the next start would miss its changes: memory has them, so a
                 // checkpoint saves them.
                 let is_replayed = !volume.is_below_position(generation, end);
                 self.0.checkpoints.wanted.set(self.0.checkpoints.wanted.get() || is_replayed);
-                self.note_damage(self.damage_at(DamageKind::Log, id, place.offset() + at));
+                self.record_corruption(self.corruption_at(CorruptionKind::Log, id, place.offset() + at));
             }
         }
         Ok(Some(ScrubStep::Log { nth, generation: generation + 1 }))
     }
 
     /// Byte offsets in a sealed log segment at which frames do not verify.
-    async fn scrub_segment(&self, place: Place, end: u64) -> Result<Vec<u64>, StoreError> {
+    async fn scrub_segment(&self, place: SegmentId, end: u64) -> Result<Vec<u64>, StoreError> {
         let disk = self.0.volumes.disk(place.volume)?.clone();
-        let mut window = Window::new(&self.0.env, &disk, place, end).one_read_at_a_time();
+        let mut window = SegmentReader::new(&self.0.env, &disk, place, end).one_read_at_a_time();
         let (mut bad, mut is_hole) = (Vec::new(), false);
         let (mut rested_at, mut took_ns) = (0, 0);
         while window.at < end {
@@ -112,8 +112,8 @@ impl<E: Env> Store<E> {
             is_hole = frame.is_none();
             window.advance(frame.map_or(FRAME_ALIGN, |header| header.frame_bytes()));
             if window.at - rested_at >= LOG_STEP_BYTES || window.at >= end {
-                self.check_going()?;
-                self.rest(window.at - rested_at, took_ns, true).await;
+                self.check_running()?;
+                self.throttle_scrub(window.at - rested_at, took_ns, true).await;
                 (rested_at, took_ns) = (window.at, 0);
             }
         }
@@ -141,19 +141,19 @@ impl<E: Env> Store<E> {
 
     async fn scrub_runs(&self, pg: PgId, runs: &[Run], is_deep: bool) -> Result<(), StoreError> {
         for run in runs {
-            self.check_going()?;
-            let Some((volume, offset)) = self.bad_place_of(pg, run, is_deep).await? else { continue };
+            self.check_running()?;
+            let Some((volume, offset)) = self.verify_run(pg, run, is_deep).await? else { continue };
             if self.holds_run(run.id) {
                 let is_repaired = self.replace_runs(pg);
-                let damage = self.damage_at(DamageKind::Run, volume, offset);
-                self.note_damage(Damage { pg: Some(pg), is_repaired, ..damage });
+                let corruption = self.corruption_at(CorruptionKind::Run, volume, offset);
+                self.record_corruption(Corruption { pg: Some(pg), is_repaired, ..corruption });
             }
         }
         Ok(())
     }
 
     /// The volume and offset at which a run does not verify; `None` when all of the run verifies.
-    async fn bad_place_of(
+    async fn verify_run(
         &self,
         pg: PgId,
         run: &Run,
@@ -161,8 +161,8 @@ impl<E: Env> Store<E> {
     ) -> Result<Option<(VolumeId, u64)>, StoreError> {
         let index_at = run.bytes - u64::from(run.index_bytes);
         let index = self.read_run(run, index_at, u64::from(run.index_bytes), is_deep).await?;
-        let Some(view) = RunView::parse(self.0.mine[0].uuid, pg, run, &index) else {
-            return Ok(place_in(&run.extents, index_at));
+        let Some(view) = RunView::parse(self.0.own_volumes[0].uuid, pg, run, &index) else {
+            return Ok(locate_in_extents(&run.extents, index_at));
         };
         let mut number = 0;
         while number < view.blocks() {
@@ -181,7 +181,7 @@ impl<E: Env> Store<E> {
                 let block = view.block(nth);
                 let from = (block.at - at) as usize;
                 if !view.verifies(nth, &bytes[from..from + block.bytes as usize]) {
-                    return Ok(place_in(&run.extents, block.at));
+                    return Ok(locate_in_extents(&run.extents, block.at));
                 }
             }
         }
@@ -193,7 +193,7 @@ impl<E: Env> Store<E> {
         let mut out = Vec::with_capacity(bytes as usize);
         for (volume, offset, len) in pieces(&run.extents, at, bytes, READ_BYTES) {
             let begun_ns = self.0.env.mono_ns();
-            let mut buf = patient_buf(&self.0.env, len as usize).await;
+            let mut buf = wait_for_buf(&self.0.env, len as usize).await;
             let disk = self.0.volumes.disk(volume)?.clone();
             for reads in 1..=BLOCK_READS_MAX {
                 let (result, back) = disk.read(offset, buf).await;
@@ -207,7 +207,7 @@ impl<E: Env> Store<E> {
             }
             out.extend_from_slice(&buf);
             drop(buf);
-            self.rest(len, self.0.env.mono_ns() - begun_ns, is_deep).await;
+            self.throttle_scrub(len, self.0.env.mono_ns() - begun_ns, is_deep).await;
         }
         Ok(out)
     }
@@ -224,10 +224,10 @@ impl<E: Env> Store<E> {
             let Some((key, _)) = rows.last() else { break };
             last = Some(key.clone());
             for (key, body) in &rows {
-                self.check_going()?;
-                if let Some((volume, offset)) = self.bad_place_in_body(pg, key, body).await? {
-                    let damage = self.damage_at(DamageKind::Body, volume, offset);
-                    self.note_damage(Damage { pg: Some(pg), key: key.clone(), ..damage });
+                self.check_running()?;
+                if let Some((volume, offset)) = self.verify_body(pg, key, body).await? {
+                    let corruption = self.corruption_at(CorruptionKind::Body, volume, offset);
+                    self.record_corruption(Corruption { pg: Some(pg), key: key.clone(), ..corruption });
                 }
             }
         }
@@ -253,7 +253,7 @@ impl<E: Env> Store<E> {
 
     /// The volume and offset at which a body does not verify; `None` when it verifies, or when its row does not name it any
     /// more.
-    pub(crate) async fn bad_place_in_body(
+    pub(crate) async fn verify_body(
         &self,
         pg: PgId,
         key: &[u8],
@@ -265,43 +265,43 @@ impl<E: Env> Store<E> {
                 BodyRef::None => None,
                 BodyRef::Inline(inline) => {
                     let begun_ns = self.0.env.mono_ns();
-                    let read = self.patient(|| self.read_inline(inline)).await;
+                    let read = self.retry_on_no_buffer(|| self.read_inline(inline)).await;
                     let took_ns = self.0.env.mono_ns() - begun_ns;
-                    self.rest(u64::from(inline.bytes), took_ns, true).await;
+                    self.throttle_scrub(u64::from(inline.bytes), took_ns, true).await;
                     read.err().map(|_| (inline.volume, inline.offset))
                 }
-                BodyRef::Extents(extents) => self.bad_extent(extents).await,
+                BodyRef::Extents(extents) => self.verify_extents(extents).await,
             };
             if bad.is_none() {
                 return Ok(None);
             }
         }
         let _held = self.resolve(pg, &[key]).await?;
-        let is_named = self.row(pg, key, |row| row.is_some_and(|row| is_same_place(&row.body(), body)));
+        let is_named = self.row(pg, key, |row| row.is_some_and(|row| is_same_location(&row.body(), body)));
         Ok(bad.filter(|_| is_named))
     }
 
     /// Reads a body in extents up to the first place that does not verify, and returns this place. The body's space may be
     /// reused meanwhile, for a pass may rest for days: then it does not verify, and no row names it any more.
-    async fn bad_extent(&self, body: &ExtentBody) -> Option<(VolumeId, u64)> {
+    async fn verify_extents(&self, body: &ExtentBody) -> Option<(VolumeId, u64)> {
         let (mut offset, mut bad) = (0, None);
         while offset < body.bytes && bad.is_none() {
             let begun_ns = self.0.env.mono_ns();
-            match self.patient(|| read_extents(&self.0.volumes, body, offset, READ_BYTES)).await {
+            match self.retry_on_no_buffer(|| read_extents(&self.0.volumes, body, offset, READ_BYTES)).await {
                 Ok(piece) => {
                     let bytes = piece.len() as u64;
                     drop(piece);
                     offset += bytes;
-                    self.rest(bytes, self.0.env.mono_ns() - begun_ns, true).await;
+                    self.throttle_scrub(bytes, self.0.env.mono_ns() - begun_ns, true).await;
                 }
-                Err(error) => bad = Some(place_in_body(body, &error, offset)),
+                Err(error) => bad = Some(locate_in_body(body, &error, offset)),
             }
         }
         bad
     }
 
     /// Repeats a read for as long as it finds no free I/O buffer.
-    pub(crate) async fn patient<T, F: Future<Output = Result<T, StoreError>>>(
+    pub(crate) async fn retry_on_no_buffer<T, F: Future<Output = Result<T, StoreError>>>(
         &self,
         read: impl Fn() -> F,
     ) -> Result<T, StoreError> {
@@ -316,20 +316,20 @@ impl<E: Env> Store<E> {
 
 /// The volume and offset of byte `at` of a body or run that fills `extents`; if `at` is past their end, the place of
 /// the last extent.
-fn place_in(extents: &[Extent], at: u64) -> Option<(VolumeId, u64)> {
+fn locate_in_extents(extents: &[Extent], at: u64) -> Option<(VolumeId, u64)> {
     let place = pieces(extents, at, 1, 1).next().map(|(volume, offset, _)| (volume, offset));
     place.or_else(|| extents.last().map(|extent| (extent.volume, extent.offset)))
 }
 
-fn place_in_body(body: &ExtentBody, error: &StoreError, offset: u64) -> (VolumeId, u64) {
+fn locate_in_body(body: &ExtentBody, error: &StoreError, offset: u64) -> (VolumeId, u64) {
     let at = match error {
         StoreError::Corrupt { block, .. } => block * body.block_bytes(),
         _ => offset,
     };
-    place_in(&body.extents, at).expect("the pieces hold the whole body, checked when it was decoded")
+    locate_in_extents(&body.extents, at).expect("the pieces hold the whole body, checked when it was decoded")
 }
 
-fn is_same_place(one: &BodyRef, other: &BodyRef) -> bool {
+fn is_same_location(one: &BodyRef, other: &BodyRef) -> bool {
     match (one, other) {
         (BodyRef::None, BodyRef::None) => true,
         (BodyRef::Inline(one), BodyRef::Inline(other)) => {

@@ -17,12 +17,12 @@ use crate::{
 
 /// The segments that are being emptied, and the free space in them.
 #[derive(Default)]
-pub(crate) struct Emptying {
+pub(crate) struct DefragState {
     segments: BTreeSet<u32>,
     pub(crate) free: Allocator,
 }
 
-impl Emptying {
+impl DefragState {
     /// Frees a range of the volume. Parts of it in segments that are being emptied go to `self.free`, the rest goes to
     /// `others`.
     pub(crate) fn free(&mut self, others: &mut Allocator, geometry: Geometry, start: u64, bytes: u64) {
@@ -34,33 +34,33 @@ impl Emptying {
 }
 
 impl<E: Env> Volume<E> {
-    /// Keeps free space in `segments` from being given out until [`Volume::end_emptying`].
-    pub(crate) fn begin_emptying(&self, segments: &BTreeSet<u32>) {
-        let mut emptying = self.emptying.borrow_mut();
-        emptying.segments.clone_from(segments);
+    /// Keeps free space in `segments` from being given out until [`Volume::end_defrag`].
+    pub(crate) fn begin_defrag(&self, segments: &BTreeSet<u32>) {
+        let mut defrag = self.defrag.borrow_mut();
+        defrag.segments.clone_from(segments);
         for segment in segments {
             let (start, bytes) = (self.geometry.offset(*segment), self.geometry.segment_bytes());
-            let free = self.alloc.borrow_mut().take_what_is_free(start, bytes);
-            free.into_iter().for_each(|(start, bytes)| emptying.free.free(start, bytes));
+            let free = self.alloc.borrow_mut().take_free_parts(start, bytes);
+            free.into_iter().for_each(|(start, bytes)| defrag.free.free(start, bytes));
         }
     }
 
     /// Gives the free space of the emptied segments back to the allocator: whole segments, if all bodies were moved.
-    pub(crate) fn end_emptying(&self) {
-        let emptying = self.emptying.take();
-        emptying.free.each_free(|start, bytes| self.alloc.borrow_mut().free(start, bytes));
+    pub(crate) fn end_defrag(&self) {
+        let defrag = self.defrag.take();
+        defrag.free.each_free(|start, bytes| self.alloc.borrow_mut().free(start, bytes));
     }
 
     /// Whether segments of this volume are being emptied.
-    pub(crate) fn is_being_emptied(&self) -> bool {
-        !self.emptying.borrow().segments.is_empty()
+    pub(crate) fn has_defrag_in_progress(&self) -> bool {
+        !self.defrag.borrow().segments.is_empty()
     }
 
     /// Whether an extent lies in a segment that is being emptied.
-    pub(crate) fn is_emptying(&self, extent: &Extent) -> bool {
+    pub(crate) fn is_defragmenting(&self, extent: &Extent) -> bool {
         let last = extent.offset + u64::from(extent.bytes) - 1;
         let segments = self.geometry.segment_of(extent.offset)..=self.geometry.segment_of(last);
-        extent.volume == self.id && self.emptying.borrow().segments.range(segments).next().is_some()
+        extent.volume == self.id && self.defrag.borrow().segments.range(segments).next().is_some()
     }
 
     /// The numbers of all extent segments of the volume.

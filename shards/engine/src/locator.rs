@@ -11,7 +11,7 @@ use crate::{
 
 /// An object key of a bucket, and the PG to which it belongs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Place {
+pub struct ObjectLocator {
     /// The PG to which the key belongs.
     pub pg: PgId,
     /// Id of the bucket's incarnation.
@@ -20,7 +20,7 @@ pub struct Place {
     pub key: Bytes,
 }
 
-impl Place {
+impl ObjectLocator {
     /// Keys of the rows that may have the body of an object with this version.
     #[must_use]
     pub fn rows(&self, version: Option<VersionId>) -> Vec<Box<[u8]>> {
@@ -31,9 +31,9 @@ impl Place {
 
 /// Names a multipart upload by its key and its id.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct UploadPlace {
+pub struct UploadLocator {
     /// The key of the object that the upload will become.
-    pub place: Place,
+    pub locator: ObjectLocator,
     /// Id of the upload.
     pub id: UploadId,
 }

@@ -24,25 +24,25 @@ impl<E: Env> Store<E> {
 
     /// Rests after a step of upkeep: the longer the step took, the longer the rest, so that upkeep keeps to its share
     /// of the time. The next step begins when the rest ends.
-    pub(crate) async fn rest_of_upkeep(&self, pace: &mut Pace) {
+    pub(crate) async fn throttle_maintenance(&self, pace: &mut Pace) {
         let took_ns = self.0.env.mono_ns() - pace.since_ns;
-        let share = u64::from(self.0.config.upkeep_share_percent);
-        let rest_ns = if self.upkeep_is_awaited() { 0 } else { took_ns * (100 - share) / share };
+        let share = u64::from(self.0.config.maintenance_share_percent);
+        let rest_ns = if self.maintenance_is_urgent() { 0 } else { took_ns * (100 - share) / share };
         let rest_ns = rest_ns.min(REST_NS_MAX);
         if rest_ns > 0 {
             self.0.env.sleep(rest_ns).await;
         }
         pace.since_ns = self.0.env.mono_ns();
-        let mut stats = self.0.upkeep.get();
+        let mut stats = self.0.maintenance.get();
         stats.busy_ns += took_ns;
-        stats.rested_ns += rest_ns;
-        self.0.upkeep.set(stats);
+        stats.throttled_ns += rest_ns;
+        self.0.maintenance.set(stats);
     }
 
     /// Whether a shutdown waits for upkeep, or writes are refused, or soon would be, until upkeep frees space or memory.
-    fn upkeep_is_awaited(&self) -> bool {
+    fn maintenance_is_urgent(&self) -> bool {
         self.is_stopping()
-            || self.0.mine[0].is_low()
+            || self.0.own_volumes[0].is_low()
             || self.0.checkpoints.wanted_for_memory.get()
             || self.log_bytes_behind() > 2 * self.0.config.checkpoint_log_bytes
     }

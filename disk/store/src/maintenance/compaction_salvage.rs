@@ -13,33 +13,33 @@ use stria_wal::{BodyKind, Change, InlineHeader};
 use crate::{
     error::StoreError,
     index::pg::PgState,
-    log::{usage::LogSegment, window::BLOCK_READS_MAX},
+    log::{segment_reader::BLOCK_READS_MAX, usage::LogSegment},
     row::{BodyRef, InlineRef, Row},
-    space::volume::patient_buf,
+    space::volume::wait_for_buf,
     store::{
         Store,
         run_writer::yield_now,
-        scrubbing::{Damage, DamageKind},
+        scrub_state::{Corruption, CorruptionKind},
     },
 };
 
 /// This many rows of a damaged log segment are written again before cleaning waits until they are durable.
 const ROWS_PER_STEP: usize = 64;
 /// This many rows of the index are looked at in one step; then other tasks run.
-const ROWS_LOOKED_AT: usize = 1024;
+const ROWS_SCANNED_PER_STEP: usize = 1024;
 /// Rows of a damaged part of the log take at most this many times the bytes of that part when they are written again,
 /// because small rows then get records and frames of their own.
 const GROWTH_MAX: u64 = 4;
 
 /// The blocks of a log segment that do not verify: `bytes` in all.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Hole {
+pub(crate) struct CorruptRange {
     /// Byte offset in the segment of the first block that does not verify.
     pub(crate) at: u64,
     pub(crate) bytes: u64,
 }
 
-impl Hole {
+impl CorruptRange {
     pub(crate) fn add(&mut self, at: u64, bytes: u64) {
         if self.bytes == 0 {
             self.at = at;
@@ -51,15 +51,23 @@ impl Hole {
 impl<E: Env> Store<E> {
     /// Writes those rows to the log again that, by the index, still lie in `segment` after all its frames that verify were
     /// cleaned.
-    pub(crate) async fn relocate_hole(&self, segment: LogSegment, hole: Hole) -> Result<(), StoreError> {
-        let at = self.0.mine[0].geometry.offset(segment.segment) + hole.at;
-        let mut damage = self.damage_at(DamageKind::Log, segment.volume, at);
+    pub(crate) async fn relocate_corrupt_range(
+        &self,
+        segment: LogSegment,
+        corrupt_range: CorruptRange,
+    ) -> Result<(), StoreError> {
+        let at = self.0.own_volumes[0].geometry.offset(segment.segment) + corrupt_range.at;
+        let mut corruption = self.corruption_at(CorruptionKind::Log, segment.volume, at);
         if self.pgs().any(|pg| self.pg_state(pg) == PgState::NeedsRepair) {
             // The damaged frames may have had a row that a damaged run lacks, or the tombstone of a row that such a run brings
             // back.
-            return Err(StoreError::Corrupt { id: DataId(0), block: hole.at, volume: segment.volume });
+            return Err(StoreError::Corrupt {
+                id: DataId(0),
+                block: corrupt_range.at,
+                volume: segment.volume,
+            });
         }
-        if self.log_room_bytes() < GROWTH_MAX * hole.bytes {
+        if self.log_free_bytes() < GROWTH_MAX * corrupt_range.bytes {
             return Err(self.full());
         }
         let pgs: Vec<PgId> = self.pgs().collect();
@@ -76,9 +84,9 @@ impl<E: Env> Store<E> {
             }
         }
         // Every core comes here; only the core that owns the volume reports the damage, so that the damage is reported once.
-        if self.0.mine.iter().any(|volume| volume.id == segment.volume) {
-            damage.is_repaired = true;
-            self.note_damage(damage);
+        if self.0.own_volumes.iter().any(|volume| volume.id == segment.volume) {
+            corruption.is_repaired = true;
+            self.record_corruption(corruption);
         }
         Ok(())
     }
@@ -94,11 +102,11 @@ impl<E: Env> Store<E> {
         let (mut keys, mut looked_at, mut next) = (Vec::new(), 0, None);
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         self.scan_rows(pg, from, |key, row| {
-            if segment.holds(&row.home) {
+            if segment.holds(&row.location) {
                 keys.push(Box::from(key));
             }
             looked_at += 1;
-            if looked_at < ROWS_LOOKED_AT && keys.len() < ROWS_PER_STEP {
+            if looked_at < ROWS_SCANNED_PER_STEP && keys.len() < ROWS_PER_STEP {
                 return ControlFlow::Continue(());
             }
             next = Some(Box::from(key));
@@ -116,22 +124,22 @@ impl<E: Env> Store<E> {
     ) -> Result<(), StoreError> {
         // The rows are held until their new place is published: a row that left memory before would keep the old place.
         let _held = self.resolve(pg, keys).await?;
-        let mut fate = None;
+        let mut completion = None;
         for key in keys {
             let Some(row) = self.row_in(pg, key, segment) else { continue };
             let body = match &row.body {
                 BodyRef::None => Vec::new(),
                 BodyRef::Extents(body) => body.encode(),
-                BodyRef::Inline(inline) => self.inline_as_it_is(pg, key, inline).await?,
+                BodyRef::Inline(inline) => self.read_inline_unverified(pg, key, inline).await?,
             };
             // The row may have been replaced while its body was read.
             if self.row_in(pg, key, segment).is_some_and(|now| now.seq == row.seq) {
-                fate = Some(self.append_relocated(pg, &[change_of(key, &row, &body)]));
+                completion = Some(self.append_relocated(pg, &[change_of(key, &row, &body)]));
             }
         }
         self.0.log_work.notify_all();
-        match fate {
-            Some(fate) => fate.wait().await.map(drop),
+        match completion {
+            Some(completion) => completion.wait().await.map(drop),
             None => Ok(()),
         }
     }
@@ -144,15 +152,20 @@ impl<E: Env> Store<E> {
         if pg.pending.contains_key(key) {
             return None;
         }
-        pg.visible(key).filter(|row| segment.holds(&row.home)).map(|row| row.to_row())
+        pg.visible(key).filter(|row| segment.holds(&row.location)).map(|row| row.to_row())
     }
 
     /// Header and bytes of an inline body as the medium has them; the body is zeros when it cannot be read.
-    async fn inline_as_it_is(&self, pg: PgId, key: &[u8], inline: &InlineRef) -> Result<Vec<u8>, StoreError> {
+    async fn read_inline_unverified(
+        &self,
+        pg: PgId,
+        key: &[u8],
+        inline: &InlineRef,
+    ) -> Result<Vec<u8>, StoreError> {
         let from = inline.offset / BLOCK_BYTES * BLOCK_BYTES;
         let to = align_up(inline.offset + u64::from(inline.bytes), BLOCK_BYTES);
         let disk = self.0.volumes.disk(inline.volume)?.clone();
-        let mut buf = patient_buf(&self.0.env, (to - from) as usize).await;
+        let mut buf = wait_for_buf(&self.0.env, (to - from) as usize).await;
         let start = (inline.offset - from) as usize;
         let range = start..start + inline.bytes as usize;
         let mut is_good = false;
@@ -168,8 +181,8 @@ impl<E: Env> Store<E> {
             }
         }
         if !is_good {
-            let damage = self.damage_at(DamageKind::Body, inline.volume, inline.offset);
-            self.note_damage(Damage { pg: Some(pg), key: key.into(), ..damage });
+            let corruption = self.corruption_at(CorruptionKind::Body, inline.volume, inline.offset);
+            self.record_corruption(Corruption { pg: Some(pg), key: key.into(), ..corruption });
         }
         let header = InlineHeader { id: inline.id, crc: inline.crc };
         Ok([&header.encode()[..], &buf[range]].concat())

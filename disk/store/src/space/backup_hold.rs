@@ -19,10 +19,10 @@ use crate::{
 };
 
 /// A quarantine that nobody renews for this many nanoseconds ends: its backup is gone.
-pub const QUARANTINE_NS: u64 = 20_000_000_000;
+pub const BACKUP_HOLD_TTL_NS: u64 = 20_000_000_000;
 
 /// The space of a volume that came free since a backup began.
-pub(crate) struct Quarantine {
+pub(crate) struct BackupHold {
     /// The number of the backup that the space is kept for.
     pub(crate) id: u64,
     pub(crate) until_ns: u64,
@@ -32,7 +32,7 @@ pub(crate) struct Quarantine {
 
 /// Why a core has no quarantine. The text of each reason says what to do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoQuarantine {
+pub enum BackupHoldError {
     /// The core still reads its index, or rows still move between cores because the number of cores changed.
     Starting,
     /// The core has a quarantine for another backup.
@@ -43,7 +43,7 @@ pub enum NoQuarantine {
     Ended,
 }
 
-impl fmt::Display for NoQuarantine {
+impl fmt::Display for BackupHoldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Starting => "the server still reads or moves its index",
@@ -58,7 +58,7 @@ impl fmt::Display for NoQuarantine {
     }
 }
 
-impl std::error::Error for NoQuarantine {}
+impl std::error::Error for BackupHoldError {}
 
 /// What a copy of a volume consists of. Whoever writes `header` and copies `ranges` has the volume as it was when the image was
 /// taken; all other bytes mean nothing.
@@ -102,26 +102,26 @@ impl VolumeImage {
 
 impl<E: Env> Volume<E> {
     /// If a backup copies the volume, keeps extents that no row names any more from being given out, and returns true.
-    pub(crate) fn quarantine_extents(&self, extents: &[Extent]) -> bool {
-        let mut quarantine = self.quarantine.borrow_mut();
-        let Some(quarantine) = quarantine.as_mut() else { return false };
+    pub(crate) fn hold_for_backup(&self, extents: &[Extent]) -> bool {
+        let mut backup_hold = self.backup_hold.borrow_mut();
+        let Some(backup_hold) = backup_hold.as_mut() else { return false };
         for extent in extents {
-            quarantine.bytes += u64::from(extent.bytes);
+            backup_hold.bytes += u64::from(extent.bytes);
             self.alloc.borrow_mut().touch(extent.offset, u64::from(extent.bytes));
         }
-        quarantine.extents.extend_from_slice(extents);
+        backup_hold.extents.extend_from_slice(extents);
         true
     }
 
     /// Whether a backup copies the volume.
-    pub(crate) fn has_quarantine(&self) -> bool {
-        self.quarantine.borrow().is_some()
+    pub(crate) fn has_backup_hold(&self) -> bool {
+        self.backup_hold.borrow().is_some()
     }
 
     /// Calls `each` with start and bytes of every extent in quarantine.
-    pub(crate) fn each_quarantined(&self, mut each: impl FnMut(u64, u64)) {
-        let extents = self.quarantine.borrow();
-        let extents = extents.iter().flat_map(|quarantine| &quarantine.extents);
+    pub(crate) fn each_held_extent(&self, mut each: impl FnMut(u64, u64)) {
+        let extents = self.backup_hold.borrow();
+        let extents = extents.iter().flat_map(|backup_hold| &backup_hold.extents);
         extents.for_each(|extent| each(extent.offset, u64::from(extent.bytes)));
     }
 }

@@ -6,8 +6,8 @@ use stria_env::Env;
 
 use crate::{
     space::{
+        backup_hold::{BACKUP_HOLD_TTL_NS, BackupHold, BackupHoldError, VolumeImage},
         map::Segment,
-        quarantine::{NoQuarantine, QUARANTINE_NS, Quarantine, VolumeImage},
         volume::{Volume, seal},
     },
     store::Store,
@@ -18,22 +18,22 @@ impl<E: Env> Store<E> {
     /// every core before it takes the first image, because rows may name bodies on volumes of other cores.
     ///
     /// # Errors
-    /// See [`NoQuarantine`].
-    pub async fn begin_quarantine(&self, id: u64) -> Result<(), NoQuarantine> {
-        self.check_present().map_err(|_| NoQuarantine::Absent)?;
-        if !self.is_started() || !self.rows_are_home() {
+    /// See [`BackupHoldError`].
+    pub async fn begin_backup_hold(&self, id: u64) -> Result<(), BackupHoldError> {
+        self.check_present().map_err(|_| BackupHoldError::Absent)?;
+        if !self.is_started() || !self.rows_are_local() {
             // While rows move between cores, no two images of different instants fit together.
-            return Err(NoQuarantine::Starting);
+            return Err(BackupHoldError::Starting);
         }
-        if self.has_quarantine() {
-            return Err(NoQuarantine::Taken);
+        if self.has_backup_hold() {
+            return Err(BackupHoldError::Taken);
         }
-        let until_ns = self.0.env.mono_ns() + QUARANTINE_NS;
-        for volume in &self.0.mine {
-            *volume.quarantine.borrow_mut() =
-                Some(Quarantine { id, until_ns, extents: Vec::new(), bytes: 0 });
+        let until_ns = self.0.env.mono_ns() + BACKUP_HOLD_TTL_NS;
+        for volume in &self.0.own_volumes {
+            *volume.backup_hold.borrow_mut() =
+                Some(BackupHold { id, until_ns, extents: Vec::new(), bytes: 0 });
         }
-        for volume in &self.0.mine {
+        for volume in &self.0.own_volumes {
             // A write of the device map that began before may free a segment, which must not be in the image then.
             drop(volume.take_map_writer().await);
         }
@@ -42,20 +42,20 @@ impl<E: Env> Store<E> {
 
     /// Whether a backup copies this core's volumes.
     #[must_use]
-    pub fn has_quarantine(&self) -> bool {
-        self.0.mine.iter().any(Volume::has_quarantine)
+    pub fn has_backup_hold(&self) -> bool {
+        self.0.own_volumes.iter().any(Volume::has_backup_hold)
     }
 
-    /// Lets the quarantine for the backup `id` last another `QUARANTINE_NS`.
+    /// Lets the quarantine for the backup `id` last another `BACKUP_HOLD_TTL_NS`.
     ///
     /// # Errors
     /// `Ended` when the quarantine has ended.
-    pub fn renew_quarantine(&self, id: u64) -> Result<(), NoQuarantine> {
-        let until_ns = self.0.env.mono_ns() + QUARANTINE_NS;
-        for volume in &self.0.mine {
-            match &mut *volume.quarantine.borrow_mut() {
-                Some(quarantine) if quarantine.id == id => quarantine.until_ns = until_ns,
-                _ => return Err(NoQuarantine::Ended),
+    pub fn renew_backup_hold(&self, id: u64) -> Result<(), BackupHoldError> {
+        let until_ns = self.0.env.mono_ns() + BACKUP_HOLD_TTL_NS;
+        for volume in &self.0.own_volumes {
+            match &mut *volume.backup_hold.borrow_mut() {
+                Some(backup_hold) if backup_hold.id == id => backup_hold.until_ns = until_ns,
+                _ => return Err(BackupHoldError::Ended),
             }
         }
         Ok(())
@@ -65,28 +65,29 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Ended` when it had ended before: what was copied since may be torn.
-    pub fn end_quarantine(&self, id: u64) -> Result<(), NoQuarantine> {
-        self.renew_quarantine(id)?;
-        self.free_quarantined();
+    pub fn end_backup_hold(&self, id: u64) -> Result<(), BackupHoldError> {
+        self.renew_backup_hold(id)?;
+        self.free_held_extents();
         Ok(())
     }
 
-    fn free_quarantined(&self) {
-        for volume in &self.0.mine {
-            let quarantine = volume.quarantine.take();
-            quarantine.iter().for_each(|quarantine| volume.free(&quarantine.extents));
+    fn free_held_extents(&self) {
+        for volume in &self.0.own_volumes {
+            let backup_hold = volume.backup_hold.take();
+            backup_hold.iter().for_each(|backup_hold| volume.free(&backup_hold.extents));
         }
     }
 
     /// Ends a quarantine whose backup is gone, or that keeps a nearly full volume from having room again. Returns the
     /// reason in words; `None` when no quarantine was ended.
-    pub fn check_quarantine(&self) -> Option<&'static str> {
+    pub fn expire_backup_hold(&self) -> Option<&'static str> {
         let now_ns = self.0.env.mono_ns();
-        let why = self.0.mine.iter().find_map(|volume| {
-            let quarantine = volume.quarantine.borrow();
-            let (until_ns, bytes) = quarantine.as_ref().map(|found| (found.until_ns, found.bytes))?;
+        let why = self.0.own_volumes.iter().find_map(|volume| {
+            let backup_hold = volume.backup_hold.borrow();
+            let (until_ns, bytes) = backup_hold.as_ref().map(|found| (found.until_ns, found.bytes))?;
             let is_in_the_way = || {
-                let gains = bytes >= volume.geometry.segment_bytes() || self.worth_cleaning(volume).is_some();
+                let gains = bytes >= volume.geometry.segment_bytes()
+                    || self.segment_worth_compacting(volume).is_some();
                 volume.is_low() && gains
             };
             match () {
@@ -95,7 +96,7 @@ impl<E: Env> Store<E> {
                 () => None,
             }
         })?;
-        self.free_quarantined();
+        self.free_held_extents();
         Some(why)
     }
 
@@ -116,6 +117,6 @@ impl<E: Env> Store<E> {
             }
             VolumeImage::new(&volume.info(), &map)
         };
-        self.0.mine.iter().enumerate().map(image).collect()
+        self.0.own_volumes.iter().enumerate().map(image).collect()
     }
 }

@@ -4,7 +4,7 @@
 //! each tombstone in it is in a run, or no older record of the deleted row is left, and the manifest has the highest
 //! change number of each PG and the highest stamp. Tombstones are rewritten while older segments are left, in case all
 //! runs are lost and the log alone has to tell what was deleted; tombstones of PGs that need repair are always
-//! rewritten. Rows whose frame does not verify any more are found by the index ([`crate::upkeep::clean_hole`]). Runs on the
+//! rewritten. Rows whose frame does not verify any more are found by the index ([`crate::maintenance::clean_hole`]). Runs on the
 //! owner core of the rows; the core that owns the volume frees the segment when all cores have moved their rows.
 
 use std::collections::BTreeMap;
@@ -21,13 +21,13 @@ use crate::{
     error::StoreError,
     index::pg::{Pg, PgState},
     log::{
-        frames::{FRAME_OVERHEAD_BYTES, FrameFate, PendingChange, PendingRecord, TAIL_BYTES_MIN},
+        frames::{FRAME_OVERHEAD_BYTES, FrameCompletion, PendingChange, PendingRecord, TAIL_BYTES_MIN},
+        segment_reader::{SegmentId, SegmentReader},
         usage::LogSegment,
-        window::{Place, Window},
     },
-    row::{BodyRef, ExtentBody, Home, row_of},
+    maintenance::compaction_salvage::CorruptRange,
+    row::{BodyRef, ExtentBody, LogLocation, row_of},
     store::{Store, paged::Resolved},
-    upkeep::clean_hole::Hole,
 };
 
 /// Cleaning a log segment leaves room in the log for deletions that are written meanwhile: one in this many bytes of a
@@ -48,13 +48,13 @@ pub(crate) const WASTE_BYTES: u64 = TAIL_BYTES_MIN + 2 * RECORD_BYTES as u64;
 struct Batch<E: Env> {
     bytes: u64,
     /// Tells when the log frame with the last row of the batch is durable; `None` before the first row.
-    fate: Option<std::rc::Rc<FrameFate>>,
+    completion: Option<std::rc::Rc<FrameCompletion>>,
     held: Vec<Resolved<E>>,
 }
 
 impl<E: Env> Default for Batch<E> {
     fn default() -> Self {
-        Self { bytes: 0, fate: None, held: Vec::new() }
+        Self { bytes: 0, completion: None, held: Vec::new() }
     }
 }
 
@@ -71,35 +71,39 @@ impl<E: Env> Store<E> {
             return Ok(());
         }
         loop {
-            let take_backs = self.0.take_backs.get();
+            let rollback_count = self.0.rollback_count.get();
             self.relocate_current(segment).await?;
             // A row that a change had replaced is current again when the change was taken back, and may still lie in the segment.
-            if take_backs == self.0.take_backs.get() {
+            if rollback_count == self.0.rollback_count.get() {
                 return Ok(());
             }
         }
     }
 
     async fn relocate_current(&self, segment: LogSegment) -> Result<(), StoreError> {
-        let room = self.log_room_bytes();
-        if room < 2 * self.0.mine[0].geometry.segment_bytes() && room < self.need_of(segment).await? {
+        let room = self.log_free_bytes();
+        if room < 2 * self.0.own_volumes[0].geometry.segment_bytes()
+            && room < self.rewrite_bytes_needed(segment).await?
+        {
             return Err(self.full());
         }
         let disk = self.0.volumes.disk(segment.volume)?.clone();
-        let mut window = self.window_over(segment, &disk).one_read_at_a_time();
-        let (mut hole, mut pace, mut batch) = (Hole::default(), self.pace(), Batch::default());
-        while let Some(header) = next_frame(&mut window, segment, &mut hole).await? {
+        let mut window = self.reader_for(segment, &disk).one_read_at_a_time();
+        let (mut corrupt_range, mut pace, mut batch) =
+            (CorruptRange::default(), self.pace(), Batch::default());
+        while let Some(header) = next_frame(&mut window, segment, &mut corrupt_range).await? {
             let payload = window.payload(&header);
             // Rows stay in memory until their new place is published: a row that was paged out before would keep the old place.
             let held = self.hold_rows(payload, segment).await?;
             // Marks of partial PGs may have taken room that was there before.
             let need = || {
-                let carried = self.carried_bytes(payload, segment) + 2 * FRAME_OVERHEAD_BYTES;
+                let carried = self.rewrite_bytes(payload, segment) + 2 * FRAME_OVERHEAD_BYTES;
                 let log = self.0.log.borrow();
                 // At the end of a log segment some room is wasted.
-                carried + if log.room_here() >= log.waiting_bytes() + carried { 0 } else { WASTE_BYTES }
+                carried
+                    + if log.segment_bytes_left() >= log.waiting_bytes() + carried { 0 } else { WASTE_BYTES }
             };
-            if self.0.replicator.get().is_some() && self.log_room_bytes() < need() {
+            if self.0.replicator.get().is_some() && self.log_free_bytes() < need() {
                 self.write_batch(&mut batch).await?;
                 return Err(self.full());
             }
@@ -110,11 +114,11 @@ impl<E: Env> Store<E> {
             if batch.bytes >= BATCH_BYTES {
                 self.write_batch(&mut batch).await?;
             }
-            self.rest_of_upkeep(&mut pace).await;
+            self.throttle_maintenance(&mut pace).await;
         }
         self.write_batch(&mut batch).await?;
-        if hole.bytes > 0 {
-            self.relocate_hole(segment, hole).await?;
+        if corrupt_range.bytes > 0 {
+            self.relocate_corrupt_range(segment, corrupt_range).await?;
         }
         // A row that was replaced is not written again, but the change that replaced it may not be committed yet, and until then the
         // row is read where it is.
@@ -123,16 +127,17 @@ impl<E: Env> Store<E> {
         self.flush_log().await?;
         // Waits for readers of this core that may still read the segment: the core that owns the volume knows only its own
         // readers.
-        self.0.pins.log.period().await;
+        self.0.pins.log.wait_for_readers().await;
         Ok(())
     }
 
-    fn window_over<'a>(&'a self, segment: LogSegment, disk: &'a E::Disk) -> Window<'a, E> {
+    fn reader_for<'a>(&'a self, segment: LogSegment, disk: &'a E::Disk) -> SegmentReader<'a, E> {
         // All volumes of a store have segments of the same size.
-        let geometry = self.0.mine[0].geometry;
+        let geometry = self.0.own_volumes[0].geometry;
         let LogSegment { volume, segment: number, generation, .. } = segment;
-        let place = Place { uuid: self.0.mine[0].uuid, volume, geometry, segment: number, generation };
-        Window::new(&self.0.env, disk, place, u64::from(segment.end))
+        let segment_id =
+            SegmentId { uuid: self.0.own_volumes[0].uuid, volume, geometry, segment: number, generation };
+        SegmentReader::new(&self.0.env, disk, segment_id, u64::from(segment.end))
     }
 
     /// Brings those rows of a log frame into memory that belong to this core and may have to be written again.
@@ -153,29 +158,29 @@ impl<E: Env> Store<E> {
 
     /// Bytes of log that rewriting the rows of a segment takes at most. They are counted beforehand, because a log that finds
     /// no room fails for good.
-    async fn need_of(&self, segment: LogSegment) -> Result<u64, StoreError> {
+    async fn rewrite_bytes_needed(&self, segment: LogSegment) -> Result<u64, StoreError> {
         let mut bytes = 0;
         let disk = self.0.volumes.disk(segment.volume)?.clone();
-        let mut window = self.window_over(segment, &disk);
-        // Frames that do not verify are not counted here: `relocate_hole` checks that the log has room for their rows.
-        while let Some(header) = next_frame(&mut window, segment, &mut Hole::default()).await? {
+        let mut window = self.reader_for(segment, &disk);
+        // Frames that do not verify are not counted here: `relocate_corrupt_range` checks that the log has room for their rows.
+        while let Some(header) = next_frame(&mut window, segment, &mut CorruptRange::default()).await? {
             let payload = window.payload(&header);
             let _held = self.hold_rows(payload, segment).await?;
-            bytes += self.carried_bytes(payload, segment);
+            bytes += self.rewrite_bytes(payload, segment);
             window.advance(header.frame_bytes());
         }
         let frames = bytes / BATCH_BYTES + 2;
-        let slack = self.0.mine[0].geometry.segment_bytes() / SLACK_SHARE;
+        let slack = self.0.own_volumes[0].geometry.segment_bytes() / SLACK_SHARE;
         Ok(bytes + frames * FRAME_OVERHEAD_BYTES + slack)
     }
 
     /// Bytes of a log frame's payload that have to be written again before its segment is freed.
-    fn carried_bytes(&self, payload: &[u8], segment: LogSegment) -> u64 {
+    fn rewrite_bytes(&self, payload: &[u8], segment: LogSegment) -> u64 {
         let mut bytes = 0;
         for record in records(payload).flatten() {
             let Some(Some(pg)) = self.0.pgs.get(usize::from(record.pg.0)) else { continue };
             let pg = pg.borrow();
-            let counting = record.changes().filter(|change| counts(&pg, change, segment));
+            let counting = record.changes().filter(|change| must_rewrite(&pg, change, segment));
             let of_record: usize = counting.map(|change| change.bytes).sum();
             let is_carried = of_record > 0 || record.kind == RecordKind::Epoch;
             bytes += if is_carried { of_record + RECORD_HEADER_BYTES } else { 0 };
@@ -186,10 +191,10 @@ impl<E: Env> Store<E> {
     /// Waits until a batch of rewritten rows is durable. Cleaning writes one batch at a time, so that the log has room
     /// for other writes between two batches.
     async fn write_batch(&self, batch: &mut Batch<E>) -> Result<(), StoreError> {
-        let Batch { fate, held, .. } = std::mem::take(batch);
+        let Batch { completion, held, .. } = std::mem::take(batch);
         self.0.log_work.notify_all();
-        if let Some(fate) = fate {
-            fate.wait().await?;
+        if let Some(completion) = completion {
+            completion.wait().await?;
         }
         drop(held);
         Ok(())
@@ -201,14 +206,14 @@ impl<E: Env> Store<E> {
         for record in records(payload).flatten() {
             let Some(Some(pg)) = self.0.pgs.get(usize::from(record.pg.0)) else { continue };
             if record.kind == RecordKind::Epoch && !segment.is_oldest {
-                batch.fate = Some(self.repeat_epoch(&record));
+                batch.completion = Some(self.repeat_epoch(&record));
                 batch.bytes += RECORD_HEADER_BYTES as u64;
             }
             let pg = pg.borrow();
             by_pg
                 .entry(record.pg)
                 .or_default()
-                .extend(record.changes().filter(|change| counts(&pg, change, segment)));
+                .extend(record.changes().filter(|change| must_rewrite(&pg, change, segment)));
         }
         by_pg.retain(|_, changes| !changes.is_empty());
         for (pg, changes) in &by_pg {
@@ -222,7 +227,7 @@ impl<E: Env> Store<E> {
                 };
                 let count = left.iter().take_while(is_small).count().max(1);
                 let (record, rest) = left.split_at(count);
-                batch.fate = Some(self.append_relocated(*pg, record));
+                batch.completion = Some(self.append_relocated(*pg, record));
                 left = rest;
             }
         }
@@ -231,7 +236,7 @@ impl<E: Env> Store<E> {
 
     /// Appends the beginning of an epoch to the log again. While older segments are left, the log alone has to tell which of their
     /// records were taken back, should all runs be lost.
-    fn repeat_epoch(&self, record: &Record<'_>) -> std::rc::Rc<FrameFate> {
+    fn repeat_epoch(&self, record: &Record<'_>) -> std::rc::Rc<FrameCompletion> {
         let builder = RecordBuilder::epoch(record.pg, record.kept, record.pg_seq, record.hlc);
         let bytes = builder.bytes() as u64;
         let moved = PendingRecord::moved(record.pg, Vec::new());
@@ -240,9 +245,9 @@ impl<E: Env> Store<E> {
 
     /// Appends moved rows to the log frame that is filling. A caller that wants to wait for the frame has to wake the
     /// log's writer first.
-    pub(crate) fn append_relocated(&self, pg: PgId, changes: &[Change<'_>]) -> std::rc::Rc<FrameFate> {
+    pub(crate) fn append_relocated(&self, pg: PgId, changes: &[Change<'_>]) -> std::rc::Rc<FrameCompletion> {
         let mut builder = RecordBuilder::new(RecordKind::Relocated, pg, 0, Hlc(0));
-        let volume = self.0.mine[0].id;
+        let volume = self.0.own_volumes[0].id;
         let mut pending = Vec::with_capacity(changes.len());
         for change in changes {
             let before = builder.bytes();
@@ -260,8 +265,8 @@ impl<E: Env> Store<E> {
                 }
                 BodyKind::None => builder.put(change.key, change.meta, None, change.seq, change.hlc),
             }
-            let home = Home { volume, segment: 0, bytes: (builder.bytes() - before) as u32 };
-            let mut row = if change.delete { None } else { row_of(change, home, 0) };
+            let location = LogLocation { volume, segment: 0, bytes: (builder.bytes() - before) as u32 };
+            let mut row = if change.delete { None } else { row_of(change, location, 0) };
             if let Some(BodyRef::Inline(inline)) = row.as_mut().map(|row| &mut row.body) {
                 inline.offset = inline_at as u64;
             }
@@ -278,42 +283,42 @@ impl<E: Env> Store<E> {
     /// # Errors
     /// Errors of the device.
     pub async fn free_log_segment(&self, segment: LogSegment) -> Result<(), StoreError> {
-        let Some(volume) = self.0.mine.iter().find(|volume| volume.id == segment.volume) else {
+        let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == segment.volume) else {
             return Err(StoreError::NotAVolume { volume: segment.volume });
         };
         if !volume.free_log(segment.segment, segment.generation, segment.end).await? {
             return Ok(());
         }
-        self.0.log_use.borrow_mut().forget_deletions(segment.volume, segment.segment);
-        self.0.cleaned_segments.set(self.0.cleaned_segments.get() + 1);
+        self.0.log_usage.borrow_mut().forget_deletions(segment.volume, segment.segment);
+        self.0.compacted_segments.set(self.0.compacted_segments.get() + 1);
         Ok(())
     }
 
-    /// Notes whether a log segment is being cleaned. Meanwhile [`Store::cleaning_candidate`] names no other.
-    pub fn set_cleaning(&self, cleaning: bool) {
-        self.0.cleaning.set(cleaning);
+    /// Notes whether a log segment is being cleaned. Meanwhile [`Store::compaction_candidate`] names no other.
+    pub fn set_compacting(&self, is_compacting: bool) {
+        self.0.is_compacting.set(is_compacting);
     }
 }
 
 /// The header of the segment's next frame that verifies; `None` at the end of the segment. Blocks before the frame that do not
-/// verify are added to `hole`.
+/// verify are added to `corrupt_range`.
 async fn next_frame<E: Env>(
-    window: &mut Window<'_, E>,
+    window: &mut SegmentReader<'_, E>,
     segment: LogSegment,
-    hole: &mut Hole,
+    corrupt_range: &mut CorruptRange,
 ) -> Result<Option<FrameHeader>, StoreError> {
     while window.at < u64::from(segment.end) {
         if let Some(header) = window.frame().await? {
             return Ok(Some(header));
         }
-        hole.add(window.at, FRAME_ALIGN);
+        corrupt_range.add(window.at, FRAME_ALIGN);
         window.advance(FRAME_ALIGN);
     }
     Ok(None)
 }
 
 /// Whether a change that lies in the log segment `segment` has to be written again before the segment is freed.
-fn counts(pg: &Pg, change: &Change<'_>, segment: LogSegment) -> bool {
+fn must_rewrite(pg: &Pg, change: &Change<'_>, segment: LogSegment) -> bool {
     // A newer change of this key is already in the log. If the old row were written again after that change, it would
     // outlive the change (which may be a deletion) once the change itself is cleaned away.
     if pg.pending.contains_key(change.key) {
@@ -327,14 +332,14 @@ fn counts(pg: &Pg, change: &Change<'_>, segment: LogSegment) -> bool {
     }
     pg.visible(change.key).is_some_and(|row| {
         row.seq == change.seq
-            && segment.holds(&row.home)
-            && (!row.has_extents() || names(change, &row.body()))
+            && segment.holds(&row.location)
+            && (!row.has_extents() || references_current_body(change, &row.body()))
     })
 }
 
 /// Whether a change names the place where its row's body is now. When a body was moved, one segment may have both the
 /// record from before the move and the record from after it.
-fn names(change: &Change<'_>, body: &BodyRef) -> bool {
+fn references_current_body(change: &Change<'_>, body: &BodyRef) -> bool {
     let BodyRef::Extents(body) = body else { return false };
-    ExtentBody::decode(change.body).is_some_and(|said| said.extents == body.extents)
+    ExtentBody::decode(change.body).is_some_and(|described| described.extents == body.extents)
 }

@@ -17,14 +17,14 @@ use stria_env::{Durability, Env, disk::BLOCK_BYTES};
 use crate::{
     error::StoreError,
     index::pg::PendingRow,
-    log::frames::FrameFate,
+    log::frames::FrameCompletion,
+    maintenance::compaction_salvage::change_of,
     row::{BodyRef, Extent, ExtentBody, block_log2, pieces},
     space::{
         body::read_extents,
-        volume::{Volume, patient_buf},
+        volume::{Volume, wait_for_buf},
     },
     store::{Store, paged::Resolved},
-    upkeep::clean_hole::change_of,
 };
 
 /// At most this many segments are emptied at once: all rows are walked once for them together.
@@ -51,7 +51,7 @@ struct Moved {
 impl<E: Env> Volume<E> {
     /// Numbers of the extent segments worth emptying: the emptiest ones whose bodies find room in free pieces of other
     /// segments.
-    pub(crate) fn segments_worth_emptying(&self) -> BTreeSet<u32> {
+    pub(crate) fn defrag_candidates(&self) -> BTreeSet<u32> {
         let (segment_bytes, mut free) = (self.geometry.segment_bytes(), BTreeMap::<u32, u64>::new());
         self.alloc.borrow().each_free(|start, bytes| {
             for (segment, _, bytes) in self.geometry.by_segment(start, bytes) {
@@ -80,29 +80,29 @@ impl<E: Env> Volume<E> {
 impl<E: Env> Store<E> {
     /// Whether extent segments of this core's volume are being emptied.
     #[must_use]
-    pub fn is_emptying(&self) -> bool {
-        self.0.mine[0].is_being_emptied()
+    pub fn is_defragmenting(&self) -> bool {
+        self.0.own_volumes[0].has_defrag_in_progress()
     }
 
     /// Empties the emptiest extent segments when wholly free segments run short. Returns whether any segment came free.
     ///
     /// # Errors
     /// `Full` when other segments have no room for the bodies after all; errors of the device; `Failed` when the log fails.
-    pub async fn empty_segments(&self) -> Result<bool, StoreError> {
-        let (volume, now_ns) = (&self.0.mine[0], self.0.env.mono_ns());
-        let (at_ns, waits_ns) = self.0.retry_emptying.get();
-        if self.is_failed() || !volume.is_low() || now_ns < at_ns || volume.has_quarantine() {
+    pub async fn defragment(&self) -> Result<bool, StoreError> {
+        let (volume, now_ns) = (&self.0.own_volumes[0], self.0.env.mono_ns());
+        let (at_ns, waits_ns) = self.0.retry_defrag.get();
+        if self.is_failed() || !volume.is_low() || now_ns < at_ns || volume.has_backup_hold() {
             return Ok(false);
         }
-        let segments = volume.segments_worth_emptying();
+        let segments = volume.defrag_candidates();
         if segments.is_empty() {
             return Ok(false);
         }
         let waits_ns = (2 * waits_ns).clamp(RETRY_NS, RETRY_NS_MAX);
-        self.0.retry_emptying.set((now_ns + waits_ns, waits_ns));
-        let is_gained = self.empty(&segments).await?;
+        self.0.retry_defrag.set((now_ns + waits_ns, waits_ns));
+        let is_gained = self.defragment_segments(&segments).await?;
         if is_gained {
-            self.0.retry_emptying.set((0, 0));
+            self.0.retry_defrag.set((0, 0));
         }
         Ok(is_gained)
     }
@@ -111,28 +111,28 @@ impl<E: Env> Store<E> {
     /// segments. Returns whether it came free.
     ///
     /// # Errors
-    /// The errors of [`Store::empty_segments`].
-    pub async fn empty_any(&self, pick: usize) -> Result<bool, StoreError> {
-        let segments: Vec<u32> = self.0.mine[0].extent_segments().collect();
+    /// The errors of [`Store::defragment`].
+    pub async fn defragment_any(&self, pick: usize) -> Result<bool, StoreError> {
+        let segments: Vec<u32> = self.0.own_volumes[0].extent_segments().collect();
         match segments.get(pick % segments.len().max(1)) {
-            Some(segment) if !self.is_failed() => self.empty(&BTreeSet::from([*segment])).await,
+            Some(segment) if !self.is_failed() => self.defragment_segments(&BTreeSet::from([*segment])).await,
             _ => Ok(false),
         }
     }
 
-    async fn empty(&self, segments: &BTreeSet<u32>) -> Result<bool, StoreError> {
-        let volume = &self.0.mine[0];
+    async fn defragment_segments(&self, segments: &BTreeSet<u32>) -> Result<bool, StoreError> {
+        let volume = &self.0.own_volumes[0];
         // Bodies are moved only when two dangers are excluded. A row that needs repair may name the same space as
         // another row. And after the number of cores changed, another core's log may still have a record of the same
         // number that names the old place.
-        let can_move = self.rows_are_home() && !volume.has_suspects() && self.0.absent.is_none();
-        if !can_move || volume.is_being_emptied() {
+        let can_move = self.rows_are_local() && !volume.has_suspects() && self.0.absent.is_none();
+        if !can_move || volume.has_defrag_in_progress() {
             return Ok(false);
         }
         let before = volume.segments_for_log(u64::MAX);
-        volume.begin_emptying(segments);
+        volume.begin_defrag(segments);
         let done = self.move_out().await;
-        volume.end_emptying();
+        volume.end_defrag();
         done?;
         Ok(volume.segments_for_log(u64::MAX) > before)
     }
@@ -143,12 +143,12 @@ impl<E: Env> Store<E> {
         for pg in pgs {
             let mut last: Option<Box<[u8]>> = None;
             loop {
-                self.check_going()?;
+                self.check_running()?;
                 let rows = self.bodies_from(pg, last.as_deref()).await?;
                 let Some((key, _)) = rows.last() else { break };
                 last = Some(key.clone());
                 self.move_bodies(pg, rows).await?;
-                self.rest_of_upkeep(&mut pace).await;
+                self.throttle_maintenance(&mut pace).await;
             }
         }
         // The old places of the bodies are free when the moved rows are on stable media. Runs that lie in the segments
@@ -160,15 +160,15 @@ impl<E: Env> Store<E> {
 
     /// Moves those of the bodies that `rows` name which lie in segments being emptied.
     async fn move_bodies(&self, pg: PgId, rows: Vec<(Box<[u8]>, BodyRef)>) -> Result<(), StoreError> {
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let mut copies = Vec::new();
         let mut result = Ok(());
         for (key, body) in rows {
             let BodyRef::Extents(from) = body else { continue };
-            if !from.extents.iter().any(|extent| volume.is_emptying(extent)) {
+            if !from.extents.iter().any(|extent| volume.is_defragmenting(extent)) {
                 continue;
             }
-            if !self.log_takes_deletions() {
+            if !self.log_accepts_deletions() {
                 // A log that finds no room for a row fails for good, so no more bodies are moved when there may be no
                 // room for their rows.
                 result = Err(self.full());
@@ -190,12 +190,12 @@ impl<E: Env> Store<E> {
             // The copied bodies are flushed whatever the sync policy: they were on stable media at their old places.
             result = result.and(self.0.volumes.flush(volume.id).await);
         }
-        let mut fates = Vec::new();
+        let mut completions = Vec::new();
         for Moved { key, from, to, taken } in copies {
             let named =
-                if result.is_ok() { self.name_at_new_place(pg, &key, &from, to).await } else { Ok(None) };
+                if result.is_ok() { self.commit_moved_body(pg, &key, &from, to).await } else { Ok(None) };
             match named {
-                Ok(Some(fate)) => fates.push(fate),
+                Ok(Some(completion)) => completions.push(completion),
                 Ok(None) => self.release(taken),
                 Err(error) => {
                     self.release(taken);
@@ -204,8 +204,8 @@ impl<E: Env> Store<E> {
             }
         }
         self.0.log_work.notify_all();
-        for (fate, _held) in fates {
-            fate.wait().await?;
+        for (completion, _held) in completions {
+            completion.wait().await?;
         }
         result
     }
@@ -213,11 +213,11 @@ impl<E: Env> Store<E> {
     /// Copies the extents of a body that lie in segments being emptied. Returns where the body lies now, and the space taken
     /// for the copies.
     async fn copy_body(&self, from: &ExtentBody) -> Result<(ExtentBody, Vec<Extent>), StoreError> {
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let (mut to, mut taken, mut at) = (ExtentBody { extents: Vec::new(), ..from.clone() }, Vec::new(), 0);
         for extent in &from.extents {
             let bytes = u64::from(extent.bytes);
-            if volume.is_emptying(extent) {
+            if volume.is_defragmenting(extent) {
                 let copied = match volume.allocate(bytes, EXTENT_BYTES_MAX, 1 << block_log2(u64::MAX)).await {
                     Ok(new) => {
                         taken.extend_from_slice(&new);
@@ -251,11 +251,13 @@ impl<E: Env> Store<E> {
         let mut offset = at;
         while offset < end {
             let read = self
-                .patient(|| read_extents(&self.0.volumes, from, offset, READ_BYTES.min(end - offset)))
+                .retry_on_no_buffer(|| {
+                    read_extents(&self.0.volumes, from, offset, READ_BYTES.min(end - offset))
+                })
                 .await?;
             let mut done = 0;
             for (volume, place, here) in pieces(new, offset - at, read.len() as u64, READ_BYTES) {
-                let mut buf = patient_buf(&self.0.env, align_up(here, BLOCK_BYTES) as usize).await;
+                let mut buf = wait_for_buf(&self.0.env, align_up(here, BLOCK_BYTES) as usize).await;
                 buf[..here as usize].copy_from_slice(&read[done..done + here as usize]);
                 buf[here as usize..].fill(0);
                 self.0.volumes.write(volume, place, buf, Durability::Cached).await?;
@@ -269,13 +271,13 @@ impl<E: Env> Store<E> {
 
     /// Writes the row of a moved body to the log again, with the body's new place. Returns what to wait for; `None` when the
     /// row has changed since, or when a call is about to write a row that names the old place.
-    async fn name_at_new_place(
+    async fn commit_moved_body(
         &self,
         pg: PgId,
         key: &[u8],
         from: &ExtentBody,
         to: ExtentBody,
-    ) -> Result<Option<(Rc<FrameFate>, Resolved<E>)>, StoreError> {
+    ) -> Result<Option<(Rc<FrameCompletion>, Resolved<E>)>, StoreError> {
         let held = self.resolve(pg, &[key]).await?;
         let mut row = {
             let pg = self.pg(pg).borrow();
@@ -289,14 +291,14 @@ impl<E: Env> Store<E> {
         };
         let body = to.encode();
         row.body = BodyRef::Extents(Arc::new(to));
-        let fate = self.append_relocated(pg, &[change_of(key, &row, &body)]);
+        let completion = self.append_relocated(pg, &[change_of(key, &row, &body)]);
         let mut state = self.pg(pg).borrow_mut();
         if state.pages.is_paged {
             state.pages.held.entry(key.into()).or_default();
         }
         // The move is pending like any change: a call that changes the row next waits for it, and then names the new place.
-        let pending = PendingRow { seq: row.seq, row: Some(row), fate: fate.clone() };
+        let pending = PendingRow { seq: row.seq, row: Some(row), completion: completion.clone() };
         state.pending.insert(key.into(), pending);
-        Ok(Some((fate, held)))
+        Ok(Some((completion, held)))
     }
 }

@@ -11,9 +11,9 @@ use stria_base::{PgId, VolumeId};
 use stria_env::sync::Notify;
 
 use crate::{
-    log::window::Place,
+    log::segment_reader::SegmentId,
     row::BodyRef,
-    space::superblock::{ScrubMark, ScrubStep},
+    space::superblock::{ScrubProgress, ScrubStep},
 };
 
 /// How scrubbing runs. A pass whose period is 0 is not paced.
@@ -23,7 +23,7 @@ pub struct ScrubConfig {
     pub deep_ns: u64,
     /// The period of light passes, nanoseconds: within this time runs, the use of space, and all copies of superblock,
     /// device map and manifest are checked once.
-    pub light_ns: u64,
+    pub shallow_ns: u64,
     /// Percent of the device's time that scrubbing takes: after a read of `t` it rests `t * (100 - share) / share`.
     pub share_percent: u32,
     /// One in this many committed changes is read back; 0 for none.
@@ -32,13 +32,13 @@ pub struct ScrubConfig {
 
 impl Default for ScrubConfig {
     fn default() -> Self {
-        Self { deep_ns: 0, light_ns: 0, share_percent: 100, read_back_one_in: 0 }
+        Self { deep_ns: 0, shallow_ns: 0, share_percent: 100, read_back_one_in: 0 }
     }
 }
 
 /// The kinds of damage that scrubbing finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DamageKind {
+pub enum CorruptionKind {
     /// A copy of the superblock has wrong bytes.
     Superblock,
     /// A copy of the device map has wrong bytes.
@@ -52,16 +52,16 @@ pub enum DamageKind {
     /// A body does not verify, or cannot be read.
     Body,
     /// The device does not give back what an acknowledged write has written.
-    FreshWrite,
+    ReadBack,
     /// A row names space that counts as free.
     SpaceFree,
     /// Two rows name the same space.
     SpaceShared,
     /// Space is in use and no row named it for twelve hours.
-    SpaceUnnamed,
+    SpaceLeaked,
 }
 
-impl DamageKind {
+impl CorruptionKind {
     /// All kinds of damage.
     pub const ALL: [Self; 10] = [
         Self::Superblock,
@@ -70,10 +70,10 @@ impl DamageKind {
         Self::Log,
         Self::Run,
         Self::Body,
-        Self::FreshWrite,
+        Self::ReadBack,
         Self::SpaceFree,
         Self::SpaceShared,
-        Self::SpaceUnnamed,
+        Self::SpaceLeaked,
     ];
 
     /// The name of this kind of damage in logs and metrics.
@@ -86,15 +86,15 @@ impl DamageKind {
             Self::Log => "log",
             Self::Run => "run",
             Self::Body => "body",
-            Self::FreshWrite => "fresh-write",
+            Self::ReadBack => "fresh-write",
             Self::SpaceFree => "space-free",
             Self::SpaceShared => "space-shared",
-            Self::SpaceUnnamed => "space-unnamed",
+            Self::SpaceLeaked => "space-unnamed",
         }
     }
 
     /// Whether a light pass finds this kind of damage; other kinds are found by deep passes and by reading back fresh writes.
-    pub(crate) fn is_light(self) -> bool {
+    pub(crate) fn is_shallow(self) -> bool {
         matches!(
             self,
             Self::Superblock
@@ -103,16 +103,16 @@ impl DamageKind {
                 | Self::Run
                 | Self::SpaceFree
                 | Self::SpaceShared
-                | Self::SpaceUnnamed
+                | Self::SpaceLeaked
         )
     }
 }
 
 /// One finding of damage: what does not verify, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// The kind of damage.
-    pub kind: DamageKind,
+    pub kind: CorruptionKind,
     /// The volume with the damage.
     pub volume: VolumeId,
     /// Byte offset of the damage in the volume.
@@ -132,10 +132,10 @@ pub struct Damage {
 pub struct ScrubStats {
     /// Bytes that scrubbing has read and verified.
     pub bytes: u64,
-    /// The number of findings of damage, by kind in the order of [`DamageKind::ALL`].
-    pub found: [u64; DamageKind::ALL.len()],
-    /// The number of findings that were repaired, by kind in the order of [`DamageKind::ALL`].
-    pub repaired: [u64; DamageKind::ALL.len()],
+    /// The number of findings of damage, by kind in the order of [`CorruptionKind::ALL`].
+    pub found: [u64; CorruptionKind::ALL.len()],
+    /// The number of findings that were repaired, by kind in the order of [`CorruptionKind::ALL`].
+    pub repaired: [u64; CorruptionKind::ALL.len()],
     /// The number of findings that are not repaired, as far as is known.
     pub open: u64,
     /// The number of fresh writes that were read back.
@@ -144,13 +144,13 @@ pub struct ScrubStats {
     pub deep_passes: u64,
     /// How many light passes, which check runs, the use of space, and the copies of superblock, device map and manifest, have
     /// ended.
-    pub light_passes: u64,
+    pub shallow_passes: u64,
     /// Bytes that the deep pass has verified since it began, or since the store was opened.
     pub pass_bytes: u64,
     /// About how many bytes a deep pass has to verify.
     pub total_bytes: u64,
     /// How far the passes of scrubbing have come.
-    pub mark: ScrubMark,
+    pub mark: ScrubProgress,
 }
 
 impl ScrubStats {
@@ -167,8 +167,8 @@ impl ScrubStats {
 }
 
 /// A finding of damage, and the number of the last pass that found it.
-pub(crate) struct Known {
-    pub(crate) damage: Damage,
+pub(crate) struct KnownCorruption {
+    pub(crate) corruption: Corruption,
     pub(crate) seen: u64,
 }
 
@@ -176,21 +176,21 @@ pub(crate) struct Known {
 #[derive(Default)]
 pub(crate) struct ScrubState {
     pub(crate) config: Cell<ScrubConfig>,
-    pub(crate) mark: Cell<ScrubMark>,
+    pub(crate) mark: Cell<ScrubProgress>,
     pub(crate) stats: Cell<ScrubStats>,
-    pub(crate) known: RefCell<Vec<Known>>,
+    pub(crate) known: RefCell<Vec<KnownCorruption>>,
     /// Damage that was found and not reported yet.
-    pub(crate) new: RefCell<Vec<Damage>>,
-    pub(crate) fresh: FreshWrites,
-    pub(crate) hurries: Cell<bool>,
-    pub(crate) hurried: Notify,
-    pub(crate) mark_kept_ns: Cell<u64>,
+    pub(crate) new: RefCell<Vec<Corruption>>,
+    pub(crate) fresh: ReadBackQueue,
+    pub(crate) is_expedited: Cell<bool>,
+    pub(crate) expedited: Notify,
+    pub(crate) progress_saved_ns: Cell<u64>,
 }
 
 impl ScrubState {
     /// The state at a start: scrubbing goes on at `mark`, which the superblock had.
-    pub(crate) fn new(mark: ScrubMark, now_ns: u64) -> Self {
-        Self { mark: Cell::new(mark), mark_kept_ns: Cell::new(now_ns), ..Self::default() }
+    pub(crate) fn new(mark: ScrubProgress, now_ns: u64) -> Self {
+        Self { mark: Cell::new(mark), progress_saved_ns: Cell::new(now_ns), ..Self::default() }
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut ScrubStats)) {
@@ -201,17 +201,19 @@ impl ScrubState {
 
     /// Forgets damage that the pass of scrubbing that ends now, a light or a deep one, did not find any more: it was deleted,
     /// rewritten or repaired.
-    pub(crate) fn forget_unseen(&self, light: bool) {
+    pub(crate) fn forget_unseen(&self, shallow: bool) {
         let stats = self.stats.get();
-        let pass = if light { stats.light_passes } else { stats.deep_passes };
-        self.known.borrow_mut().retain(|known| known.damage.kind.is_light() != light || known.seen >= pass);
+        let pass = if shallow { stats.shallow_passes } else { stats.deep_passes };
+        self.known
+            .borrow_mut()
+            .retain(|known| known.corruption.kind.is_shallow() != shallow || known.seen >= pass);
     }
 }
 
 /// A committed change to be read back.
-pub(crate) struct Fresh {
+pub(crate) struct ReadBackSample {
     pub(crate) written_ns: u64,
-    pub(crate) place: Place,
+    pub(crate) segment_id: SegmentId,
     /// Byte offset in the log segment of the frame with the change.
     pub(crate) at: u64,
     pub(crate) pg: PgId,
@@ -221,7 +223,7 @@ pub(crate) struct Fresh {
 
 /// The committed changes of one core that wait to be read back.
 #[derive(Default)]
-pub(crate) struct FreshWrites {
+pub(crate) struct ReadBackQueue {
     pub(crate) count: Cell<u64>,
-    pub(crate) waiting: RefCell<VecDeque<Fresh>>,
+    pub(crate) waiting: RefCell<VecDeque<ReadBackSample>>,
 }

@@ -18,14 +18,14 @@ use crate::{
     },
     store::{
         Store,
-        scrubbing::{Damage, DamageKind},
+        scrub_state::{Corruption, CorruptionKind},
     },
 };
 
 /// A copy of superblock, device map or manifest that has not the bytes it should have.
 #[derive(Debug)]
 pub(crate) struct BadCopy {
-    pub(crate) kind: DamageKind,
+    pub(crate) kind: CorruptionKind,
     pub(crate) offset: u64,
     /// The bytes that the copy should have.
     bytes: Vec<u8>,
@@ -45,20 +45,20 @@ pub(crate) async fn bad_copies<E: Env>(
     header: &Header<'_>,
 ) -> Result<(Vec<BadCopy>, u64), StoreError> {
     let (uuid, volume) = (header.info.identity.store_uuid, header.info.identity.volume);
-    let mut wanted: Vec<(DamageKind, u64, Vec<u8>)> = Vec::new();
+    let mut wanted: Vec<(CorruptionKind, u64, Vec<u8>)> = Vec::new();
     for (copy, offset) in COPY_OFFSETS.into_iter().enumerate() {
         let bytes = superblock::encode(header.info, copy as u32).to_vec();
-        wanted.push((DamageKind::Superblock, offset, bytes));
+        wanted.push((CorruptionKind::Superblock, offset, bytes));
     }
     let map = header.map.encode(uuid, volume);
-    wanted.extend(SLOT_OFFSETS.map(|offset| (DamageKind::Map, offset, map.clone())));
+    wanted.extend(SLOT_OFFSETS.map(|offset| (CorruptionKind::Map, offset, map.clone())));
     if let Some((named, bytes)) = &header.manifest {
-        wanted.extend(named.offsets.map(|offset| (DamageKind::Manifest, offset, bytes.clone())));
+        wanted.extend(named.offsets.map(|offset| (CorruptionKind::Manifest, offset, bytes.clone())));
     }
     let (mut bad, mut compared) = (Vec::new(), 0);
     for (kind, offset, bytes) in wanted {
         compared += bytes.len() as u64;
-        let found = read_patiently(volumes, volume, offset, bytes.len()).await?;
+        let found = read_with_retries(volumes, volume, offset, bytes.len()).await?;
         if found != bytes {
             bad.push(BadCopy { kind, offset, bytes });
         }
@@ -66,7 +66,7 @@ pub(crate) async fn bad_copies<E: Env>(
     Ok((bad, compared))
 }
 
-async fn read_patiently<E: Env>(
+async fn read_with_retries<E: Env>(
     volumes: &Volumes<E>,
     volume: VolumeId,
     offset: u64,
@@ -95,10 +95,10 @@ pub(crate) async fn rewrite<E: Env>(
 impl<E: Env> Store<E> {
     /// Checks the copies of superblock, map and manifest on this core's volumes and repairs them.
     pub(crate) async fn scrub_headers(&self) -> Result<(), StoreError> {
-        for (nth, volume) in self.0.mine.iter().enumerate() {
-            let turn = self.0.checkpoints.take_turn().await;
+        for (nth, volume) in self.0.own_volumes.iter().enumerate() {
+            let turn = self.0.checkpoints.lock_checkpoints().await;
             let writer = volume.take_map_writer().await;
-            self.check_going()?;
+            self.check_running()?;
             if self.is_failed() {
                 // A failed store writes nothing any more, and its superblock may be half written.
                 return Ok(());
@@ -108,21 +108,24 @@ impl<E: Env> Store<E> {
             let manifest = self.held_manifest(nth);
             let header = Header { info: &info, map: &map, manifest };
             let (bad, compared) = bad_copies(&self.0.volumes, &header).await?;
-            let had_whole_maps = volume.note_whole_maps();
-            let mut found: Vec<Damage> = Vec::new();
+            let had_intact_maps = volume.mark_maps_intact();
+            let mut found: Vec<Corruption> = Vec::new();
             for copy in &bad {
                 // A device that refuses the write keeps its bad copy of superblock, device map or manifest; the next pass of
                 // scrubbing reports it again.
                 let is_repaired = rewrite(&self.0.volumes, volume.id, copy).await.is_ok();
                 // The first pass after a crash cannot tell rot in a copy of the map from what the crash left of its writing.
-                if copy.kind == DamageKind::Map && is_repaired && !had_whole_maps {
+                if copy.kind == CorruptionKind::Map && is_repaired && !had_intact_maps {
                     continue;
                 }
-                found.push(Damage { is_repaired, ..self.damage_at(copy.kind, volume.id, copy.offset) });
+                found.push(Corruption {
+                    is_repaired,
+                    ..self.corruption_at(copy.kind, volume.id, copy.offset)
+                });
             }
             drop((turn, writer));
-            found.into_iter().for_each(|damage| self.note_damage(damage));
-            self.rest(compared, self.0.env.mono_ns() - begun_ns, false).await;
+            found.into_iter().for_each(|corruption| self.record_corruption(corruption));
+            self.throttle_scrub(compared, self.0.env.mono_ns() - begun_ns, false).await;
         }
         Ok(())
     }

@@ -27,10 +27,10 @@ use crate::{
     space::superblock::{ManifestRef, Position, VolumeInfo, Writers},
     store::{
         Store,
-        checkpoints::{HeldManifest, Progress},
-        cursor::Shows,
-        figures::CheckpointStats,
+        checkpoints::{HeldManifest, MigrationPhase},
+        cursor::CursorMode,
         run_writer::{Rows, Written},
+        stats::CheckpointStats,
     },
 };
 
@@ -39,7 +39,7 @@ const RETRY_NS: u64 = 5_000_000_000;
 
 /// What is decided for a checkpoint before it copies its first row.
 #[derive(Clone, Copy)]
-struct Begin {
+struct CheckpointPlan {
     /// Whether all PGs of all cores are in runs, so that this checkpoint may move the position.
     moves: bool,
     /// Where replay begins after this checkpoint. Every frame before this position is published, so the rows that the
@@ -72,14 +72,14 @@ impl<E: Env> Store<E> {
         if self.is_failed() || self.is_stopping() || self.0.env.mono_ns() < state.retry_at_ns.get() {
             return false;
         }
-        let can_move = state.reached.get() >= Progress::Covered;
+        let can_move = state.reached.get() >= MigrationPhase::Covered;
         let next = match state.progress.get() {
-            Progress::Opened => true,
-            Progress::Covered => can_move,
-            Progress::Moved => false,
+            MigrationPhase::Opened => true,
+            MigrationPhase::Covered => can_move,
+            MigrationPhase::Moved => false,
         };
-        let is_wanted = state.wanted.get() || state.wanted_for_memory.get();
-        next || (is_wanted && can_move) || self.log_bytes_behind() > self.0.config.checkpoint_log_bytes
+        let is_referenced = state.wanted.get() || state.wanted_for_memory.get();
+        next || (is_referenced && can_move) || self.log_bytes_behind() > self.0.config.checkpoint_log_bytes
     }
 
     pub(crate) fn log_bytes_behind(&self) -> u64 {
@@ -95,21 +95,21 @@ impl<E: Env> Store<E> {
 
     /// How far this core's checkpoints have come since the store was opened.
     #[must_use]
-    pub fn checkpoint_progress(&self) -> Progress {
+    pub fn migration_phase(&self) -> MigrationPhase {
         self.0.checkpoints.progress.get()
     }
 
-    /// Whether every core has reached [`Progress::Moved`]: all rows lie on the volumes of the cores that own them.
+    /// Whether every core has reached [`MigrationPhase::Moved`]: all rows lie on the volumes of the cores that own them.
     #[must_use]
-    pub fn rows_are_home(&self) -> bool {
-        self.0.checkpoints.reached.get() == Progress::Moved
+    pub fn rows_are_local(&self) -> bool {
+        self.0.checkpoints.reached.get() == MigrationPhase::Moved
     }
 
     /// Notes that every core of the node has reached `progress`.
-    pub fn all_reached(&self, progress: Progress) {
+    pub fn set_node_migration_phase(&self, progress: MigrationPhase) {
         let state = &self.0.checkpoints;
         state.reached.set(state.reached.get().max(progress));
-        if state.reached.get() == Progress::Moved {
+        if state.reached.get() == MigrationPhase::Moved {
             for pg in self.0.pgs.iter().flatten() {
                 pg.borrow_mut().tombstones = None;
             }
@@ -126,18 +126,18 @@ impl<E: Env> Store<E> {
         if self.is_stopping() {
             return Err(StoreError::Failed);
         }
-        let was_cramped = self.0.checkpoints.is_cramped.get();
+        let was_low_on_space = self.0.checkpoints.is_low_on_space.get();
         match self.write_checkpoint().await {
             // There was no room to merge runs, so only changed rows are written: they take little, and once a run has them the
             // log can be cleaned.
-            Err(StoreError::Full { .. }) if !was_cramped => self.write_checkpoint().await,
+            Err(StoreError::Full { .. }) if !was_low_on_space => self.write_checkpoint().await,
             done => done,
         }
     }
 
     /// Lets a shutdown end at once: no checkpoint is written, and one that is being written is given up.
-    pub fn hurry_shutdown(&self) {
-        self.0.checkpoints.hurries.set(true);
+    pub fn skip_shutdown_checkpoint(&self) {
+        self.0.checkpoints.is_expedited.set(true);
     }
 
     /// Writes the last checkpoint of an orderly shutdown and marks the volumes as clean. The log takes no writes any more.
@@ -150,9 +150,9 @@ impl<E: Env> Store<E> {
             return Err(error);
         }
         let hlc_high = self.next_hlc();
-        for (nth, volume) in self.0.mine.iter().enumerate() {
+        for (nth, volume) in self.0.own_volumes.iter().enumerate() {
             let info = VolumeInfo { clean: true, hlc_high, ..volume.info() };
-            volume.write_superblock(if nth == 0 { self.marked(info) } else { info }).await?;
+            volume.write_superblock(if nth == 0 { self.with_scrub_progress(info) } else { info }).await?;
         }
         Ok(())
     }
@@ -163,17 +163,17 @@ impl<E: Env> Store<E> {
         }
         let state = &self.0.checkpoints;
         // The marks of partial PGs can be said again only as long as the log takes records. Later on the position stays before them.
-        let may_move = !self.0.log.borrow().writer_gone || !self.pgs().any(|pg| self.is_partial(pg));
-        let moves = state.reached.get() >= Progress::Covered && may_move;
-        let begin = Begin {
+        let may_move = !self.0.log.borrow().writer_gone || !self.pgs().any(|pg| self.is_incomplete(pg));
+        let moves = state.reached.get() >= MigrationPhase::Covered && may_move;
+        let begin = CheckpointPlan {
             moves,
-            position: if moves { self.log_end() } else { self.0.mine[0].info().position },
+            position: if moves { self.log_end() } else { self.0.own_volumes[0].info().position },
             log_bytes: self.0.log.borrow().bytes_written,
             at_ns: self.0.env.mono_ns(),
         };
         state.wanted.set(false);
         state.wanted_for_memory.set(false);
-        if !self.has_news(&begin) {
+        if !self.has_changes(&begin) {
             // The last start may have replayed more of the log than follows the position. These bytes are forgotten
             // now, or a checkpoint would be due for ever.
             state.replayed_bytes.set(0);
@@ -185,7 +185,7 @@ impl<E: Env> Store<E> {
             Ok((manifest, named)) => {
                 // After an error it is unknown whether the superblock names the old or the new checkpoint, so the space of
                 // neither may be reused.
-                if let Err(error) = self.name(&begin, (manifest, named), &draft.views).await {
+                if let Err(error) = self.install_checkpoint(&begin, (manifest, named), &draft.views).await {
                     self.fail_log();
                     return Err(error);
                 }
@@ -193,7 +193,7 @@ impl<E: Env> Store<E> {
                 Ok(true)
             }
             Err(error) => {
-                self.give_up(draft, &error);
+                self.abort_checkpoint(draft, &error);
                 Err(error)
             }
         }
@@ -214,18 +214,18 @@ impl<E: Env> Store<E> {
         if let Some((_, begin)) = log.uncommitted.front() {
             return Some(*begin);
         }
-        let Some(place) = log.place else { return self.0.checkpoints.ends[0] };
+        let Some(open_segment) = log.open_segment else { return self.0.checkpoints.ends[0] };
         let (next_seq, prev_hash) = (log.next_seq, log.prev_hash);
-        Some(Position { generation: place.generation, offset: place.end, next_seq, prev_hash })
+        Some(Position { generation: open_segment.generation, offset: open_segment.end, next_seq, prev_hash })
     }
 
-    fn has_news(&self, begin: &Begin) -> bool {
+    fn has_changes(&self, begin: &CheckpointPlan) -> bool {
         let changed = |pg: &PgCell| {
             let pg = pg.borrow();
             pg.changed.as_ref().map_or(pg.seq > 0, |changed| !changed.is_empty())
         };
-        let next = if begin.moves { Progress::Moved } else { Progress::Covered };
-        begin.position != self.0.mine[0].info().position
+        let next = if begin.moves { MigrationPhase::Moved } else { MigrationPhase::Covered };
+        begin.position != self.0.own_volumes[0].info().position
             || self.0.checkpoints.progress.get() < next
             || self.0.pgs.iter().flatten().any(changed)
     }
@@ -234,21 +234,21 @@ impl<E: Env> Store<E> {
     /// themselves are flushed before the superblock is written.
     async fn write_parts(
         &self,
-        begin: &Begin,
+        begin: &CheckpointPlan,
         draft: &mut Draft,
     ) -> Result<(Manifest, ManifestRef), StoreError> {
         // The next start does not read the log before the position, so what marks say there is said again, and how high the numbers of copied rows are.
-        for pg in self.pgs().filter(|pg| self.is_partial(*pg)) {
-            let (last, partial) = {
+        for pg in self.pgs().filter(|pg| self.is_incomplete(*pg)) {
+            let (last, incomplete_since) = {
                 let pg = self.pg(pg).borrow();
-                (pg.seq, pg.partial)
+                (pg.seq, pg.incomplete_since)
             };
-            drop(self.mark(pg, last, partial));
+            drop(self.mark(pg, last, incomplete_since));
         }
         // All of them fit into few frames. The mark of a PG that has all rows since a moment ago may be on its way too.
         self.drain_log().await?;
         for pg in self.pgs() {
-            if self.0.checkpoints.hurries.get() {
+            if self.0.checkpoints.is_expedited.get() {
                 return Err(StoreError::Failed);
             }
             self.write_pg(pg, draft).await?;
@@ -263,7 +263,7 @@ impl<E: Env> Store<E> {
             entries.extend(held[0].manifest.entries.iter().filter(foreign).cloned());
         }
         let manifest = Manifest { hlc_high: self.next_hlc(), entries };
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let bytes = manifest.encode(volume.id);
         // Each copy of the manifest lies in one piece, and so in one segment.
         if bytes.len() as u64 > MANIFEST_BYTES_MAX.min(volume.geometry.segment_bytes() / 2) {
@@ -308,8 +308,8 @@ impl<E: Env> Store<E> {
             _ if all => Rows::All,
             0 => Rows::Changed,
             _ if self.is_resident(id) => Rows::All,
-            count if count == entry.runs.len() => Rows::Merged(Shows::Rows),
-            count => Rows::Merged(Shows::Newest(count)),
+            count if count == entry.runs.len() => Rows::Merged(CursorMode::Rows),
+            count => Rows::Merged(CursorMode::Newest(count)),
         };
         let written = self.write_run(id, rows, &mut draft.extents).await?;
         entry.runs.drain(..merged);
@@ -323,18 +323,18 @@ impl<E: Env> Store<E> {
 
     /// Makes a written checkpoint the current one, by one write of the superblock, and frees the space of the previous
     /// checkpoint.
-    async fn name(
+    async fn install_checkpoint(
         &self,
-        begin: &Begin,
+        begin: &CheckpointPlan,
         (manifest, named): (Manifest, ManifestRef),
         views: &BTreeMap<u64, Rc<RunView>>,
     ) -> Result<(), StoreError> {
-        let volume = &self.0.mine[0];
+        let volume = &self.0.own_volumes[0];
         let info = volume.info();
         let writers = if begin.moves { Writers::Cores(self.0.config.cores) } else { info.writers };
         let (position, hlc_high) = (begin.position, manifest.hlc_high);
         volume
-            .write_superblock(self.marked(VolumeInfo {
+            .write_superblock(self.with_scrub_progress(VolumeInfo {
                 position,
                 manifest: Some(named),
                 writers,
@@ -349,20 +349,20 @@ impl<E: Env> Store<E> {
         let gone = self.replace_held(0, HeldManifest { manifest, named: Some(named) });
         self.replace_views(views);
         // A replaced run keeps its space until every read that began before has ended.
-        self.0.pins.runs.period().await;
+        self.0.pins.runs.wait_for_readers().await;
         volume.free(&gone);
         self.trim();
         if begin.moves {
-            volume.log_rescues.set(false);
-            self.empty_others().await?;
+            volume.needs_full_replay.set(false);
+            self.retire_other_volumes().await?;
         }
         Ok(())
     }
 
     /// All volumes of this core but the first were written by cores that the node does not have any more. Makes starts
     /// read neither their manifests nor their logs, because all their rows are in runs on other volumes by now.
-    async fn empty_others(&self) -> Result<(), StoreError> {
-        for (nth, volume) in self.0.mine.iter().enumerate().skip(1) {
+    async fn retire_other_volumes(&self) -> Result<(), StoreError> {
+        for (nth, volume) in self.0.own_volumes.iter().enumerate().skip(1) {
             let (info, position) = (volume.info(), self.0.checkpoints.ends[nth]);
             if info.manifest.is_some() || info.lost != Writers::None || info.position != position {
                 let none = VolumeInfo {
@@ -373,7 +373,7 @@ impl<E: Env> Store<E> {
                     ..info
                 };
                 volume.write_superblock(none).await?;
-                volume.log_rescues.set(false);
+                volume.needs_full_replay.set(false);
                 volume.free(&self.replace_held(nth, HeldManifest::default()));
             }
         }
@@ -383,7 +383,7 @@ impl<E: Env> Store<E> {
     /// Makes `next` the manifest of the nth volume of this core. Returns the space that only the previous manifest and its runs
     /// took.
     fn replace_held(&self, nth: usize, next: HeldManifest) -> Vec<Extent> {
-        let (volume, mut gone) = (&self.0.mine[nth], Vec::new());
+        let (volume, mut gone) = (&self.0.own_volumes[nth], Vec::new());
         let before = std::mem::take(&mut self.0.checkpoints.held.borrow_mut()[nth]);
         let kept: BTreeSet<u64> = next.manifest.runs().map(|run| run.id).collect();
         for run in before.manifest.runs().filter(|run| !kept.contains(&run.id)) {
@@ -424,13 +424,13 @@ impl<E: Env> Store<E> {
         }
     }
 
-    fn count(&self, begin: &Begin, draft: &Draft) {
+    fn count(&self, begin: &CheckpointPlan, draft: &Draft) {
         let state = &self.0.checkpoints;
-        let done = if begin.moves { Progress::Moved } else { Progress::Covered };
+        let done = if begin.moves { MigrationPhase::Moved } else { MigrationPhase::Covered };
         state.progress.set(state.progress.get().max(done));
         state.replayed_bytes.set(0);
         state.log_bytes_at.set(begin.log_bytes);
-        state.is_cramped.set(false);
+        state.is_low_on_space.set(false);
         state.begun_ns.set(begin.at_ns);
         let mut stats = state.stats.get();
         stats.count += 1;
@@ -440,8 +440,8 @@ impl<E: Env> Store<E> {
     }
 
     /// Undoes a failed checkpoint: frees its space, and gives PGs the changes back that were taken for it.
-    fn give_up(&self, draft: Draft, error: &StoreError) {
-        self.0.mine[0].free(&draft.extents);
+    fn abort_checkpoint(&self, draft: Draft, error: &StoreError) {
+        self.0.own_volumes[0].free(&draft.extents);
         for (pg, had_runs) in draft.taken {
             let mut pg = self.pg(pg).borrow_mut();
             let (before, since) = (pg.taken.take(), pg.changed.take());
@@ -451,7 +451,7 @@ impl<E: Env> Store<E> {
             }
         }
         let state = &self.0.checkpoints;
-        state.is_cramped.set(matches!(error, StoreError::Full { .. }));
+        state.is_low_on_space.set(matches!(error, StoreError::Full { .. }));
         state.retry_at_ns.set(self.0.env.mono_ns() + RETRY_NS);
         let mut stats = state.stats.get();
         stats.failed += 1;
@@ -464,7 +464,7 @@ impl<E: Env> Store<E> {
     pub fn checkpoint_extents(&self) -> (Vec<Extent>, Vec<(PgId, Extent)>) {
         let held = self.0.checkpoints.held.borrow();
         let (mut manifests, mut runs) = (Vec::new(), Vec::new());
-        for (held, volume) in held.iter().zip(&self.0.mine) {
+        for (held, volume) in held.iter().zip(&self.0.own_volumes) {
             manifests.extend(held.named.iter().flat_map(|named| named.extents(volume.id)));
             for entry in &held.manifest.entries {
                 let extents = entry.runs.iter().flat_map(|run| &run.extents);
@@ -490,7 +490,7 @@ impl<E: Env> Store<E> {
     pub(crate) fn held_manifest(&self, nth: usize) -> Option<(ManifestRef, Vec<u8>)> {
         let held = self.0.checkpoints.held.borrow();
         let named = held[nth].named?;
-        let volume = &self.0.mine[nth];
+        let volume = &self.0.own_volumes[nth];
         let bytes = held[nth].manifest.encode(volume.id);
         // This release may encode the manifest in other bytes than the earlier release that wrote it. Scrubbing leaves
         // such a manifest alone until a checkpoint replaces it.

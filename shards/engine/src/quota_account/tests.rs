@@ -15,19 +15,19 @@ fn quotas(limit: Amount) -> Arc<Quotas> {
 /// One core: its ledger, its rows, and the writes under way there.
 #[derive(Default)]
 struct Core {
-    ledger: Ledger,
+    quota_account: QuotaAccount,
     rows: Vec<u64>,
-    writes: Vec<(RoomId, u64)>,
+    writes: Vec<(ReservationId, u64)>,
 }
 
 impl Core {
     fn count(&mut self) {
         let group = *keys::object(BUCKET, b"").first_chunk().expect("bucket and kind");
-        let sum = GroupSum { rows: self.rows.len() as u64, body_bytes: self.rows.iter().sum() };
-        if self.ledger.is_stale {
-            self.ledger.recount(vec![(group, sum)]);
+        let sum = PrefixUsage { rows: self.rows.len() as u64, body_bytes: self.rows.iter().sum() };
+        if self.quota_account.is_stale {
+            self.quota_account.recount(vec![(group, sum)]);
         }
-        self.ledger.count(group, sum);
+        self.quota_account.count(group, sum);
     }
 
     fn taken(&self) -> Amount {
@@ -35,62 +35,62 @@ impl Core {
         Amount { bytes, objects: (self.rows.len() + self.writes.len()) as u64 }
     }
 
-    fn write(&mut self, bytes: u64) -> Option<Shortage> {
+    fn write(&mut self, bytes: u64) -> Option<QuotaShortage> {
         self.count();
-        match self.ledger.promise(BUCKET, Amount { bytes, objects: 1 }) {
-            Promised::Room(id) => {
+        match self.quota_account.reserve(BUCKET, Amount { bytes, objects: 1 }) {
+            ReserveOutcome::Reserved(id) => {
                 self.writes.push((id, bytes));
                 None
             }
-            Promised::Short(shortage) => Some(shortage),
-            Promised::Unlimited => panic!("the bucket has a quota"),
+            ReserveOutcome::Exhausted(shortage) => Some(shortage),
+            ReserveOutcome::Unlimited => panic!("the bucket has a quota"),
         }
     }
 
     fn end(&mut self, nth: usize, is_stored: bool) {
         let (id, bytes) = self.writes.swap_remove(nth);
-        self.ledger.begin(id);
-        self.ledger.give_back(id);
+        self.quota_account.begin(id);
+        self.quota_account.release_quota(id);
         if is_stored {
             self.rows.push(bytes);
             self.count();
         }
-        self.ledger.end(id);
+        self.quota_account.end(id);
     }
 }
 
 /// The division of the quota anew, which the core that owns it does in steps: others come in between.
 struct Round {
-    shortage: Shortage,
+    shortage: QuotaShortage,
     core: usize,
     levels: Vec<Amount>,
     /// The new ceilings, once all cores have said what they have, and how many cores know theirs.
-    ceilings: Option<(Vec<Amount>, usize)>,
+    allotments: Option<(Vec<Amount>, usize)>,
 }
 
 impl Round {
-    fn new(shortage: Shortage, core: usize) -> Self {
-        Self { shortage, core, levels: Vec::new(), ceilings: None }
+    fn new(shortage: QuotaShortage, core: usize) -> Self {
+        Self { shortage, core, levels: Vec::new(), allotments: None }
     }
 
     /// Takes the next step; true at the end. `refused` is called when the limit leaves too little.
     fn step(&mut self, cores: &mut [Core], refused: &mut dyn FnMut()) -> bool {
-        let Shortage { quota, limit, want } = self.shortage.clone();
-        if let Some((ceilings, known)) = &mut self.ceilings {
+        let QuotaShortage { quota, limit, needed } = self.shortage.clone();
+        if let Some((allotments, known)) = &mut self.allotments {
             cores[*known].count();
-            cores[*known].ledger.raise(&quota, limit, ceilings[*known]);
+            cores[*known].quota_account.set_allotment(&quota, limit, allotments[*known]);
             *known += 1;
             return *known == CORES;
         }
         let core = &mut cores[self.levels.len()];
         core.count();
-        let Some(level) = core.ledger.level(&quota, limit) else { return true };
-        self.levels.push(level);
+        let Some(freeze_allotment) = core.quota_account.freeze_allotment(&quota, limit) else { return true };
+        self.levels.push(freeze_allotment);
         if self.levels.len() < CORES {
             return false;
         }
-        let (ceilings, is_enough) = divide(limit, &self.levels, want, self.core);
-        self.ceilings = Some((ceilings, 0));
+        let (allotments, is_enough) = divide_quota(limit, &self.levels, needed, self.core);
+        self.allotments = Some((allotments, 0));
         if !is_enough {
             refused();
         }
@@ -98,9 +98,9 @@ impl Round {
     }
 }
 
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
@@ -122,34 +122,34 @@ fn taken(cores: &[Core]) -> Amount {
 #[test]
 fn no_order_of_steps_exceeds_the_limit() {
     for seed in 1..=4_000 {
-        let mut dice = Dice::new(seed);
+        let mut rng = TestRng::new(seed);
         let mut cores: Vec<Core> = (0..CORES).map(|_| Core::default()).collect();
         let mut limit = Amount { bytes: 10_000, objects: 60 };
-        cores.iter_mut().for_each(|core| core.ledger.set_quotas(&quotas(limit)));
+        cores.iter_mut().for_each(|core| core.quota_account.set_quotas(&quotas(limit)));
         let mut round: Option<Round> = None;
         // The new quotas, how many cores know them, and the limit before.
-        let mut news: Option<(Arc<Quotas>, usize, Amount)> = None;
+        let mut pending_limit: Option<(Arc<Quotas>, usize, Amount)> = None;
         for _ in 0..400 {
             let before = taken(&cores);
-            let nth = dice.below(CORES);
+            let nth = rng.below(CORES);
             let core = &mut cores[nth];
-            match dice.below(8) {
+            match rng.below(8) {
                 0 | 1 => {
-                    let shortage = core.write(dice.below(1_500) as u64);
+                    let shortage = core.write(rng.below(1_500) as u64);
                     round = round.or(shortage.map(|shortage| Round::new(shortage, nth)));
                 }
-                2 if !core.writes.is_empty() => core.end(dice.below(core.writes.len()), dice.below(5) > 0),
-                3 if !core.rows.is_empty() => drop(core.rows.swap_remove(dice.below(core.rows.len()))),
-                4 if news.is_none() && dice.below(8) == 0 => {
-                    let next = Amount { bytes: dice.below(20_000) as u64, objects: dice.below(90) as u64 };
-                    news = Some((quotas(next), 0, limit));
+                2 if !core.writes.is_empty() => core.end(rng.below(core.writes.len()), rng.below(5) > 0),
+                3 if !core.rows.is_empty() => drop(core.rows.swap_remove(rng.below(core.rows.len()))),
+                4 if pending_limit.is_none() && rng.below(8) == 0 => {
+                    let next = Amount { bytes: rng.below(20_000) as u64, objects: rng.below(90) as u64 };
+                    pending_limit = Some((quotas(next), 0, limit));
                     limit = next;
                 }
                 5 => {
-                    if let Some((quotas, known, _)) = &mut news {
-                        cores[*known].ledger.set_quotas(quotas);
+                    if let Some((quotas, known, _)) = &mut pending_limit {
+                        cores[*known].quota_account.set_quotas(quotas);
                         *known += 1;
-                        news = news.filter(|(_, known, _)| *known < CORES);
+                        pending_limit = pending_limit.filter(|(_, known, _)| *known < CORES);
                     }
                 }
                 _ => {
@@ -158,7 +158,7 @@ fn no_order_of_steps_exceeds_the_limit() {
                     }
                 }
             }
-            let old = news.as_ref().map_or(limit, |(.., old)| *old);
+            let old = pending_limit.as_ref().map_or(limit, |(.., old)| *old);
             let now = taken(&cores);
             assert!(
                 now.bytes <= limit.bytes.max(old.bytes).max(before.bytes),
@@ -176,13 +176,13 @@ fn no_order_of_steps_exceeds_the_limit() {
 #[test]
 fn what_is_free_can_be_used_to_the_last_byte() {
     for seed in 1..=200 {
-        let mut dice = Dice::new(seed);
+        let mut rng = TestRng::new(seed);
         let mut cores: Vec<Core> = (0..CORES).map(|_| Core::default()).collect();
         let limit = Amount { bytes: 100_000, objects: u64::MAX };
-        cores.iter_mut().for_each(|core| core.ledger.set_quotas(&quotas(limit)));
+        cores.iter_mut().for_each(|core| core.quota_account.set_quotas(&quotas(limit)));
         let (mut refusals, mut rounds) = (0, 0);
         while refusals < 40 {
-            let (nth, bytes) = (dice.below(CORES), dice.below(3_000) as u64 + 1);
+            let (nth, bytes) = (rng.below(CORES), rng.below(3_000) as u64 + 1);
             while let Some(shortage) = cores[nth].write(bytes) {
                 let (mut round, mut is_refused) = (Round::new(shortage, nth), false);
                 while !round.step(&mut cores, &mut || is_refused = true) {}
@@ -206,12 +206,12 @@ fn what_is_free_can_be_used_to_the_last_byte() {
 fn a_core_that_knows_another_limit_takes_no_part() {
     let (limit, old) = (Amount { bytes: 10, objects: 10 }, Amount { bytes: 20, objects: 10 });
     let mut core = Core::default();
-    core.ledger.set_quotas(&quotas(limit));
+    core.quota_account.set_quotas(&quotas(limit));
     core.count();
-    assert_eq!(core.ledger.level(QUOTA, old), None);
-    core.ledger.raise(QUOTA, old, old);
+    assert_eq!(core.quota_account.freeze_allotment(QUOTA, old), None);
+    core.quota_account.set_allotment(QUOTA, old, old);
     assert!(core.write(1).is_some(), "the ceiling is where it was");
-    core.ledger.raise(QUOTA, limit, limit);
+    core.quota_account.set_allotment(QUOTA, limit, limit);
     assert!(core.write(1).is_none());
 }
 
@@ -219,17 +219,18 @@ fn a_core_that_knows_another_limit_takes_no_part() {
 fn a_key_that_has_an_object_needs_no_room_for_one() {
     let limit = Amount { bytes: u64::MAX, objects: 2 };
     let mut core = Core { rows: vec![5; 3], ..Core::default() };
-    core.ledger.set_quotas(&quotas(limit));
+    core.quota_account.set_quotas(&quotas(limit));
     core.count();
-    core.ledger.raise(QUOTA, limit, limit);
-    let Promised::Room(id) = core.ledger.promise(BUCKET, Amount { bytes: 9, objects: 0 }) else {
+    core.quota_account.set_allotment(QUOTA, limit, limit);
+    let ReserveOutcome::Reserved(id) = core.quota_account.reserve(BUCKET, Amount { bytes: 9, objects: 0 })
+    else {
         panic!("bytes are not limited")
     };
-    assert!(!core.ledger.claim_object(id), "the key lost its object, and there are too many already");
+    assert!(!core.quota_account.claim_object(id), "the key lost its object, and there are too many already");
     core.rows.truncate(1);
     core.count();
-    assert!(core.ledger.claim_object(id));
+    assert!(core.quota_account.claim_object(id));
     assert!(core.write(1).is_some(), "the room is claimed");
-    core.ledger.end(id);
+    core.quota_account.end(id);
     assert!(core.write(1).is_none());
 }

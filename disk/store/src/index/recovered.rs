@@ -5,22 +5,22 @@
 use std::collections::BTreeMap;
 
 use stria_base::{Hlc, PgId, VolumeId};
-use stria_wal::{begins_epoch, takes_back};
+use stria_wal::{begins_epoch, rolls_back};
 
 use crate::{
     index::{
-        key_use::KeyUse,
+        key_usage::KeyUsage,
         manifest::Entry,
         memory::{Changed, MemoryIndex},
         view::RunView,
     },
-    log::usage::LogUse,
+    log::usage::LogUsage,
     row::{Extent, Row},
 };
 
 /// The newest change of a key that replay has seen so far.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct ReplayedChange {
     pub(crate) seq: u64,
     pub(crate) hlc: Hlc,
     /// The row that the change made; `None` for a deletion.
@@ -28,7 +28,7 @@ pub(crate) struct Slot {
 }
 
 /// The newest change of each key, as read from a log.
-pub(crate) type Slots = BTreeMap<Box<[u8]>, Slot>;
+pub(crate) type ReplayedChanges = BTreeMap<Box<[u8]>, ReplayedChange>;
 
 /// At most this many gaps in the record numbers of a PG are remembered.
 const GAPS_MAX: usize = 16;
@@ -39,9 +39,9 @@ pub struct PgRows {
     /// The number of the PG.
     pub pg: PgId,
     /// What the runs of the PG's last checkpoint say; `None` when there is none.
-    pub(crate) base: Option<Base>,
+    pub(crate) base: Option<CheckpointRows>,
     /// The newest change of each key in the logs.
-    pub(crate) rows: BTreeMap<Box<[u8]>, Slot>,
+    pub(crate) rows: BTreeMap<Box<[u8]>, ReplayedChange>,
     /// The highest version that an entry of this PG has in any manifest.
     pub(crate) version_high: u64,
     pub(crate) seq_high: u64,
@@ -51,9 +51,9 @@ pub struct PgRows {
     /// Whether a discarded and still unconfirmed log tail may have had records of the PG.
     pub(crate) has_discarded_tail: bool,
     /// If the PG lacks rows that other nodes have: number of the last record that it had acknowledged before.
-    pub(crate) partial: Option<u64>,
+    pub(crate) incomplete_since: Option<u64>,
     /// Changes that an epoch may have taken back, until the whole log is read; whether each lies before the position.
-    uncommitted: Vec<(Box<[u8]>, Slot, bool)>,
+    uncommitted: Vec<(Box<[u8]>, ReplayedChange, bool)>,
     /// Epochs that begin in the log: the last number that each kept, and its first one.
     epochs: Vec<(u64, u64)>,
     /// First and last number of the PG's records that were found in the log after the position.
@@ -73,7 +73,7 @@ impl PgRows {
             hlc_high: Hlc(0),
             suspect: false,
             has_discarded_tail: false,
-            partial: None,
+            incomplete_since: None,
             uncommitted: Vec::new(),
             epochs: Vec::new(),
             numbers: None,
@@ -83,7 +83,7 @@ impl PgRows {
 
     /// What runs say of a PG before its log is read. The highest version, number and stamp are those of all manifests that name
     /// the PG.
-    pub(crate) fn of_base(base: Base, version_high: u64, seq_high: u64, hlc_high: Hlc) -> Self {
+    pub(crate) fn of_base(base: CheckpointRows, version_high: u64, seq_high: u64, hlc_high: Hlc) -> Self {
         let pg = base.pg;
         Self { version_high, seq_high, hlc_high, base: Some(base), ..Self::new(pg) }
     }
@@ -96,12 +96,12 @@ impl PgRows {
         self.hlc_high = self.hlc_high.max(other.hlc_high);
         self.suspect |= other.suspect;
         self.has_discarded_tail |= other.has_discarded_tail;
-        self.partial = self.partial.max(other.partial);
+        self.incomplete_since = self.incomplete_since.max(other.incomplete_since);
         self.numbers = self.numbers.or(other.numbers);
         self.gaps.extend_from_slice(&other.gaps);
         // Only the runs of the newer checkpoint count: the older one may have rows that were deleted since, without a tombstone
         // in the newer.
-        let version = |base: &Option<Base>| base.as_ref().map(|base| base.version);
+        let version = |base: &Option<CheckpointRows>| base.as_ref().map(|base| base.version);
         if version(&other.base) > version(&self.base) {
             self.base = other.base;
         }
@@ -115,17 +115,17 @@ impl PgRows {
     }
 
     /// Whether the rows of the PG come from the log alone, because its runs are damaged or lost.
-    pub(crate) fn is_rescued(&self) -> bool {
+    pub(crate) fn is_rebuilt_from_log(&self) -> bool {
         self.base.as_ref().is_some_and(|base| base.is_replaced)
     }
 
     /// Whether no acknowledged write to the PG is lost, as far as log and runs tell.
-    pub(crate) fn is_sound(&self) -> bool {
-        !self.suspect && self.base.as_ref().is_none_or(|base| !base.needs_repair && !base.is_damaged)
+    pub(crate) fn is_healthy(&self) -> bool {
+        !self.suspect && self.base.as_ref().is_none_or(|base| !base.needs_repair && !base.is_corrupt)
     }
 
     /// Notes a change that counts only if no epoch has taken it back.
-    pub(crate) fn add_uncommitted(&mut self, key: Box<[u8]>, slot: Slot, is_before: bool) {
+    pub(crate) fn add_uncommitted(&mut self, key: Box<[u8]>, slot: ReplayedChange, is_before: bool) {
         self.uncommitted.push((key, slot, is_before));
     }
 
@@ -135,15 +135,15 @@ impl PgRows {
     }
 
     /// Decides which uncommitted changes count, once the whole log is read. Changes before the position go to `before`.
-    pub(crate) fn settle(&mut self, before: Option<&mut Slots>) {
+    pub(crate) fn settle(&mut self, before: Option<&mut ReplayedChanges>) {
         let all = std::mem::take(&mut self.epochs);
         // The beginning of an epoch says nothing if it was taken back itself.
-        let is_taken_back = |begin: u64| all.iter().any(|epoch| takes_back(*epoch, begin));
+        let is_rolled_back = |begin: u64| all.iter().any(|epoch| rolls_back(*epoch, begin));
         let epochs: Vec<(u64, u64)> =
-            all.iter().copied().filter(|(_, begin)| !is_taken_back(*begin)).collect();
-        let (mut after, mut earlier) = (Slots::new(), Slots::new());
+            all.iter().copied().filter(|(_, begin)| !is_rolled_back(*begin)).collect();
+        let (mut after, mut earlier) = (ReplayedChanges::new(), ReplayedChanges::new());
         for (key, slot, is_before) in std::mem::take(&mut self.uncommitted) {
-            if !epochs.iter().any(|epoch| takes_back(*epoch, slot.seq)) {
+            if !epochs.iter().any(|epoch| rolls_back(*epoch, slot.seq)) {
                 put(if is_before { &mut earlier } else { &mut after }, key, slot);
             }
         }
@@ -165,9 +165,9 @@ impl PgRows {
 
     /// Notes a mark in the log: the PG had come to the record with this number, whose rows it got from other nodes where the log lacks
     /// it. Or it was partial, and forgot the records above that number.
-    pub(crate) fn found_mark(&mut self, reached: u64, partial: Option<u64>) {
-        self.partial = partial;
-        if partial.is_some() {
+    pub(crate) fn found_mark(&mut self, reached: u64, incomplete_since: Option<u64>) {
+        self.incomplete_since = incomplete_since;
+        if incomplete_since.is_some() {
             self.uncommitted.retain(|(_, slot, _)| slot.seq <= reached);
         }
         if let Some((_, last)) = &mut self.numbers {
@@ -191,12 +191,12 @@ impl PgRows {
 
     /// Adds changes of older log frames to those of the PG. Of two changes with equal numbers the one that is there already
     /// stays: it was written later.
-    pub(crate) fn add_older(&mut self, older: Slots) {
+    pub(crate) fn add_older(&mut self, older: ReplayedChanges) {
         add_older(&mut self.rows, older);
     }
 }
 
-fn add_older(rows: &mut Slots, older: Slots) {
+fn add_older(rows: &mut ReplayedChanges, older: ReplayedChanges) {
     for (key, slot) in older {
         if rows.get(&key).is_none_or(|there| there.seq < slot.seq) {
             rows.insert(key, slot);
@@ -206,7 +206,7 @@ fn add_older(rows: &mut Slots, older: Slots) {
 
 /// Puts a change that was read later than those in `rows`. It replaces a change of the key with the same number,
 /// because that is the same row, written earlier.
-pub(crate) fn put(rows: &mut BTreeMap<Box<[u8]>, Slot>, key: Box<[u8]>, slot: Slot) {
+pub(crate) fn put(rows: &mut BTreeMap<Box<[u8]>, ReplayedChange>, key: Box<[u8]>, slot: ReplayedChange) {
     match rows.get_mut(&key) {
         Some(there) if there.seq > slot.seq => {}
         Some(there) => *there = slot,
@@ -217,7 +217,7 @@ pub(crate) fn put(rows: &mut BTreeMap<Box<[u8]>, Slot>, key: Box<[u8]>, slot: Sl
 }
 
 /// What the runs of one PG say.
-pub(crate) struct Base {
+pub(crate) struct CheckpointRows {
     pub(crate) pg: PgId,
     pub(crate) version: u64,
     /// The volume whose manifest names the PG's runs.
@@ -225,7 +225,7 @@ pub(crate) struct Base {
     pub(crate) pg_seq: u64,
     pub(crate) needs_repair: bool,
     /// Whether rows are missing because a block of a run does not verify.
-    pub(crate) is_damaged: bool,
+    pub(crate) is_corrupt: bool,
     /// Whether the rows of the PG come from the log instead, and no run counts.
     pub(crate) is_replaced: bool,
     /// The rows of the PG; empty when they stay in the runs.
@@ -236,23 +236,23 @@ pub(crate) struct Base {
     pub(crate) is_paged: bool,
     /// The number of the PG's rows, their extents and their bytes in the log, also when the rows stay in the runs.
     pub(crate) counts: Counts,
-    /// Whether the runs of the PG are still to be read: only [`Base::views`] is known of them.
+    /// Whether the runs of the PG are still to be read: only [`CheckpointRows::views`] is known of them.
     pub(crate) is_unread: bool,
     /// Views, with which the PG's runs are read, the newest first, without runs whose index does not verify.
     pub(crate) views: Vec<RunView>,
     /// Keys of which the log has an older change than the runs, when the rows stay in the runs.
     pub(crate) outdated: Vec<Box<[u8]>>,
     /// The changes that log frames before the position have, when the runs of the PG are damaged.
-    pub(crate) rescued: BTreeMap<Box<[u8]>, Slot>,
+    pub(crate) rescued: BTreeMap<Box<[u8]>, ReplayedChange>,
 }
 
-impl std::fmt::Debug for Base {
+impl std::fmt::Debug for CheckpointRows {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Base").field("pg", &self.pg).field("version", &self.version).finish_non_exhaustive()
     }
 }
 
-impl Base {
+impl CheckpointRows {
     /// What runs say of a PG before any row was read.
     pub(crate) fn new(pg: PgId, version: u64, volume: VolumeId) -> Self {
         Self {
@@ -261,7 +261,7 @@ impl Base {
             volume,
             pg_seq: 0,
             needs_repair: false,
-            is_damaged: false,
+            is_corrupt: false,
             is_replaced: false,
             index: MemoryIndex::default(),
             tombstones: Changed::default(),
@@ -285,9 +285,9 @@ impl Base {
 #[derive(Default)]
 pub(crate) struct Counts {
     /// How many rows there are, by their keys.
-    pub(crate) key_use: KeyUse,
+    pub(crate) key_usage: KeyUsage,
     /// Bytes that the rows take in each log segment.
-    pub(crate) log_use: LogUse,
+    pub(crate) log_usage: LogUsage,
     pub(crate) extents: Vec<Extent>,
     /// Extents of rows that newer changes replaced.
     pub(crate) gone: Vec<Extent>,
@@ -301,7 +301,7 @@ mod tests {
     fn what_a_partial_pg_forgot_does_not_return() {
         let mut rows = PgRows::new(PgId(1));
         for seq in [8, 9] {
-            rows.add_uncommitted([seq as u8].into(), Slot { seq, hlc: Hlc(seq), row: None }, false);
+            rows.add_uncommitted([seq as u8].into(), ReplayedChange { seq, hlc: Hlc(seq), row: None }, false);
         }
         rows.found_mark(8, Some(9));
         rows.settle(None);

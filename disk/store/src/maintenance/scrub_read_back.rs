@@ -11,12 +11,12 @@ use crate::{
     error::StoreError,
     log::{
         frames::PendingChange,
-        window::{BLOCK_READS_MAX, Place, Window},
+        segment_reader::{BLOCK_READS_MAX, SegmentId, SegmentReader},
     },
     row::BodyRef,
     store::{
         Store,
-        scrubbing::{Damage, DamageKind, Fresh},
+        scrub_state::{Corruption, CorruptionKind, ReadBackSample},
     },
 };
 
@@ -36,18 +36,18 @@ impl<E: Env> Store<E> {
 
     /// Notes a change that is published now, in a frame at byte `frame_at` of the volume, so that it is read back later.
     pub(crate) fn sample(&self, pg: PgId, change: &PendingChange, segment: u32, frame_at: u64) {
-        let volume = &self.0.mine[0];
-        let Some(generation) = self.0.log.borrow().place.map(|place| place.generation) else { return };
+        let volume = &self.0.own_volumes[0];
+        let Some(generation) = self.0.log.borrow().open_segment.map(|open| open.generation) else { return };
         let mut waiting = self.0.scrub.fresh.waiting.borrow_mut();
         if waiting.len() >= WAITING_MAX {
             return;
         }
         let (uuid, geometry) = (volume.uuid, volume.geometry);
-        let place = Place { uuid, volume: volume.id, geometry, segment, generation };
-        waiting.push_back(Fresh {
+        let segment_id = SegmentId { uuid, volume: volume.id, geometry, segment, generation };
+        waiting.push_back(ReadBackSample {
             written_ns: self.0.env.mono_ns(),
-            place,
-            at: frame_at - place.offset(),
+            segment_id,
+            at: frame_at - segment_id.offset(),
             pg,
             key: change.key.clone(),
             body: change.row.as_ref().map_or(BodyRef::None, |row| row.body.clone()),
@@ -60,7 +60,7 @@ impl<E: Env> Store<E> {
     /// `Failed` when the store is being shut down; errors of the device when it fails as a whole.
     pub async fn read_back(&self) -> Result<(), StoreError> {
         loop {
-            self.check_going()?;
+            self.check_running()?;
             let due_ns = self.0.env.mono_ns().saturating_sub(AGE_NS);
             let due = {
                 let mut waiting = self.0.scrub.fresh.waiting.borrow_mut();
@@ -68,23 +68,23 @@ impl<E: Env> Store<E> {
                 if is_due { waiting.pop_front() } else { None }
             };
             let Some(fresh) = due else { return Ok(()) };
-            if let Some((volume, offset)) = self.bad_place_of_fresh(&fresh).await? {
-                let damage = self.damage_at(DamageKind::FreshWrite, volume, offset);
-                self.note_damage(Damage { pg: Some(fresh.pg), key: fresh.key, ..damage });
+            if let Some((volume, offset)) = self.verify_sample(&fresh).await? {
+                let corruption = self.corruption_at(CorruptionKind::ReadBack, volume, offset);
+                self.record_corruption(Corruption { pg: Some(fresh.pg), key: fresh.key, ..corruption });
             }
             self.0.scrub.update(|stats| stats.read_back += 1);
         }
     }
 
-    async fn bad_place_of_fresh(
+    async fn verify_sample(
         &self,
-        fresh: &Fresh,
+        fresh: &ReadBackSample,
     ) -> Result<Option<(stria_base::VolumeId, u64)>, StoreError> {
-        let place = fresh.place;
+        let segment_id = fresh.segment_id;
         for _ in 0..BLOCK_READS_MAX {
-            let disk = self.0.volumes.disk(place.volume)?.clone();
-            let end = place.geometry.segment_bytes();
-            let mut window = Window::new(&self.0.env, &disk, place, end).one_read_at_a_time();
+            let disk = self.0.volumes.disk(segment_id.volume)?.clone();
+            let end = segment_id.geometry.segment_bytes();
+            let mut window = SegmentReader::new(&self.0.env, &disk, segment_id, end).one_read_at_a_time();
             window.skip_to(fresh.at);
             let begun_ns = self.0.env.mono_ns();
             let frame = match window.frame().await {
@@ -92,12 +92,12 @@ impl<E: Env> Store<E> {
                 Err(StoreError::NoBuffer) => return Ok(None),
                 frame => frame?,
             };
-            self.rest(window.data().len() as u64, self.0.env.mono_ns() - begun_ns, false).await;
+            self.throttle_scrub(window.data().len() as u64, self.0.env.mono_ns() - begun_ns, false).await;
             if frame.is_some() {
-                return self.bad_place_in_body(fresh.pg, &fresh.key, &fresh.body).await;
+                return self.verify_body(fresh.pg, &fresh.key, &fresh.body).await;
             }
         }
-        let is_there = self.0.mine[0].has_log(place.segment, place.generation);
-        Ok(is_there.then(|| (place.volume, place.offset() + fresh.at)))
+        let is_there = self.0.own_volumes[0].has_log(segment_id.segment, segment_id.generation);
+        Ok(is_there.then(|| (segment_id.volume, segment_id.offset() + fresh.at)))
     }
 }

@@ -12,7 +12,7 @@ pub const GROUP_BYTES: usize = 9;
 
 /// The sums over the rows of one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GroupSum {
+pub struct PrefixUsage {
     /// The number of rows.
     pub rows: u64,
     /// Bytes of the bodies of these rows, as they are stored.
@@ -21,8 +21,8 @@ pub struct GroupSum {
 
 /// The sums of all groups that have rows, in the order of the groups.
 #[derive(Default)]
-pub(crate) struct KeyUse {
-    pub(crate) sums: Vec<([u8; GROUP_BYTES], GroupSum)>,
+pub(crate) struct KeyUsage {
+    pub(crate) sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>,
     /// Place of the group that was changed last. Rows are mostly added in the order of their keys, so the next one belongs to
     /// the same group.
     last: usize,
@@ -38,15 +38,15 @@ fn group_of(key: &[u8]) -> [u8; GROUP_BYTES] {
     })
 }
 
-impl KeyUse {
+impl KeyUsage {
     /// The sum of a group, for a change.
-    fn sum_of(&mut self, group: [u8; GROUP_BYTES]) -> &mut GroupSum {
+    fn sum_of(&mut self, group: [u8; GROUP_BYTES]) -> &mut PrefixUsage {
         if let Some(changed) = &mut self.changed {
             changed.insert(group);
         }
         if self.sums.get(self.last).is_none_or(|(known, _)| *known != group) {
             self.last = self.sums.binary_search_by_key(&group, |(known, _)| *known).unwrap_or_else(|at| {
-                self.sums.insert(at, (group, GroupSum::default()));
+                self.sums.insert(at, (group, PrefixUsage::default()));
                 at
             });
         }
@@ -80,11 +80,11 @@ impl KeyUse {
         }
     }
 
-    pub(crate) fn take_changed(&mut self) -> Vec<([u8; GROUP_BYTES], GroupSum)> {
+    pub(crate) fn take_changed(&mut self) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
         let changed = self.changed.as_mut().map(std::mem::take).unwrap_or_default();
         let sum = |group: &[u8; GROUP_BYTES]| {
             let found = self.sums.binary_search_by_key(group, |(known, _)| *known);
-            found.map_or_else(|_| GroupSum::default(), |at| self.sums[at].1)
+            found.map_or_else(|_| PrefixUsage::default(), |at| self.sums[at].1)
         };
         changed.into_iter().map(|group| (group, sum(&group))).collect()
     }
@@ -100,21 +100,21 @@ mod tests {
     use stria_base::{DataId, Hlc, VolumeId};
 
     use super::*;
-    use crate::row::{Home, InlineRef};
+    use crate::row::{InlineRef, LogLocation};
 
     #[test]
     fn rows_count_in_their_group_until_they_are_gone() {
-        let home = Home { volume: VolumeId(0), segment: 0, bytes: 0 };
+        let location = LogLocation { volume: VolumeId(0), segment: 0, bytes: 0 };
         let inline = InlineRef { id: DataId(1), volume: VolumeId(0), bytes: 100, crc: 0, offset: 0 };
-        let row = RowView::bare(1, Hlc(1), b"", home);
-        let (mut one, mut other) = (KeyUse::default(), KeyUse::default());
+        let row = RowView::bare(1, Hlc(1), b"", location);
+        let (mut one, mut other) = (KeyUsage::default(), KeyUsage::default());
         one.add(b"bucket-2/b", &row.with_inline(inline));
         one.add(b"bucket-2/a", &row);
         one.add(b"bucket-1/a", &row.with_inline(inline));
         other.add(b"bucket-2/c", &row.with_inline(inline));
         other.add(b"short", &row);
         one.merge(&other);
-        let sum = |rows, body_bytes| GroupSum { rows, body_bytes };
+        let sum = |rows, body_bytes| PrefixUsage { rows, body_bytes };
         assert_eq!(
             one.sums,
             [(*b"bucket-1/", sum(1, 100)), (*b"bucket-2/", sum(3, 200)), (*b"short\0\0\0\0", sum(1, 0))]

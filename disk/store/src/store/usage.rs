@@ -1,0 +1,95 @@
+//! Figures of one core's store. Plain values, counted when asked for.
+
+use stria_env::Env;
+
+use crate::{
+    index::{
+        key_usage::{GROUP_BYTES, PrefixUsage},
+        memory::MetaIndex,
+        pg::PgState,
+    },
+    store::{
+        BTreeSet, Store,
+        stats::{StoreStats, VolumeUsage},
+    },
+};
+
+impl<E: Env> Store<E> {
+    /// Figures of this core's store, counted now.
+    #[must_use]
+    pub fn stats(&self) -> StoreStats {
+        let (unusable_bytes, write_errors) = self.0.volumes.unusable();
+        let paged = self.0.paged_stats.get();
+        let mut stats = StoreStats { unusable_bytes, write_errors, paged, ..StoreStats::default() };
+        stats.paged.cache_bytes = self.0.block_cache.borrow().bytes();
+        stats.index_bytes = stats.paged.cache_bytes;
+        for pg in self.0.pgs.iter().flatten() {
+            let pg = pg.borrow();
+            stats.rows += pg.rows;
+            stats.paged.pgs += u64::from(pg.pages.is_paged);
+            stats.paged.rows_in_memory += pg.index.rows();
+            stats.index_bytes += pg.bytes();
+            stats.needs_repair += u64::from(pg.state == PgState::NeedsRepair);
+        }
+        debug_assert_eq!(stats.index_bytes, self.index_bytes(), "every change of a PG is counted");
+        debug_assert_eq!(stats.rows, self.0.key_usage.borrow().rows(), "every row is counted by its key");
+        for volume in &self.0.own_volumes {
+            stats.log_segments += volume.log_segments().len() as u64;
+            stats.volume_bytes += volume.total_bytes();
+            stats.free_bytes += volume.free_bytes();
+            stats.growable_bytes += volume.growable_bytes();
+            stats.unusable_bytes += volume.withdrawn_bytes();
+        }
+        stats.full_volumes = self.full_volumes().len() as u64;
+        let log = self.0.log.borrow();
+        stats.frames = log.frames;
+        stats.log_bytes_written = log.bytes_written;
+        stats.unflushed_log_bytes = log.unflushed_bytes;
+        stats.flush_ns = log.flush_time.now(self.0.env.mono_ns()).unwrap_or(0);
+        stats.live_log_bytes = self.0.log_usage.borrow().live_bytes();
+        stats.compacted_segments = self.0.compacted_segments.get();
+        stats.relocated_bytes = self.0.relocated_bytes.get();
+        stats.moved_bytes = self.0.moved_bytes.get();
+        stats.log_moves = log.moves;
+        stats.failed =
+            log.failed || self.0.own_volumes.iter().any(|volume| self.0.volumes.is_failed(volume.id));
+        stats.absent = self.0.absent.is_some();
+        stats.is_starting = !self.is_started();
+        drop(log);
+        stats.checkpoints = self.checkpoint_stats();
+        stats.scrub = self.scrub_stats();
+        stats.maintenance = self.0.maintenance.get();
+        stats
+    }
+
+    /// How full each volume of this core is.
+    #[must_use]
+    pub fn volume_usage(&self) -> Vec<VolumeUsage> {
+        let volumes = self.0.own_volumes.iter().map(|volume| VolumeUsage {
+            volume: volume.id,
+            total_bytes: volume.total_bytes(),
+            free_bytes: volume.free_bytes(),
+            growable_bytes: volume.growable_bytes(),
+        });
+        volumes.collect()
+    }
+}
+impl<E: Env> Store<E> {
+    /// For each group of row keys, by their first bytes: how many rows this core has, and how many bytes their bodies have. Rows
+    /// of runs that are still to be read after a start are missing.
+    #[must_use]
+    pub fn usage_by_key_prefix(&self) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
+        self.0.key_usage.borrow().sums.clone()
+    }
+
+    /// Begins to note which groups change, or ends that.
+    pub fn track_usage_changes(&self, is_enabled: bool) {
+        self.0.key_usage.borrow_mut().changed = is_enabled.then(BTreeSet::new);
+    }
+
+    /// The groups that changed since the last call, or since [`Store::track_usage_changes`], with their sums as they are now.
+    #[must_use]
+    pub fn take_usage_changes(&self) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
+        self.0.key_usage.borrow_mut().take_changed()
+    }
+}
