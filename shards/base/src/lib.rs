@@ -15,6 +15,7 @@ pub mod limits;
 pub mod map;
 pub mod quota;
 pub mod random;
+pub mod throttle;
 pub mod units;
 pub mod versioning;
 
@@ -25,5 +26,6 @@ pub use ids::{BucketId, CoreId, DataId, PgId, VolumeId};
 pub use map::{FixedMap, FixedSet};
 pub use quota::{Amount, Quotas};
 pub use random::Random;
+pub use throttle::{ByteThrottle, Throttle};
 pub use units::{GIB, KIB, MIB};
 pub use versioning::Versioning;
