@@ -51,7 +51,7 @@ pub type StateDigests = [Option<StateDigest>; 2];
 
 /// Up to where the log is applied, and the members of the cluster as of then.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Applied {
+pub(super) struct Applied {
     last: Option<LogId<NodeId>>,
     members: StoredMembership<NodeId, ()>,
 }

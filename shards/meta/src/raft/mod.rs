@@ -42,4 +42,6 @@ pub struct Proposal {
 }
 
 #[cfg(test)]
+mod golden_tests;
+#[cfg(test)]
 mod tests;

@@ -1,0 +1,162 @@
+//! Golden tests for the JSON that the control plane stores in LMDB, in the Raft log and in Raft
+//! snapshots.
+//!
+//! Existing data directories contain these exact bytes, and nodes compare digests of them. If a
+//! test here fails after a rename, keep the stored name with `#[serde(rename)]`. The cluster map
+//! has its own golden test in `stria-placement`.
+
+use serde::{Serialize, de::DeserializeOwned};
+use stria_accounts::Opener;
+
+use super::{Entry, machine::Applied};
+use crate::{
+    Command, MetaStore, StoreOwner,
+    database::{Table, Write},
+    records,
+};
+
+/// Stands for a policy document in the fixtures.
+const DOCUMENT: &str = r#""{\"Version\":\"2012-10-17\",\"Statement\":[{\"Effect\":\"Allow\",\"Action\":\"s3:*\",\"Resource\":\"*\"}]}""#;
+const TRUST: &str = r#""{\"Version\":\"2012-10-17\",\"Statement\":[{\"Effect\":\"Allow\",\"Action\":\"sts:AssumeRole\",\"Principal\":{\"AWS\":\"111122223333\"}}]}""#;
+
+/// Replaces the placeholders for nested records.
+fn expand(json: &str) -> String {
+    [
+        ("$USER", r#"{"name":"ann","path":"/","id":"AIDA1","created_ms":2,"inline":{"p":$DOCUMENT},"attached":["arn:aws:iam::111122223333:policy/p"],"boundary":"arn:aws:iam::111122223333:policy/p","tags":{"k":"v"},"is_disabled":true,"quota":$QUOTA}"#),
+        ("$TERMS", r#"{"trust":$TRUST,"users":{"arn:aws:iam::111122223333:user/ann":"AIDA1"},"session_s_max":3600,"description":"d"}"#),
+        ("$PROVIDER", r#"{"url":"id.example","client_ids":["c"],"thumbprints":["t"],"created_ms":3,"by_operator":true,"tags":{"k":"v"}}"#),
+        ("$POLICY", r#"{"name":"p","path":"/","id":"ANPA1","description":"d","created_ms":4,"versions":{"1":{"document":$DOCUMENT,"created_ms":4}},"default":1,"next":2,"tags":{"k":"v"}}"#),
+        ("$KEY", r#"{"id":"AKIA1","user":"ann","sealed":"s","is_active":true,"created_ms":5,"expires_ms":6,"policy":$DOCUMENT,"description":"d","rate":{"requests":7,"bytes":8},"name":"n"}"#),
+        ("$QUOTA", r#"{"bytes":9,"objects":10}"#),
+        ("$DOCUMENT", DOCUMENT),
+        ("$TRUST", TRUST),
+    ]
+    .iter()
+    .fold(json.to_owned(), |json, (placeholder, value)| json.replace(placeholder, value))
+}
+
+#[track_caller]
+fn assert_round_trip<T: Serialize + DeserializeOwned>(json: &str) {
+    let json = expand(json);
+    let value: T = serde_json::from_str(&json).unwrap_or_else(|error| panic!("{json}: {error}"));
+    assert_eq!(serde_json::to_string(&value).expect("encodes"), json);
+}
+
+#[test]
+fn bucket_and_lock_commands_keep_their_encoding() {
+    for json in [
+        r#"{"CreateBucket":{"name":"a","owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"maker":"AIDA1","now_ms":5}}"#,
+        r#"{"BeginDeletion":{"name":"a","id":3}}"#,
+        r#"{"EndDeletion":{"name":"a","id":3,"is_gone":true}}"#,
+        r#"{"SetConfig":{"bucket":"a","id":3,"config":"cors","value":"v"}}"#,
+        r#"{"SetQuota":{"bucket":"a","id":3,"quota":$QUOTA}}"#,
+        r#"{"SkipBucketIds":{"last":3}}"#,
+        r#"{"Cluster":{"Rest":true}}"#,
+        r#"{"Lock":{"name":"1/a","change":{"Claim":{"rule":{"slots":2},"owner":"x","lease_ms":1000}}}}"#,
+        r#"{"Lock":{"name":"1/a","change":{"Claim":{"rule":{"parties":2},"owner":"x","lease_ms":1000}}}}"#,
+        r#"{"Lock":{"name":"1/a","change":{"Renew":7}}}"#,
+        r#"{"Lock":{"name":"1/a","change":{"Release":7}}}"#,
+        r#"{"Lock":{"name":"1/a","change":{"Expire":[7,2]}}}"#,
+    ] {
+        assert_round_trip::<Command>(json);
+    }
+}
+
+#[test]
+fn account_commands_keep_their_encoding() {
+    for change in [
+        r#"{"CreateAccount":{"name":"a","canonical_id":"c0","now_ms":1,"root_key":$KEY}}"#,
+        r#""DeleteAccount""#,
+        r#"{"Create":["User",$USER]}"#,
+        r#"{"Delete":["Group","g"]}"#,
+        r#"{"Rename":{"kind":"Role","name":"a","new_name":"b","new_path":"/"}}"#,
+        r#"{"SetInline":{"kind":"User","name":"a","policy":"p","document":$DOCUMENT}}"#,
+        r#"{"SetAttached":{"kind":"User","name":"a","arn":"r","is_attached":true}}"#,
+        r#"{"SetBoundary":{"kind":"User","name":"a","arn":"r"}}"#,
+        r#"{"SetTags":{"kind":"User","name":"a","tags":{"k":"v"}}}"#,
+        r#"{"SetMember":{"group":"g","user":"a","is_member":true}}"#,
+        r#"{"SetDisabled":{"kind":"User","name":"a","is_disabled":true}}"#,
+        r#"{"SetTerms":{"role":"r","terms":$TERMS}}"#,
+        r#"{"SetProvider":{"provider":$PROVIDER,"is_new":true}}"#,
+        r#"{"DeleteProvider":"u"}"#,
+        r#"{"CreatePolicy":$POLICY}"#,
+        r#"{"DeletePolicy":"p"}"#,
+        r#"{"SetPolicyTags":{"policy":"p","tags":{"k":"v"}}}"#,
+        r#"{"AddVersion":{"policy":"p","document":$DOCUMENT,"is_default":true,"now_ms":1}}"#,
+        r#"{"DeleteVersion":{"policy":"p","version":2}}"#,
+        r#"{"SetDefaultVersion":{"policy":"p","version":2}}"#,
+        r#"{"CreateKey":$KEY}"#,
+        r#"{"SetActive":{"key":"k","is_active":true}}"#,
+        r#"{"ReplaceKey":{"seen":$KEY,"key":$KEY}}"#,
+        r#"{"DeleteKey":"k"}"#,
+        r#"{"SetQuota":{"user":"a","quota":$QUOTA}}"#,
+        r#"{"SetRate":{"key":"k","rate":{"requests":7,"bytes":8}}}"#,
+        r#"{"All":["DeleteAccount"]}"#,
+    ] {
+        assert_round_trip::<Command>(&format!(r#"{{"Account":{{"account":"1","change":{change}}}}}"#));
+    }
+}
+
+#[test]
+fn raft_records_keep_their_encoding() {
+    let log_id = r#"{"leader_id":{"term":2,"node_id":1},"index":3}"#;
+    let membership = r#"{"configs":[[1]],"nodes":{"1":null,"2":null}}"#;
+    for payload in [
+        r#""Blank""#,
+        r#"{"Normal":{"start":[1,4],"number":5,"command":{"SkipBucketIds":{"last":3}}}}"#,
+        &format!(r#"{{"Membership":{membership}}}"#),
+    ] {
+        assert_round_trip::<Entry>(&format!(r#"{{"log_id":{log_id},"payload":{payload}}}"#));
+    }
+    assert_round_trip::<Applied>(&format!(
+        r#"{{"last":{log_id},"members":{{"log_id":{log_id},"membership":{membership}}}}}"#
+    ));
+    assert_round_trip::<openraft::Vote<stria_placement::NodeId>>(
+        r#"{"leader_id":{"term":2,"node_id":1},"committed":true}"#,
+    );
+    assert_round_trip::<super::taken::Taken>(r#"{"1":{"incarnation":4,"below":5,"above":[7]}}"#);
+    assert_round_trip::<StoreOwner>(r#"{"uuid":"u","incarnation":4}"#);
+}
+
+/// A Raft snapshot carries the LMDB records verbatim, so this covers both formats.
+#[test]
+fn a_snapshot_loads_and_produces_the_same_records() {
+    let tables: [&[(&str, &str)]; 4] = [
+        &[("deleted/1", "2"), ("header", r#"{"format":5,"epoch":20,"next_bucket_id":4}"#)],
+        &[(
+            "a",
+            r#"{"format":3,"name":"a","id":3,"created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"maker":"AIDA1","quota":$QUOTA,"is_deleting":true}"#,
+        )],
+        &[
+            ("111122223333", r#"{"id":"111122223333","name":"a","canonical_id":"c0","created_ms":1,"quota":$QUOTA}"#),
+            ("111122223333/group/g", r#"{"name":"g","path":"/","id":"AGPA1","created_ms":2,"members":["ann"]}"#),
+            ("111122223333/key/AKIA1", "$KEY"),
+            ("111122223333/policy/p", "$POLICY"),
+            ("111122223333/provider/id.example", "$PROVIDER"),
+            ("111122223333/role/r", r#"{"name":"r","path":"/","id":"AROA1","created_ms":2,"role":$TERMS}"#),
+            ("111122223333/user/ann", "$USER"),
+        ],
+        &[
+            (
+                "lock/1/a",
+                r#"{"rule":{"slots":2},"claims":[{"ticket":7,"owner":"x","lease_ms":1000,"renewals":1,"fence":8}]}"#,
+            ),
+            ("rest/0", "true"),
+        ],
+    ];
+    let tables = tables.map(|table| table.iter().map(|(key, json)| (key.to_string(), expand(json))).collect::<Vec<_>>());
+    let snapshot = serde_json::to_vec(&tables).expect("encodes");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut store = MetaStore::open(directory.path(), |_, _, _, _| {}, &|_| None, Opener::default()).expect("opens");
+    store.commit(&store.import(&snapshot).expect("decodes")).expect("commits");
+    assert_eq!(store.export().expect("exports"), snapshot);
+
+    let mut rewritten: [Vec<(String, String)>; Table::STATE.len()] = Default::default();
+    for write in records::all(&store.snapshot()) {
+        let Write::Record(table, key, Some(value)) = write else { panic!("unexpected {write:?}") };
+        let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
+        rewritten[table as usize].push((text(key), text(value)));
+    }
+    rewritten.iter_mut().for_each(|table| table.sort());
+    assert_eq!(rewritten, tables);
+}
