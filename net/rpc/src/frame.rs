@@ -1,16 +1,17 @@
-//! The bytes of a frame, and the 16 bytes with which a connection begins. All numbers are little-endian.
+//! The wire format of frames and of the 16-byte connection preamble. All integers are
+//! little-endian.
 //!
 //! ```text
-//! 0   length of the message u32
-//! 4   length of what is attached u32
+//! 0   message length u32
+//! 4   attachment length u32
 //! 8   kind u16
 //! 10  flags u16
-//! 12  number u32
+//! 12  request id u32
 //! 16  CRC32C of bytes 0..16 and the message u32
-//! 20  message, then what is attached
+//! 20  message, then attachment
 //! ```
 //!
-//! Invariant: lengths are checked before any memory is taken for them.
+//! Lengths are validated before any memory is allocated for them.
 
 use bytes::{Buf, Bytes, BytesMut};
 use stria_base::{
@@ -19,52 +20,54 @@ use stria_base::{
 };
 use stria_env::net::{Frame, LinkError};
 
-/// Number of bytes before the message.
+/// Size of the frame header.
 pub const HEAD_BYTES: usize = 20;
-/// Longest message, bytes: a page of 1,000 keys of 1 KiB and as much about each of them again.
+/// Maximum message size. It fits a listing page of 1,000 keys of 1 KiB, each with 1 KiB of
+/// metadata.
 pub const MESSAGE_BYTES_MAX: usize = 2 << 20;
-/// The largest number of bytes attached to one frame: a stripe of a large body.
+/// Maximum size of a frame's attachment: one stripe of a large body.
 pub const ATTACHED_BYTES_MAX: usize = 1 << 20;
-/// The largest number of bytes that a link's receiver holds before it has stored them: what a connection of 10 Gbit/s moves
-/// in 3 ms, which is longer than a flush of a good drive.
+/// The flow-control window: how many unprocessed bytes a receiver buffers per connection. A 10
+/// Gbit/s link transfers this in 3 ms, which is longer than a flush on a good drive.
 pub const WINDOW_BYTES: u64 = 4 << 20;
-/// Stored bytes are given back to the sender when they are at least this many: smaller grants would cost more than they help.
+/// Minimum size of a window update. Smaller updates would cost more than they gain.
 pub const GRANT_BYTES_MIN: u64 = WINDOW_BYTES / 8;
-/// A frame counts for at least this many bytes of the window, because the shortest one takes that much memory.
+/// Minimum share of the window that a frame uses, to account for its fixed memory overhead.
 const FRAME_COST_BYTES_MIN: u64 = 256;
-/// A message of at least this many bytes keeps the memory into which it was received; shorter ones are copied, so that they do
-/// not hold the memory of others.
+/// Messages of at least this size are split off the receive buffer without copying. Smaller ones
+/// are copied, so that they do not keep the whole buffer alive.
 const KEPT_BYTES_MIN: usize = 4096;
-/// Room behind a message that is still to come, bytes: what arrives together with its end must not move it to a larger place.
+/// Extra capacity reserved after an incomplete message, so that bytes that arrive with its end do
+/// not force a reallocation.
 const SPARE_BYTES: usize = 32 << 10;
-/// The kind of a frame that gives `number` bytes of the window back.
+/// The frame kind of a window update, which returns `number` bytes of credit to the sender.
 pub(crate) const KIND_GRANT: u16 = 0;
 
 const _: () = assert!(
     (HEAD_BYTES + MESSAGE_BYTES_MAX + ATTACHED_BYTES_MAX) as u64 + GRANT_BYTES_MIN <= WINDOW_BYTES,
-    "the largest frame fits the window while a grant is not due yet"
+    "the largest frame must fit the window before a window update is due"
 );
 
-/// What stands before the message of a frame.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// Length of the message, bytes.
     pub message_bytes: usize,
-    /// Length of what is attached, bytes.
+    /// Length of the attachment, in bytes.
     pub attached_bytes: usize,
     /// Type of the message.
     pub kind: u16,
-    /// Properties of the message.
+    /// Flags, whose meaning depends on the kind.
     pub flags: u16,
-    /// Number by which an answer names its question.
+    /// The id that matches a response to its request.
     pub number: u32,
 }
 
 impl Head {
-    /// The head of `frame`.
+    /// Returns the header for `frame`.
     ///
     /// # Panics
-    /// When the frame is larger than a frame may be.
+    /// If the message or the attachment exceeds its size limit.
     #[must_use]
     pub fn of(frame: &Frame) -> Self {
         let (message_bytes, attached_bytes) =
@@ -76,13 +79,13 @@ impl Head {
         Self { message_bytes, attached_bytes, kind: frame.kind, flags: frame.flags, number: frame.number }
     }
 
-    /// Number of bytes that the frame takes of its link's window.
+    /// Returns how many bytes of the flow-control window the frame uses.
     #[must_use]
     pub fn window_bytes(&self) -> u64 {
         ((HEAD_BYTES + self.message_bytes + self.attached_bytes) as u64).max(FRAME_COST_BYTES_MIN)
     }
 
-    /// The bytes of the head, with the checksum of itself and `message`.
+    /// Encodes the header, including the checksum over the header and `message`.
     #[must_use]
     pub fn encode(&self, message: &[u8]) -> [u8; HEAD_BYTES] {
         let mut bytes = [0; HEAD_BYTES];
@@ -104,11 +107,11 @@ fn checksum(head: &[u8], message: &[u8]) -> u32 {
     crc.finish()
 }
 
-/// Takes the next head and its message from the received bytes; `None` while they are not complete. What is attached to the
-/// frame follows in `received`, or is yet to come.
+/// Removes the next header and message from `received`. Returns `None` if they are incomplete. The
+/// caller reads the attachment, which follows the message.
 ///
 /// # Errors
-/// [`LinkError::Malformed`] when a length is too large or the checksum is wrong.
+/// [`LinkError::Malformed`] if a length exceeds its limit or the checksum is wrong.
 pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkError> {
     let Some(mut fields) = received.get(..HEAD_BYTES) else { return Ok(None) };
     let head = Head {
@@ -120,7 +123,7 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
     };
     let crc = fields.get_u32_le();
     if head.message_bytes > MESSAGE_BYTES_MAX || head.attached_bytes > ATTACHED_BYTES_MAX {
-        return Err(LinkError::Malformed("a length above the limit"));
+        return Err(LinkError::Malformed("frame length exceeds the limit"));
     }
     let end = HEAD_BYTES + head.message_bytes;
     if received.len() < end {
@@ -130,7 +133,7 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
         return Ok(None);
     }
     if checksum(received, &received[HEAD_BYTES..end]) != crc {
-        return Err(LinkError::Malformed("a wrong checksum"));
+        return Err(LinkError::Malformed("frame checksum mismatch"));
     }
     received.advance(HEAD_BYTES);
     let message = if head.message_bytes < KEPT_BYTES_MIN {
@@ -140,7 +143,8 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
     } else {
         let message = received.split_to(head.message_bytes).freeze();
         if received.len() <= SPARE_BYTES {
-            // A link that is idle from now on would keep the memory of its last message, and a core has links to all cores of all nodes.
+            // Release the large buffer. Each core connects to every core of every node, so idle
+            // connections must not retain their last message's memory.
             *received = BytesMut::from(&received[..]);
         }
         message
@@ -150,11 +154,11 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
 
 /// Length of the preamble, bytes.
 pub const PREAMBLE_BYTES: usize = 16;
-/// Begins a preamble: name and version of the protocol.
+/// The first bytes of the preamble: protocol name and version.
 const MAGIC: [u8; 8] = *b"stria/01";
 
-/// The first bytes of a connection to core `core` of another node: magic, core u16, two zeros, CRC32C of these. Any core of
-/// the node can accept the connection, read them, and hand it on.
+/// Returns the first bytes of a connection to `core` on another node: magic, core u16, two zero
+/// bytes, and the CRC32C of these. The listener reads them and passes the connection to that core.
 #[must_use]
 pub fn preamble(core: CoreId) -> [u8; PREAMBLE_BYTES] {
     let mut bytes = [0; PREAMBLE_BYTES];
@@ -165,7 +169,7 @@ pub fn preamble(core: CoreId) -> [u8; PREAMBLE_BYTES] {
     bytes
 }
 
-/// The core that a preamble names; `None` when the bytes are none.
+/// Returns the core that a preamble addresses, or `None` if the preamble is invalid.
 #[must_use]
 pub fn wanted_core(bytes: &[u8; PREAMBLE_BYTES]) -> Option<CoreId> {
     let core = CoreId(u16::from_le_bytes([bytes[8], bytes[9]]));
@@ -210,7 +214,8 @@ mod tests {
         for bit in 0..valid.len() * 8 {
             let mut changed = valid.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
-            // A length that grew within its limit leaves the frame incomplete: the checksum is compared when the rest is there.
+            // A corrupted length within the limit makes the frame look incomplete. Supply more
+            // bytes so that the checksum is verified.
             changed.extend_from_slice(&vec![0; MESSAGE_BYTES_MAX]);
             assert!(matches!(decode(&mut changed), Err(LinkError::Malformed(_))), "bit {bit}");
         }
@@ -222,7 +227,7 @@ mod tests {
             let mut bytes = encoded(&frame(Vec::new()));
             bytes[at..at + 4].copy_from_slice(&(limit as u32 + 1).to_le_bytes());
             let capacity = bytes.capacity();
-            assert_eq!(decode(&mut bytes), Err(LinkError::Malformed("a length above the limit")));
+            assert_eq!(decode(&mut bytes), Err(LinkError::Malformed("frame length exceeds the limit")));
             assert_eq!(bytes.capacity(), capacity);
         }
     }

@@ -1,7 +1,8 @@
-//! Links between nodes, above any stream of bytes: frames, checksums and windows.
+//! Framed connections between nodes, with checksums and flow control, over any byte stream.
 //!
-//! Invariant: the real and the simulated network run this code, and differ only in the [`Reader`] and [`Writer`] below
-//! it. A link belongs to one core. Deliberately absent: sockets, clocks, and what frames mean.
+//! The real and the simulated network both run this code, and differ only in the [`Reader`] and
+//! [`Writer`] below it. Each connection belongs to one core. This crate has no sockets or clocks,
+//! and does not interpret messages.
 
 pub mod frame;
 mod link;

@@ -1,7 +1,8 @@
-//! A link: frames over a stream of bytes, with a window that bounds what the receiver holds.
+//! A framed connection with credit-based flow control, which bounds the receiver's memory.
 //!
-//! Invariant: the link's task reads whatever the peer sends, and writes grants, also while nobody sends or receives, so
-//! that two ends cannot wait for each other. It waits only for a buffer for attached bytes. One core.
+//! Each connection has a task that keeps reading frames and sending window updates even if the
+//! application neither sends nor receives, so two peers cannot deadlock on each other. The task
+//! only ever waits for a buffer to hold an attachment. A connection is used by one core.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,51 +25,55 @@ use crate::{
     outbox::Outbox,
 };
 
-/// The receiving side of a stream of bytes. Its futures are dropped only together with it.
+/// The read half of a byte stream. A pending read is cancelled only when the reader is dropped.
 pub trait Reader<B>: 'static {
     /// Appends the next bytes to `to` and returns their number, 0 at the end of the stream.
     fn read(&mut self, to: &mut BytesMut) -> impl Future<Output = io::Result<usize>>;
     /// Fills `buf` from offset `from` to its length. Fails when the stream ends before.
     fn fill(&mut self, buf: B, from: usize) -> impl Future<Output = (io::Result<()>, B)>;
-    /// Number of the node that has proved to be at the other end; `None` when the stream cannot tell.
+    /// Returns the authenticated id of the peer node, or `None` if the stream has no
+    /// authentication.
     fn node(&self) -> Option<u16> {
         None
     }
 }
 
-/// The sending side of a stream of bytes. Its futures are dropped only together with it.
+/// The write half of a byte stream. A pending write is cancelled only when the writer is dropped.
 pub trait Writer: 'static {
     /// Writes all of `head`, then all of `body`.
     fn write(&mut self, head: Bytes, body: Bytes) -> impl Future<Output = io::Result<()>>;
 }
 
 struct Link<B> {
-    /// Number of the node at the other end, if that is proved.
+    /// The authenticated id of the peer node, if any.
     node: Option<u16>,
     outbox: RefCell<Outbox>,
-    /// Rings when there may be something to write.
+    /// Notified when there may be something to write.
     filled: Notify,
-    /// Bytes that the peer still takes.
+    /// Bytes that this end may still send before it needs a window update.
     room: Rc<Semaphore>,
-    /// One task at a time waits for room, so that small frames do not starve a large one.
+    /// Lets only one task at a time wait for send credit, so that small frames cannot starve a
+    /// large one.
     turn: Rc<Semaphore>,
     arrived: RefCell<VecDeque<Received<B>>>,
     arrival: Notify,
-    /// The window of this end: received frames occupy it until they are stored.
+    /// The receive window. A received frame occupies its share until the application releases it.
     window: Rc<Semaphore>,
-    /// Bytes that the peer may still send. Below what is free in the window by what it has yet to be told.
+    /// Bytes that the peer may still send. The free part of `window` is larger by the credit that
+    /// has not been sent to the peer yet.
     granted: Cell<u64>,
-    /// Why the link ended.
+    /// The reason why the connection closed; `None` while it is open.
     end: Cell<Option<LinkError>>,
     ended: Notify,
 }
 
-/// The sending half of a link.
+/// The sending half of a framed connection.
 pub struct Sender<B: IoBuf>(Rc<Link<B>>);
-/// The receiving half of a link.
+/// The receiving half of a framed connection.
 pub struct Receiver<B: IoBuf>(Rc<Link<B>>);
 
-/// Makes a link of a stream of bytes, behind the preamble. A task of this core moves its bytes until the link ends.
+/// Opens a framed connection over a byte stream whose preamble has been exchanged. Spawns a task on
+/// this core that performs the I/O until the connection closes.
 pub fn open<E: Env>(
     env: &E,
     reader: impl Reader<E::Buf>,
@@ -128,11 +133,11 @@ impl<B: IoBuf> Link<B> {
                     continue;
                 }
                 let granted = self.granted.get().checked_sub(head.window_bytes());
-                self.granted.set(granted.ok_or(LinkError::Malformed("more than the window"))?);
+                self.granted.set(granted.ok_or(LinkError::Malformed("the peer exceeded the flow-control window"))?);
                 if self.may_owe() {
                     self.filled.notify_all();
                 }
-                let room = self.window.try_take(head.window_bytes()).expect("what is granted is free");
+                let room = self.window.try_take(head.window_bytes()).expect("granted credit is free in the window");
                 let attached = match head.attached_bytes {
                     0 => None,
                     bytes => Some(attached(env, &mut reader, &mut received, bytes).await?),
@@ -159,14 +164,15 @@ impl<B: IoBuf> Link<B> {
         }
     }
 
-    /// Whether a grant is due once all that arrived is stored. Until then the link's task need not wake for each frame that is.
+    /// Whether a window update will be due once all received frames are released. If not, the
+    /// connection's task need not wake for each released frame.
     fn may_owe(&self) -> bool {
         WINDOW_BYTES - self.granted.get() >= GRANT_BYTES_MIN
     }
 
     fn take_grant(&self, bytes: u64) -> Result<(), LinkError> {
         if self.room.free() + bytes > WINDOW_BYTES {
-            return Err(LinkError::Malformed("a grant of more than was sent"));
+            return Err(LinkError::Malformed("window update exceeds the bytes sent"));
         }
         self.room.add(bytes);
         Ok(())
@@ -193,7 +199,7 @@ impl<B: IoBuf> Link<B> {
     }
 }
 
-/// Receives `bytes` attached bytes, of which some may have arrived with the message.
+/// Receives an attachment of `bytes` bytes, part of which may already be in `received`.
 async fn attached<E: Env>(
     env: &E,
     reader: &mut impl Reader<E::Buf>,
@@ -221,7 +227,7 @@ impl<B: IoBuf> LinkSender for Sender<B> {
     async fn send(&self, frame: Frame) -> Result<(), LinkError> {
         let link = &self.0;
         let head = Head::of(&frame);
-        assert_ne!(head.kind, KIND_GRANT, "the network's own kind");
+        assert_ne!(head.kind, KIND_GRANT, "this kind is reserved for window updates");
         let ended = link.ended.notified();
         if let Some(error) = link.end.get() {
             return Err(error);
@@ -231,7 +237,7 @@ impl<B: IoBuf> LinkSender for Sender<B> {
             link.room.take(head.window_bytes()).await.keep();
         };
         if let Either::First(()) = race(ended, taken).await {
-            return Err(link.end.get().expect("set before anybody is told"));
+            return Err(link.end.get().expect("the error is set before waiters are notified"));
         }
         link.outbox.borrow_mut().put(head, frame);
         link.filled.notify_all();

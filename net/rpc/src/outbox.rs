@@ -1,6 +1,7 @@
-//! Frames on their way to the stream of bytes.
+//! The queue of encoded frames that wait to be written to the byte stream.
 //!
-//! Invariant: bytes leave in the order in which frames were put in. The link's window bounds what is in here.
+//! Frames are written in the order in which they were queued. The flow-control window bounds the
+//! queue's size.
 
 use std::collections::VecDeque;
 
@@ -9,14 +10,14 @@ use stria_env::net::Frame;
 
 use crate::frame::Head;
 
-/// Pieces below this many bytes are copied, so that many small ones leave with one call of the kernel, which costs more than the
+/// Buffers smaller than this are copied together, because one system call costs more than the
 /// copies.
 const COPIED_BYTES_MAX: usize = 4096;
 
 /// Encoded frames that have not been written yet.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    /// Each pair is copied small pieces, and the large piece behind them.
+    /// Each pair holds a run of coalesced small buffers and the large buffer that follows it.
     ready: VecDeque<(Bytes, Bytes)>,
     copied: BytesMut,
 }
@@ -33,7 +34,8 @@ impl Outbox {
         }
     }
 
-    /// The bytes that are written next, in two parts.
+    /// Removes the next bytes to write: coalesced small buffers, then one large buffer (possibly
+    /// empty).
     pub(crate) fn take(&mut self) -> Option<(Bytes, Bytes)> {
         self.ready
             .pop_front()

@@ -1,24 +1,27 @@
-//! Deadlocks: owners of claims who wait for each other.
+//! Deadlock detection for client locks and semaphores.
 //!
-//! Invariant: a claim is refused only when its owner would wait until a lease ends. An owner is free when he waits for nothing, or when everything
-//! that he waits for comes to him in the end; who is free releases what he holds.
+//! The detector simulates the best case. An owner is *unblocked* if it waits for nothing, or if all
+//! its waiting requests are eventually granted. An unblocked owner releases everything it holds,
+//! which may unblock others. An owner that is still blocked at the fixed point could proceed only
+//! after a lease expires, so its request is rejected.
 
 use std::collections::BTreeMap;
 
 use super::{Claim, Lock, Rule};
 
-/// How often all names are looked at: in a longer chain of owners a deadlock ends with the first lease that is not renewed.
+/// Maximum number of passes over all locks. A longer cycle goes undetected, and ends when one of
+/// its leases expires.
 const LOOKS_MAX: usize = 64;
 
-/// A lock for which somebody waits.
+/// A lock that has waiting requests.
 struct Queue<'l> {
     lock: &'l Lock,
     waiting: Vec<&'l Claim>,
-    /// How many of those who wait get their turn.
+    /// Number of waiting requests that are known to be granted eventually.
     served: usize,
 }
 
-/// For each owner, how many of his claims wait in vain, as far as is known.
+/// The number of each owner's waiting requests that are not yet known to be granted.
 type InVain<'l> = BTreeMap<&'l str, usize>;
 
 fn is_free(claim: &Claim, in_vain: &InVain<'_>) -> bool {
@@ -26,7 +29,8 @@ fn is_free(claim: &Claim, in_vain: &InVain<'_>) -> bool {
 }
 
 impl<'l> Queue<'l> {
-    /// Gives those their turn to whom a slot comes: each is taken in the end by somebody who does not release it, if there is such a one.
+    /// Grants waiting requests in order while a slot will become free. A request of an owner that
+    /// stays blocked keeps its slot.
     fn serve(&mut self, in_vain: &mut InVain<'l>) {
         let slots = self.lock.holders().filter(|claim| is_free(claim, in_vain)).count();
         let mut taken = self.waiting[..self.served].iter().filter(|claim| !is_free(claim, in_vain)).count();
@@ -38,9 +42,9 @@ impl<'l> Queue<'l> {
     }
 }
 
-/// Whether an owner waits for a name that never comes to him.
+/// Whether `owner` waits for a lock that will never be granted.
 pub(crate) fn is_stuck<'l>(locks: impl Iterator<Item = &'l Lock>, owner: &str) -> bool {
-    // At a barrier somebody else may come.
+    // Barriers are excluded, because another party may still arrive.
     let with_slots = locks.filter(|lock| matches!(lock.rule, Rule::Slots(_)));
     let queues = with_slots.map(|lock| Queue { lock, waiting: lock.waiting().collect(), served: 0 });
     let mut queues: Vec<Queue<'_>> = queues.filter(|queue| !queue.waiting.is_empty()).collect();

@@ -1,14 +1,15 @@
-//! Locks that clients of a cluster share: who holds a name, and who waits for it.
+//! The state machine of the lock service, which offers locks, semaphores and barriers to clients.
 //!
 //! ```text
-//! claim ──► waits, in the order of arrival ──► holds, with a fence ──► released, or its lease is over
+//! acquire ──► waiting (FIFO) ──► held, with a fencing token ──► released, or lease expired
 //! ```
 //!
-//! Names belong to the space that stands before their first `/`, such as an account: what one space does is nothing to others.
+//! The part of a lock's name before the first `/` is its namespace, usually an account id. Limits
+//! and deadlock detection apply per namespace.
 //!
-//! Invariant: all here is a value or a pure function, so that every node of a cluster comes to the same. Time does not appear: one node finds out
-//! which leases are over, and says so by a change that counts only if the lease was not renewed meanwhile. Deliberately absent: clocks, links,
-//! rights.
+//! Everything here is deterministic, so all nodes reach the same state. There are no clocks: the
+//! Raft leader detects expired leases and proposes [`LockChange::Expire`], which takes effect only
+//! if the lease was not renewed in the meantime. Authorization is the caller's job.
 
 mod deadlock;
 
@@ -16,61 +17,63 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-/// The largest number of claims of one space.
+/// Maximum number of held and waiting requests in one namespace.
 pub const CLAIMS_MAX: usize = 1_000;
 
-/// How claims of a name become holders.
+/// The kind of a lock, which determines when requests are granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Rule {
-    /// So many hold the name at the same time: one holds a lock, several a semaphore.
+    /// A semaphore with this many slots. One slot makes it a mutex.
     Slots(u16),
-    /// All begin to hold the name together, once there are so many: a barrier.
+    /// A barrier, which grants requests together once this many parties are waiting.
     Parties(u16),
 }
 
-/// A client's claim to hold a name.
+/// A client's request for a lock, either waiting or granted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// Number of the claim; later claims have higher numbers.
+    /// The id of the request. Later requests have higher tickets.
     pub ticket: u64,
-    /// Who claims: a name that the client chose for one task. An owner has one claim of a name, and waits for all that he claims.
+    /// A name that the client chose for the requesting task. An owner has at most one request per
+    /// lock, and is assumed to be blocked while any of its requests is waiting.
     pub owner: String,
-    /// For how long the claim lasts after it was made or renewed, milliseconds.
+    /// The lease duration in milliseconds, measured from the request or its last renewal.
     pub lease_ms: u32,
-    /// How often the lease was renewed.
+    /// Number of times that the lease was renewed.
     pub renewals: u64,
-    /// Set while the claim holds the name: a number that grows from holder to holder, by which a storage can refuse those who held before.
+    /// The fencing token, set once the request is granted. It increases from holder to holder, so a
+    /// protected resource can reject earlier holders.
     pub fence: Option<u64>,
 }
 
-/// A name, with its holders and those who wait.
+/// One named lock with its holders and waiters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// How claims become holders.
+    /// Whether this is a semaphore or a barrier, and its size.
     pub rule: Rule,
-    /// All claims, in the order of their tickets.
+    /// All granted and waiting requests, in ticket order.
     pub claims: Vec<Claim>,
 }
 
 impl Lock {
-    /// The claims that hold the name.
+    /// Returns the granted requests.
     pub fn holders(&self) -> impl Iterator<Item = &Claim> {
         self.claims.iter().filter(|claim| claim.fence.is_some())
     }
 
-    /// The claims that wait, the first one first.
+    /// Returns the waiting requests, oldest first.
     pub fn waiting(&self) -> impl Iterator<Item = &Claim> {
         self.claims.iter().filter(|claim| claim.fence.is_none())
     }
 
-    /// The claim with this ticket.
+    /// Returns the request with this ticket.
     #[must_use]
     pub fn claim(&self, ticket: u64) -> Option<&Claim> {
         self.claims.iter().find(|claim| claim.ticket == ticket)
     }
 
-    /// Lets claims hold the name that may, with this fence.
+    /// Grants as many waiting requests as the lock's kind allows.
     fn grant(&mut self, fence: u64) {
         let (holding, waiting) = (self.holders().count(), self.waiting().count());
         let granted = match self.rule {
@@ -79,42 +82,43 @@ impl Lock {
         };
         for claim in self.claims.iter_mut().filter(|claim| claim.fence.is_none()).take(granted) {
             claim.fence = Some(fence);
-            // The lease begins anew, so that the new holder has all of it.
+            // Restart the lease, so that the new holder gets its full duration.
             claim.renewals += 1;
         }
     }
 }
 
-/// A change of the locks.
+/// An operation on one lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A client claims a name, or says again that it does: then its lease begins anew.
+    /// Requests the lock. A repeated request of the same owner renews its lease.
     Claim {
-        /// How claims of the name become holders; the first claim decides.
+        /// The kind of lock. It must match that of existing requests.
         rule: Rule,
-        /// Who claims.
+        /// The name of the requesting task.
         owner: String,
-        /// For how long the claim lasts, milliseconds.
+        /// The lease duration in milliseconds.
         lease_ms: u32,
     },
-    /// The lease of this claim begins anew.
+    /// Renews the lease of the request with this ticket.
     Renew(u64),
-    /// The client gives up this claim, or what it holds.
+    /// Releases or cancels the request with this ticket.
     Release(u64),
-    /// The lease of a claim is over, if it was renewed so often.
+    /// Expires the request with this ticket (first field), provided that its renewal count still
+    /// equals the second field.
     Expire(u64, u64),
 }
 
-/// Why a change was refused. Nothing changed.
+/// The reason why a lock operation was rejected. Nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// There is no such claim: it was released, or its lease is over.
+    /// The request does not exist: it was released, or its lease expired.
     NoSuchClaim,
-    /// The name has claims by another rule.
+    /// The lock is in use with a different kind or size.
     OtherRule(Rule),
-    /// There are [`CLAIMS_MAX`] claims.
+    /// The namespace already has [`REQUESTS_MAX`] requests.
     TooMany,
-    /// The claim would wait for ever: whoever holds the name waits in the end for this owner.
+    /// The request would deadlock: the holder waits, directly or indirectly, for this owner.
     Deadlock,
 }
 
@@ -134,40 +138,41 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// All names that are claimed.
+/// All locks that have at least one request, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Locks(BTreeMap<String, Arc<Lock>>);
 
 impl Locks {
-    /// The locks with these names.
+    /// Builds the table from stored locks.
     #[must_use]
     pub fn load(locks: impl Iterator<Item = (String, Lock)>) -> Self {
         Self(locks.map(|(name, lock)| (name, Arc::new(lock))).collect())
     }
 
-    /// A name that is claimed; `None` when nobody claims it.
+    /// Returns the lock with this name, or `None` if it has no requests.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<Lock>> {
         self.0.get(name)
     }
 
-    /// All names that are claimed, in their order.
+    /// Returns all locks, ordered by name.
     pub fn all(&self) -> impl Iterator<Item = (&str, &Arc<Lock>)> {
         self.0.iter().map(|(name, lock)| (&**name, lock))
     }
 
-    /// The locks in the space of `name`.
+    /// Returns the locks in the same namespace as `name`.
     fn in_space(&self, name: &str) -> impl Iterator<Item = &Lock> {
         let space = name.split_once('/').map_or(String::new(), |(space, _)| format!("{space}/"));
         let from = self.0.range(space.clone()..);
         from.take_while(move |(name, _)| name.starts_with(&space)).map(|(_, lock)| &**lock)
     }
 
-    /// The locks after a change of one name. `number` is higher than with all changes before: a new claim has it as its ticket, and new
-    /// holders as their fence.
+    /// Applies a change to the lock `name` and returns the new table. `number` must be higher than
+    /// in all earlier calls. It becomes the ticket of a new request and the fencing token of new
+    /// holders.
     ///
     /// # Errors
-    /// See [`Refused`].
+    /// See [`LockError`].
     pub fn apply(&self, name: &str, change: &Change, number: u64) -> Result<Self, Refused> {
         let known = self.get(name);
         let mut lock = match (known, change) {
@@ -180,7 +185,7 @@ impl Locks {
             Change::Claim { owner, lease_ms, .. } => {
                 let claims = self.in_space(name).map(|lock| lock.claims.len()).sum::<usize>();
                 match lock.claims.iter_mut().find(|claim| claim.owner == *owner) {
-                    // Its answer was lost.
+                    // The client is retrying because the response was lost.
                     Some(known) => (known.lease_ms, known.renewals) = (*lease_ms, known.renewals + 1),
                     None if claims >= CLAIMS_MAX => return Err(Refused::TooMany),
                     None => {
@@ -252,7 +257,7 @@ mod tests {
         let next = three.apply("a", &Change::Release(1), 4).expect("it holds");
         assert_eq!(holders(&next, "a"), [(2, 4)]);
         let early = next.apply("a", &Change::Expire(2, 0), 5);
-        assert_eq!(early, Err(Refused::NoSuchClaim), "its lease begins with its turn");
+        assert_eq!(early, Err(Refused::NoSuchClaim), "the lease restarts when the lock is granted");
         let renewed = next.apply("a", &Change::Renew(2), 5).expect("it holds");
         assert_eq!(renewed.apply("a", &Change::Expire(2, 1), 6), Err(Refused::NoSuchClaim), "it was renewed");
         let last = renewed.apply("a", &Change::Expire(2, 2), 6).expect("it is over");
@@ -272,11 +277,11 @@ mod tests {
         assert_eq!(three.apply("s", &claim(Rule::Slots(1), "x"), 9), Err(Refused::OtherRule(slots)));
         let barrier = Rule::Parties(2);
         let one = after(&[("b", claim(barrier, "x"))]);
-        let again = one.apply("b", &claim(barrier, "x"), 2).expect("said twice");
-        assert_eq!((holders(&one, "b"), holders(&again, "b")), (vec![], vec![]), "one alone opens nothing");
-        let two = one.apply("b", &claim(barrier, "y"), 2).expect("there is room");
+        let again = one.apply("b", &claim(barrier, "x"), 2).expect("a retry");
+        assert_eq!((holders(&one, "b"), holders(&again, "b")), (vec![], vec![]), "one party does not open the barrier");
+        let two = one.apply("b", &claim(barrier, "y"), 2).expect("accepted");
         assert_eq!(holders(&two, "b"), [(1, 2), (2, 2)]);
-        let later = two.apply("b", &claim(barrier, "z"), 3).expect("there is room");
+        let later = two.apply("b", &claim(barrier, "z"), 3).expect("accepted");
         assert_eq!(later.get("b").expect("claimed").waiting().count(), 1, "it waits for the next round");
     }
 
@@ -285,11 +290,11 @@ mod tests {
         let lock = Rule::Slots(1);
         let crossed = after(&[("a", claim(lock, "x")), ("b", claim(lock, "y")), ("a", claim(lock, "y"))]);
         assert_eq!(crossed.apply("b", &claim(lock, "x"), 4), Err(Refused::Deadlock));
-        assert!(crossed.apply("b", &claim(lock, "z"), 4).is_ok(), "somebody else may wait");
-        // Owners of other spaces have nothing to do with it.
+        assert!(crossed.apply("b", &claim(lock, "z"), 4).is_ok(), "another owner may wait");
+        // Owners with the same name in different namespaces are unrelated.
         let apart = after(&[("1/a", claim(lock, "x")), ("2/b", claim(lock, "x")), ("2/b", claim(lock, "y"))]);
         assert!(apart.apply("1/a", &claim(lock, "y"), 4).is_ok());
-        // Of two slots one will be free.
+        // Owner z will eventually release one of the two slots.
         let slots = Rule::Slots(2);
         let shared = after(&[
             ("s", claim(slots, "y")),

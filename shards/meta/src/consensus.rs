@@ -1,6 +1,7 @@
-//! The decision which commands change the state of the control plane, and in which order.
+//! The interface through which commands are ordered, made durable and applied.
 //!
-//! Invariant: all who watch see the same states in the same order, and none that could still be lost. Used on the control thread.
+//! All subscribers see the same states in the same order, and never a state that could still be
+//! lost. Used on the control thread.
 
 use std::{future::Future, sync::Arc};
 
@@ -8,35 +9,36 @@ use tokio::sync::watch;
 
 use crate::{Command, MetaError, MetaStoreError, Snapshot};
 
-/// Why the control plane did not do what it was asked.
+/// A failed request to the control plane.
 #[derive(Debug)]
 pub enum ControlError {
-    /// The change is not allowed, for example because the bucket exists already.
+    /// The command was rejected, for example because the bucket already exists.
     Refused(MetaError),
-    /// The database of buckets (LMDB) failed; nothing changed.
+    /// The metadata store (LMDB) failed. Nothing changed.
     Store(MetaStoreError),
-    /// The control plane is ending, too much waits for it, or no majority of the cluster can be reached; nothing changed.
+    /// The control plane is shutting down, is overloaded or has no quorum. Nothing changed.
     Unavailable,
-    /// The cluster did not decide in time: the change may be made yet, or not.
+    /// The command timed out. It may still be committed.
     Undecided,
 }
 
-/// Decides on commands and applies them. One node decides alone ([`SingleNode`](crate::SingleNode)); several have to agree
-/// ([`RaftNode`](crate::RaftNode)).
+/// Orders, commits and applies commands. A standalone server uses
+/// [`SingleNode`](crate::SingleNode), and a cluster uses [`RaftNode`](crate::RaftNode).
 pub trait Consensus {
-    /// Proposes a command, and waits until it is decided, durable and applied. Returns the state that this command left.
-    /// A caller that stops waiting does not take its command back.
+    /// Proposes a command and waits until it is committed and applied. Returns the resulting state.
+    /// Dropping the future does not cancel the command.
     ///
     /// # Errors
-    /// See [`ControlError`]: nothing changed, but for [`ControlError::Undecided`].
+    /// See [`ControlError`]. Nothing changed, unless the error is [`ControlError::OutcomeUnknown`].
     fn propose(&self, command: Command) -> impl Future<Output = Result<Arc<Snapshot>, ControlError>>;
 
-    /// The state that the last command left, and notice of newer ones. Whoever looks seldom misses those in between. A state can
-    /// be seen here before the command that made it is answered, never after.
+    /// Subscribes to the latest state. A slow subscriber skips intermediate states. A state is
+    /// visible here before [`Self::propose`] returns it.
     fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>>;
 
-    /// Where the control thread notes the epoch of the newest state that all cores of this node have; `u64::MAX` until they serve.
-    /// Commands of other nodes are answered when it has come that far here.
+    /// Returns the channel on which the control thread reports the latest epoch that all local
+    /// cores have installed (`u64::MAX` until the cores serve). Other nodes wait for this epoch
+    /// before they acknowledge a change.
     fn published(&self) -> watch::Sender<u64>;
 
     /// Returns a state that includes every command that any node had acknowledged when the call
@@ -63,7 +65,8 @@ pub trait Consensus {
         async {}
     }
 
-    /// Prepares for an orderly end: nobody should have to wait for this process when it is gone. Takes some seconds at most.
+    /// Hands this node's primaries and Raft leadership to other nodes before a graceful shutdown.
+    /// Takes a few seconds at most.
     fn step_back(&self) -> impl Future<Output = ()> {
         async {}
     }

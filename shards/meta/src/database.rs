@@ -32,7 +32,7 @@ use crate::MetaStoreError;
 pub const DATA_FILE: &str = "data.mdb";
 /// The longest key that LMDB stores, in bytes.
 pub(crate) const KEY_BYTES_MAX: usize = 511;
-/// Address space reserved for LMDB: room for hundreds of accounts at their configuration limits.
+/// Address space reserved for LMDB, enough for hundreds of accounts at their configuration limits.
 const MAP_BYTES: usize = 64 * GIB as usize;
 /// Name of the LMDB database that holds the checksums, and the key of its only record.
 const CHECKSUMS: &str = "checksums";
@@ -106,7 +106,7 @@ impl Database {
         // SAFETY: only LMDB writes the mapped file, under its own lock, and nothing truncates it.
         // Each process opens it once.
         let env = unsafe { options.open(directory) }?;
-        // A reader of a killed backup would keep LMDB from reusing pages.
+        // A stale reader, left by a killed backup process, would keep LMDB from reusing pages.
         env.clear_stale_readers()?;
         let mut txn = env.write_txn()?;
         let checksums = env.create_database(&mut txn, Some(CHECKSUMS))?;

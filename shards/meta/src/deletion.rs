@@ -1,13 +1,19 @@
-//! The deletion of a bucket, in two commands.
+//! Two-phase bucket deletion.
 //!
 //! ```text
-//! open ── BeginDeletion ──► being deleted ── EndDeletion, the bucket was empty ──► tombstone
-//!   ▲                              │
-//!   └──── EndDeletion, it was not ─┘
+//! open ── BeginDeletion ──► deleting ── EndDeletion (bucket was empty) ──► tombstone
+//!   ▲                           │
+//!   └── EndDeletion (not empty) ┘
 //! ```
 //!
-//! Invariant: a bucket is removed only after a time in which no core took writes to it. Between the two commands every core has
-//! refused new writes, waited for those under way and said whether it has objects. Runs where commands are applied.
+//! S3 deletes only empty buckets, but a bucket's objects are spread over many shards. The emptiness
+//! check must therefore not race with writes. `BeginDeletion` makes every core reject new writes to
+//! the bucket. The node that handles the request then waits for in-flight writes and asks every
+//! shard whether it holds objects of the bucket. `EndDeletion` either replaces the bucket with a
+//! tombstone or reopens it.
+//!
+//! If that node fails between the two commands, the supervisor reopens the bucket after a timeout.
+//! A standalone server reopens it at its next start.
 
 use std::sync::Arc;
 
@@ -18,7 +24,8 @@ use crate::state::{MetaError, Record, Snapshot};
 impl Snapshot {
     pub(crate) fn begin_deletion(&mut self, name: &str, id: BucketId) -> Result<(), MetaError> {
         let known = self.bucket(name, id)?;
-        // The two deletions would not know of each other: the one that ends first could open the bucket under the other's eyes.
+        // Concurrent deletions are unsafe: one could reopen the bucket for writes while the other
+        // is still checking that it is empty.
         if known.is_deleting {
             return Err(MetaError::BeingDeleted);
         }
@@ -28,7 +35,7 @@ impl Snapshot {
 
     pub(crate) fn end_deletion(&mut self, name: &str, id: BucketId, is_gone: bool) -> Result<(), MetaError> {
         let known = self.bucket(name, id)?;
-        // A bucket that takes writes may have objects by now, whatever was found before.
+        // The bucket was reopened, so an earlier emptiness check is no longer valid.
         if !known.is_deleting {
             return Err(MetaError::NotBeingDeleted);
         }

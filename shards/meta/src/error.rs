@@ -4,7 +4,7 @@ use std::io;
 
 use stria_base::ErrorClass;
 
-/// Why the state of the control plane could not be read or written.
+/// A failure to read or write the metadata store.
 #[derive(Debug, thiserror::Error)]
 pub enum MetaStoreError {
     /// LMDB failed.
@@ -23,7 +23,7 @@ pub enum MetaStoreError {
     #[error("the metadata store is corrupt: cannot decode a record: {0}")]
     Record(#[from] serde_json::Error),
     /// A newer release wrote a record.
-    #[error("the metadata is of format {found}, this release knows up to {newest}: start the newer release")]
+    #[error("the metadata has format {found}, but this release supports only up to {newest}; run the newer release")]
     NewerFormat {
         /// The format version of the record.
         found: u16,
@@ -31,12 +31,12 @@ pub enum MetaStoreError {
         newest: u16,
     },
     /// Raft cannot start from the stored log.
-    #[error("the cluster's log cannot be used: {0}")]
+    #[error("cannot start Raft from the stored log: {0}")]
     Raft(String),
 }
 
 impl MetaStoreError {
-    /// The class of the error, which says what can be done about it.
+    /// Classifies the error, so that callers can decide whether to retry.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {

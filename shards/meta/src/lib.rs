@@ -1,12 +1,13 @@
-//! Cluster-wide state of the control plane: buckets, accounts and the map of the cluster.
+//! Cluster-wide metadata: buckets, accounts, client locks and the cluster map.
 //!
-//! `state` is a pure state machine: a command and the state give a new state or a refusal, with no I/O, so that the log of Raft can
-//! feed it. `store` keeps it in LMDB. [`Consensus`] decides which commands there are, and in which order: [`SingleNode`] alone, or
-//! the [`RaftNode`]s of a cluster together. The cores only ever see immutable [`Snapshot`]s stamped with an epoch.
+//! [`state`] is a pure state machine: it applies a [`Command`] to a [`Snapshot`] and returns the
+//! next snapshot or an error. [`store`] persists the state in LMDB. A [`Consensus`] implementation
+//! orders the commands: [`SingleNode`] on a standalone server, [`RaftNode`] in a cluster. Data
+//! cores only read immutable snapshots, each identified by an epoch.
 //!
-//! Invariant: a command is durable in LMDB before its snapshot is published. Runs on the control thread and on the metadata
-//! thread; snapshots are read by every core. Deliberately absent: object rows, sockets, anything a request waits for other than
-//! changes of buckets and accounts.
+//! A command is durable in LMDB before its snapshot is published. This crate runs on the control
+//! thread and the metadata thread. It stores no object rows and opens no sockets, and object
+//! requests never wait for it.
 
 mod consensus;
 mod database;

@@ -1,7 +1,8 @@
-//! Which quotas hold for which buckets.
+//! Computes which quotas apply to each bucket.
 //!
-//! Invariant: a bucket counts for its own quota, for that of the user who made it, and for that of the account that owns it. Runs on
-//! the control thread, at each change; the cores find the result in their snapshot.
+//! A bucket's usage is charged to its own quota, to that of the user who created it, and to that of
+//! the account that owns it. The result is recomputed when one of them changes, and is published in
+//! the snapshot.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,7 +11,7 @@ use stria_base::Quotas;
 
 use crate::state::Buckets;
 
-/// Finds the quotas of all buckets, users and accounts.
+/// Collects the quotas of all buckets, users and accounts.
 pub(crate) fn compile(buckets: &Buckets, accounts: &Accounts) -> Quotas {
     let mut quotas = Quotas::default();
     let mut set = |arn: String, quota: Quota| -> Arc<str> {
@@ -71,7 +72,7 @@ mod tests {
         let ann = Entity { name: "ann".into(), path: "/".into(), id: "AIDA1".into(), ..Entity::default() };
         run(&account(Change::Create(stria_accounts::Kind::User, ann)));
         for (name, owner, maker) in
-            [("hers", "c0", Some("AIDA1")), ("his", "c0", None), ("other", "c1", None)]
+            [("by-user", "c0", Some("AIDA1")), ("by-root", "c0", None), ("other", "c1", None)]
         {
             let mut create = Command::create(name, owner);
             if let Command::CreateBucket { maker: made_by, .. } = &mut create {
@@ -89,7 +90,7 @@ mod tests {
         };
         let (user, root) = ("arn:aws:iam::111122223333:user/ann", "arn:aws:iam::111122223333:root");
         assert_eq!(names("hers"), ["arn:aws:s3:::hers", user, root]);
-        assert_eq!((names("his"), names("other")), (vec![root], vec![]));
+        assert_eq!((names("by-root"), names("other")), (vec![root], vec![]));
         assert_eq!(after.quotas.limits[user], Amount { bytes: 1, objects: u64::MAX });
         let same = run(&account(Change::SetBoundary {
             kind: stria_accounts::Kind::User,
@@ -98,7 +99,7 @@ mod tests {
         }));
         assert!(
             std::sync::Arc::ptr_eq(&same.quotas, &after.quotas),
-            "cores see that nothing changed for them"
+            "unchanged quotas must keep their identity"
         );
     }
 }

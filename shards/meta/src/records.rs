@@ -24,8 +24,8 @@ use crate::{
     state::{BUCKET_FORMAT, Bucket, Command, Compile, Record, Snapshot},
 };
 
-/// The format in the header. Format 5 added checksums and tombstones; earlier releases would not
-/// maintain them, and refuse it.
+/// The store's format version. Version 5 added checksums and tombstones. Earlier releases would not
+/// maintain them, and reject this version.
 pub(crate) const FORMAT: u16 = 5;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
@@ -34,7 +34,7 @@ const LOCK: &str = "lock/";
 /// The keys and values of each table in [`Table::STATE`].
 pub(crate) type StateRecords<'r> = [Vec<(&'r str, &'r [u8])>; Table::STATE.len()];
 
-/// The record with the format and the counters of the state.
+/// The record that holds the store's format version and counters.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub format: u16,
@@ -63,7 +63,8 @@ fn lock(state: &Snapshot, name: &str) -> Write {
     json(Table::Cluster, format!("{LOCK}{name}"), state.locks.get(name))
 }
 
-/// The records that `command` changed when it turned `before` into `next`, except the header.
+/// Returns the writes for the records that `command` changed from `before` to `next`, excluding the
+/// header.
 pub(crate) fn changed(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<Write> {
     match command {
         Command::Account(_) => accounts(&before.accounts, &next.accounts),
@@ -107,7 +108,8 @@ fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<Write> {
     merged.chain(changed).map(record).collect()
 }
 
-/// The records in which two maps differ. A map never loses a node or a PG.
+/// Returns the writes for the records that differ between two maps. Nodes and PGs are never deleted
+/// from a map.
 fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<Write> {
     let nodes = next.nodes.iter().filter(|(id, node)| before.nodes.get(id) != Some(node));
     let pgs = next.pgs.iter().enumerate().filter(|(pg, entry)| before.pgs.get(*pg) != Some(entry));
@@ -154,7 +156,7 @@ pub(crate) fn load(
             Arc::make_mut(&mut state.states).add_tombstones(ids);
         }
     }
-    // Stores of earlier releases have no checksums, so implausible ids are the only evidence there.
+    // Stores of earlier releases have no checksums, so check the ids to detect corruption.
     let mut names_by_id = BTreeMap::new();
     for (name, value) in buckets {
         let record: Record = serde_json::from_slice(value)?;

@@ -1,7 +1,7 @@
-//! The consensus of a node that decides alone: a thread that applies commands to LMDB, one after the other.
+//! The [`Consensus`] of a standalone server: one thread applies commands to LMDB in order.
 //!
-//! Invariant: a command is answered after the sync of LMDB that made it durable, and commands take effect in the order in which they
-//! were proposed. LMDB blocks for its syncs, so nothing else runs on this thread.
+//! A command is acknowledged after the LMDB sync that makes it durable. LMDB blocks on its syncs,
+//! so nothing else runs on this thread.
 
 use std::{io, sync::Arc, thread};
 
@@ -9,10 +9,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapshot};
 
-/// The largest number of commands that wait for the thread; further ones wait for room.
+/// Capacity of the command queue. Senders wait when it is full.
 const QUEUE: usize = 64;
-/// By how much the thread's niceness is above that of the cores: where all processors are busy, a core gets ten times its time. Costly
-/// configurations would delay every request otherwise.
+/// Niceness of the metadata thread relative to the data cores. Under CPU contention a data core
+/// gets about ten times as much time, so compiling a large configuration does not delay requests.
 const NICENESS: i32 = 10;
 
 enum StoreRequest {
@@ -20,9 +20,9 @@ enum StoreRequest {
     Scrub(oneshot::Sender<Result<(), ControlError>>),
 }
 
-/// Applies commands on a thread of its own. Dropping it waits until the commands in the queue are applied.
+/// Applies commands on a dedicated thread. Dropping it waits until all queued commands are applied.
 pub struct SingleNode {
-    // Fields are dropped in this order: the thread ends when the queue is closed and empty.
+    // Must be dropped before `_thread`: the thread exits when the queue is closed and empty.
     requests: mpsc::Sender<StoreRequest>,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     _thread: Joined,
@@ -32,16 +32,16 @@ struct Joined(Option<thread::JoinHandle<()>>);
 
 impl Drop for Joined {
     fn drop(&mut self) {
-        // A panic of the thread has ended the process, or fails the test that sees its proposals unanswered.
+        // A panic in the thread has already aborted the process (or fails the running test).
         let _ = self.0.take().map(thread::JoinHandle::join);
     }
 }
 
 impl SingleNode {
-    /// Starts the thread that owns `store` from now on.
+    /// Starts the thread, which takes ownership of `store`.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If the thread cannot be spawned.
     pub fn start(store: MetaStore) -> io::Result<Self> {
         let (requests, queue) = mpsc::channel(QUEUE);
         let (newest, snapshots) = watch::channel(store.snapshot());
@@ -78,7 +78,7 @@ impl Consensus for SingleNode {
     }
 
     fn published(&self) -> watch::Sender<u64> {
-        // There is no other node that looks.
+        // A standalone server has no peers that would wait for this value.
         watch::Sender::new(u64::MAX)
     }
 }
@@ -88,7 +88,7 @@ fn decide(
     mut queue: mpsc::Receiver<StoreRequest>,
     newest: &watch::Sender<Arc<Snapshot>>,
 ) {
-    // Where a sandbox forbids it, the thread only takes more than its share.
+    // A sandbox may forbid this. The thread then runs at normal priority.
     let _ = rustix::process::nice(NICENESS);
     // Sending a response fails if the server is stopping; that is ignored.
     while let Some(request) = queue.blocking_recv() {
@@ -147,7 +147,7 @@ mod tests {
         let node = SingleNode::start(open(directory.path())).expect("a thread");
         for nth in 0..QUEUE / 2 {
             let request = StoreRequest::Apply(Command::create(&format!("b{nth}"), "o"), oneshot::channel().0);
-            node.requests.try_send(request).unwrap_or_else(|_| panic!("there is room"));
+            node.requests.try_send(request).unwrap_or_else(|_| panic!("the queue is full"));
         }
         drop(node);
         assert_eq!(open(directory.path()).snapshot().buckets.size(), QUEUE / 2);

@@ -1,4 +1,4 @@
-//! The state machine of the control plane: commands in, a new immutable snapshot or a refusal out.
+//! The metadata state machine. Applying a command yields a new immutable snapshot or an error.
 
 use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
@@ -17,10 +17,11 @@ use crate::quotas;
 
 /// The format version of stored bucket records.
 pub const BUCKET_FORMAT: u16 = 3;
-/// The first format whose buckets name their ownership and public access block themselves.
+/// The first format in which a bucket record stores its own ownership controls and public access
+/// block.
 pub const BUCKET_FORMAT_WITH_ACLS: u16 = 3;
-/// Configurations that turn off access control lists and public access. Buckets of earlier formats behaved as if they
-/// had them, and S3 gives them to new buckets today.
+/// Configurations that disable ACLs and public access. They are S3's default for new buckets, and
+/// are implied for buckets of earlier formats.
 pub const CLOSED_CONFIGS: [(&str, &str); 2] = [
     ("ownershipControls", "<Rule><ObjectOwnership>BucketOwnerEnforced</ObjectOwnership></Rule>"),
     (
@@ -28,23 +29,24 @@ pub const CLOSED_CONFIGS: [(&str, &str); 2] = [
         "<BlockPublicAcls>true</BlockPublicAcls><IgnorePublicAcls>true</IgnorePublicAcls><BlockPublicPolicy>true</BlockPublicPolicy><RestrictPublicBuckets>true</RestrictPublicBuckets>",
     ),
 ];
-/// The largest number of configurations that a bucket may have, of all kinds together.
+/// Maximum number of configurations of one bucket, across all kinds.
 pub const CONFIGS_MAX: usize = 1_000;
 
-/// Compiles one configuration into the settings of a bucket, given the names of the bucket and of the configuration, and its text:
-/// `None` when the bucket does not have it. The function is passed in, because this crate reads no documents.
+/// Compiles one configuration into a bucket's settings. The arguments are the bucket name, the
+/// configuration name and its text (`None` if it was removed). The caller supplies this function
+/// because this crate does not parse XML or policies.
 pub type Compile = fn(&mut Settings, &str, &str, Option<&str>);
 
-/// A bucket as the cores see it: its record, and what its configurations mean.
+/// A bucket's stored record together with its compiled settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bucket {
     record: Record,
-    /// The settings that the configurations in the record mean, compiled when the record was stored or read.
+    /// The settings compiled from the record's configurations.
     pub settings: Settings,
 }
 
 impl Bucket {
-    /// Makes a bucket from its record, whose configurations it compiles.
+    /// Creates a bucket from its record and compiles its configurations.
     #[must_use]
     pub fn new(record: Record, compile: Compile) -> Self {
         let mut settings = Settings::default();
@@ -54,7 +56,7 @@ impl Bucket {
         Self { record, settings }
     }
 
-    /// The bucket as the access decision sees it.
+    /// Returns the view of the bucket that authorization uses.
     #[must_use]
     pub fn view(&self) -> BucketView<'_> {
         BucketView { name: &self.record.name, owner: &self.record.owner, settings: &self.settings }
@@ -66,7 +68,7 @@ impl Bucket {
         self.record.config_bytes() + self.settings.policy.as_ref().map_or(0, |policy| policy.memory_bytes())
     }
 
-    /// The bucket with another record that has the same configurations.
+    /// Returns a copy with a new record, which must have the same configurations.
     pub(crate) fn with(&self, record: Record) -> Self {
         Self { record: Record { format: BUCKET_FORMAT, ..record }, settings: self.settings.clone() }
     }
@@ -93,13 +95,14 @@ pub struct Record {
     pub format: u16,
     /// Name of the bucket.
     pub name: String,
-    /// Id of the bucket's incarnation.
+    /// The bucket's unique id. A bucket that is recreated under the same name gets a new id.
     pub id: u64,
-    /// When the bucket was made, in milliseconds since 1970.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Canonical id of the account that made the bucket. Records of the first stores have the account's access key instead.
+    /// Canonical id of the owning account. The earliest releases stored the account's access key
+    /// instead.
     pub owner: String,
-    /// The LocationConstraint with which the bucket was made; empty is us-east-1.
+    /// The bucket's `LocationConstraint`; empty means us-east-1.
     pub region: String,
     /// Number of PGs over which the bucket spreads: a power of two.
     pub pgs: u16,
@@ -107,19 +110,19 @@ pub struct Record {
     /// element, checked and escaped (`stria_s3::config`). Since format 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub configs: BTreeMap<String, String>,
-    /// Id of the user that made the bucket; `None` when none of an account's users did.
+    /// Id of the IAM user that created the bucket; `None` if it was not created by an IAM user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maker: Option<String>,
-    /// How much the bucket may have; `None` when that is not limited.
+    /// The bucket's quota; `None` means unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
-    /// Whether the bucket is being deleted: no core takes writes to it until that has ended.
+    /// Whether a deletion is in progress. All cores reject writes to the bucket meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_deleting: bool,
 }
 
 impl Record {
-    /// A stored record as this release sees it: configurations that earlier formats implied are added.
+    /// Upgrades a stored record by adding the configurations that its older format implied.
     #[must_use]
     pub fn upgraded(mut self) -> Self {
         if self.format < BUCKET_FORMAT_WITH_ACLS {
@@ -130,7 +133,7 @@ impl Record {
         self
     }
 
-    /// Id of the bucket's incarnation.
+    /// The bucket's unique id. A bucket that is recreated under the same name gets a new id.
     #[must_use]
     pub fn bucket_id(&self) -> BucketId {
         BucketId(self.id)
@@ -142,55 +145,57 @@ impl Record {
     }
 }
 
-/// Writes the id of a bucket as a number.
+/// Serializes a [`BucketId`] as a plain number.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "BucketId")]
 struct PlainId(u64);
 
-/// A change to the state of the control plane. Times and ids of users are in the command, so that every copy of the state makes
-/// the same of it; secrets in it are sealed.
+/// A change to the metadata. Timestamps and generated ids are part of the command, so that applying
+/// it is deterministic. Secrets in it are encrypted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes a bucket.
+    /// Creates a bucket.
     CreateBucket {
         /// Name of the bucket, already validated.
         name: String,
-        /// Canonical id of the account that makes the bucket.
+        /// Canonical id of the owning account.
         owner: String,
         /// The LocationConstraint of the bucket; empty is us-east-1.
         region: String,
         /// Number of PGs over which the bucket spreads.
         pgs: u16,
-        /// The configurations with which the bucket begins.
+        /// The bucket's initial configurations.
         configs: BTreeMap<String, String>,
-        /// Id of the user that makes the bucket; `None` when none of an account's users does.
+        /// Id of the IAM user that creates the bucket; `None` if the caller is not an IAM user.
         maker: Option<String>,
         /// The current time, in milliseconds since 1970.
         now_ms: u64,
     },
-    /// Begins to delete a bucket: cores take no writes to it any more, so that it can be found out whether it is empty.
+    /// Starts deleting a bucket. Cores reject further writes, so that it can be checked for
+    /// emptiness.
     BeginDeletion {
         /// Name of the bucket.
         name: String,
-        /// The incarnation of the bucket for which the request was allowed.
+        /// The id of the bucket for which the request was authorized.
         #[serde(with = "PlainId")]
         id: BucketId,
     },
-    /// Ends the deletion of a bucket.
+    /// Completes or aborts the deletion of a bucket.
     EndDeletion {
         /// Name of the bucket.
         name: String,
-        /// The incarnation of the bucket whose deletion began.
+        /// The id of the bucket whose deletion was started.
         #[serde(with = "PlainId")]
         id: BucketId,
-        /// Whether the bucket was empty on every core, and is gone now; otherwise it takes writes again.
+        /// `true` deletes the bucket, because it was empty on every shard. `false` reopens it for
+        /// writes.
         is_gone: bool,
     },
     /// Sets or removes a configuration of a bucket.
     SetConfig {
         /// The bucket's name.
         bucket: String,
-        /// The incarnation of the bucket for which the request was allowed.
+        /// The id of the bucket for which the request was authorized.
         #[serde(with = "PlainId")]
         id: BucketId,
         /// Name of the configuration: its kind, or kind and id (`inventory/weekly`).
@@ -198,11 +203,11 @@ pub enum Command {
         /// The new content of the configuration; `None` removes the configuration.
         value: Option<String>,
     },
-    /// Limits how much a bucket may have.
+    /// Sets or removes a bucket's quota.
     SetQuota {
         /// The bucket's name.
         bucket: String,
-        /// The incarnation of the bucket for which the request was allowed.
+        /// The id of the bucket for which the request was authorized.
         #[serde(with = "PlainId")]
         id: BucketId,
         /// The limit; `None` removes it.
@@ -217,18 +222,18 @@ pub enum Command {
     },
     /// Changes an account: its users, groups, policies or access keys.
     Account(Box<stria_accounts::Command>),
-    /// Changes the map of the cluster.
+    /// Changes the cluster map.
     Cluster(stria_placement::MapChange),
-    /// Changes a lock of clients.
+    /// Changes a client lock.
     Lock {
-        /// Name of the lock, with the account to which it belongs.
+        /// Name of the lock, prefixed with the id of its account.
         name: String,
         /// The change.
         change: stria_locks::Change,
     },
 }
 
-/// Why a command to the control plane was refused. Nothing changed.
+/// The reason why the state machine rejected a command. Nothing changed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum MetaError {
     /// A bucket with this name exists.
@@ -236,30 +241,30 @@ pub enum MetaError {
         /// The owner of the existing bucket.
         owner: String,
     },
-    /// There is no such bucket, or it is another incarnation by now.
+    /// The bucket does not exist, or was recreated with another id.
     NoSuchBucket,
     /// The bucket is being deleted already.
     BeingDeleted,
     /// The bucket is not being deleted, so its deletion cannot end.
     NotBeingDeleted,
-    /// The account has as many buckets as it may.
+    /// The account has reached its bucket limit.
     TooManyBuckets,
-    /// The limit on a bucket's configurations, or on those of its account, is reached: by number or by size.
+    /// The number or size of configurations exceeds the limit of the bucket or of its account.
     TooManyConfigs,
-    /// Another setting of the bucket excludes the change.
+    /// The change conflicts with another setting of the bucket.
     Conflict(Conflict),
-    /// The accounts do not allow the change.
+    /// An account change was rejected.
     Account(Refusal),
-    /// The map of the cluster does not allow the change.
+    /// A cluster map change was rejected.
     Cluster(stria_placement::MapError),
-    /// The locks of clients do not allow the change.
+    /// A client lock change was rejected.
     Lock(stria_locks::Refused),
     /// The command cannot be stored or applied in any state; the text says why.
     Invalid(&'static str),
 }
 
 impl MetaError {
-    /// The class of the refusal, which says what can be done about it.
+    /// Classifies the error. A rejected command is always the client's fault.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         ErrorClass::Client
@@ -302,31 +307,31 @@ pub struct OwnerUsage {
 /// The state of the control plane at one epoch. Immutable; shared by all cores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Snapshot {
-    /// Number of the state; grows by one with every command that took effect.
+    /// Version of the state. Every successful command increments it.
     pub epoch: u64,
-    /// The id that the next bucket gets. It never goes back, so ids are never reused.
+    /// The id for the next bucket. It only increases, so ids are never reused.
     pub next_bucket_id: u64,
     /// All buckets by their names.
     pub buckets: Buckets,
     /// The usage of each canonical id that owns buckets.
     pub usage: RedBlackTreeMapSync<String, OwnerUsage>,
-    /// Which buckets take writes, keep versions, or were deleted.
+    /// The write state (open, deleting or deleted) and versioning mode of each bucket id.
     pub states: Arc<BucketStates>,
     /// All accounts with their users, policies and access keys.
     pub accounts: Arc<Accounts>,
-    /// All quotas, and for which buckets they hold. The same as in the snapshot before unless one of them changed.
+    /// All quotas and the buckets to which they apply. The `Arc` is replaced only when they change.
     pub quotas: Arc<Quotas>,
-    /// The map of the cluster, empty without one. The same as in the snapshot before unless it changed.
+    /// The cluster map; empty on a standalone server. The `Arc` is replaced only when it changes.
     pub cluster: Arc<ClusterMap>,
-    /// The locks of clients. The same as in the snapshot before unless one of them changed.
+    /// The client locks. The `Arc` is replaced only when one of them changes.
     pub locks: Arc<Locks>,
 }
 
 impl Snapshot {
-    /// The state after `command` took effect.
+    /// Applies `command` and returns the resulting state.
     ///
     /// # Errors
-    /// Why the command was refused; the state is unchanged then.
+    /// If the command is rejected.
     pub fn apply(&self, command: &Command, compile: Compile) -> Result<Self, MetaError> {
         command.validate()?;
         let mut next = self.clone();
@@ -360,7 +365,7 @@ impl Snapshot {
                 self.check_room(&record)?;
                 next.next_bucket_id = id_after(record.bucket_id())?;
                 next.put(Bucket::new(record, compile));
-                // Without any quota the new bucket counts towards none, and the pass is saved.
+                // Skip the pass over all buckets if no quota exists.
                 if !next.quotas.limits.is_empty() {
                     next.compile_quotas();
                 }
@@ -440,7 +445,7 @@ impl Snapshot {
         self.usage.get(owner).copied().unwrap_or_default()
     }
 
-    /// Adds or replaces a bucket, and updates what is derived from it except the quotas.
+    /// Adds or replaces a bucket, and updates all derived state except the quotas.
     pub(crate) fn put(&mut self, bucket: Bucket) {
         self.remove(&bucket.name);
         let mut usage = self.usage_of(&bucket.owner);
@@ -470,7 +475,7 @@ impl Snapshot {
         }
     }
 
-    /// Finds out which quotas hold for which buckets.
+    /// Recomputes which quotas apply to which buckets.
     pub(crate) fn compile_quotas(&mut self) {
         let quotas = quotas::compile(&self.buckets, &self.accounts);
         if quotas != *self.quotas {
@@ -478,7 +483,7 @@ impl Snapshot {
         }
     }
 
-    /// Whether the configurations of a record have room in its bucket and in its account.
+    /// Checks the record's configurations against the limits of the bucket and of its account.
     fn check_room(&self, record: &Record) -> Result<(), MetaError> {
         let bytes = record.config_bytes();
         let replaced = self.buckets.get(&record.name).map_or(0, |bucket| bucket.config_bytes());
@@ -496,7 +501,7 @@ fn id_after(bucket: BucketId) -> Result<u64, MetaError> {
 
 #[cfg(test)]
 impl Command {
-    /// Makes a bucket of the account `owner`; all else has some value.
+    /// Returns a `CreateBucket` command with arbitrary values for the remaining fields.
     pub(crate) fn create(name: &str, owner: &str) -> Self {
         Self::CreateBucket {
             name: name.into(),

@@ -17,7 +17,7 @@ use crate::{
     state::{Command, Compile, MetaError, Snapshot},
 };
 
-/// The state that a command left, or why it was refused.
+/// The state after a command, or the reason why the command was rejected.
 pub(crate) type Outcome = Result<Arc<Snapshot>, MetaError>;
 
 /// Key of the [`StoreOwner`] in the table of Raft's records, which is not replicated.
@@ -68,8 +68,9 @@ impl MetaStore {
         Self::verify_pages(directory)?;
         let (store, has_checksums) = Self::load(directory, compile, owner_of, opener)?;
         let state = &store.current;
-        // The records of a future founder of a cluster must be those that the other nodes would
-        // write. Early releases named owners in a way that only this node can resolve.
+        // This server may later bootstrap a cluster, so its records must match those that other
+        // nodes would write. Early releases identified owners in a way that only this node can
+        // resolve.
         if !has_checksums || state.cluster.nodes.is_empty() {
             let mut writes = vec![records::header(state)];
             writes.extend(state.buckets.keys().map(|name| records::bucket(state, name)));
@@ -101,7 +102,7 @@ impl MetaStore {
         if exists { database::pages::verify(&file) } else { Ok(()) }
     }
 
-    /// Loads the state. The flag says whether the store has checksums.
+    /// Loads the state. Also returns whether the store has checksums.
     fn load(
         directory: &Path,
         compile: Compile,
@@ -163,11 +164,11 @@ impl MetaStore {
         &self.database
     }
 
-    /// Copies the state as of now into the empty folder `directory`, durably. Another process may
-    /// change the original meanwhile.
+    /// Writes a durable, consistent copy of the store into the empty `directory`. Another process
+    /// may modify the original meanwhile.
     ///
     /// # Errors
-    /// When LMDB fails or the copy cannot be written.
+    /// If LMDB fails or the copy cannot be written.
     pub fn copy_to(&self, directory: &Path) -> Result<(), MetaStoreError> {
         self.database.copy_to(directory)
     }
@@ -184,7 +185,7 @@ impl MetaStore {
     }
 
     /// Verifies the store of a standalone server. If records are corrupt, rewrites them from memory
-    /// and returns what was wrong.
+    /// and returns the corruption that was found.
     ///
     /// # Errors
     /// If the page structure is corrupt, or on an I/O error.
@@ -264,10 +265,11 @@ impl MetaStore {
         Ok(serde_json::to_vec(&read_state(&self.database, &txn)?.map(as_text))?)
     }
 
-    /// Evaluates the replacement of the state by what [`Self::export`] returned on another node.
+    /// Prepares a transaction that replaces the state with the output of another node's
+    /// [`Self::export`].
     ///
     /// # Errors
-    /// When the records cannot be decoded.
+    /// If the records cannot be decoded.
     pub(crate) fn import(&self, exported: &[u8]) -> Result<Transaction, MetaStoreError> {
         let tables: [Vec<(String, String)>; Table::STATE.len()] = serde_json::from_slice(exported)?;
         let records: StateRecords<'_> = tables

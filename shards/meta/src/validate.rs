@@ -1,8 +1,9 @@
-//! Checks of commands that do not depend on the state.
+//! Validation of commands that does not depend on the state.
 //!
 //! Every node applies a committed command, and applies it again after a restart if it failed. A
-//! command that panics or cannot be stored would therefore stop the whole cluster for good. The API
-//! layers validate their input; these checks make the state machine safe even if one of them does not.
+//! command that panics or cannot be stored would therefore stop the whole cluster permanently. The
+//! API layers validate their input; these checks keep the state machine safe even if one of them
+//! does not.
 
 use stria_accounts::Change;
 use stria_base::{MIB, limits::BUCKET_CONFIG_BYTES_MAX};
@@ -10,7 +11,8 @@ use stria_locks::Rule;
 
 use crate::{Command, MetaError};
 
-/// The longest encoded command. A bucket's configurations at their limit fit, fully escaped.
+/// Maximum size of an encoded command. It fits the largest allowed bucket configuration, fully
+/// escaped.
 const COMMAND_BYTES_MAX: usize = 7 * MIB as usize;
 
 impl Command {
@@ -18,7 +20,7 @@ impl Command {
     pub(crate) fn validate(&self) -> Result<(), MetaError> {
         match self {
             Self::CreateBucket { pgs, .. } if !pgs.is_power_of_two() => {
-                Err(MetaError::Invalid("the number of placement groups is no power of two"))
+                Err(MetaError::Invalid("the number of placement groups is not a power of two"))
             }
             Self::Lock { change: stria_locks::Change::Claim { rule: Rule::Parties(0), .. }, .. } => {
                 Err(MetaError::Invalid("a barrier needs at least one party"))
@@ -38,7 +40,8 @@ impl Command {
         if matches!(self, Self::SetConfig { value: Some(text), .. } if text.len() > BUCKET_CONFIG_BYTES_MAX) {
             return Err(MetaError::TooManyConfigs);
         }
-        // Messages nest the command a few levels deep, which counts towards the decoder's limit.
+        // RPC messages nest the command a few levels deep, which uses up some of the JSON decoder's
+        // recursion limit.
         type Nested<T> = [[[[[[[[T; 1]; 1]; 1]; 1]; 1]; 1]; 1]; 1];
         let nested: Nested<&Self> = [[[[[[[[self]]]]]]]];
         let encoded = serde_json::to_vec(&nested).ok().filter(|encoded| encoded.len() <= COMMAND_BYTES_MAX);

@@ -55,7 +55,7 @@ fn read(file: &File, page: u64, offset: u64, length: usize) -> Checked<Vec<u8>> 
     let mut bytes = vec![0; length];
     match file.read_exact_at(&mut bytes, offset) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            ensure(false, page, "lies beyond the end of the file")?;
+            ensure(false, page, "is beyond the end of the file")?;
         }
         read => read?,
     }
@@ -81,8 +81,9 @@ pub(crate) fn verify(path: &Path) -> Checked {
     let is_complete = newest.last_page.checked_sub(walk.seen.len() as u64) == Some(META_PAGES - 1);
     ensure(is_complete, newest.number, "some pages are neither used nor free")?;
 
-    // Each transaction files the pages that it frees under its own id. If the previous state has
-    // the later entry, the ids in the meta pages are wrong. Other damage to that state is harmless.
+    // Each transaction records the pages that it frees under its own id. If the previous state has
+    // the later entry, the ids in the meta pages are wrong. Other corruption of the previous state
+    // is harmless.
     let mut earlier = Walk::new(&file, &previous);
     let is_readable = earlier.tree(&previous.free_tree, TreeKind::Free, previous.number).is_ok();
     let is_newest = walk.last_txn <= newest.txn && (!is_readable || earlier.last_txn <= walk.last_txn);
@@ -105,7 +106,7 @@ impl MetaPage {
         let is_meta = integer(&bytes, 10, 2) == PAGE_META && integer(&bytes, 16, 8) == MAGIC_AND_VERSION;
         let page_bytes = integer(&bytes, 40, 4);
         let is_page_size = page_bytes.is_power_of_two() && (1 << 12..=1 << 15).contains(&page_bytes);
-        ensure(is_meta && is_page_size, number, "is no valid meta page")?;
+        ensure(is_meta && is_page_size, number, "is not a valid meta page")?;
         Ok(Self {
             number,
             page_bytes,
@@ -180,7 +181,7 @@ fn nodes(page: &[u8], number: u64, is_leaf: bool) -> Checked<Vec<PageNode<'_>>> 
         let key_start = start + NODE_HEADER_BYTES;
         let key_end = key_start + integer(page, start + 6, 2) as usize;
         let end = key_end + value_bytes;
-        ensure(start >= upper && start.is_multiple_of(2) && end <= page.len(), number, "a node exceeds it")?;
+        ensure(start >= upper && start.is_multiple_of(2) && end <= page.len(), number, "a node extends past the page")?;
         let (header, key) = (&page[start..key_start], &page[key_start..key_end]);
         nodes.push(PageNode { header, key, value: &page[key_end..end] });
         extents.push((start, end));

@@ -1,17 +1,18 @@
-//! Metadata leases: no node serves a request from a state older than an acknowledged change.
+//! Metadata leases, which ensure that no node serves a request from a state older than an
+//! acknowledged change.
 //!
-//! A node serves clients only while it holds a lease. To renew it, the node notes the time, asks the
-//! leader for a read index (Ongaro's thesis, section 6.4), and waits until its cores have that state.
-//! The lease then lasts for [`LEASE`] from the noted time. It covers every command that was committed
-//! before that time.
+//! A node serves clients only while it holds a lease. To renew it, the node records the time, asks
+//! the leader for a read index (Ongaro's thesis, section 6.4), and waits until its cores have that
+//! state. The lease then lasts for [`LEASE`] from the recorded time. It covers every command that
+//! was committed before that time.
 //!
-//! The node that proposed a change acknowledges it once each other node has either confirmed the new
-//! state or must have lost every lease that began before the commit. The leader keeps no lease
+//! The node that proposed a change acknowledges it once every other node has either confirmed the
+//! new state or must have lost every lease that began before the commit. The leader keeps no lease
 //! table, so elections do not affect the argument.
 //!
-//! Two rules keep a stopped node from delaying every change. A node that the cluster map calls down
-//! does not renew its lease, so nobody waits for it from [`LEASE_EXPIRY`] after that entry. A node
-//! that shuts down releases its lease explicitly.
+//! Two rules keep a stopped node from delaying every change. A node that is marked down in the
+//! cluster map does not renew its lease, so changes stop waiting for it [`LEASE_EXPIRY`] after it
+//! was marked. A node that shuts down releases its lease explicitly.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -47,7 +48,7 @@ impl LeaseHolders {
         holders
     }
 
-    /// Takes note of the next applied map. No map may be skipped.
+    /// Records the next applied cluster map. The caller must not skip a map.
     pub fn observe(&mut self, map: &Arc<ClusterMap>) {
         if Arc::ptr_eq(&self.map, map) {
             return;
@@ -59,13 +60,13 @@ impl LeaseHolders {
         }
     }
 
-    /// Takes note that an incarnation of `node` serves no more requests.
+    /// Records that this incarnation of `node` has released its lease.
     pub fn release(&mut self, node: NodeId, incarnation: u64) {
         self.released.insert(node, incarnation);
     }
 
-    /// When every lease has expired that `node` may have begun before `committed`; `None` if the node
-    /// holds no such lease.
+    /// Returns the time by which every lease that `node` acquired before `committed` has expired,
+    /// or `None` if it holds no such lease.
     pub fn expiry(&self, node: NodeId, committed: Instant) -> Option<Instant> {
         let incarnation = self.map.nodes.get(&node)?.incarnation;
         let last_renewal = self.barred_since.get(&node).map_or(committed, |since| committed.min(*since));

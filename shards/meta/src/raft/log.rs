@@ -1,12 +1,13 @@
-//! The log and the vote of a node's Raft, in the LMDB environment that has the state.
+//! The Raft log and vote, stored in the same LMDB environment as the state machine.
 //!
 //! ```text
 //! database log    index u64 big-endian → CRC32C u32 little-endian, entry in JSON
 //! database raft   vote, purged, applied, recovering → CRC32C u32 little-endian, record in JSON
 //! ```
 //!
-//! Invariant: what a call wrote is on stable media when the call returns, and a record whose checksum is wrong ends Raft on this node,
-//! because LMDB itself checks nothing. No transaction lives across an await: a second one on this thread would wait for ever.
+//! Every write is durable when the call returns. LMDB verifies nothing itself, so each record has a
+//! checksum, and a mismatch stops Raft on this node. No transaction is held across an await,
+//! because a second transaction on this thread would deadlock.
 
 use std::{
     cell::Cell,
@@ -36,22 +37,23 @@ type Storage<T> = Result<T, StorageError<NodeId>>;
 /// Pause before a write is repeated that failed because the disk is full.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 const CRC_BYTES: usize = 4;
-/// Bytes of entries in one message: it has to arrive before the leader sends the same again.
+/// Size limit for the entries of one `AppendEntries` request, so that it arrives before the leader
+/// times out and resends it.
 const MESSAGE_BYTES: usize = 1 << 20;
-/// Bytes of the newest entries that a purge by size keeps. The log grows to about twice that.
+/// Size of the log tail that a size-based purge keeps. The log grows to about twice this size.
 const KEPT_BYTES: usize = 4 << 20;
 const VOTE_KEY: &str = "vote";
 const PURGED_KEY: &str = "purged";
 
-/// The databases of Raft.
+/// openraft's log storage, backed by LMDB.
 #[derive(Clone)]
 pub(crate) struct Log {
     pub database: Database,
-    /// Bytes that were appended since [`Log::purge_point`] last looked at the log.
+    /// Bytes appended since [`RaftLog::purge_point`] last scanned the log.
     appended: Rc<Cell<usize>>,
 }
 
-/// The stored form of a value.
+/// Encodes a value as JSON, prefixed with its CRC32C.
 fn sealed(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![0; CRC_BYTES];
     serde_json::to_writer(&mut bytes, value).expect("records have string or integer keys");
@@ -60,7 +62,7 @@ fn sealed(value: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-/// The value of a stored form whose checksum is right.
+/// Verifies the CRC32C prefix and decodes the JSON value.
 fn opened<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MetaStoreError> {
     match bytes.split_first_chunk() {
         Some((crc, text)) if u32::from_le_bytes(*crc) == crc32c(text) => Ok(serde_json::from_slice(text)?),
@@ -68,13 +70,13 @@ fn opened<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MetaStoreError> {
     }
 }
 
-/// An error for openraft, which ends at each of them.
+/// Converts an error for openraft, which treats every storage error as fatal.
 pub(super) fn failed(error: impl Into<MetaStoreError>) -> StorageError<NodeId> {
     StorageIOError::write(&error.into()).into()
 }
 
-/// Repeats `write` for as long as the disk is full, which requires that the reserve is used up too.
-/// The node stalls as with a hung drive, and continues by itself when space is freed.
+/// Retries `write` while the disk is full and the space reserve is exhausted. The node stalls as it
+/// would on a hung drive, and resumes when space is freed.
 pub(super) async fn retry_while_full(mut write: impl FnMut() -> Result<(), MetaStoreError>) -> Storage<()> {
     let mut written = write();
     if matches!(written, Err(MetaStoreError::Full)) {
@@ -87,7 +89,7 @@ pub(super) async fn retry_while_full(mut write: impl FnMut() -> Result<(), MetaS
     written.map_err(failed)
 }
 
-/// Stores one of Raft's records.
+/// Returns the write that stores `record` under `key` in the Raft table.
 pub(super) fn put(key: &str, record: &impl Serialize) -> Write {
     Write::Record(Table::Raft, key.into(), Some(sealed(record)))
 }
@@ -117,7 +119,7 @@ impl Log {
         first_dropped.map(|(index, _)| index)
     }
 
-    /// Reads a record; `None` when there is none.
+    /// Reads a record from the Raft table, if it exists.
     pub fn record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, MetaStoreError> {
         let txn = self.database.read()?;
         self.database.table(Table::Raft).get(&txn, key.as_bytes())?.map(opened).transpose()
@@ -137,7 +139,7 @@ impl Log {
         self.entries().range(&txn, &range)?.map(|entry| opened(entry?.1)).collect()
     }
 
-    /// Reads the first entries of a range, at least one: no more than fit into [`MESSAGE_BYTES`] after that.
+    /// Reads entries from the start of `range`, up to [`MESSAGE_BYTES`] but at least one.
     fn read_some(&self, range: Range<u64>) -> Result<Vec<Entry>, MetaStoreError> {
         let txn = self.database.read()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -152,7 +154,7 @@ impl Log {
         Ok(entries)
     }
 
-    /// The positions of the last purged and the last stored entry.
+    /// Returns the ids of the last purged entry and the last stored entry.
     pub fn ends(&self) -> Result<LogState<Types>, MetaStoreError> {
         let purged: Option<LogId<NodeId>> = self.record(PURGED_KEY)?;
         let txn = self.database.read()?;

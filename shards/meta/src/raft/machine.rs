@@ -1,7 +1,8 @@
-//! Committed entries of the log, applied to the state.
+//! The Raft state machine, which applies committed log entries to the metadata store.
 //!
-//! Invariant: the state, the position in the log up to which it was made and the proposals it was made of change in one transaction, so that
-//! no entry and no proposal takes effect twice. Whoever proposed a command on this node hears what became of it when it is applied here.
+//! The state, the last applied log id and the proposal deduplication table are updated in one
+//! transaction, so no entry or proposal takes effect twice. A proposer on this node receives its
+//! outcome when the entry is applied here.
 
 use std::{
     cell::{Cell, RefCell},
@@ -46,17 +47,18 @@ pub struct StateDigest {
     pub hash: u64,
 }
 
-/// A node's digests at its last checkpoint and now. The first lets nodes compare under constant load.
+/// A node's digests at its last checkpoint and at its last applied entry. Under constant load,
+/// nodes rarely have the same last entry, but they do share checkpoints.
 pub type StateDigests = [Option<StateDigest>; 2];
 
-/// Up to where the log is applied, and the members of the cluster as of then.
+/// The last applied log id, and the Raft membership at that point.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Applied {
     last: Option<LogId<NodeId>>,
     members: StoredMembership<NodeId, ()>,
 }
 
-/// The state of the control plane as Raft's state machine.
+/// openraft's state machine, backed by the metadata store. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Machine(Rc<Inner>);
 
@@ -67,14 +69,14 @@ struct Inner {
     newest: watch::Sender<Arc<Snapshot>>,
     digests: watch::Sender<StateDigests>,
     lease_holders: RefCell<LeaseHolders>,
-    /// The start of this process, and who waits for which of its proposals.
+    /// This node's id and incarnation, which identify its own proposals in the log.
     start: (NodeId, u64),
     waiting: RefCell<BTreeMap<u64, oneshot::Sender<Outcome>>>,
     next_number: Cell<u64>,
 }
 
 impl Machine {
-    /// Takes over the opened state. `start` is the node's id and the incarnation of its process.
+    /// Wraps an opened store. `proposer` is this node's id and incarnation.
     pub fn new(
         store: MetaStore,
         start: (NodeId, u64),
@@ -101,7 +103,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Rewrites the records of the state from memory. Raft's log stays as it is.
+    /// Rewrites the state's records from memory. The Raft log is left unchanged.
     pub fn rewrite(&self) -> Result<(), MetaStoreError> {
         let mut store = self.0.store.borrow_mut();
         store.database().verify_pages()?;
@@ -116,7 +118,8 @@ impl Machine {
         &self.0.lease_holders
     }
 
-    /// A number for a proposal of this node, and what becomes of it once it is applied here.
+    /// Allocates a sequence number for a local proposal. The receiver gets the outcome when the
+    /// proposal is applied on this node.
     pub fn expect(&self) -> (u64, oneshot::Receiver<Outcome>) {
         let (sender, outcome) = oneshot::channel();
         let number = self.0.next_number.get();
@@ -158,16 +161,17 @@ impl Machine {
         }
         for (proposal, outcome) in proposals.into_iter().zip(outcomes) {
             if let Some(waiting) = self.waiting_for(proposal) {
-                // Whoever proposed the command may have given up.
+                // The proposer may have timed out.
                 let _ = waiting.send(outcome);
             }
         }
-        // The first one may be among those that were just answered.
+        // Duplicates are handled last, because the original may be in the same batch.
         repeated.into_iter().for_each(|proposal| drop(self.waiting_for(proposal)));
         Ok(())
     }
 
-    /// Who waits on this node for a proposal; `None` when nobody does any more. Dropping it says that the outcome is unknown.
+    /// Removes and returns the local waiter for a proposal, if there is one. Dropping the sender
+    /// reports an unknown outcome.
     fn waiting_for(&self, proposal: &Proposal) -> Option<oneshot::Sender<Outcome>> {
         let is_own = proposal.start == self.0.start;
         is_own.then(|| self.0.waiting.borrow_mut().remove(&proposal.number)).flatten()
@@ -206,7 +210,8 @@ impl Machine {
 
 impl RaftSnapshotBuilder<Types> for Machine {
     async fn build_snapshot(&mut self) -> Storage<RaftSnapshot<Types>> {
-        // The state is a snapshot at any time, and openraft only wants to know how far it has come: up to there it cuts the log.
+        // The store can be exported at any time, so no data is copied here. openraft only needs the
+        // log position, up to which it purges the log.
         Ok(RaftSnapshot { meta: self.snapshot_meta(), snapshot: Box::default() })
     }
 }

@@ -1,8 +1,8 @@
-//! The consensus of several nodes: Raft, as `openraft` implements it, over the LMDB environment that has the state.
+//! Raft consensus for the metadata, using `openraft` with LMDB as storage.
 //!
-//! Invariant: a command is answered after a majority of the nodes has it on stable media and this node has applied it. A leader that
-//! is cut off confirms nothing. Raft runs on the thread "metadata", which alone touches LMDB and blocks for its syncs; links to other
-//! nodes are somebody else's ([`Transport`]).
+//! A command is acknowledged after it is durable on a quorum of voters and applied on this node. A
+//! partitioned leader acknowledges nothing. Raft runs on the "metadata" thread, which is the only
+//! user of LMDB and blocks on its syncs. The caller supplies the network as a [`Transport`].
 
 mod lease;
 mod log;
@@ -25,18 +25,18 @@ pub use network::{Lost, Transport};
 pub use node::{Lead, MemberChange, RaftFailure, RaftNode, RaftThread};
 
 openraft::declare_raft_types!(
-    /// The types with which openraft works here.
+    /// The type configuration for openraft.
     pub Types: D = Proposal, R = (), NodeId = NodeId, Node = ()
 );
 
 type Entry = openraft::Entry<Types>;
 
-/// A command in the log, and who proposed it.
+/// The payload of a Raft log entry: a command and the identity used to deduplicate it.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Proposal {
     /// The node that proposed the command, and the incarnation of its process.
     start: (NodeId, u64),
-    /// Number of the proposal, unique within that start.
+    /// Sequence number, unique within the proposer's incarnation.
     number: u64,
     command: Command,
 }

@@ -1,6 +1,7 @@
-//! Questions between the metadata threads of nodes, as bytes over any [`Transport`].
+//! RPCs between the Raft instances of different nodes, encoded as JSON over a [`Transport`].
 //!
-//! Invariant: a question whose answer did not come may have been answered; only [`Lost::Unsent`] says that it was not.
+//! A request without a response may still have been executed. Only [`TransportError::NotSent`]
+//! guarantees that it was not.
 
 use std::{future::Future, time::Duration};
 
@@ -17,12 +18,12 @@ use stria_placement::NodeId;
 
 use super::{Proposal, Types};
 
-/// Why a question got no answer.
+/// The reason why a request to another node got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lost {
-    /// The question never left this node.
+    /// The request never left this node.
     Unsent,
-    /// The link broke, or time was over: the other node may have got the question.
+    /// The connection broke or timed out. The other node may have received the request.
     Unanswered,
 }
 
@@ -37,12 +38,14 @@ impl std::fmt::Display for Lost {
 
 impl std::error::Error for Lost {}
 
-/// Brings questions to other nodes, whose [`RaftNode::answer`](crate::RaftNode::answer) answers them.
+/// Delivers requests to other nodes, which pass them to
+/// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
 pub trait Transport: Clone + Send + 'static {
-    /// Sends a question to a node and waits for its answer. A caller that stops waiting does not take its question back.
+    /// Sends a request to `node` and waits for the response. Dropping the future does not cancel
+    /// the request.
     ///
     /// # Errors
-    /// See [`Lost`].
+    /// See [`TransportError`].
     fn ask(&self, node: NodeId, question: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, Lost>>;
 
     /// The other nodes that are reachable now.
@@ -52,18 +55,18 @@ pub trait Transport: Clone + Send + 'static {
     fn is_any_peer_full(&self) -> bool;
 }
 
-/// A question of one metadata thread to another.
+/// A request from one node's Raft instance to another's.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Question {
-    /// Entries of the log, or a heartbeat.
+    /// Raft's `AppendEntries`: log entries, or a heartbeat.
     Append(AppendEntriesRequest<Types>),
-    /// A candidate asks for a vote.
+    /// Raft's `RequestVote`.
     Vote(VoteRequest<NodeId>),
-    /// A piece of a snapshot.
+    /// One chunk of a snapshot.
     Install(InstallSnapshotRequest<Types>),
-    /// A command for the leader. Answered with [`Offered`].
+    /// Forwards a proposal to the leader. The response is a [`ProposeResponse`].
     Propose(Proposal),
-    /// Answered as soon as the node and its cores have the state with this epoch.
+    /// Waits until the receiving node and all its cores have the state with this epoch.
     Reach(u64),
     /// Asks the leader for the epoch of a state that includes every committed command. The response
     /// is `None` if the node does not lead or no quorum confirms it.
@@ -77,33 +80,34 @@ pub(super) enum Question {
     Campaign,
 }
 
-/// What a node did with a command that it was offered.
+/// The result of forwarding a proposal to the presumed leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Offered {
     /// The command is committed.
     Committed,
-    /// The node does not lead: the command is not in the log.
+    /// The node is not the leader. The command is not in the log.
     NotLeader,
-    /// The command may or may not be in the log: Raft has ended on the node, or no response came.
+    /// The command may or may not be in the log: Raft has stopped on the node, or no response
+    /// arrived.
     Unknown,
 }
 
-/// Asks a question and decodes the answer.
+/// Sends a request and decodes the response.
 pub(super) async fn ask<T: Transport, A: DeserializeOwned>(
     transport: &T,
     node: NodeId,
     question: &Question,
 ) -> Result<A, Lost> {
-    let question = serde_json::to_vec(question).expect("questions have keys that JSON knows");
+    let question = serde_json::to_vec(question).expect("requests encode as JSON");
     let answer = transport.ask(node, question).await?;
-    // An answer that is none comes from another release; nobody knows what that node did.
+    // A response that cannot be decoded, such as an empty one, says nothing about the outcome.
     serde_json::from_slice(&answer).map_err(|_| Lost::Unanswered)
 }
 
-/// Opens links for openraft.
+/// Creates openraft's per-node clients.
 pub(super) struct Network<T>(pub T);
 
-/// One node, as openraft reaches it.
+/// openraft's client for one other node.
 pub(super) struct Link<T> {
     transport: T,
     node: NodeId,
@@ -118,7 +122,7 @@ impl<T: Transport + Sync> RaftNetworkFactory<Types> for Network<T> {
 }
 
 impl<T: Transport> Link<T> {
-    /// Asks without a limit of time: openraft itself gives up.
+    /// Sends a request without a timeout, because openraft applies its own.
     async fn ask<A, E>(&self, question: Question) -> Result<A, RPCError<NodeId, (), E>>
     where
         A: DeserializeOwned,

@@ -16,10 +16,10 @@ use super::{
 };
 use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapshot};
 
-/// The largest number of orders that wait for the thread; further ones wait for room.
+/// Capacity of the worker's request queue. Senders wait when it is full.
 const QUEUE: usize = 256;
 
-/// Why Raft has ended on a node.
+/// The reason why Raft has stopped on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RaftFailure {
     /// The stored state is corrupt. The node can recover it from the others.
@@ -28,22 +28,22 @@ pub enum RaftFailure {
     Storage(String),
 }
 
-/// Who leads, as a node knows.
+/// One node's view of Raft membership, leadership and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lead {
-    /// The nodes that decide; none while this node belongs to no cluster.
+    /// The voters. Empty while this node belongs to no cluster.
     pub voters: BTreeSet<NodeId>,
-    /// The nodes that get the log and do not decide.
+    /// The learners, which receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
-    /// Whether a change of who decides is half done: then both the old and the new voters have to agree to everything.
+    /// Whether a membership change is in its joint-consensus phase.
     pub is_joint: bool,
-    /// The leader; `None` while none is known. A leader that hears no majority does not count.
+    /// The leader, if one is known. A leader that has lost contact with its quorum reports `None`.
     pub leader: Option<NodeId>,
     /// Whether this node lost its state and has not yet recovered it from the others.
     pub is_recovering: bool,
-    /// Whether the file system is so full that the metadata store runs on its reserve.
+    /// Whether the file system is so full that the metadata store is using its space reserve.
     pub is_disk_full: bool,
-    /// Why Raft has ended on this node; `None` while it runs.
+    /// The reason why Raft has stopped on this node; `None` while it runs.
     pub failure: Option<RaftFailure>,
 }
 
@@ -55,16 +55,16 @@ impl Lead {
     }
 }
 
-/// A change of who gets the log, and who decides on it.
+/// A change of the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// A node that has no log gets it.
+    /// Adds a node as a learner.
     Learn(NodeId),
-    /// Nodes that get the log decide with the others. Without any, a change that is half done ends.
+    /// Promotes learners to voters. An empty list completes a pending joint-consensus change.
     Vote(Vec<NodeId>),
-    /// These nodes decide in place of those that do now, in one step. Who decides no more still gets the log.
+    /// Replaces the set of voters in one change. Former voters become learners.
     Replace(BTreeSet<NodeId>),
-    /// A node gets the log no more.
+    /// Removes a voter or a learner.
     Leave(NodeId),
 }
 
@@ -75,13 +75,13 @@ pub(super) enum Order {
     Change(MemberChange),
     Confirm(oneshot::Sender<Option<Arc<Snapshot>>>),
     Scrub(oneshot::Sender<Result<(), MetaStoreError>>),
-    /// The worker drops the sender when it is done; the same holds for the next orders.
+    /// The worker signals completion of this and the following requests by dropping the sender.
     TransferLeadership(oneshot::Sender<()>),
     ReleaseLease(oneshot::Sender<()>),
     Propagate(oneshot::Sender<()>),
 }
 
-/// A node's Raft. Clones ask the same thread.
+/// A handle to this node's Raft instance. Clones talk to the same worker thread.
 #[derive(Clone)]
 pub struct RaftNode {
     orders: mpsc::Sender<Order>,
@@ -91,7 +91,7 @@ pub struct RaftNode {
     digests: watch::Receiver<StateDigests>,
 }
 
-/// The thread of a [`RaftNode`]. Dropping it ends Raft on this node and waits for that.
+/// The worker thread of a [`RaftNode`]. Dropping it stops Raft and joins the thread.
 pub struct RaftThread {
     end: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
@@ -100,17 +100,17 @@ pub struct RaftThread {
 impl Drop for RaftThread {
     fn drop(&mut self) {
         self.end = None;
-        // A panic of the thread has ended the process, or fails the test that sees its proposals unanswered.
+        // A panic in the thread has already aborted the process (or fails the running test).
         let _ = self.thread.take().map(thread::JoinHandle::join);
     }
 }
 
 impl RaftNode {
-    /// Starts the thread that owns `store` from now on. `start` is the id of this node and the incarnation of its process, which has to
-    /// be another one with each start.
+    /// Starts the worker thread, which takes ownership of `store`. `proposer` is this node's id and
+    /// its incarnation, which must increase with every process start.
     ///
     /// # Errors
-    /// When the system gives no thread, or the log is unreadable.
+    /// If the thread cannot be spawned or the log is unreadable.
     pub fn start<T: Transport + Sync>(
         store: MetaStore,
         start: (NodeId, u64),
@@ -123,7 +123,7 @@ impl RaftNode {
         let publishers = Publishers { snapshots: newest, digests: new_digests, lead: leads };
         let (end, ended) = oneshot::channel::<()>();
         let (begun, beginning) = std::sync::mpsc::sync_channel(1);
-        // Until the cores of this node serve, none of them can show an old state.
+        // Cores that are not serving yet cannot expose a stale state, so other nodes need not wait.
         let published = watch::Sender::new(u64::MAX);
         let node = Self { orders, snapshots, lead, published, digests };
         let this = node.clone();
@@ -139,7 +139,7 @@ impl RaftNode {
             };
             match tokio::runtime::Builder::new_current_thread().enable_time().build() {
                 Ok(runtime) => LocalSet::new().block_on(&runtime, run),
-                // The caller sees that nothing has begun.
+                // This drops `started_sender`, which reports the failure to the caller.
                 Err(_) => drop(run),
             }
         });
@@ -158,7 +158,7 @@ impl RaftNode {
         Recovery::begin(store)
     }
 
-    /// Sends an order and waits for its response; `None` if there is none.
+    /// Sends a request to the worker and waits for the response. Returns `None` if there is none.
     async fn call<R>(&self, order: impl FnOnce(oneshot::Sender<R>) -> Order) -> Option<R> {
         let (sender, response) = oneshot::channel();
         self.orders.send(order(sender)).await.ok()?;
@@ -176,24 +176,26 @@ impl RaftNode {
         self.call(Order::TransferLeadership).await;
     }
 
-    /// Answers a question that the [`Transport`] of another node brought; `None` when Raft has ended here.
+    /// Handles a request that arrived from another node's [`Transport`]. Returns `None` if Raft has
+    /// stopped or this node may not respond yet.
     pub async fn answer(&self, question: Vec<u8>) -> Option<Vec<u8>> {
         self.call(|answer| Order::Answer(question, answer)).await
     }
 
-    /// Founds a cluster of these nodes, which are all empty. Nothing happens when this node belongs to one already.
+    /// Initializes a new Raft cluster with these voters, which must all have empty logs. Does
+    /// nothing if this node already belongs to a cluster.
     pub async fn found(&self, members: BTreeSet<NodeId>) {
-        // Whoever founds waits for the cluster by `lead`.
+        // The caller watches `status` for the result.
         let _ = self.orders.send(Order::Found(members)).await;
     }
 
-    /// As leader: changes who gets the log. Nothing happens when this node does not lead, or another such change is under way; success shows in
-    /// [`RaftNode::lead`].
+    /// Starts a membership change. Does nothing unless this node is the leader and no other change
+    /// is in progress. Watch [`RaftNode::status`] for the result.
     pub async fn change_members(&self, change: MemberChange) {
         let _ = self.orders.send(Order::Change(change)).await;
     }
 
-    /// Who leads now, and notice of changes. It closes when Raft has ended on this node.
+    /// Subscribes to the Raft status. The channel closes when Raft stops on this node.
     #[must_use]
     pub fn lead(&self) -> watch::Receiver<Lead> {
         self.lead.clone()

@@ -1,17 +1,17 @@
-//! Recovery of a node whose metadata store was corrupt, and which restarts with an empty one.
+//! Recovery of a node that restarts with an empty metadata store because the old one was corrupt.
 //!
-//! The node has forgotten its vote and the log entries that it acknowledged. If it took part in Raft
-//! at once, it could elect a leader that lacks committed entries, or help a deposed leader to commit.
-//! It therefore follows the recovery protocol of Viewstamped Replication (Liskov and Cowling, 2012,
+//! The node has lost its vote and the log entries that it acknowledged. If it rejoined Raft at
+//! once, it could elect a leader that lacks committed entries, or help a stale leader to commit. It
+//! therefore follows the recovery protocol of Viewstamped Replication (Liskov and Cowling, 2012,
 //! section 4.3):
 //!
-//! 1. It answers no Raft request, and asks the leader to commit an empty command. That commit proves
-//!    that a quorum without this node follows the leader. Its log id is the *barrier*.
+//! 1. It responds to no Raft request, and asks the leader to commit an empty command. That commit
+//!    proves that a quorum without this node follows the leader. Its log id is the *barrier*.
 //! 2. It accepts a snapshot and entries from that leader or a later one, but does not vote.
-//! 3. Once it has applied the barrier, it has everything that it could have acknowledged before, and
-//!    votes again.
+//! 3. Once it has applied the barrier, it has everything that it could have acknowledged before,
+//!    and votes again.
 //!
-//! A durable flag makes a node that restarts in between begin again at step 1.
+//! A durable flag makes a node that restarts during recovery begin again at step 1.
 
 use std::cell::Cell;
 
@@ -26,7 +26,7 @@ use crate::{
 
 const RECOVERING_KEY: &str = "recovering";
 
-/// How far a node's recovery has come.
+/// The current step of a node's metadata recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecoveryStep {
     AwaitingBarrier,
@@ -34,7 +34,7 @@ enum RecoveryStep {
     Done,
 }
 
-/// Decides which Raft requests a node may answer.
+/// Tracks metadata recovery, and decides which Raft requests the node may respond to.
 pub(super) struct Recovery(Cell<RecoveryStep>);
 
 impl Recovery {
@@ -63,13 +63,13 @@ impl Recovery {
         }
     }
 
-    /// Ends step 1.
+    /// Records the barrier's log id and starts catching up (step 2 of the recovery protocol).
     pub fn set_barrier(&self, barrier: LogId<NodeId>) {
         self.0.set(RecoveryStep::CatchingUp(barrier));
     }
 
-    /// Ends step 2, after the barrier was applied. If the flag cannot be removed, the next start
-    /// repeats the recovery, which is harmless.
+    /// Completes recovery after the barrier was applied. If the durable flag cannot be removed, the
+    /// next start repeats the recovery, which is harmless.
     pub async fn finish(&self, log: &Log) {
         let _ = log.write(&[Write::Record(Table::Raft, RECOVERING_KEY.into(), None)]).await;
         self.0.set(RecoveryStep::Done);

@@ -1,9 +1,10 @@
-//! The proposals that have taken effect, by which one that is in the log twice is known.
+//! Deduplication of proposals that appear in the Raft log more than once.
 //!
-//! A leader that steps down cannot tell whether the next one has an entry, so whoever proposed it may offer it again.
+//! A leader that steps down cannot tell whether its successor has an entry, so the proposer may
+//! send it again.
 //!
-//! Invariant: what is here is part of the state. It changes with it in one transaction and goes to other nodes with it, so that all of them pass over
-//! the same entries.
+//! The deduplication table is part of the replicated state. It is updated in the same transaction
+//! and included in snapshots, so all nodes skip the same entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,37 +19,39 @@ use crate::{
 };
 
 const KEY: &str = "proposals";
-/// The largest number of proposals of one node that are known one by one: more than wait for a leader at the same time.
+/// Maximum number of out-of-order sequence numbers tracked per node. This exceeds the number of
+/// proposals that can be in flight at once.
 const KNOWN_MAX: usize = 1_000;
 
-/// Proposals of all nodes.
+/// The sequence numbers of the applied proposals of each node.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Taken(BTreeMap<NodeId, OfStart>);
 
-/// Proposals of a node since its newest start.
+/// The applied proposals of one node's latest incarnation.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct OfStart {
     incarnation: u64,
-    /// All numbers below this one count as taken.
+    /// All sequence numbers below this one are treated as applied.
     below: u64,
-    /// Numbers from there on that were taken.
+    /// The applied sequence numbers from `below` upwards.
     above: BTreeSet<u64>,
 }
 
 impl Taken {
-    /// Reads the proposals that the state was made of.
+    /// Loads the table from the store.
     pub fn read(database: &Database) -> Result<Self, MetaStoreError> {
         let txn = database.read()?;
         let record = database.table(Table::Header).get(&txn, KEY.as_bytes())?;
         Ok(record.map(serde_json::from_slice).transpose()?.unwrap_or_default())
     }
 
-    /// The record that stores the proposals.
+    /// Returns the write that stores the table.
     pub fn record(&self) -> Write {
         records::json(Table::Header, KEY, Some(self))
     }
 
-    /// Takes a proposal. Returns whether it may take effect: not a second time, and not when its node has started again since.
+    /// Records a proposal and returns whether it should be applied. Duplicates and proposals of an
+    /// older incarnation are skipped.
     pub fn take(&mut self, proposal: &Proposal) -> bool {
         let (node, incarnation) = proposal.start;
         let known = self.0.entry(node).or_default();

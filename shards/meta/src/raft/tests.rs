@@ -1,4 +1,4 @@
-//! Three nodes in one process, joined by channels that can be cut.
+//! Tests of three Raft nodes in one process, connected by channels that can be partitioned.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::{Command, Consensus, ControlError, MetaError, MetaStore, Snapshot};
 
 const NODES: [u16; 3] = [1, 2, 3];
 
-/// The nodes that run, and the one that is cut off from the others.
+/// The running nodes, and the one that is partitioned from the others.
 #[derive(Default)]
 struct Net {
     nodes: BTreeMap<NodeId, RaftNode>,
@@ -28,7 +28,7 @@ struct Net {
     proposals_to_lose: u32,
 }
 
-/// The links of one node.
+/// One node's connections to the test network.
 #[derive(Clone)]
 struct Links {
     from: NodeId,
@@ -63,7 +63,7 @@ impl Transport for Links {
 }
 
 struct Cluster {
-    // Threads are dropped first: they use the folders.
+    // Declared before `folders`, so that the threads stop before their directories are removed.
     threads: BTreeMap<u16, RaftThread>,
     folders: BTreeMap<u16, tempfile::TempDir>,
     net: watch::Sender<Net>,
@@ -71,7 +71,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Three nodes that know each other from the map.
+    /// Bootstraps three nodes and registers them in the cluster map.
     async fn form() -> Self {
         let folder = |id| (id, tempfile::tempdir().expect("a temporary directory"));
         let folders = NODES.into_iter().map(folder).collect();
@@ -108,12 +108,12 @@ impl Cluster {
         self.net.borrow().nodes[&NodeId(id)].clone()
     }
 
-    /// Makes the bucket `name` by way of node `id`.
+    /// Creates the bucket `name` through node `id`.
     async fn create(&self, id: u16, name: &str) -> Result<Arc<Snapshot>, ControlError> {
         self.node(id).propose(Command::create(name, &id.to_string())).await
     }
 
-    /// The leader that all of these nodes know.
+    /// Waits until these nodes agree on a leader among them, and returns it.
     async fn leader(&self, of: &[u16]) -> u16 {
         loop {
             let known = of.iter().map(|id| self.node(*id).lead().borrow().leader.map(|leader| leader.0));
@@ -151,7 +151,7 @@ async fn commands_of_every_node_are_seen_on_all_when_they_are_answered() {
         let exists = MetaError::BucketExists { owner: id.to_string() };
         assert!(matches!(again, Err(ControlError::Refused(why)) if why == exists));
     }
-    // A node whose cores do not have the state yet holds up the answer.
+    // The response waits for a node whose cores have not installed the new state.
     cluster.node(3).published().send_replace(0);
     let early = timeout(Duration::from_millis(500), cluster.create(1, "late")).await;
     assert!(early.is_err());
@@ -160,7 +160,7 @@ async fn commands_of_every_node_are_seen_on_all_when_they_are_answered() {
 #[tokio::test]
 async fn the_cluster_goes_on_without_its_leader_which_returns() {
     let mut cluster = Cluster::form().await;
-    // With one more command it returns by the log, with many by a snapshot.
+    // The stopped node catches up from the log after one command, and from a snapshot after many.
     for commands in [1, 60] {
         let dead = cluster.leader(&NODES).await;
         cluster.stop(dead);
@@ -216,7 +216,7 @@ async fn another_node_takes_the_place_of_a_dead_one() {
         };
         timeout(Duration::from_secs(20), repeat).await.expect("in time");
     }
-    // The two of them are a majority now.
+    // The leader and node 4 now form a quorum.
     let other = living.into_iter().find(|id| *id != leader).expect("two live");
     cluster.stop(other);
     cluster.leader(&[leader, 4]).await;
@@ -243,7 +243,7 @@ async fn a_command_that_is_in_the_log_twice_takes_effect_once() {
     }
     offer(&cluster).await;
     assert!(!cluster.create(2, "c").await.expect("made").buckets.contains_key("a"));
-    // The state tells, so a node that starts, or gets it as a snapshot, knows too.
+    // Deduplication is part of the stored state, so it survives a restart.
     NODES.into_iter().for_each(|id| cluster.stop(id));
     NODES.into_iter().for_each(|id| cluster.start(id));
     offer(&cluster).await;
@@ -276,7 +276,7 @@ async fn a_leader_that_is_cut_off_confirms_nothing() {
     cluster.leader(&others).await;
     let made = cluster.create(others[0], "a").await.expect("two of three are a majority");
     assert!(timeout(Duration::from_millis(200), &mut alone).await.is_err());
-    assert_eq!(cluster.node(old).lead().borrow().leader, None, "it knows that it hears nobody");
+    assert_eq!(cluster.node(old).lead().borrow().leader, None, "the old leader knows that it has no quorum");
     cluster.net.send_modify(|net| net.cut_off = None);
     cluster.all_reach(&made).await;
     let exists = MetaError::BucketExists { owner: others[0].to_string() };
@@ -360,8 +360,9 @@ async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
     timeout(Duration::from_secs(60), repeated).await.expect("in time")
 }
 
-/// Another crate of the workspace could switch on the feature `single-term-leader` of openraft. Votes of one term for different nodes would
-/// exclude each other then, and after the death of a leader both others could vote for themselves, term after term.
+/// Guards against another crate enabling openraft's `single-term-leader` feature. With it, votes
+/// for different nodes in one term conflict, and after a leader failure the two survivors could
+/// split the vote repeatedly.
 #[test]
 fn a_tie_goes_to_the_higher_node() {
     assert!(Vote::new(1, NodeId(2)) > Vote::new(1, NodeId(1)));

@@ -1,7 +1,8 @@
-//! The task that runs Raft on the metadata thread: proposals, requests of other nodes, recovery.
+//! The task that runs Raft on the metadata thread. It handles proposals, requests from other nodes
+//! and recovery.
 //!
-//! A proposal is sent to the current leader again and again until one reports its commit, because a
-//! leader may lose it in a restart or an election. It still takes effect once; see `taken`.
+//! A proposal is resent to the current leader until one reports its commit, because a leader may
+//! lose it in a restart or an election. It still takes effect only once; see `dedup`.
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
@@ -33,14 +34,15 @@ const ELECTION_MS: (u64, u64) = (800, 1_600);
 const SNAPSHOT_PIECE_MS: u64 = 10_000;
 /// Size of a snapshot chunk. Its JSON encoding is up to four times as large.
 const SNAPSHOT_PIECE_BYTES: u64 = 512 << 10;
-/// The largest number of log entries in one message: a few of them can have a mebibyte each.
+/// Maximum number of log entries in one message. A single entry can be a mebibyte or more.
 const ENTRIES_MAX: u64 = 16;
 /// Entries between log compactions. A follower more than [`ENTRIES_KEPT`] behind gets a snapshot.
 const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
 const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
 /// Timeout for committing a command; longer than an election.
 const DECISION_WAIT: Duration = Duration::from_secs(10);
-/// Longest wait for other nodes to see a change of a client's lock, whose lease runs meanwhile.
+/// Longest wait for other nodes to see a change to a client lock. It is short because the lock's
+/// lease is already running.
 const LOCK_REACH_WAIT: Duration = Duration::from_millis(250);
 /// Longest wait for the leader's response before a request is sent again.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,7 +115,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         Ok(Rc::new(Self { raft, log, machine, recovery, transport, start, node, lead }))
     }
 
-    /// Executes orders until `ended` fires or Raft fails.
+    /// Handles requests until `stopped` fires or Raft fails.
     pub async fn run(self: Rc<Self>, mut queue: mpsc::Receiver<Order>, mut ended: oneshot::Receiver<()>) {
         if !self.recovery.is_done() {
             spawn_local(self.clone().recover());
@@ -136,7 +138,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 _ = &mut ended => break,
             }
         }
-        // Raft may have ended by itself, or may be waiting for space on a full disk.
+        // Use a timeout, because Raft may be blocked on a full disk.
         let _ = timeout(SHUTDOWN_WAIT, self.raft.shutdown()).await;
     }
 
@@ -185,7 +187,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             // This fails harmlessly if the cluster is already initialized.
             Order::Found(members) => drop(self.raft.initialize(members).await),
             Order::Change(MemberChange::Learn(node)) => {
-                // The supervisor asks again until the node is a learner.
+                // The supervisor repeats the request until the node is a learner.
                 if self.purge_log_start().await {
                     drop(self.raft.add_learner(node, (), false).await);
                 }
@@ -267,17 +269,17 @@ impl<T: Transport + Sync> RaftWorker<T> {
             return Err(if may_be_logged { ControlError::Undecided } else { ControlError::Unavailable });
         };
         if !propagation_wait.is_zero() {
-            // A refusal rests on the newest state, which the other nodes must have too.
+            // A rejection depends on the latest state, so other nodes must see that state too.
             let state = outcome.as_ref().map_or_else(|_| self.node.snapshots.borrow().clone(), Arc::clone);
             let _ = timeout(propagation_wait, self.propagate(&state)).await;
         }
         outcome.map_err(ControlError::Refused)
     }
 
-    /// Sends a proposal to the leader until it is committed, and then waits for ever. Sets
-    /// `may_be_logged` once a leader may have received it.
+    /// Sends a proposal to the leader until it is committed, and then stays pending while the
+    /// caller waits for it to be applied. Sets `may_be_logged` once a leader may have received it.
     async fn submit(&self, proposal: &Proposal, may_be_logged: &mut bool) {
-        // The supervisor's view of other nodes is out of date after a failed attempt.
+        // A liveness change is not retried, because it may be outdated by then.
         let is_repeatable = !matches!(proposal.command, Command::Cluster(MapChange::SetLiveness { .. }));
         loop {
             let was_logged = *may_be_logged;
@@ -316,7 +318,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
     async fn offer_here(&self, proposal: Proposal) -> Offered {
         match self.raft.client_write(proposal).await {
             Ok(_) => Offered::Committed,
-            // The successor of a deposed leader may still commit the entry.
+            // This node lost leadership, but the next leader may still commit the entry.
             Err(_) => Offered::Unknown,
         }
     }
@@ -390,8 +392,9 @@ impl<T: Transport + Sync> RaftWorker<T> {
         }
     }
 
-    /// Works towards purging the start of the log. Returns `true` once it is gone, so that an empty
-    /// node gets a snapshot: the log lacks whatever a store held before it became a cluster.
+    /// Takes the next step towards purging the start of the log, and returns `true` once it is
+    /// purged. This forces a snapshot transfer to an empty node, which is required because the log
+    /// lacks the state that a standalone server had before it became a cluster.
     async fn purge_log_start(&self) -> bool {
         let (snapshot, purged) = {
             let metrics = self.raft.metrics();
@@ -434,7 +437,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         }
     }
 
-    /// The response to another node's request; `None` if this node cannot or may not respond.
+    /// Handles another node's request. Returns `None` if this node cannot or may not respond.
     async fn answer(&self, question: &[u8]) -> Option<Vec<u8>> {
         let encoded = match serde_json::from_slice(question).ok()? {
             Question::Append(request) if self.recovery.may_follow(&request.vote) => {
@@ -469,6 +472,6 @@ impl<T: Transport + Sync> RaftWorker<T> {
             Question::Recover => serde_json::to_vec(&self.commit_barrier().await),
             Question::Campaign => serde_json::to_vec(&self.raft.trigger().elect().await.ok()?),
         };
-        Some(encoded.expect("answers have keys that JSON knows"))
+        Some(encoded.expect("responses encode as JSON"))
     }
 }

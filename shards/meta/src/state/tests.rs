@@ -35,8 +35,8 @@ fn configurations_belong_to_one_incarnation() {
     assert_eq!(full.apply(&set(id, "cors", Some("")), compile), Err(MetaError::TooManyConfigs));
 }
 
-/// A configuration is compiled when it is stored, and the others of its bucket stay as they are; a request finds all
-/// compiled.
+/// A configuration is compiled once, when it is stored. The bucket's other configurations are not
+/// recompiled.
 #[test]
 fn a_change_compiles_one_document() {
     thread_local! { static COMPILED: std::cell::RefCell<Vec<String>> = const { std::cell::RefCell::new(Vec::new()) }; }
@@ -77,7 +77,7 @@ fn quotas_belong_to_an_account() {
         make(format!("bob-{n}"), "bob", &text).expect("room");
     }
     assert!(make("bob-more".into(), "bob", "x").is_err(), "too much for one account");
-    make("alice".into(), "alice", &text).expect("her room is her own");
+    make("alice".into(), "alice", &text).expect("each account has its own limit");
 }
 
 #[test]

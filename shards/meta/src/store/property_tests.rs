@@ -37,7 +37,7 @@ fn access_key() -> impl Strategy<Value = AccessKey> {
     (name(), option::of(name()), option::of(number())).prop_map(key)
 }
 
-/// Values from which each kind of change of an account takes those that it needs.
+/// Random values from which each kind of account change takes its fields.
 #[derive(Debug)]
 struct Arguments {
     kind: Kind,
@@ -47,7 +47,7 @@ struct Arguments {
     flag: bool,
 }
 
-/// The change of an account with the number `variant`. Numbers beyond the list create something.
+/// Builds the account change selected by `variant`. Values beyond the list create an entity.
 fn account_change_of(variant: u8, arguments: Arguments) -> Change {
     let Arguments { kind, names: [name, other], numbers: [number, next], keys: [seen, key], flag } =
         arguments;

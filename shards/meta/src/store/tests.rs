@@ -1,6 +1,6 @@
 //! Tests of the metadata store: persistence, upgrades, and the detection of corruption.
 
-#![expect(clippy::disallowed_methods, reason = "the tests damage files directly")]
+#![expect(clippy::disallowed_methods, reason = "the tests corrupt files directly")]
 
 use std::{fs::File, ops::Bound, os::unix::fs::FileExt};
 
