@@ -16,7 +16,7 @@ use std::{net::IpAddr, time::Duration};
 use hyper::{Request, StatusCode};
 use serde_json::{Value, json};
 use stria_http::Method;
-use stria_locks::{Change, Claim, Lock, Rule};
+use stria_locks::{Lock, LockChange, LockKind};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use tokio::time::timeout;
 
@@ -142,10 +142,10 @@ async fn execute(request: &LockRequest, cluster: Option<&Status>, seat: &Seat) -
             Err(why) => says(StatusCode::BAD_REQUEST, why),
         },
         (Method::Put, _, Some(ticket)) => match query.seconds("wait", 0, 0..=WAIT_S_MAX) {
-            Ok(wait) => asked.change(Change::Renew(ticket), Some(ticket), wait).await,
+            Ok(wait) => asked.change(LockChange::Renew(ticket), Some(ticket), wait).await,
             Err(why) => says(StatusCode::BAD_REQUEST, why),
         },
-        (Method::Delete, _, Some(ticket)) => asked.change(Change::Release(ticket), Some(ticket), 0).await,
+        (Method::Delete, _, Some(ticket)) => asked.change(LockChange::Release(ticket), Some(ticket), 0).await,
         _ => says(
             StatusCode::METHOD_NOT_ALLOWED,
             "there are GET /cluster/locks, POST /cluster/locks/NAME, and PUT and DELETE /cluster/locks/NAME/TICKET",
@@ -179,17 +179,17 @@ impl<'a> Query<'a> {
     }
 
     /// The claim, and for how many seconds the request waits for its turn.
-    fn claim(&self) -> Result<(Change, u64), String> {
+    fn claim(&self) -> Result<(LockChange, u64), String> {
         let owner = self.get("owner").filter(|owner| !owner.is_empty() && owner.len() <= NAME_BYTES_MAX);
         let owner = owner.ok_or("say who claims: owner=NAME, another one for each task")?.to_owned();
         let count = |name| self.seconds(name, 1, 1..=1_000).map(|count| count as u16);
-        let rule = match (self.get("slots"), self.get("parties")) {
+        let kind = match (self.get("slots"), self.get("parties")) {
             (Some(_), Some(_)) => return Err("give slots or parties, not both".to_owned()),
-            (None, Some(_)) => Rule::Parties(count("parties")?),
-            _ => Rule::Slots(count("slots")?),
+            (None, Some(_)) => LockKind::Barrier(count("parties")?),
+            _ => LockKind::Semaphore(count("slots")?),
         };
         let lease_ms = self.seconds("lease", LEASE_S, LEASES_S)? as u32 * 1_000;
-        Ok((Change::Claim { rule, owner, lease_ms }, self.seconds("wait", 0, 0..=WAIT_S_MAX)?))
+        Ok((LockChange::Acquire { kind, owner, lease_ms }, self.seconds("wait", 0, 0..=WAIT_S_MAX)?))
     }
 }
 
@@ -213,13 +213,13 @@ impl Asked<'_> {
     }
 
     /// Makes a change, and says how the claim stands, at the latest after `wait_s` seconds. `ticket` is that of the claim, if it has one already.
-    async fn change(&self, change: Change, ticket: Option<u64>, wait_s: u64) -> Answer {
-        let releases = matches!(change, Change::Release(_));
-        let owner = if let Change::Claim { owner, .. } = &change { Some(owner.clone()) } else { None };
+    async fn change(&self, change: LockChange, ticket: Option<u64>, wait_s: u64) -> Answer {
+        let releases = matches!(change, LockChange::Release(_));
+        let owner = if let LockChange::Acquire { owner, .. } = &change { Some(owner.clone()) } else { None };
         let command = Command::Lock { name: self.name.clone(), change };
         let state = match self.cluster.raft.propose(command).await {
             Ok(state) => state,
-            Err(ControlError::Refused(MetaError::Lock(why @ stria_locks::Refused::NoSuchClaim))) => {
+            Err(ControlError::Refused(MetaError::Lock(why @ stria_locks::LockError::NoSuchRequest))) => {
                 return says(StatusCode::NOT_FOUND, why);
             }
             Err(ControlError::Refused(why @ MetaError::Invalid(_))) => {
@@ -232,59 +232,67 @@ impl Asked<'_> {
             return says(StatusCode::OK, "released");
         }
         let claim = state.locks.get(&self.name).and_then(|lock| {
-            let is_meant = |claim: &&Claim| match ticket {
+            let is_meant = |claim: &&stria_locks::LockRequest| match ticket {
                 Some(ticket) => claim.ticket == ticket,
                 None => Some(&claim.owner) == owner.as_ref(),
             };
-            lock.claims.iter().find(is_meant).cloned()
+            lock.requests.iter().find(is_meant).cloned()
         });
-        let Some(Claim { ticket, lease_ms, .. }) = claim else {
-            return says(StatusCode::NOT_FOUND, stria_locks::Refused::NoSuchClaim);
+        let Some(stria_locks::LockRequest { ticket, lease_ms, .. }) = claim else {
+            return says(StatusCode::NOT_FOUND, stria_locks::LockError::NoSuchRequest);
         };
         // Who waits has to renew the lease in time.
         let wait = Duration::from_secs(wait_s).min(Duration::from_millis(u64::from(lease_ms)) / 2);
-        let waits = |claim: Option<&Claim>| claim.is_some_and(|claim| claim.fence.is_none());
+        let waits = |claim: Option<&stria_locks::LockRequest>| {
+            claim.is_some_and(|claim| claim.fencing_token.is_none())
+        };
         let mut states = self.cluster.raft.snapshots();
         let over = states.wait_for(|state| !waits(self.claim(state, ticket)));
         // Whose turn has not come asks again.
         drop(timeout(wait, over).await);
         let state = self.cluster.state();
-        match state.locks.get(&self.name).and_then(|lock| Some((lock, lock.claim(ticket)?))) {
+        match state.locks.get(&self.name).and_then(|lock| Some((lock, lock.request(ticket)?))) {
             Some((lock, claim)) => {
-                let status = if claim.fence.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
+                let status =
+                    if claim.fencing_token.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
                 of_json(status, &claim_json(lock, claim))
             }
-            None => says(StatusCode::NOT_FOUND, stria_locks::Refused::NoSuchClaim),
+            None => says(StatusCode::NOT_FOUND, stria_locks::LockError::NoSuchRequest),
         }
     }
 
-    fn claim<'s>(&self, state: &'s stria_meta::Snapshot, ticket: u64) -> Option<&'s Claim> {
-        state.locks.get(&self.name)?.claim(ticket)
+    fn claim<'s>(
+        &self,
+        state: &'s stria_meta::Snapshot,
+        ticket: u64,
+    ) -> Option<&'s stria_locks::LockRequest> {
+        state.locks.get(&self.name)?.request(ticket)
     }
 }
 
-fn claim_json(lock: &Lock, claim: &Claim) -> Value {
+fn claim_json(lock: &Lock, claim: &stria_locks::LockRequest) -> Value {
     let ahead = lock.waiting().take_while(|other| other.ticket != claim.ticket).count();
     json!({
         "ticket": claim.ticket,
         "owner": claim.owner,
-        "holds": claim.fence.is_some(),
-        "fence": claim.fence,
-        "ahead": if claim.fence.is_some() { 0 } else { ahead },
+        "holds": claim.fencing_token.is_some(),
+        "fence": claim.fencing_token,
+        "ahead": if claim.fencing_token.is_some() { 0 } else { ahead },
         "lease_seconds": claim.lease_ms / 1_000,
     })
 }
 
 fn lock_json(name: &str, lock: &Lock) -> Value {
-    let claims =
-        |claims: Vec<&Claim>| claims.into_iter().map(|claim| claim_json(lock, claim)).collect::<Value>();
-    let (rule, number) = match lock.rule {
-        Rule::Slots(slots) => ("slots", slots),
-        Rule::Parties(parties) => ("parties", parties),
+    let claims = |claims: Vec<&stria_locks::LockRequest>| {
+        claims.into_iter().map(|claim| claim_json(lock, claim)).collect::<Value>()
+    };
+    let (kind, number) = match lock.kind {
+        LockKind::Semaphore(slots) => ("slots", slots),
+        LockKind::Barrier(parties) => ("parties", parties),
     };
     json!({
         "name": name,
-        rule: number,
+        kind: number,
         "holders": claims(lock.holders().collect()),
         "waiting": claims(lock.waiting().collect()),
     })
@@ -297,9 +305,9 @@ mod tests {
     #[test]
     fn a_claim_says_who_and_for_how_long() {
         let claim = |query| Query(query).claim();
-        let wanted = |rule, lease_ms| Change::Claim { rule, owner: "x".into(), lease_ms };
-        assert_eq!(claim("owner=x"), Ok((wanted(Rule::Slots(1), 30_000), 0)));
-        assert_eq!(claim("owner=x&parties=3&lease=5&wait=9"), Ok((wanted(Rule::Parties(3), 5_000), 9)));
+        let wanted = |kind, lease_ms| LockChange::Acquire { kind, owner: "x".into(), lease_ms };
+        assert_eq!(claim("owner=x"), Ok((wanted(LockKind::Semaphore(1), 30_000), 0)));
+        assert_eq!(claim("owner=x&parties=3&lease=5&wait=9"), Ok((wanted(LockKind::Barrier(3), 5_000), 9)));
         for query in [
             "",
             "owner=",

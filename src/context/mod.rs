@@ -331,7 +331,7 @@ impl CoreState {
         let text = match self.change(asker, command).await? {
             Ok(_) => return Ok(Ok(())),
             Err(ControlError::Refused(refusal)) => return Ok(Err(refusal)),
-            Err(ControlError::Undecided) => {
+            Err(ControlError::OutcomeUnknown) => {
                 "The cluster did not decide in time, and may make the change yet. Look before you repeat it."
             }
             Err(_) => "The server could not store the change. Nothing changed.",

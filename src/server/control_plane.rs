@@ -117,7 +117,7 @@ pub(super) fn start(
 fn give_up_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreError> {
     for bucket in meta.snapshot().buckets.values().filter(|bucket| bucket.is_deleting) {
         let (name, id) = (bucket.name.clone(), bucket.bucket_id());
-        meta.apply(&Command::EndDeletion { name, id, is_gone: false })?.expect("its deletion is under way");
+        meta.apply(&Command::EndDeletion { name, id, is_empty: false })?.expect("its deletion is under way");
     }
     Ok(())
 }
@@ -176,7 +176,7 @@ mod tests {
             region: String::new(),
             pgs: 4,
             configs: Default::default(),
-            maker: None,
+            creator: None,
             now_ms: 5,
         };
         let mut meta = open_meta(folder.path()).expect("opens");

@@ -31,20 +31,20 @@ pub const ATTACHED_BYTES_MAX: usize = 1 << 20;
 /// Gbit/s link transfers this in 3 ms, which is longer than a flush on a good drive.
 pub const WINDOW_BYTES: u64 = 4 << 20;
 /// Minimum size of a window update. Smaller updates would cost more than they gain.
-pub const GRANT_BYTES_MIN: u64 = WINDOW_BYTES / 8;
+pub const WINDOW_UPDATE_BYTES_MIN: u64 = WINDOW_BYTES / 8;
 /// Minimum share of the window that a frame uses, to account for its fixed memory overhead.
 const FRAME_COST_BYTES_MIN: u64 = 256;
 /// Messages of at least this size are split off the receive buffer without copying. Smaller ones
 /// are copied, so that they do not keep the whole buffer alive.
-const KEPT_BYTES_MIN: usize = 4096;
+const ZERO_COPY_BYTES_MIN: usize = 4096;
 /// Extra capacity reserved after an incomplete message, so that bytes that arrive with its end do
 /// not force a reallocation.
 const SPARE_BYTES: usize = 32 << 10;
 /// The frame kind of a window update, which returns `number` bytes of credit to the sender.
-pub(crate) const KIND_GRANT: u16 = 0;
+pub(crate) const KIND_WINDOW_UPDATE: u16 = 0;
 
 const _: () = assert!(
-    (HEAD_BYTES + MESSAGE_BYTES_MAX + ATTACHED_BYTES_MAX) as u64 + GRANT_BYTES_MIN <= WINDOW_BYTES,
+    (HEAD_BYTES + MESSAGE_BYTES_MAX + ATTACHED_BYTES_MAX) as u64 + WINDOW_UPDATE_BYTES_MIN <= WINDOW_BYTES,
     "the largest frame must fit the window before a window update is due"
 );
 
@@ -136,7 +136,7 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
         return Err(LinkError::Malformed("frame checksum mismatch"));
     }
     received.advance(HEAD_BYTES);
-    let message = if head.message_bytes < KEPT_BYTES_MIN {
+    let message = if head.message_bytes < ZERO_COPY_BYTES_MIN {
         let copy = Bytes::copy_from_slice(&received[..head.message_bytes]);
         received.advance(head.message_bytes);
         copy
@@ -171,7 +171,7 @@ pub fn preamble(core: CoreId) -> [u8; PREAMBLE_BYTES] {
 
 /// Returns the core that a preamble addresses, or `None` if the preamble is invalid.
 #[must_use]
-pub fn wanted_core(bytes: &[u8; PREAMBLE_BYTES]) -> Option<CoreId> {
+pub fn parse_preamble(bytes: &[u8; PREAMBLE_BYTES]) -> Option<CoreId> {
     let core = CoreId(u16::from_le_bytes([bytes[8], bytes[9]]));
     (*bytes == preamble(core)).then_some(core)
 }
@@ -191,9 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_found_wherever_the_stream_was_divided() {
-        let frames =
-            [0, 1, KEPT_BYTES_MIN - 1, KEPT_BYTES_MIN, 20_000].map(|bytes| frame(vec![bytes as u8; bytes]));
+    fn frames_decode_at_any_chunk_boundary() {
+        let frames = [0, 1, ZERO_COPY_BYTES_MIN - 1, ZERO_COPY_BYTES_MIN, 20_000]
+            .map(|bytes| frame(vec![bytes as u8; bytes]));
         let stream: Vec<u8> = frames.iter().flat_map(|frame| encoded(frame).to_vec()).collect();
         for piece_bytes in [1, 7, HEAD_BYTES, 4_096, stream.len()] {
             let (mut received, mut found) = (BytesMut::new(), Vec::new());
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_of_head_and_message_is_noticed() {
+    fn every_bit_flip_in_header_or_message_is_detected() {
         let valid = encoded(&frame(b"a message".to_vec()));
         for bit in 0..valid.len() * 8 {
             let mut changed = valid.clone();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_above_the_limit_takes_no_memory() {
+    fn an_oversized_length_allocates_nothing() {
         for (at, limit) in [(0, MESSAGE_BYTES_MAX), (4, ATTACHED_BYTES_MAX)] {
             let mut bytes = encoded(&frame(Vec::new()));
             bytes[at..at + 4].copy_from_slice(&(limit as u32 + 1).to_le_bytes());
@@ -233,13 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn a_preamble_names_its_core_and_nothing_else_does() {
+    fn a_corrupted_preamble_is_rejected() {
         let bytes = preamble(CoreId(513));
-        assert_eq!(wanted_core(&bytes), Some(CoreId(513)));
+        assert_eq!(parse_preamble(&bytes), Some(CoreId(513)));
         for bit in 0..PREAMBLE_BYTES * 8 {
             let mut changed = bytes;
             changed[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(wanted_core(&changed), None, "bit {bit}");
+            assert_eq!(parse_preamble(&changed), None, "bit {bit}");
         }
     }
 }

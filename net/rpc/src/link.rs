@@ -21,7 +21,7 @@ use stria_env::{
 };
 
 use crate::{
-    frame::{GRANT_BYTES_MIN, Head, KIND_GRANT, WINDOW_BYTES, decode},
+    frame::{Head, KIND_WINDOW_UPDATE, WINDOW_BYTES, WINDOW_UPDATE_BYTES_MIN, decode},
     outbox::Outbox,
 };
 
@@ -44,19 +44,19 @@ pub trait Writer: 'static {
     fn write(&mut self, head: Bytes, body: Bytes) -> impl Future<Output = io::Result<()>>;
 }
 
-struct Link<B> {
+struct Connection<B> {
     /// The authenticated id of the peer node, if any.
     node: Option<u16>,
     outbox: RefCell<Outbox>,
     /// Notified when there may be something to write.
-    filled: Notify,
+    output_ready: Notify,
     /// Bytes that this end may still send before it needs a window update.
-    room: Rc<Semaphore>,
+    send_credit: Rc<Semaphore>,
     /// Lets only one task at a time wait for send credit, so that small frames cannot starve a
     /// large one.
-    turn: Rc<Semaphore>,
+    send_lock: Rc<Semaphore>,
     arrived: RefCell<VecDeque<Received<B>>>,
-    arrival: Notify,
+    frame_arrived: Notify,
     /// The receive window. A received frame occupies its share until the application releases it.
     window: Rc<Semaphore>,
     /// Bytes that the peer may still send. The free part of `window` is larger by the credit that
@@ -68,9 +68,9 @@ struct Link<B> {
 }
 
 /// The sending half of a framed connection.
-pub struct Sender<B: IoBuf>(Rc<Link<B>>);
+pub struct Sender<B: IoBuf>(Rc<Connection<B>>);
 /// The receiving half of a framed connection.
-pub struct Receiver<B: IoBuf>(Rc<Link<B>>);
+pub struct Receiver<B: IoBuf>(Rc<Connection<B>>);
 
 /// Opens a framed connection over a byte stream whose preamble has been exchanged. Spawns a task on
 /// this core that performs the I/O until the connection closes.
@@ -79,14 +79,14 @@ pub fn open<E: Env>(
     reader: impl Reader<E::Buf>,
     writer: impl Writer,
 ) -> (Sender<E::Buf>, Receiver<E::Buf>) {
-    let link = Rc::new(Link {
+    let link = Rc::new(Connection {
         node: reader.node(),
         outbox: RefCell::default(),
-        filled: Notify::default(),
-        room: Semaphore::new(WINDOW_BYTES),
-        turn: Semaphore::new(1),
+        output_ready: Notify::default(),
+        send_credit: Semaphore::new(WINDOW_BYTES),
+        send_lock: Semaphore::new(1),
         arrived: RefCell::default(),
-        arrival: Notify::default(),
+        frame_arrived: Notify::default(),
         window: Semaphore::new(WINDOW_BYTES),
         granted: Cell::new(WINDOW_BYTES),
         end: Cell::new(None),
@@ -107,16 +107,16 @@ pub fn open<E: Env>(
     (Sender(link.clone()), Receiver(link))
 }
 
-fn broken(error: io::Error) -> LinkError {
+fn to_link_error(error: io::Error) -> LinkError {
     LinkError::Broken(error.kind())
 }
 
-impl<B: IoBuf> Link<B> {
+impl<B: IoBuf> Connection<B> {
     fn finish(&self, error: LinkError) {
         if self.end.get().is_none() {
             self.end.set(Some(error));
             self.ended.notify_all();
-            self.arrival.notify_all();
+            self.frame_arrived.notify_all();
         }
     }
 
@@ -128,19 +128,21 @@ impl<B: IoBuf> Link<B> {
         let mut received = BytesMut::new();
         loop {
             while let Some((head, message)) = decode(&mut received)? {
-                if head.kind == KIND_GRANT {
-                    self.take_grant(u64::from(head.number))?;
+                if head.kind == KIND_WINDOW_UPDATE {
+                    self.apply_window_update(u64::from(head.number))?;
                     continue;
                 }
                 let granted = self.granted.get().checked_sub(head.window_bytes());
-                self.granted.set(granted.ok_or(LinkError::Malformed("the peer exceeded the flow-control window"))?);
-                if self.may_owe() {
-                    self.filled.notify_all();
+                self.granted
+                    .set(granted.ok_or(LinkError::Malformed("the peer exceeded the flow-control window"))?);
+                if self.may_need_window_update() {
+                    self.output_ready.notify_all();
                 }
-                let room = self.window.try_take(head.window_bytes()).expect("granted credit is free in the window");
+                let room =
+                    self.window.try_take(head.window_bytes()).expect("granted credit is free in the window");
                 let attached = match head.attached_bytes {
                     0 => None,
-                    bytes => Some(attached(env, &mut reader, &mut received, bytes).await?),
+                    bytes => Some(read_attachment(env, &mut reader, &mut received, bytes).await?),
                 };
                 let Head { kind, flags, number, .. } = head;
                 self.arrived.borrow_mut().push_back(Received {
@@ -151,9 +153,9 @@ impl<B: IoBuf> Link<B> {
                     attached,
                     room,
                 });
-                self.arrival.notify_all();
+                self.frame_arrived.notify_all();
             }
-            if reader.read(&mut received).await.map_err(broken)? == 0 {
+            if reader.read(&mut received).await.map_err(to_link_error)? == 0 {
                 let is_between_frames = received.is_empty();
                 return Err(if is_between_frames {
                     LinkError::Closed
@@ -166,41 +168,42 @@ impl<B: IoBuf> Link<B> {
 
     /// Whether a window update will be due once all received frames are released. If not, the
     /// connection's task need not wake for each released frame.
-    fn may_owe(&self) -> bool {
-        WINDOW_BYTES - self.granted.get() >= GRANT_BYTES_MIN
+    fn may_need_window_update(&self) -> bool {
+        WINDOW_BYTES - self.granted.get() >= WINDOW_UPDATE_BYTES_MIN
     }
 
-    fn take_grant(&self, bytes: u64) -> Result<(), LinkError> {
-        if self.room.free() + bytes > WINDOW_BYTES {
+    fn apply_window_update(&self, bytes: u64) -> Result<(), LinkError> {
+        if self.send_credit.free() + bytes > WINDOW_BYTES {
             return Err(LinkError::Malformed("window update exceeds the bytes sent"));
         }
-        self.room.add(bytes);
+        self.send_credit.add(bytes);
         Ok(())
     }
 
     async fn write(&self, mut writer: impl Writer) -> Result<Infallible, LinkError> {
         loop {
-            let (filled, stored) = (self.filled.notified(), self.window.returned());
-            let owed = self.window.free() - self.granted.get();
-            if owed >= GRANT_BYTES_MIN {
+            let (output_ready, stored) = (self.output_ready.notified(), self.window.returned());
+            let unsent_credit = self.window.free() - self.granted.get();
+            if unsent_credit >= WINDOW_UPDATE_BYTES_MIN {
                 self.granted.set(self.window.free());
-                let grant = Frame { kind: KIND_GRANT, number: owed as u32, ..Frame::default() };
-                self.outbox.borrow_mut().put(Head::of(&grant), grant);
+                let grant =
+                    Frame { kind: KIND_WINDOW_UPDATE, number: unsent_credit as u32, ..Frame::default() };
+                self.outbox.borrow_mut().push(Head::of(&grant), grant);
             }
             let next = self.outbox.borrow_mut().take();
             match next {
-                Some((head, body)) => writer.write(head, body).await.map_err(broken)?,
-                None if self.may_owe() => {
-                    race(filled, stored).await;
+                Some((head, body)) => writer.write(head, body).await.map_err(to_link_error)?,
+                None if self.may_need_window_update() => {
+                    race(output_ready, stored).await;
                 }
-                None => filled.await,
+                None => output_ready.await,
             }
         }
     }
 }
 
 /// Receives an attachment of `bytes` bytes, part of which may already be in `received`.
-async fn attached<E: Env>(
+async fn read_attachment<E: Env>(
     env: &E,
     reader: &mut impl Reader<E::Buf>,
     received: &mut BytesMut,
@@ -217,7 +220,7 @@ async fn attached<E: Env>(
     received.copy_to_slice(&mut buf[..early]);
     if early < bytes {
         let (filled, rest) = reader.fill(buf, early).await;
-        filled.map_err(broken)?;
+        filled.map_err(to_link_error)?;
         buf = rest;
     }
     Ok(buf)
@@ -227,20 +230,20 @@ impl<B: IoBuf> LinkSender for Sender<B> {
     async fn send(&self, frame: Frame) -> Result<(), LinkError> {
         let link = &self.0;
         let head = Head::of(&frame);
-        assert_ne!(head.kind, KIND_GRANT, "this kind is reserved for window updates");
+        assert_ne!(head.kind, KIND_WINDOW_UPDATE, "this kind is reserved for window updates");
         let ended = link.ended.notified();
         if let Some(error) = link.end.get() {
             return Err(error);
         }
         let taken = async {
-            let _turn = link.turn.take(1).await;
-            link.room.take(head.window_bytes()).await.keep();
+            let _guard = link.send_lock.take(1).await;
+            link.send_credit.take(head.window_bytes()).await.keep();
         };
         if let Either::First(()) = race(ended, taken).await {
             return Err(link.end.get().expect("the error is set before waiters are notified"));
         }
-        link.outbox.borrow_mut().put(head, frame);
-        link.filled.notify_all();
+        link.outbox.borrow_mut().push(head, frame);
+        link.output_ready.notify_all();
         Ok(())
     }
 }
@@ -255,14 +258,14 @@ impl<B: IoBuf> LinkReceiver for Receiver<B> {
     async fn recv(&mut self) -> Result<Received<B>, LinkError> {
         let link = &self.0;
         loop {
-            let arrival = link.arrival.notified();
+            let frame_arrived = link.frame_arrived.notified();
             if let Some(frame) = link.arrived.borrow_mut().pop_front() {
                 return Ok(frame);
             }
             if let Some(error) = link.end.get() {
                 return Err(error);
             }
-            arrival.await;
+            frame_arrived.await;
         }
     }
 }

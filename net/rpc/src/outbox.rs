@@ -23,7 +23,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn put(&mut self, head: Head, frame: Frame) {
+    pub(crate) fn push(&mut self, head: Head, frame: Frame) {
         self.copied.extend_from_slice(&head.encode(&frame.message));
         for piece in std::iter::once(frame.message).chain(frame.attached) {
             if piece.len() < COPIED_BYTES_MAX {

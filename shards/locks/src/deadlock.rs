@@ -7,56 +7,57 @@
 
 use std::collections::BTreeMap;
 
-use super::{Claim, Lock, Rule};
+use super::{Lock, LockKind, LockRequest};
 
 /// Maximum number of passes over all locks. A longer cycle goes undetected, and ends when one of
 /// its leases expires.
-const LOOKS_MAX: usize = 64;
+const PASSES_MAX: usize = 64;
 
 /// A lock that has waiting requests.
-struct Queue<'l> {
+struct WaitQueue<'l> {
     lock: &'l Lock,
-    waiting: Vec<&'l Claim>,
+    waiting: Vec<&'l LockRequest>,
     /// Number of waiting requests that are known to be granted eventually.
-    served: usize,
+    granted: usize,
 }
 
 /// The number of each owner's waiting requests that are not yet known to be granted.
-type InVain<'l> = BTreeMap<&'l str, usize>;
+type BlockedCounts<'l> = BTreeMap<&'l str, usize>;
 
-fn is_free(claim: &Claim, in_vain: &InVain<'_>) -> bool {
-    in_vain.get(&*claim.owner).is_none_or(|left| *left == 0)
+fn is_unblocked(request: &LockRequest, blocked: &BlockedCounts<'_>) -> bool {
+    blocked.get(&*request.owner).is_none_or(|left| *left == 0)
 }
 
-impl<'l> Queue<'l> {
+impl<'l> WaitQueue<'l> {
     /// Grants waiting requests in order while a slot will become free. A request of an owner that
     /// stays blocked keeps its slot.
-    fn serve(&mut self, in_vain: &mut InVain<'l>) {
-        let slots = self.lock.holders().filter(|claim| is_free(claim, in_vain)).count();
-        let mut taken = self.waiting[..self.served].iter().filter(|claim| !is_free(claim, in_vain)).count();
-        while let Some(claim) = self.waiting.get(self.served).filter(|_| taken < slots) {
-            in_vain.entry(&claim.owner).and_modify(|left| *left -= 1);
-            taken += usize::from(!is_free(claim, in_vain));
-            self.served += 1;
+    fn grant_waiters(&mut self, blocked: &mut BlockedCounts<'l>) {
+        let slots = self.lock.holders().filter(|request| is_unblocked(request, blocked)).count();
+        let mut taken =
+            self.waiting[..self.granted].iter().filter(|request| !is_unblocked(request, blocked)).count();
+        while let Some(request) = self.waiting.get(self.granted).filter(|_| taken < slots) {
+            blocked.entry(&request.owner).and_modify(|left| *left -= 1);
+            taken += usize::from(!is_unblocked(request, blocked));
+            self.granted += 1;
         }
     }
 }
 
 /// Whether `owner` waits for a lock that will never be granted.
-pub(crate) fn is_stuck<'l>(locks: impl Iterator<Item = &'l Lock>, owner: &str) -> bool {
+pub(crate) fn is_deadlocked<'l>(locks: impl Iterator<Item = &'l Lock>, owner: &str) -> bool {
     // Barriers are excluded, because another party may still arrive.
-    let with_slots = locks.filter(|lock| matches!(lock.rule, Rule::Slots(_)));
-    let queues = with_slots.map(|lock| Queue { lock, waiting: lock.waiting().collect(), served: 0 });
-    let mut queues: Vec<Queue<'_>> = queues.filter(|queue| !queue.waiting.is_empty()).collect();
-    let mut in_vain = InVain::new();
-    for claim in queues.iter().flat_map(|queue| &queue.waiting) {
-        *in_vain.entry(&claim.owner).or_default() += 1;
+    let with_slots = locks.filter(|lock| matches!(lock.kind, LockKind::Semaphore(_)));
+    let queues = with_slots.map(|lock| WaitQueue { lock, waiting: lock.waiting().collect(), granted: 0 });
+    let mut queues: Vec<WaitQueue<'_>> = queues.filter(|queue| !queue.waiting.is_empty()).collect();
+    let mut blocked = BlockedCounts::new();
+    for request in queues.iter().flat_map(|queue| &queue.waiting) {
+        *blocked.entry(&request.owner).or_default() += 1;
     }
-    for _ in 0..LOOKS_MAX {
-        let before: usize = in_vain.values().sum();
-        queues.iter_mut().for_each(|queue| queue.serve(&mut in_vain));
-        if in_vain.values().sum::<usize>() == before {
-            return in_vain.get(owner).is_some_and(|left| *left > 0);
+    for _ in 0..PASSES_MAX {
+        let before: usize = blocked.values().sum();
+        queues.iter_mut().for_each(|queue| queue.grant_waiters(&mut blocked));
+        if blocked.values().sum::<usize>() == before {
+            return blocked.get(owner).is_some_and(|left| *left > 0);
         }
     }
     false

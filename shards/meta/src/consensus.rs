@@ -10,16 +10,20 @@ use tokio::sync::watch;
 use crate::{Command, MetaError, MetaStoreError, Snapshot};
 
 /// A failed request to the control plane.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// The command was rejected, for example because the bucket already exists.
+    #[error(transparent)]
     Refused(MetaError),
     /// The metadata store (LMDB) failed. Nothing changed.
+    #[error(transparent)]
     Store(MetaStoreError),
     /// The control plane is shutting down, is overloaded or has no quorum. Nothing changed.
+    #[error("the control plane is unavailable; retry when a majority of the nodes is up")]
     Unavailable,
     /// The command timed out. It may still be committed.
-    Undecided,
+    #[error("the change timed out and may still take effect; check the state before you retry")]
+    OutcomeUnknown,
 }
 
 /// Orders, commits and applies commands. A standalone server uses
@@ -67,7 +71,7 @@ pub trait Consensus {
 
     /// Hands this node's primaries and Raft leadership to other nodes before a graceful shutdown.
     /// Takes a few seconds at most.
-    fn step_back(&self) -> impl Future<Output = ()> {
+    fn step_down(&self) -> impl Future<Output = ()> {
         async {}
     }
 }

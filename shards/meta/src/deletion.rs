@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use stria_base::{BucketId, BucketState};
 
-use crate::state::{MetaError, Record, Snapshot};
+use crate::state::{BucketRecord, MetaError, Snapshot};
 
 impl Snapshot {
     pub(crate) fn begin_deletion(&mut self, name: &str, id: BucketId) -> Result<(), MetaError> {
@@ -29,24 +29,24 @@ impl Snapshot {
         if known.is_deleting {
             return Err(MetaError::BeingDeleted);
         }
-        self.put(known.with(Record { is_deleting: true, ..known.record().clone() }));
+        self.put(known.with_record(BucketRecord { is_deleting: true, ..known.record().clone() }));
         Ok(())
     }
 
-    pub(crate) fn end_deletion(&mut self, name: &str, id: BucketId, is_gone: bool) -> Result<(), MetaError> {
+    pub(crate) fn end_deletion(&mut self, name: &str, id: BucketId, is_empty: bool) -> Result<(), MetaError> {
         let known = self.bucket(name, id)?;
         // The bucket was reopened, so an earlier emptiness check is no longer valid.
         if !known.is_deleting {
             return Err(MetaError::NotBeingDeleted);
         }
-        if is_gone {
+        if is_empty {
             self.remove(name);
             Arc::make_mut(&mut self.states).set(id, BucketState::Gone);
             if self.quotas.of_bucket.contains_key(&id) {
                 self.compile_quotas();
             }
         } else {
-            self.put(known.with(Record { is_deleting: false, ..known.record().clone() }));
+            self.put(known.with_record(BucketRecord { is_deleting: false, ..known.record().clone() }));
         }
         Ok(())
     }
@@ -61,12 +61,12 @@ mod tests {
         state.apply(command, |_, _, _, _| {})
     }
 
-    fn end(id: BucketId, is_gone: bool) -> Command {
-        Command::EndDeletion { name: "a".into(), id, is_gone }
+    fn end(id: BucketId, is_empty: bool) -> Command {
+        Command::EndDeletion { name: "a".into(), id, is_empty }
     }
 
     #[test]
-    fn a_bucket_is_removed_only_while_it_takes_no_writes() {
+    fn a_bucket_is_removed_only_while_writes_are_blocked() {
         let create = Command::create("a", "o");
         let open = run(&Snapshot::default(), &create).expect("the name is free");
         let id = open.buckets["a"].bucket_id();

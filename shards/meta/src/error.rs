@@ -23,7 +23,9 @@ pub enum MetaStoreError {
     #[error("the metadata store is corrupt: cannot decode a record: {0}")]
     Record(#[from] serde_json::Error),
     /// A newer release wrote a record.
-    #[error("the metadata has format {found}, but this release supports only up to {newest}; run the newer release")]
+    #[error(
+        "the metadata has format {found}, but this release supports only up to {newest}; run the newer release"
+    )]
     NewerFormat {
         /// The format version of the record.
         found: u16,

@@ -26,5 +26,5 @@ pub use database::DATA_FILE;
 pub use error::MetaStoreError;
 pub use raft::RaftNode;
 pub use single_node::SingleNode;
-pub use state::{Bucket, CLOSED_CONFIGS, Command, Compile, MetaError, Record, Snapshot};
+pub use state::{Bucket, BucketRecord, CLOSED_CONFIGS, Command, Compile, MetaError, Snapshot};
 pub use store::{MetaStore, StoreOwner};

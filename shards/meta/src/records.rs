@@ -21,7 +21,7 @@ use stria_placement::{ClusterMap, NodeId};
 use crate::{
     MetaStoreError,
     database::{Table, Write},
-    state::{BUCKET_FORMAT, Bucket, Command, Compile, Record, Snapshot},
+    state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, Snapshot},
 };
 
 /// The store's format version. Version 5 added checksums and tombstones. Earlier releases would not
@@ -159,7 +159,7 @@ pub(crate) fn load(
     // Stores of earlier releases have no checksums, so check the ids to detect corruption.
     let mut names_by_id = BTreeMap::new();
     for (name, value) in buckets {
-        let record: Record = serde_json::from_slice(value)?;
+        let record: BucketRecord = serde_json::from_slice(value)?;
         check_format(record.format, BUCKET_FORMAT)?;
         if record.id >= header.next_bucket_id || names_by_id.insert(record.id, name).is_some() {
             return Err(MetaStoreError::Corrupt(format!("bucket {name} has an invalid id")));

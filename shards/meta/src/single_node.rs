@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapshot};
 
 /// Capacity of the command queue. Senders wait when it is full.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// Niceness of the metadata thread relative to the data cores. Under CPU contention a data core
 /// gets about ten times as much time, so compiling a large configuration does not delay requests.
 const NICENESS: i32 = 10;
@@ -25,12 +25,12 @@ pub struct SingleNode {
     // Must be dropped before `_thread`: the thread exits when the queue is closed and empty.
     requests: mpsc::Sender<StoreRequest>,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    _thread: Joined,
+    _thread: JoinOnDrop,
 }
 
-struct Joined(Option<thread::JoinHandle<()>>);
+struct JoinOnDrop(Option<thread::JoinHandle<()>>);
 
-impl Drop for Joined {
+impl Drop for JoinOnDrop {
     fn drop(&mut self) {
         // A panic in the thread has already aborted the process (or fails the running test).
         let _ = self.0.take().map(thread::JoinHandle::join);
@@ -43,11 +43,11 @@ impl SingleNode {
     /// # Errors
     /// If the thread cannot be spawned.
     pub fn start(store: MetaStore) -> io::Result<Self> {
-        let (requests, queue) = mpsc::channel(QUEUE);
+        let (requests, queue) = mpsc::channel(QUEUE_CAPACITY);
         let (newest, snapshots) = watch::channel(store.snapshot());
         let thread = thread::Builder::new().name("metadata".into());
-        let thread = thread.spawn(move || decide(store, queue, &newest))?;
-        Ok(Self { requests, snapshots, _thread: Joined(Some(thread)) })
+        let thread = thread.spawn(move || run_store_thread(store, queue, &newest))?;
+        Ok(Self { requests, snapshots, _thread: JoinOnDrop(Some(thread)) })
     }
 
     async fn call<T>(
@@ -83,7 +83,7 @@ impl Consensus for SingleNode {
     }
 }
 
-fn decide(
+fn run_store_thread(
     mut store: MetaStore,
     mut queue: mpsc::Receiver<StoreRequest>,
     newest: &watch::Sender<Arc<Snapshot>>,
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_are_answered_in_order_and_seen_by_then() {
+    async fn commands_apply_in_order_and_are_published_before_the_response() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let node = SingleNode::start(open(directory.path())).expect("a thread");
         let watching = node.snapshots();
@@ -142,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_applies_what_waits() {
+    fn shutdown_applies_queued_commands() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let node = SingleNode::start(open(directory.path())).expect("a thread");
-        for nth in 0..QUEUE / 2 {
+        for nth in 0..QUEUE_CAPACITY / 2 {
             let request = StoreRequest::Apply(Command::create(&format!("b{nth}"), "o"), oneshot::channel().0);
             node.requests.try_send(request).unwrap_or_else(|_| panic!("the queue is full"));
         }
         drop(node);
-        assert_eq!(open(directory.path()).snapshot().buckets.size(), QUEUE / 2);
+        assert_eq!(open(directory.path()).snapshot().buckets.size(), QUEUE_CAPACITY / 2);
     }
 }

@@ -40,7 +40,7 @@ pub type Compile = fn(&mut Settings, &str, &str, Option<&str>);
 /// A bucket's stored record together with its compiled settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bucket {
-    record: Record,
+    record: BucketRecord,
     /// The settings compiled from the record's configurations.
     pub settings: Settings,
 }
@@ -48,7 +48,7 @@ pub struct Bucket {
 impl Bucket {
     /// Creates a bucket from its record and compiles its configurations.
     #[must_use]
-    pub fn new(record: Record, compile: Compile) -> Self {
+    pub fn new(record: BucketRecord, compile: Compile) -> Self {
         let mut settings = Settings::default();
         for (config, text) in &record.configs {
             compile(&mut settings, &record.name, config, Some(text));
@@ -69,28 +69,28 @@ impl Bucket {
     }
 
     /// Returns a copy with a new record, which must have the same configurations.
-    pub(crate) fn with(&self, record: Record) -> Self {
-        Self { record: Record { format: BUCKET_FORMAT, ..record }, settings: self.settings.clone() }
+    pub(crate) fn with_record(&self, record: BucketRecord) -> Self {
+        Self { record: BucketRecord { format: BUCKET_FORMAT, ..record }, settings: self.settings.clone() }
     }
 
     /// The stored record of the bucket.
     #[must_use]
-    pub fn record(&self) -> &Record {
+    pub fn record(&self) -> &BucketRecord {
         &self.record
     }
 }
 
 impl Deref for Bucket {
-    type Target = Record;
+    type Target = BucketRecord;
 
-    fn deref(&self) -> &Record {
+    fn deref(&self) -> &BucketRecord {
         &self.record
     }
 }
 
 /// The stored record of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct BucketRecord {
     /// The format version of this record.
     pub format: u16,
     /// Name of the bucket.
@@ -111,8 +111,8 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub configs: BTreeMap<String, String>,
     /// Id of the IAM user that created the bucket; `None` if it was not created by an IAM user.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub maker: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "maker")]
+    pub creator: Option<String>,
     /// The bucket's quota; `None` means unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
@@ -121,7 +121,7 @@ pub struct Record {
     pub is_deleting: bool,
 }
 
-impl Record {
+impl BucketRecord {
     /// Upgrades a stored record by adding the configurations that its older format implied.
     #[must_use]
     pub fn upgraded(mut self) -> Self {
@@ -148,7 +148,7 @@ impl Record {
 /// Serializes a [`BucketId`] as a plain number.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "BucketId")]
-struct PlainId(u64);
+struct BucketIdDef(u64);
 
 /// A change to the metadata. Timestamps and generated ids are part of the command, so that applying
 /// it is deterministic. Secrets in it are encrypted.
@@ -167,7 +167,8 @@ pub enum Command {
         /// The bucket's initial configurations.
         configs: BTreeMap<String, String>,
         /// Id of the IAM user that creates the bucket; `None` if the caller is not an IAM user.
-        maker: Option<String>,
+        #[serde(rename = "maker")]
+        creator: Option<String>,
         /// The current time, in milliseconds since 1970.
         now_ms: u64,
     },
@@ -177,7 +178,7 @@ pub enum Command {
         /// Name of the bucket.
         name: String,
         /// The id of the bucket for which the request was authorized.
-        #[serde(with = "PlainId")]
+        #[serde(with = "BucketIdDef")]
         id: BucketId,
     },
     /// Completes or aborts the deletion of a bucket.
@@ -185,18 +186,19 @@ pub enum Command {
         /// Name of the bucket.
         name: String,
         /// The id of the bucket whose deletion was started.
-        #[serde(with = "PlainId")]
+        #[serde(with = "BucketIdDef")]
         id: BucketId,
         /// `true` deletes the bucket, because it was empty on every shard. `false` reopens it for
         /// writes.
-        is_gone: bool,
+        #[serde(rename = "is_gone")]
+        is_empty: bool,
     },
     /// Sets or removes a configuration of a bucket.
     SetConfig {
         /// The bucket's name.
         bucket: String,
         /// The id of the bucket for which the request was authorized.
-        #[serde(with = "PlainId")]
+        #[serde(with = "BucketIdDef")]
         id: BucketId,
         /// Name of the configuration: its kind, or kind and id (`inventory/weekly`).
         config: String,
@@ -208,7 +210,7 @@ pub enum Command {
         /// The bucket's name.
         bucket: String,
         /// The id of the bucket for which the request was authorized.
-        #[serde(with = "PlainId")]
+        #[serde(with = "BucketIdDef")]
         id: BucketId,
         /// The limit; `None` removes it.
         quota: Option<Quota>,
@@ -217,7 +219,7 @@ pub enum Command {
     /// is needed only when the metadata is older than the volumes, as after a partial restore.
     SkipBucketIds {
         /// The highest id that is in use.
-        #[serde(with = "PlainId")]
+        #[serde(with = "BucketIdDef")]
         last: BucketId,
     },
     /// Changes an account: its users, groups, policies or access keys.
@@ -229,37 +231,50 @@ pub enum Command {
         /// Name of the lock, prefixed with the id of its account.
         name: String,
         /// The change.
-        change: stria_locks::Change,
+        change: stria_locks::LockChange,
     },
 }
 
 /// The reason why the state machine rejected a command. Nothing changed.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
     /// A bucket with this name exists.
+    #[error("the bucket already exists")]
     BucketExists {
         /// The owner of the existing bucket.
         owner: String,
     },
     /// The bucket does not exist, or was recreated with another id.
+    #[error("no such bucket")]
     NoSuchBucket,
     /// The bucket is being deleted already.
+    #[error("the bucket is being deleted")]
     BeingDeleted,
     /// The bucket is not being deleted, so its deletion cannot end.
+    #[error("the bucket is not being deleted")]
     NotBeingDeleted,
     /// The account has reached its bucket limit.
+    #[error("the account has reached its limit of {BUCKETS_MAX} buckets")]
     TooManyBuckets,
     /// The number or size of configurations exceeds the limit of the bucket or of its account.
+    #[error(
+        "configuration limit exceeded: a bucket may have {CONFIGS_MAX} configurations with a total of {BUCKET_CONFIG_BYTES_MAX} bytes"
+    )]
     TooManyConfigs,
     /// The change conflicts with another setting of the bucket.
+    #[error("the change conflicts with another setting of the bucket: {0:?}")]
     Conflict(Conflict),
     /// An account change was rejected.
+    #[error(transparent)]
     Account(Refusal),
     /// A cluster map change was rejected.
+    #[error(transparent)]
     Cluster(stria_placement::MapError),
     /// A client lock change was rejected.
-    Lock(stria_locks::Refused),
+    #[error(transparent)]
+    Lock(stria_locks::LockError),
     /// The command cannot be stored or applied in any state; the text says why.
+    #[error("{0}")]
     Invalid(&'static str),
 }
 
@@ -270,29 +285,6 @@ impl MetaError {
         ErrorClass::Client
     }
 }
-
-impl std::fmt::Display for MetaError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::BucketExists { .. } => f.write_str("the bucket exists"),
-            Self::NoSuchBucket => f.write_str("no such bucket"),
-            Self::BeingDeleted => f.write_str("the bucket is being deleted"),
-            Self::NotBeingDeleted => f.write_str("the bucket is not being deleted"),
-            Self::TooManyConfigs => write!(
-                f,
-                "the configurations take too much room: a bucket may have {CONFIGS_MAX} in {BUCKET_CONFIG_BYTES_MAX} bytes"
-            ),
-            Self::TooManyBuckets => write!(f, "the account has {BUCKETS_MAX} buckets, which is the limit"),
-            Self::Account(refusal) => refusal.fmt(f),
-            Self::Cluster(refusal) => refusal.fmt(f),
-            Self::Lock(refusal) => refusal.fmt(f),
-            Self::Invalid(why) => f.write_str(why),
-            Self::Conflict(conflict) => write!(f, "other settings of the bucket exclude it: {conflict:?}"),
-        }
-    }
-}
-
-impl std::error::Error for MetaError {}
 
 /// All buckets by name. A change copies only the path to one entry, however many buckets exist.
 pub type Buckets = RedBlackTreeMapSync<String, Arc<Bucket>>;
@@ -338,18 +330,18 @@ impl Snapshot {
         next.epoch += 1;
         match command {
             Command::Account(command) => {
-                self.check_owns_nothing(command)?;
+                self.check_account_owns_no_buckets(command)?;
                 next.accounts = Arc::new(self.accounts.apply(command).map_err(MetaError::Account)?);
                 next.compile_quotas();
             }
-            Command::CreateBucket { name, owner, region, pgs, configs, maker, now_ms } => {
+            Command::CreateBucket { name, owner, region, pgs, configs, creator, now_ms } => {
                 if let Some(bucket) = self.buckets.get(name) {
                     return Err(MetaError::BucketExists { owner: bucket.owner.clone() });
                 }
                 if self.usage_of(owner).buckets >= BUCKETS_MAX {
                     return Err(MetaError::TooManyBuckets);
                 }
-                let record = Record {
+                let record = BucketRecord {
                     format: BUCKET_FORMAT,
                     is_deleting: false,
                     name: name.clone(),
@@ -359,10 +351,10 @@ impl Snapshot {
                     region: region.clone(),
                     pgs: *pgs,
                     configs: configs.clone(),
-                    maker: maker.clone(),
+                    creator: creator.clone(),
                     quota: None,
                 };
-                self.check_room(&record)?;
+                self.check_config_limits(&record)?;
                 next.next_bucket_id = id_after(record.bucket_id())?;
                 next.put(Bucket::new(record, compile));
                 // Skip the pass over all buckets if no quota exists.
@@ -383,10 +375,10 @@ impl Snapshot {
                 next.locks = Arc::new(self.locks.apply(name, change, next.epoch).map_err(MetaError::Lock)?);
             }
             Command::BeginDeletion { name, id } => next.begin_deletion(name, *id)?,
-            Command::EndDeletion { name, id, is_gone } => next.end_deletion(name, *id, *is_gone)?,
+            Command::EndDeletion { name, id, is_empty } => next.end_deletion(name, *id, *is_empty)?,
             Command::SetQuota { bucket, id, quota } => {
-                let known = self.bucket(bucket, *id)?;
-                next.put(known.with(Record { quota: *quota, ..known.record.clone() }));
+                let existing = self.bucket(bucket, *id)?;
+                next.put(existing.with_record(BucketRecord { quota: *quota, ..existing.record.clone() }));
                 next.compile_quotas();
             }
             Command::SetConfig { bucket, id, config, value } => {
@@ -404,17 +396,17 @@ impl Snapshot {
         value: &Option<String>,
         compile: Compile,
     ) -> Result<(), MetaError> {
-        let known = self.bucket(bucket, id)?.clone();
-        let mut record = known.record.clone();
+        let existing = self.bucket(bucket, id)?.clone();
+        let mut record = existing.record.clone();
         record.format = BUCKET_FORMAT;
         match value {
             Some(value) => record.configs.insert(config.into(), value.clone()),
             None => record.configs.remove(config),
         };
-        value.as_ref().map_or(Ok(()), |_| self.check_room(&record))?;
-        let mut settings = known.settings.clone();
+        value.as_ref().map_or(Ok(()), |_| self.check_config_limits(&record))?;
+        let mut settings = existing.settings.clone();
         compile(&mut settings, bucket, config, value.as_deref());
-        if let Some(conflict) = known.settings.conflict_with(&settings) {
+        if let Some(conflict) = existing.settings.conflict_with(&settings) {
             return Err(MetaError::Conflict(conflict));
         }
         self.put(Bucket { record, settings });
@@ -422,7 +414,7 @@ impl Snapshot {
     }
 
     /// Refuses to remove an account that still owns buckets.
-    fn check_owns_nothing(&self, command: &stria_accounts::Command) -> Result<(), MetaError> {
+    fn check_account_owns_no_buckets(&self, command: &stria_accounts::Command) -> Result<(), MetaError> {
         let gone =
             self.accounts.account(&command.account).filter(|_| command.change == Change::DeleteAccount);
         let is_owned =
@@ -437,8 +429,8 @@ impl Snapshot {
     }
 
     pub(crate) fn bucket(&self, name: &str, id: BucketId) -> Result<&Arc<Bucket>, MetaError> {
-        let known = self.buckets.get(name).filter(|known| known.bucket_id() == id);
-        known.ok_or(MetaError::NoSuchBucket)
+        let existing = self.buckets.get(name).filter(|existing| existing.bucket_id() == id);
+        existing.ok_or(MetaError::NoSuchBucket)
     }
 
     fn usage_of(&self, owner: &str) -> OwnerUsage {
@@ -484,14 +476,14 @@ impl Snapshot {
     }
 
     /// Checks the record's configurations against the limits of the bucket and of its account.
-    fn check_room(&self, record: &Record) -> Result<(), MetaError> {
+    fn check_config_limits(&self, record: &BucketRecord) -> Result<(), MetaError> {
         let bytes = record.config_bytes();
         let replaced = self.buckets.get(&record.name).map_or(0, |bucket| bucket.config_bytes());
         let all_bytes = self.usage_of(&record.owner).config_bytes - replaced + bytes;
-        let has_room = record.configs.len() <= CONFIGS_MAX
+        let is_within_limits = record.configs.len() <= CONFIGS_MAX
             && bytes <= BUCKET_CONFIG_BYTES_MAX
             && all_bytes <= ACCOUNT_CONFIG_BYTES_MAX;
-        if has_room { Ok(()) } else { Err(MetaError::TooManyConfigs) }
+        if is_within_limits { Ok(()) } else { Err(MetaError::TooManyConfigs) }
     }
 }
 
@@ -509,7 +501,7 @@ impl Command {
             region: "eu".into(),
             pgs: 4,
             configs: BTreeMap::new(),
-            maker: Some("AIDA".into()),
+            creator: Some("AIDA".into()),
             now_ms: 5,
         }
     }

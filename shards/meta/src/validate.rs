@@ -7,7 +7,7 @@
 
 use stria_accounts::Change;
 use stria_base::{MIB, limits::BUCKET_CONFIG_BYTES_MAX};
-use stria_locks::Rule;
+use stria_locks::LockKind;
 
 use crate::{Command, MetaError};
 
@@ -22,9 +22,10 @@ impl Command {
             Self::CreateBucket { pgs, .. } if !pgs.is_power_of_two() => {
                 Err(MetaError::Invalid("the number of placement groups is not a power of two"))
             }
-            Self::Lock { change: stria_locks::Change::Claim { rule: Rule::Parties(0), .. }, .. } => {
-                Err(MetaError::Invalid("a barrier needs at least one party"))
-            }
+            Self::Lock {
+                change: stria_locks::LockChange::Acquire { kind: LockKind::Barrier(0), .. },
+                ..
+            } => Err(MetaError::Invalid("a barrier needs at least one party")),
             // The slash separates the account from the rest of a record's key.
             Self::Account(command) if command.account.contains('/') => {
                 Err(MetaError::Invalid("an account id contains a slash"))
@@ -54,7 +55,7 @@ impl Command {
         match self {
             Self::CreateBucket { .. } => true,
             Self::SetConfig { value, .. } => value.is_some(),
-            Self::Lock { change, .. } => matches!(change, stria_locks::Change::Claim { .. }),
+            Self::Lock { change, .. } => matches!(change, stria_locks::LockChange::Acquire { .. }),
             Self::Account(command) => may_add_account_state(&command.change),
             Self::BeginDeletion { .. }
             | Self::EndDeletion { .. }

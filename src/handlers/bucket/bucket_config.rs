@@ -208,7 +208,7 @@ pub async fn set(
         ControlError::Refused(_) => {
             S3Error::from(ErrorCode::NoSuchBucket).with("BucketName", bucket.name.as_bytes())
         }
-        ControlError::Store(_) | ControlError::Unavailable | ControlError::Undecided => {
+        ControlError::Store(_) | ControlError::Unavailable | ControlError::OutcomeUnknown => {
             ErrorCode::ServiceUnavailable.into()
         }
     })

@@ -61,7 +61,7 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         region: region.clone(),
         pgs: state.shared.bucket_pgs,
         configs,
-        maker: maker(request),
+        creator: maker(request),
         now_ms: state.now_ms(),
     };
     match state.change(request.asker(), create).await? {
@@ -171,7 +171,7 @@ fn refusal(name: &str, error: &ControlError) -> S3Error {
         ControlError::Refused(MetaError::TooManyBuckets) => ErrorCode::TooManyBuckets,
         ControlError::Refused(MetaError::TooManyConfigs) => ErrorCode::TooManyConfigurations,
         ControlError::Refused(_) => ErrorCode::NoSuchBucket,
-        ControlError::Store(_) | ControlError::Unavailable | ControlError::Undecided => {
+        ControlError::Store(_) | ControlError::Unavailable | ControlError::OutcomeUnknown => {
             ErrorCode::ServiceUnavailable
         }
     };

@@ -47,7 +47,7 @@ async fn delete(state: &Rc<CoreState>, bucket: &Bucket) -> Result<bool, S3Error>
     if state.env.mono_ns() - begun_ns > DELETION_NS_MAX {
         return Err(ErrorCode::ServiceUnavailable.into());
     }
-    let ended = state.propose(Command::EndDeletion { name, id, is_gone }).await?;
+    let ended = state.propose(Command::EndDeletion { name, id, is_empty: is_gone }).await?;
     // After a refusal there is nothing to end, or only what another deletion began.
     begun.has_ended = matches!(ended, Ok(_) | Err(ControlError::Refused(_)));
     check(ended)?;
@@ -69,7 +69,7 @@ fn check(changed: Changed) -> Result<(), S3Error> {
             Err(ErrorCode::OperationAborted.into())
         }
         Err(ControlError::Refused(_)) => Err(ErrorCode::NoSuchBucket.into()),
-        Err(ControlError::Store(_) | ControlError::Unavailable | ControlError::Undecided) => {
+        Err(ControlError::Store(_) | ControlError::Unavailable | ControlError::OutcomeUnknown) => {
             Err(ErrorCode::ServiceUnavailable.into())
         }
     }
@@ -89,7 +89,7 @@ impl Drop for Begun {
             return;
         }
         let (state, name) = (self.state.clone(), std::mem::take(&mut self.name));
-        let end = Command::EndDeletion { name, id: self.id, is_gone: false };
+        let end = Command::EndDeletion { name, id: self.id, is_empty: false };
         self.state.env.spawn(async move {
             // A refusal says that the deletion had ended after all.
             while !matches!(state.propose(end.clone()).await, Ok(Ok(_) | Err(ControlError::Refused(_)))) {

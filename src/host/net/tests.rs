@@ -16,7 +16,7 @@ use stria_env::{
 };
 use stria_placement::NodeId;
 use stria_rpc::frame::{
-    ATTACHED_BYTES_MAX, Head, MESSAGE_BYTES_MAX, PREAMBLE_BYTES, WINDOW_BYTES, preamble, wanted_core,
+    ATTACHED_BYTES_MAX, Head, MESSAGE_BYTES_MAX, PREAMBLE_BYTES, WINDOW_BYTES, parse_preamble, preamble,
 };
 use stria_runtime::{Backend, CoreConfig, Inbox, InboxReceiver, inbox, run};
 
@@ -39,7 +39,7 @@ fn address(test: u8) -> SocketAddr {
 fn hand_on(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&Identity>) {
     while let Ok((mut stream, _)) = listener.accept() {
         let mut bytes = [0; PREAMBLE_BYTES];
-        let core = stream.read_exact(&mut bytes).ok().and_then(|()| wanted_core(&bytes));
+        let core = stream.read_exact(&mut bytes).ok().and_then(|()| parse_preamble(&bytes));
         let mut is_proven = |identity: &Identity| {
             let mut proof = [0; PROOF_BYTES];
             stream.read_exact(&mut proof).is_ok() && identity.is_proven(&bytes, &proof)

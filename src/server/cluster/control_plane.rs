@@ -115,9 +115,9 @@ impl Consensus for ControlPlane {
         }
     }
 
-    async fn step_back(&self) {
+    async fn step_down(&self) {
         if let Self::Cluster(member) = self {
-            let _ = timeout(STEP_BACK_MAX, member.step_back()).await;
+            let _ = timeout(STEP_BACK_MAX, member.step_down()).await;
             member.raft.transfer_leadership().await;
         }
     }

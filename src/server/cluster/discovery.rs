@@ -134,7 +134,7 @@ pub(super) async fn find(listen: SocketAddr, secret: &Secret) -> io::Result<Vec<
 /// Whether this node has to look for others: it has no cluster, hears nobody, or does not hear a node of the map, which may have moved.
 pub(super) fn misses_others(me: &Me) -> bool {
     let map = me.raft.snapshots().borrow().cluster.clone();
-    !me.raft.lead().borrow().has_cluster()
+    !me.raft.status().borrow().has_cluster()
         || me.links.heard().is_empty()
         || !me.links.unheard(&map, me.identity.node).is_empty()
 }

@@ -171,7 +171,7 @@ pub(super) async fn join(
     takes_part: &watch::Sender<bool>,
 ) -> Result<Arc<Snapshot>, JoinError> {
     let (started, mut notices) = (Instant::now(), Notices(Instant::now()));
-    let lead = raft.lead();
+    let lead = raft.status();
     // A node with an old copy of the log could undo what was decided: who is there says whether this one is.
     while lead.borrow().voters.len() > 1 && links.seen().peers.is_empty() && started.elapsed() < ANSWER_WAIT {
         sleep(PAUSE).await;
@@ -187,7 +187,7 @@ pub(super) async fn join(
             let asked_at = if new.founders.is_some() { seen.searched_at } else { Some(started) };
             if asked_at.is_some_and(|at| have_answered(&new, &seen) || at.elapsed() >= ANSWER_WAIT) {
                 takes_part.send_replace(true);
-                raft.found([new.id].into()).await;
+                raft.bootstrap([new.id].into()).await;
             }
             sleep(PAUSE).await;
             continue;
@@ -195,7 +195,7 @@ pub(super) async fn join(
         if has_met_all(&new, &seen)? {
             takes_part.send_replace(true);
             if let Some(ids) = members_to_found(&new, &seen, Instant::now()) {
-                raft.found(ids).await;
+                raft.bootstrap(ids).await;
             }
         }
         notices.say(|| {
@@ -217,7 +217,7 @@ async fn register(
     raft: &RaftNode,
     notices: &mut Notices,
 ) -> Result<Arc<Snapshot>, JoinError> {
-    let (id, pg_count, lead) = (new.id, new.pg_count, raft.lead());
+    let (id, pg_count, lead) = (new.id, new.pg_count, raft.status());
     while lead.borrow().is_recovering {
         notices
             .say(|| "this node recovers its metadata when a majority of the other nodes has a leader; if it is the only node, see docs/integrity.md".into());

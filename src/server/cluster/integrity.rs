@@ -34,7 +34,7 @@ pub(super) async fn monitor(me: &Me) -> String {
     let (mut had_wrong_clock, mut differing) = (false, BTreeSet::new());
     loop {
         sleep(INTERVAL).await;
-        let (lead, peers) = (me.raft.lead().borrow().clone(), me.links.seen().peers);
+        let (lead, peers) = (me.raft.status().borrow().clone(), me.links.seen().peers);
         if let Some(RaftFailure::Corrupt(why)) = lead.failure {
             return why;
         }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::CoreId;
 use stria_meta::{
     Consensus,
-    raft::{Lost, StateDigests, Transport},
+    raft::{StateDigests, Transport, TransportError},
 };
 use stria_pg::FORMS;
 use stria_placement::{ClusterMap, Node, NodeId, NodeState};
@@ -184,9 +184,9 @@ struct Question {
 pub struct Links(Arc<watch::Sender<Seen>>);
 
 impl Transport for Links {
-    async fn ask(&self, node: NodeId, question: Vec<u8>) -> Result<Vec<u8>, Lost> {
+    async fn call(&self, node: NodeId, question: Vec<u8>) -> Result<Vec<u8>, TransportError> {
         let link = self.0.borrow().peers.get(&node).map(|peer| peer.questions.clone());
-        ask(&link.ok_or(Lost::Unsent)?, Kind::Raft, question).await
+        ask(&link.ok_or(TransportError::NotSent)?, Kind::Raft, question).await
     }
 
     fn peers(&self) -> Vec<NodeId> {
@@ -199,10 +199,10 @@ impl Transport for Links {
     }
 }
 
-async fn ask(link: &mpsc::Sender<Question>, kind: Kind, body: Vec<u8>) -> Result<Vec<u8>, Lost> {
+async fn ask(link: &mpsc::Sender<Question>, kind: Kind, body: Vec<u8>) -> Result<Vec<u8>, TransportError> {
     let (sender, answer) = oneshot::channel();
-    link.send(Question { kind, body, answer: sender }).await.map_err(|_| Lost::Unsent)?;
-    answer.await.map_err(|_| Lost::Unanswered)
+    link.send(Question { kind, body, answer: sender }).await.map_err(|_| TransportError::NotSent)?;
+    answer.await.map_err(|_| TransportError::NoResponse)
 }
 
 impl Links {

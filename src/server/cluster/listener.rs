@@ -9,7 +9,7 @@ use std::{io, os::fd::OwnedFd, rc::Rc, time::Duration};
 use stria_base::CoreId;
 use stria_meta::Consensus;
 use stria_placement::{NodeId, NodeState};
-use stria_rpc::frame::{PREAMBLE_BYTES, wanted_core};
+use stria_rpc::frame::{PREAMBLE_BYTES, parse_preamble};
 use tokio::{
     io::{AsyncReadExt, split},
     net::{TcpListener, TcpStream},
@@ -59,7 +59,7 @@ async fn greet(mut stream: TcpStream, me: &Me) -> io::Result<Option<(NodeId, Tls
     stream.set_nodelay(true)?;
     let mut bytes = [0; PREAMBLE_BYTES];
     stream.read_exact(&mut bytes).await?;
-    let core = wanted_core(&bytes).ok_or(io::ErrorKind::InvalidData)?;
+    let core = parse_preamble(&bytes).ok_or(io::ErrorKind::InvalidData)?;
     if core == ENTRANCE {
         welcome::admit(stream, me).await?;
         return Ok(None);
@@ -109,7 +109,7 @@ async fn answer_all(node: NodeId, link: TlsStream<TcpStream>, me: Rc<Me>) {
             let (answers, me) = (answers.clone(), me.clone());
             spawn_local(async move {
                 let state = me.raft.snapshots().borrow().cluster.nodes.get(&node).map(|node| node.state);
-                let is_leader = me.raft.lead().borrow().leader == Some(node);
+                let is_leader = me.raft.status().borrow().leader == Some(node);
                 let body = match question.kind {
                     // A removed node still gets introductions, which tell it that it was removed.
                     Kind::Welcome if matches!(state, Some(NodeState::Leaving | NodeState::Removed)) => {
@@ -131,7 +131,7 @@ async fn answer_all(node: NodeId, link: TlsStream<TcpStream>, me: Rc<Me>) {
                     Kind::Welcome if me.introduction().has_cluster => me.common.encode(),
                     Kind::Welcome => Vec::new(),
                     Kind::Raft if *me.takes_part.borrow() => {
-                        me.raft.answer(question.body).await.unwrap_or_default()
+                        me.raft.handle_request(question.body).await.unwrap_or_default()
                     }
                     // An empty response makes the other node try again instead of waiting for a timeout.
                     Kind::Raft => Vec::new(),

@@ -279,7 +279,7 @@ impl Me {
 
     fn introduction(&self) -> Introduction {
         let map = self.raft.snapshots().borrow().cluster.clone();
-        let lead = self.raft.lead().borrow().clone();
+        let lead = self.raft.status().borrow().clone();
         let leads = lead.leader == Some(self.identity.node);
         Introduction {
             node: self.identity.node,
@@ -401,7 +401,7 @@ impl Member {
     }
 
     /// Lets other nodes take over what this one leads, while it can still tell them what it has: after a death they wait for seconds.
-    async fn step_back(&self) {
+    async fn step_down(&self) {
         let (node, incarnation) = (self.seat.identity.node, self.seat.incarnation);
         let leads = |state: &Arc<Snapshot>| {
             let map = &state.cluster;

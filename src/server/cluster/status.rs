@@ -62,10 +62,10 @@ impl Status {
             }
         }
         // Who is cut off may know a leader of before.
-        let leader = self.raft.lead().borrow().leader.filter(|_| self.lease.has_quorum());
+        let leader = self.raft.status().borrow().leader.filter(|_| self.lease.has_quorum());
         let mut conditions = conditions(&peers, (self.node, &self.figures));
         for (id, condition) in &mut conditions {
-            let own = || self.raft.lead().borrow().is_disk_full;
+            let own = || self.raft.status().borrow().is_disk_full;
             condition.is_full |= peers.get(id).map_or_else(own, |peer| peer.introduction.is_metadata_full);
         }
         let mut status = of_map(&map, (self.node, &conditions), leader);
@@ -74,7 +74,7 @@ impl Status {
             let error_ms = node["node"].as_u64().and_then(|id| errors_ms.get(&NodeId(id as u16)));
             node["clock_offset_seconds"] = json!(error_ms.map(|ms| *ms as f64 / 1e3));
         }
-        status["voters"] = json!(self.raft.lead().borrow().voters);
+        status["voters"] = json!(self.raft.status().borrow().voters);
         status["unavailable_buckets"] = json!(unavailable_buckets(&self.state(), &map));
         status
     }
@@ -186,7 +186,7 @@ impl Status {
 /// Why nobody knows what became of a change, and what to do.
 pub fn undecided(error: &ControlError) -> &'static str {
     match error {
-        ControlError::Undecided => {
+        ControlError::OutcomeUnknown => {
             "the cluster did not decide in time, and may make the change yet: look before you repeat it"
         }
         ControlError::Store(MetaStoreError::Full) => "the file system of a node is full: free some space",

@@ -13,7 +13,7 @@ use std::{
 use stria_base::{BucketId, BucketState};
 use stria_meta::{
     Command, Consensus, Snapshot,
-    raft::{Lead, MemberChange, RaftFailure},
+    raft::{MembershipChange, RaftFailure, RaftStatus},
 };
 use stria_placement::{
     ClusterMap, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR, RebalanceLimits, initial_mappings,
@@ -67,7 +67,7 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
         if up != up_now {
             (up, restless_at) = (up_now, now);
         }
-        let lead = me.raft.lead().borrow().clone();
+        let lead = me.raft.status().borrow().clone();
         let seen = me.links.seen();
         if let Some(why) = end_of(&me, &lead, &seen.peers) {
             return tracing::error!("{why}");
@@ -94,7 +94,7 @@ pub(super) async fn run(me: Rc<Me>, nodes: usize) {
             partings.judge(&map, &heard, own, now)
         });
         if let Some(change) = next_member_change(&map, &lead, &heard, now) {
-            me.raft.change_members(change).await;
+            me.raft.change_membership(change).await;
         }
         if lead.voters.len() == 1 || is_reached(&heard, me.identity.node, now) {
             reached_at = now;
@@ -149,7 +149,7 @@ fn tell(map: &ClusterMap, change: &MapChange) {
 }
 
 /// Why this node cannot go on; `None` while it can.
-fn end_of(me: &Me, lead: &Lead, heard: &BTreeMap<NodeId, Peer>) -> Option<String> {
+fn end_of(me: &Me, lead: &RaftStatus, heard: &BTreeMap<NodeId, Peer>) -> Option<String> {
     if let Some(RaftFailure::Storage(failure)) = &lead.failure {
         let why = "this node leaves the cluster, because its log of buckets and accounts failed";
         return Some(format!("{why}: {failure}; mend the drive and start again"));
@@ -178,7 +178,7 @@ fn deletion_to_end(
             let name = state.buckets.values().find(|bucket| bucket.bucket_id() == id)?.name.clone();
             // A late one would end a deletion that begins anew.
             seen.insert(id, now);
-            return Some(Command::EndDeletion { name, id, is_gone: false });
+            return Some(Command::EndDeletion { name, id, is_empty: false });
         }
     }
     None
@@ -216,10 +216,10 @@ fn is_reached(heard: &BTreeMap<NodeId, Peer>, me: NodeId, now: Instant) -> bool 
 /// the log before it is in the map.
 fn next_member_change(
     map: &ClusterMap,
-    lead: &Lead,
+    lead: &RaftStatus,
     heard: &BTreeMap<NodeId, Peer>,
     now: Instant,
-) -> Option<MemberChange> {
+) -> Option<MembershipChange> {
     if !map.has_mappings() {
         // The first members of the PGs are those that founded the cluster: of one that had objects before, only they have them.
         return None;
@@ -227,7 +227,7 @@ fn next_member_change(
     let has_log = |id: &NodeId| lead.voters.contains(id) || lead.learners.contains(id);
     if lead.is_joint {
         // The leader before did not end its change.
-        return Some(MemberChange::Vote(Vec::new()));
+        return Some(MembershipChange::Promote(Vec::new()));
     }
     let is_heard =
         |id: &NodeId| lead.leader == Some(*id) || heard.get(id).is_some_and(|peer| !peer.is_silent(now));
@@ -240,7 +240,7 @@ fn next_member_change(
         // Until then it stays: with two that decide neither could die.
         let are_enough = voters.len() >= lead.voters.len().min(REPLICATION_FACTOR);
         if are_enough && 2 * voters.iter().filter(|id| is_heard(id)).count() > voters.len() {
-            return Some(MemberChange::Replace(voters));
+            return Some(MembershipChange::ReplaceVoters(voters));
         }
     }
     let is_even = lead.voters.len().is_multiple_of(2);
@@ -253,17 +253,17 @@ fn next_member_change(
         _ => false,
     };
     if let Some(gone) = lead.voters.iter().chain(&lead.learners).find(is_gone) {
-        return Some(MemberChange::Leave(*gone));
+        return Some(MembershipChange::Remove(*gone));
     }
     // An odd number decides: of two, or of four, no more may die than of one less, and one more can.
     let missing = if is_even { 1 } else { 2 };
     let new: Vec<NodeId> = lead.learners.iter().filter(is_up).copied().take(missing).collect();
     if let Some(voters) = voters::across_zones(map, lead, VOTERS_MAX) {
         if voters != lead.voters && 2 * voters.iter().filter(|id| is_heard(id)).count() > voters.len() {
-            return Some(MemberChange::Replace(voters));
+            return Some(MembershipChange::ReplaceVoters(voters));
         }
     } else if new.len() == missing && lead.voters.len() + missing <= VOTERS_MAX {
-        return Some(MemberChange::Vote(new));
+        return Some(MembershipChange::Promote(new));
     }
     let may_join = |id: &NodeId, peer: &Peer| match map.nodes.get(id) {
         Some(node) => node.state != NodeState::Removed,
@@ -276,7 +276,7 @@ fn next_member_change(
         }
     };
     let new = heard.iter().find(|(id, peer)| !has_log(id) && is_heard(id) && may_join(id, peer));
-    new.map(|(id, _)| MemberChange::Learn(*id))
+    new.map(|(id, _)| MembershipChange::AddLearner(*id))
 }
 
 /// Whether a node of the map is up, as this one hears it; `None` while that is not certain.
@@ -319,7 +319,7 @@ fn has_left(map: &ClusterMap, id: NodeId) -> bool {
 }
 
 /// Removes a node that has left, once no majority needs it: it ends when it hears of that.
-fn removal(map: &ClusterMap, lead: &Lead) -> Option<MapChange> {
+fn removal(map: &ClusterMap, lead: &RaftStatus) -> Option<MapChange> {
     let gone = map.nodes.keys().find(|id| has_left(map, **id) && !lead.voters.contains(id));
     gone.filter(|_| !lead.is_joint).map(|id| MapChange::SetState(*id, NodeState::Removed))
 }
@@ -340,7 +340,7 @@ mod tests {
             region: String::new(),
             pgs: 4,
             configs: BTreeMap::new(),
-            maker: None,
+            creator: None,
             now_ms: 5,
         };
         apply(&mut state, &create);
@@ -414,14 +414,17 @@ mod tests {
         let now = Instant::now();
         let ids = |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
         let next = |map: &ClusterMap, voters: &[u16], learners: &[u16], heard: &[u16]| {
-            let lead = Lead { voters: ids(voters), learners: ids(learners), ..Lead::default() };
+            let lead = RaftStatus { voters: ids(voters), learners: ids(learners), ..RaftStatus::default() };
             let peer = |id: &NodeId| (*id, Peer::for_test(*id, BTreeSet::new(), now));
             next_member_change(map, &lead, &ids(heard).iter().map(peer).collect(), now)
         };
         let all = cluster(&[(1, true), (2, true), (3, true)]);
         assert_eq!(next(&all, &[1], &[2], &[2]), None, "two would not live longer than one");
-        assert_eq!(next(&all, &[1], &[2, 3], &[2, 3]), Some(MemberChange::Vote(vec![NodeId(2), NodeId(3)])));
-        assert_eq!(next(&all, &[1, 2], &[3], &[2, 3]), Some(MemberChange::Vote(vec![NodeId(3)])));
+        assert_eq!(
+            next(&all, &[1], &[2, 3], &[2, 3]),
+            Some(MembershipChange::Promote(vec![NodeId(2), NodeId(3)]))
+        );
+        assert_eq!(next(&all, &[1, 2], &[3], &[2, 3]), Some(MembershipChange::Promote(vec![NodeId(3)])));
         let leaves = all.apply(&MapChange::SetState(NodeId(3), NodeState::Leaving)).expect("known");
         assert_eq!(next(&leaves, &[1, 2, 3], &[], &[2, 3]), None, "it still has what others need");
         assert_eq!(
@@ -432,11 +435,11 @@ mod tests {
         let four = leaves
             .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
             .expect("new");
-        assert_eq!(next(&four, &[1, 2, 3], &[4], &[2, 4]), Some(MemberChange::Leave(NodeId(3))));
-        assert_eq!(next(&four, &[1, 2], &[4], &[2, 4]), Some(MemberChange::Vote(vec![NodeId(4)])));
+        assert_eq!(next(&four, &[1, 2, 3], &[4], &[2, 4]), Some(MembershipChange::Remove(NodeId(3))));
+        assert_eq!(next(&four, &[1, 2], &[4], &[2, 4]), Some(MembershipChange::Promote(vec![NodeId(4)])));
         assert_eq!(
             next(&leaves, &[1, 2], &[], &[2, 3]),
-            Some(MemberChange::Learn(NodeId(3))),
+            Some(MembershipChange::AddLearner(NodeId(3))),
             "it started again"
         );
     }
@@ -445,8 +448,11 @@ mod tests {
     fn who_leaves_ends_only_when_another_has_its_vote() {
         let (now, ids) =
             (Instant::now(), |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>());
-        let lead =
-            |voters, learners| Lead { voters: ids(voters), learners: ids(learners), ..Lead::default() };
+        let lead = |voters, learners| RaftStatus {
+            voters: ids(voters),
+            learners: ids(learners),
+            ..RaftStatus::default()
+        };
         let heard =
             |all| ids(all).into_iter().map(|id| (id, Peer::for_test(id, BTreeSet::new(), now))).collect();
         let mut map = cluster(&[(1, true), (2, false)]);
@@ -455,7 +461,7 @@ mod tests {
         }
         let before = lead(&[1, 2, 3], &[4]);
         assert_eq!(removal(&map, &before), None, "without it there would be no majority");
-        let replaced = Some(MemberChange::Replace(ids(&[1, 2, 4])));
+        let replaced = Some(MembershipChange::ReplaceVoters(ids(&[1, 2, 4])));
         assert_eq!(next_member_change(&map, &before, &heard(&[1, 3, 4]), now), replaced);
         assert_eq!(
             next_member_change(&map, &before, &heard(&[1, 3]), now),

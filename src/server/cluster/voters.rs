@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use stria_meta::raft::Lead;
+use stria_meta::raft::RaftStatus;
 use stria_placement::{ClusterMap, NodeId, NodeState};
 
 /// The voters that the cluster should have, at most `voters_max`.
@@ -14,7 +14,11 @@ use stria_placement::{ClusterMap, NodeId, NodeState};
 /// Returns `None` if zones do not matter: no two nodes share one, or no choice survives the loss of
 /// each zone. The leader and the present voters are preferred, but a voter that is down yields to a
 /// node that is up.
-pub(super) fn across_zones(map: &ClusterMap, lead: &Lead, voters_max: usize) -> Option<BTreeSet<NodeId>> {
+pub(super) fn across_zones(
+    map: &ClusterMap,
+    lead: &RaftStatus,
+    voters_max: usize,
+) -> Option<BTreeSet<NodeId>> {
     let is_candidate = |id: &&NodeId| {
         map.nodes.get(id).is_some_and(|node| match node.state {
             NodeState::Removed => false,
@@ -58,7 +62,7 @@ mod tests {
         let nodes = (1..).map(NodeId).zip(zones.chars().map(node)).collect();
         let map = ClusterMap { nodes, ..ClusterMap::default() };
         let (voters, learners) = map.nodes.keys().partition(|id| voters.contains(&id.0));
-        let lead = Lead { leader: Some(NodeId(2)), voters, learners, ..Lead::default() };
+        let lead = RaftStatus { leader: Some(NodeId(2)), voters, learners, ..RaftStatus::default() };
         across_zones(&map, &lead, 7).map(|voters| voters.iter().map(|id| id.0).collect())
     }
 

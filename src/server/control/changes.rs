@@ -71,8 +71,8 @@ impl<C: Consensus + 'static> Changes<C> {
     }
 
     /// Prepares the cluster for the end of this process.
-    pub async fn step_back(&self) {
-        self.consensus.step_back().await;
+    pub async fn step_down(&self) {
+        self.consensus.step_down().await;
     }
 
     /// The data cores.
@@ -161,7 +161,7 @@ mod tests {
             region: String::new(),
             pgs: 4,
             configs: Default::default(),
-            maker: None,
+            creator: None,
             now_ms: 5,
         };
         let mut made = Box::pin(changes.make(create.clone()));

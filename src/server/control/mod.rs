@@ -478,10 +478,10 @@ impl<C: Consensus + 'static> Control<C> {
                         let (changes, shared) = (changes.clone(), self.shared.clone());
                         ending.spawn_local(async move {
                             let until = Instant::now() + notice(&shared, is_in_cluster);
-                            changes.step_back().await;
+                            changes.step_down().await;
                             tokio::time::sleep_until(until.into()).await;
                             // This node may have become the primary of a PG again meanwhile.
-                            changes.step_back().await;
+                            changes.step_down().await;
                             changes.cores().stop().await
                         });
                     }

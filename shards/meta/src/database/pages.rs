@@ -181,7 +181,11 @@ fn nodes(page: &[u8], number: u64, is_leaf: bool) -> Checked<Vec<PageNode<'_>>> 
         let key_start = start + NODE_HEADER_BYTES;
         let key_end = key_start + integer(page, start + 6, 2) as usize;
         let end = key_end + value_bytes;
-        ensure(start >= upper && start.is_multiple_of(2) && end <= page.len(), number, "a node extends past the page")?;
+        ensure(
+            start >= upper && start.is_multiple_of(2) && end <= page.len(),
+            number,
+            "a node extends past the page",
+        )?;
         let (header, key) = (&page[start..key_start], &page[key_start..key_end]);
         nodes.push(PageNode { header, key, value: &page[key_end..end] });
         extents.push((start, end));

@@ -8,7 +8,7 @@
 use serde::{Serialize, de::DeserializeOwned};
 use stria_accounts::Opener;
 
-use super::{Entry, machine::Applied};
+use super::{Entry, state_machine::AppliedPosition};
 use crate::{
     Command, MetaStore, StoreOwner,
     database::{Table, Write},
@@ -108,13 +108,13 @@ fn raft_records_keep_their_encoding() {
     ] {
         assert_round_trip::<Entry>(&format!(r#"{{"log_id":{log_id},"payload":{payload}}}"#));
     }
-    assert_round_trip::<Applied>(&format!(
+    assert_round_trip::<AppliedPosition>(&format!(
         r#"{{"last":{log_id},"members":{{"log_id":{log_id},"membership":{membership}}}}}"#
     ));
     assert_round_trip::<openraft::Vote<stria_placement::NodeId>>(
         r#"{"leader_id":{"term":2,"node_id":1},"committed":true}"#,
     );
-    assert_round_trip::<super::taken::Taken>(r#"{"1":{"incarnation":4,"below":5,"above":[7]}}"#);
+    assert_round_trip::<super::dedup::ProposalDedup>(r#"{"1":{"incarnation":4,"below":5,"above":[7]}}"#);
     assert_round_trip::<StoreOwner>(r#"{"uuid":"u","incarnation":4}"#);
 }
 
@@ -128,8 +128,14 @@ fn a_snapshot_loads_and_produces_the_same_records() {
             r#"{"format":3,"name":"a","id":3,"created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"maker":"AIDA1","quota":$QUOTA,"is_deleting":true}"#,
         )],
         &[
-            ("111122223333", r#"{"id":"111122223333","name":"a","canonical_id":"c0","created_ms":1,"quota":$QUOTA}"#),
-            ("111122223333/group/g", r#"{"name":"g","path":"/","id":"AGPA1","created_ms":2,"members":["ann"]}"#),
+            (
+                "111122223333",
+                r#"{"id":"111122223333","name":"a","canonical_id":"c0","created_ms":1,"quota":$QUOTA}"#,
+            ),
+            (
+                "111122223333/group/g",
+                r#"{"name":"g","path":"/","id":"AGPA1","created_ms":2,"members":["ann"]}"#,
+            ),
             ("111122223333/key/AKIA1", "$KEY"),
             ("111122223333/policy/p", "$POLICY"),
             ("111122223333/provider/id.example", "$PROVIDER"),
@@ -144,10 +150,12 @@ fn a_snapshot_loads_and_produces_the_same_records() {
             ("rest/0", "true"),
         ],
     ];
-    let tables = tables.map(|table| table.iter().map(|(key, json)| (key.to_string(), expand(json))).collect::<Vec<_>>());
+    let tables = tables
+        .map(|table| table.iter().map(|(key, json)| (key.to_string(), expand(json))).collect::<Vec<_>>());
     let snapshot = serde_json::to_vec(&tables).expect("encodes");
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let mut store = MetaStore::open(directory.path(), |_, _, _, _| {}, &|_| None, Opener::default()).expect("opens");
+    let mut store =
+        MetaStore::open(directory.path(), |_, _, _, _| {}, &|_| None, Opener::default()).expect("opens");
     store.commit(&store.import(&snapshot).expect("decodes")).expect("commits");
     assert_eq!(store.export().expect("exports"), snapshot);
 

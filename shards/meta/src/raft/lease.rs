@@ -34,7 +34,7 @@ pub fn may_hold_lease(map: &ClusterMap, node: NodeId) -> bool {
 pub(super) struct LeaseHolders {
     map: Arc<ClusterMap>,
     /// Since when each node has been unable to renew its lease, by this node's clock.
-    barred_since: BTreeMap<NodeId, Instant>,
+    ineligible_since: BTreeMap<NodeId, Instant>,
     /// The last incarnation of each node that released its lease.
     released: BTreeMap<NodeId, u64>,
 }
@@ -43,7 +43,7 @@ impl LeaseHolders {
     /// Starts from a map whose history is unknown, as after a restart or a snapshot.
     pub fn new(map: &Arc<ClusterMap>) -> Self {
         let mut holders =
-            Self { map: Arc::default(), barred_since: BTreeMap::new(), released: BTreeMap::new() };
+            Self { map: Arc::default(), ineligible_since: BTreeMap::new(), released: BTreeMap::new() };
         holders.observe(map);
         holders
     }
@@ -54,9 +54,9 @@ impl LeaseHolders {
             return;
         }
         self.map = map.clone();
-        self.barred_since.retain(|node, _| !may_hold_lease(map, *node));
+        self.ineligible_since.retain(|node, _| !may_hold_lease(map, *node));
         for node in map.nodes.keys().filter(|node| !may_hold_lease(map, **node)) {
-            self.barred_since.entry(*node).or_insert_with(Instant::now);
+            self.ineligible_since.entry(*node).or_insert_with(Instant::now);
         }
     }
 
@@ -69,7 +69,7 @@ impl LeaseHolders {
     /// or `None` if it holds no such lease.
     pub fn expiry(&self, node: NodeId, committed: Instant) -> Option<Instant> {
         let incarnation = self.map.nodes.get(&node)?.incarnation;
-        let last_renewal = self.barred_since.get(&node).map_or(committed, |since| committed.min(*since));
+        let last_renewal = self.ineligible_since.get(&node).map_or(committed, |since| committed.min(*since));
         (self.released.get(&node) != Some(&incarnation)).then(|| last_renewal + LEASE_EXPIRY)
     }
 }

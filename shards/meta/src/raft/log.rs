@@ -47,14 +47,14 @@ const PURGED_KEY: &str = "purged";
 
 /// openraft's log storage, backed by LMDB.
 #[derive(Clone)]
-pub(crate) struct Log {
+pub(crate) struct RaftLog {
     pub database: Database,
     /// Bytes appended since [`RaftLog::purge_point`] last scanned the log.
     appended: Rc<Cell<usize>>,
 }
 
 /// Encodes a value as JSON, prefixed with its CRC32C.
-fn sealed(value: &impl Serialize) -> Vec<u8> {
+fn encode_record(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![0; CRC_BYTES];
     serde_json::to_writer(&mut bytes, value).expect("records have string or integer keys");
     let crc = crc32c(&bytes[CRC_BYTES..]);
@@ -63,7 +63,7 @@ fn sealed(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Verifies the CRC32C prefix and decodes the JSON value.
-fn opened<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MetaStoreError> {
+fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MetaStoreError> {
     match bytes.split_first_chunk() {
         Some((crc, text)) if u32::from_le_bytes(*crc) == crc32c(text) => Ok(serde_json::from_slice(text)?),
         _ => Err(MetaStoreError::Corrupt("checksum mismatch in a Raft record".into())),
@@ -71,7 +71,7 @@ fn opened<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MetaStoreError> {
 }
 
 /// Converts an error for openraft, which treats every storage error as fatal.
-pub(super) fn failed(error: impl Into<MetaStoreError>) -> StorageError<NodeId> {
+pub(super) fn storage_error(error: impl Into<MetaStoreError>) -> StorageError<NodeId> {
     StorageIOError::write(&error.into()).into()
 }
 
@@ -86,19 +86,19 @@ pub(super) async fn retry_while_full(mut write: impl FnMut() -> Result<(), MetaS
         tokio::time::sleep(FULL_DISK_RETRY).await;
         written = write();
     }
-    written.map_err(failed)
+    written.map_err(storage_error)
 }
 
 /// Returns the write that stores `record` under `key` in the Raft table.
 pub(super) fn put(key: &str, record: &impl Serialize) -> Write {
-    Write::Record(Table::Raft, key.into(), Some(sealed(record)))
+    Write::Record(Table::Raft, key.into(), Some(encode_record(record)))
 }
 
 fn key_of(index: u64) -> Vec<u8> {
     index.to_be_bytes().into()
 }
 
-impl Log {
+impl RaftLog {
     pub fn new(database: Database) -> Self {
         Self { database, appended: Rc::default() }
     }
@@ -122,7 +122,7 @@ impl Log {
     /// Reads a record from the Raft table, if it exists.
     pub fn record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, MetaStoreError> {
         let txn = self.database.read()?;
-        self.database.table(Table::Raft).get(&txn, key.as_bytes())?.map(opened).transpose()
+        self.database.table(Table::Raft).get(&txn, key.as_bytes())?.map(decode_record).transpose()
     }
 
     /// Applies `writes` in one synced transaction.
@@ -136,11 +136,11 @@ impl Log {
 
     fn read(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, MetaStoreError> {
         let txn = self.database.read()?;
-        self.entries().range(&txn, &range)?.map(|entry| opened(entry?.1)).collect()
+        self.entries().range(&txn, &range)?.map(|entry| decode_record(entry?.1)).collect()
     }
 
     /// Reads entries from the start of `range`, up to [`MESSAGE_BYTES`] but at least one.
-    fn read_some(&self, range: Range<u64>) -> Result<Vec<Entry>, MetaStoreError> {
+    fn read_limited(&self, range: Range<u64>) -> Result<Vec<Entry>, MetaStoreError> {
         let txn = self.database.read()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for entry in self.entries().range(&txn, &range)? {
@@ -149,39 +149,39 @@ impl Log {
             if bytes > MESSAGE_BYTES && !entries.is_empty() {
                 break;
             }
-            entries.push(opened(entry)?);
+            entries.push(decode_record(entry)?);
         }
         Ok(entries)
     }
 
     /// Returns the ids of the last purged entry and the last stored entry.
-    pub fn ends(&self) -> Result<LogState<Types>, MetaStoreError> {
+    pub fn log_state(&self) -> Result<LogState<Types>, MetaStoreError> {
         let purged: Option<LogId<NodeId>> = self.record(PURGED_KEY)?;
         let txn = self.database.read()?;
-        let last = self.entries().last(&txn)?.map(|(_, entry)| opened::<Entry>(entry)).transpose()?;
+        let last = self.entries().last(&txn)?.map(|(_, entry)| decode_record::<Entry>(entry)).transpose()?;
         let last_log_id = last.map(|entry| entry.log_id).or(purged);
         Ok(LogState { last_purged_log_id: purged, last_log_id })
     }
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<Types> for RaftLog {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug>(
         &mut self,
         range: R,
     ) -> Storage<Vec<Entry>> {
-        self.read(range).map_err(failed)
+        self.read(range).map_err(storage_error)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Storage<Vec<Entry>> {
-        self.read_some(start..end).map_err(failed)
+        self.read_limited(start..end).map_err(storage_error)
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<Types> for RaftLog {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Storage<LogState<Types>> {
-        self.ends().map_err(failed)
+        self.log_state().map_err(storage_error)
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -193,7 +193,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> Storage<Option<Vote<NodeId>>> {
-        self.record(VOTE_KEY).map_err(failed)
+        self.record(VOTE_KEY).map_err(storage_error)
     }
 
     async fn append<I: IntoIterator<Item = Entry>>(
@@ -202,7 +202,7 @@ impl RaftLogStorage<Types> for Log {
         flushed: LogFlushed<Types>,
     ) -> Storage<()> {
         let record = |entry: Entry| {
-            let bytes = sealed(&entry);
+            let bytes = encode_record(&entry);
             self.appended.set(self.appended.get() + bytes.len());
             Write::Record(Table::Log, key_of(entry.log_id.index), Some(bytes))
         };

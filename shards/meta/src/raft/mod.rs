@@ -4,13 +4,13 @@
 //! partitioned leader acknowledges nothing. Raft runs on the "metadata" thread, which is the only
 //! user of LMDB and blocks on its syncs. The caller supplies the network as a [`Transport`].
 
+mod dedup;
 mod lease;
 mod log;
-mod machine;
 mod network;
 mod node;
 mod recovery;
-mod taken;
+mod state_machine;
 mod worker;
 
 use std::io::Cursor;
@@ -20,9 +20,9 @@ use stria_placement::NodeId;
 use crate::Command;
 
 pub use lease::{LEASE, may_hold_lease};
-pub use machine::{StateDigest, StateDigests};
-pub use network::{Lost, Transport};
-pub use node::{Lead, MemberChange, RaftFailure, RaftNode, RaftThread};
+pub use network::{Transport, TransportError};
+pub use node::{MembershipChange, RaftFailure, RaftNode, RaftStatus, RaftThread};
+pub use state_machine::{StateDigest, StateDigests};
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.
@@ -35,9 +35,11 @@ type Entry = openraft::Entry<Types>;
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Proposal {
     /// The node that proposed the command, and the incarnation of its process.
-    start: (NodeId, u64),
+    #[serde(rename = "start")]
+    proposer: (NodeId, u64),
     /// Sequence number, unique within the proposer's incarnation.
-    number: u64,
+    #[serde(rename = "number")]
+    sequence: u64,
     command: Command,
 }
 

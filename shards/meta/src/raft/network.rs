@@ -19,24 +19,15 @@ use stria_placement::NodeId;
 use super::{Proposal, Types};
 
 /// The reason why a request to another node got no response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lost {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransportError {
     /// The request never left this node.
-    Unsent,
+    #[error("no connection to the node")]
+    NotSent,
     /// The connection broke or timed out. The other node may have received the request.
-    Unanswered,
+    #[error("the node did not respond")]
+    NoResponse,
 }
-
-impl std::fmt::Display for Lost {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Unsent => "there is no link to the node",
-            Self::Unanswered => "the node did not answer",
-        })
-    }
-}
-
-impl std::error::Error for Lost {}
 
 /// Delivers requests to other nodes, which pass them to
 /// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
@@ -46,7 +37,7 @@ pub trait Transport: Clone + Send + 'static {
     ///
     /// # Errors
     /// See [`TransportError`].
-    fn ask(&self, node: NodeId, question: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, Lost>>;
+    fn call(&self, node: NodeId, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, TransportError>>;
 
     /// The other nodes that are reachable now.
     fn peers(&self) -> Vec<NodeId>;
@@ -57,17 +48,17 @@ pub trait Transport: Clone + Send + 'static {
 
 /// A request from one node's Raft instance to another's.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Question {
+pub(super) enum RaftRequest {
     /// Raft's `AppendEntries`: log entries, or a heartbeat.
-    Append(AppendEntriesRequest<Types>),
+    AppendEntries(AppendEntriesRequest<Types>),
     /// Raft's `RequestVote`.
     Vote(VoteRequest<NodeId>),
     /// One chunk of a snapshot.
-    Install(InstallSnapshotRequest<Types>),
+    InstallSnapshot(InstallSnapshotRequest<Types>),
     /// Forwards a proposal to the leader. The response is a [`ProposeResponse`].
     Propose(Proposal),
     /// Waits until the receiving node and all its cores have the state with this epoch.
-    Reach(u64),
+    AwaitEpoch(u64),
     /// Asks the leader for the epoch of a state that includes every committed command. The response
     /// is `None` if the node does not lead or no quorum confirms it.
     ReadIndex,
@@ -82,7 +73,7 @@ pub(super) enum Question {
 
 /// The result of forwarding a proposal to the presumed leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Offered {
+pub(super) enum ProposeResponse {
     /// The command is committed.
     Committed,
     /// The node is not the leader. The command is not in the log.
@@ -93,55 +84,57 @@ pub(super) enum Offered {
 }
 
 /// Sends a request and decodes the response.
-pub(super) async fn ask<T: Transport, A: DeserializeOwned>(
+pub(super) async fn call<T: Transport, A: DeserializeOwned>(
     transport: &T,
     node: NodeId,
-    question: &Question,
-) -> Result<A, Lost> {
-    let question = serde_json::to_vec(question).expect("requests encode as JSON");
-    let answer = transport.ask(node, question).await?;
+    request: &RaftRequest,
+) -> Result<A, TransportError> {
+    let request = serde_json::to_vec(request).expect("requests encode as JSON");
+    let response = transport.call(node, request).await?;
     // A response that cannot be decoded, such as an empty one, says nothing about the outcome.
-    serde_json::from_slice(&answer).map_err(|_| Lost::Unanswered)
+    serde_json::from_slice(&response).map_err(|_| TransportError::NoResponse)
 }
 
 /// Creates openraft's per-node clients.
-pub(super) struct Network<T>(pub T);
+pub(super) struct RaftClientFactory<T>(pub T);
 
 /// openraft's client for one other node.
-pub(super) struct Link<T> {
+pub(super) struct RaftClient<T> {
     transport: T,
     node: NodeId,
 }
 
-impl<T: Transport + Sync> RaftNetworkFactory<Types> for Network<T> {
-    type Network = Link<T>;
+impl<T: Transport + Sync> RaftNetworkFactory<Types> for RaftClientFactory<T> {
+    type Network = RaftClient<T>;
 
-    async fn new_client(&mut self, node: NodeId, (): &()) -> Link<T> {
-        Link { transport: self.0.clone(), node }
+    async fn new_client(&mut self, node: NodeId, (): &()) -> RaftClient<T> {
+        RaftClient { transport: self.0.clone(), node }
     }
 }
 
-impl<T: Transport> Link<T> {
+impl<T: Transport> RaftClient<T> {
     /// Sends a request without a timeout, because openraft applies its own.
-    async fn ask<A, E>(&self, question: Question) -> Result<A, RPCError<NodeId, (), E>>
+    async fn call<A, E>(&self, request: RaftRequest) -> Result<A, RPCError<NodeId, (), E>>
     where
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
-        match ask::<_, Result<A, E>>(&self.transport, self.node, &question).await {
-            Ok(answer) => answer.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error))),
-            Err(lost) => Err(RPCError::Unreachable(Unreachable::new(&lost))),
+        match call::<_, Result<A, E>>(&self.transport, self.node, &request).await {
+            Ok(response) => {
+                response.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error)))
+            }
+            Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
         }
     }
 }
 
-impl<T: Transport + Sync> RaftNetwork<Types> for Link<T> {
+impl<T: Transport + Sync> RaftNetwork<Types> for RaftClient<T> {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId>>> {
-        self.ask(Question::Append(request)).await
+        self.call(RaftRequest::AppendEntries(request)).await
     }
 
     async fn install_snapshot(
@@ -150,7 +143,7 @@ impl<T: Transport + Sync> RaftNetwork<Types> for Link<T> {
         _: RPCOption,
     ) -> Result<InstallSnapshotResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId, InstallSnapshotError>>>
     {
-        self.ask(Question::Install(request)).await
+        self.call(RaftRequest::InstallSnapshot(request)).await
     }
 
     async fn vote(
@@ -158,7 +151,7 @@ impl<T: Transport + Sync> RaftNetwork<Types> for Link<T> {
         request: VoteRequest<NodeId>,
         _: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId>>> {
-        self.ask(Question::Vote(request)).await
+        self.call(RaftRequest::Vote(request)).await
     }
 
     fn backoff(&self) -> openraft::network::Backoff {

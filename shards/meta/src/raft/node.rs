@@ -17,7 +17,7 @@ use super::{
 use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapshot};
 
 /// Capacity of the worker's request queue. Senders wait when it is full.
-const QUEUE: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 /// The reason why Raft has stopped on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum RaftFailure {
 
 /// One node's view of Raft membership, leadership and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lead {
+pub struct RaftStatus {
     /// The voters. Empty while this node belongs to no cluster.
     pub voters: BTreeSet<NodeId>,
     /// The learners, which receive the log but do not vote.
@@ -47,7 +47,7 @@ pub struct Lead {
     pub failure: Option<RaftFailure>,
 }
 
-impl Lead {
+impl RaftStatus {
     /// Whether this node belongs to a cluster.
     #[must_use]
     pub fn has_cluster(&self) -> bool {
@@ -57,23 +57,23 @@ impl Lead {
 
 /// A change of the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberChange {
+pub enum MembershipChange {
     /// Adds a node as a learner.
-    Learn(NodeId),
+    AddLearner(NodeId),
     /// Promotes learners to voters. An empty list completes a pending joint-consensus change.
-    Vote(Vec<NodeId>),
+    Promote(Vec<NodeId>),
     /// Replaces the set of voters in one change. Former voters become learners.
-    Replace(BTreeSet<NodeId>),
+    ReplaceVoters(BTreeSet<NodeId>),
     /// Removes a voter or a learner.
-    Leave(NodeId),
+    Remove(NodeId),
 }
 
-pub(super) enum Order {
+pub(super) enum WorkerRequest {
     Propose(Command, oneshot::Sender<Result<Arc<Snapshot>, ControlError>>),
-    Answer(Vec<u8>, oneshot::Sender<Vec<u8>>),
-    Found(BTreeSet<NodeId>),
-    Change(MemberChange),
-    Confirm(oneshot::Sender<Option<Arc<Snapshot>>>),
+    HandleRpc(Vec<u8>, oneshot::Sender<Vec<u8>>),
+    Bootstrap(BTreeSet<NodeId>),
+    ChangeMembership(MembershipChange),
+    ConfirmState(oneshot::Sender<Option<Arc<Snapshot>>>),
     Scrub(oneshot::Sender<Result<(), MetaStoreError>>),
     /// The worker signals completion of this and the following requests by dropping the sender.
     TransferLeadership(oneshot::Sender<()>),
@@ -84,22 +84,22 @@ pub(super) enum Order {
 /// A handle to this node's Raft instance. Clones talk to the same worker thread.
 #[derive(Clone)]
 pub struct RaftNode {
-    orders: mpsc::Sender<Order>,
+    requests: mpsc::Sender<WorkerRequest>,
     pub(super) snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub(super) lead: watch::Receiver<Lead>,
+    pub(super) status: watch::Receiver<RaftStatus>,
     pub(super) published: watch::Sender<u64>,
     digests: watch::Receiver<StateDigests>,
 }
 
 /// The worker thread of a [`RaftNode`]. Dropping it stops Raft and joins the thread.
 pub struct RaftThread {
-    end: Option<oneshot::Sender<()>>,
+    stop: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
 impl Drop for RaftThread {
     fn drop(&mut self) {
-        self.end = None;
+        self.stop = None;
         // A panic in the thread has already aborted the process (or fails the running test).
         let _ = self.thread.take().map(thread::JoinHandle::join);
     }
@@ -113,28 +113,28 @@ impl RaftNode {
     /// If the thread cannot be spawned or the log is unreadable.
     pub fn start<T: Transport + Sync>(
         store: MetaStore,
-        start: (NodeId, u64),
+        proposer: (NodeId, u64),
         transport: T,
     ) -> Result<(Self, RaftThread), MetaStoreError> {
-        let (orders, queue) = mpsc::channel(QUEUE);
+        let (requests, queue) = mpsc::channel(QUEUE_CAPACITY);
         let (newest, snapshots) = watch::channel(store.snapshot());
-        let (leads, lead) = watch::channel(Lead::default());
+        let (status_sender, status) = watch::channel(RaftStatus::default());
         let (new_digests, digests) = watch::channel(StateDigests::default());
-        let publishers = Publishers { snapshots: newest, digests: new_digests, lead: leads };
-        let (end, ended) = oneshot::channel::<()>();
-        let (begun, beginning) = std::sync::mpsc::sync_channel(1);
+        let publishers = Publishers { snapshots: newest, digests: new_digests, status: status_sender };
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (started_sender, started) = std::sync::mpsc::sync_channel(1);
         // Cores that are not serving yet cannot expose a stale state, so other nodes need not wait.
         let published = watch::Sender::new(u64::MAX);
-        let node = Self { orders, snapshots, lead, published, digests };
+        let node = Self { requests, snapshots, status, published, digests };
         let this = node.clone();
         let thread = thread::Builder::new().name("metadata".into()).spawn(move || {
             let run = async move {
-                match RaftWorker::start(store, start, transport, publishers, this).await {
+                match RaftWorker::start(store, proposer, transport, publishers, this).await {
                     Ok(worker) => {
-                        let _ = begun.send(Ok(()));
-                        worker.run(queue, ended).await;
+                        let _ = started_sender.send(Ok(()));
+                        worker.run(queue, stopped).await;
                     }
-                    Err(error) => drop(begun.send(Err(error))),
+                    Err(error) => drop(started_sender.send(Err(error))),
                 }
             };
             match tokio::runtime::Builder::new_current_thread().enable_time().build() {
@@ -143,9 +143,9 @@ impl RaftNode {
                 Err(_) => drop(run),
             }
         });
-        let thread = RaftThread { end: Some(end), thread: Some(thread.map_err(MetaStoreError::Io)?) };
-        let ended = || MetaStoreError::Io(io::Error::other("the metadata thread could not start"));
-        beginning.recv().map_err(|_| ended())??;
+        let thread = RaftThread { stop: Some(stop), thread: Some(thread.map_err(MetaStoreError::Io)?) };
+        let stopped = || MetaStoreError::Io(io::Error::other("the metadata thread could not start"));
+        started.recv().map_err(|_| stopped())??;
         Ok((node, thread))
     }
 
@@ -159,9 +159,9 @@ impl RaftNode {
     }
 
     /// Sends a request to the worker and waits for the response. Returns `None` if there is none.
-    async fn call<R>(&self, order: impl FnOnce(oneshot::Sender<R>) -> Order) -> Option<R> {
+    async fn call<R>(&self, request: impl FnOnce(oneshot::Sender<R>) -> WorkerRequest) -> Option<R> {
         let (sender, response) = oneshot::channel();
-        self.orders.send(order(sender)).await.ok()?;
+        self.requests.send(request(sender)).await.ok()?;
         response.await.ok()
     }
 
@@ -173,41 +173,41 @@ impl RaftNode {
 
     /// Hands leadership to another voter if this node leads. Takes a few seconds at most.
     pub async fn transfer_leadership(&self) {
-        self.call(Order::TransferLeadership).await;
+        self.call(WorkerRequest::TransferLeadership).await;
     }
 
     /// Handles a request that arrived from another node's [`Transport`]. Returns `None` if Raft has
     /// stopped or this node may not respond yet.
-    pub async fn answer(&self, question: Vec<u8>) -> Option<Vec<u8>> {
-        self.call(|answer| Order::Answer(question, answer)).await
+    pub async fn handle_request(&self, request: Vec<u8>) -> Option<Vec<u8>> {
+        self.call(|response| WorkerRequest::HandleRpc(request, response)).await
     }
 
     /// Initializes a new Raft cluster with these voters, which must all have empty logs. Does
     /// nothing if this node already belongs to a cluster.
-    pub async fn found(&self, members: BTreeSet<NodeId>) {
+    pub async fn bootstrap(&self, members: BTreeSet<NodeId>) {
         // The caller watches `status` for the result.
-        let _ = self.orders.send(Order::Found(members)).await;
+        let _ = self.requests.send(WorkerRequest::Bootstrap(members)).await;
     }
 
     /// Starts a membership change. Does nothing unless this node is the leader and no other change
     /// is in progress. Watch [`RaftNode::status`] for the result.
-    pub async fn change_members(&self, change: MemberChange) {
-        let _ = self.orders.send(Order::Change(change)).await;
+    pub async fn change_membership(&self, change: MembershipChange) {
+        let _ = self.requests.send(WorkerRequest::ChangeMembership(change)).await;
     }
 
     /// Subscribes to the Raft status. The channel closes when Raft stops on this node.
     #[must_use]
-    pub fn lead(&self) -> watch::Receiver<Lead> {
-        self.lead.clone()
+    pub fn status(&self) -> watch::Receiver<RaftStatus> {
+        self.status.clone()
     }
 }
 
 impl Consensus for RaftNode {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         let (outcome, decided) = oneshot::channel();
-        let sent = self.orders.send(Order::Propose(command, outcome)).await;
+        let sent = self.requests.send(WorkerRequest::Propose(command, outcome)).await;
         sent.map_err(|_| ControlError::Unavailable)?;
-        decided.await.unwrap_or(Err(ControlError::Undecided))
+        decided.await.unwrap_or(Err(ControlError::OutcomeUnknown))
     }
 
     fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
@@ -219,18 +219,18 @@ impl Consensus for RaftNode {
     }
 
     async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
-        self.call(Order::Confirm).await?
+        self.call(WorkerRequest::ConfirmState).await?
     }
 
     async fn scrub(&self) -> Result<(), ControlError> {
-        self.call(Order::Scrub).await.ok_or(ControlError::Unavailable)?.map_err(ControlError::Store)
+        self.call(WorkerRequest::Scrub).await.ok_or(ControlError::Unavailable)?.map_err(ControlError::Store)
     }
 
     async fn propagate(&self) {
-        self.call(Order::Propagate).await;
+        self.call(WorkerRequest::Propagate).await;
     }
 
     async fn release_lease(&self) {
-        self.call(Order::ReleaseLease).await;
+        self.call(WorkerRequest::ReleaseLease).await;
     }
 }

@@ -18,7 +18,7 @@ use std::cell::Cell;
 use openraft::{LogId, Vote};
 use stria_placement::NodeId;
 
-use super::log::{self, Log};
+use super::log::{self, RaftLog};
 use crate::{
     MetaStore, MetaStoreError,
     database::{Table, Write},
@@ -44,7 +44,7 @@ impl Recovery {
     }
 
     /// Reads whether the node is recovering.
-    pub fn load(log: &Log) -> Result<Self, MetaStoreError> {
+    pub fn load(log: &RaftLog) -> Result<Self, MetaStoreError> {
         let is_recovering = log.record(RECOVERING_KEY)?.unwrap_or(false);
         Ok(Self(Cell::new(if is_recovering { RecoveryStep::AwaitingBarrier } else { RecoveryStep::Done })))
     }
@@ -70,7 +70,7 @@ impl Recovery {
 
     /// Completes recovery after the barrier was applied. If the durable flag cannot be removed, the
     /// next start repeats the recovery, which is harmless.
-    pub async fn finish(&self, log: &Log) {
+    pub async fn finish(&self, log: &RaftLog) {
         let _ = log.write(&[Write::Record(Table::Raft, RECOVERING_KEY.into(), None)]).await;
         self.0.set(RecoveryStep::Done);
     }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recovering_node_follows_no_deposed_leader() {
+    fn a_recovering_node_rejects_a_stale_leader() {
         let recovery = Recovery(Cell::new(RecoveryStep::AwaitingBarrier));
         let follows = || [4, 5, 6].map(|term| recovery.may_follow(&Vote::new_committed(term, NodeId(1))));
         assert_eq!(follows(), [false; 3]);

@@ -14,7 +14,9 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{LEASE, Lost, MemberChange, Proposal, RaftNode, RaftThread, Transport, network::Question};
+use super::{
+    LEASE, MembershipChange, Proposal, RaftNode, RaftThread, Transport, TransportError, network::RaftRequest,
+};
 use crate::{Command, Consensus, ControlError, MetaError, MetaStore, Snapshot};
 
 const NODES: [u16; 3] = [1, 2, 3];
@@ -23,33 +25,33 @@ const NODES: [u16; 3] = [1, 2, 3];
 #[derive(Default)]
 struct Net {
     nodes: BTreeMap<NodeId, RaftNode>,
-    cut_off: Option<NodeId>,
+    partitioned: Option<NodeId>,
     /// How many of the next forwarded proposals get lost, as in a restart of the leader.
     proposals_to_lose: u32,
 }
 
 /// One node's connections to the test network.
 #[derive(Clone)]
-struct Links {
+struct TestTransport {
     from: NodeId,
     net: watch::Sender<Net>,
 }
 
-impl Links {
+impl TestTransport {
     fn reach(&self, to: NodeId) -> Option<RaftNode> {
         let net = self.net.borrow();
-        net.nodes.get(&to).filter(|_| ![Some(self.from), Some(to)].contains(&net.cut_off)).cloned()
+        net.nodes.get(&to).filter(|_| ![Some(self.from), Some(to)].contains(&net.partitioned)).cloned()
     }
 }
 
-impl Transport for Links {
-    async fn ask(&self, node: NodeId, question: Vec<u8>) -> Result<Vec<u8>, Lost> {
-        if question.starts_with(b"{\"Propose\"") && self.net.borrow().proposals_to_lose > 0 {
+impl Transport for TestTransport {
+    async fn call(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
+        if request.starts_with(b"{\"Propose\"") && self.net.borrow().proposals_to_lose > 0 {
             self.net.send_modify(|net| net.proposals_to_lose -= 1);
-            return Err(Lost::Unanswered);
+            return Err(TransportError::NoResponse);
         }
-        let answer = self.reach(node).ok_or(Lost::Unsent)?.answer(question).await;
-        answer.filter(|_| self.reach(node).is_some()).ok_or(Lost::Unanswered)
+        let response = self.reach(node).ok_or(TransportError::NotSent)?.handle_request(request).await;
+        response.filter(|_| self.reach(node).is_some()).ok_or(TransportError::NoResponse)
     }
 
     fn peers(&self) -> Vec<NodeId> {
@@ -78,13 +80,13 @@ impl Cluster {
         let mut cluster =
             Self { threads: BTreeMap::new(), folders, net: watch::Sender::default(), incarnation: 0 };
         NODES.into_iter().for_each(|id| cluster.start(id));
-        assert!(!cluster.node(2).lead().borrow().has_cluster());
-        cluster.node(1).found(NODES.map(NodeId).into()).await;
+        assert!(!cluster.node(2).status().borrow().has_cluster());
+        cluster.node(1).bootstrap(NODES.map(NodeId).into()).await;
         for id in NODES {
             let (address, store) = (String::new(), id.to_string());
             let node = Node { address, cores: 1, store, incarnation: 1, is_up: true, ..Node::default() };
-            let greet = Command::Cluster(MapChange::RegisterNode(NodeId(id), node));
-            cluster.node(id).propose(greet).await.expect("a majority is there");
+            let register = Command::Cluster(MapChange::RegisterNode(NodeId(id), node));
+            cluster.node(id).propose(register).await.expect("a majority is there");
         }
         cluster
     }
@@ -92,7 +94,7 @@ impl Cluster {
     fn start(&mut self, id: u16) {
         self.incarnation += 1;
         let store = MetaStore::open(self.folders[&id].path(), |_, _, _, _| {}, &|_| None, Opener::default());
-        let links = Links { from: NodeId(id), net: self.net.clone() };
+        let links = TestTransport { from: NodeId(id), net: self.net.clone() };
         let started = RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links);
         let (node, thread) = started.expect("starts");
         self.threads.insert(id, thread);
@@ -116,7 +118,7 @@ impl Cluster {
     /// Waits until these nodes agree on a leader among them, and returns it.
     async fn leader(&self, of: &[u16]) -> u16 {
         loop {
-            let known = of.iter().map(|id| self.node(*id).lead().borrow().leader.map(|leader| leader.0));
+            let known = of.iter().map(|id| self.node(*id).status().borrow().leader.map(|leader| leader.0));
             match known.reduce(|one, other| one.filter(|_| one == other)).flatten() {
                 Some(leader) if of.contains(&leader) => return leader,
                 _ => sleep(Duration::from_millis(20)).await,
@@ -125,7 +127,7 @@ impl Cluster {
     }
 
     /// Waits until all nodes have this state.
-    async fn all_reach(&self, state: &Snapshot) {
+    async fn wait_for_state(&self, state: &Snapshot) {
         for id in NODES {
             let mut snapshots = self.node(id).snapshots();
             let reached =
@@ -136,7 +138,7 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn commands_of_every_node_are_seen_on_all_when_they_are_answered() {
+async fn an_acknowledged_command_is_visible_on_every_node() {
     let cluster = Cluster::form().await;
     for id in NODES {
         let made = cluster.create(id, &format!("b{id}")).await.expect("the name is free");
@@ -158,57 +160,59 @@ async fn commands_of_every_node_are_seen_on_all_when_they_are_answered() {
 }
 
 #[tokio::test]
-async fn the_cluster_goes_on_without_its_leader_which_returns() {
+async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
     let mut cluster = Cluster::form().await;
     // The stopped node catches up from the log after one command, and from a snapshot after many.
     for commands in [1, 60] {
         let dead = cluster.leader(&NODES).await;
         cluster.stop(dead);
-        let living: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
-        let silent = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: false };
-        let node = cluster.node(cluster.leader(&living).await);
-        node.propose(Command::Cluster(silent)).await.expect("a majority is there");
+        let survivors: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
+        let mark_down = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: false };
+        let node = cluster.node(cluster.leader(&survivors).await);
+        node.propose(Command::Cluster(mark_down)).await.expect("a majority is there");
         let mut last = None;
         for nth in 0..commands {
-            last = Some(cluster.create(living[nth % 2], &format!("{commands}-{nth}")).await.expect("made"));
+            last =
+                Some(cluster.create(survivors[nth % 2], &format!("{commands}-{nth}")).await.expect("made"));
         }
         cluster.start(dead);
-        cluster.all_reach(&last.expect("made one")).await;
-        let heard = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: true };
-        node.propose(Command::Cluster(heard)).await.expect("it is there");
+        cluster.wait_for_state(&last.expect("made one")).await;
+        let mark_up = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: true };
+        node.propose(Command::Cluster(mark_up)).await.expect("it is there");
     }
     let before = cluster.create(1, "last").await.expect("made");
     NODES.into_iter().for_each(|id| cluster.stop(id));
     NODES.into_iter().for_each(|id| cluster.start(id));
-    cluster.all_reach(&before).await;
+    cluster.wait_for_state(&before).await;
     cluster.create(2, "after").await.expect("a leader is found again");
 }
 
 #[tokio::test]
-async fn another_node_takes_the_place_of_a_dead_one() {
+async fn a_new_node_replaces_a_failed_voter() {
     let mut cluster = Cluster::form().await;
     for nth in 0..60 {
         cluster.create(1, &format!("before-{nth}")).await.expect("made");
     }
     let dead = cluster.leader(&NODES).await;
     cluster.stop(dead);
-    let living: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
-    let leader = cluster.leader(&living).await;
+    let survivors: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
+    let leader = cluster.leader(&survivors).await;
     cluster.folders.insert(4, tempfile::tempdir().expect("a temporary directory"));
     cluster.start(4);
-    let mut lead = cluster.node(leader).lead();
+    let mut status = cluster.node(leader).status();
     let changes = [
-        (MemberChange::Learn(NodeId(4)), vec![1, 2, 3], vec![4]),
-        (MemberChange::Vote(vec![NodeId(4)]), vec![1, 2, 3, 4], vec![]),
-        (MemberChange::Leave(NodeId(dead)), [&living[..], &[4]].concat(), vec![]),
+        (MembershipChange::AddLearner(NodeId(4)), vec![1, 2, 3], vec![4]),
+        (MembershipChange::Promote(vec![NodeId(4)]), vec![1, 2, 3, 4], vec![]),
+        (MembershipChange::Remove(NodeId(dead)), [&survivors[..], &[4]].concat(), vec![]),
     ];
     for (change, voters, learners) in changes {
         let all = |ids: Vec<u16>| ids.into_iter().map(NodeId).collect::<BTreeSet<_>>();
         let (voters, learners) = (all(voters), all(learners));
         let repeat = async {
             loop {
-                cluster.node(leader).change_members(change.clone()).await;
-                let changed = lead.wait_for(|lead| (&lead.voters, &lead.learners) == (&voters, &learners));
+                cluster.node(leader).change_membership(change.clone()).await;
+                let changed =
+                    status.wait_for(|status| (&status.voters, &status.learners) == (&voters, &learners));
                 if timeout(Duration::from_millis(500), changed).await.is_ok() {
                     return;
                 }
@@ -217,7 +221,7 @@ async fn another_node_takes_the_place_of_a_dead_one() {
         timeout(Duration::from_secs(20), repeat).await.expect("in time");
     }
     // The leader and node 4 now form a quorum.
-    let other = living.into_iter().find(|id| *id != leader).expect("two live");
+    let other = survivors.into_iter().find(|id| *id != leader).expect("two live");
     cluster.stop(other);
     cluster.leader(&[leader, 4]).await;
     let made = cluster.create(4, "after").await.expect("two of three are a majority");
@@ -227,63 +231,71 @@ async fn another_node_takes_the_place_of_a_dead_one() {
 #[tokio::test]
 async fn a_command_that_is_in_the_log_twice_takes_effect_once() {
     let mut cluster = Cluster::form().await;
-    let proposal = Proposal { start: (NodeId(9), 1), number: 3, command: Command::create("a", "o") };
-    let question = serde_json::to_vec(&Question::Propose(proposal)).expect("it has an encoding");
-    let offer = async |cluster: &Cluster| {
-        let answer = cluster.node(cluster.leader(&NODES).await).answer(question.clone()).await;
-        assert_eq!(answer.as_deref(), Some(&b"\"Committed\""[..]));
+    let proposal = Proposal { proposer: (NodeId(9), 1), sequence: 3, command: Command::create("a", "o") };
+    let request = serde_json::to_vec(&RaftRequest::Propose(proposal)).expect("it has an encoding");
+    let send_to_leader = async |cluster: &Cluster| {
+        let response = cluster.node(cluster.leader(&NODES).await).handle_request(request.clone()).await;
+        assert_eq!(response.as_deref(), Some(&b"\"Committed\""[..]));
     };
-    offer(&cluster).await;
+    send_to_leader(&cluster).await;
     let made = cluster.create(1, "b").await.expect("made");
     let (name, id) = ("a".to_owned(), made.buckets["a"].bucket_id());
     for end in
-        [Command::BeginDeletion { name: name.clone(), id }, Command::EndDeletion { name, id, is_gone: true }]
+        [Command::BeginDeletion { name: name.clone(), id }, Command::EndDeletion { name, id, is_empty: true }]
     {
         cluster.node(1).propose(end).await.expect("it is there");
     }
-    offer(&cluster).await;
+    send_to_leader(&cluster).await;
     assert!(!cluster.create(2, "c").await.expect("made").buckets.contains_key("a"));
     // Deduplication is part of the stored state, so it survives a restart.
     NODES.into_iter().for_each(|id| cluster.stop(id));
     NODES.into_iter().for_each(|id| cluster.start(id));
-    offer(&cluster).await;
+    send_to_leader(&cluster).await;
     assert!(!cluster.create(3, "d").await.expect("made").buckets.contains_key("a"));
 }
 
 #[tokio::test]
-async fn a_store_that_left_its_cluster_founds_another() {
+async fn a_store_that_left_its_cluster_can_bootstrap_another() {
     let mut cluster = Cluster::form().await;
     cluster.stop(1);
     cluster.start(1);
     cluster.create(1, "a").await.expect("made");
     NODES.into_iter().for_each(|id| cluster.stop(id));
-    let opened = MetaStore::open(cluster.folders[&1].path(), |_, _, _, _| {}, &|_| None, Opener::default());
-    opened.expect("opens").leave_cluster().expect("it is written");
+    let decode_record =
+        MetaStore::open(cluster.folders[&1].path(), |_, _, _, _| {}, &|_| None, Opener::default());
+    decode_record.expect("opens").leave_cluster().expect("it is written");
     cluster.incarnation = 0;
     cluster.start(1);
-    cluster.node(1).found([NodeId(1)].into()).await;
+    cluster.node(1).bootstrap([NodeId(1)].into()).await;
     assert_eq!(cluster.create(1, "b").await.expect("made").buckets.size(), 2);
 }
 
 #[tokio::test]
-async fn a_leader_that_is_cut_off_confirms_nothing() {
+async fn a_partitioned_leader_acknowledges_nothing() {
     let cluster = Cluster::form().await;
     let old = cluster.leader(&NODES).await;
-    cluster.net.send_modify(|net| net.cut_off = Some(NodeId(old)));
+    cluster.net.send_modify(|net| net.partitioned = Some(NodeId(old)));
     let mut alone = Box::pin(cluster.create(old, "a"));
     assert!(timeout(Duration::from_millis(200), &mut alone).await.is_err());
     let others: Vec<u16> = NODES.into_iter().filter(|id| *id != old).collect();
     cluster.leader(&others).await;
     let made = cluster.create(others[0], "a").await.expect("two of three are a majority");
     assert!(timeout(Duration::from_millis(200), &mut alone).await.is_err());
-    assert_eq!(cluster.node(old).lead().borrow().leader, None, "the old leader knows that it has no quorum");
-    cluster.net.send_modify(|net| net.cut_off = None);
-    cluster.all_reach(&made).await;
+    assert_eq!(
+        cluster.node(old).status().borrow().leader,
+        None,
+        "the old leader knows that it has no quorum"
+    );
+    cluster.net.send_modify(|net| net.partitioned = None);
+    cluster.wait_for_state(&made).await;
     let exists = MetaError::BucketExists { owner: others[0].to_string() };
     match alone.await {
         Err(ControlError::Refused(why)) => assert_eq!(why, exists),
         other => {
-            assert!(matches!(other, Err(ControlError::Undecided | ControlError::Unavailable)), "{other:?}")
+            assert!(
+                matches!(other, Err(ControlError::OutcomeUnknown | ControlError::Unavailable)),
+                "{other:?}"
+            )
         }
     }
 }
@@ -293,7 +305,7 @@ async fn a_partitioned_node_confirms_no_stale_state() {
     let cluster = Cluster::form().await;
     let leader = cluster.leader(&NODES).await;
     let follower = leader % 3 + 1;
-    cluster.net.send_modify(|net| net.cut_off = Some(NodeId(follower)));
+    cluster.net.send_modify(|net| net.partitioned = Some(NodeId(follower)));
     let lease_end = Instant::now() + LEASE;
     let made = cluster.create(leader, "a").await.expect("two of three are a majority");
     assert!(
@@ -301,7 +313,7 @@ async fn a_partitioned_node_confirms_no_stale_state() {
         "the change was acknowledged while the follower may have had a lease"
     );
     assert_eq!(cluster.node(follower).confirmed_state().await, None);
-    cluster.net.send_modify(|net| net.cut_off = None);
+    cluster.net.send_modify(|net| net.partitioned = None);
     let confirmed = eventually(async || cluster.node(follower).confirmed_state().await).await;
     assert!(confirmed.epoch >= made.epoch);
 }
@@ -316,7 +328,7 @@ async fn a_proposal_that_the_leader_lost_is_sent_again() {
 }
 
 #[tokio::test]
-async fn a_stopping_leader_hands_over() {
+async fn a_stopping_leader_transfers_leadership() {
     let cluster = Cluster::form().await;
     let old = cluster.leader(&NODES).await;
     cluster.node(old).transfer_leadership().await;
@@ -336,10 +348,10 @@ async fn a_node_that_lost_its_state_votes_only_after_it_has_recovered() {
     RaftNode::prepare_recovery(&empty.expect("opens")).expect("written");
     [2, 3].into_iter().for_each(|id| cluster.start(id));
     assert!(cluster.create(3, "b").await.is_err(), "a quorum without the command has committed another");
-    assert!(cluster.node(2).lead().borrow().is_recovering);
+    assert!(cluster.node(2).status().borrow().is_recovering);
 
     cluster.start(1);
-    eventually(async || (!cluster.node(2).lead().borrow().is_recovering).then_some(())).await;
+    eventually(async || (!cluster.node(2).status().borrow().is_recovering).then_some(())).await;
     assert_eq!(cluster.node(2).snapshots().borrow().buckets["a"], made.buckets["a"]);
     let digest = |id| cluster.node(id).digests()[1];
     eventually(async || (digest(1) == digest(2) && digest(2) == digest(3)).then_some(())).await;

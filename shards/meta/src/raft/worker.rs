@@ -16,13 +16,13 @@ use tokio::{
 };
 
 use super::{
-    Lead, MemberChange, Proposal, RaftFailure, RaftNode, StateDigests, Types,
+    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, StateDigests, Types,
     lease::{LEASE, LEASE_EXPIRY},
-    log::Log,
-    machine::Machine,
-    network::{self, Lost, Network, Offered, Question, Transport},
-    node::Order,
+    log::RaftLog,
+    network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport, TransportError},
+    node::WorkerRequest,
     recovery::Recovery,
+    state_machine::StateMachine,
 };
 use crate::{Command, ControlError, MetaStore, MetaStoreError, Snapshot};
 
@@ -31,29 +31,29 @@ const HEARTBEAT_MS: u64 = 250;
 /// Range of the election timeout. A slower sync of the log causes an election.
 const ELECTION_MS: (u64, u64) = (800, 1_600);
 /// Timeout for sending one snapshot chunk, and for installing the snapshot after the last one.
-const SNAPSHOT_PIECE_MS: u64 = 10_000;
+const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// Size of a snapshot chunk. Its JSON encoding is up to four times as large.
-const SNAPSHOT_PIECE_BYTES: u64 = 512 << 10;
+const SNAPSHOT_CHUNK_BYTES: u64 = 512 << 10;
 /// Maximum number of log entries in one message. A single entry can be a mebibyte or more.
 const ENTRIES_MAX: u64 = 16;
 /// Entries between log compactions. A follower more than [`ENTRIES_KEPT`] behind gets a snapshot.
 const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
 const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
 /// Timeout for committing a command; longer than an election.
-const DECISION_WAIT: Duration = Duration::from_secs(10);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for other nodes to see a change to a client lock. It is short because the lock's
 /// lease is already running.
-const LOCK_REACH_WAIT: Duration = Duration::from_millis(250);
+const LOCK_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// Longest wait for the leader's response before a request is sent again.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time between two updates of [`Lead`].
+/// Longest time between two updates of [`RaftStatus`].
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a request to another node is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that the successor of a stopping leader gets for each attempt to win an election.
-const CAMPAIGN_WAIT: Duration = Duration::from_millis(400);
+const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
 /// Longest wait for another node in the last steps of a shutdown.
-const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn config() -> Config {
     Config {
@@ -61,8 +61,8 @@ fn config() -> Config {
         heartbeat_interval: HEARTBEAT_MS,
         election_timeout_min: ELECTION_MS.0,
         election_timeout_max: ELECTION_MS.1,
-        install_snapshot_timeout: SNAPSHOT_PIECE_MS,
-        snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,
+        install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
+        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         max_payload_entries: ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_UNTIL_SNAPSHOT),
         replication_lag_threshold: ENTRIES_UNTIL_SNAPSHOT,
@@ -75,20 +75,20 @@ fn config() -> Config {
 pub(super) struct Publishers {
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub digests: watch::Sender<StateDigests>,
-    pub lead: watch::Sender<Lead>,
+    pub status: watch::Sender<RaftStatus>,
 }
 
 /// A node's Raft instance, with everything that its tasks share.
 pub(super) struct RaftWorker<T> {
     raft: Raft<Types>,
-    log: Log,
-    machine: Machine,
+    log: RaftLog,
+    machine: StateMachine,
     recovery: Recovery,
     transport: T,
     /// This node's id and the incarnation of its process.
-    start: (NodeId, u64),
+    proposer: (NodeId, u64),
     node: RaftNode,
-    lead: watch::Sender<Lead>,
+    status: watch::Sender<RaftStatus>,
 }
 
 /// A command that changes nothing.
@@ -99,51 +99,57 @@ fn no_op() -> Command {
 impl<T: Transport + Sync> RaftWorker<T> {
     pub async fn start(
         store: MetaStore,
-        start: (NodeId, u64),
+        proposer: (NodeId, u64),
         transport: T,
-        Publishers { snapshots, digests, lead }: Publishers,
+        Publishers { snapshots, digests, status }: Publishers,
         node: RaftNode,
     ) -> Result<Rc<Self>, MetaStoreError> {
-        let log = Log::new(store.database().clone());
+        let log = RaftLog::new(store.database().clone());
         let recovery = Recovery::load(&log)?;
-        let machine = Machine::new(store, start, snapshots, digests)?;
+        let machine = StateMachine::new(store, proposer, snapshots, digests)?;
         let config = Config { enable_elect: recovery.is_done(), ..config() };
         let config = Arc::new(config.validate().expect("the constants fit each other"));
-        let raft = Raft::new(start.0, config, Network(transport.clone()), log.clone(), machine.clone()).await;
+        let raft =
+            Raft::new(proposer.0, config, RaftClientFactory(transport.clone()), log.clone(), machine.clone())
+                .await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
-        lead.send_modify(|lead| lead.is_recovering = !recovery.is_done());
-        Ok(Rc::new(Self { raft, log, machine, recovery, transport, start, node, lead }))
+        status.send_modify(|status| status.is_recovering = !recovery.is_done());
+        Ok(Rc::new(Self { raft, log, machine, recovery, transport, proposer, node, status }))
     }
 
     /// Handles requests until `stopped` fires or Raft fails.
-    pub async fn run(self: Rc<Self>, mut queue: mpsc::Receiver<Order>, mut ended: oneshot::Receiver<()>) {
+    pub async fn run(
+        self: Rc<Self>,
+        mut queue: mpsc::Receiver<WorkerRequest>,
+        mut stopped: oneshot::Receiver<()>,
+    ) {
         if !self.recovery.is_done() {
             spawn_local(self.clone().recover());
         }
         let mut metrics = self.raft.metrics();
-        while self.publish_lead() {
+        while self.publish_status() {
             if let Some(index) = self.log.purge_point() {
                 spawn_local(self.clone().purge_log(index));
             }
             tokio::select! {
-                order = queue.recv() => match order {
-                    Some(order) => drop(spawn_local(self.clone().execute(order))),
+                request = queue.recv() => match request {
+                    Some(request) => drop(spawn_local(self.clone().execute(request))),
                     None => break,
                 },
                 changed = metrics.changed() => if changed.is_err() {
-                    self.publish_lead();
+                    self.publish_status();
                     break;
                 },
                 () = sleep(STATUS_INTERVAL) => {}
-                _ = &mut ended => break,
+                _ = &mut stopped => break,
             }
         }
         // Use a timeout, because Raft may be blocked on a full disk.
-        let _ = timeout(SHUTDOWN_WAIT, self.raft.shutdown()).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
     }
 
     /// Publishes the state of Raft. Returns `false` if it has failed.
-    fn publish_lead(&self) -> bool {
+    fn publish_status(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let has_quorum = metrics.millis_since_quorum_ack.is_none_or(|ms| ms <= ELECTION_MS.1);
@@ -152,57 +158,57 @@ impl<T: Transport + Sync> RaftWorker<T> {
             Err(error) if error.is_corruption() => RaftFailure::Corrupt(error.to_string()),
             _ => RaftFailure::Storage(fatal.to_string()),
         });
-        let lead = Lead {
+        let status = RaftStatus {
             voters: members.voter_ids().collect(),
             learners: members.learner_ids().collect(),
             is_joint: members.get_joint_config().len() > 1,
-            leader: metrics.current_leader.filter(|leader| *leader != self.start.0 || has_quorum),
+            leader: metrics.current_leader.filter(|leader| *leader != self.proposer.0 || has_quorum),
             is_recovering: !self.recovery.is_done(),
             is_disk_full: !self.log.database.has_space(),
-            failure: self.lead.borrow().failure.clone().or(fatal),
+            failure: self.status.borrow().failure.clone().or(fatal),
         };
-        let is_running = lead.failure.is_none();
-        if *self.lead.borrow() != lead {
-            self.lead.send_replace(lead);
+        let is_running = status.failure.is_none();
+        if *self.status.borrow() != status {
+            self.status.send_replace(status);
         }
         is_running
     }
 
-    async fn execute(self: Rc<Self>, order: Order) {
-        match order {
-            Order::Propose(command, outcome) => drop(outcome.send(self.propose(command).await)),
-            Order::Answer(question, answer) => {
-                if let Some(text) = self.answer(&question).await {
-                    let _ = answer.send(text);
+    async fn execute(self: Rc<Self>, request: WorkerRequest) {
+        match request {
+            WorkerRequest::Propose(command, outcome) => drop(outcome.send(self.propose(command).await)),
+            WorkerRequest::HandleRpc(request, response) => {
+                if let Some(text) = self.handle_request(&request).await {
+                    let _ = response.send(text);
                 }
             }
-            Order::Confirm(state) => drop(state.send(self.confirmed_state().await)),
-            Order::Scrub(done) => drop(done.send(self.scrub())),
-            Order::Propagate(_done) => {
+            WorkerRequest::ConfirmState(state) => drop(state.send(self.confirmed_state().await)),
+            WorkerRequest::Scrub(done) => drop(done.send(self.scrub())),
+            WorkerRequest::Propagate(_done) => {
                 let state = self.node.snapshots.borrow().clone();
                 self.propagate(&state).await;
             }
-            Order::TransferLeadership(_done) => self.transfer_leadership().await,
-            Order::ReleaseLease(_done) => self.release_lease().await,
+            WorkerRequest::TransferLeadership(_done) => self.transfer_leadership().await,
+            WorkerRequest::ReleaseLease(_done) => self.release_lease().await,
             // This fails harmlessly if the cluster is already initialized.
-            Order::Found(members) => drop(self.raft.initialize(members).await),
-            Order::Change(MemberChange::Learn(node)) => {
+            WorkerRequest::Bootstrap(members) => drop(self.raft.initialize(members).await),
+            WorkerRequest::ChangeMembership(MembershipChange::AddLearner(node)) => {
                 // The supervisor repeats the request until the node is a learner.
                 if self.purge_log_start().await {
                     drop(self.raft.add_learner(node, (), false).await);
                 }
             }
-            Order::Change(MemberChange::Vote(nodes)) => {
+            WorkerRequest::ChangeMembership(MembershipChange::Promote(nodes)) => {
                 let change = ChangeMembers::AddVoterIds(nodes.into_iter().collect());
                 drop(self.raft.change_membership(change, true).await);
             }
-            Order::Change(MemberChange::Replace(voters)) => {
+            WorkerRequest::ChangeMembership(MembershipChange::ReplaceVoters(voters)) => {
                 drop(self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await);
             }
-            Order::Change(MemberChange::Leave(node)) => {
-                let decides = self.node.lead.borrow().voters.contains(&node);
+            WorkerRequest::ChangeMembership(MembershipChange::Remove(node)) => {
+                let is_voter = self.node.status.borrow().voters.contains(&node);
                 let nodes = [node].into();
-                let change = if decides {
+                let change = if is_voter {
                     ChangeMembers::RemoveVoters(nodes)
                 } else {
                     ChangeMembers::RemoveNodes(nodes)
@@ -218,12 +224,12 @@ impl<T: Transport + Sync> RaftWorker<T> {
             verified => return verified,
         };
         // A sole voter has no quorum to recover from. Its memory is the only good copy.
-        if self.lead.borrow().voters.iter().eq([&self.start.0]) {
+        if self.status.borrow().voters.iter().eq([&self.proposer.0]) {
             self.machine.rewrite()?;
             tracing::warn!(%error, "rewrote the metadata from memory; check the drive");
             return Ok(());
         }
-        self.lead.send_modify(|lead| lead.failure = Some(RaftFailure::Corrupt(error.to_string())));
+        self.status.send_modify(|status| status.failure = Some(RaftFailure::Corrupt(error.to_string())));
         Err(error)
     }
 
@@ -238,8 +244,8 @@ impl<T: Transport + Sync> RaftWorker<T> {
     }
 
     /// Sends a request to another node; `None` if no response arrives within [`LEADER_TIMEOUT`].
-    async fn call<R: DeserializeOwned>(&self, node: NodeId, request: &Question) -> Option<R> {
-        timeout(LEADER_TIMEOUT, network::ask(&self.transport, node, request)).await.ok()?.ok()
+    async fn call<R: DeserializeOwned>(&self, node: NodeId, request: &RaftRequest) -> Option<R> {
+        timeout(LEADER_TIMEOUT, network::call(&self.transport, node, request)).await.ok()?.ok()
     }
 
     async fn propose(self: &Rc<Self>, command: Command) -> Result<Arc<Snapshot>, ControlError> {
@@ -247,17 +253,17 @@ impl<T: Transport + Sync> RaftWorker<T> {
         if command.may_add_state() && (!self.log.database.has_space() || self.transport.is_any_peer_full()) {
             return Err(ControlError::Store(MetaStoreError::Full));
         }
-        let (deadline, mut may_be_logged) = (Instant::now() + DECISION_WAIT, false);
+        let (deadline, mut may_be_logged) = (Instant::now() + COMMIT_TIMEOUT, false);
         let propagation_wait = match &command {
             Command::Cluster(MapChange::Admin(..)) => LEASE_EXPIRY,
             // No client waits for the changes that nodes make to the map, and a failover must not
             // wait for the failed node.
             Command::Cluster(_) => Duration::ZERO,
-            Command::Lock { .. } => LOCK_REACH_WAIT,
+            Command::Lock { .. } => LOCK_PROPAGATION_TIMEOUT,
             _ => LEASE_EXPIRY,
         };
-        let (number, outcome) = self.machine.expect();
-        let proposal = Proposal { start: self.start, number, command };
+        let (sequence, outcome) = self.machine.register_proposal();
+        let proposal = Proposal { proposer: self.proposer, sequence, command };
         let applied = async {
             tokio::select! {
                 biased;
@@ -266,7 +272,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             }
         };
         let Ok(Some(outcome)) = timeout_at(deadline, applied).await else {
-            return Err(if may_be_logged { ControlError::Undecided } else { ControlError::Unavailable });
+            return Err(if may_be_logged { ControlError::OutcomeUnknown } else { ControlError::Unavailable });
         };
         if !propagation_wait.is_zero() {
             // A rejection depends on the latest state, so other nodes must see that state too.
@@ -283,57 +289,57 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let is_repeatable = !matches!(proposal.command, Command::Cluster(MapChange::SetLiveness { .. }));
         loop {
             let was_logged = *may_be_logged;
-            let offered = match self.raft.current_leader().await {
-                None => Offered::NotLeader,
+            let response = match self.raft.current_leader().await {
+                None => ProposeResponse::NotLeader,
                 Some(leader) => {
                     *may_be_logged = true;
-                    self.offer(leader, proposal).await
+                    self.send_to_leader(leader, proposal).await
                 }
             };
-            match offered {
-                Offered::Committed => std::future::pending().await,
-                Offered::Unknown if !is_repeatable => return,
-                Offered::Unknown => {}
-                Offered::NotLeader => *may_be_logged = was_logged,
+            match response {
+                ProposeResponse::Committed => std::future::pending().await,
+                ProposeResponse::Unknown if !is_repeatable => return,
+                ProposeResponse::Unknown => {}
+                ProposeResponse::NotLeader => *may_be_logged = was_logged,
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn offer(&self, leader: NodeId, proposal: &Proposal) -> Offered {
-        if leader == self.start.0 {
-            return self.offer_here(proposal.clone()).await;
+    async fn send_to_leader(&self, leader: NodeId, proposal: &Proposal) -> ProposeResponse {
+        if leader == self.proposer.0 {
+            return self.propose_locally(proposal.clone()).await;
         }
-        let (request, mut lead) = (Question::Propose(proposal.clone()), self.lead.subscribe());
+        let (request, mut status) = (RaftRequest::Propose(proposal.clone()), self.status.subscribe());
         tokio::select! {
-            response = network::ask(&self.transport, leader, &request) => match response {
-                Ok(offered) => offered,
-                Err(Lost::Unsent) => Offered::NotLeader,
-                Err(Lost::Unanswered) => Offered::Unknown,
+            response = network::call(&self.transport, leader, &request) => match response {
+                Ok(response) => response,
+                Err(TransportError::NotSent) => ProposeResponse::NotLeader,
+                Err(TransportError::NoResponse) => ProposeResponse::Unknown,
             },
-            _ = lead.wait_for(|lead| lead.leader.is_some_and(|other| other != leader)) => Offered::Unknown,
+            _ = status.wait_for(|status| status.leader.is_some_and(|other| other != leader)) => ProposeResponse::Unknown,
         }
     }
 
-    async fn offer_here(&self, proposal: Proposal) -> Offered {
+    async fn propose_locally(&self, proposal: Proposal) -> ProposeResponse {
         match self.raft.client_write(proposal).await {
-            Ok(_) => Offered::Committed,
+            Ok(_) => ProposeResponse::Committed,
             // This node lost leadership, but the next leader may still commit the entry.
-            Err(_) => Offered::Unknown,
+            Err(_) => ProposeResponse::Unknown,
         }
     }
 
     /// Waits until no other node can serve a request from a state older than `state`; see `lease`.
     async fn propagate(self: &Rc<Self>, state: &Snapshot) {
-        let (committed, request) = (Instant::now(), Rc::new(Question::Reach(state.epoch)));
+        let (committed, request) = (Instant::now(), Rc::new(RaftRequest::AwaitEpoch(state.epoch)));
         let mut waits = JoinSet::new();
-        for node in state.cluster.nodes.keys().copied().filter(|node| *node != self.start.0) {
+        for node in state.cluster.nodes.keys().copied().filter(|node| *node != self.proposer.0) {
             let (this, request) = (self.clone(), request.clone());
             waits.spawn_local(async move {
                 let expiry = || this.machine.lease_holders().borrow().expiry(node, committed);
                 while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
-                    match timeout_at(expiry, network::ask(&this.transport, node, &request)).await {
-                        Ok(Err(_)) => sleep(RETRY_PAUSE).await,
+                    match timeout_at(expiry, network::call(&this.transport, node, &request)).await {
+                        Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
                         Ok(Ok(())) | Err(_) => return,
                     }
                 }
@@ -346,18 +352,18 @@ impl<T: Transport + Sync> RaftWorker<T> {
     async fn read_index(&self) -> Option<u64> {
         // A leader that restarted within its term does not know its commit index until a quorum has
         // responded, so the end of its log stands in for that index.
-        let last = self.log.ends().ok()?.last_log_id.map(|last| last.index);
+        let last = self.log.log_state().ok()?.last_log_id.map(|last| last.index);
         self.raft.get_read_log_id().await.ok()?;
         self.raft.wait(Some(LEADER_TIMEOUT)).applied_index_at_least(last, "read index").await.ok()?;
         Some(self.node.snapshots.borrow().epoch)
     }
 
     async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
-        let (leader, mut lead) = (self.raft.current_leader().await?, self.lead.subscribe());
+        let (leader, mut status) = (self.raft.current_leader().await?, self.status.subscribe());
         let epoch = tokio::select! {
-            epoch = self.read_index(), if leader == self.start.0 => epoch?,
-            epoch = self.call::<Option<u64>>(leader, &Question::ReadIndex), if leader != self.start.0 => epoch??,
-            _ = lead.wait_for(|lead| lead.leader.is_some_and(|other| other != leader)) => return None,
+            epoch = self.read_index(), if leader == self.proposer.0 => epoch?,
+            epoch = self.call::<Option<u64>>(leader, &RaftRequest::ReadIndex), if leader != self.proposer.0 => epoch??,
+            _ = status.wait_for(|status| status.leader.is_some_and(|other| other != leader)) => return None,
         };
         let mut states = self.node.snapshots.clone();
         let state = timeout(LEASE, states.wait_for(|state| state.epoch >= epoch)).await;
@@ -367,10 +373,10 @@ impl<T: Transport + Sync> RaftWorker<T> {
     async fn release_lease(self: &Rc<Self>) {
         let mut calls = JoinSet::new();
         for node in self.transport.peers() {
-            let (this, request) = (self.clone(), Question::ReleaseLease(self.start.0, self.start.1));
+            let (this, request) = (self.clone(), RaftRequest::ReleaseLease(self.proposer.0, self.proposer.1));
             calls.spawn_local(async move { this.call::<()>(node, &request).await });
         }
-        let _ = timeout(SHUTDOWN_WAIT, calls.join_all()).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, calls.join_all()).await;
     }
 
     /// As leader, makes the most advanced reachable voter start elections until it has taken over.
@@ -381,12 +387,15 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let deadline = Instant::now() + Duration::from_millis(2 * ELECTION_MS.1);
         let (metrics, peers) = (self.raft.metrics().borrow().clone(), self.transport.peers());
         let progress = metrics.replication.into_iter().flatten();
-        let voters = progress.filter(|(id, _)| peers.contains(id) && self.lead.borrow().voters.contains(id));
+        let voters =
+            progress.filter(|(id, _)| peers.contains(id) && self.status.borrow().voters.contains(id));
         let Some((successor, _)) = voters.max_by_key(|(_, matched)| *matched) else { return };
-        let mut lead = self.lead.subscribe();
-        while Instant::now() < deadline && self.call::<()>(successor, &Question::Campaign).await.is_some() {
-            let replaced = lead.wait_for(|lead| lead.leader.is_some_and(|leader| leader != self.start.0));
-            if timeout(CAMPAIGN_WAIT, replaced).await.is_ok() {
+        let mut status = self.status.subscribe();
+        while Instant::now() < deadline && self.call::<()>(successor, &RaftRequest::Campaign).await.is_some()
+        {
+            let replaced =
+                status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.proposer.0));
+            if timeout(CAMPAIGN_TIMEOUT, replaced).await.is_ok() {
                 return tracing::info!("transferred Raft leadership before shutting down");
             }
         }
@@ -411,10 +420,14 @@ impl<T: Transport + Sync> RaftWorker<T> {
 
     /// As leader, commits the barrier for a recovering node; see `recovery`.
     async fn commit_barrier(&self) -> Option<LogId<NodeId>> {
-        if self.lead.borrow().leader != Some(self.start.0) || !self.purge_log_start().await {
+        if self.status.borrow().leader != Some(self.proposer.0) || !self.purge_log_start().await {
             return None;
         }
-        let proposal = Proposal { start: self.start, number: self.machine.expect().0, command: no_op() };
+        let proposal = Proposal {
+            proposer: self.proposer,
+            sequence: self.machine.register_proposal().0,
+            command: no_op(),
+        };
         Some(self.raft.client_write(proposal).await.ok()?.log_id)
     }
 
@@ -422,7 +435,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
     async fn recover(self: Rc<Self>) {
         let barrier: LogId<NodeId> = 'barrier: loop {
             for node in self.transport.peers() {
-                if let Some(Some(barrier)) = self.call(node, &Question::Recover).await {
+                if let Some(Some(barrier)) = self.call(node, &RaftRequest::Recover).await {
                     break 'barrier barrier;
                 }
             }
@@ -432,30 +445,30 @@ impl<T: Transport + Sync> RaftWorker<T> {
         if self.raft.wait(None).applied_index_at_least(Some(barrier.index), "recovery").await.is_ok() {
             self.recovery.finish(&self.log).await;
             self.raft.runtime_config().elect(true);
-            self.publish_lead();
+            self.publish_status();
             tracing::info!(index = barrier.index, "recovered the metadata from the other nodes");
         }
     }
 
     /// Handles another node's request. Returns `None` if this node cannot or may not respond.
-    async fn answer(&self, question: &[u8]) -> Option<Vec<u8>> {
-        let encoded = match serde_json::from_slice(question).ok()? {
-            Question::Append(request) if self.recovery.may_follow(&request.vote) => {
+    async fn handle_request(&self, request: &[u8]) -> Option<Vec<u8>> {
+        let encoded = match serde_json::from_slice(request).ok()? {
+            RaftRequest::AppendEntries(request) if self.recovery.may_follow(&request.vote) => {
                 serde_json::to_vec(&self.raft.append_entries(request).await)
             }
-            Question::Install(request) if self.recovery.may_follow(&request.vote) => {
+            RaftRequest::InstallSnapshot(request) if self.recovery.may_follow(&request.vote) => {
                 serde_json::to_vec(&self.raft.install_snapshot(request).await)
             }
             // A recovering node serves no clients.
-            Question::Reach(_) if !self.recovery.is_done() => serde_json::to_vec(&()),
-            Question::Append(_) | Question::Install(_) => return None,
+            RaftRequest::AwaitEpoch(_) if !self.recovery.is_done() => serde_json::to_vec(&()),
+            RaftRequest::AppendEntries(_) | RaftRequest::InstallSnapshot(_) => return None,
             _ if !self.recovery.is_done() => return None,
-            Question::Vote(request) => serde_json::to_vec(&self.raft.vote(request).await),
-            Question::Propose(_) if self.raft.current_leader().await != Some(self.start.0) => {
-                serde_json::to_vec(&Offered::NotLeader)
+            RaftRequest::Vote(request) => serde_json::to_vec(&self.raft.vote(request).await),
+            RaftRequest::Propose(_) if self.raft.current_leader().await != Some(self.proposer.0) => {
+                serde_json::to_vec(&ProposeResponse::NotLeader)
             }
-            Question::Propose(proposal) => serde_json::to_vec(&self.offer_here(proposal).await),
-            Question::Reach(epoch) => {
+            RaftRequest::Propose(proposal) => serde_json::to_vec(&self.propose_locally(proposal).await),
+            RaftRequest::AwaitEpoch(epoch) => {
                 let (mut snapshots, mut published) =
                     (self.node.snapshots.clone(), self.node.published.subscribe());
                 let reached = async {
@@ -464,13 +477,13 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 };
                 serde_json::to_vec(&timeout(LEASE_EXPIRY, reached).await.ok()??)
             }
-            Question::ReadIndex => serde_json::to_vec(&self.read_index().await),
-            Question::ReleaseLease(node, incarnation) => {
+            RaftRequest::ReadIndex => serde_json::to_vec(&self.read_index().await),
+            RaftRequest::ReleaseLease(node, incarnation) => {
                 self.machine.lease_holders().borrow_mut().release(node, incarnation);
                 serde_json::to_vec(&())
             }
-            Question::Recover => serde_json::to_vec(&self.commit_barrier().await),
-            Question::Campaign => serde_json::to_vec(&self.raft.trigger().elect().await.ok()?),
+            RaftRequest::Recover => serde_json::to_vec(&self.commit_barrier().await),
+            RaftRequest::Campaign => serde_json::to_vec(&self.raft.trigger().elect().await.ok()?),
         };
         Some(encoded.expect("responses encode as JSON"))
     }

@@ -13,7 +13,7 @@ fn compile(settings: &mut Settings, _: &str, name: &str, stored: Option<&str>) {
 }
 
 #[test]
-fn configurations_belong_to_one_incarnation() {
+fn configurations_belong_to_one_bucket_id() {
     let one = Snapshot::default().apply(&Command::create("a", "root"), compile).expect("the name is free");
     let set = |id, config: &str, value: Option<&str>| Command::SetConfig {
         bucket: "a".into(),
@@ -81,7 +81,7 @@ fn quotas_belong_to_an_account() {
 }
 
 #[test]
-fn settings_that_exclude_each_other_cannot_meet() {
+fn conflicting_settings_are_rejected() {
     let set = |config: &str, value: Option<&str>| Command::SetConfig {
         bucket: "a".into(),
         id: BucketId(0),

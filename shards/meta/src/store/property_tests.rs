@@ -6,7 +6,7 @@ use proptest::{collection::vec, option, prelude::*, sample::select};
 use serde_json::json;
 use stria_accounts::{AccessKey, Change, Document, Entity, Kind, Quota};
 use stria_base::BucketId;
-use stria_locks::Rule;
+use stria_locks::LockKind;
 use stria_placement::{Node, NodeId, NodeState, PgMapping};
 
 use super::{
@@ -128,11 +128,11 @@ fn map_change() -> impl Strategy<Value = stria_placement::MapChange> {
     (0..11_u16, 0..3_u16, number(), any::<bool>(), name()).prop_map(change)
 }
 
-fn lock_change() -> impl Strategy<Value = stria_locks::Change> {
-    use stria_locks::Change::*;
-    let rule = prop_oneof![(0..3_u16).prop_map(Rule::Slots), (0..3_u16).prop_map(Rule::Parties)];
+fn lock_change() -> impl Strategy<Value = stria_locks::LockChange> {
+    use stria_locks::LockChange::*;
+    let kind = prop_oneof![(0..3_u16).prop_map(LockKind::Semaphore), (0..3_u16).prop_map(LockKind::Barrier)];
     prop_oneof![
-        3 => (rule, name()).prop_map(|(rule, owner)| Claim { rule, owner, lease_ms: u32::MAX }),
+        3 => (kind, name()).prop_map(|(kind, owner)| Acquire { kind, owner, lease_ms: u32::MAX }),
         1 => (0..20_u64).prop_map(Renew),
         1 => (0..20_u64).prop_map(Release),
         1 => (0..20_u64, number()).prop_map(|(ticket, renewals)| Expire(ticket, renewals)),
@@ -144,7 +144,7 @@ fn bucket_command() -> impl Strategy<Value = Command> {
         let id = BucketId(number);
         match variant {
             0..3 => Command::BeginDeletion { name, id },
-            3..6 => Command::EndDeletion { name, id, is_gone: flag },
+            3..6 => Command::EndDeletion { name, id, is_empty: flag },
             6..8 => {
                 Command::SetConfig { bucket: name, id, config: other.clone(), value: flag.then_some(other) }
             }
@@ -152,8 +152,8 @@ fn bucket_command() -> impl Strategy<Value = Command> {
             10 => Command::SkipBucketIds { last: id },
             _ => {
                 let (region, configs) = (other.clone(), [(name.clone(), other.clone())].into());
-                let (pgs, maker) = (number as u16, flag.then(|| other.clone()));
-                Command::CreateBucket { name, owner: other, region, pgs, configs, maker, now_ms: number }
+                let (pgs, creator) = (number as u16, flag.then(|| other.clone()));
+                Command::CreateBucket { name, owner: other, region, pgs, configs, creator, now_ms: number }
             }
         }
     };

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::state::{BUCKET_FORMAT, BUCKET_FORMAT_WITH_ACLS, CLOSED_CONFIGS, Record};
+use crate::state::{BUCKET_FORMAT, BUCKET_FORMAT_WITH_ACLS, BucketRecord, CLOSED_CONFIGS};
 
 pub(super) fn open(directory: &Path) -> Result<MetaStore, MetaStoreError> {
     MetaStore::open(directory, |_, _, _, _| {}, &|_| None, Opener::default())
@@ -30,11 +30,11 @@ fn run(store: &mut MetaStore, command: &Command) -> Arc<Snapshot> {
 fn delete(store: &mut MetaStore, name: &str) {
     let (name, id) = (name.to_owned(), store.snapshot().buckets[name].bucket_id());
     run(store, &Command::BeginDeletion { name: name.clone(), id });
-    run(store, &Command::EndDeletion { name, id, is_gone: true });
+    run(store, &Command::EndDeletion { name, id, is_empty: true });
 }
 
 /// Changes the stored record of a bucket, and leaves its checksum as it was.
-fn corrupt_bucket(store: &MetaStore, name: &str, change: impl FnOnce(&mut Record)) {
+fn corrupt_bucket(store: &MetaStore, name: &str, change: impl FnOnce(&mut BucketRecord)) {
     let mut record = store.current.buckets[name].record().clone();
     change(&mut record);
     store.database.corrupt(Table::Buckets, name, Some(&serde_json::to_vec(&record).expect("encodes")));
@@ -73,7 +73,7 @@ fn commands_survive_reopening() {
             let begin = Command::BeginDeletion { name: name.into(), id: BucketId(id) };
             store.apply(&begin).expect("durable").expect("accepted");
         }
-        let end = Command::EndDeletion { name: "a".into(), id: BucketId(0), is_gone: true };
+        let end = Command::EndDeletion { name: "a".into(), id: BucketId(0), is_empty: true };
         store.apply(&end).expect("durable").expect("accepted");
         let set = Command::SetConfig {
             bucket: "b".into(),
@@ -114,15 +114,15 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
         assert!(Arc::ptr_eq(&map, &apply(Command::create("a", "o")).cluster));
         let claim = |owner: &str| Command::Lock {
             name: "1/a".into(),
-            change: stria_locks::Change::Claim {
-                rule: stria_locks::Rule::Slots(1),
+            change: stria_locks::LockChange::Acquire {
+                kind: stria_locks::LockKind::Semaphore(1),
                 owner: owner.into(),
                 lease_ms: 1_000,
             },
         };
         let first = apply(claim("x")).epoch;
         apply(claim("y"));
-        apply(Command::Lock { name: "1/a".into(), change: stria_locks::Change::Release(first) });
+        apply(Command::Lock { name: "1/a".into(), change: stria_locks::LockChange::Release(first) });
         map
     };
     let again = open().expect("opens again");

@@ -21,7 +21,7 @@ use stria_env::{
 };
 use stria_rpc::{
     Reader, Receiver, Sender, Writer,
-    frame::{PREAMBLE_BYTES, preamble, wanted_core},
+    frame::{PREAMBLE_BYTES, parse_preamble, preamble},
 };
 
 use super::{
@@ -174,7 +174,7 @@ impl SimNetwork {
     /// Reads the preamble of a new connection and gives it to the core that is wanted.
     async fn greet(self: Rc<Self>, node: SocketAddr, (mut reader, writer): WireEnd) {
         let (filled, buf) = reader.fill(SimBuf::new(PREAMBLE_BYTES), 0).await;
-        let Some(core) = filled.ok().and_then(|()| wanted_core(buf[..].try_into().ok()?)) else { return };
+        let Some(core) = filled.ok().and_then(|()| parse_preamble(buf[..].try_into().ok()?)) else { return };
         if let Some(door) = self.doors.borrow().get(&(node, core)) {
             door.waiting.borrow_mut().push_back((reader, writer));
             door.changed.notify_all();

@@ -22,9 +22,9 @@ use tokio::sync::{oneshot, watch};
 
 use super::{
     Entry, Proposal, Types,
+    dedup::ProposalDedup,
     lease::LeaseHolders,
-    log::{self, Log, failed, retry_while_full},
-    taken::Taken,
+    log::{self, RaftLog, retry_while_full, storage_error},
 };
 use crate::{
     MetaStore, MetaStoreError, Snapshot,
@@ -53,51 +53,51 @@ pub type StateDigests = [Option<StateDigest>; 2];
 
 /// The last applied log id, and the Raft membership at that point.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Applied {
+pub(super) struct AppliedPosition {
     last: Option<LogId<NodeId>>,
     members: StoredMembership<NodeId, ()>,
 }
 
 /// openraft's state machine, backed by the metadata store. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Machine(Rc<Inner>);
+pub(super) struct StateMachine(Rc<SharedMachineState>);
 
-struct Inner {
+struct SharedMachineState {
     store: RefCell<MetaStore>,
-    applied: RefCell<Applied>,
-    taken: RefCell<Taken>,
+    applied: RefCell<AppliedPosition>,
+    dedup: RefCell<ProposalDedup>,
     newest: watch::Sender<Arc<Snapshot>>,
     digests: watch::Sender<StateDigests>,
     lease_holders: RefCell<LeaseHolders>,
     /// This node's id and incarnation, which identify its own proposals in the log.
-    start: (NodeId, u64),
+    proposer: (NodeId, u64),
     waiting: RefCell<BTreeMap<u64, oneshot::Sender<Outcome>>>,
-    next_number: Cell<u64>,
+    next_sequence: Cell<u64>,
 }
 
-impl Machine {
+impl StateMachine {
     /// Wraps an opened store. `proposer` is this node's id and incarnation.
     pub fn new(
         store: MetaStore,
-        start: (NodeId, u64),
+        proposer: (NodeId, u64),
         newest: watch::Sender<Arc<Snapshot>>,
         digests: watch::Sender<StateDigests>,
     ) -> Result<Self, MetaStoreError> {
         let applied =
-            RefCell::new(Log::new(store.database().clone()).record(APPLIED_KEY)?.unwrap_or_default());
-        let taken = RefCell::new(Taken::read(store.database())?);
+            RefCell::new(RaftLog::new(store.database().clone()).record(APPLIED_KEY)?.unwrap_or_default());
+        let dedup = RefCell::new(ProposalDedup::read(store.database())?);
         let lease_holders = RefCell::new(LeaseHolders::new(&store.snapshot().cluster));
-        let (waiting, next_number) = (RefCell::default(), Cell::new(0));
-        let machine = Self(Rc::new(Inner {
+        let (waiting, next_sequence) = (RefCell::default(), Cell::new(0));
+        let machine = Self(Rc::new(SharedMachineState {
             store: RefCell::new(store),
             applied,
-            taken,
+            dedup,
             newest,
             digests,
             lease_holders,
-            start,
+            proposer,
             waiting,
-            next_number,
+            next_sequence,
         }));
         machine.publish()?;
         Ok(machine)
@@ -108,7 +108,7 @@ impl Machine {
         let mut store = self.0.store.borrow_mut();
         store.database().verify_pages()?;
         let mut transaction = MetaStore::replacement(&Table::STATE, store.snapshot());
-        transaction.writes.push(self.0.taken.borrow().record());
+        transaction.writes.push(self.0.dedup.borrow().record());
         store.commit(&transaction)?;
         store.database().verify()
     }
@@ -120,31 +120,31 @@ impl Machine {
 
     /// Allocates a sequence number for a local proposal. The receiver gets the outcome when the
     /// proposal is applied on this node.
-    pub fn expect(&self) -> (u64, oneshot::Receiver<Outcome>) {
+    pub fn register_proposal(&self) -> (u64, oneshot::Receiver<Outcome>) {
         let (sender, outcome) = oneshot::channel();
-        let number = self.0.next_number.get();
-        self.0.next_number.set(number + 1);
+        let sequence = self.0.next_sequence.get();
+        self.0.next_sequence.set(sequence + 1);
         let mut waiting = self.0.waiting.borrow_mut();
         waiting.retain(|_, waiting| !waiting.is_closed());
-        waiting.insert(number, sender);
-        (number, outcome)
+        waiting.insert(sequence, sender);
+        (sequence, outcome)
     }
 
-    async fn commit(&self, mut transaction: Transaction, applied: Applied) -> Storage<()> {
+    async fn commit(&self, mut transaction: Transaction, applied: AppliedPosition) -> Storage<()> {
         transaction.writes.push(log::put(APPLIED_KEY, &applied));
         retry_while_full(|| self.0.store.borrow_mut().commit(&transaction)).await?;
         self.0.applied.replace(applied);
-        self.publish().map_err(failed)
+        self.publish().map_err(storage_error)
     }
 
     async fn apply_entries(&self, entries: &[Entry]) -> Storage<()> {
-        let (mut applied, mut taken) = (self.0.applied.borrow().clone(), self.0.taken.borrow().clone());
+        let (mut applied, mut dedup) = (self.0.applied.borrow().clone(), self.0.dedup.borrow().clone());
         let (mut proposals, mut repeated) = (Vec::new(), Vec::new());
         for entry in entries {
             applied.last = Some(entry.log_id);
             match &entry.payload {
                 EntryPayload::Blank => {}
-                EntryPayload::Normal(proposal) if taken.take(proposal) => proposals.push(proposal),
+                EntryPayload::Normal(proposal) if dedup.insert(proposal) => proposals.push(proposal),
                 EntryPayload::Normal(proposal) => repeated.push(proposal),
                 EntryPayload::Membership(members) => {
                     applied.members = StoredMembership::new(Some(entry.log_id), members.clone());
@@ -153,28 +153,28 @@ impl Machine {
         }
         let commands = proposals.iter().map(|proposal| &proposal.command);
         let (mut transaction, outcomes) = self.0.store.borrow().evaluate(commands);
-        transaction.writes.push(taken.record());
+        transaction.writes.push(dedup.record());
         self.commit(transaction, applied).await?;
-        self.0.taken.replace(taken);
+        self.0.dedup.replace(dedup);
         for state in outcomes.iter().flatten() {
             self.0.lease_holders.borrow_mut().observe(&state.cluster);
         }
         for (proposal, outcome) in proposals.into_iter().zip(outcomes) {
-            if let Some(waiting) = self.waiting_for(proposal) {
+            if let Some(waiting) = self.take_waiter(proposal) {
                 // The proposer may have timed out.
                 let _ = waiting.send(outcome);
             }
         }
         // Duplicates are handled last, because the original may be in the same batch.
-        repeated.into_iter().for_each(|proposal| drop(self.waiting_for(proposal)));
+        repeated.into_iter().for_each(|proposal| drop(self.take_waiter(proposal)));
         Ok(())
     }
 
     /// Removes and returns the local waiter for a proposal, if there is one. Dropping the sender
     /// reports an unknown outcome.
-    fn waiting_for(&self, proposal: &Proposal) -> Option<oneshot::Sender<Outcome>> {
-        let is_own = proposal.start == self.0.start;
-        is_own.then(|| self.0.waiting.borrow_mut().remove(&proposal.number)).flatten()
+    fn take_waiter(&self, proposal: &Proposal) -> Option<oneshot::Sender<Outcome>> {
+        let is_own = proposal.proposer == self.0.proposer;
+        is_own.then(|| self.0.waiting.borrow_mut().remove(&proposal.sequence)).flatten()
     }
 
     fn publish(&self) -> Result<(), MetaStoreError> {
@@ -197,7 +197,7 @@ impl Machine {
     }
 
     fn snapshot_meta(&self) -> SnapshotMeta<NodeId, ()> {
-        let Applied { last, members } = self.0.applied.borrow().clone();
+        let AppliedPosition { last, members } = self.0.applied.borrow().clone();
         let snapshot_id = last.map_or_else(String::new, |last| last.to_string());
         SnapshotMeta { last_log_id: last, last_membership: members, snapshot_id }
     }
@@ -208,7 +208,7 @@ impl Machine {
     }
 }
 
-impl RaftSnapshotBuilder<Types> for Machine {
+impl RaftSnapshotBuilder<Types> for StateMachine {
     async fn build_snapshot(&mut self) -> Storage<RaftSnapshot<Types>> {
         // The store can be exported at any time, so no data is copied here. openraft only needs the
         // log position, up to which it purges the log.
@@ -216,11 +216,11 @@ impl RaftSnapshotBuilder<Types> for Machine {
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Storage<(Option<LogId<NodeId>>, StoredMembership<NodeId, ()>)> {
-        let Applied { last, members } = self.0.applied.borrow().clone();
+        let AppliedPosition { last, members } = self.0.applied.borrow().clone();
         Ok((last, members))
     }
 
@@ -245,11 +245,11 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta<NodeId, ()>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Storage<()> {
-        let applied = Applied { last: meta.last_log_id, members: meta.last_membership.clone() };
-        let transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(failed)?;
+        let applied = AppliedPosition { last: meta.last_log_id, members: meta.last_membership.clone() };
+        let transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(storage_error)?;
         self.commit(transaction, applied).await?;
         let store = self.0.store.borrow();
-        self.0.taken.replace(Taken::read(store.database()).map_err(failed)?);
+        self.0.dedup.replace(ProposalDedup::read(store.database()).map_err(storage_error)?);
         self.0.lease_holders.replace(LeaseHolders::new(&store.snapshot().cluster));
         Ok(())
     }
@@ -258,6 +258,6 @@ impl RaftStateMachine<Types> for Machine {
         if self.0.applied.borrow().last.is_none() {
             return Ok(None);
         }
-        self.export().map(Some).map_err(failed)
+        self.export().map(Some).map_err(storage_error)
     }
 }

@@ -21,15 +21,15 @@ use crate::{
 const KEY: &str = "proposals";
 /// Maximum number of out-of-order sequence numbers tracked per node. This exceeds the number of
 /// proposals that can be in flight at once.
-const KNOWN_MAX: usize = 1_000;
+const TRACKED_MAX: usize = 1_000;
 
 /// The sequence numbers of the applied proposals of each node.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Taken(BTreeMap<NodeId, OfStart>);
+pub(super) struct ProposalDedup(BTreeMap<NodeId, AppliedProposals>);
 
 /// The applied proposals of one node's latest incarnation.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct OfStart {
+struct AppliedProposals {
     incarnation: u64,
     /// All sequence numbers below this one are treated as applied.
     below: u64,
@@ -37,7 +37,7 @@ struct OfStart {
     above: BTreeSet<u64>,
 }
 
-impl Taken {
+impl ProposalDedup {
     /// Loads the table from the store.
     pub fn read(database: &Database) -> Result<Self, MetaStoreError> {
         let txn = database.read()?;
@@ -52,17 +52,17 @@ impl Taken {
 
     /// Records a proposal and returns whether it should be applied. Duplicates and proposals of an
     /// older incarnation are skipped.
-    pub fn take(&mut self, proposal: &Proposal) -> bool {
-        let (node, incarnation) = proposal.start;
+    pub fn insert(&mut self, proposal: &Proposal) -> bool {
+        let (node, incarnation) = proposal.proposer;
         let known = self.0.entry(node).or_default();
         if known.incarnation < incarnation {
-            *known = OfStart { incarnation, ..OfStart::default() };
+            *known = AppliedProposals { incarnation, ..AppliedProposals::default() };
         }
-        let number = proposal.number;
-        if known.incarnation > incarnation || number < known.below || !known.above.insert(number) {
+        let sequence = proposal.sequence;
+        if known.incarnation > incarnation || sequence < known.below || !known.above.insert(sequence) {
             return false;
         }
-        if known.above.len() > KNOWN_MAX {
+        if known.above.len() > TRACKED_MAX {
             known.below = known.above.pop_first().map_or(known.below, |first| first + 1);
         }
         while known.above.remove(&known.below) {
