@@ -57,7 +57,7 @@ fn refused(why: BackupHoldError) -> (StatusCode, &'static str, String) {
     let status = match why {
         // The server is still starting. `stria backup` repeats its request after this status.
         BackupHoldError::Starting => StatusCode::SERVICE_UNAVAILABLE,
-        BackupHoldError::Taken | BackupHoldError::Absent => StatusCode::CONFLICT,
+        BackupHoldError::Busy | BackupHoldError::VolumeMissing => StatusCode::CONFLICT,
         BackupHoldError::Ended => StatusCode::GONE,
     };
     (status, TEXT, why.to_string())

@@ -1,14 +1,15 @@
 //! The errors of storage calls.
 
 use serde::{Deserialize, Serialize};
-use std::{fmt, io};
+use std::io;
 
 use stria_base::{DataId, ErrorClass, PgId, VolumeId};
 
 /// Why a storage call failed.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum StoreError {
     /// An operation on a volume failed.
+    #[error("cannot {doing} volume {}: {error}", .volume.0)]
     Io {
         /// The operation that failed, as the words before "volume" in a message: "write to", "flush".
         #[serde(skip, default = "remote_operation")]
@@ -17,19 +18,24 @@ pub enum StoreError {
         volume: VolumeId,
         /// The error that the system gave.
         #[serde(with = "system_error")]
+        #[source]
         error: io::Error,
     },
     /// The log failed earlier: what was in flight then may or may not be durable, nothing further is
     /// accepted on this core until a restart.
+    #[error("the WAL of this core has failed; restart the server to recover")]
     Failed,
     /// The volume has no room for new data: the space that is left is kept for deletions and the log.
+    #[error("volume {} is full; delete objects, or free space on its file system", .volume.0)]
     Full {
         /// The volume that is full.
         volume: VolumeId,
     },
     /// This core's I/O buffers are all in use.
+    #[error("all I/O buffers of this core are in use")]
     NoBuffer,
     /// A block of a body or of a run does not verify.
+    #[error("checksum mismatch in block {block} of body {:032x} on volume {}", .id.0, .volume.0)]
     Corrupt {
         /// Identity of the body, or number of the run.
         id: DataId,
@@ -39,20 +45,25 @@ pub enum StoreError {
         volume: VolumeId,
     },
     /// The PG may have lost an acknowledged write; it takes no more writes until it is repaired.
+    #[error("placement group {} needs repair and is read-only", .pg.0)]
     ReadOnly {
         /// The PG that is read-only.
         pg: PgId,
     },
     /// The record was taken back, or would have been: others decided without it. The change did not happen.
+    #[error("the write was rolled back; retry it")]
     RolledBack,
     /// Another node of the cluster did not answer, or lacks what it was asked for.
+    #[error("no response from another node")]
     NoResponse,
     /// The volume carries no superblock of Stria.
+    #[error("volume {} has no Stria superblock; its drive may be missing or swapped: attach the original drive", .volume.0)]
     NotAVolume {
         /// The volume without a superblock.
         volume: VolumeId,
     },
     /// No two of the four superblock copies verify and have the same version number, the epoch.
+    #[error("volume {}: {valid} of 4 superblock copies are valid and no two match; restore it from a replica or a backup", .volume.0)]
     NoSuperblock {
         /// The volume whose superblock is damaged.
         volume: VolumeId,
@@ -60,20 +71,23 @@ pub enum StoreError {
         valid: u8,
     },
     /// Neither of the two copies of the device map verifies.
+    #[error("volume {}: both copies of the device map are corrupt; restore it from a replica or a backup", .volume.0)]
     NoMap {
         /// The volume whose device map is damaged.
         volume: VolumeId,
     },
     /// The volume is shorter than its device map says: copying it broke off, or the new drive is smaller.
+    #[error("volume {} is truncated: it has {bytes} of {expected} bytes; restore the complete file or attach the complete device (`stria fsck` lists what is lost)", .volume.0)]
     VolumeTruncated {
         /// The volume that is too short.
         volume: VolumeId,
         /// Bytes that the volume has.
         bytes: u64,
         /// Bytes that the volume should have, by its device map.
-        named: u64,
+        expected: u64,
     },
     /// A newer release wrote the volume.
+    #[error("volume {} has format {found}, which a newer release wrote; start that release", .volume.0)]
     NewerFormat {
         /// The volume of the newer format.
         volume: VolumeId,
@@ -81,6 +95,7 @@ pub enum StoreError {
         found: u32,
     },
     /// The volume found belongs to another store, or has another number than expected.
+    #[error("expected volume {}, but found volume {} or a volume of another store; attach the original drive", .volume.0, .found.0)]
     WrongVolume {
         /// The number of the volume that was expected.
         volume: VolumeId,
@@ -88,13 +103,16 @@ pub enum StoreError {
         found: VolumeId,
     },
     /// The volume was not there when the store was opened.
+    #[error("volume {} was missing or unreadable at startup; attach its drive and restart", .volume.0)]
     VolumeMissing {
         /// The volume that was missing.
         volume: VolumeId,
     },
     /// The index is still being read after a start: reads are served, writes have to wait.
+    #[error("the index is still loading; reads are served, but writes must wait")]
     Starting,
     /// A log record is larger than a frame may be.
+    #[error("a record of {bytes} bytes exceeds the maximum WAL frame size")]
     TooLarge {
         /// Bytes of the record.
         bytes: u64,
@@ -186,78 +204,5 @@ pub fn is_drive_failure(error: &io::Error) -> bool {
             error.kind(),
             io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof | io::ErrorKind::Other
         ),
-    }
-}
-
-impl fmt::Display for StoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { doing, volume, error } => write!(f, "cannot {doing} volume {}: {error}", volume.0),
-            Self::Failed => f.write_str("the log of this core failed; restart to recover"),
-            Self::Full { volume } => write!(
-                f,
-                "volume {} has no room for new data; delete objects, or free space on its file system",
-                volume.0
-            ),
-            Self::NoBuffer => f.write_str("all I/O buffers of this core are in use"),
-            Self::Corrupt { id, block, volume } => {
-                write!(f, "block {block} of body {:032x} on volume {} does not verify", id.0, volume.0)
-            }
-            Self::ReadOnly { pg } => write!(f, "placement group {} needs repair and is read-only", pg.0),
-            Self::RolledBack => f.write_str("the change was taken back; repeat it"),
-            Self::NoResponse => f.write_str("another node does not answer"),
-            Self::NotAVolume { volume } => write!(
-                f,
-                "volume {} carries no store; a drive may be missing or exchanged: attach the one it was on",
-                volume.0
-            ),
-            Self::NoSuperblock { volume, valid } => write!(
-                f,
-                "volume {}: {valid} of 4 superblock copies verify and no two agree; restore it from a replica or a backup",
-                volume.0
-            ),
-            Self::NoMap { volume } => {
-                write!(
-                    f,
-                    "volume {}: neither slot of the device map verifies; restore it from a replica or a backup",
-                    volume.0
-                )
-            }
-            Self::VolumeTruncated { volume, bytes, named } => write!(
-                f,
-                "volume {} has {bytes} of its {named} bytes, its end is missing; restore the whole file or attach the whole device (`stria fsck` names what is lost)",
-                volume.0
-            ),
-            Self::NewerFormat { volume, found } => {
-                write!(
-                    f,
-                    "volume {} is of format {found}, which a newer release wrote; start that release",
-                    volume.0
-                )
-            }
-            Self::WrongVolume { volume, found } => {
-                write!(
-                    f,
-                    "in the place of volume {} lies volume {} or one of another store; attach the drive it was on",
-                    volume.0, found.0
-                )
-            }
-            Self::VolumeMissing { volume } => write!(
-                f,
-                "volume {} was missing or unreadable at the start; attach its drive and start again",
-                volume.0
-            ),
-            Self::Starting => f.write_str("the index is still being read; reads are served, writes wait"),
-            Self::TooLarge { bytes } => write!(f, "a record of {bytes} bytes exceeds what one frame holds"),
-        }
-    }
-}
-
-impl std::error::Error for StoreError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { error, .. } => Some(error),
-            _ => None,
-        }
     }
 }

@@ -6,7 +6,8 @@
 use stria_base::ErrorClass;
 
 /// Why the server refuses a request head.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.reason())]
 pub enum HeadError {
     /// Request line and headers together are longer than `HEAD_BYTES_MAX`.
     HeadTooLarge,
@@ -77,8 +78,8 @@ impl HeadError {
             Self::ObsFold => "a folded header line",
             Self::BadRequestLine => "malformed request line",
             Self::BadTarget => "malformed request target",
-            Self::BadVersion => "only HTTP/1.1 and HTTP/1.0 are spoken here",
-            Self::Http2Preface => "HTTP/2 is not spoken here",
+            Self::BadVersion => "only HTTP/1.1 and HTTP/1.0 are supported",
+            Self::Http2Preface => "HTTP/2 is not supported",
             Self::BadHeaderName => "malformed header name",
             Self::BadHeaderValue => "malformed header value",
             Self::MissingHost => "the Host header is missing",
@@ -88,21 +89,25 @@ impl HeadError {
             Self::BadContentLength => "malformed Content-Length",
             Self::DuplicateContentLength => "more than one Content-Length",
             Self::LengthAndTransferEncoding => "both Content-Length and Transfer-Encoding",
-            Self::BadTransferEncoding => "only Transfer-Encoding: chunked is spoken here",
+            Self::BadTransferEncoding => "only Transfer-Encoding: chunked is supported",
         }
     }
 }
 
 /// Why the server refuses a chunked body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
     /// The size of a chunk is empty, has a digit that is not hexadecimal, or has more than 8 digits.
+    #[error("malformed chunk size")]
     BadSize,
     /// A chunk extension has a control character, or the extensions of the body exceed their limit.
+    #[error("malformed or oversized chunk extension")]
     BadExtension,
     /// CR LF is missing at a place where the framing of the chunks demands it.
+    #[error("missing CR LF in the chunk framing")]
     BadLineBreak,
     /// A trailer line is malformed, or the trailers of the body exceed their limit.
+    #[error("malformed or oversized trailer")]
     BadTrailer,
 }
 
@@ -113,16 +118,3 @@ impl ChunkError {
         ErrorClass::Client
     }
 }
-
-macro_rules! plain_error {
-    ($name:ident) => {
-        impl std::fmt::Display for $name {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                std::fmt::Debug::fmt(self, f)
-            }
-        }
-        impl std::error::Error for $name {}
-    };
-}
-plain_error!(HeadError);
-plain_error!(ChunkError);

@@ -1,9 +1,8 @@
 //! Why a policy document is refused.
 
-use std::fmt;
-
 /// Why a policy document is refused, with the part of the document that is wrong.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}{}", self.message(), self.detail().map(|detail| format!(" ({detail})")).unwrap_or_default())]
 pub enum PolicyError {
     /// The document is longer than [`crate::POLICY_BYTES_MAX`].
     TooLong,
@@ -86,14 +85,3 @@ impl PolicyError {
         }
     }
 }
-
-impl fmt::Display for PolicyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.detail() {
-            Some(detail) => write!(f, "{} ({detail})", self.message()),
-            None => f.write_str(self.message()),
-        }
-    }
-}
-
-impl std::error::Error for PolicyError {}

@@ -20,7 +20,8 @@ pub struct Detail {
 }
 
 /// An error of the S3 protocol.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {}", self.code.name(), self.message())]
 pub struct S3Error {
     /// The error code, which decides the HTTP status.
     pub code: ErrorCode,
@@ -98,14 +99,6 @@ impl S3Error {
         self.message.as_deref().unwrap_or(self.code.message())
     }
 }
-
-impl std::fmt::Display for S3Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.code.name(), self.message())
-    }
-}
-
-impl std::error::Error for S3Error {}
 
 /// Facts of the request that the body of every error names.
 #[derive(Clone, Copy, Debug)]

@@ -15,27 +15,18 @@ pub type Hex = [u8; HEX_BYTES];
 pub const EMPTY_SHA256_HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
 pub fn hex(bytes: &[u8]) -> Hex {
-    assert_eq!(bytes.len(), HEX_BYTES / 2, "SHA-256 and HMAC-SHA-256 have 32 bytes");
     let mut out = [0; HEX_BYTES];
-    for (pair, byte) in out.chunks_exact_mut(2).zip(bytes) {
-        pair[0] = b"0123456789abcdef"[usize::from(byte >> 4)];
-        pair[1] = b"0123456789abcdef"[usize::from(byte & 15)];
-    }
+    const_hex::encode_to_slice(bytes, &mut out).expect("SHA-256 and HMAC-SHA-256 have 32 bytes");
     out
 }
 
 /// Decodes 64 hex digits, in upper or lower case, to 32 bytes; `None` for any other text.
 pub fn unhex(text: &[u8]) -> Option<[u8; 32]> {
-    let mut out = [0; 32];
+    // The length check also rejects a `0x` prefix, which the decoder would accept.
     if text.len() != HEX_BYTES {
         return None;
     }
-    for (byte, pair) in out.iter_mut().zip(text.chunks_exact(2)) {
-        let high = (pair[0] as char).to_digit(16)?;
-        let low = (pair[1] as char).to_digit(16)?;
-        *byte = (high << 4 | low) as u8;
-    }
-    Some(out)
+    const_hex::decode_to_array(text).ok()
 }
 
 pub fn sha256_hex(bytes: &[u8]) -> Hex {

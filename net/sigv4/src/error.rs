@@ -6,7 +6,8 @@
 use stria_base::ErrorClass;
 
 /// Why a request is refused because of its authentication.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.code_name())]
 pub enum AuthError {
     /// The request has more than one signature: one in the Authorization header and one in the query string, or two in
     /// the same place.
@@ -243,7 +244,8 @@ impl Fault {
 }
 
 /// Why an aws-chunked body is refused. Nothing of the body may be committed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.code_name())]
 pub enum StreamError {
     /// `x-amz-decoded-content-length` is missing.
     MissingDecodedLength,
@@ -305,16 +307,3 @@ impl StreamError {
         ErrorClass::Client
     }
 }
-
-macro_rules! plain_error {
-    ($name:ident) => {
-        impl std::fmt::Display for $name {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(self.code_name())
-            }
-        }
-        impl std::error::Error for $name {}
-    };
-}
-plain_error!(AuthError);
-plain_error!(StreamError);

@@ -3,100 +3,37 @@
 //! Invariant: a date parses only when every field is in its range; one before 1970 is read as the first second of 1970, because
 //! nothing that is compared with dates is older. No clock is read here. Any core may use this module.
 
-/// A calendar date and time, UTC.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Civil {
-    /// The year, 1..=9999.
-    pub year: u16,
-    /// The month, 1..=12.
-    pub month: u8,
-    /// The day of the month, 1..=31.
-    pub day: u8,
-    /// The hour, 0..=23.
-    pub hour: u8,
-    /// The minute, 0..=59.
-    pub minute: u8,
-    /// The second, 0..=59.
-    pub second: u8,
-}
+use jiff::{
+    SignedDuration,
+    civil::{DateTime, datetime},
+};
 
-const SECONDS_PER_DAY: u64 = 86_400;
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 const MONTHS: [&[u8; 3]; 12] =
     [b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec"];
-const WEEKDAYS: [&[u8; 3]; 7] = [b"Thu", b"Fri", b"Sat", b"Sun", b"Mon", b"Tue", b"Wed"];
+const WEEKDAYS: [&[u8; 3]; 7] = [b"Mon", b"Tue", b"Wed", b"Thu", b"Fri", b"Sat", b"Sun"];
 /// The last second of the year 9999, in seconds since 1970.
 pub const UNIX_S_MAX: u64 = 253_402_300_799;
 
-fn is_leap(year: u16) -> bool {
-    year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
+/// Converts seconds since 1970 to a UTC date, saturating at the end of the year 9999.
+///
+/// This does not use `jiff::Timestamp`, which cannot represent the last day of that year.
+fn from_unix(unix_s: u64) -> DateTime {
+    EPOCH.saturating_add(SignedDuration::from_secs(unix_s.min(UNIX_S_MAX) as i64))
 }
 
-fn days_of_month(year: u16, month: u8) -> u8 {
-    match month {
-        4 | 6 | 9 | 11 => 30,
-        2 if is_leap(year) => 29,
-        2 => 28,
-        _ => 31,
-    }
+/// Converts a UTC date to seconds since 1970, or to 0 if it is earlier. Returns `None` if a field is
+/// out of range.
+fn to_unix(year: i16, month: i8, day: i8, (hour, minute, second): (i8, i8, i8)) -> Option<u64> {
+    // A leap second is read as the second before it.
+    let second = if second == 60 { 59 } else { second };
+    let date = DateTime::new(year, month, day, hour, minute, second, 0).ok().filter(|_| year >= 1)?;
+    Some(u64::try_from(date.duration_since(EPOCH).as_secs()).unwrap_or(0))
 }
 
-/// Number of days from 1970-01-01 to January 1st of `year`.
-fn days_before_year(year: u16) -> u64 {
-    let past = u64::from(year) - 1;
-    past * 365 + past / 4 - past / 100 + past / 400 - 719_162
-}
-
-impl Civil {
-    /// The date and time at `unix_s` seconds since 1970. For a time after the year 9999, the last second of that year.
-    #[must_use]
-    pub fn from_unix(unix_s: u64) -> Self {
-        let unix_s = unix_s.min(UNIX_S_MAX);
-        let (days, clock) = (unix_s / SECONDS_PER_DAY, unix_s % SECONDS_PER_DAY);
-        // Years are counted from March 1st, so that a leap day is the last of its year, and months from
-        // March repeat 31 30 31 30 31: their starts are (153 m + 2) / 5. 146,097 days are 400 years exactly.
-        let since_year_0 = days + 719_468;
-        let (era, day_of_era) = (since_year_0 / 146_097, since_year_0 % 146_097);
-        let leap_days = day_of_era / 1_460 - day_of_era / 36_524 + day_of_era / 146_096;
-        let year_of_era = (day_of_era - leap_days) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let months = (5 * day_of_year + 2) / 153;
-        let month = if months < 10 { months + 3 } else { months - 9 };
-        Self {
-            year: (era * 400 + year_of_era + u64::from(month <= 2)) as u16,
-            month: month as u8,
-            day: (day_of_year - (153 * months + 2) / 5) as u8 + 1,
-            hour: (clock / 3600) as u8,
-            minute: (clock / 60 % 60) as u8,
-            second: (clock % 60) as u8,
-        }
-    }
-
-    /// The date and time in seconds since 1970, 0 for earlier ones; `None` when a field is out of its range.
-    #[must_use]
-    pub fn to_unix(self) -> Option<u64> {
-        let in_range = (1..=9999).contains(&self.year)
-            && (1..=12).contains(&self.month)
-            && self.day >= 1
-            && self.day <= days_of_month(self.year, self.month)
-            && self.hour < 24
-            && self.minute < 60
-            // A leap second is read as the second before it.
-            && self.second <= 60;
-        if !in_range {
-            return None;
-        }
-        if self.year < 1970 {
-            return Some(0);
-        }
-        let months: u64 = (1..self.month).map(|m| u64::from(days_of_month(self.year, m))).sum();
-        let days = days_before_year(self.year) + months + u64::from(self.day) - 1;
-        let clock =
-            u64::from(self.hour) * 3600 + u64::from(self.minute) * 60 + u64::from(self.second.min(59));
-        Some(days * SECONDS_PER_DAY + clock)
-    }
-}
-
-fn put(out: &mut [u8], mut value: u16) {
+/// Writes `value` as zero-padded decimal digits. Every GET formats a date and a listing formats a
+/// thousand, so the formatters fill in fixed templates instead of interpreting a format string.
+fn put(out: &mut [u8], mut value: i16) {
     for slot in out.iter_mut().rev() {
         *slot = b'0' + (value % 10) as u8;
         value /= 10;
@@ -106,45 +43,44 @@ fn put(out: &mut [u8], mut value: u16) {
 /// Writes a time as `Sun, 06 Nov 1994 08:49:37 GMT`, the only form that an HTTP server may send.
 #[must_use]
 pub fn format_http(unix_s: u64) -> [u8; 29] {
-    let civil = Civil::from_unix(unix_s);
+    let civil = from_unix(unix_s);
     let mut out = *b"Thu, 01 Jan 1970 00:00:00 GMT";
-    let weekday = (unix_s.min(UNIX_S_MAX) / SECONDS_PER_DAY % 7) as usize;
-    out[..3].copy_from_slice(WEEKDAYS[weekday]);
-    put(&mut out[5..7], u16::from(civil.day));
-    out[8..11].copy_from_slice(MONTHS[usize::from(civil.month) - 1]);
-    put(&mut out[12..16], civil.year);
-    put(&mut out[17..19], u16::from(civil.hour));
-    put(&mut out[20..22], u16::from(civil.minute));
-    put(&mut out[23..25], u16::from(civil.second));
+    out[..3].copy_from_slice(WEEKDAYS[civil.weekday().to_monday_zero_offset() as usize]);
+    put(&mut out[5..7], civil.day().into());
+    out[8..11].copy_from_slice(MONTHS[civil.month() as usize - 1]);
+    put(&mut out[12..16], civil.year());
+    put(&mut out[17..19], civil.hour().into());
+    put(&mut out[20..22], civil.minute().into());
+    put(&mut out[23..25], civil.second().into());
     out
 }
 
 /// Writes a time as `20130524T000000Z`, the form of SigV4.
 #[must_use]
 pub fn format_basic(unix_s: u64) -> [u8; 16] {
-    let civil = Civil::from_unix(unix_s);
+    let civil = from_unix(unix_s);
     let mut out = *b"19700101T000000Z";
-    put(&mut out[..4], civil.year);
-    put(&mut out[4..6], u16::from(civil.month));
-    put(&mut out[6..8], u16::from(civil.day));
-    put(&mut out[9..11], u16::from(civil.hour));
-    put(&mut out[11..13], u16::from(civil.minute));
-    put(&mut out[13..15], u16::from(civil.second));
+    put(&mut out[..4], civil.year());
+    put(&mut out[4..6], civil.month().into());
+    put(&mut out[6..8], civil.day().into());
+    put(&mut out[9..11], civil.hour().into());
+    put(&mut out[11..13], civil.minute().into());
+    put(&mut out[13..15], civil.second().into());
     out
 }
 
 /// Writes milliseconds since 1970 as `2009-10-12T17:50:30.000Z`, the form of S3's XML.
 #[must_use]
 pub fn format_iso_ms(unix_ms: u64) -> [u8; 24] {
-    let civil = Civil::from_unix(unix_ms / 1000);
+    let civil = from_unix(unix_ms / 1000);
     let mut out = *b"1970-01-01T00:00:00.000Z";
-    put(&mut out[..4], civil.year);
-    put(&mut out[5..7], u16::from(civil.month));
-    put(&mut out[8..10], u16::from(civil.day));
-    put(&mut out[11..13], u16::from(civil.hour));
-    put(&mut out[14..16], u16::from(civil.minute));
-    put(&mut out[17..19], u16::from(civil.second));
-    put(&mut out[20..23], (unix_ms % 1000) as u16);
+    put(&mut out[..4], civil.year());
+    put(&mut out[5..7], civil.month().into());
+    put(&mut out[8..10], civil.day().into());
+    put(&mut out[11..13], civil.hour().into());
+    put(&mut out[14..16], civil.minute().into());
+    put(&mut out[17..19], civil.second().into());
+    put(&mut out[20..23], (unix_ms % 1000) as i16);
     out
 }
 
@@ -156,11 +92,11 @@ fn number<T: TryFrom<u32>>(digits: &[u8]) -> Option<T> {
     T::try_from(value).ok()
 }
 
-fn month(name: &[u8]) -> Option<u8> {
-    MONTHS.iter().position(|month| name == *month).map(|index| index as u8 + 1)
+fn month(name: &[u8]) -> Option<i8> {
+    MONTHS.iter().position(|month| name == *month).map(|index| index as i8 + 1)
 }
 
-fn clock(text: &[u8]) -> Option<(u8, u8, u8)> {
+fn clock(text: &[u8]) -> Option<(i8, i8, i8)> {
     if text.len() != 8 || text[2] != b':' || text[5] != b':' {
         return None;
     }
@@ -199,7 +135,7 @@ pub fn parse_http(text: &[u8]) -> Option<u64> {
         *words.get_mut(count)? = word;
         count += 1;
     }
-    let (day, month_name, year, time, zone_name): (&[u8], &[u8], u16, &[u8], &[u8]) = match words[..count] {
+    let (day, month_name, year, time, zone_name): (&[u8], &[u8], i16, &[u8], &[u8]) = match words[..count] {
         // The form of asctime: Sun Nov  6 08:49:37 1994
         [weekday, month, day, time, year] if weekday.len() == 3 => (day, month, number(year)?, time, b"GMT"),
         // The form IMF-fixdate: Sun, 06 Nov 1994 08:49:37 GMT
@@ -210,7 +146,7 @@ pub fn parse_http(text: &[u8]) -> Option<u64> {
         // The form of RFC 850: Sunday, 06-Nov-94 08:49:37 GMT
         [weekday, date, time, zone] if weekday.ends_with(b",") => {
             let mut parts = date.split(|&b| b == b'-');
-            let (day, month, year) = (parts.next()?, parts.next()?, number::<u16>(parts.next()?)?);
+            let (day, month, year) = (parts.next()?, parts.next()?, number::<i16>(parts.next()?)?);
             if parts.next().is_some() || year > 99 {
                 return None;
             }
@@ -220,7 +156,7 @@ pub fn parse_http(text: &[u8]) -> Option<u64> {
     };
     let (hour, minute, second) = clock(time)?;
     let local =
-        Civil { year, month: month(month_name)?, day: number(day)?, hour, minute, second }.to_unix()?;
+        to_unix(year, month(month_name)?, number(day)?, (hour, minute, second))?;
     Some(local.saturating_add_signed(-zone(zone_name)?))
 }
 
@@ -230,15 +166,8 @@ pub fn parse_basic(text: &[u8]) -> Option<u64> {
     if text.len() != 16 || text[8] != b'T' || text[15] != b'Z' {
         return None;
     }
-    let civil = Civil {
-        year: number(&text[..4])?,
-        month: number(&text[4..6])?,
-        day: number(&text[6..8])?,
-        hour: number(&text[9..11])?,
-        minute: number(&text[11..13])?,
-        second: number(&text[13..15])?,
-    };
-    civil.to_unix()
+    let time = (number(&text[9..11])?, number(&text[11..13])?, number(&text[13..15])?);
+    to_unix(number(&text[..4])?, number(&text[4..6])?, number(&text[6..8])?, time)
 }
 
 /// Reads a date such as `2009-10-12T17:50:30Z` or `2009-10-12T18:50:30.5+01:00`. Returns seconds since 1970.
@@ -269,7 +198,7 @@ pub fn parse_iso_ms(text: &[u8]) -> Option<u64> {
     }
     let (hour, minute, second) = clock(time)?;
     let (year, month, day) = (number(&date[..4])?, number(&date[5..7])?, number(&date[8..])?);
-    let local_s = Civil { year, month, day, hour, minute, second }.to_unix()?;
+    let local_s = to_unix(year, month, day, (hour, minute, second))?;
     Some(local_s.saturating_add_signed(-east_s) * 1000 + fraction_ms)
 }
 

@@ -7,17 +7,22 @@ use stria_store::StoreError;
 use crate::object::Version;
 
 /// A failed engine call. Nothing of it took effect, except where a variant says otherwise.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum EngineError {
     /// The bucket was deleted.
+    #[error("the bucket does not exist")]
     NoSuchBucket,
     /// The bucket is being deleted. It takes writes again if it turns out not to be empty.
+    #[error("the bucket is being deleted")]
     BucketBeingDeleted,
     /// The key has no object.
+    #[error("the key does not exist")]
     NoSuchKey,
     /// The key has no such version.
+    #[error("the version does not exist")]
     NoSuchVersion,
     /// The version asked for, or the current one, is a delete marker.
+    #[error("the version is a delete marker")]
     IsDeleteMarker {
         /// The version that is a delete marker.
         version: Version,
@@ -27,38 +32,49 @@ pub enum EngineError {
         named: bool,
     },
     /// The version's lock forbids its removal, or the change to the lock itself.
+    #[error("the version is protected by Object Lock")]
     Locked,
     /// The multipart upload does not exist, or it was completed or aborted.
+    #[error("the multipart upload does not exist")]
     NoSuchUpload,
     /// A precondition of the request does not hold against the newest durable state.
+    #[error("precondition {condition} failed")]
     PreconditionFailed {
         /// The header that failed, as S3 names it.
         #[serde(with = "header")]
         condition: Header,
     },
     /// CompleteMultipartUpload had a condition, and the key was written or deleted after the upload began.
+    #[error("precondition {condition} failed: the key changed during the upload")]
     ChangedDuringUpload {
         /// The header with the condition, as S3 names it.
         #[serde(with = "header")]
         condition: Header,
     },
     /// After the request was allowed, the object got another access control list, or another version took its place.
+    #[error("the object changed after the request was authorized")]
     ConcurrentUpdate,
     /// A part that CompleteMultipartUpload names was never uploaded, or its ETag or checksum differs.
+    #[error("part {number} is missing or does not match")]
     InvalidPart {
         /// Number of the part.
         number: u16,
     },
     /// The write adds a row, but the rows already fill their share of the memory budget.
+    #[error("the index has reached its memory budget")]
     OverBudget,
     /// A row passed its checksum but cannot be decoded: a newer release wrote it, or this one has a bug.
+    #[error("cannot decode an index row; a newer release may have written it")]
     UnreadableRow,
     /// Another core owns the placement group. The call was not run.
+    #[error("another core owns the placement group")]
     WrongShard,
     /// The core that owns the placement group has ended. It is unknown whether the call took effect.
+    #[error("the core or node that owns the placement group is unreachable")]
     Unreachable,
     /// The store refused or failed.
-    Store(StoreError),
+    #[error("{0}")]
+    Store(#[from] StoreError),
 }
 
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
@@ -93,30 +109,6 @@ impl EngineError {
             | Self::Unreachable => ErrorClass::Retry,
             Self::UnreadableRow => ErrorClass::Corrupt,
             _ => ErrorClass::Client,
-        }
-    }
-}
-
-impl From<StoreError> for EngineError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
-    }
-}
-
-impl std::fmt::Display for EngineError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Store(error) => write!(f, "{error}"),
-            other => write!(f, "{other:?}"),
-        }
-    }
-}
-
-impl std::error::Error for EngineError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Store(error) => Some(error),
-            _ => None,
         }
     }
 }

@@ -20,12 +20,7 @@ pub struct Etag {
 
 impl std::fmt::Display for Etag {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut hex = [0u8; 32];
-        for (i, byte) in self.md5.iter().enumerate() {
-            hex[2 * i] = b"0123456789abcdef"[usize::from(byte >> 4)];
-            hex[2 * i + 1] = b"0123456789abcdef"[usize::from(byte & 15)];
-        }
-        f.write_str(std::str::from_utf8(&hex).expect("hex digits are ASCII"))?;
+        f.write_str(const_hex::Buffer::<16>::new().format(&self.md5))?;
         if self.part_count > 0 {
             write!(f, "-{}", self.part_count)?;
         }

@@ -2,7 +2,6 @@
 //! because the kernel owns it in between (io_uring).
 
 use std::{
-    fmt,
     future::Future,
     io,
     ops::{Deref, DerefMut},
@@ -36,20 +35,9 @@ pub enum Durability {
 
 /// Marks an error as a failed flush, on its own or inside a durable write: it is then unknown which earlier cached writes, of
 /// any task, are durable.
-#[derive(Debug)]
-struct FlushFailed(io::Error);
-
-impl fmt::Display for FlushFailed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the flush failed: {}", self.0)
-    }
-}
-
-impl std::error::Error for FlushFailed {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.0)
-    }
-}
+#[derive(Debug, thiserror::Error)]
+#[error("the flush failed: {0}")]
+struct FlushFailed(#[source] io::Error);
 
 /// Marks an error as that of a failed flush, so that [`is_flush_failure`] recognises it.
 #[must_use]

@@ -4,7 +4,7 @@
 //! frames at its end, never one in the middle. Each link has a window: bytes that its receiver has not stored yet are bounded,
 //! and then the sender waits.
 
-use std::{fmt, future::Future, io, net::SocketAddr};
+use std::{future::Future, io, net::SocketAddr};
 
 use bytes::Bytes;
 use stria_base::{CoreId, ErrorClass};
@@ -44,15 +44,19 @@ pub struct Received<B> {
 }
 
 /// Why a link cannot be used, or not any more.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
     /// The peer takes no link: nobody listens there, or there is no way to it.
+    #[error("cannot connect to the node: {0}")]
     Refused(io::ErrorKind),
     /// One of the two ends gave the link up, between two frames.
+    #[error("the connection was closed")]
     Closed,
     /// The connection broke. It is unknown which of the last frames arrived.
+    #[error("the connection failed: {0}")]
     Broken(io::ErrorKind),
     /// The peer sent bytes that are no frame, or more than its window.
+    #[error("the peer sent an invalid frame: {0}")]
     Malformed(&'static str),
 }
 
@@ -66,19 +70,6 @@ impl LinkError {
         }
     }
 }
-
-impl fmt::Display for LinkError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(kind) => write!(f, "the node takes no link: {kind}"),
-            Self::Closed => f.write_str("the link was closed"),
-            Self::Broken(kind) => write!(f, "the link broke: {kind}"),
-            Self::Malformed(what) => write!(f, "the peer sent no valid frame: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for LinkError {}
 
 /// The network as one core of this node sees it. A link is two halves, which two tasks of the core use at the same time; it
 /// ends when one of them is dropped.

@@ -210,5 +210,5 @@ pub fn describe(corruption: &Corruption) -> String {
 /// Bytes as text, two hex digits for each.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    const_hex::encode(bytes)
 }

@@ -4,7 +4,7 @@
 //! Invariant: no core accepts a write before the space that rows of any core use is taken out of its free space. Reads may be
 //! served before. Runs on each core at the start.
 
-use std::{collections::BTreeMap, fmt, future::Future, io, sync::Arc};
+use std::{collections::BTreeMap, future::Future, io, sync::Arc};
 
 use stria_base::{PgId, VolumeId};
 use stria_env::{Disk, Durability, Env};
@@ -58,18 +58,22 @@ pub struct Plan {
 }
 
 /// Why a core could not open its store.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The store reported an error.
-    Store(StoreError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
     /// The drive of a volume cannot be opened.
+    #[error("cannot open volume {}: {error}", .volume.0)]
     Drive {
         /// The volume.
         volume: VolumeId,
         /// Why the drive cannot be opened.
+        #[source]
         error: io::Error,
     },
     /// Another core failed, and reports the reason itself.
+    #[error("another core could not open its volumes")]
     OtherCore,
 }
 
@@ -85,29 +89,11 @@ impl StartError {
     }
 }
 
-impl From<StoreError> for StartError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
-    }
-}
-
 impl From<Undelivered> for StartError {
     fn from(_: Undelivered) -> Self {
         Self::OtherCore
     }
 }
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Store(error) => write!(f, "{error}"),
-            Self::Drive { volume, error } => write!(f, "cannot open volume {}: {error}", volume.0),
-            Self::OtherCore => f.write_str("another core could not open its volumes"),
-        }
-    }
-}
-
-impl std::error::Error for StartError {}
 
 /// One core's opened store: it can be read; [`begin`] lets writes begin.
 pub struct Opened<E: Env> {

@@ -455,16 +455,9 @@ impl Core {
 }
 
 /// The time given to [`Core::timeout`] is over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("timed out")]
 pub struct Elapsed;
-
-impl std::fmt::Display for Elapsed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("time is over")
-    }
-}
-
-impl std::error::Error for Elapsed {}
 
 /// Waits for a point in time. Dropping the future cancels the wait.
 pub struct Sleep {

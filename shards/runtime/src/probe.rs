@@ -5,7 +5,7 @@
 
 use crate::uring::build_ring;
 use io_uring::opcode;
-use std::{fmt, io};
+use std::{io};
 use stria_base::ErrorClass;
 
 const PROBE_ENTRIES: u32 = 8;
@@ -28,27 +28,48 @@ pub struct UringFeatures {
 }
 
 /// Why io_uring cannot be used. Each variant displays the cause and the remedy in one line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UringMissing {
     /// The kernel has no io_uring (ENOSYS).
+    #[error("io_uring: the kernel has no such call (ENOSYS); use Linux 6.1 or later with CONFIG_IO_URING")]
     NoSyscall,
     /// io_uring is refused (EPERM or EACCES). `sysctl` is the value of kernel.io_uring_disabled, if there is one.
+    #[error("io_uring: {}", blocked_reason(*.sysctl))]
     Blocked {
         /// The value of kernel.io_uring_disabled: 0 points at a seccomp filter; 1 and 2 at the sysctl itself.
         sysctl: Option<u8>,
     },
     /// The locked-memory limit is too small (ENOMEM).
+    #[error("io_uring: the locked-memory limit of {} KiB is too small; raise it (ulimit -l, LimitMEMLOCK=infinity)", .limit_bytes / 1024)]
     Memlock {
         /// The soft limit of locked memory in bytes; `u64::MAX` when unlimited.
         limit_bytes: u64,
     },
     /// The kernel lacks something indispensable (EINVAL): provided buffer rings need 5.19.
+    #[error("io_uring: the kernel is too old (EINVAL); use Linux 6.1 or later")]
     TooOld,
     /// The kernel returned any other error.
+    #[error("io_uring: {}", io::Error::from_raw_os_error(*.errno))]
     Other {
         /// The errno that the kernel returned.
         errno: i32,
     },
+}
+
+/// Explains why `io_uring` is blocked, given the value of `kernel.io_uring_disabled`.
+fn blocked_reason(sysctl: Option<u8>) -> String {
+    let note = match sysctl {
+        Some(value @ 1..) => {
+            return format!(
+                "blocked by sysctl kernel.io_uring_disabled={value}; set it to 0, or start as a member of kernel.io_uring_group when it is 1"
+            );
+        }
+        Some(0) => "sysctl kernel.io_uring_disabled=0 allows it",
+        None => "no sysctl forbids it",
+    };
+    format!(
+        "blocked by a seccomp filter ({note}); start the container with a profile that allows io_uring_setup, io_uring_enter and io_uring_register"
+    )
 }
 
 impl UringMissing {
@@ -75,43 +96,6 @@ impl UringMissing {
         }
     }
 }
-
-impl fmt::Display for UringMissing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoSyscall => {
-                write!(
-                    f,
-                    "io_uring: the kernel has no such call (ENOSYS); use Linux 6.1 or later with CONFIG_IO_URING"
-                )
-            }
-            Self::Blocked { sysctl: Some(value @ 1..) } => write!(
-                f,
-                "io_uring: blocked by sysctl kernel.io_uring_disabled={value}; set it to 0, or start as a member of kernel.io_uring_group when it is 1"
-            ),
-            Self::Blocked { sysctl } => write!(
-                f,
-                "io_uring: blocked by a seccomp filter ({}); start the container with a profile that allows io_uring_setup, io_uring_enter and io_uring_register",
-                if sysctl.is_some() {
-                    "sysctl kernel.io_uring_disabled=0 allows it"
-                } else {
-                    "no sysctl forbids it"
-                }
-            ),
-            Self::Memlock { limit_bytes } => write!(
-                f,
-                "io_uring: the locked-memory limit of {} KiB is too small; raise it (ulimit -l, LimitMEMLOCK=infinity)",
-                limit_bytes / 1024
-            ),
-            Self::TooOld => {
-                write!(f, "io_uring: this kernel's is too old (EINVAL); use Linux 6.1 or later")
-            }
-            Self::Other { errno } => write!(f, "io_uring: {}", io::Error::from_raw_os_error(*errno)),
-        }
-    }
-}
-
-impl std::error::Error for UringMissing {}
 
 /// Tries to set up io_uring on this thread. Returns the features of the kernel's io_uring.
 ///

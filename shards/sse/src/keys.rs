@@ -163,8 +163,7 @@ impl RootKeys {
     /// When the kernel gives no random bytes.
     #[must_use]
     pub fn random_line() -> Zeroizing<String> {
-        let hex = DataKey::random().as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
-        Zeroizing::new(hex)
+        Zeroizing::new(const_hex::encode(DataKey::random().as_bytes()))
     }
 
     /// The ids of all root keys, the oldest first.
@@ -188,12 +187,11 @@ impl RootKeys {
 
 fn parse_hex(text: &str) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
-    if text.len() != 2 * KEY_BYTES || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    // The length check also rejects a `0x` prefix, which the decoder would accept.
+    if text.len() != 2 * KEY_BYTES {
         return None;
     }
-    for (byte, at) in key.iter_mut().zip((0..).step_by(2)) {
-        *byte = u8::from_str_radix(&text[at..at + 2], 16).ok()?;
-    }
+    const_hex::decode_to_slice(text, &mut *key).ok()?;
     Some(key)
 }
 
@@ -242,7 +240,7 @@ mod tests {
     fn derivations_stay_what_they_are() {
         let root = RootKeys::parse(&"42".repeat(32)).expect("a key");
         let id = root.current().expect("there is one");
-        let hex = |kek: &Kek| kek.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = |kek: &Kek| const_hex::encode(&kek.0[..]);
         let found = [
             id.to_string(),
             hex(&root.kek(id, &[b"bucket", &[0, 1]]).expect("known")),

@@ -102,7 +102,7 @@ fn a_quarantine_without_its_backup_ends_and_gives_the_space_back() {
     let store = &node.stores[0];
     let free_bytes = || store.stats().free_bytes;
     quarantine(&machine, &node, 1).expect("the node is settled");
-    assert_eq!(quarantine(&machine, &node, 2), Err(BackupHoldError::Taken));
+    assert_eq!(quarantine(&machine, &node, 2), Err(BackupHoldError::Busy));
     let before = free_bytes();
     for number in BODIES {
         change(&machine, &node, Change::Delete { key: number.to_be_bytes().into() }).expect("no faults");

@@ -20,13 +20,13 @@ impl<E: Env> Store<E> {
     /// # Errors
     /// See [`BackupHoldError`].
     pub async fn begin_backup_hold(&self, id: u64) -> Result<(), BackupHoldError> {
-        self.check_present().map_err(|_| BackupHoldError::Absent)?;
+        self.check_present().map_err(|_| BackupHoldError::VolumeMissing)?;
         if !self.is_started() || !self.rows_are_local() {
             // While rows move between cores, no two images of different instants fit together.
             return Err(BackupHoldError::Starting);
         }
         if self.has_backup_hold() {
-            return Err(BackupHoldError::Taken);
+            return Err(BackupHoldError::Busy);
         }
         let until_ns = self.0.env.mono_ns() + BACKUP_HOLD_TTL_NS;
         for volume in &self.0.own_volumes {

@@ -4,8 +4,6 @@
 //! [`VolumeImage`] names stays on the volume as it is. A quarantine ends by itself when its backup is gone, and when writes need
 //! the space. Runs on the core that owns the volumes.
 
-use std::fmt;
-
 use stria_base::VolumeId;
 use stria_env::Env;
 
@@ -31,34 +29,21 @@ pub(crate) struct BackupHold {
 }
 
 /// Why a core has no quarantine. The text of each reason says what to do about it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupHoldError {
     /// The core still reads its index, or rows still move between cores because the number of cores changed.
+    #[error("the server is still loading or migrating its index")]
     Starting,
     /// The core has a quarantine for another backup.
-    Taken,
+    #[error("another backup is running, or was interrupted a few seconds ago")]
+    Busy,
     /// The volume of the core was missing at the start.
-    Absent,
+    #[error("a volume is missing: attach its drive and restart the server, or continue without it (`stria replace-volume`)")]
+    VolumeMissing,
     /// The quarantine ended: its backup did not renew it, or writes needed the space.
+    #[error("the server aborted the backup, because it was nearly full or the backup timed out: free some space, or stop the server and copy its files")]
     Ended,
 }
-
-impl fmt::Display for BackupHoldError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Starting => "the server still reads or moves its index",
-            Self::Taken => "another backup runs, or was broken off a few seconds ago",
-            Self::Absent => {
-                "a volume is missing: attach its drive and restart the server, or go on without it (`stria replace-volume`)"
-            }
-            Self::Ended => {
-                "the server gave the backup up, because it was nearly full or did not hear of it for too long: make room, or stop the server and copy it then"
-            }
-        })
-    }
-}
-
-impl std::error::Error for BackupHoldError {}
 
 /// What a copy of a volume consists of. Whoever writes `header` and copies `ranges` has the volume as it was when the image was
 /// taken; all other bytes mean nothing.

@@ -96,9 +96,9 @@ pub async fn replay_logs<E: Env>(
     for (disk, log) in &replay.logs {
         // A volume that is too short is refused: its missing end would read as zeros, and a log that lost its last frames looks
         // like one that ends there.
-        let (bytes, named) = (disk.len_bytes(), log.volume.mapped_bytes());
-        if bytes < named {
-            return Err(StoreError::VolumeTruncated { volume: log.volume.volume(), bytes, named });
+        let (bytes, expected) = (disk.len_bytes(), log.volume.mapped_bytes());
+        if bytes < expected {
+            return Err(StoreError::VolumeTruncated { volume: log.volume.volume(), bytes, expected });
         }
     }
     Ok(replay)

@@ -84,18 +84,10 @@ pub fn combine_full_object(algorithm: Algorithm, parts: &[(Checksum, u64)]) -> O
     whole.map(|value| Checksum { algorithm, digest: crc_digest(algorithm, value) })
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
-        .collect()
-}
-
 /// The entity tag, without quotes, of a body that was put in one piece.
 #[must_use]
 pub fn etag(md5: &[u8; 16]) -> String {
-    hex(md5)
+    const_hex::encode(md5)
 }
 
 /// An entity tag as text that needs no allocation of its own: a listing shows a thousand of them.
@@ -114,10 +106,7 @@ impl EtagText {
     #[must_use]
     pub fn new(md5: &[u8; 16], part_count: u16) -> Self {
         let mut text = Self { bytes: [b'"'; ETAG_BYTES_MAX], len: 1 + 32 };
-        for (pair, byte) in text.bytes[1..33].as_chunks_mut::<2>().0.iter_mut().zip(md5) {
-            *pair =
-                [b"0123456789abcdef"[usize::from(byte >> 4)], b"0123456789abcdef"[usize::from(byte & 15)]];
-        }
+        const_hex::encode_to_slice(md5, &mut text.bytes[1..33]).expect("an MD5 has 32 hex digits");
         if part_count > 0 {
             text.push(b'-');
             let digits = part_count.ilog10();
@@ -155,5 +144,5 @@ impl std::fmt::Debug for EtagText {
 #[must_use]
 pub fn multipart_etag(parts: &[[u8; 16]]) -> String {
     let md5 = Hasher::of(Algorithm::Md5, parts.as_flattened());
-    format!("{}-{}", hex(md5.digest.as_bytes()), parts.len())
+    format!("{}-{}", const_hex::encode(md5.digest.as_bytes()), parts.len())
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::code::ErrorCode;
 
 fn hex_of(algorithm: Algorithm, bytes: &[u8]) -> String {
-    Hasher::of(algorithm, bytes).digest.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect()
+    const_hex::encode(Hasher::of(algorithm, bytes).digest.as_bytes())
 }
 
 /// The buffer over which xxHash publishes its check values.
