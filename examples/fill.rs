@@ -91,7 +91,7 @@ async fn fill(env: RealEnv, job: Job, port: MeshPort<Message>) {
     let store =
         StoreFiles { identity: job.identity, volumes: job.volumes.clone(), allow_missing_volumes: false };
     let index = job.config.index_bytes / u64::from(job.config.cores);
-    let opened = store.open(&router, &job.config, StoreMemory { index, feed: 0 }).await;
+    let opened = store.open(&router, &job.config, StoreMemory { index }).await;
     let opened = opened.unwrap_or_else(|error| panic!("{error}"));
     stria_node::begin(&router, &opened.store, None).await.unwrap_or_else(|error| panic!("{error}"));
     let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: usize::MAX };

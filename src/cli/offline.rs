@@ -199,7 +199,6 @@ pub async fn write_index(
         flush_method: FlushMethod::Flush,
         checkpoint_log_bytes: u64::MAX,
         index_bytes_max: u64::MAX,
-        feed_bytes_max: 0,
         maintenance_share_percent: 100,
     };
     let volumes = Volumes::new(env.clone(), disks, true);

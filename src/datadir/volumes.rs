@@ -163,8 +163,6 @@ pub(crate) fn resource_hint(error: &io::Error) -> &'static str {
 pub struct StoreMemory {
     /// For rows.
     pub index: u64,
-    /// For changes that readers of feeds have still to get.
-    pub feed: u64,
 }
 
 /// The files of a store, as its cores open them.
@@ -220,7 +218,6 @@ impl StoreFiles {
                 flush_method: FlushMethod::Flush,
                 checkpoint_log_bytes: CHECKPOINT_LOG_BYTES,
                 index_bytes_max: memory.index,
-                feed_bytes_max: memory.feed,
                 maintenance_share_percent: config.upkeep_share,
             },
             checkpoint_share: CHECKPOINT_LOG_SHARE,

@@ -111,7 +111,7 @@ pub fn run(start: Start) -> std::io::Result<bool> {
     let mut shares =
         MemoryShares::of(start.config.memory_bytes, start.config.index_bytes, start.config.cores);
     // A member of a cluster keeps as much of the newest records for other nodes.
-    shares.cache -= if start.seat.is_some() { shares.feed } else { 0 };
+    shares.cache -= if start.seat.is_some() { shares.pg_log } else { 0 };
     let config = CoreConfig {
         pin_cpu: start.pin_cpu,
         backend: match start.config.io_backend {
@@ -144,7 +144,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         allow_missing_volumes: start.allow_missing_volumes,
     };
     let is_in_cluster = seat.is_some();
-    let joining = seat.map(|seat| joining(seat, &env, &config, shares.feed, &snapshot));
+    let joining = seat.map(|seat| joining(seat, &env, &config, shares.pg_log, &snapshot));
     let state = (snapshot.clone(), joining, control.clone());
     let opened = match open_core(&router, &config, &shared, store, state, shares).await {
         Ok(opened) => opened,

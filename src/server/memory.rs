@@ -9,8 +9,8 @@ use crate::{datadir::volumes::StoreMemory, qos::Budgets};
 /// Memory that a server needs before anybody uses it, bytes: code, tables, empty caches. Of a small budget it is a large part.
 const CODE_BYTES: u64 = 48 << 20;
 
-/// Changes that readers of feeds have still to get take at most this many bytes of a core's memory.
-const FEED_BYTES_MAX: usize = 64 << 20;
+/// Upper bound on the memory that a core uses for the in-memory PG log, in bytes.
+const PG_LOG_BYTES_MAX: usize = 64 << 20;
 
 /// How the memory budget is divided on one core, bytes.
 #[derive(Clone, Copy, Debug)]
@@ -25,14 +25,14 @@ pub struct MemoryShares {
     pub bodies: usize,
     /// Memory for rows, bytes.
     pub index: usize,
-    /// Memory for changes that readers of feeds have still to get, bytes. It is part of `cache`, which gives up what they take.
-    pub feed: usize,
+    /// Memory for the in-memory PG log of a cluster node, in bytes. It is subtracted from `cache`.
+    pub pg_log: usize,
 }
 
 impl MemoryShares {
     /// Memory of the store, bytes. Placement groups are paged an eighth below the limit at which writes that add rows are refused.
     pub(crate) fn of_store(&self) -> StoreMemory {
-        StoreMemory { index: (self.index - self.index / 8) as u64, feed: self.feed as u64 }
+        StoreMemory { index: (self.index - self.index / 8) as u64 }
     }
 
     /// Budgets for the memory that clients may hold. Of the I/O buffers a quarter stays for the log, the index and upkeep: at least
@@ -62,7 +62,7 @@ impl MemoryShares {
             cache: eighth - eighth / 4,
             bodies: eighth / 4,
             index: (index_bytes / u64::from(cores.max(1))) as usize,
-            feed: (slab / 8).min(FEED_BYTES_MAX),
+            pg_log: (slab / 8).min(PG_LOG_BYTES_MAX),
         }
     }
 }

@@ -25,7 +25,6 @@ pub use index::packed::RowView;
 pub use index::pg::PgState;
 pub use index::recovered::PgRows;
 pub use index::run::Run;
-pub use log::feed::{FeedAnswer, FeedRecord};
 pub use log::frames::{Commit, CommitInfo, FlushMethod, SyncPolicy, Ticket};
 pub use log::usage::LogSegment;
 pub use maintenance::scrub_space::{ReferencedSpace, SpaceWindow};
@@ -51,7 +50,6 @@ pub use start::replay::{LogReplay, replay, replay_logs, replay_whole_log, replay
 pub use start::report::{ReplayReport, Replayed, VolumeReplay};
 pub use store::admission::SpaceLevel;
 pub use store::checkpoints::MigrationPhase;
-pub use store::feed::Feed;
 pub use store::paged::Resolved;
 pub use store::replication::{ReplicatedRecord, Replicator};
 pub use store::scrub_state::{Corruption, CorruptionKind, ScrubConfig, ScrubStats};

@@ -231,14 +231,6 @@ impl<'o> Head<'o> {
         self
     }
 
-    /// Appends `Content-Range: bytes */total`, which goes with the status 416.
-    pub fn content_range_unsatisfied(&mut self, total: u64) -> &mut Self {
-        self.out.extend_from_slice(b"Content-Range: bytes */");
-        self.digits(total);
-        self.out.extend_from_slice(b"\r\n");
-        self
-    }
-
     /// Appends `Connection: close`.
     pub fn close(&mut self) -> &mut Self {
         self.constant("Connection", "close")
@@ -252,16 +244,6 @@ impl<'o> Head<'o> {
     pub fn finish_length(mut self, bytes: u64) {
         assert!(!matches!(self.status, 204 | 304), "{} has no body", self.status);
         self.number("Content-Length", bytes);
-        self.out.extend_from_slice(b"\r\n");
-    }
-
-    /// Ends the head; a body in chunks follows, see [`crate::chunked::write_chunk_header`].
-    ///
-    /// # Panics
-    /// When the status is 204 or 304, which have no body.
-    pub fn finish_chunked(mut self) {
-        assert!(!matches!(self.status, 204 | 304), "{} has no body", self.status);
-        self.constant("Transfer-Encoding", "chunked");
         self.out.extend_from_slice(b"\r\n");
     }
 

@@ -60,13 +60,6 @@ impl S3Error {
         Self::from(ErrorCode::NotImplemented).with("Header", name.as_bytes())
     }
 
-    /// Makes a `NotImplemented` that names the operation: the answer to an operation whose state is `NotYet`.
-    #[must_use]
-    pub fn operation_not_implemented(op: crate::Op) -> Self {
-        Self::new(ErrorCode::NotImplemented, "This operation is not implemented")
-            .with("Operation", op.name().as_bytes())
-    }
-
     /// Adds an XML element to the error's body; a value longer than 8 KiB is shortened to that length.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: &[u8]) -> Self {

@@ -187,12 +187,6 @@ impl SubResourceSet {
         Self(self.0 & !other.0)
     }
 
-    /// The sub-resources in both sets.
-    #[must_use]
-    pub const fn intersection(self, other: Self) -> Self {
-        Self(self.0 & other.0)
-    }
-
     /// The first sub-resource of the set, in the order of [`SubResource::ALL`]; `None` when the set is empty.
     #[must_use]
     pub fn first(self) -> Option<SubResource> {

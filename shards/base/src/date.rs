@@ -155,8 +155,7 @@ pub fn parse_http(text: &[u8]) -> Option<u64> {
         _ => return None,
     };
     let (hour, minute, second) = clock(time)?;
-    let local =
-        to_unix(year, month(month_name)?, number(day)?, (hour, minute, second))?;
+    let local = to_unix(year, month(month_name)?, number(day)?, (hour, minute, second))?;
     Some(local.saturating_add_signed(-zone(zone_name)?))
 }
 

@@ -7,7 +7,7 @@
 //! read. The bound is in bytes: a body that is still being sent is not replaced, because its memory would stay and
 //! not count. Owned by one core; each core caches what it reads.
 
-use std::{cell::Cell, collections::VecDeque, rc::Rc};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use stria_base::{DataId, FixedMap};
@@ -74,8 +74,6 @@ pub struct BodyCache {
     frequencies: FrequencySketch,
     bytes: usize,
     bytes_max: usize,
-    /// Bytes of `bytes_max` that something else takes now.
-    shared: Rc<Cell<u64>>,
     /// The last bodies that came from another node because they cannot be read here.
     fetched: VecDeque<(DataId, Bytes)>,
     hits: u64,
@@ -92,22 +90,10 @@ impl BodyCache {
             frequencies: FrequencySketch::new(),
             bytes: 0,
             bytes_max,
-            shared: Rc::default(),
             fetched: VecDeque::new(),
             hits: 0,
             misses: 0,
         }
-    }
-
-    /// Lets the cache share its bound: it gives up the bytes that `other` says, each time that it takes in a body.
-    #[must_use]
-    pub fn sharing_with(self, other: Rc<Cell<u64>>) -> Self {
-        Self { shared: other, ..self }
-    }
-
-    /// Bytes that the cache may take now.
-    fn bound(&self) -> usize {
-        self.bytes_max.saturating_sub(self.shared.get() as usize)
     }
 
     /// The body with this id; `None` when it is not cached. Counts the request either way.
@@ -134,7 +120,7 @@ impl BodyCache {
         if cost > self.bytes_max / 8 || seen < 2 {
             return false;
         }
-        if self.bytes + cost <= self.bound() {
+        if self.bytes + cost <= self.bytes_max {
             return true;
         }
         let Some(victim) = self.victim() else { return false };
@@ -153,7 +139,7 @@ impl BodyCache {
         if cost > self.bytes_max / 8 || self.entries.contains_key(&id) {
             return false;
         }
-        while self.bytes + cost > self.bound() {
+        while self.bytes + cost > self.bytes_max {
             if !self.evict_one() {
                 return false;
             }
@@ -248,20 +234,6 @@ mod tests {
         assert!(cache.admits(id(11), 872));
         cache.put(id(11), body(11));
         assert_eq!((cache.stats().0, cache.get(id(11)).is_some()), (10_000, true));
-    }
-
-    #[test]
-    fn what_shares_its_bound_pushes_bodies_out() {
-        let other = Rc::new(Cell::new(0));
-        let mut cache = BodyCache::new(10_000).sharing_with(other.clone());
-        (0..10).for_each(|i| assert!(cache.put(DataId(i), body(i as u8))));
-        assert_eq!(cache.stats().0, 10_000);
-        other.set(6_500);
-        cache.put(DataId(10), body(10));
-        assert_eq!(cache.stats().0, 3_000);
-        other.set(0);
-        (11..18).for_each(|i| assert!(cache.put(DataId(i), body(i as u8))));
-        assert_eq!(cache.stats().0, 10_000);
     }
 
     #[test]

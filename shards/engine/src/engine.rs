@@ -89,7 +89,7 @@ impl<E: Env> Engine<E> {
     /// left.
     #[must_use]
     pub fn new(store: Store<E>, volumes: Volumes<E>, config: EngineConfig, sink: Box<dyn EventSink>) -> Self {
-        let cache = BodyCache::new(config.cache_bytes_max).sharing_with(store.feed_bytes());
+        let cache = BodyCache::new(config.cache_bytes_max);
         Self(Rc::new(Inner {
             store,
             volumes,

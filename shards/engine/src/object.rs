@@ -111,17 +111,6 @@ pub enum StorageClass {
     GlacierIr = 7,
 }
 
-/// The three tiers of storage that placement and lifecycle know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tier {
-    /// For data that is read often.
-    Standard,
-    /// For data that is read seldom.
-    InfrequentAccess,
-    /// For data that has to be restored before it is read.
-    Archive,
-}
-
 impl StorageClass {
     const NAMES: [(Self, &'static str); 8] = [
         (Self::Standard, "STANDARD"),
@@ -150,16 +139,6 @@ impl StorageClass {
     #[must_use]
     pub fn from_stored(number: u8) -> Option<Self> {
         Self::NAMES.get(usize::from(number)).map(|(class, _)| *class)
-    }
-
-    /// The tier of the storage class.
-    #[must_use]
-    pub fn tier(self) -> Tier {
-        match self {
-            Self::Standard | Self::ReducedRedundancy | Self::IntelligentTiering => Tier::Standard,
-            Self::StandardIa | Self::OnezoneIa | Self::GlacierIr => Tier::InfrequentAccess,
-            Self::Glacier | Self::DeepArchive => Tier::Archive,
-        }
     }
 }
 
@@ -386,7 +365,7 @@ pub struct ObjectMeta {
     pub replaces_ms: Option<u64>,
     /// CRC64NVME of a part whose `checksum` is another one although its upload named no algorithm; `None` for anything else.
     pub crc64nvme: Option<[u8; 8]>,
-    /// Name of the region that ordered the write of this row; `None` stands for [`HOME_REGION_DEFAULT`].
+    /// Name of the region that ordered the write of this row; `None` stands for the local region.
     pub home_region: Option<Box<[u8]>>,
     /// Which version of its key the object is. If it is set, the version's own row carries the body, and the row of the current
     /// version does not. `None` for an object from before versioning: its one row carries the body.
@@ -394,9 +373,6 @@ pub struct ObjectMeta {
     /// Whether this version is a delete marker.
     pub is_delete_marker: bool,
 }
-
-/// The region of rows whose `home_region` is `None`.
-pub const HOME_REGION_DEFAULT: &str = "local";
 
 impl ObjectMeta {
     /// Makes metadata that has no more than size and MD5 of a body.

@@ -5,7 +5,7 @@
 
 use crate::uring::build_ring;
 use io_uring::opcode;
-use std::{io};
+use std::io;
 use stria_base::ErrorClass;
 
 const PROBE_ENTRIES: u32 = 8;

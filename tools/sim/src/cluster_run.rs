@@ -77,7 +77,6 @@ pub(crate) fn nodes_of(seed: u64, cores: u16, shape: Shape, segments: [u64; MACH
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Durable,
         index_bytes_max: world.rng(|rng| *rng.pick(&[0, 3_000, u64::MAX, u64::MAX])),
-        feed_bytes_max: 1 << 20,
         checkpoint_log_bytes: world.rng(|rng| *rng.pick(&[100_000, 1 << 20])),
         maintenance_share_percent: 100,
     };

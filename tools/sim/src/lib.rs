@@ -29,7 +29,6 @@ pub mod engine_run;
 pub mod engine_versions;
 mod failures;
 pub mod faults;
-pub mod follower;
 #[path = "../../load/src/cluster/linearizable.rs"]
 mod linearizable;
 pub mod model;
@@ -58,8 +57,6 @@ mod early_tests;
 mod emptying_tests;
 #[cfg(test)]
 mod expire_tests;
-#[cfg(test)]
-mod feed_tests;
 #[cfg(test)]
 mod paging_tests;
 #[cfg(test)]

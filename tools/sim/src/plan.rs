@@ -59,8 +59,6 @@ pub struct Plan {
     pub checkpoints: bool,
     /// Memory of the index of one core, bytes.
     pub index_bytes_max: u64,
-    /// Memory of one core for changes that followers of PGs have still to get, bytes; 0 when no PG is followed.
-    pub feed_bytes_max: u64,
     /// How much of the time cleaning and checkpoints may take, in percent.
     pub maintenance_share_percent: u32,
     /// Whether checkpoints are also written when none is due.
@@ -118,7 +116,6 @@ impl Plan {
             ops: (ops / u64::from(lives)).max(5),
             checkpoint_log_bytes: rng.between(segment_bytes / 32, 2 * segment_bytes),
             index_bytes_max: *rng.pick(&[0, 300, 3_000, 30_000, 1 << 30]),
-            feed_bytes_max: 0,
             maintenance_share_percent: *rng.pick(&[100, 100, 50, 5]),
             checkpoints: true,
             checkpoints_eagerly: rng.chance(2, 3),
@@ -226,7 +223,6 @@ impl Plan {
             flush_method: self.flush_method,
             checkpoint_log_bytes: self.checkpoint_log_bytes,
             index_bytes_max: self.index_bytes_max,
-            feed_bytes_max: self.feed_bytes_max,
             maintenance_share_percent: self.maintenance_share_percent,
         }
     }

@@ -42,7 +42,6 @@ pub(crate) fn config(cores: u16) -> StoreConfig {
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Durable,
         index_bytes_max: u64::MAX,
-        feed_bytes_max: 1 << 20,
         checkpoint_log_bytes: 1 << 20,
         maintenance_share_percent: 100,
     }

@@ -19,7 +19,6 @@ use crate::{
     commits,
     cuts::Cuts,
     failures,
-    follower::{self, SharedFollower},
     model::{End, Key, Model},
     node::{self, Machine, Node, Starts},
     oplog,
@@ -60,7 +59,6 @@ pub(crate) struct Run {
     pub(crate) plan: Plan,
     pub(crate) model: Rc<RefCell<Model>>,
     pub(crate) outcome: Outcome,
-    followers: Vec<SharedFollower>,
 }
 
 /// Runs one seed with about `ops` operations.
@@ -70,8 +68,7 @@ pub(crate) struct Run {
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
     let world = World::new(seed);
-    let mut plan = world.rng(|rng| Plan::choose(rng, ops));
-    let followers = follower::choose(seed, &mut plan);
+    let plan = world.rng(|rng| Plan::choose(rng, ops));
     oplog::describe(&format!("{plan:?}"));
     let disks =
         (0..CORES_MAX).map(|index| SimDisk::new(world.clone(), u64::from(index), plan.disk_bytes)).collect();
@@ -85,7 +82,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         starts: Starts::default(),
         traffic: Rc::default(),
     };
-    let mut run = Run { machine, plan, model: Rc::default(), outcome: Outcome::default(), followers };
+    let mut run = Run { machine, plan, model: Rc::default(), outcome: Outcome::default() };
     run.model.borrow_mut().is_held_back = run.plan.holds_commits;
     let mut cores = run.plan.cores;
     let mut end = End::Orderly;
@@ -169,7 +166,6 @@ impl Run {
             found.append(&mut life.rows_now(pg));
         }
         if end == End::MayLoseSuffix {
-            self.followers.iter().for_each(|follower| follower.borrow_mut().forget());
             self.model.borrow_mut().forget_stamps();
         }
         self.check_stamps(node);
@@ -231,9 +227,6 @@ impl Run {
         }
         if self.plan.checkpoints {
             self.world().spawn(life.clone().checkpoints());
-        }
-        for follower in &self.followers {
-            self.world().spawn(life.clone().follow(follower.clone()));
         }
         self.world().spawn(life.clone().scrubs());
         life
@@ -340,28 +333,12 @@ impl Run {
         self.plan.refuse_buffers = 0;
         let node = self.bring_up(cores, &mut end);
         self.check_restart(&node, end, &BTreeSet::new());
-        self.check_followers(&node);
         match self.world().rng(|rng| rng.below(4)) {
             0 => self.empty(node),
             1 => scrub::run(self, node),
             _ => rot::run(self, node),
         }
         self.world().kill_all();
-    }
-
-    /// Lets every follower come to the end of its PG, and checks that it has the rows of the PG.
-    fn check_followers(&self, node: &Node) {
-        if self.followers.is_empty() {
-            return;
-        }
-        let life = self.new_life(node.clone(), BTreeSet::new());
-        let followers = self.followers.clone();
-        let following = async move {
-            for follower in followers {
-                life.follow_to_the_end(&follower).await.expect("nothing fails");
-            }
-        };
-        self.world().run(following).expect("following ends");
     }
 
     fn empty(&mut self, node: Node) {

@@ -158,20 +158,6 @@ impl Watermark {
         self.moved.notify_all();
     }
 
-    /// Waits until records above the number `committed` are committed, the last one that was when the caller looked.
-    pub(crate) async fn leave(&self, committed: u64) -> Result<(), StoreError> {
-        loop {
-            let moved = self.moved.notified();
-            if self.committed.get() > committed {
-                return Ok(());
-            }
-            if self.is_failed.get() {
-                return Err(StoreError::Failed);
-            }
-            moved.await;
-        }
-    }
-
     /// Waits until the record with this number is committed.
     pub(crate) async fn reach(&self, number: u64) -> Result<(), StoreError> {
         loop {
@@ -274,14 +260,12 @@ pub(crate) struct PendingRecord {
     pub(crate) origin: Origin,
     /// Byte offset of the record in the payload of its frame.
     pub(crate) at: u64,
-    /// The number of the frame's pieces that make the record.
-    pub(crate) pieces: usize,
 }
 
 impl PendingRecord {
     /// A record with new changes, which is not in a frame yet.
     pub(crate) fn new(pg: PgId, pg_seq: u64, changes: Vec<PendingChange>) -> Self {
-        Self { pg, pg_seq, changes, origin: Origin::New, at: 0, pieces: 0 }
+        Self { pg, pg_seq, changes, origin: Origin::New, at: 0 }
     }
 
     /// A record that moves rows, which is not in a frame yet.
@@ -449,7 +433,7 @@ impl Log {
         if self.open.bytes > 0 && self.open.bytes + bytes > self.frame_bytes_max() {
             self.closed.push_back(std::mem::replace(&mut self.open, OpenFrame::new()));
         }
-        (record.at, record.pieces) = (self.open.bytes, pieces.len());
+        record.at = self.open.bytes;
         self.open.records.push(record);
         self.open.pieces.extend(pieces);
         self.open.bytes += bytes;

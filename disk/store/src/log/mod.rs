@@ -2,7 +2,6 @@
 //!
 //! Invariant: this layer knows no index.
 
-pub(crate) mod feed;
 pub(crate) mod flush_time;
 pub(crate) mod frames;
 pub(crate) mod segment_reader;

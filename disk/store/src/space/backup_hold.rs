@@ -38,10 +38,14 @@ pub enum BackupHoldError {
     #[error("another backup is running, or was interrupted a few seconds ago")]
     Busy,
     /// The volume of the core was missing at the start.
-    #[error("a volume is missing: attach its drive and restart the server, or continue without it (`stria replace-volume`)")]
+    #[error(
+        "a volume is missing: attach its drive and restart the server, or continue without it (`stria replace-volume`)"
+    )]
     VolumeMissing,
     /// The quarantine ended: its backup did not renew it, or writes needed the space.
-    #[error("the server aborted the backup, because it was nearly full or the backup timed out: free some space, or stop the server and copy its files")]
+    #[error(
+        "the server aborted the backup, because it was nearly full or the backup timed out: free some space, or stop the server and copy its files"
+    )]
     Ended,
 }
 

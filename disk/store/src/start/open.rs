@@ -22,7 +22,6 @@ use crate::{
         recovered::{CheckpointRows, Counts, PgRows, ReplayedChange},
     },
     log::{
-        feed::Feeds,
         frames::{Log, SyncPolicy, Watermark},
         usage::LogUsage,
     },
@@ -221,7 +220,6 @@ impl<E: Env> Store<E> {
             pg_bytes,
             log: RefCell::new(log),
             log_work: Notify::default(),
-            feeds: RefCell::new(Feeds::new(config.feed_bytes_max)),
             writer_gone: Notify::default(),
             pins: Pins::default(),
             hlc: RefCell::new(hlc),

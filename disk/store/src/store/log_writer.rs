@@ -93,7 +93,7 @@ impl<E: Env> Store<E> {
         match written {
             Ok((written_frame, buf)) => {
                 let frame = written_frame.seq;
-                self.publish(records, &pieces, written_frame);
+                self.publish(records, written_frame);
                 completion.decide(FrameState::Durable(frame));
                 self.flush_by_policy();
                 Some(buf)

@@ -7,7 +7,6 @@
 pub(crate) mod admission;
 pub(crate) mod checkpoints;
 pub(crate) mod cursor;
-pub(crate) mod feed;
 pub(crate) mod log_writer;
 mod merge;
 pub(crate) mod paged;
@@ -38,7 +37,6 @@ use crate::{
         pg_cell::PgCell,
     },
     log::{
-        feed::Feeds,
         frames::{
             Commit, FRAME_OVERHEAD_BYTES, FlushMethod, Log, Origin, PendingChange, PendingRecord,
             RECORD_BYTES_MAX, SyncPolicy, Ticket,
@@ -75,8 +73,6 @@ pub struct StoreConfig {
     pub checkpoint_log_bytes: u64,
     /// Memory that this core's index may take, bytes: beyond it rows are left to their runs.
     pub index_bytes_max: u64,
-    /// Memory that the changes take which this core keeps for readers of feeds, bytes; none while nobody reads one.
-    pub feed_bytes_max: u64,
     /// Percent of the time, 1 to 100, that cleaning and checkpoints take each while no write or shutdown waits for them.
     pub maintenance_share_percent: u32,
 }
@@ -102,7 +98,6 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) pg_bytes: Rc<Cell<u64>>,
     pub(crate) log: RefCell<Log>,
     pub(crate) log_work: Notify,
-    pub(crate) feeds: RefCell<Feeds>,
     pub(crate) writer_gone: Notify,
     pub(crate) pins: Pins,
     pub(crate) hlc: RefCell<HlcClock>,

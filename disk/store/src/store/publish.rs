@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
 use stria_wal::{FRAME_HEADER_BYTES, RecordBuilder, next_epoch};
@@ -20,24 +19,11 @@ use crate::{
 
 impl<E: Env> Store<E> {
     /// Notes where the records of a written frame lie, and makes their rows visible, but for those of PGs that are held.
-    /// `pieces` are those that the frame was written from.
-    pub(crate) fn publish(
-        &self,
-        records: Vec<PendingRecord>,
-        mut pieces: &[Bytes],
-        written_frame: WrittenFrame,
-    ) {
+    pub(crate) fn publish(&self, records: Vec<PendingRecord>, written_frame: WrittenFrame) {
         let WrittenFrame { seq: frame, segment, payload_at, begin } = written_frame;
         let (frame_at, mut is_committed) = (payload_at - FRAME_HEADER_BYTES as u64, true);
-        let has_readers = self.0.feeds.borrow().has_readers();
         let mut shared = Vec::new();
-        for PendingRecord { pg: id, pg_seq, mut changes, origin, at, pieces: count } in records {
-            if has_readers {
-                let of_record = pieces.split_off(..count).expect("a frame has the pieces of its records");
-                if origin.has_number() {
-                    self.0.feeds.borrow_mut().push(id, pg_seq, of_record);
-                }
-            }
+        for PendingRecord { pg: id, pg_seq, mut changes, origin, at } in records {
             for change in &mut changes {
                 let Some(row) = &mut change.row else { continue };
                 row.location.segment = segment;
@@ -145,7 +131,6 @@ impl<E: Env> Store<E> {
             assert!(begin > pg.seq, "epochs follow one another");
             let released_extents = pg.discard_above(kept);
             self.0.rollback_count.set(self.0.rollback_count.get() + 1);
-            self.0.feeds.borrow_mut().truncate_log(id, kept);
             pg.seq = begin;
             let builder = RecordBuilder::epoch(id, kept, begin, hlc);
             let bytes = builder.bytes() as u64;

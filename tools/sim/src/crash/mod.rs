@@ -87,7 +87,6 @@ fn config(cores: u16, flush_method: FlushMethod) -> StoreConfig {
         flush_method,
         checkpoint_log_bytes: 1 << 40,
         index_bytes_max: u64::MAX,
-        feed_bytes_max: 0,
         maintenance_share_percent: 100,
     }
 }

@@ -83,7 +83,6 @@ fn config() -> StoreConfig {
         flush_method: FlushMethod::Flush,
         checkpoint_log_bytes: 1 << 40,
         index_bytes_max: u64::MAX,
-        feed_bytes_max: 0,
         maintenance_share_percent: 100,
     }
 }
