@@ -232,7 +232,7 @@ fn begin_upkeep(state: &Rc<CoreState>, config: Arc<Config>, figures: Option<Figu
         state.env.spawn(give_up_when_useless(state.clone()));
         state.env.spawn(report_to_map(state.clone()));
     }
-    state.env.spawn(lifecycle::run(state.clone(), config));
+    state.upkeep.scheduler().add(lifecycle::LifecycleJob::new(state.clone(), &config));
 }
 
 /// The options of scrubbing, in the form that the store takes.

@@ -6,7 +6,7 @@
 
 use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
 
-use stria_base::{PgId, ids::pg_in_bucket};
+use stria_base::{PgId, Throttle, ids::pg_in_bucket};
 use stria_bucket::{
     TagSet,
     lifecycle::{Lifecycle, Standing, Subject, Verdict},
@@ -23,6 +23,7 @@ use stria_engine::{
     version_list::{VersionEntry, VersionQuery},
 };
 use stria_env::{Env, sync::join_all};
+use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_meta::{Bucket, Snapshot};
 
 use crate::{
@@ -33,7 +34,7 @@ use crate::{
 };
 
 /// Pause between two checks whether rules are due, nanoseconds.
-const REST_NS: u64 = 250_000_000;
+const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// Longest pause between two pages of versions or uploads, nanoseconds.
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// Number of versions or uploads that are judged at once.
@@ -76,45 +77,82 @@ pub type Deeds = [u64; Deed::ALL.len()];
 
 /// The lifecycle rules of a bucket as they were applied last, and the time span in which they need not be applied
 /// again, milliseconds since 1970.
-struct Done {
+struct LastPass {
     rules: Lifecycle,
-    holds: Range<u64>,
+    valid_ms: Range<u64>,
 }
 
-/// Applies the lifecycle rules of all buckets to the placement groups of this core, again and again until the process
-/// ends.
-pub async fn run(state: Rc<CoreState>, config: Arc<Config>) {
-    let day_ms = u64::from(config.lifecycle_day_s) * 1000;
-    let mut done: BTreeMap<u64, Done> = BTreeMap::new();
-    let mut quiet: Option<(Arc<Snapshot>, Range<u64>)> = None;
-    while !state.stopping.get() {
-        state.env.sleep(REST_NS).await;
-        if !may_expire(&state) {
-            continue;
+/// Applies the lifecycle rules of all buckets to the placement groups of this core.
+pub struct LifecycleJob {
+    state: Rc<CoreState>,
+    day_ms: u64,
+    throttle: Throttle,
+    /// The last pass over each bucket that has rules, by bucket id.
+    last_passes: BTreeMap<u64, LastPass>,
+    /// No bucket is due as long as the metadata is this snapshot and the time is in this range.
+    idle: Option<(Arc<Snapshot>, Range<u64>)>,
+}
+
+impl LifecycleJob {
+    /// Creates the job for the core that `state` belongs to.
+    #[must_use]
+    pub fn new(state: Rc<CoreState>, config: &Config) -> Self {
+        Self {
+            state,
+            day_ms: u64::from(config.lifecycle_day_s) * 1000,
+            throttle: Throttle::duty_cycle(config.upkeep_share).with_pause_ns_max(PAUSE_NS_MAX),
+            last_passes: BTreeMap::new(),
+            idle: None,
         }
-        let (now_ms, snapshot) = (state.now_ms(), state.snapshot.borrow().clone());
-        if quiet.as_ref().is_some_and(|(seen, holds)| Arc::ptr_eq(seen, &snapshot) && holds.contains(&now_ms))
-        {
-            continue;
+    }
+}
+
+impl Job for LifecycleJob {
+    fn name(&self) -> &'static str {
+        "lifecycle"
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Background
+    }
+
+    fn budget(&self) -> Throttle {
+        self.throttle
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule::every(POLL_INTERVAL_NS)
+    }
+
+    fn is_due(&self) -> bool {
+        let is_idle = self.idle.as_ref().is_some_and(|(snapshot, valid_ms)| {
+            Arc::ptr_eq(snapshot, &self.state.snapshot.borrow()) && valid_ms.contains(&self.state.now_ms())
+        });
+        !is_idle && !self.state.stopping.get() && may_expire(&self.state)
+    }
+
+    /// Never fails: a pass logs its own errors, and only the affected bucket is retried.
+    async fn run(&mut self) -> Result<(), JobError> {
+        if !self.is_due() {
+            return Ok(());
         }
-        let mut ruled = BTreeMap::new();
+        let (now_ms, snapshot) = (self.state.now_ms(), self.state.snapshot.borrow().clone());
+        let mut passes = BTreeMap::new();
         for bucket in snapshot.buckets.values() {
             let Some(rules) = &bucket.settings.lifecycle else { continue };
-            let before = done.remove(&bucket.id);
-            let still = before.filter(|done| done.rules == *rules && done.holds.contains(&now_ms));
-            let now = match still {
-                Some(done) => done,
-                None => {
-                    let pass = Pass::new(&state, bucket, rules, day_ms, u64::from(config.upkeep_share));
-                    Done { rules: rules.clone(), holds: now_ms..pass.run().await }
+            let last = match self.last_passes.remove(&bucket.id) {
+                Some(last) if last.rules == *rules && last.valid_ms.contains(&now_ms) => last,
+                _ => {
+                    let pass = Pass::new(&self.state, bucket, rules, self.day_ms, self.throttle);
+                    LastPass { rules: rules.clone(), valid_ms: now_ms..pass.run().await }
                 }
             };
-            ruled.insert(bucket.id, now);
+            passes.insert(bucket.id, last);
         }
-        done = ruled;
-        let from_ms = done.values().map(|done| done.holds.start).max().unwrap_or(0);
-        let to_ms = done.values().map(|done| done.holds.end).min().unwrap_or(u64::MAX);
-        quiet = Some((snapshot, from_ms..to_ms));
+        let from_ms = passes.values().map(|last| last.valid_ms.start).max().unwrap_or(0);
+        let to_ms = passes.values().map(|last| last.valid_ms.end).min().unwrap_or(u64::MAX);
+        (self.last_passes, self.idle) = (passes, Some((snapshot, from_ms..to_ms)));
+        Ok(())
     }
 }
 
@@ -184,14 +222,20 @@ struct Pass<'a> {
     rules: &'a Lifecycle,
     begun_ms: u64,
     day_ms: u64,
-    share: u64,
+    throttle: Throttle,
     deeds: Cell<Deeds>,
     /// The first failure of the store in this pass; `None` without a failure.
     failed: Cell<Option<EngineError>>,
 }
 
 impl<'a> Pass<'a> {
-    fn new(state: &'a CoreState, bucket: &'a Bucket, rules: &'a Lifecycle, day_ms: u64, share: u64) -> Self {
+    fn new(
+        state: &'a CoreState,
+        bucket: &'a Bucket,
+        rules: &'a Lifecycle,
+        day_ms: u64,
+        throttle: Throttle,
+    ) -> Self {
         let begun_ms = state.now_ms();
         Self {
             state,
@@ -199,7 +243,7 @@ impl<'a> Pass<'a> {
             rules,
             begun_ms,
             day_ms,
-            share,
+            throttle,
             deeds: Cell::default(),
             failed: Cell::default(),
         }
@@ -256,7 +300,7 @@ impl<'a> Pass<'a> {
     /// Rests in proportion to the time worked since `from_ns`, so that lifecycle rules keep to their share of the core.
     async fn rest(&self, from_ns: u64) {
         let took_ns = self.state.env.mono_ns() - from_ns;
-        self.state.env.sleep((took_ns * (100 - self.share) / self.share).min(PAUSE_NS_MAX)).await;
+        self.state.env.sleep(self.throttle.pause_ns(took_ns)).await;
     }
 
     async fn versions(&self, pg: PgId, prefix: &str) -> Result<(), EngineError> {

@@ -3,11 +3,13 @@
 //! Invariant: the server and the simulator run this same code, so it gets everything from `stria_env::Env`. Deliberately absent:
 //! clients, options, and paths of files.
 
+mod housekeeping;
 mod maintenance;
 mod scrub;
 mod start;
 
-pub use maintenance::{Maintenance, compact_segment, release_foreign_extents, sync_migration_phase};
+pub use housekeeping::release_foreign_extents;
+pub use maintenance::{Maintenance, compact_segment, sync_migration_phase};
 pub use scrub::{Pass, describe, hex};
 pub use start::{
     ClusterJoin, Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError, accept_incomplete_pgs, begin,

@@ -1,128 +1,186 @@
-//! Background work of one core: checkpoints, cleaning the log, handing freed space to the core that owns its
-//! volume.
+//! Starts the storage jobs of one core, and implements checkpoints, log compaction and
+//! defragmentation as jobs.
 //!
-//! Invariant: a log segment is freed only after every core has rewritten its rows out of it. A core cleans one segment
-//! and writes one checkpoint at a time, and rests before it looks for more work.
+//! Invariant: a log segment is freed only after every core has rewritten its rows out of it. A core
+//! compacts one segment and writes one checkpoint at a time. Compaction, defragmentation and
+//! housekeeping exclude each other. Checkpoints run alongside them, because compaction may be
+//! waiting for one.
 
-use std::{cell::Cell, collections::BTreeMap, rc::Rc};
+use std::{cell::Cell, rc::Rc};
 
-use stria_base::VolumeId;
+use stria_base::Throttle;
 use stria_engine::{
     EngineError,
-    calls::{GetMigrationPhase, Release, Relocate},
+    calls::{GetMigrationPhase, Relocate},
 };
 use stria_env::Env;
+use stria_jobs::{Job, JobError, Priority, Schedule, Scheduler};
 use stria_pg::Router;
 use stria_store::{LogSegment, ScrubConfig, Store, StoreError};
 
-use crate::scrub::{self, Pass, ScrubRequests};
+use crate::{
+    housekeeping::HousekeepingJob,
+    scrub::{self, Pass},
+};
 
-/// Pause between two checks for work, nanoseconds.
-const POLL_INTERVAL_NS: u64 = 250_000_000;
+/// Interval at which reclaim jobs check for work, in nanoseconds.
+pub(crate) const POLL_INTERVAL_NS: u64 = 250_000_000;
+/// Delay after a failed compaction, in nanoseconds.
+const COMPACTION_RETRY_NS: u64 = 15_000_000_000;
 
-/// The background work of one core, until the process ends.
+/// The background work of one core.
 pub struct Maintenance<E: Env> {
     pub(crate) router: Router<E>,
-    pub(crate) scrub_requests: ScrubRequests,
-    is_stopped: Cell<bool>,
+    scheduler: Rc<Scheduler<E>>,
+    /// Set when an operator requests a shallow scrub, and cleared when that scrub starts.
+    pub(crate) is_shallow_scrub_requested: Cell<bool>,
 }
 
 impl<E: Env> Maintenance<E> {
-    /// The background work of the core of `router`, which [`Maintenance::start`] begins.
+    /// Prepares the background work of the core of `router`. Nothing runs before
+    /// [`Maintenance::start`].
     #[must_use]
     pub fn new(router: Router<E>) -> Rc<Self> {
-        Rc::new(Self { router, scrub_requests: ScrubRequests::default(), is_stopped: Cell::new(false) })
+        let scheduler = Scheduler::new(router.env().clone());
+        Rc::new(Self { router, scheduler, is_shallow_scrub_requested: Cell::new(false) })
     }
 
-    /// Begins to write checkpoints, to clean the log and to look for damage. The core accepts writes by now.
+    /// Starts the storage jobs. The core must already accept writes.
     pub fn start(self: &Rc<Self>, scrubbing: ScrubConfig) {
-        self.env().spawn(self.clone().run());
-        self.env().spawn(self.clone().run_checkpoints());
+        self.scheduler.add(HousekeepingJob::new(self.router.clone()));
+        self.scheduler.add(CompactionJob(self.clone()));
+        self.scheduler.add(DefragJob(self.clone()));
+        self.scheduler.add(CheckpointJob(self.clone()));
         scrub::start(self, scrubbing);
     }
 
-    /// Ends the background work after its next step.
+    /// Stops all jobs of this core once their current runs have finished.
     pub fn end(&self) {
-        self.is_stopped.set(true);
+        self.scheduler.stop();
     }
 
-    /// Asks for a scrub pass to begin now; a deep pass runs as fast as its share of the device allows.
+    /// Returns the scheduler of this core, to which higher layers add their own jobs.
+    #[must_use]
+    pub fn scheduler(&self) -> &Rc<Scheduler<E>> {
+        &self.scheduler
+    }
+
+    /// Requests an immediate scrub pass. A requested deep pass runs as fast as its share of the
+    /// drive allows. If one is already running, it is sped up instead of restarted.
     pub fn request_scrub(&self, pass: Pass) {
-        self.scrub_requests.request_scrub(pass);
-    }
-
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.is_stopped.get()
-    }
-
-    pub(crate) fn env(&self) -> &E {
-        self.router.env()
+        match pass {
+            Pass::Shallow => self.is_shallow_scrub_requested.set(true),
+            Pass::Deep => self.store().expedite_scrub(true),
+        }
+        self.scheduler.wake(pass.job_name());
     }
 
     pub(crate) fn store(&self) -> &Store<E> {
         self.router.engine().store()
     }
+}
 
-    /// Cleans the log and gives freed space back.
-    async fn run(self: Rc<Self>) {
-        let (mut reported, mut last_error, mut full) = ((0, false), String::new(), FullVolumes::default());
-        let (store, core) = (self.store().clone(), self.env().core().0);
-        while !self.is_stopped() {
-            self.env().sleep(POLL_INTERVAL_NS).await;
-            release_foreign_extents(&self.router).await;
-            log_write_failures(&store, core, &mut reported);
-            if let Some(why) = store.expire_backup_hold() {
-                tracing::warn!("core {core}: the backup that was running is given up: {why}");
-            }
-            store.retry_growth().await;
-            log_full_volumes(&store, self.env().mono_ns(), &mut full);
-            if let Some(pg) = store.page_in_candidate()
-                && let Err(error) = store.page_in(pg).await
-            {
-                tracing::warn!("placement group {} stays out of memory: {error}", pg.0);
-            }
-            let Some(segment) = store.compaction_candidate() else {
-                match store.defragment().await {
-                    Ok(_) | Err(StoreError::Full { .. }) => {}
-                    Err(_) if self.is_stopped() => {}
-                    Err(error) => tracing::warn!("free space stays in pieces: {error}"),
-                }
-                continue;
-            };
-            let compacted = compact_segment(&self.router, segment).await;
-            // Where changes were taken back, rows that they had replaced count again, and may lie in the segment.
-            if let Err(error) = compacted
-                && !matches!(error, EngineError::Store(StoreError::RolledBack))
-            {
+/// Compacts one log segment per run.
+struct CompactionJob<E: Env>(Rc<Maintenance<E>>);
+
+impl<E: Env> Job for CompactionJob<E> {
+    fn name(&self) -> &'static str {
+        "compaction"
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Reclaim { is_exclusive: true }
+    }
+
+    fn budget(&self) -> Throttle {
+        self.0.store().maintenance_throttle()
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule { retry_ns: COMPACTION_RETRY_NS, ..Schedule::every(POLL_INTERVAL_NS) }
+    }
+
+    fn is_due(&self) -> bool {
+        self.0.store().compaction_candidate().is_some()
+    }
+
+    async fn run(&mut self) -> Result<(), JobError> {
+        let Some(segment) = self.0.store().compaction_candidate() else { return Ok(()) };
+        match compact_segment(&self.0.router, segment).await {
+            // A rollback revives the rows that the discarded records had replaced, and those rows may
+            // be in this segment. The next run tries again.
+            Ok(()) | Err(EngineError::Store(StoreError::RolledBack)) => Ok(()),
+            Err(error) => {
                 let (number, volume) = (segment.segment, segment.volume.0);
-                let why = format!("log segment {number} of volume {volume} is not cleaned: {error}");
-                // The failure is logged once, because an unreadable segment stays unreadable.
-                if why != last_error {
-                    tracing::warn!("{why}");
-                    last_error = why;
-                }
-                self.env().sleep(60 * POLL_INTERVAL_NS).await;
+                Err(format!("cannot compact log segment {number} of volume {volume}: {error}").into())
             }
         }
     }
+}
 
-    /// Writes checkpoints when they are due.
-    async fn run_checkpoints(self: Rc<Self>) {
-        let (store, core) = (self.store().clone(), self.env().core().0);
-        while !self.is_stopped() {
-            self.env().sleep(POLL_INTERVAL_NS).await;
-            sync_migration_phase(&self.router).await;
-            if !store.checkpoint_due() {
-                continue;
-            }
-            match store.checkpoint().await {
-                Ok(_) => {}
-                Err(_) if self.is_stopped() => {}
-                Err(error) => {
-                    tracing::warn!("core {core}: no checkpoint: {error}; the log grows until one succeeds");
-                }
-            }
+/// Frees whole extent segments when the log runs short of them and compaction has nothing to do.
+struct DefragJob<E: Env>(Rc<Maintenance<E>>);
+
+impl<E: Env> Job for DefragJob<E> {
+    fn name(&self) -> &'static str {
+        "defragmentation"
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Reclaim { is_exclusive: true }
+    }
+
+    fn budget(&self) -> Throttle {
+        self.0.store().maintenance_throttle()
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule::every(POLL_INTERVAL_NS)
+    }
+
+    async fn run(&mut self) -> Result<(), JobError> {
+        if self.0.store().compaction_candidate().is_some() {
+            return Ok(());
         }
+        match self.0.store().defragment().await {
+            Ok(_) | Err(StoreError::Full { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Writes a checkpoint whenever the store needs one.
+struct CheckpointJob<E: Env>(Rc<Maintenance<E>>);
+
+impl<E: Env> Job for CheckpointJob<E> {
+    fn name(&self) -> &'static str {
+        "checkpoint"
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Reclaim { is_exclusive: false }
+    }
+
+    fn budget(&self) -> Throttle {
+        self.0.store().maintenance_throttle()
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule::every(POLL_INTERVAL_NS)
+    }
+
+    fn is_due(&self) -> bool {
+        !self.0.store().rows_are_local() || self.0.store().checkpoint_due()
+    }
+
+    async fn run(&mut self) -> Result<(), JobError> {
+        sync_migration_phase(&self.0.router).await;
+        if self.0.store().checkpoint_due()
+            && let Err(error) = self.0.store().checkpoint().await
+        {
+            return Err(format!("{error}; the log grows until a checkpoint succeeds").into());
+        }
+        Ok(())
     }
 }
 
@@ -157,84 +215,4 @@ pub async fn compact_segment<E: Env>(router: &Router<E>, segment: LogSegment) ->
     .await;
     store.set_compacting(false);
     compacted
-}
-
-/// Gives space that this core has freed on volumes of other cores back to those.
-pub async fn release_foreign_extents<E: Env>(router: &Router<E>) {
-    let mut by_owner = BTreeMap::<_, Vec<_>>::new();
-    for extent in router.engine().store().take_foreign_frees() {
-        by_owner.entry(extent.volume.owner(router.core_count())).or_default().push(extent);
-    }
-    for (owner, extents) in by_owner {
-        // A core that has ended finds out at its next start which space is in use.
-        let _ = router.run_on(owner, Release { extents }).await;
-    }
-}
-
-/// Tells the operator when writes to the log failed. `reported` is the state that the last call reported.
-fn log_write_failures<E: Env>(store: &Store<E>, core: u16, reported: &mut (u64, bool)) {
-    let now = (store.log_moves(), store.is_failed());
-    if now.0 > reported.0 {
-        tracing::warn!(
-            "core {core}: a write to the log failed; it goes on in another segment, and the failed one is not used again before a restart. Look after the drive"
-        );
-    }
-    if now.1 && !reported.1 && store.check_present().is_ok() {
-        tracing::error!(
-            "core {core}: the log failed; its placement groups are read-only until a restart. Look after the drive first"
-        );
-    }
-    *reported = now;
-}
-
-/// Which volumes were reported as full, and when each was full last, monotonic nanoseconds.
-#[derive(Default)]
-struct FullVolumes(BTreeMap<VolumeId, u64>);
-
-impl FullVolumes {
-    /// A full volume is reported as having room again only when it has had room for this long, nanoseconds: cleaning
-    /// makes room again and again, and writes take it at once.
-    const HYSTERESIS_NS: u64 = 60_000_000_000;
-
-    /// Takes note of the volumes that are full now. Returns those to report as full, and those to report as having room again.
-    fn note(&mut self, full: &[VolumeId], now_ns: u64) -> (Vec<VolumeId>, Vec<VolumeId>) {
-        let new = full.iter().filter(|volume| self.0.insert(**volume, now_ns).is_none()).copied().collect();
-        let has_recovered = |(_, full_ns): &(&VolumeId, &u64)| now_ns - **full_ns >= Self::HYSTERESIS_NS;
-        let again: Vec<VolumeId> = self.0.iter().filter(has_recovered).map(|(volume, _)| *volume).collect();
-        self.0.retain(|volume, _| !again.contains(volume));
-        (new, again)
-    }
-}
-
-/// Tells the operator when volumes have no room for new data, and when they have it again.
-fn log_full_volumes<E: Env>(store: &Store<E>, now_ns: u64, reported: &mut FullVolumes) {
-    if store.is_failed() {
-        // A failed store refuses all writes, whatever room its volumes have.
-        return;
-    }
-    let (new, again) = reported.note(&store.full_volumes(), now_ns);
-    for volume in new {
-        tracing::warn!("{}; reads and deletions go on", StoreError::Full { volume });
-    }
-    for volume in again {
-        tracing::info!("volume {} has room for new data again", volume.0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_volume_at_the_edge_of_full_is_reported_once() {
-        const ONE: VolumeId = VolumeId(1);
-        let (mut reported, second_ns) = (FullVolumes::default(), 1_000_000_000);
-        assert_eq!(reported.note(&[ONE], 0), (vec![ONE], vec![]));
-        for second in 1..200 {
-            let full: &[VolumeId] = if second % 2 == 0 { &[ONE] } else { &[] };
-            assert_eq!(reported.note(full, second * second_ns), (vec![], vec![]), "second {second}");
-        }
-        assert_eq!(reported.note(&[], 300 * second_ns), (vec![], vec![ONE]));
-        assert_eq!(reported.note(&[ONE], 301 * second_ns), (vec![ONE], vec![]));
-    }
 }

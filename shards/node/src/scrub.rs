@@ -1,56 +1,44 @@
-//! Scrubbing as background work of one core: runs deep and light passes at their pace, reads fresh writes back, and logs the
-//! damage that these find.
+//! Runs deep scrubs, shallow scrubs and read-back checks as background jobs, and logs the
+//! corruption that they find.
 //!
-//! Invariant: damage is logged once, with the remedy; the store decides what is damage, nothing here does. Runs on each data
-//! core, as three background tasks that give way to all other work on the device.
+//! The store decides what counts as corruption. This module logs each finding once, together with
+//! its remedy. Runs on every data core.
 
-use std::{cell::Cell, rc::Rc};
+use std::rc::Rc;
 
-use stria_base::PgId;
+use stria_base::{PgId, Throttle};
 use stria_engine::{EngineError, calls::GetReferencedSpace};
-use stria_env::{
-    Env,
-    sync::{Notify, race},
-};
+use stria_env::Env;
+use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_store::{Corruption, CorruptionKind, PgState, ScrubConfig, Store, StoreError};
 
 use crate::maintenance::Maintenance;
 
-/// Pause between two checks for work, nanoseconds.
+/// Interval at which scrub jobs check for work, in nanoseconds.
 const POLL_INTERVAL_NS: u64 = 1_000_000_000;
-const NS_PER_S: u64 = 1_000_000_000;
-/// Pause after an error of the device, nanoseconds.
-const RETRY_NS: u64 = 60 * NS_PER_S;
+/// Delay after a device error, in nanoseconds.
+const RETRY_NS: u64 = 60_000_000_000;
 
-/// A kind of scrub pass that an operator can ask for.
+/// A kind of scrub pass that an operator can request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
-    /// Verifies the runs and the copies of superblock, device map and manifest, and compares the space in use with the rows.
+    /// Verifies the runs and all copies of the superblock, device map and manifest, and checks the
+    /// allocated space against the rows.
     Shallow,
-    /// Reads back and verifies every stored byte.
+    /// Reads and verifies every stored byte.
     Deep,
 }
 
-/// Scrub passes that an operator asked this core for.
-#[derive(Default)]
-pub(crate) struct ScrubRequests {
-    shallow: Cell<bool>,
-    deep: Cell<bool>,
-    changed: Notify,
-}
-
-impl ScrubRequests {
-    /// Asks for a pass to begin now; a deep pass runs as fast as its share of the device allows.
-    pub fn request_scrub(&self, pass: Pass) {
-        match pass {
-            Pass::Shallow => self.shallow.set(true),
-            Pass::Deep => self.deep.set(true),
+impl Pass {
+    pub(crate) fn job_name(self) -> &'static str {
+        match self {
+            Self::Shallow => "shallow-scrub",
+            Self::Deep => "deep-scrub",
         }
-        self.changed.notify_all();
     }
 }
 
-/// Starts the scrub tasks of this core, unless its volume is missing.
+/// Starts the scrub jobs of this core, unless its volume is missing.
 pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfig) {
     let store = maintenance.store();
     store.configure_scrub(config);
@@ -59,58 +47,66 @@ pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfi
     }
     for pg in store.pgs().filter(|pg| store.pg_state(*pg) == PgState::NeedsRepair) {
         tracing::error!(
-            "placement group {} needs repair: an acknowledged write may be lost. It is read-only. Stop the server, run `stria fsck`, then `stria fsck --repair`; docs/integrity.md says what each remedy costs",
+            "placement group {} needs repair and is read-only: an acknowledged write may be lost. Stop the server, run `stria fsck`, then `stria fsck --repair`; docs/integrity.md explains the consequences of each remedy",
             pg.0
         );
     }
-    maintenance.env().spawn(watch_requests(maintenance.clone()));
-    maintenance.env().spawn(deep(maintenance.clone(), config.deep_ns));
-    maintenance.env().spawn(shallow(maintenance.clone(), config.shallow_ns));
-    maintenance.env().spawn(read_back(maintenance.clone()));
-}
-
-/// Lets a deep pass go faster when an operator asks for one.
-async fn watch_requests<E: Env>(maintenance: Rc<Maintenance<E>>) {
-    while !maintenance.is_stopped() {
-        let changed = maintenance.scrub_requests.changed.notified();
-        if maintenance.scrub_requests.deep.take() {
-            maintenance.store().expedite_scrub(true);
-        }
-        changed.await;
+    for pass in [Pass::Deep, Pass::Shallow] {
+        maintenance.scheduler().add(ScrubJob { maintenance: maintenance.clone(), config, pass });
     }
+    maintenance.scheduler().add(ReadBackJob(store.clone()));
 }
 
-async fn deep<E: Env>(maintenance: Rc<Maintenance<E>>, period_ns: u64) {
-    let store = maintenance.store();
-    while !maintenance.is_stopped() {
-        // When an operator asks for a deep pass while one runs, that one is finished and no new one begins: what it has read
-        // already need not be read again.
-        match store.scrub_deep().await {
-            Ok(()) => store.expedite_scrub(false),
-            Err(error) => failed(&maintenance, "deep", &error.into()).await,
-        }
-        report(store);
-        // A pass over a nearly empty store ends at once, so there is a pause before the next pass.
-        let changed = maintenance.scrub_requests.changed.notified();
-        race(maintenance.env().sleep(POLL_INTERVAL_NS.max(period_ns / 1000)), changed).await;
+/// Performs one scrub pass per run.
+struct ScrubJob<E: Env> {
+    maintenance: Rc<Maintenance<E>>,
+    config: ScrubConfig,
+    pass: Pass,
+}
+
+impl<E: Env> Job for ScrubJob<E> {
+    fn name(&self) -> &'static str {
+        self.pass.job_name()
     }
-}
 
-async fn shallow<E: Env>(maintenance: Rc<Maintenance<E>>, period_ns: u64) {
-    let store = maintenance.store();
-    while !maintenance.is_stopped() {
-        let done_ms = store.scrub_stats().mark.shallow_done_ms;
-        // The age is `None` when the clock was set back; a pass is due then.
-        let age_ms = maintenance.env().wall_ms().checked_sub(done_ms);
-        let is_due = age_ms.is_none_or(|age_ms| age_ms >= period_ns / 1_000_000);
-        if is_due || maintenance.scrub_requests.shallow.take() {
-            if let Err(error) = shallow_pass(&maintenance).await {
-                failed(&maintenance, "light", &error).await;
+    fn priority(&self) -> Priority {
+        Priority::Background
+    }
+
+    fn budget(&self) -> Throttle {
+        self.config.throttle()
+    }
+
+    fn schedule(&self) -> Schedule {
+        let interval_ns = match self.pass {
+            Pass::Shallow => POLL_INTERVAL_NS,
+            // A deep pass spreads itself over its period, but finishes at once on a nearly empty store.
+            Pass::Deep => POLL_INTERVAL_NS.max(self.config.deep_ns / 1000),
+        };
+        Schedule { initial_delay_ns: 0, interval_ns, retry_ns: RETRY_NS }
+    }
+
+    fn is_due(&self) -> bool {
+        if self.pass == Pass::Deep || self.maintenance.is_shallow_scrub_requested.get() {
+            return true;
+        }
+        let store = self.maintenance.store();
+        // The age is `None` if the clock was set back. A pass is due in that case too.
+        let age_ms = store.wall_ms().checked_sub(store.scrub_stats().mark.shallow_done_ms);
+        age_ms.is_none_or(|age_ms| age_ms >= self.config.shallow_ns / 1_000_000)
+    }
+
+    async fn run(&mut self) -> Result<(), JobError> {
+        let store = self.maintenance.store();
+        let result = match self.pass {
+            Pass::Deep => store.scrub_deep().await.map(|()| store.expedite_scrub(false)).map_err(Into::into),
+            Pass::Shallow => {
+                self.maintenance.is_shallow_scrub_requested.set(false);
+                shallow_pass(&self.maintenance).await
             }
-            report(store);
-        }
-        let changed = maintenance.scrub_requests.changed.notified();
-        race(maintenance.env().sleep(POLL_INTERVAL_NS), changed).await;
+        };
+        report(store);
+        Ok(result?)
     }
 }
 
@@ -136,24 +132,32 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
     Ok(store.end_scrub_shallow().await?)
 }
 
-async fn read_back<E: Env>(maintenance: Rc<Maintenance<E>>) {
-    let store = maintenance.store();
-    while !maintenance.is_stopped() {
-        maintenance.env().sleep(POLL_INTERVAL_NS).await;
-        if let Err(error) = store.read_back().await {
-            failed(&maintenance, "read-back", &error.into()).await;
-        }
-        report(store);
-    }
-}
+/// Reads back a sample of recent writes, and logs the findings of a scrub pass that is still running.
+struct ReadBackJob<E: Env>(Store<E>);
 
-async fn failed<E: Env>(maintenance: &Maintenance<E>, what: &str, error: &EngineError) {
-    if maintenance.is_stopped() {
-        return;
+impl<E: Env> Job for ReadBackJob<E> {
+    fn name(&self) -> &'static str {
+        "read-back"
     }
-    let core = maintenance.env().core().0;
-    tracing::warn!("core {core}: the {what} scrub stopped: {error}; it goes on in a minute");
-    maintenance.env().sleep(RETRY_NS).await;
+
+    fn priority(&self) -> Priority {
+        Priority::Background
+    }
+
+    fn budget(&self) -> Throttle {
+        // The sampling rate already bounds this work.
+        Throttle::UNLIMITED
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule { retry_ns: RETRY_NS, ..Schedule::every(POLL_INTERVAL_NS) }
+    }
+
+    async fn run(&mut self) -> Result<(), JobError> {
+        let result = self.0.read_back().await;
+        report(&self.0);
+        Ok(result?)
+    }
 }
 
 /// Logs the damage that was found since the last call.

@@ -66,6 +66,8 @@ mod regressions;
 #[cfg(test)]
 mod router_tests;
 #[cfg(test)]
+mod scheduler_tests;
+#[cfg(test)]
 mod sweep_tests;
 #[cfg(test)]
 mod tail_tests;

@@ -89,8 +89,8 @@ impl<E: Env> Store<E> {
         }
         let disk = self.0.volumes.disk(segment.volume)?.clone();
         let mut window = self.reader_for(segment, &disk).one_read_at_a_time();
-        let (mut corrupt_range, mut pace, mut batch) =
-            (CorruptRange::default(), self.pace(), Batch::default());
+        let (mut corrupt_range, mut timer, mut batch) =
+            (CorruptRange::default(), self.step_timer(), Batch::default());
         while let Some(header) = next_frame(&mut window, segment, &mut corrupt_range).await? {
             let payload = window.payload(&header);
             // Rows stay in memory until their new place is published: a row that was paged out before would keep the old place.
@@ -114,7 +114,7 @@ impl<E: Env> Store<E> {
             if batch.bytes >= BATCH_BYTES {
                 self.write_batch(&mut batch).await?;
             }
-            self.throttle_maintenance(&mut pace).await;
+            self.throttle_maintenance(&mut timer).await;
         }
         self.write_batch(&mut batch).await?;
         if corrupt_range.bytes > 0 {

@@ -139,7 +139,7 @@ impl<E: Env> Store<E> {
 
     /// Moves bodies, then runs, out of the segments that are being emptied.
     async fn move_out(&self) -> Result<(), StoreError> {
-        let (pgs, mut pace): (Vec<PgId>, _) = (self.pgs().collect(), self.pace());
+        let (pgs, mut timer): (Vec<PgId>, _) = (self.pgs().collect(), self.step_timer());
         for pg in pgs {
             let mut last: Option<Box<[u8]>> = None;
             loop {
@@ -148,7 +148,7 @@ impl<E: Env> Store<E> {
                 let Some((key, _)) = rows.last() else { break };
                 last = Some(key.clone());
                 self.move_bodies(pg, rows).await?;
-                self.throttle_maintenance(&mut pace).await;
+                self.throttle_maintenance(&mut timer).await;
             }
         }
         // The old places of the bodies are free when the moved rows are on stable media. Runs that lie in the segments

@@ -133,9 +133,8 @@ impl<E: Env> Store<E> {
             stats.pass_bytes += if is_deep { bytes } else { 0 };
         });
         let config = state.config.get();
-        let share = u64::from(config.share_percent);
-        let of_share = took_ns.saturating_mul(100 - share) / share;
-        let of_period = if is_deep && !state.is_expedited.get() {
+        let share_pause_ns = config.throttle().pause_ns(took_ns);
+        let period_pause_ns = if is_deep && !state.is_expedited.get() {
             let pass_ns = u128::from(config.deep_ns) * PASS_SHARE_PERCENT / 100;
             // Bodies may lie on volumes of other cores, so a pass may read more than this core's volumes have in use.
             let total = self.bytes_in_use().max(state.stats.get().pass_bytes).max(1);
@@ -144,10 +143,10 @@ impl<E: Env> Store<E> {
         } else {
             0
         };
-        self.0.env.sleep(of_share).await;
-        if of_period > of_share {
+        self.0.env.sleep(share_pause_ns).await;
+        if period_pause_ns > share_pause_ns {
             let expedited = state.expedited.notified();
-            race(self.0.env.sleep(of_period - of_share), expedited).await;
+            race(self.0.env.sleep(period_pause_ns - share_pause_ns), expedited).await;
         }
     }
 

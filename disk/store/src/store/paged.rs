@@ -296,7 +296,7 @@ impl<E: Env> Store<E> {
             return Ok(false);
         }
         let before_ns = self.0.paged_out_ns.replace(self.0.env.mono_ns());
-        let (mut rows, mut pace) = (IndexBuilder::default(), self.pace());
+        let (mut rows, mut timer) = (IndexBuilder::default(), self.step_timer());
         let mut cursor = Cursor::new(self, id, Bound::Unbounded, CursorMode::Rows);
         let mut add = |key: &[u8], found: RunRowView<'_>| {
             found.row.iter().for_each(|row| rows.push(key, row));
@@ -306,7 +306,7 @@ impl<E: Env> Store<E> {
             if self.is_stopping() {
                 return Ok(false);
             }
-            self.throttle_maintenance(&mut pace).await;
+            self.throttle_maintenance(&mut timer).await;
         }
         self.pg(id).borrow_mut().page_in(rows.finish());
         self.0.paged_out_ns.set(before_ns);

@@ -66,7 +66,7 @@ impl<E: Env> Store<E> {
             Rows::Merged(mode) => Some(Cursor::new(self, pg, Bound::Unbounded, mode)),
             Rows::All | Rows::Changed => None,
         };
-        let (mut last, mut pace): (Option<Box<[u8]>>, _) = (None, self.pace());
+        let (mut last, mut timer): (Option<Box<[u8]>>, _) = (None, self.step_timer());
         loop {
             let from = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let next = match (&mut cursor, rows) {
@@ -85,7 +85,7 @@ impl<E: Env> Store<E> {
                 let blocks = builder.take_blocks();
                 run.bytes += blocks.len() as u64;
                 join(&mut run.extents, self.write_extents(&blocks, false, extents).await?);
-                self.throttle_maintenance(&mut pace).await;
+                self.throttle_maintenance(&mut timer).await;
             }
             let Some(next) = next else { break };
             last = Some(next);

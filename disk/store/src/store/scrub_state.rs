@@ -7,7 +7,7 @@ use std::{
     collections::VecDeque,
 };
 
-use stria_base::{PgId, VolumeId};
+use stria_base::{PgId, Throttle, VolumeId};
 use stria_env::sync::Notify;
 
 use crate::{
@@ -28,6 +28,14 @@ pub struct ScrubConfig {
     pub share_percent: u32,
     /// One in this many committed changes is read back; 0 for none.
     pub read_back_one_in: u64,
+}
+
+impl ScrubConfig {
+    /// Returns the throttle that limits each scrub pass to `share_percent` of the time.
+    #[must_use]
+    pub fn throttle(&self) -> Throttle {
+        Throttle::duty_cycle(self.share_percent)
+    }
 }
 
 impl Default for ScrubConfig {

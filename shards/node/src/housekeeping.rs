@@ -1,0 +1,141 @@
+//! Small periodic tasks of one core: returning freed extents to the cores that own them, expiring
+//! backup holds, paging PGs back into memory, and logging changes in the health of the store.
+
+use std::collections::BTreeMap;
+
+use stria_base::{Throttle, VolumeId};
+use stria_engine::calls::Release;
+use stria_env::Env;
+use stria_jobs::{Job, JobError, Priority, Schedule};
+use stria_pg::Router;
+use stria_store::{Store, StoreError};
+
+use crate::maintenance::POLL_INTERVAL_NS;
+
+pub(crate) struct HousekeepingJob<E: Env> {
+    router: Router<E>,
+    reported_log_state: (u64, bool),
+    full_volumes: FullVolumes,
+}
+
+impl<E: Env> HousekeepingJob<E> {
+    pub(crate) fn new(router: Router<E>) -> Self {
+        Self { router, reported_log_state: (0, false), full_volumes: FullVolumes::default() }
+    }
+}
+
+impl<E: Env> Job for HousekeepingJob<E> {
+    fn name(&self) -> &'static str {
+        "housekeeping"
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Reclaim { is_exclusive: true }
+    }
+
+    fn budget(&self) -> Throttle {
+        self.router.engine().store().maintenance_throttle()
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule::every(POLL_INTERVAL_NS)
+    }
+
+    async fn run(&mut self) -> Result<(), JobError> {
+        let (store, env) = (self.router.engine().store(), self.router.env());
+        let core = env.core().0;
+        release_foreign_extents(&self.router).await;
+        log_write_failures(store, core, &mut self.reported_log_state);
+        if let Some(reason) = store.expire_backup_hold() {
+            tracing::warn!(core, reason, "aborted the running backup");
+        }
+        store.retry_growth().await;
+        log_full_volumes(store, env.mono_ns(), &mut self.full_volumes);
+        if let Some(pg) = store.page_in_candidate()
+            && let Err(error) = store.page_in(pg).await
+        {
+            return Err(format!("cannot load the index of placement group {}: {error}", pg.0).into());
+        }
+        Ok(())
+    }
+}
+
+/// Gives space that this core has freed on volumes of other cores back to those.
+pub async fn release_foreign_extents<E: Env>(router: &Router<E>) {
+    let mut by_owner = BTreeMap::<_, Vec<_>>::new();
+    for extent in router.engine().store().take_foreign_frees() {
+        by_owner.entry(extent.volume.owner(router.core_count())).or_default().push(extent);
+    }
+    for (owner, extents) in by_owner {
+        // A core that has ended finds out at its next start which space is in use.
+        let _ = router.run_on(owner, Release { extents }).await;
+    }
+}
+
+/// Tells the operator when writes to the log failed. `reported` is the state that the last call reported.
+fn log_write_failures<E: Env>(store: &Store<E>, core: u16, reported: &mut (u64, bool)) {
+    let now = (store.log_moves(), store.is_failed());
+    if now.0 > reported.0 {
+        tracing::warn!(
+            "core {core}: a write to the log failed; it goes on in another segment, and the failed one is not used again before a restart. Look after the drive"
+        );
+    }
+    if now.1 && !reported.1 && store.check_present().is_ok() {
+        tracing::error!(
+            "core {core}: the log failed; its placement groups are read-only until a restart. Look after the drive first"
+        );
+    }
+    *reported = now;
+}
+
+/// Which volumes were reported as full, and when each was full last, monotonic nanoseconds.
+#[derive(Default)]
+struct FullVolumes(BTreeMap<VolumeId, u64>);
+
+impl FullVolumes {
+    /// A full volume is reported as having room again only when it has had room for this long, nanoseconds: cleaning
+    /// makes room again and again, and writes take it at once.
+    const HYSTERESIS_NS: u64 = 60_000_000_000;
+
+    /// Takes note of the volumes that are full now. Returns those to report as full, and those to report as having room again.
+    fn note(&mut self, full: &[VolumeId], now_ns: u64) -> (Vec<VolumeId>, Vec<VolumeId>) {
+        let new = full.iter().filter(|volume| self.0.insert(**volume, now_ns).is_none()).copied().collect();
+        let has_recovered = |(_, full_ns): &(&VolumeId, &u64)| now_ns - **full_ns >= Self::HYSTERESIS_NS;
+        let again: Vec<VolumeId> = self.0.iter().filter(has_recovered).map(|(volume, _)| *volume).collect();
+        self.0.retain(|volume, _| !again.contains(volume));
+        (new, again)
+    }
+}
+
+/// Tells the operator when volumes have no room for new data, and when they have it again.
+fn log_full_volumes<E: Env>(store: &Store<E>, now_ns: u64, reported: &mut FullVolumes) {
+    if store.is_failed() {
+        // A failed store refuses all writes, whatever room its volumes have.
+        return;
+    }
+    let (new, again) = reported.note(&store.full_volumes(), now_ns);
+    for volume in new {
+        tracing::warn!("{}; reads and deletions go on", StoreError::Full { volume });
+    }
+    for volume in again {
+        tracing::info!("volume {} has room for new data again", volume.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_at_the_edge_of_full_is_reported_once() {
+        const ONE: VolumeId = VolumeId(1);
+        let (mut reported, second_ns) = (FullVolumes::default(), 1_000_000_000);
+        assert_eq!(reported.note(&[ONE], 0), (vec![ONE], vec![]));
+        for second in 1..200 {
+            let full: &[VolumeId] = if second % 2 == 0 { &[ONE] } else { &[] };
+            assert_eq!(reported.note(full, second * second_ns), (vec![], vec![]), "second {second}");
+        }
+        assert_eq!(reported.note(&[], 300 * second_ns), (vec![], vec![ONE]));
+        assert_eq!(reported.note(&[ONE], 301 * second_ns), (vec![ONE], vec![]));
+    }
+}
