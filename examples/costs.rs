@@ -18,9 +18,11 @@ use stria::{
         metrics::{Counters, Served},
     },
 };
-use stria_accounts::{AccessKey, Accounts, Change, Command, Document, Entity, Identity, Kind, Opener};
+use stria_accounts::{
+    AccessKey, Accounts, Change, Command, Document, Entity, Identity, Kind, SecretDecryptor,
+};
 use stria_base::CoreId;
-use stria_bucket::{Ask, BucketView, Decision, Needs, Permission, Settings, Want, decide};
+use stria_bucket::{AuthzRequest, BucketView, Decision, Needs, Permission, RequiredAccess, Settings, decide};
 use stria_http::Head;
 use stria_iam::{Action, Context, Key};
 use stria_runtime::{CoreConfig, run};
@@ -98,7 +100,7 @@ fn accounts() -> Accounts {
         },
         Change::CreateKey(key),
     ];
-    let opener = Opener::new(|_| Some(Zeroizing::new(SECRET.to_owned())));
+    let opener = SecretDecryptor::new(|_| Some(Zeroizing::new(SECRET.to_owned())));
     let empty = Accounts::load(std::iter::empty(), opener).expect("empty");
     changes.into_iter().fold(empty, |accounts, change| {
         accounts.apply(&Command { account: ACCOUNT.into(), change }).expect("permitted")
@@ -155,7 +157,7 @@ fn rights(identities: &Identities, head: &Head) {
         virtual_bucket: None,
         refuses_v2: false,
     };
-    let want = Want { actions: &[Action::GetObject], needs: Needs::Object(Permission::Read) };
+    let want = RequiredAccess { actions: &[Action::GetObject], needs: Needs::Object(Permission::Read) };
     let bucket = BucketView { name: "docs", owner: OWNER, settings: &settings };
     let mut sign_in = || match verify(&mut cache, identities, head, &options) {
         Ok(Authenticated::Signed(verified)) => {
@@ -165,10 +167,11 @@ fn rights(identities: &Identities, head: &Head) {
     };
     // The server asks twice: before it looks the object up, and with the object's own list.
     let judge = |signer: &Identity| {
-        let ask = Ask { want, key: Some("folder/key"), is_version: false, context: &Facts::default() };
+        let ask =
+            AuthzRequest { want, key: Some("folder/key"), is_version: false, context: &Facts::default() };
         let first = decide(Some(&signer.principal), &bucket, &ask, None);
         let second = decide(Some(&signer.principal), &bucket, &ask, Some(None));
-        assert_eq!((first, second), (Decision::Later, Decision::Allowed));
+        assert_eq!((first, second), (Decision::NeedsObjectAcl, Decision::Allowed));
     };
     measure("signature, identity and policies", || judge(sign_in()));
     measure("  of it the signature", || {

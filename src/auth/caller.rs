@@ -61,7 +61,7 @@ impl<'a> CallerContext<'a> {
             Key::SourceIp => self.peer.map(|peer| peer.to_string().into()),
             Key::SecureTransport => Some(if self.tls_version.is_some() { "true" } else { "false" }.into()),
             Key::TlsVersion => self.tls_version.map(Into::into),
-            Key::AsksService => Some("false".into()),
+            Key::ViaService => Some("false".into()),
             Key::MfaPresent => session.map(|_| "false".into()),
             Key::CurrentTime => Some(date(state.now_ms())),
             Key::EpochTime => Some((state.now_ms() / 1000).to_string().into()),
@@ -81,7 +81,7 @@ impl<'a> CallerContext<'a> {
                 user.map(|user| (&*user.name).into())
             }
             Key::Groups => {
-                let rights = principal.and_then(|principal| principal.rights.as_deref());
+                let rights = principal.and_then(|principal| principal.permissions.as_deref());
                 return rights.iter().flat_map(|it| &it.groups).map(|name| (&**name).into()).collect();
             }
             Key::TokenIssueTime => session.map(|session| date(session.issued_ms)),
@@ -94,7 +94,7 @@ impl<'a> CallerContext<'a> {
                 let (account, provider) = (principal.arn_account(), &principal.web_identity()?.provider);
                 Some(format!("arn:aws:iam::{account}:oidc-provider/{provider}").into())
             }),
-            Key::Elsewhere(name) => {
+            Key::Other(name) => {
                 let identity = principal.and_then(Principal::web_identity);
                 let values = identity.map_or(&[][..], |identity| identity.values(name));
                 self.budget.spend(name.len() + SCAN_STEPS * values.len());

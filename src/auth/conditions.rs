@@ -224,7 +224,7 @@ impl Context for Facts<'_> {
                 let owner = self.bucket.map(|bucket| &*bucket.owner);
                 owner.and_then(|owner| self.request.identities.account_of(owner)).map(Into::into)
             }
-            Key::Elsewhere(name) if **name == *Key::TAG_KEYS || name.starts_with(Key::REQUEST_TAG_PREFIX) => {
+            Key::Other(name) if **name == *Key::TAG_KEYS || name.starts_with(Key::REQUEST_TAG_PREFIX) => {
                 return self.global_tag_values(name);
             }
             key => return self.caller().global_values(key),

@@ -9,8 +9,8 @@ pub mod conditions;
 pub mod required_access;
 
 use stria_bucket::{
-    Acl, Ask, Decision, Needs, Ownership, Want,
-    decide::{decide, may},
+    Acl, AuthzRequest, Decision, Needs, Ownership, RequiredAccess,
+    authorize::{decide, may},
 };
 use stria_engine::{
     EngineError,
@@ -19,10 +19,11 @@ use stria_engine::{
 };
 use stria_http::Head;
 use stria_iam::{
+    AccessRequest,
     Action::{
         self, CreateBucket, GetBucketLocation, ListAllMyBuckets, ListBucket, PutObject, PutObjectTagging,
     },
-    Dialect, Key, Question, Verdict,
+    Dialect, Key, Verdict,
 };
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
@@ -70,8 +71,8 @@ pub fn object_acl(meta: &ObjectMeta) -> Option<Acl> {
 }
 
 /// Decides whether the caller may do `want` with `target`.
-fn judge(request: &Request<'_>, bucket: &Bucket, want: Want, target: &Target<'_>) -> Decision {
-    let ask = Ask {
+fn judge(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target: &Target<'_>) -> Decision {
+    let ask = AuthzRequest {
         want,
         key: target.key,
         is_version: target.version != VersionSelector::Current,
@@ -88,7 +89,7 @@ fn judge(request: &Request<'_>, bucket: &Bucket, want: Want, target: &Target<'_>
 
 /// Returns whether `want` depends on tags or an object lock that are in the request's body, or at the
 /// copied object, and were not read yet. The handlers authorize the request again once they are.
-fn awaits_body(request: &Request<'_>, want: Want, target: &Target<'_>) -> bool {
+fn awaits_body(request: &Request<'_>, want: RequiredAccess, target: &Target<'_>) -> bool {
     let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
     match request.route.op() {
         Op::PutObjectTagging | Op::CopyObject => request.tags.is_none() && gives_tags(),
@@ -120,9 +121,14 @@ pub fn denied(request: &Request<'_>) -> S3Error {
 ///
 /// # Errors
 /// `AccessDenied`
-pub fn check(request: &Request<'_>, bucket: &Bucket, want: Want, target: &Target<'_>) -> Result<(), S3Error> {
+pub fn check(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    want: RequiredAccess,
+    target: &Target<'_>,
+) -> Result<(), S3Error> {
     match judge(request, bucket, want, target) {
-        Decision::Allowed | Decision::Later => Ok(()),
+        Decision::Allowed | Decision::NeedsObjectAcl => Ok(()),
         Decision::Denied => Err(denied(request)),
     }
 }
@@ -155,7 +161,7 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
         Op::PutObject | Op::CopyObject | Op::CreateMultipartUpload => check_write(request, bucket)?,
         // The handler authorises each key of the body. Callers that could not delete any key are refused here.
         Op::DeleteObjects => {
-            if !stria_bucket::decide::could(request.principal(), &bucket.view(), required_access::DELETE) {
+            if !stria_bucket::authorize::could(request.principal(), &bucket.view(), required_access::DELETE) {
                 return Err(ErrorCode::AccessDenied.into());
             }
         }
@@ -205,12 +211,18 @@ pub fn check_creation(request: &Request<'_>, values: Option<&[(Key, &str)]>) -> 
 pub fn may_list_all_buckets(request: &Request<'_>) -> Result<bool, S3Error> {
     let Err(error) = check_account(request, ListAllMyBuckets, "*", Some(&[])) else { return Ok(true) };
     let principal = request.principal();
-    let Some(rights) = principal.and_then(|principal| principal.rights.as_deref()) else { return Err(error) };
-    let question =
-        Question { action: ListAllMyBuckets, resource: "*", principal, context: &caller_context(request) };
+    let Some(rights) = principal.and_then(|principal| principal.permissions.as_deref()) else {
+        return Err(error);
+    };
+    let question = AccessRequest {
+        action: ListAllMyBuckets,
+        resource: "*",
+        principal,
+        context: &caller_context(request),
+    };
     let mut of_aws = rights.policies().filter(|policy| policy.dialect() == Dialect::Aws);
     let is_filtered = rights.policies().any(|policy| policy.dialect() == Dialect::Minio)
-        && !of_aws.any(|policy| policy.judge(&question) == Verdict::Denied);
+        && !of_aws.any(|policy| policy.evaluate(&question) == Verdict::Denied);
     if is_filtered { Ok(false) } else { Err(error) }
 }
 
@@ -349,7 +361,7 @@ pub async fn look_up(
     request: &Request<'_>,
     bucket: &Bucket,
     lookup: Lookup,
-    want: Want,
+    want: RequiredAccess,
 ) -> Result<Result<(Found, Option<PinGuard>), EngineError>, Failure> {
     let state = request.state;
     let (pg, key, version) = (lookup.locator.pg, lookup.locator.key.clone(), lookup.version);
@@ -427,7 +439,7 @@ pub async fn check_upload(
     match judge(request, bucket, want, &target) {
         Decision::Allowed => return Ok(()),
         Decision::Denied => return Err(ErrorCode::AccessDenied.into()),
-        Decision::Later => {}
+        Decision::NeedsObjectAcl => {}
     }
     match request.state.call(upload.locator.pg, FindUpload { upload: upload.clone() }).await {
         Ok(meta) => Ok(check(request, bucket, want, &Target { object: Some(&meta), ..target })?),
@@ -446,8 +458,8 @@ pub fn may_use_upload(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta)
         .is_ok()
 }
 
-fn upload_want(request: &Request<'_>) -> Want {
-    Want { needs: Needs::Upload, ..required_access::of(request.route.op()) }
+fn upload_want(request: &Request<'_>) -> RequiredAccess {
+    RequiredAccess { needs: Needs::Upload, ..required_access::of(request.route.op()) }
 }
 
 /// The owners that listings of a bucket show for its objects.

@@ -1,42 +1,42 @@
 //! The permissions that operations need, in the terms of policies and of access control lists (ACLs): one row for each
 //! operation.
 
-use stria_bucket::{Needs, Permission, Want};
+use stria_bucket::{Needs, Permission, RequiredAccess};
 use stria_iam::Action::{self, *};
 use stria_s3::Op;
 
-const fn want(needs: Needs, actions: &'static [Action]) -> Want {
-    Want { actions, needs }
+const fn want(needs: Needs, actions: &'static [Action]) -> RequiredAccess {
+    RequiredAccess { actions, needs }
 }
 
-const fn owner(actions: &'static [Action]) -> Want {
+const fn owner(actions: &'static [Action]) -> RequiredAccess {
     want(Needs::BucketOwner, actions)
 }
 
 /// Permission to list a bucket; a caller without it is not told whether a key exists.
-pub const LIST: Want = want(Needs::Bucket(Permission::Read), &[ListBucket]);
+pub const LIST: RequiredAccess = want(Needs::Bucket(Permission::Read), &[ListBucket]);
 /// Permission to read an object.
-pub const READ: Want = want(Needs::Object(Permission::Read), &[GetObject]);
+pub const READ: RequiredAccess = want(Needs::Object(Permission::Read), &[GetObject]);
 /// Permission to read the tags of an object.
-pub const READ_TAGS: Want = want(Needs::ObjectOwner, &[GetObjectTagging]);
+pub const READ_TAGS: RequiredAccess = want(Needs::ObjectOwner, &[GetObjectTagging]);
 /// Permission to write an object.
-pub const WRITE: Want = want(Needs::Bucket(Permission::Write), &[PutObject]);
+pub const WRITE: RequiredAccess = want(Needs::Bucket(Permission::Write), &[PutObject]);
 /// Permission to give tags to an object that is written.
-pub const WRITE_TAGS: Want = want(Needs::Bucket(Permission::Write), &[PutObjectTagging]);
+pub const WRITE_TAGS: RequiredAccess = want(Needs::Bucket(Permission::Write), &[PutObjectTagging]);
 /// Permission to set the ACL of an object that is being written: it comes with the write itself, unless the policy denies it.
-pub const WRITE_ACL: Want = want(Needs::Nothing, &[PutObjectAcl]);
+pub const WRITE_ACL: RequiredAccess = want(Needs::Nothing, &[PutObjectAcl]);
 /// Permission to delete an object.
-pub const DELETE: Want = want(Needs::Bucket(Permission::Write), &[DeleteObject]);
+pub const DELETE: RequiredAccess = want(Needs::Bucket(Permission::Write), &[DeleteObject]);
 /// Permission to bypass governance retention, a kind of object lock.
-pub const BYPASS: Want = owner(&[BypassGovernanceRetention]);
+pub const BYPASS: RequiredAccess = owner(&[BypassGovernanceRetention]);
 /// Permission to compare an object with an entity tag: who may delete only must not learn what an object contains. Who may list the
 /// bucket sees the tags of all objects anyway.
-pub const COMPARE: Want = want(Needs::Bucket(Permission::Read), &[GetObject]);
+pub const COMPARE: RequiredAccess = want(Needs::Bucket(Permission::Read), &[GetObject]);
 /// Permission to delete one version of an object: an ACL cannot grant it, because ACL grants cover the current version only.
-pub const DELETE_VERSION: Want = owner(&[DeleteObject]);
+pub const DELETE_VERSION: RequiredAccess = owner(&[DeleteObject]);
 
 /// The permissions that an operation needs. Source: S3 user guide, "Required permissions for Amazon S3 API operations".
-pub fn of(op: Op) -> Want {
+pub fn of(op: Op) -> RequiredAccess {
     match op {
         Op::HeadBucket | Op::ListObjects | Op::ListObjectsV2 => LIST,
         Op::ListObjectVersions => want(Needs::Bucket(Permission::Read), &[ListBucketVersions]),

@@ -362,7 +362,7 @@ impl Input {
 mod tests {
     use super::*;
     use stria_base::CoreId;
-    use stria_runtime::{Breaker, CoreConfig, run};
+    use stria_runtime::{AbortHandle, CoreConfig, run};
 
     use crate::qos::Budgets;
 
@@ -372,8 +372,9 @@ mod tests {
         const HOUR_NS: u64 = 3_600_000 * NS_PER_MS;
         run(CoreConfig::new(CoreId(0)), async |core| {
             let shares = Shares::new(Budgets { buffers: 1 << 20, bodies: 1 << 20, lent: 1 << 20 });
-            let [busy, other] = [1, 2]
-                .map(|last| shares.enter(Some([192, 0, 2, last].into()), Breaker::default(), core.now_ns()));
+            let [busy, other] = [1, 2].map(|last| {
+                shares.enter(Some([192, 0, 2, last].into()), AbortHandle::default(), core.now_ns())
+            });
             for seat in [&other, &busy] {
                 shares.step(&core, &seat.holder).await;
             }

@@ -80,7 +80,7 @@ pub async fn serve(state: Rc<CoreState>, count: Option<ConnectionCount>, mut str
     let is_late = count.is_none();
     let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
     let mut peer = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
-    let seat = state.shares.enter(peer, stream.breaker(), runtime.now_ns());
+    let seat = state.shares.enter(peer, stream.abort_handle(), runtime.now_ns());
     let is_proxy = peer.is_some_and(|peer| state.shared.proxies.trust(peer));
     if is_proxy {
         match Box::pin(introduced(&state, &mut stream)).await {

@@ -18,7 +18,7 @@ use stria_env::{
     sync::{Receiver, oneshot},
 };
 use stria_pg::{BodySource, PIECE_BYTES};
-use stria_sse::{CHUNK_BYTES, Damaged, Opener, PLAIN_BYTES, TAG_BYTES};
+use stria_sse::{CHUNK_BYTES, CorruptChunk, Decryptor, PLAIN_BYTES, TAG_BYTES};
 use stria_store::{ExtentBody, StoreError, share};
 
 use crate::{
@@ -46,7 +46,7 @@ enum Source {
 #[derive(Clone)]
 struct Stored {
     body: BodySource<RealEnv>,
-    opener: Option<Opener>,
+    opener: Option<Decryptor>,
 }
 
 impl Stored {
@@ -299,7 +299,7 @@ async fn read_piece(state: &CoreState, stored: &Stored, from: u64, bytes: u64) -
     let plain = sealed.chunks(CHUNK_BYTES).map(|chunk| chunk.len().saturating_sub(TAG_BYTES)).sum();
     let mut buf = state.env.buf(plain).ok_or(StoreError::NoBuffer)?;
     buf.set_len(plain);
-    opener.open(first, &sealed, &mut buf).map_err(|Damaged { chunk }| StoreError::Corrupt {
+    opener.open(first, &sealed, &mut buf).map_err(|CorruptChunk { chunk }| StoreError::Corrupt {
         id: body.id,
         block: chunk,
         volume: body.extents[0].volume,

@@ -131,7 +131,7 @@ impl Request<'_> {
 
     /// Whether the signer is the operator or belongs to the account that owns the bucket.
     pub fn owns(&self, bucket: &Bucket) -> bool {
-        stria_bucket::decide::owns(self.principal(), &bucket.owner)
+        stria_bucket::authorize::owns(self.principal(), &bucket.owner)
     }
 
     /// Canonical id of the owner of an object that this request writes.

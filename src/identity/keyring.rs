@@ -9,7 +9,9 @@ use stria_base::BucketId;
 use stria_engine::{EngineError, object::ObjectMeta};
 use stria_http::base64;
 use stria_iam::kms_key_name;
-use stria_sse::{DataKey, Kek, KeyId, Method, Opener, RootKeys, Seal, Sealer, WrongKey, sealed_bytes};
+use stria_sse::{
+    DataKey, Decryptor, Encryptor, Kek, KeyEnvelope, KeyId, Method, RootKeys, WrongKey, encrypted_bytes,
+};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -129,7 +131,7 @@ impl Keyring {
     fn seal_text(keys: &RootKeys, purpose: &[&[u8]], text: &str) -> Option<String> {
         let root = keys.current()?;
         let (kek, key) = (keys.kek(root, purpose)?, DataKey::random());
-        let sealed = seal_whole(&mut Sealer::new(&key), text.as_bytes().to_vec());
+        let sealed = seal_whole(&mut Encryptor::new(&key), text.as_bytes().to_vec());
         Some(base64::encode(&[&root.0[..], &kek.wrap(&key), &sealed].concat()))
     }
 
@@ -139,9 +141,9 @@ impl Keyring {
         let (wrapped, body) = rest.split_first_chunk()?;
         let key = keys.kek(KeyId(*root), purpose)?.unwrap_key(wrapped).ok()?;
         let plain_bytes =
-            (0..=body.len()).rev().find(|plain| sealed_bytes(*plain as u64) == body.len() as u64)?;
+            (0..=body.len()).rev().find(|plain| encrypted_bytes(*plain as u64) == body.len() as u64)?;
         let mut out = Zeroizing::new(vec![0; plain_bytes]);
-        Opener::new(&key, body.len() as u64).open(0, body, &mut out).ok()?;
+        Decryptor::new(&key, body.len() as u64).open(0, body, &mut out).ok()?;
         String::from_utf8(out.to_vec()).ok().map(Zeroizing::new)
     }
 
@@ -154,7 +156,7 @@ impl Keyring {
 /// The encryption key of a new body.
 pub struct Sealing {
     /// The encryption method and the wrapped key, for the row.
-    pub seal: Seal,
+    pub seal: KeyEnvelope,
     key: DataKey,
 }
 
@@ -162,12 +164,12 @@ impl Sealing {
     /// Makes a new random key, and encrypts (wraps) it with the key `kek`.
     pub fn new(method: Method, kek: &Kek) -> Self {
         let key = DataKey::random();
-        Self { seal: Seal { method, wrapped: kek.wrap(&key) }, key }
+        Self { seal: KeyEnvelope { method, wrapped: kek.wrap(&key) }, key }
     }
 
     /// Makes the sealer that encrypts the body.
-    pub fn sealer(&self) -> Sealer {
-        Sealer::new(&self.key)
+    pub fn sealer(&self) -> Encryptor {
+        Encryptor::new(&self.key)
     }
 
     /// The digest that the ETag shows. When the body is encrypted under its bucket's key, it is the body's MD5, as clients
@@ -181,9 +183,9 @@ impl Sealing {
 }
 
 /// Seals a body that is in memory whole.
-pub fn seal_whole(sealer: &mut Sealer, mut bytes: Vec<u8>) -> Vec<u8> {
+pub fn seal_whole(sealer: &mut Encryptor, mut bytes: Vec<u8>) -> Vec<u8> {
     let plain = bytes.len();
-    bytes.resize(sealed_bytes(plain as u64) as usize, 0);
+    bytes.resize(encrypted_bytes(plain as u64) as usize, 0);
     sealer.seal(&mut bytes, plain, true);
     bytes
 }
@@ -200,7 +202,7 @@ impl BodyKeys {
     ///
     /// # Errors
     /// When `kek` did not wrap the key.
-    pub fn of(seal: &Seal, kek: Kek) -> Result<Self, WrongKey> {
+    pub fn of(seal: &KeyEnvelope, kek: Kek) -> Result<Self, WrongKey> {
         Ok(Self { key: kek.unwrap_key(&seal.wrapped)?, kek })
     }
 
@@ -209,7 +211,7 @@ impl BodyKeys {
     /// # Errors
     /// `UnreadableRow` when the part is not encrypted as its object is.
     pub fn of_part(&self, part: &ObjectMeta) -> Result<Self, EngineError> {
-        let seal = Seal::decode(&part.seal).ok_or(EngineError::UnreadableRow)?;
+        let seal = KeyEnvelope::decode(&part.seal).ok_or(EngineError::UnreadableRow)?;
         Self::of(&seal, self.kek.clone()).map_err(|_| EngineError::UnreadableRow)
     }
 
@@ -219,8 +221,8 @@ impl BodyKeys {
     }
 
     /// Makes the opener that decrypts the body; `bytes` is the length of the encrypted body.
-    pub fn opener(&self, bytes: u64) -> Opener {
-        Opener::new(&self.key, bytes)
+    pub fn opener(&self, bytes: u64) -> Decryptor {
+        Decryptor::new(&self.key, bytes)
     }
 
     /// Decrypts a small body that has `plain` bytes after decryption.
@@ -228,7 +230,7 @@ impl BodyKeys {
     /// # Errors
     /// `UnreadableRow` when the body cannot be decrypted, or is of another size.
     pub fn open_whole(&self, sealed: &Bytes, plain: u64) -> Result<Bytes, EngineError> {
-        if sealed.len() as u64 != sealed_bytes(plain) {
+        if sealed.len() as u64 != encrypted_bytes(plain) {
             return Err(EngineError::UnreadableRow);
         }
         let mut out = vec![0; plain as usize];
@@ -288,7 +290,7 @@ mod tests {
             secret_key: "secret".into(),
             account: "111122223333".into(),
             parent: "AK1".into(),
-            of: stria_accounts::SessionOf::Holder { secret_mark: 1 },
+            of: stria_accounts::SessionKind::Holder { secret_mark: 1 },
             issued_ms,
             expires_ms,
             limits: Vec::new(),

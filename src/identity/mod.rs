@@ -10,7 +10,7 @@ pub mod sessions;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use stria_accounts::{Accounts, Identity, SessionOf, TemporaryKey};
+use stria_accounts::{Accounts, Identity, SessionKind, TemporaryKey};
 use stria_iam::{Principal, PrincipalPattern};
 use stria_s3::{config::acl::Directory, response::Owner};
 use stria_sigv4::{AuthError, Secret, SecretSource};
@@ -132,11 +132,11 @@ impl Identities {
     #[must_use]
     pub fn with_session(&self, key: &TemporaryKey, token: &[u8]) -> Option<Self> {
         let identity = match &key.of {
-            SessionOf::Holder { secret_mark } => {
+            SessionKind::Holder { secret_mark } => {
                 let holder = self.by_access_key(&key.parent)?;
                 (holder.secret_mark() == *secret_mark).then(|| key.of_holder(holder))?
             }
-            SessionOf::Role { .. } => self.accounts.of_role(key)?,
+            SessionKind::Role { .. } => self.accounts.of_role(key)?,
         };
         Some(Self { session: Some(Arc::new((identity, token.into()))), ..self.clone() })
     }
@@ -149,7 +149,7 @@ impl Identities {
     #[must_use]
     pub fn session_bytes(&self) -> usize {
         let Some((identity, _)) = self.session.as_deref() else { return 0 };
-        let limits = identity.principal.rights.iter().flat_map(|rights| rights.limits.iter().flatten());
+        let limits = identity.principal.permissions.iter().flat_map(|rights| rights.limits.iter().flatten());
         let claims = identity.principal.web_identity().map_or(0, stria_iam::WebIdentity::memory_bytes);
         identity.principal.memory_bytes() + claims + limits.map(|policy| policy.memory_bytes()).sum::<usize>()
     }
@@ -226,7 +226,7 @@ fn principal(config: &IdentityConfig, all: &[IdentityConfig]) -> Principal {
         is_root: config.root,
         is_operator: false,
         owner_ids,
-        rights: None,
+        permissions: None,
         ..Principal::default()
     }
 }

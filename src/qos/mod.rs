@@ -20,7 +20,7 @@ use stria_env::{
     Env,
     sync::{Either, Sender, oneshot, race},
 };
-use stria_runtime::Breaker;
+use stria_runtime::AbortHandle;
 
 use crate::host::env::RealEnv;
 pub use slots::Errand;
@@ -112,7 +112,7 @@ pub struct Holder {
     waits_since_ns: Cell<u64>,
     /// Whether the connection's last request was refused because its client has too many that wait.
     is_refused: Cell<bool>,
-    breaker: Breaker,
+    breaker: AbortHandle,
 }
 
 impl Holder {
@@ -228,7 +228,7 @@ impl Shares {
 
     /// Adds a connection of the client at `address`; from `now_ns` on the server counts as waiting for this client.
     #[must_use]
-    pub fn enter(self: &Rc<Self>, address: Option<IpAddr>, breaker: Breaker, now_ns: u64) -> Seat {
+    pub fn enter(self: &Rc<Self>, address: Option<IpAddr>, breaker: AbortHandle, now_ns: u64) -> Seat {
         let key = client_of(address);
         let client = self.clients.borrow_mut().entry(key).or_default().clone();
         let holder = Rc::new(Holder {
@@ -463,7 +463,7 @@ mod tests {
     }
 
     pub(super) fn enter(shares: &Rc<Shares>, address: &str, now_ns: u64) -> Seat {
-        shares.enter(Some(address.parse().expect("an address")), Breaker::default(), now_ns)
+        shares.enter(Some(address.parse().expect("an address")), AbortHandle::default(), now_ns)
     }
 
     fn take_all(shares: &Rc<Shares>, seat: &Seat, bytes: u64) -> Vec<Hold> {

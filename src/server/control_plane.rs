@@ -4,7 +4,7 @@
 
 use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
 
-use stria_accounts::{Change, Opener};
+use stria_accounts::{Change, SecretDecryptor};
 use stria_meta::{
     Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
 };
@@ -36,7 +36,7 @@ pub(super) fn open(
     let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
     let identities = Fixed::new(credentials, root_id, &config.identities, config.owner_display_name);
     let keyring = keyring.clone();
-    let opener = Opener::new(move |key| keyring.open_secret(&key.id, &key.sealed));
+    let opener = SecretDecryptor::new(move |key| keyring.open_secret(&key.id, &key.sealed));
     let owner_of = |owner: &str| identities.canonical_owner(owner);
     let has_served = directory.store()?.is_some();
     // A node that opens an older state than it joined with has forgotten what it promised in Raft.

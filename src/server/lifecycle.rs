@@ -9,7 +9,7 @@ use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
 use stria_base::{PgId, Throttle, ids::pg_in_bucket};
 use stria_bucket::{
     TagSet,
-    lifecycle::{Lifecycle, Standing, Subject, Verdict},
+    lifecycle::{Lifecycle, Subject, Verdict, VersionState},
 };
 use stria_engine::{
     EngineError, Operation,
@@ -166,7 +166,7 @@ fn may_expire(state: &CoreState) -> bool {
 struct Seen {
     key: Box<[u8]>,
     version: (VersionId, RowHead),
-    standing: Standing,
+    standing: VersionState,
 }
 
 /// Goes through a listing of versions, and finds out which are current, noncurrent, or a delete marker without older versions.
@@ -188,7 +188,7 @@ impl Walk {
         let modified_ms = Some(version.1.modified_ms);
         if let Some(since_ms) = self.newer_ms.filter(|_| entry.key == self.key) {
             self.marker = None;
-            let standing = Standing::Noncurrent { since_ms, newer: self.noncurrent };
+            let standing = VersionState::Noncurrent { since_ms, newer: self.noncurrent };
             self.noncurrent += 1;
             seen.push(Seen { key: entry.key, version, standing });
         } else {
@@ -198,7 +198,7 @@ impl Walk {
             if version.1.is_delete_marker {
                 self.marker = Some(version);
             } else {
-                seen.push(Seen { key: entry.key, version, standing: Standing::Current });
+                seen.push(Seen { key: entry.key, version, standing: VersionState::Current });
             }
         }
         self.newer_ms = modified_ms;
@@ -210,7 +210,7 @@ impl Walk {
         seen.extend(marker.map(|version| Seen {
             key: self.key.clone(),
             version,
-            standing: Standing::LoneDeleteMarker,
+            standing: VersionState::LoneDeleteMarker,
         }));
     }
 }
@@ -322,7 +322,7 @@ impl<'a> Pass<'a> {
             if after.is_none() {
                 walk.end(&mut seen);
             }
-            seen.retain(|seen| self.judge(seen, None) != Verdict::Stays);
+            seen.retain(|seen| self.judge(seen, None) != Verdict::Keep);
             let acts = join_all(seen.iter().map(|seen| self.act(pg, seen))).await;
             acts.into_iter().for_each(|outcome| self.note(outcome));
             if after.is_none() {
@@ -361,12 +361,12 @@ impl<'a> Pass<'a> {
         match verdict {
             // The rules may have changed while the page was listed.
             _ if !self.holds() => {}
-            Verdict::Stays => {}
-            Verdict::Goes => {
+            Verdict::Keep => {}
+            Verdict::Expire => {
                 let (standing, deed) = match seen.standing {
-                    Standing::Current => (expire::VersionState::Current, Deed::Expired),
-                    Standing::Noncurrent { .. } => (expire::VersionState::Noncurrent, Deed::Noncurrent),
-                    Standing::LoneDeleteMarker => (expire::VersionState::LoneDeleteMarker, Deed::Marker),
+                    VersionState::Current => (expire::VersionState::Current, Deed::Expired),
+                    VersionState::Noncurrent { .. } => (expire::VersionState::Noncurrent, Deed::Noncurrent),
+                    VersionState::LoneDeleteMarker => (expire::VersionState::LoneDeleteMarker, Deed::Marker),
                 };
                 let mode = self.state.bucket(&self.bucket.name).map(|bucket| bucket.settings.versioning);
                 let mode = mode.ok_or(EngineError::NoSuchBucket)?;
@@ -374,7 +374,7 @@ impl<'a> Pass<'a> {
                     self.count(deed);
                 }
             }
-            Verdict::Moves(class) => {
+            Verdict::Transition(class) => {
                 let Ok(class) = stored_class(class) else { return Ok(()) };
                 let change = MetadataChange::Class { of: *id, class };
                 self.state.router.call(pg, UpdateMetadata { locator, version: named, change }).await?;

@@ -20,7 +20,7 @@ pub fn sealed(method: &'static str, target: &str, secret: &str, body: &Value) ->
 }
 
 fn opened(answer: &Answer, secret: &str) -> Value {
-    let text = stria_madmin::open(secret, &answer.body).expect("sealed for the caller");
+    let text = stria_madmin::open(secret, &answer.body).expect("encrypted for the caller");
     serde_json::from_slice(&text).expect("JSON")
 }
 

@@ -3,9 +3,9 @@
 use stria_accounts::{AccessKey, Account, Change};
 
 use crate::{
-    Asking, Plan,
-    answer::{self, Answer, Node},
+    ApiCall, Plan,
     error::{ApiError, Code},
+    response::{self, Node, Response},
 };
 
 fn shown(account: &Account) -> Node {
@@ -19,7 +19,7 @@ fn shown(account: &Account) -> Node {
     ])
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     pub fn check_operator(&self) -> Result<(), ApiError> {
         if self.request.principal.is_operator {
             // The policy of his access key or session may still forbid it.
@@ -42,7 +42,7 @@ impl Asking<'_> {
         let key = self.new_key(None)?;
         let (canonical_id, now_ms) = (self.random_digits(64, 16), self.request.now_ms);
         let id = format!("1{}", self.random_digits(11, 10));
-        let mut key_shown = answer::key(&key.0, "", now_ms);
+        let mut key_shown = response::key(&key.0, "", now_ms);
         key_shown.push(("SecretAccessKey", key.1.into()));
         let record = stria_accounts::AccountRecord {
             id: id.clone(),
@@ -51,9 +51,10 @@ impl Asking<'_> {
             created_ms: now_ms,
             quota: None,
         };
-        let answer = vec![("Account", shown(&Account::new(record))), ("AccessKey", Node::Fields(key_shown))];
+        let response =
+            vec![("Account", shown(&Account::new(record))), ("AccessKey", Node::Fields(key_shown))];
         let change = Change::CreateAccount { name, canonical_id, now_ms, root_key: Some(key.0) };
-        let plan = self.changes(change, Answer::with(answer));
+        let plan = self.changes(change, Response::with(response));
         Ok(Plan {
             command: plan.command.map(|command| stria_accounts::Command { account: id, ..command }),
             ..plan
@@ -63,7 +64,7 @@ impl Asking<'_> {
     pub fn list_accounts(&self) -> Result<Plan, ApiError> {
         self.check_operator()?;
         let all = Node::List(self.request.accounts.all().map(|account| shown(account)).collect());
-        Ok(self.reads(Answer::with(vec![("Accounts", all), ("IsTruncated", false.into())])))
+        Ok(self.reads(Response::with(vec![("Accounts", all), ("IsTruncated", false.into())])))
     }
 
     /// Removes the account that the request names; the operator's own stays.
@@ -74,7 +75,7 @@ impl Asking<'_> {
             let text = "This account is the operator's own, and stays.";
             return Err(ApiError::new(Code::DeleteConflict, text.to_owned()));
         }
-        Ok(self.changes(Change::DeleteAccount, Answer::EMPTY))
+        Ok(self.changes(Change::DeleteAccount, Response::EMPTY))
     }
 
     /// A new access key and its secret, for a user or, without a name, for the root user.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use stria_accounts::{Change, Entity, GROUPS_PER_USER_MAX, Kind};
 
 use crate::{
-    Asking, Plan,
-    answer::{self, Answer, Node},
+    ApiCall, Plan,
     error::{ApiError, Code},
     form::check_name,
     page::page,
+    response::{self, Node, Response},
 };
 
 /// The parameter that names an entity.
@@ -30,7 +30,7 @@ fn check_new_name(kind: Kind, parameter: &str, name: &str) -> Result<(), ApiErro
     check_name(parameter, name)
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The entity that the request names, once the caller may do the operation with it.
     pub fn named(&self, kind: Kind) -> Result<&Arc<Entity>, ApiError> {
         let name = self.form.name(parameter(kind))?;
@@ -78,18 +78,18 @@ impl Asking<'_> {
         };
         check_new_name(kind, parameter(kind), &entity.name)?;
         self.check(&self.account.arn(kind, &entity))?;
-        let shown = answer::entity(self.account, kind, &entity);
+        let shown = response::entity(self.account, kind, &entity);
         let name = match kind {
             Kind::User => "User",
             Kind::Group => "Group",
             Kind::Role => "Role",
         };
-        Ok(self.changes(Change::Create(kind, entity), Answer::with(vec![(name, shown)])))
+        Ok(self.changes(Change::Create(kind, entity), Response::with(vec![(name, shown)])))
     }
 
     pub fn get_user(&self) -> Result<Plan, ApiError> {
         let user = match self.named_or_self()? {
-            Some(user) => answer::entity(self.account, Kind::User, user),
+            Some(user) => response::entity(self.account, Kind::User, user),
             None => {
                 let record = &self.account.record;
                 Node::Fields(vec![
@@ -99,7 +99,7 @@ impl Asking<'_> {
                 ])
             }
         };
-        Ok(self.reads(Answer::with(vec![("User", user)])))
+        Ok(self.reads(Response::with(vec![("User", user)])))
     }
 
     pub fn list(&self, kind: Kind) -> Result<Plan, ApiError> {
@@ -112,8 +112,8 @@ impl Asking<'_> {
             Kind::Role => "Roles",
         };
         let shown =
-            all.map(|entity| (entity.name.to_lowercase(), answer::entity(self.account, kind, entity)));
-        Ok(self.reads(Answer::with(page(&self.form, list, shown)?)))
+            all.map(|entity| (entity.name.to_lowercase(), response::entity(self.account, kind, entity)));
+        Ok(self.reads(Response::with(page(&self.form, list, shown)?)))
     }
 
     pub fn rename(&self, kind: Kind) -> Result<Plan, ApiError> {
@@ -129,32 +129,32 @@ impl Asking<'_> {
         let renamed = Entity { name: new_name.clone(), path: new_path.clone(), ..Entity::default() };
         self.check_on(&self.account.arn(kind, &renamed), Some(entity))?;
         let change = Change::Rename { kind, name: entity.name.clone(), new_name, new_path };
-        Ok(self.changes(change, Answer::EMPTY))
+        Ok(self.changes(change, Response::EMPTY))
     }
 
     pub fn delete(&self, kind: Kind) -> Result<Plan, ApiError> {
         let entity = self.named(kind)?;
-        Ok(self.changes(Change::Delete(kind, entity.name.clone()), Answer::EMPTY))
+        Ok(self.changes(Change::Delete(kind, entity.name.clone()), Response::EMPTY))
     }
 
     pub fn set_boundary(&self, kind: Kind, is_set: bool) -> Result<Plan, ApiError> {
         let name = self.named(kind)?.name.clone();
         let arn = is_set.then(|| self.form.needed("PermissionsBoundary")).transpose()?;
-        Ok(self.changes(Change::SetBoundary { kind, name, arn }, Answer::EMPTY))
+        Ok(self.changes(Change::SetBoundary { kind, name, arn }, Response::EMPTY))
     }
 
     pub fn set_disabled(&self, kind: Kind, is_disabled: bool) -> Result<Plan, ApiError> {
         let name = self.named(kind)?.name.clone();
-        Ok(self.changes(Change::SetDisabled { kind, name, is_disabled }, Answer::EMPTY))
+        Ok(self.changes(Change::SetDisabled { kind, name, is_disabled }, Response::EMPTY))
     }
 
     pub fn get_group(&self) -> Result<Plan, ApiError> {
         let group = self.named(Kind::Group)?;
         let members = group.members.iter().filter_map(|name| self.account.entity(Kind::User, name));
-        let shown = members.map(|user| (user.name.clone(), answer::entity(self.account, Kind::User, user)));
-        let mut fields = vec![("Group", answer::entity(self.account, Kind::Group, group))];
+        let shown = members.map(|user| (user.name.clone(), response::entity(self.account, Kind::User, user)));
+        let mut fields = vec![("Group", response::entity(self.account, Kind::Group, group))];
         fields.extend(page(&self.form, "Users", shown)?);
-        Ok(self.reads(Answer::with(fields)))
+        Ok(self.reads(Response::with(fields)))
     }
 
     pub fn set_member(&self, is_member: bool) -> Result<Plan, ApiError> {
@@ -165,13 +165,14 @@ impl Asking<'_> {
             let text = format!("Cannot exceed quota for GroupsPerUser: {GROUPS_PER_USER_MAX}");
             return Err(ApiError::new(Code::LimitExceeded, text));
         }
-        Ok(self.changes(Change::SetMember { group, user, is_member }, Answer::EMPTY))
+        Ok(self.changes(Change::SetMember { group, user, is_member }, Response::EMPTY))
     }
 
     pub fn list_groups_for_user(&self) -> Result<Plan, ApiError> {
         let user = self.named(Kind::User)?;
         let groups = self.account.groups_of(&user.name);
-        let shown = groups.map(|it| (it.name.to_lowercase(), answer::entity(self.account, Kind::Group, it)));
-        Ok(self.reads(Answer::with(page(&self.form, "Groups", shown)?)))
+        let shown =
+            groups.map(|it| (it.name.to_lowercase(), response::entity(self.account, Kind::Group, it)));
+        Ok(self.reads(Response::with(page(&self.form, "Groups", shown)?)))
     }
 }

@@ -1,6 +1,6 @@
 //! Errors of IAM and STS.
 
-use stria_accounts::Refusal;
+use stria_accounts::AccountError;
 use stria_iam::PolicyError;
 use stria_s3::xml::Writer;
 
@@ -84,13 +84,13 @@ impl ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
+impl From<AccountError> for ApiError {
+    fn from(refusal: AccountError) -> Self {
         let code = match &refusal {
-            Refusal::Missing(_) => Code::NoSuchEntity,
-            Refusal::Exists(_) => Code::EntityAlreadyExists,
-            Refusal::InUse(_) => Code::DeleteConflict,
-            Refusal::Limit(_) => Code::LimitExceeded,
+            AccountError::Missing(_) => Code::NoSuchEntity,
+            AccountError::Exists(_) => Code::EntityAlreadyExists,
+            AccountError::InUse(_) => Code::DeleteConflict,
+            AccountError::Limit(_) => Code::LimitExceeded,
         };
         Self::new(code, refusal.message().to_owned())
     }
@@ -106,7 +106,7 @@ impl From<PolicyError> for ApiError {
 pub fn write_error(error: &ApiError, request_id: &str, out: &mut Vec<u8>) {
     let (status, code) = error.code.row();
     let mut xml = Writer::document(out);
-    xml.open_with_namespace("ErrorResponse", crate::answer::IAM);
+    xml.open_with_namespace("ErrorResponse", crate::response::IAM);
     xml.open("Error");
     xml.text("Type", if status >= 500 { "Receiver" } else { "Sender" });
     xml.text("Code", code);

@@ -3,10 +3,10 @@
 use stria_accounts::{AccessKey, Change, Document};
 
 use crate::{
-    Asking, Plan,
-    answer::{self, Answer, KEY_FIELDS_OF_AWS, Node},
+    ApiCall, Plan,
     error::{ApiError, Code},
     page::page,
+    response::{self, KEY_FIELDS_OF_AWS, Node, Response},
 };
 
 /// Longest life of an access key that has an end, seconds: ten years.
@@ -14,7 +14,7 @@ const DURATION_SECONDS_MAX: u64 = 10 * 365 * 86_400;
 /// Longest description of an access key, in characters.
 const DESCRIPTION_LETTERS_MAX: usize = 256;
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Name of the user whose keys the request is about; `None` for the root user.
     fn owner(&self) -> Result<Option<String>, ApiError> {
         Ok(self.named_or_self()?.map(|user| user.name.clone()))
@@ -22,7 +22,7 @@ impl Asking<'_> {
 
     pub fn create_key(&self) -> Result<Plan, ApiError> {
         let (user, principal) = (self.owner()?, self.request.principal);
-        if !self.account.is_whole(principal) {
+        if !self.account.is_unrestricted(principal) {
             let text = "Temporary credentials, and access keys with an end, a policy or a rate of their own, make no other keys.";
             return Err(ApiError::new(Code::AccessDenied, text.to_owned()));
         }
@@ -34,11 +34,11 @@ impl Asking<'_> {
             description: self.form.text_up_to("Description", DESCRIPTION_LETTERS_MAX)?,
             ..key
         };
-        let mut shown = answer::key(&key, &name, self.request.now_ms);
+        let mut shown = response::key(&key, &name, self.request.now_ms);
         // AWS's own fields come first.
         shown.insert(KEY_FIELDS_OF_AWS, ("SecretAccessKey", secret.into()));
-        let answer = Answer::with(vec![("AccessKey", Node::Fields(shown))]);
-        Ok(self.changes(Change::CreateKey(key), answer))
+        let response = Response::with(vec![("AccessKey", Node::Fields(shown))]);
+        Ok(self.changes(Change::CreateKey(key), response))
     }
 
     /// When the new access key stops to work, in milliseconds since 1970; `None` when the request names no end.
@@ -57,8 +57,8 @@ impl Asking<'_> {
         let name = user.as_deref().unwrap_or_default();
         let keys = self.account.keys.values().filter(|key| key.user == user);
         let shown =
-            keys.map(|key| (key.id.clone(), Node::Fields(answer::key(key, name, self.request.now_ms))));
-        Ok(self.reads(Answer::with(page(&self.form, "AccessKeyMetadata", shown)?)))
+            keys.map(|key| (key.id.clone(), Node::Fields(response::key(key, name, self.request.now_ms))));
+        Ok(self.reads(Response::with(page(&self.form, "AccessKeyMetadata", shown)?)))
     }
 
     /// The access key that the request names, which has to belong to the user that the request is about.
@@ -83,10 +83,10 @@ impl Asking<'_> {
                 return Err(ApiError::new(Code::ValidationError, text));
             }
         };
-        Ok(self.changes(Change::SetActive { key, is_active }, Answer::EMPTY))
+        Ok(self.changes(Change::SetActive { key, is_active }, Response::EMPTY))
     }
 
     pub fn delete_key(&self) -> Result<Plan, ApiError> {
-        Ok(self.changes(Change::DeleteKey(self.key()?), Answer::EMPTY))
+        Ok(self.changes(Change::DeleteKey(self.key()?), Response::EMPTY))
     }
 }

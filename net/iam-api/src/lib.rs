@@ -6,7 +6,6 @@
 //! this server does not have.
 
 mod accounts;
-mod answer;
 mod entities;
 mod error;
 mod form;
@@ -16,6 +15,7 @@ mod parameters;
 mod policies;
 mod providers;
 mod quotas;
+mod response;
 mod roles;
 mod simulate;
 mod sts;
@@ -31,11 +31,11 @@ use stria_http::Query;
 use stria_iam::{Call, Context, ImplicitGrant, Key, Principal, PrincipalPattern, ServiceContext};
 
 pub use self::{
-    answer::{Answer, write_answer},
     error::{ApiError, Code, write_error},
     quotas::{QuotaTask, QuotaUse},
+    response::{Response, write_response},
     simulate::{Buckets, KnownBucket},
-    web_identity::{Claims, Visitor, is_web_identity},
+    web_identity::{Claims, WebIdentityLogin, is_web_identity},
 };
 use self::{form::Form, tags::Tagged};
 
@@ -71,146 +71,146 @@ pub struct Plan {
     /// The change; `None` for a request that only reads.
     pub command: Option<Command>,
     /// What the answer shows.
-    pub answer: Answer,
+    pub response: Response,
     /// What is left to do for a request about quotas, which also makes its answer; `None` for all others.
     pub quota: Option<QuotaTask>,
 }
 
 /// How an operation makes its plan.
-type Planner = fn(&Asking<'_>) -> Result<Plan, ApiError>;
+type Planner = fn(&ApiCall<'_>) -> Result<Plan, ApiError>;
 
 /// Every operation by its name.
 static OPERATIONS: &[(&str, Planner)] = &[
-    ("GetCallerIdentity", |asking| Ok(asking.reads(answer::caller(asking)))),
-    ("AssumeRole", |asking| asking.assume_role()),
-    ("GetSessionToken", |asking| asking.session_token()),
-    ("GetAccessKeyInfo", |asking| asking.key_info()),
-    ("GetAccountSummary", |asking| asking.summary()),
-    ("CreateUser", |asking| asking.create(Kind::User)),
-    ("GetUser", |asking| asking.get_user()),
-    ("ListUsers", |asking| asking.list(Kind::User)),
-    ("UpdateUser", |asking| asking.rename(Kind::User)),
-    ("DeleteUser", |asking| asking.delete(Kind::User)),
-    ("TagUser", |asking| asking.tag(Tagged::Entity(Kind::User))),
-    ("UntagUser", |asking| asking.untag(Tagged::Entity(Kind::User))),
-    ("ListUserTags", |asking| asking.list_tags(Tagged::Entity(Kind::User))),
-    ("PutUserPermissionsBoundary", |asking| asking.set_boundary(Kind::User, true)),
-    ("DeleteUserPermissionsBoundary", |asking| asking.set_boundary(Kind::User, false)),
-    ("CreateGroup", |asking| asking.create(Kind::Group)),
-    ("GetGroup", |asking| asking.get_group()),
-    ("ListGroups", |asking| asking.list(Kind::Group)),
-    ("UpdateGroup", |asking| asking.rename(Kind::Group)),
-    ("DeleteGroup", |asking| asking.delete(Kind::Group)),
-    ("AddUserToGroup", |asking| asking.set_member(true)),
-    ("RemoveUserFromGroup", |asking| asking.set_member(false)),
-    ("ListGroupsForUser", |asking| asking.list_groups_for_user()),
-    ("CreateRole", |asking| asking.create(Kind::Role)),
-    ("GetRole", |asking| asking.get_role()),
-    ("ListRoles", |asking| asking.list(Kind::Role)),
-    ("UpdateRole", |asking| asking.update_role()),
-    ("UpdateRoleDescription", |asking| asking.update_role_description()),
-    ("UpdateAssumeRolePolicy", |asking| asking.update_trust()),
-    ("DeleteRole", |asking| asking.delete(Kind::Role)),
-    ("TagRole", |asking| asking.tag(Tagged::Entity(Kind::Role))),
-    ("UntagRole", |asking| asking.untag(Tagged::Entity(Kind::Role))),
-    ("ListRoleTags", |asking| asking.list_tags(Tagged::Entity(Kind::Role))),
-    ("PutRolePermissionsBoundary", |asking| asking.set_boundary(Kind::Role, true)),
-    ("DeleteRolePermissionsBoundary", |asking| asking.set_boundary(Kind::Role, false)),
-    ("CreateAccessKey", |asking| asking.create_key()),
-    ("ListAccessKeys", |asking| asking.list_keys()),
-    ("UpdateAccessKey", |asking| asking.update_key()),
-    ("DeleteAccessKey", |asking| asking.delete_key()),
-    ("CreatePolicy", |asking| asking.create_policy()),
-    ("GetPolicy", |asking| asking.get_policy()),
-    ("ListPolicies", |asking| asking.list_policies()),
-    ("DeletePolicy", |asking| asking.delete_policy()),
-    ("TagPolicy", |asking| asking.tag(Tagged::Policy)),
-    ("UntagPolicy", |asking| asking.untag(Tagged::Policy)),
-    ("ListPolicyTags", |asking| asking.list_tags(Tagged::Policy)),
-    ("CreatePolicyVersion", |asking| asking.create_version()),
-    ("GetPolicyVersion", |asking| asking.get_version()),
-    ("ListPolicyVersions", |asking| asking.list_versions()),
-    ("DeletePolicyVersion", |asking| asking.delete_version()),
-    ("SetDefaultPolicyVersion", |asking| asking.set_default_version()),
-    ("ListEntitiesForPolicy", |asking| asking.list_entities_for_policy()),
-    ("AttachUserPolicy", |asking| asking.set_attached(Kind::User, true)),
-    ("DetachUserPolicy", |asking| asking.set_attached(Kind::User, false)),
-    ("ListAttachedUserPolicies", |asking| asking.list_attached(Kind::User)),
-    ("AttachGroupPolicy", |asking| asking.set_attached(Kind::Group, true)),
-    ("DetachGroupPolicy", |asking| asking.set_attached(Kind::Group, false)),
-    ("ListAttachedGroupPolicies", |asking| asking.list_attached(Kind::Group)),
-    ("AttachRolePolicy", |asking| asking.set_attached(Kind::Role, true)),
-    ("DetachRolePolicy", |asking| asking.set_attached(Kind::Role, false)),
-    ("ListAttachedRolePolicies", |asking| asking.list_attached(Kind::Role)),
-    ("PutUserPolicy", |asking| asking.put_inline(Kind::User)),
-    ("GetUserPolicy", |asking| asking.get_inline(Kind::User)),
-    ("DeleteUserPolicy", |asking| asking.delete_inline(Kind::User)),
-    ("ListUserPolicies", |asking| asking.list_inline(Kind::User)),
-    ("PutGroupPolicy", |asking| asking.put_inline(Kind::Group)),
-    ("GetGroupPolicy", |asking| asking.get_inline(Kind::Group)),
-    ("DeleteGroupPolicy", |asking| asking.delete_inline(Kind::Group)),
-    ("ListGroupPolicies", |asking| asking.list_inline(Kind::Group)),
-    ("PutRolePolicy", |asking| asking.put_inline(Kind::Role)),
-    ("GetRolePolicy", |asking| asking.get_inline(Kind::Role)),
-    ("DeleteRolePolicy", |asking| asking.delete_inline(Kind::Role)),
-    ("ListRolePolicies", |asking| asking.list_inline(Kind::Role)),
-    ("CreateOpenIDConnectProvider", |asking| asking.create_provider()),
-    ("GetOpenIDConnectProvider", |asking| asking.get_provider()),
-    ("ListOpenIDConnectProviders", |asking| asking.list_providers()),
-    ("DeleteOpenIDConnectProvider", |asking| asking.delete_provider()),
-    ("AddClientIDToOpenIDConnectProvider", |asking| asking.set_client(true)),
-    ("RemoveClientIDFromOpenIDConnectProvider", |asking| asking.set_client(false)),
-    ("UpdateOpenIDConnectProviderThumbprint", |asking| asking.update_thumbprints()),
-    ("TagOpenIDConnectProvider", |asking| asking.tag(Tagged::Provider)),
-    ("UntagOpenIDConnectProvider", |asking| asking.untag(Tagged::Provider)),
-    ("ListOpenIDConnectProviderTags", |asking| asking.list_tags(Tagged::Provider)),
+    ("GetCallerIdentity", |call_state| Ok(call_state.reads(response::caller(call_state)))),
+    ("AssumeRole", |call_state| call_state.assume_role()),
+    ("GetSessionToken", |call_state| call_state.session_token()),
+    ("GetAccessKeyInfo", |call_state| call_state.key_info()),
+    ("GetAccountSummary", |call_state| call_state.summary()),
+    ("CreateUser", |call_state| call_state.create(Kind::User)),
+    ("GetUser", |call_state| call_state.get_user()),
+    ("ListUsers", |call_state| call_state.list(Kind::User)),
+    ("UpdateUser", |call_state| call_state.rename(Kind::User)),
+    ("DeleteUser", |call_state| call_state.delete(Kind::User)),
+    ("TagUser", |call_state| call_state.tag(Tagged::Entity(Kind::User))),
+    ("UntagUser", |call_state| call_state.untag(Tagged::Entity(Kind::User))),
+    ("ListUserTags", |call_state| call_state.list_tags(Tagged::Entity(Kind::User))),
+    ("PutUserPermissionsBoundary", |call_state| call_state.set_boundary(Kind::User, true)),
+    ("DeleteUserPermissionsBoundary", |call_state| call_state.set_boundary(Kind::User, false)),
+    ("CreateGroup", |call_state| call_state.create(Kind::Group)),
+    ("GetGroup", |call_state| call_state.get_group()),
+    ("ListGroups", |call_state| call_state.list(Kind::Group)),
+    ("UpdateGroup", |call_state| call_state.rename(Kind::Group)),
+    ("DeleteGroup", |call_state| call_state.delete(Kind::Group)),
+    ("AddUserToGroup", |call_state| call_state.set_member(true)),
+    ("RemoveUserFromGroup", |call_state| call_state.set_member(false)),
+    ("ListGroupsForUser", |call_state| call_state.list_groups_for_user()),
+    ("CreateRole", |call_state| call_state.create(Kind::Role)),
+    ("GetRole", |call_state| call_state.get_role()),
+    ("ListRoles", |call_state| call_state.list(Kind::Role)),
+    ("UpdateRole", |call_state| call_state.update_role()),
+    ("UpdateRoleDescription", |call_state| call_state.update_role_description()),
+    ("UpdateAssumeRolePolicy", |call_state| call_state.update_trust()),
+    ("DeleteRole", |call_state| call_state.delete(Kind::Role)),
+    ("TagRole", |call_state| call_state.tag(Tagged::Entity(Kind::Role))),
+    ("UntagRole", |call_state| call_state.untag(Tagged::Entity(Kind::Role))),
+    ("ListRoleTags", |call_state| call_state.list_tags(Tagged::Entity(Kind::Role))),
+    ("PutRolePermissionsBoundary", |call_state| call_state.set_boundary(Kind::Role, true)),
+    ("DeleteRolePermissionsBoundary", |call_state| call_state.set_boundary(Kind::Role, false)),
+    ("CreateAccessKey", |call_state| call_state.create_key()),
+    ("ListAccessKeys", |call_state| call_state.list_keys()),
+    ("UpdateAccessKey", |call_state| call_state.update_key()),
+    ("DeleteAccessKey", |call_state| call_state.delete_key()),
+    ("CreatePolicy", |call_state| call_state.create_policy()),
+    ("GetPolicy", |call_state| call_state.get_policy()),
+    ("ListPolicies", |call_state| call_state.list_policies()),
+    ("DeletePolicy", |call_state| call_state.delete_policy()),
+    ("TagPolicy", |call_state| call_state.tag(Tagged::Policy)),
+    ("UntagPolicy", |call_state| call_state.untag(Tagged::Policy)),
+    ("ListPolicyTags", |call_state| call_state.list_tags(Tagged::Policy)),
+    ("CreatePolicyVersion", |call_state| call_state.create_version()),
+    ("GetPolicyVersion", |call_state| call_state.get_version()),
+    ("ListPolicyVersions", |call_state| call_state.list_versions()),
+    ("DeletePolicyVersion", |call_state| call_state.delete_version()),
+    ("SetDefaultPolicyVersion", |call_state| call_state.set_default_version()),
+    ("ListEntitiesForPolicy", |call_state| call_state.list_entities_for_policy()),
+    ("AttachUserPolicy", |call_state| call_state.set_attached(Kind::User, true)),
+    ("DetachUserPolicy", |call_state| call_state.set_attached(Kind::User, false)),
+    ("ListAttachedUserPolicies", |call_state| call_state.list_attached(Kind::User)),
+    ("AttachGroupPolicy", |call_state| call_state.set_attached(Kind::Group, true)),
+    ("DetachGroupPolicy", |call_state| call_state.set_attached(Kind::Group, false)),
+    ("ListAttachedGroupPolicies", |call_state| call_state.list_attached(Kind::Group)),
+    ("AttachRolePolicy", |call_state| call_state.set_attached(Kind::Role, true)),
+    ("DetachRolePolicy", |call_state| call_state.set_attached(Kind::Role, false)),
+    ("ListAttachedRolePolicies", |call_state| call_state.list_attached(Kind::Role)),
+    ("PutUserPolicy", |call_state| call_state.put_inline(Kind::User)),
+    ("GetUserPolicy", |call_state| call_state.get_inline(Kind::User)),
+    ("DeleteUserPolicy", |call_state| call_state.delete_inline(Kind::User)),
+    ("ListUserPolicies", |call_state| call_state.list_inline(Kind::User)),
+    ("PutGroupPolicy", |call_state| call_state.put_inline(Kind::Group)),
+    ("GetGroupPolicy", |call_state| call_state.get_inline(Kind::Group)),
+    ("DeleteGroupPolicy", |call_state| call_state.delete_inline(Kind::Group)),
+    ("ListGroupPolicies", |call_state| call_state.list_inline(Kind::Group)),
+    ("PutRolePolicy", |call_state| call_state.put_inline(Kind::Role)),
+    ("GetRolePolicy", |call_state| call_state.get_inline(Kind::Role)),
+    ("DeleteRolePolicy", |call_state| call_state.delete_inline(Kind::Role)),
+    ("ListRolePolicies", |call_state| call_state.list_inline(Kind::Role)),
+    ("CreateOpenIDConnectProvider", |call_state| call_state.create_provider()),
+    ("GetOpenIDConnectProvider", |call_state| call_state.get_provider()),
+    ("ListOpenIDConnectProviders", |call_state| call_state.list_providers()),
+    ("DeleteOpenIDConnectProvider", |call_state| call_state.delete_provider()),
+    ("AddClientIDToOpenIDConnectProvider", |call_state| call_state.set_client(true)),
+    ("RemoveClientIDFromOpenIDConnectProvider", |call_state| call_state.set_client(false)),
+    ("UpdateOpenIDConnectProviderThumbprint", |call_state| call_state.update_thumbprints()),
+    ("TagOpenIDConnectProvider", |call_state| call_state.tag(Tagged::Provider)),
+    ("UntagOpenIDConnectProvider", |call_state| call_state.untag(Tagged::Provider)),
+    ("ListOpenIDConnectProviderTags", |call_state| call_state.list_tags(Tagged::Provider)),
     // Tools that remove users and roles ask for these first. There are none here.
-    ("ListInstanceProfilesForRole", |asking| asking.list_none(Some(Kind::Role), "InstanceProfiles")),
-    ("ListMFADevices", |asking| asking.list_none(Some(Kind::User), "MFADevices")),
-    ("ListSigningCertificates", |asking| asking.list_none(Some(Kind::User), "Certificates")),
-    ("ListSSHPublicKeys", |asking| asking.list_none(Some(Kind::User), "SSHPublicKeys")),
-    ("ListServiceSpecificCredentials", |asking| {
-        asking.list_none(Some(Kind::User), "ServiceSpecificCredentials")
+    ("ListInstanceProfilesForRole", |call_state| call_state.list_none(Some(Kind::Role), "InstanceProfiles")),
+    ("ListMFADevices", |call_state| call_state.list_none(Some(Kind::User), "MFADevices")),
+    ("ListSigningCertificates", |call_state| call_state.list_none(Some(Kind::User), "Certificates")),
+    ("ListSSHPublicKeys", |call_state| call_state.list_none(Some(Kind::User), "SSHPublicKeys")),
+    ("ListServiceSpecificCredentials", |call_state| {
+        call_state.list_none(Some(Kind::User), "ServiceSpecificCredentials")
     }),
-    ("ListAccountAliases", |asking| asking.list_none(None, "AccountAliases")),
-    ("ListInstanceProfiles", |asking| asking.list_none(None, "InstanceProfiles")),
-    ("ListSAMLProviders", |asking| asking.list_none(None, "SAMLProviderList")),
-    ("ListServerCertificates", |asking| asking.list_none(None, "ServerCertificateMetadataList")),
-    ("ListVirtualMFADevices", |asking| asking.list_none(None, "VirtualMFADevices")),
-    ("GetLoginProfile", |asking| asking.find_none(Some(Kind::User), "login profile")),
-    ("DeleteLoginProfile", |asking| asking.find_none(Some(Kind::User), "login profile")),
-    ("GetSSHPublicKey", |asking| asking.find_none(Some(Kind::User), "SSH public key")),
-    ("DeleteSSHPublicKey", |asking| asking.find_none(Some(Kind::User), "SSH public key")),
-    ("DeleteSigningCertificate", |asking| asking.find_none(Some(Kind::User), "signing certificate")),
-    ("DeleteServiceSpecificCredential", |asking| asking.find_none(Some(Kind::User), "credential")),
-    ("GetMFADevice", |asking| asking.find_none(Some(Kind::User), "MFA device")),
-    ("DeactivateMFADevice", |asking| asking.find_none(Some(Kind::User), "MFA device")),
-    ("DeleteVirtualMFADevice", |asking| asking.find_none(None, "MFA device")),
-    ("GetAccountPasswordPolicy", |asking| asking.find_none(None, "password policy")),
-    ("DeleteAccountPasswordPolicy", |asking| asking.find_none(None, "password policy")),
-    ("DeleteAccountAlias", |asking| asking.find_none(None, "account alias")),
-    ("GetInstanceProfile", |asking| asking.find_none(None, "instance profile")),
-    ("DeleteInstanceProfile", |asking| asking.find_none(None, "instance profile")),
-    ("GetSAMLProvider", |asking| asking.find_none(None, "SAML provider")),
-    ("DeleteSAMLProvider", |asking| asking.find_none(None, "SAML provider")),
-    ("GetServerCertificate", |asking| asking.find_none(None, "server certificate")),
-    ("DeleteServerCertificate", |asking| asking.find_none(None, "server certificate")),
-    ("SimulatePrincipalPolicy", |asking| asking.simulate_principal()),
-    ("SimulateCustomPolicy", |asking| asking.simulate_custom()),
+    ("ListAccountAliases", |call_state| call_state.list_none(None, "AccountAliases")),
+    ("ListInstanceProfiles", |call_state| call_state.list_none(None, "InstanceProfiles")),
+    ("ListSAMLProviders", |call_state| call_state.list_none(None, "SAMLProviderList")),
+    ("ListServerCertificates", |call_state| call_state.list_none(None, "ServerCertificateMetadataList")),
+    ("ListVirtualMFADevices", |call_state| call_state.list_none(None, "VirtualMFADevices")),
+    ("GetLoginProfile", |call_state| call_state.find_none(Some(Kind::User), "login profile")),
+    ("DeleteLoginProfile", |call_state| call_state.find_none(Some(Kind::User), "login profile")),
+    ("GetSSHPublicKey", |call_state| call_state.find_none(Some(Kind::User), "SSH public key")),
+    ("DeleteSSHPublicKey", |call_state| call_state.find_none(Some(Kind::User), "SSH public key")),
+    ("DeleteSigningCertificate", |call_state| call_state.find_none(Some(Kind::User), "signing certificate")),
+    ("DeleteServiceSpecificCredential", |call_state| call_state.find_none(Some(Kind::User), "credential")),
+    ("GetMFADevice", |call_state| call_state.find_none(Some(Kind::User), "MFA device")),
+    ("DeactivateMFADevice", |call_state| call_state.find_none(Some(Kind::User), "MFA device")),
+    ("DeleteVirtualMFADevice", |call_state| call_state.find_none(None, "MFA device")),
+    ("GetAccountPasswordPolicy", |call_state| call_state.find_none(None, "password policy")),
+    ("DeleteAccountPasswordPolicy", |call_state| call_state.find_none(None, "password policy")),
+    ("DeleteAccountAlias", |call_state| call_state.find_none(None, "account alias")),
+    ("GetInstanceProfile", |call_state| call_state.find_none(None, "instance profile")),
+    ("DeleteInstanceProfile", |call_state| call_state.find_none(None, "instance profile")),
+    ("GetSAMLProvider", |call_state| call_state.find_none(None, "SAML provider")),
+    ("DeleteSAMLProvider", |call_state| call_state.find_none(None, "SAML provider")),
+    ("GetServerCertificate", |call_state| call_state.find_none(None, "server certificate")),
+    ("DeleteServerCertificate", |call_state| call_state.find_none(None, "server certificate")),
+    ("SimulatePrincipalPolicy", |call_state| call_state.simulate_principal()),
+    ("SimulateCustomPolicy", |call_state| call_state.simulate_custom()),
     // AWS has no operation that refuses all keys of a user at once, or that ends what a group may do.
-    ("DisableUser", |asking| asking.set_disabled(Kind::User, true)),
-    ("EnableUser", |asking| asking.set_disabled(Kind::User, false)),
-    ("DisableGroup", |asking| asking.set_disabled(Kind::Group, true)),
-    ("EnableGroup", |asking| asking.set_disabled(Kind::Group, false)),
+    ("DisableUser", |call_state| call_state.set_disabled(Kind::User, true)),
+    ("EnableUser", |call_state| call_state.set_disabled(Kind::User, false)),
+    ("DisableGroup", |call_state| call_state.set_disabled(Kind::Group, true)),
+    ("EnableGroup", |call_state| call_state.set_disabled(Kind::Group, false)),
     // Nor are the accounts of the store of AWS, and quotas.
-    ("CreateAccount", |asking| asking.create_account()),
-    ("ListAccounts", |asking| asking.list_accounts()),
-    ("DeleteAccount", |asking| asking.delete_account()),
-    ("PutQuota", |asking| asking.put_quota()),
-    ("GetQuota", |asking| asking.get_quota()),
-    ("ListQuotas", |asking| asking.list_quotas()),
-    ("DeleteQuota", |asking| asking.delete_quota()),
-    ("PutAccessKeyLimit", |asking| asking.put_key_limit()),
+    ("CreateAccount", |call_state| call_state.create_account()),
+    ("ListAccounts", |call_state| call_state.list_accounts()),
+    ("DeleteAccount", |call_state| call_state.delete_account()),
+    ("PutQuota", |call_state| call_state.put_quota()),
+    ("GetQuota", |call_state| call_state.get_quota()),
+    ("ListQuotas", |call_state| call_state.list_quotas()),
+    ("DeleteQuota", |call_state| call_state.delete_quota()),
+    ("PutAccessKeyLimit", |call_state| call_state.put_key_limit()),
 ];
 
 /// Operations that give a user or role the permissions boundary in their parameters.
@@ -229,7 +229,7 @@ const SET_TAGS: [&str; 8] = [
 ];
 
 /// A request whose operation is known, in the account of its caller.
-struct Asking<'a> {
+struct ApiCall<'a> {
     request: &'a Request<'a>,
     form: Form<'a>,
     action: &'static str,
@@ -262,16 +262,16 @@ pub fn plan(request: &Request<'_>) -> Result<Plan, ApiError> {
         let text = "The caller belongs to the configuration file, not to an account with users. Use the root user's access key.";
         ApiError::new(Code::AccessDenied, text.to_owned())
     })?;
-    let asking = Asking { request, form, action, account };
+    let call_state = ApiCall { request, form, action, account };
     // Some operations need no permission, so the type of credentials is checked here for all.
-    if !principal.credentials_permit(&asking.policy_action()) {
+    if !principal.credentials_permit(&call_state.policy_action()) {
         let text = format!("Cannot call {action} with session credentials");
         return Err(ApiError::new(Code::AccessDenied, text));
     }
-    planner(&asking)
+    planner(&call_state)
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Refuses a caller whose policies do not permit the operation on `resource`, an ARN.
     fn check(&self, resource: &str) -> Result<(), ApiError> {
         self.check_on(resource, None)
@@ -279,7 +279,11 @@ impl Asking<'_> {
 
     /// What conditions of policies may ask about an operation: the policies that it names, and tags and boundary of `entity`, which it
     /// is about.
-    fn facts(&self, resource: &str, entity: Option<&Arc<Entity>>) -> Result<ServiceContext<'_>, ApiError> {
+    fn condition_values(
+        &self,
+        resource: &str,
+        entity: Option<&Arc<Entity>>,
+    ) -> Result<ServiceContext<'_>, ApiError> {
         let of_resource = || self.tags_of(resource).map(stria_accounts::resource_tag_values);
         let mut more =
             entity.map(|entity| entity.condition_values()).or_else(of_resource).unwrap_or_default();
@@ -312,15 +316,15 @@ impl Asking<'_> {
 
     /// Returns the operation's action as policies name it.
     fn policy_action(&self) -> String {
-        let service = if answer::is_of_sts(self.action) { "sts" } else { "iam" };
+        let service = if response::is_of_sts(self.action) { "sts" } else { "iam" };
         format!("{service}:{}", self.action)
     }
 
     /// Does the same as [`Self::check`] for an operation on `entity`.
     fn check_on(&self, resource: &str, entity: Option<&Arc<Entity>>) -> Result<(), ApiError> {
         let action = self.policy_action();
-        let facts = self.facts(resource, entity)?;
-        let call = Call { action: &action, resource, context: &facts };
+        let condition_values = self.condition_values(resource, entity)?;
+        let call = Call { action: &action, resource, context: &condition_values };
         if self.request.principal.is_authorized(&call, ImplicitGrant::None) {
             return Ok(());
         }
@@ -333,13 +337,13 @@ impl Asking<'_> {
         ApiError::new(Code::AccessDenied, text)
     }
 
-    fn reads(&self, answer: Answer) -> Plan {
-        Plan { command: None, answer: answer.of(self.action), quota: None }
+    fn reads(&self, response: Response) -> Plan {
+        Plan { command: None, response: response.of(self.action), quota: None }
     }
 
-    fn changes(&self, change: Change, answer: Answer) -> Plan {
+    fn changes(&self, change: Change, response: Response) -> Plan {
         let command = Command { account: self.account.record.id.clone(), change };
-        Plan { command: Some(command), answer: answer.of(self.action), quota: None }
+        Plan { command: Some(command), response: response.of(self.action), quota: None }
     }
 }
 

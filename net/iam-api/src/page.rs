@@ -1,6 +1,6 @@
 //! Pages of long lists: a marker names the last item of the page before.
 
-use crate::{answer::Node, error::ApiError, form::Form};
+use crate::{error::ApiError, form::Form, response::Node};
 
 type Fields = Vec<(&'static str, Node)>;
 

@@ -7,11 +7,11 @@ use stria_accounts::{
 };
 
 use crate::{
-    Asking, Plan,
-    answer::{self, Answer, Node, escaped},
+    ApiCall, Plan,
     entities::parameter,
     error::{ApiError, Code},
     page::{page, select_page},
+    response::{self, Node, Response, escaped},
 };
 
 /// What a managed policy may be used for, as filters name it.
@@ -51,7 +51,7 @@ fn built_in((name, document): &(&str, Document)) -> ManagedPolicy {
     }
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The managed policy that the request names, once the caller may do the operation with it.
     pub fn policy(&self) -> Result<Arc<ManagedPolicy>, ApiError> {
         let arn = self.form.needed("PolicyArn")?;
@@ -95,17 +95,17 @@ impl Asking<'_> {
         };
         self.check(&self.account.policy_arn(&policy))?;
         let shown = self.shown(&policy);
-        Ok(self.changes(Change::CreatePolicy(policy), Answer::with(vec![("Policy", shown)])))
+        Ok(self.changes(Change::CreatePolicy(policy), Response::with(vec![("Policy", shown)])))
     }
 
     pub fn get_policy(&self) -> Result<Plan, ApiError> {
         let policy = self.policy()?;
-        Ok(self.reads(Answer::with(vec![("Policy", self.shown(&policy))])))
+        Ok(self.reads(Response::with(vec![("Policy", self.shown(&policy))])))
     }
 
     fn shown(&self, policy: &ManagedPolicy) -> Node {
-        let mut fields = answer::policy(self.account, policy, self.arn(policy));
-        fields.extend(answer::tags(&policy.tags));
+        let mut fields = response::policy(self.account, policy, self.arn(policy));
+        fields.extend(response::tags(&policy.tags));
         Node::Fields(fields)
     }
 
@@ -134,13 +134,13 @@ impl Asking<'_> {
         };
         let wanted = all.into_iter().filter(|policy| policy.path.starts_with(&prefix));
         let wanted = wanted.filter(|policy| usage.is_none() || is_used(policy));
-        let fields = |policy| Node::Fields(answer::policy(self.account, policy, self.arn(policy)));
+        let fields = |policy| Node::Fields(response::policy(self.account, policy, self.arn(policy)));
         let shown = wanted.map(|policy| (policy.name.clone(), fields(policy)));
-        Ok(self.reads(Answer::with(page(&self.form, "Policies", shown)?)))
+        Ok(self.reads(Response::with(page(&self.form, "Policies", shown)?)))
     }
 
     pub fn delete_policy(&self) -> Result<Plan, ApiError> {
-        Ok(self.changes(Change::DeletePolicy(self.own_policy()?), Answer::EMPTY))
+        Ok(self.changes(Change::DeletePolicy(self.own_policy()?), Response::EMPTY))
     }
 
     pub fn create_version(&self) -> Result<Plan, ApiError> {
@@ -150,7 +150,7 @@ impl Asking<'_> {
         let made = PolicyVersion { document: document.clone(), created_ms: now_ms };
         let shown = Node::Fields(version(next, &made, is_default));
         let change = Change::AddVersion { policy, document, is_default, now_ms };
-        Ok(self.changes(change, Answer::with(vec![("PolicyVersion", shown)])))
+        Ok(self.changes(change, Response::with(vec![("PolicyVersion", shown)])))
     }
 
     pub fn get_version(&self) -> Result<Plan, ApiError> {
@@ -161,7 +161,7 @@ impl Asking<'_> {
             .ok_or_else(|| missing(format!("Policy {} version v{number} does not exist.", policy.name)))?;
         let mut shown = vec![("Document", escaped(&found.document))];
         shown.extend(version(number, found, policy.default == number));
-        Ok(self.reads(Answer::with(vec![("PolicyVersion", Node::Fields(shown))])))
+        Ok(self.reads(Response::with(vec![("PolicyVersion", Node::Fields(shown))])))
     }
 
     pub fn list_versions(&self) -> Result<Plan, ApiError> {
@@ -169,17 +169,17 @@ impl Asking<'_> {
         let shown = policy.versions.iter().map(|(number, it)| {
             (format!("{number:010}"), Node::Fields(version(*number, it, policy.default == *number)))
         });
-        Ok(self.reads(Answer::with(page(&self.form, "Versions", shown)?)))
+        Ok(self.reads(Response::with(page(&self.form, "Versions", shown)?)))
     }
 
     pub fn delete_version(&self) -> Result<Plan, ApiError> {
         let (policy, version) = (self.own_policy()?, self.form.version()?);
-        Ok(self.changes(Change::DeleteVersion { policy, version }, Answer::EMPTY))
+        Ok(self.changes(Change::DeleteVersion { policy, version }, Response::EMPTY))
     }
 
     pub fn set_default_version(&self) -> Result<Plan, ApiError> {
         let (policy, version) = (self.own_policy()?, self.form.version()?);
-        Ok(self.changes(Change::SetDefaultVersion { policy, version }, Answer::EMPTY))
+        Ok(self.changes(Change::SetDefaultVersion { policy, version }, Response::EMPTY))
     }
 
     pub fn list_entities_for_policy(&self) -> Result<Plan, ApiError> {
@@ -207,7 +207,7 @@ impl Asking<'_> {
             });
             fields.push((list, Node::List(members.collect())));
         }
-        Ok(self.reads(Answer::with(fields)))
+        Ok(self.reads(Response::with(fields)))
     }
 
     pub fn set_attached(&self, kind: Kind, is_attached: bool) -> Result<Plan, ApiError> {
@@ -217,7 +217,7 @@ impl Asking<'_> {
             let text = format!("Cannot exceed quota for PoliciesPerEntity: {ATTACHED_MAX}");
             return Err(ApiError::new(Code::LimitExceeded, text));
         }
-        Ok(self.changes(Change::SetAttached { kind, name, arn, is_attached }, Answer::EMPTY))
+        Ok(self.changes(Change::SetAttached { kind, name, arn, is_attached }, Response::EMPTY))
     }
 
     pub fn list_attached(&self, kind: Kind) -> Result<Plan, ApiError> {
@@ -230,13 +230,13 @@ impl Asking<'_> {
             let name = arn.rsplit('/').next().unwrap_or_default();
             (arn.clone(), Node::Fields(vec![("PolicyName", name.into()), ("PolicyArn", arn.as_str().into())]))
         });
-        Ok(self.reads(Answer::with(page(&self.form, "AttachedPolicies", shown)?)))
+        Ok(self.reads(Response::with(page(&self.form, "AttachedPolicies", shown)?)))
     }
 
     pub fn put_inline(&self, kind: Kind) -> Result<Plan, ApiError> {
         let name = self.named(kind)?.name.clone();
         let (policy, document) = (self.form.name("PolicyName")?, Some(self.form.document()?));
-        Ok(self.changes(Change::SetInline { kind, name, policy, document }, Answer::EMPTY))
+        Ok(self.changes(Change::SetInline { kind, name, policy, document }, Response::EMPTY))
     }
 
     pub fn get_inline(&self, kind: Kind) -> Result<Plan, ApiError> {
@@ -244,7 +244,7 @@ impl Asking<'_> {
         let found = entity.inline.get(&policy).ok_or_else(|| {
             missing(format!("The {} policy with name {policy} cannot be found.", kind.name()))
         })?;
-        Ok(self.reads(Answer::with(vec![
+        Ok(self.reads(Response::with(vec![
             (parameter(kind), entity.name.as_str().into()),
             ("PolicyName", policy.into()),
             ("PolicyDocument", escaped(found)),
@@ -253,12 +253,12 @@ impl Asking<'_> {
 
     pub fn delete_inline(&self, kind: Kind) -> Result<Plan, ApiError> {
         let (name, policy) = (self.named(kind)?.name.clone(), self.form.name("PolicyName")?);
-        Ok(self.changes(Change::SetInline { kind, name, policy, document: None }, Answer::EMPTY))
+        Ok(self.changes(Change::SetInline { kind, name, policy, document: None }, Response::EMPTY))
     }
 
     pub fn list_inline(&self, kind: Kind) -> Result<Plan, ApiError> {
         let entity = self.named(kind)?;
         let names = entity.inline.keys().map(|name| (name.clone(), name.as_str().into()));
-        Ok(self.reads(Answer::with(page(&self.form, "PolicyNames", names)?)))
+        Ok(self.reads(Response::with(page(&self.form, "PolicyNames", names)?)))
     }
 }

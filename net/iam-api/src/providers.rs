@@ -5,9 +5,9 @@ use std::{net::IpAddr, sync::Arc};
 use stria_accounts::{Change, Provider};
 
 use crate::{
-    Asking, Plan,
-    answer::{self, Answer, Node},
+    ApiCall, Plan,
     error::{ApiError, Code},
+    response::{self, Node, Response},
 };
 
 /// Most clients of one provider whose tokens are taken.
@@ -42,7 +42,7 @@ fn is_here(rest: &str) -> bool {
     name == "localhost" || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The provider that the request names, once the caller may do the operation with it.
     pub fn provider(&self) -> Result<&Arc<Provider>, ApiError> {
         let arn = self.form.needed("OpenIDConnectProviderArn")?;
@@ -79,8 +79,8 @@ impl Asking<'_> {
         };
         let arn = self.account.provider_arn(&provider);
         self.check(&arn)?;
-        let answer = Answer::with(vec![("OpenIDConnectProviderArn", arn.into())]);
-        Ok(self.changes(Change::SetProvider { provider, is_new: true }, answer))
+        let response = Response::with(vec![("OpenIDConnectProviderArn", arn.into())]);
+        Ok(self.changes(Change::SetProvider { provider, is_new: true }, response))
     }
 
     pub fn get_provider(&self) -> Result<Plan, ApiError> {
@@ -94,20 +94,20 @@ impl Asking<'_> {
             ("ThumbprintList", list(&mut provider.thumbprints.iter())),
             ("CreateDate", Node::Time(provider.created_ms)),
         ];
-        fields.extend(answer::tags(&provider.tags));
-        Ok(self.reads(Answer::with(fields)))
+        fields.extend(response::tags(&provider.tags));
+        Ok(self.reads(Response::with(fields)))
     }
 
     pub fn list_providers(&self) -> Result<Plan, ApiError> {
         self.check("*")?;
         let one = |it: &Arc<Provider>| Node::Fields(vec![("Arn", self.account.provider_arn(it).into())]);
         let all = Node::List(self.account.providers.values().map(one).collect());
-        Ok(self.reads(Answer::with(vec![("OpenIDConnectProviderList", all)])))
+        Ok(self.reads(Response::with(vec![("OpenIDConnectProviderList", all)])))
     }
 
     pub fn delete_provider(&self) -> Result<Plan, ApiError> {
         let name = self.provider()?.name().to_owned();
-        Ok(self.changes(Change::DeleteProvider(name), Answer::EMPTY))
+        Ok(self.changes(Change::DeleteProvider(name), Response::EMPTY))
     }
 
     /// Takes tokens for one more client of a provider, or for one less.
@@ -119,14 +119,14 @@ impl Asking<'_> {
             let text = format!("Cannot exceed quota for ClientIdsPerOpenIdConnectProvider: {CLIENTS_MAX}");
             return Err(ApiError::new(Code::LimitExceeded, text));
         }
-        Ok(self.changes(Change::SetProvider { provider, is_new: false }, Answer::EMPTY))
+        Ok(self.changes(Change::SetProvider { provider, is_new: false }, Response::EMPTY))
     }
 
     pub fn update_thumbprints(&self) -> Result<Plan, ApiError> {
         self.form.require_list("ThumbprintList")?;
         let thumbprints = self.thumbprints()?;
         let provider = Provider { thumbprints, ..Provider::clone(self.provider()?) };
-        Ok(self.changes(Change::SetProvider { provider, is_new: false }, Answer::EMPTY))
+        Ok(self.changes(Change::SetProvider { provider, is_new: false }, Response::EMPTY))
     }
 }
 

@@ -7,11 +7,11 @@ use std::num::NonZeroU64;
 use stria_accounts::{Account, Change, Command, Kind, Quota, Rate};
 
 use crate::{
-    Asking, Plan,
-    answer::{Answer, Node},
+    ApiCall, Plan,
     error::{ApiError, Code},
     form::Form,
     page::page,
+    response::{Node, Response},
 };
 
 /// What is left to do for a request about quotas: buckets, and what they have, are not known here.
@@ -57,23 +57,23 @@ impl QuotaUse {
 impl QuotaTask {
     /// The answer to a request that changed the quota of a bucket.
     #[must_use]
-    pub fn done(quota: Option<Quota>) -> Answer {
-        Answer::EMPTY.of(if quota.is_some() { "PutQuota" } else { "DeleteQuota" })
+    pub fn done(quota: Option<Quota>) -> Response {
+        Response::EMPTY.of(if quota.is_some() { "PutQuota" } else { "DeleteQuota" })
     }
 
     /// The answer to a request that asks for one quota.
     #[must_use]
-    pub fn shown(one: &QuotaUse) -> Answer {
-        Answer::with(vec![("Quota", one.node())]).of("GetQuota")
+    pub fn shown(one: &QuotaUse) -> Response {
+        Response::with(vec![("Quota", one.node())]).of("GetQuota")
     }
 
     /// The answer to a request for a list of quotas: a page of `all`, which are in the order of their ARNs.
     ///
     /// # Errors
     /// `ValidationError` when the request's `MaxItems` is malformed.
-    pub fn listed(form: stria_http::Query<'_>, all: &[QuotaUse]) -> Result<Answer, ApiError> {
+    pub fn listed(form: stria_http::Query<'_>, all: &[QuotaUse]) -> Result<Response, ApiError> {
         let items = all.iter().map(|one| (one.resource.clone(), one.node()));
-        Ok(Answer::with(page(&Form(form), "Quotas", items)?).of("ListQuotas"))
+        Ok(Response::with(page(&Form(form), "Quotas", items)?).of("ListQuotas"))
     }
 }
 
@@ -88,7 +88,7 @@ fn invalid(text: String) -> ApiError {
     ApiError::new(Code::ValidationError, text)
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The resource whose quota the request is about, and its ARN, once the caller may do the operation with it.
     fn resource(&self) -> Result<(Resource<'_>, String), ApiError> {
         let arn = self.form.needed("Resource")?;
@@ -144,7 +144,7 @@ impl Asking<'_> {
         };
         let command =
             Command { account: account.record.id.clone(), change: Change::SetQuota { user, quota } };
-        Ok(Plan { command: Some(command), answer: Answer::EMPTY.of(self.action), quota: None })
+        Ok(Plan { command: Some(command), response: Response::EMPTY.of(self.action), quota: None })
     }
 
     pub fn get_quota(&self) -> Result<Plan, ApiError> {
@@ -173,11 +173,11 @@ impl Asking<'_> {
         let limit = |name: &str| Ok::<_, ApiError>(self.number(name)?.and_then(NonZeroU64::new));
         let rate = Rate { requests: limit("RequestsPerSecond")?, bytes: limit("BytesPerSecond")? };
         let rate = Some(rate).filter(|rate| *rate != Rate::default());
-        Ok(self.changes(Change::SetRate { key: id, rate }, Answer::EMPTY))
+        Ok(self.changes(Change::SetRate { key: id, rate }, Response::EMPTY))
     }
 
     fn leaves(&self, task: QuotaTask) -> Plan {
-        Plan { command: None, answer: Answer::EMPTY.of(self.action), quota: Some(task) }
+        Plan { command: None, response: Response::EMPTY.of(self.action), quota: Some(task) }
     }
 
     /// The number in a parameter; `None` when the request has no such parameter.

@@ -1,11 +1,11 @@
 //! Operations on roles that users and groups do not have.
 
-use stria_accounts::{Change, Document, Entity, Kind, RoleTerms};
+use stria_accounts::{Change, Document, Entity, Kind, RoleSettings};
 
 use crate::{
-    Asking, Plan,
-    answer::{self, Answer, Node},
+    ApiCall, Plan,
     error::{ApiError, Code},
+    response::{self, Node, Response},
 };
 
 /// Longest time for which somebody may assume a role when the role does not say, seconds.
@@ -15,11 +15,11 @@ const SESSION_S_MAX: u32 = 43_200;
 /// Longest description of a role, characters.
 const DESCRIPTION_MAX: usize = 1_000;
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The terms of a new role.
-    pub fn terms(&self) -> Result<RoleTerms, ApiError> {
+    pub fn terms(&self) -> Result<RoleSettings, ApiError> {
         let trust = self.trust("AssumeRolePolicyDocument")?;
-        Ok(RoleTerms {
+        Ok(RoleSettings {
             users: self.request.accounts.principal_ids(trust.policy()),
             trust,
             session_s_max: self.form.number(
@@ -52,14 +52,14 @@ impl Asking<'_> {
     }
 
     /// The role that the request names, with its terms.
-    fn role(&self) -> Result<(String, RoleTerms), ApiError> {
+    fn role(&self) -> Result<(String, RoleSettings), ApiError> {
         let role = self.named(Kind::Role)?;
         Ok((role.name.clone(), role.role.clone().expect("every role has terms")))
     }
 
     pub fn get_role(&self) -> Result<Plan, ApiError> {
-        let role = answer::entity(self.account, Kind::Role, self.named(Kind::Role)?);
-        Ok(self.reads(Answer::with(vec![("Role", role)])))
+        let role = response::entity(self.account, Kind::Role, self.named(Kind::Role)?);
+        Ok(self.reads(Response::with(vec![("Role", role)])))
     }
 
     /// Changes the description of a role or how long it may be assumed; what the request does not name stays.
@@ -68,23 +68,24 @@ impl Asking<'_> {
         let range = SESSION_S_USUAL..=SESSION_S_MAX;
         let session_s_max = self.form.number("MaxSessionDuration", range, terms.session_s_max)?;
         let description = self.description()?.unwrap_or(terms.description);
-        let terms = RoleTerms { session_s_max, description, ..terms };
-        Ok(self.changes(Change::SetTerms { role, terms }, Answer::with(Vec::<(_, Node)>::new())))
+        let terms = RoleSettings { session_s_max, description, ..terms };
+        Ok(self.changes(Change::SetTerms { role, terms }, Response::with(Vec::<(_, Node)>::new())))
     }
 
     /// Changes only the description of a role, and returns the role.
     pub fn update_role_description(&self) -> Result<Plan, ApiError> {
         let (role, terms) = self.role()?;
         let description = self.description()?.map_or_else(|| self.form.needed("Description"), Ok)?;
-        let terms = RoleTerms { description, ..terms };
+        let terms = RoleSettings { description, ..terms };
         let updated = Entity { role: Some(terms.clone()), ..Entity::clone(self.named(Kind::Role)?) };
-        let answer = Answer::with(vec![("Role", answer::entity(self.account, Kind::Role, &updated))]);
-        Ok(self.changes(Change::SetTerms { role, terms }, answer))
+        let response = Response::with(vec![("Role", response::entity(self.account, Kind::Role, &updated))]);
+        Ok(self.changes(Change::SetTerms { role, terms }, response))
     }
 
     pub fn update_trust(&self) -> Result<Plan, ApiError> {
         let ((role, terms), trust) = (self.role()?, self.trust("PolicyDocument")?);
-        let terms = RoleTerms { users: self.request.accounts.principal_ids(trust.policy()), trust, ..terms };
-        Ok(self.changes(Change::SetTerms { role, terms }, Answer::EMPTY))
+        let terms =
+            RoleSettings { users: self.request.accounts.principal_ids(trust.policy()), trust, ..terms };
+        Ok(self.changes(Change::SetTerms { role, terms }, Response::EMPTY))
     }
 }

@@ -15,18 +15,18 @@ use std::{
 
 use stria_accounts::{AccessKey, Entity, Grant, Kind, builtin_arn};
 use stria_bucket::{
-    Ask, BucketView, Decision, Needs, Settings, Want,
-    decide::{decide, may},
+    AuthzRequest, BucketView, Decision, Needs, RequiredAccess, Settings,
+    authorize::{decide, may},
 };
 use stria_iam::{
-    Action, Budget, Call, Context, ImplicitGrant, Key, Policy, Principal, Question, Rights, STEPS_MAX,
-    Session, Verdict, statement_ranges,
+    AccessRequest, Action, Budget, Call, Context, ImplicitGrant, Key, Permissions, Policy, Principal,
+    STEPS_MAX, Session, Verdict, statement_ranges,
 };
 
 use crate::{
-    Asking, Plan,
-    answer::{Answer, Node},
+    ApiCall, Plan,
     error::{ApiError, Code},
+    response::{Node, Response},
 };
 
 /// Most combinations of an action and a resource that one answer judges: each costs as much as the judgement of a request.
@@ -80,7 +80,7 @@ struct Policies {
 }
 
 /// The policies of a simulation and its caller.
-struct Scene {
+struct SimulationInput {
     principal: Principal,
     policies: Policies,
     /// The document that the request wants every bucket to have as its policy.
@@ -92,17 +92,17 @@ struct Scene {
 }
 
 /// The facts of the simulated request: those that the form gives, and those that follow from the caller and the time.
-struct Given<'a> {
+struct SimulationContext<'a> {
     entries: &'a [(Key, Vec<String>)],
     budget: Budget,
     principal: &'a Principal,
     /// Facts of the request that asks for the simulation.
-    asking: &'a dyn Context,
+    call_state: &'a dyn Context,
     /// Names of the condition keys that a policy asked for and nobody gave.
     missing: RefCell<BTreeSet<String>>,
 }
 
-impl Context for Given<'_> {
+impl Context for SimulationContext<'_> {
     fn budget(&self) -> &Budget {
         &self.budget
     }
@@ -114,8 +114,8 @@ impl Context for Given<'_> {
         }
         let principal = self.principal;
         let value: Cow<'_, str> = match key {
-            Key::CurrentTime | Key::EpochTime | Key::RequestedRegion | Key::AsksService => {
-                return self.asking.values(key);
+            Key::CurrentTime | Key::EpochTime | Key::RequestedRegion | Key::ViaService => {
+                return self.call_state.values(key);
             }
             Key::PrincipalArn => principal.arn().into(),
             Key::PrincipalAccount => principal.arn_account().into(),
@@ -124,7 +124,7 @@ impl Context for Given<'_> {
             Key::PrincipalType => "User".into(),
             Key::UserName if is_user(principal) => (&*principal.name).into(),
             Key::Groups if is_user(principal) => {
-                let groups = principal.rights.iter().flat_map(|rights| &rights.groups);
+                let groups = principal.permissions.iter().flat_map(|permissions| &permissions.groups);
                 return groups.map(|name| Cow::Borrowed(&**name)).collect();
             }
             Key::PrincipalTag(wanted) if !principal.name.is_empty() => {
@@ -196,8 +196,8 @@ impl Source {
     }
 
     /// The policies of identities that the request brings along under this name.
-    fn all_sent(asking: &Asking<'_>, list: &str) -> Result<Vec<Self>, ApiError> {
-        let texts = asking.form.members(list)?;
+    fn all_sent(call_state: &ApiCall<'_>, list: &str) -> Result<Vec<Self>, ApiError> {
+        let texts = call_state.form.members(list)?;
         let read = |(at, text): (usize, String)| {
             let id = format!("{list}.{}", at + 1);
             match Policy::parse_identity(text.as_bytes()) {
@@ -252,60 +252,60 @@ fn is_full(statements: &[Node]) -> bool {
 }
 
 /// One combination of an action and a resource, while it is judged.
-struct Judged<'a> {
-    scene: &'a Scene,
-    context: &'a Given<'a>,
+struct SimulatedRequest<'a> {
+    input: &'a SimulationInput,
+    context: &'a SimulationContext<'a>,
     action: &'a str,
     resource: &'a str,
 }
 
 /// Whether a combination is permitted, and how each policy looks at it.
-struct Finding<'a> {
+struct Evaluation<'a> {
     is_permitted: bool,
     /// Whether the bucket belongs to another account than the caller.
-    is_elsewhere: bool,
-    judge: Box<dyn Fn(&Policy) -> Verdict + 'a>,
+    is_cross_account: bool,
+    evaluate: Box<dyn Fn(&Policy) -> Verdict + 'a>,
     /// The numbers of the statements that allow, or deny.
     statements: Box<dyn Fn(&Policy, bool) -> Vec<usize> + 'a>,
 }
 
-impl<'a> Judged<'a> {
-    fn by_s3(&'a self, action: &'static Action, path: &'a str, bucket: &BucketView<'_>) -> Finding<'a> {
-        let (principal, context) = (Some(&self.scene.principal), self.context);
-        let question = Question { action: *action, resource: path, principal, context };
+impl<'a> SimulatedRequest<'a> {
+    fn by_s3(&'a self, action: &'static Action, path: &'a str, bucket: &BucketView<'_>) -> Evaluation<'a> {
+        let (principal, context) = (Some(&self.input.principal), self.context);
+        let access_request = AccessRequest { action: *action, resource: path, principal, context };
         let is_permitted = match action {
             Action::ListAllMyBuckets | Action::CreateBucket => {
-                may(&self.scene.principal, *action, path, context)
+                may(&self.input.principal, *action, path, context)
             }
             _ => {
-                let want = Want { actions: slice::from_ref(action), needs: Needs::BucketOwner };
+                let want = RequiredAccess { actions: slice::from_ref(action), needs: Needs::BucketOwner };
                 let key = path.split_once('/').map(|(_, key)| key);
-                let ask = Ask { want, key, is_version: false, context };
+                let ask = AuthzRequest { want, key, is_version: false, context };
                 decide(principal, bucket, &ask, None) == Decision::Allowed
             }
         };
-        Finding {
+        Evaluation {
             is_permitted,
-            is_elsewhere: !self.scene.principal.is_known_as(bucket.owner),
-            judge: Box::new(move |policy| policy.judge(&question)),
-            statements: Box::new(move |policy, allows| policy.statements_about(&question, allows)),
+            is_cross_account: !self.input.principal.is_known_as(bucket.owner),
+            evaluate: Box::new(move |policy| policy.evaluate(&access_request)),
+            statements: Box::new(move |policy, allows| policy.matching_statements(&access_request, allows)),
         }
     }
 
-    fn by_call(&'a self) -> Finding<'a> {
+    fn by_call(&'a self) -> Evaluation<'a> {
         let call = Call { action: self.action, resource: self.resource, context: self.context };
-        Finding {
-            is_permitted: self.scene.principal.is_authorized(&call, ImplicitGrant::None),
-            is_elsewhere: false,
-            judge: Box::new(move |policy| policy.judge_call(&call)),
-            statements: Box::new(move |policy, allows| policy.statements_about_call(&call, allows)),
+        Evaluation {
+            is_permitted: self.input.principal.is_authorized(&call, ImplicitGrant::None),
+            is_cross_account: false,
+            evaluate: Box::new(move |policy| policy.evaluate_call(&call)),
+            statements: Box::new(move |policy, allows| policy.matching_call_statements(&call, allows)),
         }
     }
 
     /// The element of the answer about this combination; `of_bucket` is the policy of the bucket, when one takes part.
-    fn shown(&self, finding: &Finding<'_>, of_bucket: Option<&Source>) -> Node {
+    fn shown(&self, evaluation: &Evaluation<'_>, of_bucket: Option<&Source>) -> Node {
         let (of_bucket, Policies { granted, boundary, of_key }) =
-            (of_bucket.into_iter(), &self.scene.policies);
+            (of_bucket.into_iter(), &self.input.policies);
         let all = granted.iter().chain(boundary).chain(of_key).chain(of_bucket.clone());
         let granting = granted.iter().chain(of_bucket);
         let budget = &self.context.budget;
@@ -316,18 +316,18 @@ impl<'a> Judged<'a> {
                 if is_full(&shown) || budget.is_exhausted() {
                     break;
                 }
-                source.show(&(finding.statements)(&source.policy, allows), budget, &mut shown);
+                source.show(&(evaluation.statements)(&source.policy, allows), budget, &mut shown);
             }
             shown
         };
-        let is_denied = |source: &Source| (finding.judge)(&source.policy) == Verdict::Denied;
-        let (decision, matched) = match finding.is_permitted {
+        let is_denied = |source: &Source| (evaluation.evaluate)(&source.policy) == Verdict::Denied;
+        let (decision, matched) = match evaluation.is_permitted {
             true => ("allowed", statements(&mut granting.clone(), true)),
             false if is_too_complex => ("explicitDeny", Vec::new()),
             false if all.clone().any(is_denied) => ("explicitDeny", statements(&mut all.clone(), false)),
             false => ("implicitDeny", Vec::new()),
         };
-        let allows = |source: &Source| (finding.judge)(&source.policy) == Verdict::Allowed;
+        let allows = |source: &Source| (evaluation.evaluate)(&source.policy) == Verdict::Allowed;
         let missing = self.context.missing.take().into_iter().map(Node::from).collect();
         let mut fields = vec![
             ("EvalActionName", self.action.into()),
@@ -346,16 +346,17 @@ impl<'a> Judged<'a> {
         if let Some(of_key) = of_key {
             detail("AccessKeyDecisionDetail", "AllowedByKeyPolicy", allows(of_key));
         }
-        if finding.is_elsewhere {
-            let rights = self.scene.principal.rights.as_ref();
-            let is_allowed = rights.is_some_and(|rights| rights.permit(false, &*finding.judge));
+        if evaluation.is_cross_account {
+            let permissions = self.input.principal.permissions.as_ref();
+            let is_allowed =
+                permissions.is_some_and(|permissions| permissions.permit(false, &*evaluation.evaluate));
             detail("OtherAccountDecisionDetail", "AllowedByIdentityPolicies", is_allowed);
         }
         Node::Fields(fields)
     }
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     pub fn simulate_principal(&self) -> Result<Plan, ApiError> {
         let (arn, key) = self.simulated()?;
         let of_key = key.and_then(|key| Source::of_key(key));
@@ -452,7 +453,7 @@ impl Asking<'_> {
         if who.name.is_empty() && resource_policy.is_some() {
             return Err(invalid("ResourcePolicy needs a caller: give CallerArn.".to_owned()));
         }
-        let rights = Rights {
+        let permissions = Permissions {
             granted: policies.granted.iter().map(|source| source.policy.clone()).collect(),
             boundary: policies.boundary.as_ref().map(|source| source.policy.clone()),
             limits: policies.of_key.iter().map(|source| vec![source.policy.clone()]).collect(),
@@ -463,7 +464,7 @@ impl Asking<'_> {
             canonical_id: (*record.canonical_id).into(),
             account: Some((*record.id).into()),
             owner_ids: vec![(*record.canonical_id).into()],
-            rights: Some(Arc::new(rights)),
+            permissions: Some(Arc::new(permissions)),
             ..who
         };
         let owner = self.form.get("ResourceOwner")?;
@@ -473,11 +474,11 @@ impl Asking<'_> {
             account.map_or(arn, |account| account.record.canonical_id.clone())
         });
         let owner = owner.unwrap_or_else(|| record.canonical_id.clone());
-        let scene = Scene { principal, policies, resource_policy, owner, uses_buckets };
-        self.judge_all(&scene)
+        let input = SimulationInput { principal, policies, resource_policy, owner, uses_buckets };
+        self.evaluate_all(&input)
     }
 
-    fn judge_all(&self, scene: &Scene) -> Result<Plan, ApiError> {
+    fn evaluate_all(&self, input: &SimulationInput) -> Result<Plan, ApiError> {
         self.form.needed("ActionNames.member.1")?;
         let actions = self.form.members("ActionNames")?;
         let mut resources = self.form.members("ResourceArns")?;
@@ -492,10 +493,15 @@ impl Asking<'_> {
         let all = actions.iter().flat_map(|action| resources.iter().map(move |resource| (action, resource)));
         let (mut shown, mut steps, mut bytes) = (Vec::new(), 0, 0);
         for (action, resource) in all.skip(start).take(most) {
-            let (principal, asking) = (&scene.principal, self.request.context);
-            let context =
-                Given { entries, budget: Budget::default(), principal, asking, missing: RefCell::default() };
-            let result = self.judge(&Judged { scene, context: &context, action, resource })?;
+            let (principal, call_state) = (&input.principal, self.request.context);
+            let context = SimulationContext {
+                entries,
+                budget: Budget::default(),
+                principal,
+                call_state,
+                missing: RefCell::default(),
+            };
+            let result = self.evaluate(&SimulatedRequest { input, context: &context, action, resource })?;
             (steps, bytes) = (steps + context.budget.spent(), bytes + result.bytes());
             shown.push(result);
             if steps >= PAGE_STEPS_MAX || bytes >= PAGE_BYTES_MAX {
@@ -508,7 +514,7 @@ impl Asking<'_> {
         if is_truncated {
             fields.push(("Marker", next.into()));
         }
-        Ok(self.reads(Answer::with(fields)))
+        Ok(self.reads(Response::with(fields)))
     }
 
     /// The facts that the form gives. A condition key that no policy of this server can ask for is left out.
@@ -531,13 +537,13 @@ impl Asking<'_> {
             return Err(invalid(format!("ContextEntries has more than {ENTRIES_MAX} members.")));
         }
         let parse = |(name, values): (String, Vec<String>)| {
-            Some((Key::parse(&name).or_else(|| Key::elsewhere(&name))?, values))
+            Some((Key::parse(&name).or_else(|| Key::of_other_service(&name))?, values))
         };
         Ok(entries.into_values().filter_map(parse).collect())
     }
 
-    fn judge(&self, judged: &Judged<'_>) -> Result<Node, ApiError> {
-        let &Judged { scene, action, resource, .. } = judged;
+    fn evaluate(&self, simulated_request: &SimulatedRequest<'_>) -> Result<Node, ApiError> {
+        let &SimulatedRequest { input, action, resource, .. } = simulated_request;
         let is_name = |part: &str| !part.is_empty() && !part.contains('*');
         if !action.split_once(':').is_some_and(|(service, name)| is_name(service) && is_name(name)) {
             return Err(invalid(format!("{action} is no action: give one such as s3:GetObject, without *.")));
@@ -546,15 +552,15 @@ impl Asking<'_> {
             if action.get(..3).is_some_and(|service| service.eq_ignore_ascii_case("s3:")) {
                 return Err(invalid(format!("S3 has no action {action}.")));
             }
-            return Ok(judged.shown(&judged.by_call(), None));
+            return Ok(simulated_request.shown(&simulated_request.by_call(), None));
         };
         let path = resource.split_once(":s3:::").map_or(resource, |(_, path)| path);
         let name = path.split_once('/').map_or(path, |(name, _)| name);
-        let known = self.request.buckets.find(name).filter(|_| scene.uses_buckets);
-        let owner = known.as_ref().map_or(&*scene.owner, |known| known.view.owner);
-        let (settings, policy) = match (&scene.resource_policy, &known) {
+        let known = self.request.buckets.find(name).filter(|_| input.uses_buckets);
+        let owner = known.as_ref().map_or(&*input.owner, |known| known.view.owner);
+        let (settings, policy) = match (&input.resource_policy, &known) {
             (Some(text), _) => {
-                judged.context.budget.spend(COMPILE_STEPS * text.len());
+                simulated_request.context.budget.spend(COMPILE_STEPS * text.len());
                 let policy = Policy::parse(text.as_bytes(), name)
                     .map_err(|error| invalid(format!("ResourcePolicy is malformed: {error}")))?;
                 let id = "ResourcePolicy".to_owned();
@@ -564,8 +570,8 @@ impl Asking<'_> {
             (None, Some(known)) => {
                 let settings = known.view.settings;
                 // The policy of a bucket in another account has a say, but is not for this account to read.
-                let policy = settings.policy.as_ref().filter(|_| scene.principal.is_known_as(owner));
-                judged.context.budget.spend(policy.map_or(0, Policy::memory_bytes));
+                let policy = settings.policy.as_ref().filter(|_| input.principal.is_known_as(owner));
+                simulated_request.context.budget.spend(policy.map_or(0, Policy::memory_bytes));
                 let source = policy.map(|policy| Source {
                     holder: Some(("bucket", name.to_owned())),
                     ..Source::sent(format!("bucket_{name}"), "resource", known.policy, policy.clone())
@@ -575,6 +581,6 @@ impl Asking<'_> {
             (None, None) => (Cow::Owned(Settings::default()), None),
         };
         let view = BucketView { name, owner, settings: &settings };
-        Ok(judged.shown(&judged.by_s3(s3, path, &view), policy.as_ref()))
+        Ok(simulated_request.shown(&simulated_request.by_s3(s3, path, &view), policy.as_ref()))
     }
 }

@@ -5,15 +5,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use stria_accounts::{Account, Accounts, Document, Entity, Kind, RoleTerms, SessionOf, TemporaryKey};
+use stria_accounts::{Account, Accounts, Document, Entity, Kind, RoleSettings, SessionKind, TemporaryKey};
 use stria_iam::{Call, Dialect, ImplicitGrant, ServiceContext, Trustee, Verdict, WebIdentity};
 
 use crate::{
-    Asking, Plan, Request,
+    ApiCall, Plan, Request,
     accounts::no_root_key,
-    answer::{Answer, Node},
     error::{ApiError, Code},
     form::Form,
+    response::{Node, Response},
 };
 
 /// Shortest time for which credentials are made, seconds.
@@ -48,11 +48,11 @@ pub fn session_name(form: &Form<'_>) -> Result<String, ApiError> {
 }
 
 /// What new credentials are for.
-pub struct Wanted<'a> {
+pub struct SessionRequest<'a> {
     /// Account of the role or user.
     pub account: &'a Account,
     /// Whom the credentials stand for.
-    pub of: SessionOf,
+    pub of: SessionKind,
     /// How long they work, seconds.
     pub seconds: u32,
     /// The claims of the OIDC token that is exchanged for them, if any.
@@ -65,9 +65,9 @@ impl Request<'_> {
     pub fn temporary(
         &self,
         form: &Form<'_>,
-        wanted: Wanted<'_>,
+        wanted: SessionRequest<'_>,
     ) -> Result<[(&'static str, Node); 2], ApiError> {
-        let Wanted { account, of, seconds, web_identity } = wanted;
+        let SessionRequest { account, of, seconds, web_identity } = wanted;
         let limits = session_policies(form, account, &of)?;
         let parent = self.principal.permanent_key();
         let parent_end = self.accounts.key(parent).and_then(|key| key.expires_ms);
@@ -104,9 +104,9 @@ impl Request<'_> {
 }
 
 /// The policies in a request that narrow its session: one of them has to allow what the session asks for.
-fn session_policies(form: &Form<'_>, account: &Account, of: &SessionOf) -> Result<Vec<Document>, ApiError> {
+fn session_policies(form: &Form<'_>, account: &Account, of: &SessionKind) -> Result<Vec<Document>, ApiError> {
     // Only MinIO has session policies without a role.
-    let dialect = if matches!(of, SessionOf::Role { .. }) { Dialect::Aws } else { Dialect::Minio };
+    let dialect = if matches!(of, SessionKind::Role { .. }) { Dialect::Aws } else { Dialect::Minio };
     let mut all = Vec::new();
     if let Some(text) = form.get("Policy")? {
         if text.len() > POLICY_BYTES_MAX {
@@ -128,7 +128,7 @@ fn session_policies(form: &Form<'_>, account: &Account, of: &SessionOf) -> Resul
     Ok(all)
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Gives the caller credentials of a role. Without a role, they are the caller's own, narrowed by the request's policy: clients
     /// that know MinIO ask for that.
     pub fn assume_role(&self) -> Result<Plan, ApiError> {
@@ -144,11 +144,13 @@ impl Asking<'_> {
             return Err(denied());
         }
         let seconds = self.role_seconds(terms.session_s_max)?;
-        let of = SessionOf::Role { id: role.id.clone(), session: session.clone() };
-        let made = self.request.temporary(&self.form, Wanted { account, of, seconds, web_identity: None })?;
+        let of = SessionKind::Role { id: role.id.clone(), session: session.clone() };
+        let made = self
+            .request
+            .temporary(&self.form, SessionRequest { account, of, seconds, web_identity: None })?;
         let mut shown = vec![("AssumedRoleUser", assumed(account, role, &session))];
         shown.extend(made);
-        Ok(self.reads(Answer::with(shown)))
+        Ok(self.reads(Response::with(shown)))
     }
 
     /// Returns whether `arn` is a placeholder such as `arn:xxx:xxx:xxx:xxxx`, which MinIO's users
@@ -171,7 +173,7 @@ impl Asking<'_> {
 
     /// Whether the role trusts the caller, and the caller's own policies let it take the role. A role that names the caller, not
     /// only its account, needs no such policy within one account.
-    fn may_assume(&self, arn: &str, account: &Account, terms: &RoleTerms) -> Result<bool, ApiError> {
+    fn may_assume(&self, arn: &str, account: &Account, terms: &RoleSettings) -> Result<bool, ApiError> {
         let principal = self.request.principal;
         let mut more = BTreeMap::from([("aws:resourceaccount".to_owned(), vec![account.record.id.clone()])]);
         for (parameter, key) in [
@@ -184,7 +186,7 @@ impl Asking<'_> {
         let context = ServiceContext { base: self.request.context, values: more };
         let call = Call { action: "sts:AssumeRole", resource: arn, context: &context };
         let trust = stria_iam::Policy::clone(terms.trust.policy()).bound_to(&terms.users);
-        let verdict = trust.judge_trust(&call, Trustee::Principal(principal));
+        let verdict = trust.evaluate_trust(&call, Trustee::Principal(principal));
         let is_own_account = principal.account.as_deref() == Some(&*account.record.id);
         let grant = if is_own_account { ImplicitGrant::ResourcePolicy(verdict) } else { ImplicitGrant::None };
         Ok(verdict.allows() && principal.is_authorized(&call, grant))
@@ -195,8 +197,9 @@ impl Asking<'_> {
         let values = BTreeMap::from([("sts:durationseconds".to_owned(), vec![seconds.to_string()])]);
         let context = ServiceContext { base: self.request.context, values };
         let call = Call { action: "sts:AssumeRole", resource: "*", context: &context };
-        let mut policies = self.request.principal.rights.iter().flat_map(|rights| rights.policies());
-        if policies.any(|policy| policy.judge_call(&call) == Verdict::Denied) {
+        let mut policies =
+            self.request.principal.permissions.iter().flat_map(|permissions| permissions.policies());
+        if policies.any(|policy| policy.evaluate_call(&call) == Verdict::Denied) {
             return Err(self.denied(call.action, call.resource));
         }
         Ok(())
@@ -216,13 +219,13 @@ impl Asking<'_> {
             let text = "Cannot call GetSessionToken, or AssumeRole without a role, with session credentials";
             return Err(ApiError::new(Code::AccessDenied, text.to_owned()));
         }
-        let of = SessionOf::Holder { secret_mark: self.request.secret_mark };
+        let of = SessionKind::Holder { secret_mark: self.request.secret_mark };
         if self.action == "AssumeRole" {
             self.check_not_denied(seconds)?;
         }
-        let wanted = Wanted { account: self.account, of, seconds, web_identity: None };
+        let wanted = SessionRequest { account: self.account, of, seconds, web_identity: None };
         let [credentials, _] = self.request.temporary(&self.form, wanted)?;
-        Ok(self.reads(Answer::with(vec![credentials])))
+        Ok(self.reads(Response::with(vec![credentials])))
     }
 
     /// The account to which an access key belongs.
@@ -232,7 +235,7 @@ impl Asking<'_> {
         let owner = self.request.accounts.all().find(|account| account.keys.contains_key(&id));
         let missing = || ApiError::new(Code::ValidationError, format!("The access key {id} is not known."));
         let account = owner.ok_or_else(missing)?;
-        Ok(self.reads(Answer::with(vec![("Account", account.record.id.as_str().into())])))
+        Ok(self.reads(Response::with(vec![("Account", account.record.id.as_str().into())])))
     }
 }
 

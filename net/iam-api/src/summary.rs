@@ -7,9 +7,9 @@ use stria_accounts::{
 use stria_iam::POLICY_BYTES_MAX;
 
 use crate::{
-    Asking, Plan,
-    answer::{Answer, Node},
+    ApiCall, Plan,
     error::ApiError,
+    response::{Node, Response},
 };
 
 const QUOTAS: &[(&str, usize)] = &[
@@ -41,7 +41,7 @@ const ALWAYS_ZERO: [&str; 7] = [
     "ServerCertificates",
 ];
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     pub fn summary(&self) -> Result<Plan, ApiError> {
         self.check("*")?;
         let account = self.account;
@@ -56,6 +56,6 @@ impl Asking<'_> {
         let rows = usage.into_iter().chain(ALWAYS_ZERO.map(|key| (key, 0))).chain(QUOTAS.iter().copied());
         let entries =
             rows.map(|(key, value)| Node::Fields(vec![("key", key.into()), ("value", value.into())]));
-        Ok(self.reads(Answer::with(vec![("SummaryMap", Node::Entries(entries.collect()))])))
+        Ok(self.reads(Response::with(vec![("SummaryMap", Node::Entries(entries.collect()))])))
     }
 }

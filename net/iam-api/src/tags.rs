@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use stria_accounts::{Change, Kind, Provider};
 
 use crate::{
-    Asking, Plan,
-    answer::{self, Answer},
+    ApiCall, Plan,
     error::{ApiError, Code},
     form::{TAGS_MAX, is_same_tag},
     page::page,
+    response::{self, Response},
 };
 
 /// Tag values by their keys.
@@ -23,7 +23,7 @@ pub enum Tagged {
     Provider,
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Adds tags to a resource. A tag replaces one whose key differs only in case.
     pub fn tag(&self, resource: Tagged) -> Result<Plan, ApiError> {
         self.edit_tags(resource, |tags| {
@@ -58,8 +58,8 @@ impl Asking<'_> {
             Tagged::Policy => self.policy()?.tags.clone(),
             Tagged::Provider => self.provider()?.tags.clone(),
         };
-        let items = tags.iter().map(|tag| (tag.0.clone(), answer::tag(tag)));
-        Ok(self.reads(Answer::with(page(&self.form, "Tags", items)?)))
+        let items = tags.iter().map(|tag| (tag.0.clone(), response::tag(tag)));
+        Ok(self.reads(Response::with(page(&self.form, "Tags", items)?)))
     }
 
     /// Returns the tags of the managed policy or OIDC provider `arn`, for `aws:ResourceTag`.
@@ -93,6 +93,6 @@ impl Asking<'_> {
                 Change::SetProvider { provider, is_new: false }
             }
         };
-        Ok(self.changes(change, Answer::EMPTY))
+        Ok(self.changes(change, Response::EMPTY))
     }
 }

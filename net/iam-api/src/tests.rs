@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use stria_accounts::{Accounts, Change, Command, Opener};
+use stria_accounts::{Accounts, Change, Command, SecretDecryptor};
 use stria_http::Query;
 use stria_iam::{Context, Key, Principal};
 use zeroize::Zeroizing;
 
-use crate::{ApiError, Buckets, Code, KnownBucket, Request, plan, write_answer, write_error};
+use crate::{ApiError, Buckets, Code, KnownBucket, Request, plan, write_error, write_response};
 
 const ID: &str = "111122223333";
 
@@ -36,7 +36,7 @@ struct Service {
 
 impl Service {
     fn new() -> Self {
-        let opener = Opener::new(|key| Some(Zeroizing::new(key.sealed.clone())));
+        let opener = SecretDecryptor::new(|key| Some(Zeroizing::new(key.sealed.clone())));
         let accounts = Accounts::load(std::iter::empty(), opener).expect("empty");
         let change = Change::CreateAccount {
             name: "main".into(),
@@ -69,7 +69,7 @@ impl Service {
             self.accounts = self.accounts.apply(&command)?;
         }
         let mut out = Vec::new();
-        write_answer(&planned.answer, "ID", &mut out);
+        write_response(&planned.response, "ID", &mut out);
         Ok(String::from_utf8(out).expect("UTF-8"))
     }
 
@@ -185,25 +185,37 @@ fn simulations_name_the_statement_that_decides() {
             "Action=SimulatePrincipalPolicy&PolicySourceArn={arn}&ActionNames.member.1={action}&ResourceArns.member.1=arn:aws:s3:::docs/k{more}"
         ))
     };
-    let said = why(&mut service, "s3:GetObject", "").expect("judged");
-    assert!(said.contains("<EvalDecision>implicitDeny</EvalDecision><MatchedStatements></Matched"), "{said}");
+    let reported = why(&mut service, "s3:GetObject", "").expect("judged");
+    assert!(
+        reported.contains("<EvalDecision>implicitDeny</EvalDecision><MatchedStatements></Matched"),
+        "{reported}"
+    );
     let policy = escaped(
         "{\"Version\":\"2012-10-17\",\n \"Statement\":[{\"Effect\":\"Allow\",\"Action\":[\"s3:*\",\"iam:GetUser\"],\"Resource\":\"*\"},\n {\"Effect\":\"Deny\",\"Action\":\"s3:GetObject\",\"Resource\":\"*\",\"Condition\":{\"StringEquals\":{\"aws:Referer\":\"x\"}}}]}",
     );
     service
         .ask(&format!("Action=PutUserPolicy&UserName=ann&PolicyName=p&PolicyDocument={policy}"))
         .expect("put");
-    let said = why(&mut service, "s3:GetObject", "").expect("judged");
-    assert!(said.contains("<EvalDecision>allowed</EvalDecision>"), "{said}");
-    assert!(said.contains("<SourcePolicyId>user_ann_p</SourcePolicyId><SourcePolicyType>user<"), "{said}");
-    assert!(said.contains("<StartPosition><Line>2</Line><Column>15</Column></StartPosition>"), "{said}");
-    assert!(said.contains("<MissingContextValues><member>aws:referer</member>"), "{said}");
+    let reported = why(&mut service, "s3:GetObject", "").expect("judged");
+    assert!(reported.contains("<EvalDecision>allowed</EvalDecision>"), "{reported}");
+    assert!(
+        reported.contains("<SourcePolicyId>user_ann_p</SourcePolicyId><SourcePolicyType>user<"),
+        "{reported}"
+    );
+    assert!(
+        reported.contains("<StartPosition><Line>2</Line><Column>15</Column></StartPosition>"),
+        "{reported}"
+    );
+    assert!(reported.contains("<MissingContextValues><member>aws:referer</member>"), "{reported}");
     let referer = "&ContextEntries.member.1.ContextKeyName=aws:Referer&ContextEntries.member.1.ContextKeyValues.member.1=x";
-    let said = why(&mut service, "s3:GetObject", referer).expect("judged");
-    assert!(said.contains("<EvalDecision>explicitDeny</EvalDecision>"), "{said}");
-    assert!(said.contains("<StartPosition><Line>3</Line><Column>2</Column></StartPosition>"), "{said}");
-    let said = why(&mut service, "iam:GetUser", "").expect("judged");
-    assert!(said.contains("<EvalDecision>allowed</EvalDecision>"), "{said}");
+    let reported = why(&mut service, "s3:GetObject", referer).expect("judged");
+    assert!(reported.contains("<EvalDecision>explicitDeny</EvalDecision>"), "{reported}");
+    assert!(
+        reported.contains("<StartPosition><Line>3</Line><Column>2</Column></StartPosition>"),
+        "{reported}"
+    );
+    let reported = why(&mut service, "iam:GetUser", "").expect("judged");
+    assert!(reported.contains("<EvalDecision>allowed</EvalDecision>"), "{reported}");
     for wrong in ["s3:Fetch", "s3:Get*", "GetObject", ":"] {
         assert_eq!(why(&mut service, wrong, "").expect_err("refused").code, Code::InvalidInput, "{wrong}");
     }
@@ -244,16 +256,19 @@ fn simulations_judge_access_keys_roles_and_buckets_of_others() {
     };
     for allowed in ["user/ann", "role/copy", "root"] {
         let who = format!("PolicySourceArn=arn:aws:iam::{ID}:{allowed}");
-        let said = why(&mut service, &who).expect("judged");
-        assert!(said.contains("<EvalDecision>allowed<") && !said.contains("OtherAccount"), "{said}");
+        let reported = why(&mut service, &who).expect("judged");
+        assert!(
+            reported.contains("<EvalDecision>allowed<") && !reported.contains("OtherAccount"),
+            "{reported}"
+        );
         let elsewhere = format!("{who}&ResourceOwner=arn:aws:iam::999999999999:root");
-        let said = why(&mut service, &elsewhere).expect("judged");
-        assert!(said.contains("<EvalDecision>implicitDeny<"), "{said}");
-        assert!(said.contains("<AllowedByIdentityPolicies>true<"), "{said}");
+        let reported = why(&mut service, &elsewhere).expect("judged");
+        assert!(reported.contains("<EvalDecision>implicitDeny<"), "{reported}");
+        assert!(reported.contains("<AllowedByIdentityPolicies>true<"), "{reported}");
     }
-    let said = why(&mut service, "AccessKeyId=AKIARRRRRRRRRRRRRRRR").expect("judged");
-    assert!(said.contains("<EvalDecision>implicitDeny<"), "{said}");
-    assert!(said.contains("<AllowedByKeyPolicy>false<"), "{said}");
+    let reported = why(&mut service, "AccessKeyId=AKIARRRRRRRRRRRRRRRR").expect("judged");
+    assert!(reported.contains("<EvalDecision>implicitDeny<"), "{reported}");
+    assert!(reported.contains("<AllowedByKeyPolicy>false<"), "{reported}");
     assert_eq!(why(&mut service, "AccessKeyId=AKIA").expect_err("unknown").code, Code::NoSuchEntity);
 }
 
@@ -272,8 +287,8 @@ fn a_disabled_group_is_shown_and_gives_nothing() {
         let why = format!(
             "Action=SimulatePrincipalPolicy&PolicySourceArn=arn:aws:iam::{ID}:user/ann&ActionNames.member.1=s3:GetObject"
         );
-        let said = service.ask(&why).expect("judged");
-        assert!(said.contains(&format!("<EvalDecision>{decision}<")), "{said}");
+        let reported = service.ask(&why).expect("judged");
+        assert!(reported.contains(&format!("<EvalDecision>{decision}<")), "{reported}");
     }
 }
 

@@ -6,10 +6,10 @@
 use stria_accounts::Kind;
 
 use crate::{
-    Asking, Plan,
-    answer::{Answer, Node},
+    ApiCall, Plan,
     entities::parameter,
     error::{ApiError, Code},
+    response::{Node, Response},
 };
 
 /// Parts of the names of IAM, STS and SNS operations that this server does not implement.
@@ -49,13 +49,13 @@ pub fn unknown_action(name: &str) -> ApiError {
     }
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Returns an empty `list` of resources of a user or role, or of the account if `owner` is
     /// `None`.
     pub fn list_none(&self, owner: Option<Kind>, list: &'static str) -> Result<Plan, ApiError> {
         self.check_owner(owner)?;
         self.form.items_max()?;
-        Ok(self.reads(Answer::with(vec![(list, Node::List(Vec::new())), ("IsTruncated", false.into())])))
+        Ok(self.reads(Response::with(vec![(list, Node::List(Vec::new())), ("IsTruncated", false.into())])))
     }
 
     /// Returns `NoSuchEntity` for a `resource` of a user or role, or of the account if `owner` is

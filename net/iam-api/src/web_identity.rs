@@ -6,17 +6,17 @@
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use serde_json::{Map, Value};
-use stria_accounts::{Account, Accounts, Provider, SessionOf};
+use stria_accounts::{Account, Accounts, Provider, SessionKind};
 use stria_http::{Query, base64};
 use stria_iam::{Budget, Call, Context, Key, ServiceContext, Trustee, Verdict, WebIdentity};
 
 use crate::{
     Request,
-    answer::Answer,
     error::{ApiError, Code},
     form::Form,
     parameters,
-    sts::{Wanted, assumed, find_role, session_name},
+    response::Response,
+    sts::{SessionRequest, assumed, find_role, session_name},
 };
 
 const ACTION: &str = "AssumeRoleWithWebIdentity";
@@ -36,7 +36,7 @@ pub fn is_web_identity(form: &[u8]) -> bool {
 }
 
 /// Somebody who asks for a role with the token of a provider.
-pub struct Visitor<'a> {
+pub struct WebIdentityLogin<'a> {
     form: Form<'a>,
     /// The account that the role's ARN names.
     pub account: &'a Account,
@@ -71,7 +71,7 @@ fn issuer(token: &str) -> Option<String> {
     Some(claims.get("iss")?.as_str()?.to_owned())
 }
 
-impl<'a> Visitor<'a> {
+impl<'a> WebIdentityLogin<'a> {
     /// Reads what a visitor asks for.
     ///
     /// # Errors
@@ -106,17 +106,17 @@ impl<'a> Visitor<'a> {
     ///
     /// # Errors
     /// `AccessDenied` when the role does not trust the token, or what is wrong in the request.
-    pub fn admit(&self, request: &Request<'_>, claims: &Claims) -> Result<Answer, ApiError> {
+    pub fn admit(&self, request: &Request<'_>, claims: &Claims) -> Result<Response, ApiError> {
         let (provider, session) = (self.account.provider_arn(self.provider), session_name(&self.form)?);
         let identity = self.identity(claims)?;
         let (_, role) = find_role(request.accounts, &self.arn).ok_or_else(denied)?;
         let terms = role.role.as_ref().expect("every role has terms");
         let more = BTreeMap::from([("sts:rolesessionname".to_owned(), vec![session.clone()])]);
         let context = LoginContext { request: request.context, identity: &identity, provider_arn: &provider };
-        let facts = ServiceContext { base: &context, values: more };
+        let condition_values = ServiceContext { base: &context, values: more };
         let action = format!("sts:{ACTION}");
-        let call = Call { action: &action, resource: &self.arn, context: &facts };
-        if terms.trust.policy().judge_trust(&call, Trustee::Provider(&provider)) != Verdict::Allowed {
+        let call = Call { action: &action, resource: &self.arn, context: &condition_values };
+        if terms.trust.policy().evaluate_trust(&call, Trustee::Provider(&provider)) != Verdict::Allowed {
             return Err(denied());
         }
         let [least, usual] = SESSION_S;
@@ -128,10 +128,10 @@ impl<'a> Visitor<'a> {
         let mut audiences = identity.claims["aud"].iter();
         let client = audiences.find(|audience| self.provider.client_ids.contains(*audience));
         shown.extend(client.map(|client| ("Audience", client.as_str().into())));
-        let of = SessionOf::Role { id: role.id.clone(), session };
-        let wanted = Wanted { account: self.account, of, seconds, web_identity: Some(identity) };
+        let of = SessionKind::Role { id: role.id.clone(), session };
+        let wanted = SessionRequest { account: self.account, of, seconds, web_identity: Some(identity) };
         shown.extend(request.temporary(&self.form, wanted)?);
-        Ok(Answer::with(shown).of(ACTION))
+        Ok(Response::with(shown).of(ACTION))
     }
 
     /// Checks that the token was issued for a client of the provider, and converts its claims.
@@ -169,7 +169,7 @@ struct LoginContext<'a> {
 impl Context for LoginContext<'_> {
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
         match key {
-            Key::Elsewhere(name) => self.identity.values(name).iter().map(Cow::from).collect(),
+            Key::Other(name) => self.identity.values(name).iter().map(Cow::from).collect(),
             Key::Never("aws:federatedprovider") => vec![self.provider_arn.into()],
             key => self.request.values(key),
         }

@@ -33,7 +33,7 @@ impl Principal {
     /// Decides whether the principal may make `call`.
     #[must_use]
     pub fn is_authorized(&self, call: &Call<'_>, grant: ImplicitGrant) -> bool {
-        self.decide(call, grant, &|policy| policy.judge_call(call))
+        self.decide(call, grant, &|policy| policy.evaluate_call(call))
     }
 
     /// Decides on a call of MinIO's admin API. `call` is the equivalent IAM operation on the real
@@ -53,6 +53,6 @@ impl Principal {
 
     fn decide(&self, call: &Call<'_>, grant: ImplicitGrant, evaluate: &dyn Fn(&Policy) -> Verdict) -> bool {
         self.credentials_permit(call.action)
-            && self.rights.as_deref().is_none_or(|rights| rights.permit_with(grant, evaluate))
+            && self.permissions.as_deref().is_none_or(|permissions| permissions.permit_with(grant, evaluate))
     }
 }

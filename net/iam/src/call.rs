@@ -24,14 +24,14 @@ const NAMING_STEPS: usize = 120;
 
 /// The actions and resources of a statement that belong to other services than S3, such as `iam:CreateUser`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Elsewhere {
+pub(crate) struct OtherServices {
     /// Names of actions in lower case, with their services.
     pub(crate) actions: Except<Vec<Pattern>>,
     /// Whole ARNs.
     pub(crate) resources: Except<Vec<Pattern>>,
 }
 
-impl Elsewhere {
+impl OtherServices {
     /// All actions on all resources.
     pub(crate) fn everything() -> Self {
         let all = Except { of: Vec::new(), inverted: true };
@@ -79,7 +79,7 @@ impl Except<Vec<Pattern>> {
 
 impl Statement {
     /// Returns whether the statement applies to a call of another service than S3.
-    pub(crate) fn is_about_call(&self, call: &Call<'_>, action: &CallAction) -> bool {
+    pub(crate) fn applies_to_call(&self, call: &Call<'_>, action: &CallAction) -> bool {
         let mut admin_names = action.admin_name.as_deref().into_iter().chain(action.second_admin_name);
         (self.covers_call(call, &action.name)
             || admin_names.any(|name| self.covers_admin_action(call, name, action.is_admin_call)))
@@ -89,27 +89,27 @@ impl Statement {
     /// Returns whether a permission may apply to some target, or a denial applies to all of them.
     /// `call.resource` is a wildcard ARN for the possible targets.
     pub(crate) fn is_about_unknown_target(&self, call: &Call<'_>, action: &CallAction) -> bool {
-        let Elsewhere { actions, resources } = &self.elsewhere;
+        let OtherServices { actions, resources } = &self.other_services;
         let context = call.context;
         context.budget().spend(self.memory_bytes() / 8);
         if !self.allows {
             // A pattern that matches the literal `*` of the ARN through `?` does not cover all targets.
             let longer = Call { resource: &format!("{}*", call.resource), ..*call };
             return (!resources.inverted || resources.of.is_empty())
-                && !self.asks_for(Key::is_of_service)
-                && self.is_about_call(call, action)
-                && self.is_about_call(&longer, action);
+                && !self.references_key(Key::is_of_service)
+                && self.applies_to_call(call, action)
+                && self.applies_to_call(&longer, action);
         }
         let may_be_iam = |it: &Pattern| it.prefix().starts_with(IAM_ARN) || IAM_ARN.starts_with(it.prefix());
         let may_cover_target = resources.inverted || resources.of.iter().any(may_be_iam);
         let is_named = |name: &String| actions.names_service_of(name, context);
         (action.admin_name.iter().chain([&action.name]).any(is_named)
             || (may_cover_target && actions.covers(&action.name, context)))
-            && self.conditions.iter().all(|it| it.asks_for(Key::is_of_service) || it.holds(context))
+            && self.conditions.iter().all(|it| it.references_key(Key::is_of_service) || it.holds(context))
     }
 
     fn covers_call(&self, call: &Call<'_>, action: &str) -> bool {
-        let Elsewhere { actions, resources } = &self.elsewhere;
+        let OtherServices { actions, resources } = &self.other_services;
         let context = call.context;
         if !actions.covers(action, context) {
             return false;
@@ -128,7 +128,7 @@ impl Statement {
     }
 
     fn covers_admin_action(&self, call: &Call<'_>, name: &str, is_admin_call: bool) -> bool {
-        let Elsewhere { actions, resources } = &self.elsewhere;
+        let OtherServices { actions, resources } = &self.other_services;
         let context = call.context;
         if self.allows && !is_admin_call {
             return false;

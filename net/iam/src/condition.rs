@@ -112,7 +112,7 @@ const OPERATORS: [(&str, Kind, bool); 27] = [
 /// Most IPv4 addresses that the networks of a grant may have together before the grant counts as public, that is open
 /// to everybody: 16 networks of /8, a sixteenth of the Internet. The published lists of the largest providers stay
 /// below it.
-const SOMEWHERE_ADDRESSES_MAX: u64 = 16 << 24;
+const NARROW_ADDRESSES_MAX: u64 = 16 << 24;
 
 /// An IP network: all addresses that share their first bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,11 +177,13 @@ impl Condition {
 
     /// Whether `holds` is true for the condition key that this condition is about, or for that of a variable in the
     /// wanted values.
-    pub(crate) fn asks_for(&self, holds: fn(&Key) -> bool) -> bool {
+    pub(crate) fn references_key(&self, holds: fn(&Key) -> bool) -> bool {
         holds(&self.key)
             || match &self.test {
-                Test::Text(wanted) | Test::TextInAnyCase(wanted) => wanted.iter().any(|p| p.asks_for(holds)),
-                Test::Arn(wanted) => wanted.iter().flatten().any(|part| part.asks_for(holds)),
+                Test::Text(wanted) | Test::TextInAnyCase(wanted) => {
+                    wanted.iter().any(|p| p.references_key(holds))
+                }
+                Test::Arn(wanted) => wanted.iter().flatten().any(|part| part.references_key(holds)),
                 _ => false,
             }
     }
@@ -190,7 +192,8 @@ impl Condition {
     /// is exhausted.
     pub(crate) fn holds(&self, context: &dyn Context) -> bool {
         let budget = context.budget();
-        let is_constant = || budget.spend(self.memory_bytes() / 8) && !self.asks_for(Key::may_vary_in_batch);
+        let is_constant =
+            || budget.spend(self.memory_bytes() / 8) && !self.references_key(Key::may_vary_in_batch);
         budget.once(std::ptr::from_ref(self).addr(), is_constant, || {
             look_up(context, &self.key).is_some_and(|values| match self.dialect {
                 Dialect::Aws => self.holds_for(&values, context),
@@ -256,9 +259,7 @@ impl Condition {
         match &self.test {
             Test::Text(wanted) => self.key.limits_callers() && wanted.iter().all(Pattern::is_fixed),
             Test::Arn(wanted) => self.key.limits_callers() && wanted.iter().flatten().all(Pattern::is_fixed),
-            Test::Address(networks) => {
-                self.key == Key::SourceIp && networks.iter().all(Network::is_somewhere)
-            }
+            Test::Address(networks) => self.key == Key::SourceIp && networks.iter().all(Network::is_narrow),
             _ => false,
         }
     }
@@ -382,9 +383,9 @@ impl Network {
     }
 
     /// Whether IPv4 networks have so many addresses together that a grant to them counts as public: each network may be
-    /// small enough for [`Network::is_somewhere`] while all of them together cover most of the Internet. IPv6 networks
+    /// small enough for [`Network::is_narrow`] while all of them together cover most of the Internet. IPv6 networks
     /// are not counted, because a policy has no room for enough of them.
-    pub(crate) fn are_everywhere<'n>(networks: impl Iterator<Item = &'n Self>) -> bool {
+    pub(crate) fn cover_all_addresses<'n>(networks: impl Iterator<Item = &'n Self>) -> bool {
         let range = |network: &Self| {
             let IpAddr::V4(address) = network.address else { return None };
             let bytes = 1u64 << (32 - network.prefix_bits);
@@ -398,11 +399,11 @@ impl Network {
             total += end.saturating_sub(first.max(covered));
             covered = end.max(covered);
         }
-        total > SOMEWHERE_ADDRESSES_MAX
+        total > NARROW_ADDRESSES_MAX
     }
 
     /// Whether the network is so small that S3 does not count a grant to it as public.
-    fn is_somewhere(&self) -> bool {
+    fn is_narrow(&self) -> bool {
         self.prefix_bits >= if self.address.is_ipv4() { 8 } else { 32 }
     }
 }

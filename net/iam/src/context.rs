@@ -49,7 +49,7 @@ pub struct ServiceContext<'a> {
 impl Context for ServiceContext<'_> {
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
         let own = match key {
-            Key::Elsewhere(name) => self.values.get(&**name),
+            Key::Other(name) => self.values.get(&**name),
             Key::ResourceAccount => self.values.get("aws:resourceaccount"),
             _ => None,
         };

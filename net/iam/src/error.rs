@@ -26,7 +26,7 @@ pub enum PolicyError {
     Resource(Box<str>),
     /// The action and the resources of a statement do not fit: an action on objects with only the bucket as resource,
     /// or an action on buckets with only objects.
-    Pointless(Box<str>),
+    Inapplicable(Box<str>),
     /// A statement names a principal that is malformed or does not exist.
     Principal(Box<str>),
     /// The document names a condition key that S3 does not have.
@@ -59,7 +59,7 @@ impl PolicyError {
             Self::SameSid(_) => "Statement IDs (SID) in a single policy must be unique.",
             Self::Action(_) => "Policy has invalid action",
             Self::Resource(_) => "Policy has invalid resource",
-            Self::Pointless(_) => "Action does not apply to any resource(s) in statement",
+            Self::Inapplicable(_) => "Action does not apply to any resource(s) in statement",
             Self::Principal(_) => "Invalid principal in policy",
             Self::Key(_) => "Policy has an invalid condition key",
             Self::Operator(_) => "Invalid Condition type",
@@ -75,7 +75,7 @@ impl PolicyError {
             | Self::SameSid(text)
             | Self::Action(text)
             | Self::Resource(text)
-            | Self::Pointless(text)
+            | Self::Inapplicable(text)
             | Self::Principal(text)
             | Self::Key(text)
             | Self::Operator(text)

@@ -76,12 +76,12 @@ pub enum Key {
     /// The value that the caller's user or role has for the tag with this key, which is in lower case.
     PrincipalTag(Box<str>),
     /// Whether the caller is a service of AWS, which is always false.
-    AsksService,
+    ViaService,
     /// When the caller's temporary credentials were made, as a date; permanent ones have no such time.
     TokenIssueTime,
     /// A condition key of another service or of a provider of identities, such as `sts:externalid`; the name is in lower case.
     /// S3 requests have values only for the claims of a [`crate::WebIdentity`].
-    Elsewhere(Box<str>),
+    Other(Box<str>),
     /// A fact that no request to this server has, because it is about networks, organisations, sessions or services of
     /// AWS. The text is the name of the condition key.
     Never(&'static str),
@@ -164,7 +164,7 @@ static KEYS: &[(&str, Key)] = &[
     ("aws:federatedprovider", Key::Never("aws:federatedprovider")),
     ("aws:multifactorauthage", Key::Never("aws:multifactorauthage")),
     ("aws:multifactorauthpresent", Key::MfaPresent),
-    ("aws:principalisawsservice", Key::AsksService),
+    ("aws:principalisawsservice", Key::ViaService),
     ("aws:principalorgid", Key::Never("aws:principalorgid")),
     ("aws:principalorgpaths", Key::Never("aws:principalorgpaths")),
     ("aws:principalservicename", Key::Never("aws:principalservicename")),
@@ -181,7 +181,7 @@ static KEYS: &[(&str, Key)] = &[
     ("aws:sourcevpcarn", Key::Never("aws:sourcevpcarn")),
     ("aws:sourcevpce", Key::Never("aws:sourcevpce")),
     ("aws:tokenissuetime", Key::TokenIssueTime),
-    ("aws:viaawsservice", Key::AsksService),
+    ("aws:viaawsservice", Key::ViaService),
     ("aws:vpceaccount", Key::Never("aws:vpceaccount")),
     ("aws:vpceorgid", Key::Never("aws:vpceorgid")),
     ("aws:vpceorgpaths", Key::Never("aws:vpceorgpaths")),
@@ -208,9 +208,9 @@ pub(crate) fn wanted_text<'t>(key: &Key, text: &'t str) -> &'t str {
 }
 
 impl Key {
-    /// Name of the [`Key::Elsewhere`] that holds the keys of the tags in a request.
+    /// Name of the [`Key::Other`] that holds the keys of the tags in a request.
     pub const TAG_KEYS: &'static str = "aws:tagkeys";
-    /// Start of the names of the [`Key::Elsewhere`] that hold the values of the tags in a request.
+    /// Start of the names of the [`Key::Other`] that hold the values of the tags in a request.
     pub const REQUEST_TAG_PREFIX: &'static str = "aws:requesttag/";
 
     /// The name of the condition key in policies, in lower case but for the keys of tags.
@@ -220,7 +220,7 @@ impl Key {
             Self::RequestTag(tag) => format!("s3:requestobjecttag/{tag}"),
             Self::ExistingTag(tag) => format!("s3:existingobjecttag/{tag}"),
             Self::Never(name) => (*name).to_owned(),
-            Self::Elsewhere(name) => name.to_string(),
+            Self::Other(name) => name.to_string(),
             Self::PrincipalTag(tag) => format!("aws:principaltag/{tag}"),
             key => KEYS.iter().find(|(_, known)| known == key).map_or("", |(name, _)| name).to_owned(),
         }
@@ -231,7 +231,7 @@ impl Key {
     pub fn parse(name: &str) -> Option<Self> {
         let lower = name.to_ascii_lowercase();
         if crate::web_identity::is_claim(&lower) {
-            return Some(Self::Elsewhere(lower.into()));
+            return Some(Self::Other(lower.into()));
         }
         if let Some((family, _)) = lower.split_once('/') {
             let tag = &name[family.len() + 1..];
@@ -241,14 +241,14 @@ impl Key {
                 "s3:existingobjecttag" => Some(Self::ExistingTag(tag.into())),
                 "aws:principaltag" => Some(Self::PrincipalTag(tag.to_lowercase().into())),
                 // S3 has resource tags only for buckets with ABAC enabled, which is not implemented.
-                "aws:requesttag" | "aws:resourcetag" => Some(Self::Elsewhere(lower.into())),
+                "aws:requesttag" | "aws:resourcetag" => Some(Self::Other(lower.into())),
                 "s3:buckettag" => Some(Self::Never("s3:buckettag")),
                 "s3:accesspointtag" => Some(Self::Never("s3:accesspointtag")),
                 _ => None,
             };
         }
         if lower == Self::TAG_KEYS {
-            return Some(Self::Elsewhere(lower.into()));
+            return Some(Self::Other(lower.into()));
         }
         KEYS.iter().find(|(known, _)| *known == lower).map(|(_, key)| key.clone())
     }
@@ -267,18 +267,18 @@ impl Key {
             Self::RequestTag(text)
             | Self::ExistingTag(text)
             | Self::PrincipalTag(text)
-            | Self::Elsewhere(text) => text.len(),
+            | Self::Other(text) => text.len(),
             _ => 0,
         }
     }
 
     /// A condition key that belongs neither to S3 nor to all services; `None` for the names of those.
     #[must_use]
-    pub fn elsewhere(name: &str) -> Option<Self> {
+    pub fn of_other_service(name: &str) -> Option<Self> {
         let (service, rest) = name.split_once(':')?;
         let is_known = ["s3", "aws"].iter().any(|known| service.eq_ignore_ascii_case(known));
         (!is_known && !service.is_empty() && !rest.is_empty())
-            .then(|| Self::Elsewhere(name.to_ascii_lowercase().into()))
+            .then(|| Self::Other(name.to_ascii_lowercase().into()))
     }
 
     /// Whether the value of the condition key comes from the stored object, not from the request.
@@ -288,7 +288,7 @@ impl Key {
 
     /// Returns whether the key belongs to an operation outside S3, or to its target.
     pub(crate) fn is_of_service(&self) -> bool {
-        matches!(self, Self::Elsewhere(name) if !crate::web_identity::is_claim(name))
+        matches!(self, Self::Other(name) if !crate::web_identity::is_claim(name))
     }
 
     /// Returns whether the key's value may differ between the objects of one DeleteObjects request.
@@ -299,7 +299,7 @@ impl Key {
             TlsVersion | MfaPresent | Groups | AuthType | SignatureVersion | SignatureAge
             | ResourceAccount | SourceIp | SecureTransport | CurrentTime | EpochTime | PrincipalArn
             | PrincipalAccount | PrincipalType | UserId | UserName | RequestedRegion | PrincipalTag(_)
-            | AsksService | TokenIssueTime | Never(_) => false,
+            | ViaService | TokenIssueTime | Never(_) => false,
             _ => true,
         }
     }
@@ -309,7 +309,7 @@ impl Key {
         match self {
             Self::RequestTag(_) | Self::RequestTagKeys | Self::LocationConstraint => true,
             Self::LockMode | Self::LockRetainUntil | Self::LockRemainingDays | Self::LegalHold => true,
-            Self::Elsewhere(name) => **name == *Self::TAG_KEYS || name.starts_with(Self::REQUEST_TAG_PREFIX),
+            Self::Other(name) => **name == *Self::TAG_KEYS || name.starts_with(Self::REQUEST_TAG_PREFIX),
             _ => false,
         }
     }

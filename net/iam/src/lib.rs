@@ -1,7 +1,7 @@
 //! Policies of buckets and identities: documents that say who may do what, and when.
 //!
 //! Invariant: an explicit denial wins over everything; a document is compiled whole or refused, and what is refused
-//! names the reason. The crate does not know HTTP requests: it answers [`Question`]s about them. Runs on any core,
+//! names the reason. The crate does not know HTTP requests: it answers [`AccessRequest`]s about them. Runs on any core,
 //! without I/O. Source: AWS IAM user guide, "JSON policy element reference" and "Policy evaluation logic"; S3 user
 //! guide, "Bucket policies".
 
@@ -18,9 +18,9 @@ mod index;
 mod key;
 mod minio;
 mod pattern;
+mod permissions;
 mod policy;
 mod principal;
-mod rights;
 mod statement;
 #[cfg(test)]
 mod tests;
@@ -36,8 +36,8 @@ pub use self::{
     document::statement_ranges,
     error::PolicyError,
     key::{Key, kms_key_name},
-    policy::{Call, Dialect, POLICY_BYTES_MAX, Policy, Question, Verdict},
+    permissions::Permissions,
+    policy::{AccessRequest, Call, Dialect, POLICY_BYTES_MAX, Policy, Verdict},
     principal::{Principal, PrincipalPattern, Session, Trustee},
-    rights::Rights,
     web_identity::WebIdentity,
 };

@@ -108,7 +108,7 @@ impl Pattern {
     }
 
     /// Whether the pattern has a variable for whose condition key `holds` is true.
-    pub(crate) fn asks_for(&self, holds: impl Fn(&Key) -> bool) -> bool {
+    pub(crate) fn references_key(&self, holds: impl Fn(&Key) -> bool) -> bool {
         self.variables.iter().any(|variable| holds(&variable.key))
     }
 
@@ -191,7 +191,7 @@ fn variable(inside: &str, dialect: Dialect) -> Result<Variable, PolicyError> {
         None => (inside, None),
     };
     let name = name.trim();
-    let key = Key::parse_in(name, dialect).or_else(|| Key::elsewhere(name));
+    let key = Key::parse_in(name, dialect).or_else(|| Key::of_other_service(name));
     let key = key.ok_or_else(|| PolicyError::Key(name.into()))?;
     Ok(Variable { key, default, takes_first: dialect == Dialect::Minio })
 }

@@ -8,7 +8,7 @@ use std::{borrow::Cow, collections::BTreeSet};
 use crate::{
     Budget, Context, PrincipalIds,
     action::{Action, ActionSet},
-    call::{CallAction, Elsewhere},
+    call::{CallAction, OtherServices},
     condition::{Network, exact},
     document::Json,
     error::PolicyError,
@@ -42,7 +42,7 @@ pub enum Dialect {
 
 /// A request, as a policy judges it.
 #[derive(Clone, Copy)]
-pub struct Question<'a> {
+pub struct AccessRequest<'a> {
     /// The action that the request asks for.
     pub action: Action,
     /// The target of the request, as `bucket` or `bucket/key`.
@@ -71,7 +71,7 @@ pub enum Verdict {
     /// A statement denies the request, whatever else allows it.
     Denied,
     /// No statement applies to the request: ownership and access control lists decide.
-    Silent,
+    NotApplicable,
     /// A statement allows the request to the account of the caller, and none denies it: the policies of the caller decide whether
     /// the account's permission is meant for this caller.
     Delegated,
@@ -85,7 +85,7 @@ impl Verdict {
     /// Returns whether a statement allows the request to the caller or to its account.
     #[must_use]
     pub fn allows(self) -> bool {
-        self > Self::Silent
+        self > Self::NotApplicable
     }
 }
 
@@ -97,8 +97,8 @@ pub struct Policy {
     dialect: Dialect,
     memory_bytes: usize,
     is_public: bool,
-    asks_for_object: bool,
-    asks_for_service_keys: bool,
+    references_object_keys: bool,
+    references_service_keys: bool,
 }
 
 impl Policy {
@@ -191,9 +191,13 @@ impl Policy {
             dialect,
             memory_bytes: 128 + statements.iter().map(Statement::memory_bytes).sum::<usize>(),
             is_public: statements.iter().any(Statement::is_public)
-                || Network::are_everywhere(statements.iter().flat_map(Statement::networks)),
-            asks_for_object: statements.iter().any(|statement| statement.asks_for(Key::is_of_object)),
-            asks_for_service_keys: statements.iter().any(|statement| statement.asks_for(Key::is_of_service)),
+                || Network::cover_all_addresses(statements.iter().flat_map(Statement::networks)),
+            references_object_keys: statements
+                .iter()
+                .any(|statement| statement.references_key(Key::is_of_object)),
+            references_service_keys: statements
+                .iter()
+                .any(|statement| statement.references_key(Key::is_of_service)),
             statements,
         }
     }
@@ -221,19 +225,19 @@ impl Policy {
             principals: Except { of: Vec::new(), inverted: true },
             resources: Except { of: Vec::new(), inverted: true },
             conditions: Vec::new(),
-            elsewhere: Elsewhere::everything(),
+            other_services: OtherServices::everything(),
         };
         Self::new(vec![statement], Dialect::Aws)
     }
 
     /// The policy's verdict on a request. It is a denial if the request's budget is exhausted.
     #[must_use]
-    pub fn judge(&self, question: &Question<'_>) -> Verdict {
-        let resource = self.resource(question);
-        let question = &Question { resource: &resource, ..*question };
-        let candidates = self.index.candidates(&self.statements, &resource, question.context.budget());
-        verdict(question.principal, question.context, candidates, |statement, resources| {
-            statement.is_about(question, resources)
+    pub fn evaluate(&self, access_request: &AccessRequest<'_>) -> Verdict {
+        let resource = self.resource(access_request);
+        let access_request = &AccessRequest { resource: &resource, ..*access_request };
+        let candidates = self.index.candidates(&self.statements, &resource, access_request.context.budget());
+        verdict(access_request.principal, access_request.context, candidates, |statement, resources| {
+            statement.applies_to(access_request, resources)
         })
     }
 
@@ -244,19 +248,19 @@ impl Policy {
 
     /// Returns the resource of a request as this policy's dialect names it. MinIO ends the name of a
     /// bucket with a slash, so `bucket/*` also covers the bucket itself.
-    fn resource<'q>(&self, question: &Question<'q>) -> Cow<'q, str> {
-        if self.dialect == Dialect::Minio && !question.resource.contains('/') {
-            question.context.budget().spend(POLICY_STEPS);
-            return [question.resource, "/"].concat().into();
+    fn resource<'q>(&self, access_request: &AccessRequest<'q>) -> Cow<'q, str> {
+        if self.dialect == Dialect::Minio && !access_request.resource.contains('/') {
+            access_request.context.budget().spend(POLICY_STEPS);
+            return [access_request.resource, "/"].concat().into();
         }
-        question.resource.into()
+        access_request.resource.into()
     }
 
     /// The policy's verdict on a call of another service than S3. Policies of buckets are silent.
     #[must_use]
-    pub fn judge_call(&self, call: &Call<'_>) -> Verdict {
+    pub fn evaluate_call(&self, call: &Call<'_>) -> Verdict {
         let action = CallAction::new(call, None);
-        verdict(None, call.context, self.all(), |statement, ()| statement.is_about_call(call, &action))
+        verdict(None, call.context, self.all(), |statement, ()| statement.applies_to_call(call, &action))
     }
 
     /// Evaluates a call of MinIO's admin API, of which `call` is the IAM form. Unless
@@ -269,21 +273,21 @@ impl Policy {
     ) -> Verdict {
         let action = CallAction::new(call, Some(admin_action));
         verdict(None, call.context, self.all(), |statement, ()| match is_target_known {
-            true => statement.is_about_call(call, &action),
+            true => statement.applies_to_call(call, &action),
             false => statement.is_about_unknown_target(call, &action),
         })
     }
 
     /// The verdict of a role's trust policy on somebody who wants to assume the role with `call`.
     #[must_use]
-    pub fn judge_trust(&self, call: &Call<'_>, trustee: Trustee<'_>) -> Verdict {
+    pub fn evaluate_trust(&self, call: &Call<'_>, trustee: Trustee<'_>) -> Verdict {
         let principal = match trustee {
             Trustee::Principal(principal) => Some(principal),
             Trustee::Provider(_) => None,
         };
         let action = CallAction::new(call, None);
         verdict(principal, call.context, self.all(), |statement, ()| {
-            statement.trusts(trustee, call.context.budget()) && statement.is_about_call(call, &action)
+            statement.trusts(trustee, call.context.budget()) && statement.applies_to_call(call, &action)
         })
     }
 
@@ -292,32 +296,32 @@ impl Policy {
     }
 
     /// The statements that apply to a request of S3 and allow it, or deny it: their numbers in the document, from 0. Explains what
-    /// [`Policy::judge`] says, as far as the request's budget lasts.
+    /// [`Policy::evaluate`] says, as far as the request's budget lasts.
     #[must_use]
-    pub fn statements_about(&self, question: &Question<'_>, allows: bool) -> Vec<usize> {
-        let resource = self.resource(question);
-        let question = &Question { resource: &resource, ..*question };
-        self.numbers(allows, question.context, |statement| {
-            statement.is_about(question, &statement.resources.of)
+    pub fn matching_statements(&self, access_request: &AccessRequest<'_>, allows: bool) -> Vec<usize> {
+        let resource = self.resource(access_request);
+        let access_request = &AccessRequest { resource: &resource, ..*access_request };
+        self.numbers(allows, access_request.context, |statement| {
+            statement.applies_to(access_request, &statement.resources.of)
         })
     }
 
-    /// The statements that apply to a call of another service, as [`Policy::statements_about`] names them.
+    /// The statements that apply to a call of another service, as [`Policy::matching_statements`] names them.
     #[must_use]
-    pub fn statements_about_call(&self, call: &Call<'_>, allows: bool) -> Vec<usize> {
+    pub fn matching_call_statements(&self, call: &Call<'_>, allows: bool) -> Vec<usize> {
         let action = CallAction::new(call, None);
-        self.numbers(allows, call.context, |statement| statement.is_about_call(call, &action))
+        self.numbers(allows, call.context, |statement| statement.applies_to_call(call, &action))
     }
 
     fn numbers(
         &self,
         allows: bool,
         context: &dyn Context,
-        is_about: impl Fn(&Statement) -> bool,
+        applies_to: impl Fn(&Statement) -> bool,
     ) -> Vec<usize> {
         let budget = context.budget();
         let all = self.statements.iter().enumerate().take_while(|_| budget.spend(STATEMENT_STEPS));
-        let matched = all.filter(|(_, it)| it.allows == allows && is_about(it) && !budget.is_exhausted());
+        let matched = all.filter(|(_, it)| it.allows == allows && applies_to(it) && !budget.is_exhausted());
         matched.map(|(number, _)| number).collect()
     }
 
@@ -329,14 +333,14 @@ impl Policy {
 
     /// Whether the policy's verdict may depend on the stored object, not only on the request.
     #[must_use]
-    pub fn asks_for_object(&self) -> bool {
-        self.asks_for_object
+    pub fn references_object_keys(&self) -> bool {
+        self.references_object_keys
     }
 
     /// Returns whether the verdict may depend on the keys of a [`crate::ServiceContext`].
     #[must_use]
-    pub fn asks_for_service_keys(&self) -> bool {
-        self.asks_for_service_keys
+    pub fn references_service_keys(&self) -> bool {
+        self.references_service_keys
     }
 
     /// Whether there may be a resource and a request for which the policy permits the action to the principal.
@@ -360,16 +364,16 @@ fn verdict<'p, T>(
     principal: Option<&Principal>,
     context: &dyn Context,
     candidates: impl Iterator<Item = (&'p Statement, T)>,
-    is_about: impl Fn(&Statement, T) -> bool,
+    applies_to: impl Fn(&Statement, T) -> bool,
 ) -> Verdict {
     let budget = context.budget();
-    let has_rights = principal.is_some_and(|principal| principal.rights.is_some());
+    let has_rights = principal.is_some_and(|principal| principal.permissions.is_some());
     let is_role = principal.is_some_and(|principal| principal.role_session().is_some());
     let best = if is_role { Verdict::AllowedToSession } else { Verdict::Allowed };
-    let mut verdict = Verdict::Silent;
+    let mut verdict = Verdict::NotApplicable;
     budget.spend(POLICY_STEPS);
     for (statement, detail) in candidates.take_while(|_| budget.spend(STATEMENT_STEPS)) {
-        if (statement.allows && verdict == best) || !is_about(statement, detail) {
+        if (statement.allows && verdict == best) || !applies_to(statement, detail) {
             continue;
         }
         if !statement.allows {

@@ -4,7 +4,7 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::{PrincipalIds, rights::Rights};
+use crate::{PrincipalIds, permissions::Permissions};
 
 /// An identity that signs requests, resolved once for each request. A request without a signature has none.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,7 +33,7 @@ pub struct Principal {
     /// Tags of the user or role; the keys are in lower case, because policies may write them in any.
     pub tags: Vec<(Box<str>, Box<str>)>,
     /// What the principal's own policies permit; `None` for a principal that may do everything its account may.
-    pub rights: Option<Arc<Rights>>,
+    pub permissions: Option<Arc<Permissions>>,
     /// The session of a principal with temporary credentials; `None` for an access key that stays.
     pub session: Option<Box<Session>>,
 }
@@ -110,16 +110,17 @@ impl Principal {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let tags = self.tags.iter().map(|(key, value)| 64 + key.len() + value.len());
-        let rights = self.rights.iter().map(|rights| {
-            16 * rights.granted.len() + rights.groups.iter().map(|name| 32 + name.len()).sum::<usize>()
+        let permissions = self.permissions.iter().map(|permissions| {
+            16 * permissions.granted.len()
+                + permissions.groups.iter().map(|name| 32 + name.len()).sum::<usize>()
         });
-        768 + self.name.len() + self.path.len() + tags.chain(rights).sum::<usize>()
+        768 + self.name.len() + self.path.len() + tags.chain(permissions).sum::<usize>()
     }
 
     /// Returns whether a policy names the principal with `name`. IAM names ignore case; names in the
     /// configuration file do not.
     fn is_called(&self, name: &str) -> bool {
-        let is_in_iam = self.rights.is_some() && !self.is_root;
+        let is_in_iam = self.permissions.is_some() && !self.is_root;
         if is_in_iam { name.eq_ignore_ascii_case(&self.name) } else { *name == *self.name }
     }
 
@@ -139,7 +140,7 @@ impl Principal {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PrincipalPattern {
     /// Every caller, also requests without a signature.
-    Everybody,
+    Wildcard,
     /// Every caller of this account.
     Account(Box<str>),
     /// One user of an account; the account may be empty.
@@ -172,7 +173,7 @@ pub enum PrincipalPattern {
     /// Whoever has a token of the provider of identities with this ARN. Only trust policies of roles let them in.
     Provider(Box<str>),
     /// A service of AWS: no caller of this server is one.
-    Elsewhere,
+    Service,
 }
 
 /// Somebody who wants to assume a role.
@@ -187,7 +188,7 @@ pub enum Trustee<'a> {
 impl fmt::Display for PrincipalPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Everybody | Self::Elsewhere => f.write_str("*"),
+            Self::Wildcard | Self::Service => f.write_str("*"),
             Self::Account(id) | Self::Id(id) | Self::Provider(id) => f.write_str(id),
             Self::User { account, path, name, .. } => write!(f, "arn:aws:iam::{account}:user{path}{name}"),
             Self::Role { account, path, name, session: None, .. } => {
@@ -204,7 +205,7 @@ impl PrincipalPattern {
     /// Reads a principal of a policy document; `None` when no principal can be named like that.
     pub(crate) fn parse(kind: &str, value: &str) -> Option<Self> {
         match kind {
-            "AWS" if value == "*" => Some(Self::Everybody),
+            "AWS" if value == "*" => Some(Self::Wildcard),
             "AWS" if value.starts_with("arn:") => Self::parse_arn(value),
             "AWS" if value.len() == 12 && value.bytes().all(|byte| byte.is_ascii_digit()) => {
                 Some(Self::Account(value.into()))
@@ -213,7 +214,7 @@ impl PrincipalPattern {
                 Some(Self::Id(value.into()))
             }
             "Federated" if !value.is_empty() => Some(Self::Provider(value.into())),
-            "Service" if !value.is_empty() => Some(Self::Elsewhere),
+            "Service" if !value.is_empty() => Some(Self::Service),
             _ => None,
         }
     }
@@ -291,9 +292,9 @@ impl PrincipalPattern {
     /// Whether the pattern covers `principal`; `None` is a request without a signature.
     #[must_use]
     pub fn is(&self, principal: Option<&Principal>) -> bool {
-        let Some(principal) = principal else { return *self == Self::Everybody };
+        let Some(principal) = principal else { return *self == Self::Wildcard };
         match self {
-            Self::Everybody => true,
+            Self::Wildcard => true,
             Self::Account(account) => principal.is_of(account),
             Self::User { account, name, .. } => {
                 principal.is_called(name) && principal.role_session().is_none() && principal.is_of(account)
@@ -305,7 +306,7 @@ impl PrincipalPattern {
                     && principal.is_of(account)
             }
             Self::Id(id) => **id == *principal.id || **id == *principal.canonical_id,
-            Self::Provider(_) | Self::Elsewhere => false,
+            Self::Provider(_) | Self::Service => false,
         }
     }
 

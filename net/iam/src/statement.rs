@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use crate::{
     Budget, Dialect,
     action::ActionSet,
-    call::Elsewhere,
+    call::OtherServices,
     condition::{Condition, Network, exact},
     document::{Json, shape},
     error::PolicyError,
     key::Key,
     minio,
     pattern::{Pattern, Syntax},
-    policy::Question,
+    policy::AccessRequest,
     principal::{Principal, PrincipalPattern, Trustee},
 };
 
@@ -42,7 +42,7 @@ pub(crate) struct Statement {
     pub(crate) actions: ActionSet,
     /// Resources of S3, as `bucket` or `bucket/key`.
     pub(crate) resources: Except<Vec<Pattern>>,
-    pub(crate) elsewhere: Elsewhere,
+    pub(crate) other_services: OtherServices,
 }
 
 /// The choices that a statement lists, or, when inverted, everything but them (`NotPrincipal`, `NotAction`, `NotResource`).
@@ -97,39 +97,41 @@ impl Statement {
                 let principals = needed("Principal", principals)?;
                 let resources = needed("Resource", resources)?;
                 let (resources, possible) = parse_resources(resources, bucket, syntax)?;
-                let (actions, elsewhere) = (parse_actions(&actions, possible)?, Elsewhere::default());
-                Ok(Self { allows, dialect, actions, principals, resources, conditions, elsewhere })
+                let (actions, other_services) =
+                    (parse_actions(&actions, possible)?, OtherServices::default());
+                Ok(Self { allows, dialect, actions, principals, resources, conditions, other_services })
             }
             Kind::Identity => {
-                let principals = Except { of: vec![PrincipalPattern::Everybody], inverted: false };
+                let principals = Except { of: vec![PrincipalPattern::Wildcard], inverted: false };
                 let resources =
                     needed("Resource", resources.or_else(|| implied_resource(&actions, dialect)))?;
                 let (actions, actions_elsewhere) = parse_any_actions(&actions, dialect, allows)?;
                 let (resources, resources_elsewhere) = parse_any_resources(&resources, syntax)?;
-                let elsewhere = Elsewhere { actions: actions_elsewhere, resources: resources_elsewhere };
-                Ok(Self { allows, dialect, actions, principals, resources, conditions, elsewhere })
+                let other_services =
+                    OtherServices { actions: actions_elsewhere, resources: resources_elsewhere };
+                Ok(Self { allows, dialect, actions, principals, resources, conditions, other_services })
             }
             Kind::Trust => {
                 let principals = needed("Principal", principals)?;
                 if let Some(other) = actions.of.iter().find(|name| !is_of_sts(name)) {
                     return Err(PolicyError::Action((*other).into()));
                 }
-                let elsewhere = Elsewhere {
+                let other_services = OtherServices {
                     actions: parse_any_actions(&actions, dialect, allows)?.1,
-                    ..Elsewhere::everything()
+                    ..OtherServices::everything()
                 };
                 let (actions, resources) = (ActionSet::default(), Except::default());
-                Ok(Self { allows, dialect, actions, principals, resources, conditions, elsewhere })
+                Ok(Self { allows, dialect, actions, principals, resources, conditions, other_services })
             }
         }
     }
 
     /// Returns an upper estimate of the statement's memory, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let Elsewhere { actions, resources } = &self.elsewhere;
+        let OtherServices { actions, resources } = &self.other_services;
         let patterns = [&self.resources, actions, resources].into_iter().flat_map(|list| &list.of);
         let principal = |it: &PrincipalPattern| match it {
-            PrincipalPattern::Everybody => 96,
+            PrincipalPattern::Wildcard => 96,
             named => 224 + named.to_string().len(),
         };
         320 + patterns.map(Pattern::memory_bytes).sum::<usize>()
@@ -139,8 +141,8 @@ impl Statement {
 
     /// Whether the statement applies to a request of S3. `resources` are those of its resources
     /// that may match.
-    pub(crate) fn is_about(&self, question: &Question<'_>, resources: &[Pattern]) -> bool {
-        let Question { action, resource, principal, context } = *question;
+    pub(crate) fn applies_to(&self, access_request: &AccessRequest<'_>, resources: &[Pattern]) -> bool {
+        let AccessRequest { action, resource, principal, context } = *access_request;
         let is_minio = self.dialect == Dialect::Minio;
         let action = is_minio.then(|| context.enclosing_action(action)).flatten().unwrap_or(action);
         let matches = |pattern: &Pattern| match is_minio {
@@ -152,7 +154,7 @@ impl Statement {
         let is_open = |condition: &Condition| {
             !context.has_body_values()
                 && context.budget().spend(condition.memory_bytes() / 8)
-                && condition.asks_for(Key::is_of_body)
+                && condition.references_key(Key::is_of_body)
         };
         self.actions.contains(action)
             && self.names(principal, context.budget())
@@ -174,7 +176,7 @@ impl Statement {
         // Only its ARN admits a provider, but `*` and its bare name are enough to exclude it.
         let name = arn.split_once(":oidc-provider/").map_or(arn, |(_, name)| name).trim_end_matches('/');
         let is_listed = |pattern: &PrincipalPattern| match pattern {
-            PrincipalPattern::Everybody => self.is_restriction(),
+            PrincipalPattern::Wildcard => self.is_restriction(),
             PrincipalPattern::Provider(listed) => {
                 let listed_name = listed.trim_start_matches("https://").trim_end_matches('/');
                 **listed == *arn || (self.is_restriction() && listed_name == name)
@@ -227,11 +229,11 @@ impl Statement {
     }
 
     pub(crate) fn is_public(&self) -> bool {
-        self.is_for_everybody() && !self.conditions.iter().any(Condition::limits_callers)
+        self.has_wildcard_principal() && !self.conditions.iter().any(Condition::limits_callers)
     }
 
-    fn is_for_everybody(&self) -> bool {
-        self.allows && (self.principals.inverted || self.principals.of.contains(&PrincipalPattern::Everybody))
+    fn has_wildcard_principal(&self) -> bool {
+        self.allows && (self.principals.inverted || self.principals.of.contains(&PrincipalPattern::Wildcard))
     }
 
     /// The networks of a statement that allows something to everybody in them; empty when other conditions limit the
@@ -240,18 +242,21 @@ impl Statement {
     pub(crate) fn networks(&self) -> &[Network] {
         let limits = self.conditions.iter().filter(|condition| condition.limits_callers());
         let networks: Option<Vec<&[Network]>> = limits.map(Condition::networks).collect();
-        networks.and_then(|all| all.first().copied()).filter(|_| self.is_for_everybody()).unwrap_or_default()
+        networks
+            .and_then(|all| all.first().copied())
+            .filter(|_| self.has_wildcard_principal())
+            .unwrap_or_default()
     }
 
     /// Whether a condition or a variable of the statement refers to a condition key for which `holds` is true.
-    pub(crate) fn asks_for(&self, holds: fn(&Key) -> bool) -> bool {
-        self.conditions.iter().any(|condition| condition.asks_for(holds))
+    pub(crate) fn references_key(&self, holds: fn(&Key) -> bool) -> bool {
+        self.conditions.iter().any(|condition| condition.references_key(holds))
             || self
                 .resources
                 .of
                 .iter()
-                .chain(&self.elsewhere.resources.of)
-                .any(|pattern| pattern.asks_for(holds))
+                .chain(&self.other_services.resources.of)
+                .any(|pattern| pattern.references_key(holds))
     }
 }
 
@@ -280,7 +285,7 @@ fn needed<T>(name: &'static str, element: Option<Except<Vec<T>>>) -> Result<Exce
 /// Reads the principals of a statement: `"*"`, or an object with a list for each kind of principal.
 fn parse_principals(value: &Json) -> Result<Vec<PrincipalPattern>, PolicyError> {
     let kinds = match value {
-        Json::Text(text) if text == "*" => return Ok(vec![PrincipalPattern::Everybody]),
+        Json::Text(text) if text == "*" => return Ok(vec![PrincipalPattern::Wildcard]),
         Json::Text(text) => return Err(PolicyError::Principal((&**text).into())),
         kinds => kinds.fields()?,
     };
@@ -340,7 +345,7 @@ fn parse_actions(names: &Except<Vec<&str>>, possible: ActionSet) -> Result<Actio
             return Err(PolicyError::Action((*name).into()));
         }
         if !names.inverted && !named.intersects(possible) {
-            return Err(PolicyError::Pointless((*name).into()));
+            return Err(PolicyError::Inapplicable((*name).into()));
         }
         actions = actions.union(named);
     }
@@ -359,7 +364,7 @@ fn parse_any_actions(
     dialect: Dialect,
     allows: bool,
 ) -> Result<(ActionSet, Except<Vec<Pattern>>), PolicyError> {
-    let (mut actions, mut elsewhere) = (ActionSet::default(), Vec::new());
+    let (mut actions, mut other_services) = (ActionSet::default(), Vec::new());
     for name in names.of.iter().collect::<BTreeSet<_>>() {
         if *name != "*"
             && !name.split_once(':').is_some_and(|(service, rest)| !service.is_empty() && !rest.is_empty())
@@ -368,14 +373,14 @@ fn parse_any_actions(
         }
         actions = actions.union(ActionSet::named(name));
         let name = name.to_ascii_lowercase();
-        elsewhere.extend((!name.starts_with("s3:")).then(|| Pattern::wildcards(&name)));
+        other_services.extend((!name.starts_with("s3:")).then(|| Pattern::wildcards(&name)));
     }
-    let (inverted, elsewhere) = (names.inverted, exact(elsewhere.into_iter().map(Ok))?);
+    let (inverted, other_services) = (names.inverted, exact(other_services.into_iter().map(Ok))?);
     if dialect == Dialect::Minio {
         actions = minio::covered_actions(actions, &names.of, allows == inverted);
     }
     let actions = if inverted { actions.complement() } else { actions };
-    Ok((actions, Except { of: elsewhere, inverted }))
+    Ok((actions, Except { of: other_services, inverted }))
 }
 
 /// Returns the resource that a statement may leave out. On MinIO, statements about the server's own
@@ -424,10 +429,10 @@ fn parse_conditions(
     let mut conditions = Vec::new();
     for (operator, keys) in value.fields()? {
         for (name, values) in keys.fields()? {
-            let key =
-                Key::parse_in(name, syntax.dialect).or_else(|| Key::elsewhere(name).filter(|_| is_of_iam));
+            let key = Key::parse_in(name, syntax.dialect)
+                .or_else(|| Key::of_other_service(name).filter(|_| is_of_iam));
             let is_known = key.is_some();
-            let key = key.unwrap_or_else(|| Key::Elsewhere(name.to_ascii_lowercase().into()));
+            let key = key.unwrap_or_else(|| Key::Other(name.to_ascii_lowercase().into()));
             let condition = Condition::parse(operator, key, values, syntax)?;
             let fails_closed = is_of_iam && name.contains(':') && condition.holds_without_value() != allows;
             if !is_known && !fails_closed {

@@ -3,8 +3,8 @@
 use std::{borrow::Cow, sync::LazyLock};
 
 use crate::{
-    Action, Call, Context, Key, Policy, PolicyError, Principal, PrincipalPattern, Question, Session, Trustee,
-    Verdict,
+    AccessRequest, Action, Call, Context, Key, Policy, PolicyError, Principal, PrincipalPattern, Session,
+    Trustee, Verdict,
 };
 
 mod budget;
@@ -14,9 +14,9 @@ mod trust;
 
 /// Facts of a request.
 #[derive(Default)]
-struct Facts(Vec<(Key, Vec<&'static str>)>);
+struct TestContext(Vec<(Key, Vec<&'static str>)>);
 
-impl Context for Facts {
+impl Context for TestContext {
     fn budget(&self) -> &crate::Budget {
         Box::leak(Box::default())
     }
@@ -49,19 +49,25 @@ fn parse(statement: &str) -> Result<Policy, PolicyError> {
 }
 
 /// The verdict on a request for `bkt/k` by a statement about `bkt` whose other elements are `rest`.
-fn judge(rest: &str, action: Action, principal: Option<&Principal>, facts: Facts) -> Verdict {
+fn evaluate(
+    rest: &str,
+    action: Action,
+    principal: Option<&Principal>,
+    condition_values: TestContext,
+) -> Verdict {
     let statement = format!(r#"{{"Resource": ["arn:aws:s3:::bkt", "arn:aws:s3:::bkt/*"], {rest}}}"#);
     let policy = parse(&statement).unwrap_or_else(|error| panic!("{statement}: {error}"));
-    policy.judge(&Question { action, resource: "bkt/k", principal, context: &facts })
+    policy.evaluate(&AccessRequest { action, resource: "bkt/k", principal, context: &condition_values })
 }
 
 /// Whether a condition holds for a request with these facts.
-fn holds(condition: &str, facts: &[(Key, &[&'static str])]) -> bool {
+fn holds(condition: &str, condition_values: &[(Key, &[&'static str])]) -> bool {
     let rest = format!(
         r#""Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Condition": {{{condition}}}"#
     );
-    let facts = Facts(facts.iter().map(|(key, values)| (key.clone(), values.to_vec())).collect());
-    judge(&rest, Action::GetObject, None, facts) == Verdict::Allowed
+    let condition_values =
+        TestContext(condition_values.iter().map(|(key, values)| (key.clone(), values.to_vec())).collect());
+    evaluate(&rest, Action::GetObject, None, condition_values) == Verdict::Allowed
 }
 
 #[test]
@@ -72,12 +78,17 @@ fn a_denial_wins_in_any_order() {
     for statements in [format!("[{allow},{deny}]"), format!("[{deny},{allow}]")] {
         let policy = parse(&statements).expect("well formed");
         let ask = |action, resource| {
-            policy.judge(&Question { action, resource, principal: None, context: &Facts::default() })
+            policy.evaluate(&AccessRequest {
+                action,
+                resource,
+                principal: None,
+                context: &TestContext::default(),
+            })
         };
         assert_eq!(ask(Action::PutObject, "bkt/k"), Verdict::Denied);
         assert_eq!(ask(Action::PutObject, "bkt/kk"), Verdict::Allowed);
         assert_eq!(ask(Action::GetObject, "bkt/k"), Verdict::Allowed);
-        assert_eq!(ask(Action::ListBucket, "bkt"), Verdict::Silent);
+        assert_eq!(ask(Action::ListBucket, "bkt"), Verdict::NotApplicable);
     }
 }
 
@@ -103,7 +114,8 @@ fn principals_are_whom_they_name() {
             let rest = format!(r#""Effect": "Allow", "{element}": {principal}, "Action": "s3:GetObject""#);
             for (principal_of_request, named) in [(Some(&*ALICE), alice), (Some(&*BOB), bob), (None, nobody)]
             {
-                let verdict = judge(&rest, Action::GetObject, principal_of_request, Facts::default());
+                let verdict =
+                    evaluate(&rest, Action::GetObject, principal_of_request, TestContext::default());
                 assert_eq!(
                     verdict == Verdict::Allowed,
                     named != inverted,
@@ -148,7 +160,7 @@ fn a_user_who_is_excepted_from_a_denial_does_not_except_his_account() {
     ] {
         let rest =
             format!(r#""Effect": "Deny", "NotPrincipal": {{"AWS": {excepted}}}, "Action": "s3:GetObject""#);
-        let verdict = judge(&rest, Action::GetObject, Some(principal), Facts::default());
+        let verdict = evaluate(&rest, Action::GetObject, Some(principal), TestContext::default());
         assert_eq!(verdict == Verdict::Denied, is_denied, "{} and {excepted}", principal.arn());
     }
 }
@@ -201,8 +213,8 @@ fn conditions_hold_as_documented() {
         (r#""StringLike": {"s3:prefix": "a"}, "Null": {"s3:delimiter": "true"}"#, prefix(&["a"]), true),
         (r#""StringLike": {"s3:prefix": "a"}, "Null": {"s3:delimiter": "false"}"#, prefix(&["a"]), false),
     ];
-    for (condition, facts, expected) in table {
-        assert_eq!(holds(condition, &facts), expected, "{condition} {facts:?}");
+    for (condition, condition_values, expected) in table {
+        assert_eq!(holds(condition, &condition_values), expected, "{condition} {condition_values:?}");
     }
 }
 
@@ -212,26 +224,31 @@ fn variables_are_no_wildcards() {
         "Resource": ["arn:aws:s3:::bkt/home/${aws:username}/*", "arn:aws:s3:::bkt/${aws:userid, 'guest'}/${*}"]}"#;
     let policy = parse(statement).expect("well formed");
     let ask = |resource, name: &[&'static str]| {
-        let context = Facts(vec![(Key::UserName, name.to_vec())]);
-        policy.judge(&Question { action: Action::GetObject, resource, principal: None, context: &context })
+        let context = TestContext(vec![(Key::UserName, name.to_vec())]);
+        policy.evaluate(&AccessRequest {
+            action: Action::GetObject,
+            resource,
+            principal: None,
+            context: &context,
+        })
     };
     assert_eq!(ask("bkt/home/alice/x", &["alice"]), Verdict::Allowed);
-    assert_eq!(ask("bkt/home/bob/x", &["alice"]), Verdict::Silent);
-    assert_eq!(ask("bkt/home/bob/x", &["*"]), Verdict::Silent);
-    assert_eq!(ask("bkt/home//x", &[]), Verdict::Silent, "who has no name has no home");
+    assert_eq!(ask("bkt/home/bob/x", &["alice"]), Verdict::NotApplicable);
+    assert_eq!(ask("bkt/home/bob/x", &["*"]), Verdict::NotApplicable);
+    assert_eq!(ask("bkt/home//x", &[]), Verdict::NotApplicable, "who has no name has no home");
     assert_eq!(ask("bkt/guest/*", &[]), Verdict::Allowed);
-    assert_eq!(ask("bkt/guest/x", &[]), Verdict::Silent);
+    assert_eq!(ask("bkt/guest/x", &[]), Verdict::NotApplicable);
     let old = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
         "Resource": "arn:aws:s3:::bkt/${aws:username}"}}"#;
     let policy = Policy::parse(old.as_bytes(), "bkt").expect("well formed");
-    let context = Facts::default();
-    let question = Question {
+    let context = TestContext::default();
+    let access_request = AccessRequest {
         action: Action::GetObject,
         resource: "bkt/${aws:username}",
         principal: None,
         context: &context,
     };
-    assert_eq!(policy.judge(&question), Verdict::Allowed, "2008-10-17 has no variables");
+    assert_eq!(policy.evaluate(&access_request), Verdict::Allowed, "2008-10-17 has no variables");
 }
 
 /// The error for a valid policy document in which the text `from` was replaced by `to`.
@@ -260,8 +277,8 @@ fn what_is_wrong_is_named() {
     );
     assert_eq!(refused("s3:GetObject", "s3:FetchObject"), PolicyError::Action(text("s3:FetchObject")));
     assert_eq!(refused("s3:GetObject", "ec2:GetObject"), PolicyError::Action(text("ec2:GetObject")));
-    assert_eq!(refused("s3:GetObject", "s3:ListBucket"), PolicyError::Pointless(text("s3:ListBucket")));
-    assert_eq!(refused("bkt/*", "bkt"), PolicyError::Pointless(text("s3:GetObject")));
+    assert_eq!(refused("s3:GetObject", "s3:ListBucket"), PolicyError::Inapplicable(text("s3:ListBucket")));
+    assert_eq!(refused("bkt/*", "bkt"), PolicyError::Inapplicable(text("s3:GetObject")));
     assert_eq!(refused("bkt/*", "other/*"), PolicyError::Resource(text("arn:aws:s3:::other/*")));
     assert_eq!(refused("arn:aws:s3:::bkt/*", "*"), PolicyError::Resource(text("*")));
     assert_eq!(refused("aws:Referer", "aws:Refferer"), PolicyError::Key(text("aws:Refferer")));
@@ -294,36 +311,36 @@ fn public_is_what_anybody_may() {
         let statement = format!(r#"{{"Action": "s3:GetObject", "Resource": "arn:aws:s3:::bkt/*", {rest}}}"#);
         parse(&statement).unwrap_or_else(|error| panic!("{rest}: {error}")).is_public()
     };
-    let everybody = |condition: &str| {
+    let anyone = |condition: &str| {
         public(&format!(r#""Effect": "Allow", "Principal": "*", "Condition": {{{condition}}}"#))
     };
     assert!(public(r#""Effect": "Allow", "Principal": "*""#));
     assert!(public(r#""Effect": "Allow", "NotPrincipal": {"AWS": "111122223333"}"#));
     assert!(!public(r#""Effect": "Deny", "Principal": "*""#));
     assert!(!public(r#""Effect": "Allow", "Principal": {"AWS": "111122223333"}"#));
-    assert!(!everybody(r#""IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "192.0.2.1"]}"#));
-    assert!(everybody(r#""IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "0.0.0.0/1"]}"#));
-    assert!(everybody(r#""NotIpAddress": {"aws:SourceIp": "192.0.2.1"}"#));
+    assert!(!anyone(r#""IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "192.0.2.1"]}"#));
+    assert!(anyone(r#""IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "0.0.0.0/1"]}"#));
+    assert!(anyone(r#""NotIpAddress": {"aws:SourceIp": "192.0.2.1"}"#));
     let networks = |count: u32| {
         let all: Vec<String> = (0..count).map(|first| format!("\"{first}.1.2.3/8\"")).collect();
         format!(r#""IpAddress": {{"aws:SourceIp": [{}]}}"#, all.join(","))
     };
-    assert!(!everybody(&networks(16)));
-    assert!(everybody(&networks(17)));
-    assert!(everybody(&networks(256)));
+    assert!(!anyone(&networks(16)));
+    assert!(anyone(&networks(17)));
+    assert!(anyone(&networks(256)));
     let any_value = networks(256).replace("IpAddress\"", "ForAnyValue:IpAddress\"");
-    assert!(everybody(&format!("{}, {any_value}", networks(256))));
+    assert!(anyone(&format!("{}, {any_value}", networks(256))));
     let same = [r#""10.0.0.0/8""#; 40].join(",");
-    assert!(!everybody(&format!(r#""IpAddress": {{"aws:SourceIp": [{same}]}}"#)));
+    assert!(!anyone(&format!(r#""IpAddress": {{"aws:SourceIp": [{same}]}}"#)));
     // A condition on the encryption key of SSE-KMS does not limit who may call, because any caller may name any key of
     // this server.
-    assert!(everybody(r#""StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "k"}"#));
-    assert!(!everybody(r#""StringEquals": {"aws:SourceVpc": "vpc-1"}"#));
-    assert!(everybody(r#""StringLike": {"aws:SourceVpc": "vpc-*"}"#));
-    assert!(everybody(r#""StringEqualsIfExists": {"aws:SourceVpc": "vpc-1"}"#));
-    assert!(everybody(r#""ForAllValues:StringEquals": {"aws:SourceVpc": "vpc-1"}"#));
-    assert!(everybody(r#""StringEquals": {"aws:Referer": "https://example.com/"}"#));
-    assert!(!everybody(r#""ArnEquals": {"aws:SourceArn": "arn:aws:s3:::logs"}"#));
+    assert!(anyone(r#""StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "k"}"#));
+    assert!(!anyone(r#""StringEquals": {"aws:SourceVpc": "vpc-1"}"#));
+    assert!(anyone(r#""StringLike": {"aws:SourceVpc": "vpc-*"}"#));
+    assert!(anyone(r#""StringEqualsIfExists": {"aws:SourceVpc": "vpc-1"}"#));
+    assert!(anyone(r#""ForAllValues:StringEquals": {"aws:SourceVpc": "vpc-1"}"#));
+    assert!(anyone(r#""StringEquals": {"aws:Referer": "https://example.com/"}"#));
+    assert!(!anyone(r#""ArnEquals": {"aws:SourceArn": "arn:aws:s3:::logs"}"#));
 }
 
 #[test]
@@ -351,8 +368,8 @@ fn a_key_of_sse_kms_is_judged_by_its_name() {
             r#""Effect": "Deny", "Principal": "*", "Action": "s3:*",
                 "Condition": {{"StringLike": {{"s3:x-amz-server-side-encryption-aws-kms-key-id": "{wanted}"}}}}"#
         );
-        let facts = Facts(vec![(Key::KmsKey, vec![crate::kms_key_name(named)])]);
-        judge(&rest, Action::PutObject, None, facts) == Verdict::Denied
+        let condition_values = TestContext(vec![(Key::KmsKey, vec![crate::kms_key_name(named)])]);
+        evaluate(&rest, Action::PutObject, None, condition_values) == Verdict::Denied
     };
     for wanted in ["k", "arn:aws:kms:us-east-1:111122223333:key/k", "arn:aws:kms:*:*:key/?", "alias/k"] {
         for named in ["k", "alias/k", "arn:aws:kms:eu-west-1:444455556666:key/k"] {
@@ -405,9 +422,14 @@ fn statements_are_found_by_number_and_place() {
         format!("{{ \"Version\" :\"2012-10-17\",\n \"Statement\": [ {read} ,\n{deny} ], \"Id\": \"x\" }}\n");
     let policy = Policy::parse_identity(text.as_bytes()).expect("well formed");
     let found = |resource: &str, allows: bool| {
-        let facts = Facts::default();
-        let question = Question { action: Action::GetObject, resource, principal: None, context: &facts };
-        policy.statements_about(&question, allows)
+        let condition_values = TestContext::default();
+        let access_request = AccessRequest {
+            action: Action::GetObject,
+            resource,
+            principal: None,
+            context: &condition_values,
+        };
+        policy.matching_statements(&access_request, allows)
     };
     assert_eq!([found("b/k", true), found("b/k", false)], [vec![0], vec![]]);
     assert_eq!([found("b/secret/k", true), found("b/secret/k", false)], [vec![0], vec![1]]);
@@ -429,16 +451,19 @@ fn a_trust_policy_trusts_whom_it_names() {
         );
         Policy::parse_trust(text.as_bytes())
     };
-    let call =
-        Call { action: "sts:AssumeRole", resource: "arn:aws:iam::1:role/x", context: &Facts::default() };
+    let call = Call {
+        action: "sts:AssumeRole",
+        resource: "arn:aws:iam::1:role/x",
+        context: &TestContext::default(),
+    };
     let alice = trust(r#"{"AWS":"arn:aws:iam::111122223333:user/alice"}"#, "").expect("well formed");
-    assert_eq!(alice.judge_trust(&call, Trustee::Principal(&ALICE)), Verdict::Allowed);
-    assert_eq!(alice.judge_trust(&call, Trustee::Principal(&BOB)), Verdict::Silent);
-    assert_eq!(alice.judge_trust(&call, Trustee::Provider("arn:p")), Verdict::Silent);
+    assert_eq!(alice.evaluate_trust(&call, Trustee::Principal(&ALICE)), Verdict::Allowed);
+    assert_eq!(alice.evaluate_trust(&call, Trustee::Principal(&BOB)), Verdict::NotApplicable);
+    assert_eq!(alice.evaluate_trust(&call, Trustee::Provider("arn:p")), Verdict::NotApplicable);
     let provider = trust(r#"{"Federated":"arn:p"}"#, "").expect("well formed");
-    assert_eq!(provider.judge_trust(&call, Trustee::Provider("arn:p")), Verdict::Allowed);
-    assert_eq!(provider.judge_trust(&call, Trustee::Provider("arn:q")), Verdict::Silent);
-    assert_eq!(provider.judge_trust(&call, Trustee::Principal(&ALICE)), Verdict::Silent);
+    assert_eq!(provider.evaluate_trust(&call, Trustee::Provider("arn:p")), Verdict::Allowed);
+    assert_eq!(provider.evaluate_trust(&call, Trustee::Provider("arn:q")), Verdict::NotApplicable);
+    assert_eq!(provider.evaluate_trust(&call, Trustee::Principal(&ALICE)), Verdict::NotApplicable);
     trust(r#""*""#, r#","Resource":"*""#).expect_err("trust policies name no resources");
     Policy::parse_trust(br#"{"Statement":[{"Effect":"Allow","Principal":"*","Action":"s3:GetObject"}]}"#)
         .expect_err("only actions of STS");
@@ -461,14 +486,14 @@ fn an_access_key_is_no_name_of_its_holder() {
     let says = |effect: &str, kind: &str, id: &str, principal: &Principal| {
         let rest =
             format!(r#""Effect": "{effect}", "Principal": {{"{kind}": "{id}"}}, "Action": "s3:GetObject""#);
-        judge(&rest, Action::GetObject, Some(principal), Facts(Vec::new()))
+        evaluate(&rest, Action::GetObject, Some(principal), TestContext(Vec::new()))
     };
     let eve = Principal { access_key: "a11ce".into(), id: "AIDAEVE".into(), ..BOB.clone() };
-    assert_eq!(says("Allow", "CanonicalUser", "a11ce", &eve), Verdict::Silent, "that is alice");
+    assert_eq!(says("Allow", "CanonicalUser", "a11ce", &eve), Verdict::NotApplicable, "that is alice");
     assert_eq!(says("Allow", "AWS", "AIDAEVE", &eve), Verdict::Allowed);
     let session = Principal { access_key: "ASIA1".into(), ..ALICE.clone() };
     assert_eq!(says("Deny", "AWS", "AKALICE", &session), Verdict::Denied, "also with temporary credentials");
     // The canonical id is that of the whole account, which decides itself about its users.
-    let user = Principal { id: "AIDA1".into(), rights: Some(Default::default()), ..ALICE.clone() };
+    let user = Principal { id: "AIDA1".into(), permissions: Some(Default::default()), ..ALICE.clone() };
     assert_eq!(says("Allow", "CanonicalUser", "a11ce", &user), Verdict::Delegated);
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use stria_accounts::{AccessKey, Change, Entity, Kind};
 use stria_iam::{Call, ImplicitGrant, ServiceContext};
 
-use crate::{ApiError, Asking, Code};
+use crate::{ApiCall, ApiError, Code};
 
 /// Steps charged for turning one tag of a target into condition keys.
 const TAG_STEPS: usize = 1_000;
@@ -46,7 +46,7 @@ pub fn denied(caller: &str, admin_action: &str, iam_action: &str) -> ApiError {
     ApiError::new(Code::AccessDenied, text)
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Refuses a caller whose policies do not permit `iam_action` on `target`.
     pub fn check(&self, admin_action: &str, iam_action: &str, target: Target<'_>) -> Result<(), ApiError> {
         self.decide((admin_action, iam_action), target, ImplicitGrant::None, BTreeMap::new())
@@ -167,7 +167,7 @@ impl Asking<'_> {
     fn self_service(&self, target: Target<'_>) -> ImplicitGrant {
         let principal = &self.request.signer.principal;
         let own = self.account.user(principal).map(|user| Target::Entity(Kind::User, &user.name));
-        let is_own = own == Some(target) && self.account.is_whole(principal);
+        let is_own = own == Some(target) && self.account.is_unrestricted(principal);
         if is_own { ImplicitGrant::SelfService } else { ImplicitGrant::None }
     }
 
@@ -192,8 +192,9 @@ impl Asking<'_> {
 
     /// Returns whether a policy of the caller may ask about the target, and charges for its `tags`.
     fn needs_values(&self, tags: usize) -> bool {
-        let mut policies = self.request.signer.principal.rights.iter().flat_map(|rights| rights.policies());
-        policies.any(|policy| policy.asks_for_service_keys())
+        let mut policies =
+            self.request.signer.principal.permissions.iter().flat_map(|permissions| permissions.policies());
+        policies.any(|policy| policy.references_service_keys())
             && self.request.context.budget().spend(TAG_STEPS * tags)
     }
 

@@ -3,7 +3,7 @@
 //! Invariant: codes are the ones that MinIO's clients and the scripts around them know.
 
 use serde_json::json;
-use stria_accounts::Refusal;
+use stria_accounts::AccountError;
 use stria_iam::PolicyError;
 
 /// An error code of the admin API, which gives the status of the answer.
@@ -103,9 +103,9 @@ pub fn error_body(code: &str, message: &str, request_id: &str) -> Vec<u8> {
     json!({ "Code": code, "Message": message, "RequestId": request_id }).to_string().into_bytes()
 }
 
-impl From<Refusal> for ApiError {
+impl From<AccountError> for ApiError {
     /// Plans name only what exists, so a refusal means that a limit is reached, or that another change came between.
-    fn from(refusal: Refusal) -> Self {
+    fn from(refusal: AccountError) -> Self {
         Self::new(Code::Conflict, refusal.message())
     }
 }

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use stria_accounts::{Change, Entity, Kind};
 
 use crate::{
-    ApiError, Asking, Code, Plan,
-    answer::Answer,
+    ApiCall, ApiError, Code, Plan,
     authorize::Target,
     policies::names,
+    response::Response,
     users::{check_name, removal},
 };
 
@@ -29,7 +29,7 @@ struct Members {
     is_remove: bool,
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The group with this name.
     pub fn group(&self, name: &str) -> Result<&Arc<Entity>, ApiError> {
         let found = self.account.entity(Kind::Group, name);
@@ -68,7 +68,7 @@ impl Asking<'_> {
             changes.push(Change::SetMember { group, user, is_member: !asked.is_remove });
         }
         self.check_changes(admin_action, &changes)?;
-        Ok(self.changes(changes, Answer::Done))
+        Ok(self.changes(changes, Response::Done))
     }
 
     pub fn group_info(&self) -> Result<Plan, ApiError> {
@@ -81,12 +81,12 @@ impl Asking<'_> {
             "members": group.members,
             "policy": names(group).join(","),
         });
-        Ok(Answer::Json(shown).into())
+        Ok(Response::Json(shown).into())
     }
 
     pub fn list_groups(&self) -> Result<Plan, ApiError> {
         self.check("admin:ListGroups", "iam:ListGroups", Target::Account)?;
         let all: Vec<Value> = self.account.all(Kind::Group).map(|group| group.name.clone().into()).collect();
-        Ok(Answer::Json(all.into()).into())
+        Ok(Response::Json(all.into()).into())
     }
 }

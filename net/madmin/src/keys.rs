@@ -7,10 +7,10 @@ use serde_json::{Map, Value, json};
 use stria_accounts::{AccessKey, Change, Document, Kind};
 
 use crate::{
-    ApiError, Asking, Code, Plan,
-    answer::Answer,
+    ApiCall, ApiError, Code, Plan,
     authorize::Target,
     request::{parse_policy, parse_status, parse_time, time},
+    response::Response,
     users::no_such_user,
 };
 
@@ -72,7 +72,7 @@ fn policy_of(document: &Value) -> Result<Option<Document>, ApiError> {
     }
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Name of the user that `name` stands for, which may also be an access key; empty is the caller, `None` the root user.
     /// A caller that may not do `actions` with such a user does not learn that there is none.
     fn holder_of(&self, name: &str, actions: [&str; 2]) -> Result<Option<String>, ApiError> {
@@ -122,13 +122,13 @@ impl Asking<'_> {
 
     /// Returns the access key that the call names, once the caller may change it.
     pub fn key_to_update(&self) -> Result<&AccessKey, ApiError> {
-        self.check_whole()?;
+        self.check_unrestricted()?;
         self.key(UPDATE)
     }
 
     /// Refuses a caller that may create keys neither for itself nor for anybody else.
     pub fn precheck_add_key(&self) -> Result<(), ApiError> {
-        self.check_whole()?;
+        self.check_unrestricted()?;
         // The shortest lifetime passes every limit that a policy may set on it.
         let expires_ms = Some(self.request.now_ms);
         let own = |user: Option<&str>| AccessKey {
@@ -186,8 +186,8 @@ impl Asking<'_> {
         check_texts(&key)?;
         let mut credentials = json!({ "accessKey": key.id, "secretKey": secret });
         credentials["expiration"] = time(expires_ms.unwrap_or_default()).into();
-        let answer = Answer::Sealed(json!({ "credentials": credentials }));
-        Ok(self.changes(vec![Change::CreateKey(key)], answer))
+        let response = Response::Sealed(json!({ "credentials": credentials }));
+        Ok(self.changes(vec![Change::CreateKey(key)], response))
     }
 
     /// Refuses a caller who may not choose the name of an access key: users are named after theirs, and he could take the name that
@@ -224,7 +224,7 @@ impl Asking<'_> {
         let key = self.key(LIST)?;
         let mut shown = self.shown_key(key);
         shown["policy"] = key.policy.as_ref().map(Document::text).unwrap_or_default().into();
-        Ok(Answer::Sealed(shown).into())
+        Ok(Response::Sealed(shown).into())
     }
 
     /// The server keeps no list of temporary access keys.
@@ -243,7 +243,7 @@ impl Asking<'_> {
     pub fn list_keys(&self) -> Result<Plan, ApiError> {
         let user = self.holder_of(&self.get("user")?.unwrap_or_default(), LIST)?;
         self.check_keys_of(LIST, user.as_deref())?;
-        Ok(Answer::Sealed(json!({ "accounts": self.keys_of(user.as_deref()) })).into())
+        Ok(Response::Sealed(json!({ "accounts": self.keys_of(user.as_deref()) })).into())
     }
 
     /// The access keys of several users, or of all.
@@ -276,7 +276,7 @@ impl Asking<'_> {
             )
         };
         let all: Map<String, Value> = rows.into_iter().map(row).collect();
-        Ok(Answer::Sealed(all.into()).into())
+        Ok(Response::Sealed(all.into()).into())
     }
 
     pub fn update_key(&self) -> Result<Plan, ApiError> {
@@ -308,12 +308,12 @@ impl Asking<'_> {
             self.check_credentials(UPDATE[0], &changed)?;
         }
         let change = Change::ReplaceKey { seen: Box::new(key.clone()), key: Box::new(changed) };
-        Ok(self.changes(vec![change], Answer::NoContent))
+        Ok(self.changes(vec![change], Response::NoContent))
     }
 
     pub fn delete_key(&self) -> Result<Plan, ApiError> {
         let key = self.key(DELETE)?;
-        Ok(self.changes(vec![Change::DeleteKey(key.id.clone())], Answer::NoContent))
+        Ok(self.changes(vec![Change::DeleteKey(key.id.clone())], Response::NoContent))
     }
 }
 

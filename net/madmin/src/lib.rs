@@ -6,16 +6,16 @@
 //! long. Source of names and forms: the client library `github.com/minio/madmin-go`. Deliberately absent: whatever MinIO does with
 //! several servers, and its configuration.
 
-mod answer;
 mod authorize;
+mod encrypted;
 mod error;
-mod figures;
 mod groups;
 mod keys;
 mod policies;
 mod quota;
 mod request;
-mod sealed;
+mod response;
+mod stats;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -25,11 +25,11 @@ use stria_http::Method;
 
 use self::authorize::Target;
 pub use self::{
-    answer::{Answer, BucketQuota, Plan},
+    encrypted::{DecryptError, open, seal},
     error::{ApiError, Code, error_body},
-    figures::{BucketFigures, Figures, PeerFigures, VolumeFigures},
     request::Request,
-    sealed::{Unreadable, open, seal},
+    response::{BucketQuota, Plan, Response},
+    stats::{BucketStats, PeerStats, ServerStats, VolumeStats},
 };
 
 /// Where the paths of the admin API begin.
@@ -47,13 +47,13 @@ pub enum Needs {
     /// A body in JSON that the client has encrypted.
     SealedBody,
     /// The figures of the server.
-    Figures,
+    ServerStats,
 }
 
 /// How an operation makes its plan.
-type Planner = fn(&Asking<'_>) -> Result<Plan, ApiError>;
+type Planner = fn(&ApiCall<'_>) -> Result<Plan, ApiError>;
 
-type Precheck = fn(&Asking<'_>) -> Result<(), ApiError>;
+type Precheck = fn(&ApiCall<'_>) -> Result<(), ApiError>;
 
 struct Operation {
     method: Method,
@@ -85,11 +85,11 @@ const fn op(
 #[rustfmt::skip]
 static OPERATIONS: &[Operation] = {
     use Method::{Delete, Get, Post, Put};
-    use Needs::{Body, Figures, SealedBody};
+    use Needs::{Body, ServerStats, SealedBody};
     &[
-        op(Get, "info", Figures, |call| call.check("admin:ServerInfo", "iam:GetAccountSummary", Target::Account),
+        op(Get, "info", ServerStats, |call| call.check("admin:ServerInfo", "iam:GetAccountSummary", Target::Account),
             |call| Ok(call.server_info())),
-        op(Get, "datausageinfo", Figures, |call| call.check("admin:DataUsageInfo", "iam:ListQuotas", Target::Account),
+        op(Get, "datausageinfo", ServerStats, |call| call.check("admin:DataUsageInfo", "iam:ListQuotas", Target::Account),
             |call| Ok(call.data_usage())),
         op(Put, "add-user", SealedBody, |call| call.precheck_add_user(), |call| call.add_user()),
         simple(Get, "list-users", |call| call.list_users()),
@@ -152,7 +152,7 @@ impl<'a> Call<'a> {
             let text = "Access Denied. Temporary credentials of a user cannot call the admin API.";
             return Err(ApiError::new(Code::AccessDenied, text));
         }
-        (operation.precheck)(&Asking { request, account, body: &[], figures: &Figures::default() })?;
+        (operation.precheck)(&ApiCall { request, account, body: &[], stats: &ServerStats::default() })?;
         Ok(Self { request, operation, account })
     }
 
@@ -162,29 +162,29 @@ impl<'a> Call<'a> {
         self.operation.needs
     }
 
-    /// Says what the call changes and answers. `body` is the call's body, decrypted; `figures` are those of the server, for a call
+    /// Says what the call changes and answers. `body` is the call's body, decrypted; `stats` are those of the server, for a call
     /// that needs them.
     ///
     /// # Errors
     /// The errors of the operation.
-    pub fn plan(&self, body: &[u8], figures: &Figures) -> Result<Plan, ApiError> {
-        (self.operation.plan)(&Asking { request: self.request, account: self.account, body, figures })
+    pub fn plan(&self, body: &[u8], stats: &ServerStats) -> Result<Plan, ApiError> {
+        (self.operation.plan)(&ApiCall { request: self.request, account: self.account, body, stats })
     }
 }
 
 /// A call with everything that its plan depends on.
-struct Asking<'a> {
+struct ApiCall<'a> {
     request: &'a Request<'a>,
     account: &'a Account,
     body: &'a [u8],
-    figures: &'a Figures,
+    stats: &'a ServerStats,
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// A plan whose changes take effect together.
-    fn changes(&self, changes: Vec<Change>, answer: Answer) -> Plan {
+    fn changes(&self, changes: Vec<Change>, response: Response) -> Plan {
         let change = Change::All(changes);
         let command = Command { account: self.account.record.id.clone(), change };
-        Plan { command: Some(command), quota: None, answer }
+        Plan { command: Some(command), quota: None, response }
     }
 }

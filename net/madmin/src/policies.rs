@@ -15,10 +15,10 @@ use stria_accounts::{
 };
 
 use crate::{
-    ApiError, Asking, Code, Plan,
-    answer::Answer,
+    ApiCall, ApiError, Code, Plan,
     authorize::Target,
     request::{parse_policy, time},
+    response::Response,
     users::check_name,
 };
 
@@ -61,7 +61,7 @@ fn json_of(document: &Document) -> Value {
     serde_json::from_str(document.text()).unwrap_or_default()
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// ARN of the policy with this name.
     fn arn_of(&self, name: &str) -> Result<String, ApiError> {
         let own = self.account.policies.get(name).map(|policy| self.account.policy_arn(policy));
@@ -122,7 +122,7 @@ impl Asking<'_> {
         let policies = self.get("policyName")?.unwrap_or_default();
         let changes = self.attachments(kind, &name, &policies)?;
         self.check_attachments(kind, &name, &changes)?;
-        Ok(self.changes(changes, Answer::Done))
+        Ok(self.changes(changes, Response::Done))
     }
 
     pub fn attach_policies(&self, is_attached: bool) -> Result<Plan, ApiError> {
@@ -148,11 +148,11 @@ impl Asking<'_> {
             return Err(ApiError::new(Code::NoChange, text));
         }
         let list = if is_attached { "policiesAttached" } else { "policiesDetached" };
-        let answer = json!({
+        let response = json!({
             list: changed.keys().collect::<Vec<_>>(),
             "updatedAt": time(self.request.now_ms),
         });
-        Ok(self.changes(changes, Answer::Sealed(answer)))
+        Ok(self.changes(changes, Response::Sealed(response)))
     }
 
     pub fn precheck_put_policy(&self) -> Result<(), ApiError> {
@@ -186,7 +186,7 @@ impl Asking<'_> {
             };
             let changes = vec![Change::CreatePolicy(policy)];
             self.check_changes("admin:CreatePolicy", &changes)?;
-            return Ok(self.changes(changes, Answer::Done));
+            return Ok(self.changes(changes, Response::Done));
         };
         let arn = self.account.policy_arn(known);
         let has_it = |it: &Arc<Entity>| it.attached.contains(&arn) || it.boundary.as_ref() == Some(&arn);
@@ -201,7 +201,7 @@ impl Asking<'_> {
         let mut changes: Vec<Change> = oldest.collect();
         changes.push(Change::AddVersion { policy: name, document, is_default: true, now_ms });
         self.check_changes("admin:CreatePolicy", &changes)?;
-        Ok(self.changes(changes, Answer::Done))
+        Ok(self.changes(changes, Response::Done))
     }
 
     pub fn remove_policy(&self) -> Result<Plan, ApiError> {
@@ -215,7 +215,7 @@ impl Asking<'_> {
         let versions = others.map(|it| Change::DeleteVersion { policy: name.clone(), version: *it });
         let changes: Vec<Change> = versions.chain([Change::DeletePolicy(name.clone())]).collect();
         self.check_changes("admin:DeletePolicy", &changes)?;
-        Ok(self.changes(changes, Answer::Done))
+        Ok(self.changes(changes, Response::Done))
     }
 
     /// Refuses a caller that may not read the document of the policy `name`.
@@ -234,14 +234,14 @@ impl Asking<'_> {
         let arn = self.arn_of(&name)?;
         let document = self.account.document(&arn).map(json_of).unwrap_or_default();
         if self.get("v")?.as_deref() != Some("2") {
-            return Ok(Answer::Json(document).into());
+            return Ok(Response::Json(document).into());
         }
         let mut shown = json!({ "PolicyName": name, "Policy": document });
         if let Some(policy) = self.account.policies.get(&name) {
             shown["CreateDate"] = time(policy.created_ms).into();
             shown["UpdateDate"] = time(policy.current().created_ms).into();
         }
-        Ok(Answer::Json(shown).into())
+        Ok(Response::Json(shown).into())
     }
 
     pub fn list_policies(&self) -> Result<Plan, ApiError> {
@@ -261,7 +261,7 @@ impl Asking<'_> {
                 document.text(),
             ]);
         }
-        Ok(Answer::JsonText(text + "}").into())
+        Ok(Response::JsonText(text + "}").into())
     }
 
     /// Who has which policies: of the users, groups and policies that the call names, or of all when it names none.
@@ -306,14 +306,14 @@ impl Asking<'_> {
         let policy_rows: Vec<Value> = wanted
             .map(|(name, [users, groups])| json!({ "policy": name, "users": users, "groups": groups }))
             .collect();
-        let mut answer = json!({ "timestamp": time(self.request.now_ms) });
+        let mut response = json!({ "timestamp": time(self.request.now_ms) });
         for (name, rows) in
             [("userMappings", user_rows), ("groupMappings", group_rows), ("policyMappings", policy_rows)]
         {
             if !rows.is_empty() {
-                answer[name] = rows.into();
+                response[name] = rows.into();
             }
         }
-        Ok(Answer::Sealed(answer).into())
+        Ok(Response::Sealed(response).into())
     }
 }

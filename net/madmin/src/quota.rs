@@ -4,9 +4,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::{
-    ApiError, Asking, Code, Plan,
-    answer::{Answer, BucketQuota},
+    ApiCall, ApiError, Code, Plan,
     authorize::Target,
+    response::{BucketQuota, Response},
 };
 
 const SET: &str = "admin:SetBucketQuota";
@@ -21,7 +21,7 @@ struct Quota {
     requests: u64,
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Most bytes that a bucket of the caller's account may have; `None` when there is no limit.
     fn bucket_quota(&self, bucket: &str) -> Result<Option<u64>, ApiError> {
         let missing = || ApiError::new(Code::NoSuchBucket, "The specified bucket does not exist");
@@ -42,7 +42,7 @@ impl Asking<'_> {
         let kind = if bytes_max > 0 { "hard" } else { "" };
         let shown =
             json!({ "quota": bytes_max, "size": bytes_max, "rate": 0, "requests": 0, "quotatype": kind });
-        Ok(Answer::Json(shown).into())
+        Ok(Response::Json(shown).into())
     }
 
     pub fn set_quota(&self) -> Result<Plan, ApiError> {
@@ -54,6 +54,6 @@ impl Asking<'_> {
         let bytes_max = Some(asked.size.max(asked.quota)).filter(|bytes| *bytes > 0);
         self.check_quota(SET, if bytes_max.is_some() { "iam:PutQuota" } else { "iam:DeleteQuota" })?;
         self.bucket_quota(&bucket)?;
-        Ok(Plan { quota: Some(BucketQuota { bucket, bytes_max }), ..Answer::Done.into() })
+        Ok(Plan { quota: Some(BucketQuota { bucket, bytes_max }), ..Response::Done.into() })
     }
 }

@@ -6,7 +6,7 @@ use stria_accounts::{Accounts, Document, Identity};
 use stria_http::{Method, Query, date};
 use stria_iam::{Context, Dialect, Principal};
 
-use crate::{ApiError, Asking, Code};
+use crate::{ApiCall, ApiError, Code};
 
 /// Shortest secret key, in bytes.
 const SECRET_BYTES_MIN: usize = 8;
@@ -44,7 +44,7 @@ pub struct Request<'a> {
     pub quota_of: &'a dyn Fn(&str) -> Option<Option<u64>>,
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// Name of the user who calls; `None` for the account's root user.
     ///
     /// # Errors
@@ -61,8 +61,8 @@ impl Asking<'_> {
     }
 
     /// Refuses a caller whose credentials have limits of their own: they would not hold for access keys that it makes.
-    pub fn check_whole(&self) -> Result<(), ApiError> {
-        if self.account.is_whole(&self.request.signer.principal) {
+    pub fn check_unrestricted(&self) -> Result<(), ApiError> {
+        if self.account.is_unrestricted(&self.request.signer.principal) {
             return Ok(());
         }
         let text = "Temporary credentials, and access keys with an end, a policy or a rate of their own, make and change no access keys.";

@@ -5,14 +5,14 @@ mod authorization;
 use std::borrow::Cow;
 
 use serde_json::{Value, json};
-use stria_accounts::{Accounts, Change, Command, Identity, Opener};
+use stria_accounts::{Accounts, Change, Command, Identity, SecretDecryptor};
 use stria_http::{Method, Query};
-use stria_iam::{Action, Context, Key, Principal, Question};
+use stria_iam::{AccessRequest, Action, Context, Key, Principal};
 use zeroize::Zeroizing;
 
 use crate::{
-    Answer, ApiError, BucketFigures, Call, Code, Figures, Needs, Request, Unreadable, VolumeFigures, open,
-    seal,
+    ApiError, BucketStats, Call, Code, DecryptError, Needs, Request, Response, ServerStats, VolumeStats,
+    open, seal,
 };
 
 const ID: &str = "111122223333";
@@ -39,7 +39,7 @@ struct Service {
 
 impl Service {
     fn new() -> Self {
-        let opener = Opener::new(|key| Some(Zeroizing::new(key.sealed.clone())));
+        let opener = SecretDecryptor::new(|key| Some(Zeroizing::new(key.sealed.clone())));
         let accounts = Accounts::load(std::iter::empty(), opener).expect("empty");
         let change = Change::CreateAccount {
             name: "main".into(),
@@ -83,30 +83,30 @@ impl Service {
             is_fixed: &|key| key == "minioadmin",
             quota_of: &|bucket| (bucket == "docs").then_some(Some(7)),
         };
-        let figures = Figures {
+        let stats = ServerStats {
             endpoint: "localhost:9000".into(),
             offline_cores: Vec::new(),
             peers: Vec::new(),
-            volumes: vec![VolumeFigures { core: 0, number: 0, total_bytes: 100, free_bytes: 60 }],
+            volumes: vec![VolumeStats { core: 0, number: 0, total_bytes: 100, free_bytes: 60 }],
             buckets: ["c0", "c1"]
-                .map(|owner| BucketFigures {
+                .map(|owner| BucketStats {
                     name: format!("of-{owner}"),
                     owner: owner.into(),
                     objects: 2,
                     bytes: 30,
                 })
                 .into(),
-            ..Figures::default()
+            ..ServerStats::default()
         };
         let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-        let planned = Call::admit(&request)?.plan(&body, &figures)?;
+        let planned = Call::admit(&request)?.plan(&body, &stats)?;
         if let Some(command) = planned.command {
             self.accounts = self.accounts.apply(&command)?;
         }
-        Ok(match planned.answer {
-            Answer::Done | Answer::NoContent => Value::Null,
-            Answer::JsonText(text) => serde_json::from_str(&text).expect("JSON"),
-            Answer::Json(value) | Answer::Sealed(value) => value,
+        Ok(match planned.response {
+            Response::Done | Response::NoContent => Value::Null,
+            Response::JsonText(text) => serde_json::from_str(&text).expect("JSON"),
+            Response::Json(value) | Response::Sealed(value) => value,
         })
     }
 
@@ -142,9 +142,10 @@ impl Service {
     fn may(&self, key: &str, action: Action) -> bool {
         let identity = self.accounts.identity(key).expect("the key works");
         let principal = Some(&identity.principal);
-        let question = Question { action, resource: "b/k", principal, context: &Nothing };
-        let rights = identity.principal.rights.as_ref();
-        rights.is_none_or(|rights| rights.permit(false, &|policy| policy.judge(&question)))
+        let access_request = AccessRequest { action, resource: "b/k", principal, context: &Nothing };
+        let permissions = identity.principal.permissions.as_ref();
+        permissions
+            .is_none_or(|permissions| permissions.permit(false, &|policy| policy.evaluate(&access_request)))
     }
 }
 
@@ -409,14 +410,14 @@ fn what_was_sealed_opens_with_the_same_secret_only() {
         for at in [33, sealed.len() - 1] {
             let mut other = sealed.clone();
             other[at] ^= 1;
-            assert_eq!(open("a secret", &other), Err(Unreadable), "{bytes} bytes, changed at {at}");
+            assert_eq!(open("a secret", &other), Err(DecryptError), "{bytes} bytes, changed at {at}");
         }
     }
     // A body that ends after a whole piece was cut off there.
     let sealed = seal("a secret", &vec![7; 40_000]);
-    assert_eq!(open("a secret", &sealed[..41 + 2 * ((16 << 10) + 16)]), Err(Unreadable));
-    assert_eq!(open("another", &sealed), Err(Unreadable));
-    assert_eq!(open("a secret", b""), Err(Unreadable));
+    assert_eq!(open("a secret", &sealed[..41 + 2 * ((16 << 10) + 16)]), Err(DecryptError));
+    assert_eq!(open("another", &sealed), Err(DecryptError));
+    assert_eq!(open("a secret", b""), Err(DecryptError));
 }
 
 #[test]
@@ -438,12 +439,13 @@ fn calls_say_what_they_need() {
     };
     let needs = |method, path| Call::admit(&request(method, path)).map(|call| call.needs());
     assert_eq!(needs(Method::Put, "v3/add-user"), Ok(Needs::SealedBody));
-    assert_eq!(needs(Method::Get, "v3/info"), Ok(Needs::Figures));
+    assert_eq!(needs(Method::Get, "v3/info"), Ok(Needs::ServerStats));
     for (method, path) in [(Method::Get, "v3/add-user"), (Method::Get, "v9/info"), (Method::Get, "info")] {
         assert_eq!(needs(method, path).expect_err(path).code, Code::NotImplemented);
     }
     let bare = request(Method::Put, "v3/add-user");
-    let planned = Call::admit(&bare).expect("root").plan(br#"{"secretKey":"12345678"}"#, &Figures::default());
+    let planned =
+        Call::admit(&bare).expect("root").plan(br#"{"secretKey":"12345678"}"#, &ServerStats::default());
     assert!(planned.is_err(), "no key to seal the secret with");
 }
 

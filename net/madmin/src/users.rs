@@ -7,11 +7,11 @@ use serde_json::{Map, Value, json};
 use stria_accounts::{AccessKey, Change, Entity, Kind};
 
 use crate::{
-    ApiError, Asking, Code, Plan,
-    answer::Answer,
+    ApiCall, ApiError, Code, Plan,
     authorize::Target,
     policies::{ATTACH, names},
     request::{is_name, parse_status},
+    response::Response,
 };
 
 /// The body of `add-user`.
@@ -29,7 +29,7 @@ pub fn no_such_user() -> ApiError {
     ApiError::new(Code::NoSuchUser, "The specified user does not exist.")
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The user with this name.
     pub fn user(&self, name: &str) -> Result<&Arc<Entity>, ApiError> {
         self.account.entity(Kind::User, name).ok_or_else(no_such_user)
@@ -38,7 +38,7 @@ impl Asking<'_> {
     /// Refuses a caller that may not set the secret of the user that the call names.
     pub fn precheck_add_user(&self) -> Result<(), ApiError> {
         let name = self.needed("accessKey")?;
-        self.check_whole()?;
+        self.check_unrestricted()?;
         self.check("admin:CreateUser", "iam:CreateAccessKey", Target::Entity(Kind::User, &name))
     }
 
@@ -89,7 +89,7 @@ impl Asking<'_> {
             self.check_changes(ATTACH, &attachments)?;
             changes.extend(attachments);
         }
-        Ok(self.changes(changes, Answer::Done))
+        Ok(self.changes(changes, Response::Done))
     }
 
     fn shown_user(&self, user: &Entity) -> Value {
@@ -109,13 +109,13 @@ impl Asking<'_> {
         self.check("admin:ListUsers", "iam:ListUsers", Target::Account)?;
         let users = self.account.all(Kind::User);
         let all: Map<String, Value> = users.map(|user| (user.name.clone(), self.shown_user(user))).collect();
-        Ok(Answer::Sealed(all.into()).into())
+        Ok(Response::Sealed(all.into()).into())
     }
 
     pub fn user_info(&self) -> Result<Plan, ApiError> {
         let name = self.needed("accessKey")?;
         self.check_self_service("admin:GetUser", "iam:GetUser", Target::Entity(Kind::User, &name))?;
-        Ok(Answer::Json(self.shown_user(self.user(&name)?)).into())
+        Ok(Response::Json(self.shown_user(self.user(&name)?)).into())
     }
 
     /// Enables or disables the user or group that `parameter` names.
@@ -126,7 +126,7 @@ impl Asking<'_> {
         let changes = vec![Change::SetDisabled { kind, name: name.clone(), is_disabled: !is_enabled }];
         self.check_changes(&format!("admin:{verb}{noun}"), &changes)?;
         self.existing(kind, &name, |_| Ok(()))?;
-        Ok(self.changes(changes, Answer::Done))
+        Ok(self.changes(changes, Response::Done))
     }
 
     /// Removes a user with its access keys, and from its groups.
@@ -143,7 +143,7 @@ impl Asking<'_> {
         }));
         changes.extend(removal(Kind::User, user));
         self.check_changes("admin:DeleteUser", &changes)?;
-        Ok(self.changes(changes, Answer::Done))
+        Ok(self.changes(changes, Response::Done))
     }
 }
 

@@ -127,7 +127,7 @@ impl ClientKey {
 ///
 /// # Errors
 /// `InvalidArgument` when the request has such a header.
-pub fn check_not_asked(head: &Head) -> Result<(), S3Error> {
+pub fn check_not_requested(head: &Head) -> Result<(), S3Error> {
     match [ALGORITHM, KMS_KEY].into_iter().find_map(|name| Some((name, head.get(name)?))) {
         None => Ok(()),
         Some((name, value)) => {

@@ -106,7 +106,7 @@ impl LockHeaders {
 
 /// Whether the request asks to disregard a retention in governance mode.
 #[must_use]
-pub fn asks_to_bypass(head: &Head) -> bool {
+pub fn requests_bypass(head: &Head) -> bool {
     head.get("x-amz-bypass-governance-retention").is_some_and(|value| value.eq_ignore_ascii_case(b"true"))
 }
 

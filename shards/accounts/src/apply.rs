@@ -6,7 +6,7 @@ use stria_iam::Dialect;
 
 use crate::{
     callers::{self, Secrets},
-    command::{Change, Command, Refusal},
+    command::{AccountError, Change, Command},
     quota,
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
@@ -41,14 +41,14 @@ impl Accounts {
     ///
     /// # Errors
     /// Why the command was refused; the state is unchanged then.
-    pub fn apply(&self, command: &Command) -> Result<Self, Refusal> {
+    pub fn apply(&self, command: &Command) -> Result<Self, AccountError> {
         let (id, known) = (&command.account, self.accounts.get(&command.account));
         let mut next = self.clone();
         let account = match (&command.change, known) {
             (Change::CreateAccount { name, canonical_id, now_ms, root_key }, known) => {
                 let is_taken = |it: &Arc<Account>| it.record.name.eq_ignore_ascii_case(name);
                 if known.is_some() || self.all().any(is_taken) {
-                    return Err(Refusal::Exists(format!("The account {name} exists already.")));
+                    return Err(AccountError::Exists(format!("The account {name} exists already.")));
                 }
                 let (name, canonical_id) = (name.clone(), canonical_id.clone());
                 let record =
@@ -56,7 +56,7 @@ impl Accounts {
                 let keys = root_key.iter().map(|key| (key.id.clone(), Arc::new(key.clone())));
                 Account { keys: keys.collect(), ..Account::new(record) }
             }
-            (_, None) => return Err(Refusal::Missing(format!("The account {id} cannot be found."))),
+            (_, None) => return Err(AccountError::Missing(format!("The account {id} cannot be found."))),
             (Change::DeleteAccount, Some(known)) => {
                 known.check_empty()?;
                 next.forget(known);
@@ -96,16 +96,16 @@ fn weight(document: &Document) -> usize {
     document.text().bytes().filter(|byte| !byte.is_ascii_whitespace()).count()
 }
 
-fn missing(what: &str, name: &str) -> Refusal {
-    Refusal::Missing(format!("The {what} with name {name} cannot be found."))
+fn missing(what: &str, name: &str) -> AccountError {
+    AccountError::Missing(format!("The {what} with name {name} cannot be found."))
 }
 
-fn key_exists(key: &str) -> Refusal {
-    Refusal::Exists(format!("The access key {key} exists already."))
+fn key_exists(key: &str) -> AccountError {
+    AccountError::Exists(format!("The access key {key} exists already."))
 }
 
-fn limit(what: &str, most: usize) -> Refusal {
-    Refusal::Limit(format!("Cannot exceed quota for {what}: {most}"))
+fn limit(what: &str, most: usize) -> AccountError {
+    AccountError::Limit(format!("Cannot exceed quota for {what}: {most}"))
 }
 
 /// Changes what an `Arc` in a table holds, without touching the copy that earlier states still have.
@@ -114,7 +114,7 @@ fn changed<T: Clone>(slot: &mut Arc<T>) -> &mut T {
 }
 
 impl Account {
-    fn change(&mut self, change: &Change) -> Result<(), Refusal> {
+    fn change(&mut self, change: &Change) -> Result<(), AccountError> {
         match change {
             Change::CreateAccount { .. } | Change::DeleteAccount => {}
             Change::Create(kind, entity) => self.create(*kind, entity)?,
@@ -157,7 +157,7 @@ impl Account {
                 let known = self.version_mut(policy, *version)?;
                 if known.default == *version {
                     let text = "Cannot delete the default version of a policy.";
-                    return Err(Refusal::InUse(text.to_owned()));
+                    return Err(AccountError::InUse(text.to_owned()));
                 }
                 known.versions.remove(version);
             }
@@ -178,28 +178,28 @@ impl Account {
     }
 
     /// Checks that nothing is left in an account that is to go.
-    fn check_empty(&self) -> Result<(), Refusal> {
+    fn check_empty(&self) -> Result<(), AccountError> {
         let left = match () {
             () if !self.entities.is_empty() => "users, groups or roles",
             () if !self.policies.is_empty() => "policies",
             () if !self.providers.is_empty() => "providers of identities",
             () => return Ok(()),
         };
-        Err(Refusal::InUse(format!("The account {} still has {left}.", self.record.name)))
+        Err(AccountError::InUse(format!("The account {} still has {left}.", self.record.name)))
     }
 
-    fn check_boundary(&self, arn: Option<&String>) -> Result<(), Refusal> {
+    fn check_boundary(&self, arn: Option<&String>) -> Result<(), AccountError> {
         if arn.is_some_and(|arn| self.document(arn).is_none()) {
-            return Err(Refusal::Missing("The permissions boundary does not exist.".to_owned()));
+            return Err(AccountError::Missing("The permissions boundary does not exist.".to_owned()));
         }
         Ok(())
     }
 
-    fn set_provider(&mut self, provider: &Provider, is_new: bool) -> Result<(), Refusal> {
+    fn set_provider(&mut self, provider: &Provider, is_new: bool) -> Result<(), AccountError> {
         let name = provider.name().to_owned();
         match (self.providers.contains_key(&name), is_new) {
             (true, true) => {
-                return Err(Refusal::Exists(format!("Provider with url {} exists.", provider.url)));
+                return Err(AccountError::Exists(format!("Provider with url {} exists.", provider.url)));
             }
             (false, false) => return Err(missing("OpenIDConnect provider", &name)),
             _ => {}
@@ -212,7 +212,7 @@ impl Account {
     }
 
     /// Adds a user to a group or removes it; to add a member again, or to remove one that is none, is no error.
-    fn set_member(&mut self, group: &str, user: &str, is_member: bool) -> Result<(), Refusal> {
+    fn set_member(&mut self, group: &str, user: &str, is_member: bool) -> Result<(), AccountError> {
         let known = self.entity(Kind::User, user).ok_or_else(|| missing("user", user))?;
         let user = known.name.clone();
         let group = self.entity_mut(Kind::Group, group)?;
@@ -224,13 +224,13 @@ impl Account {
         Ok(())
     }
 
-    fn set_quota(&mut self, user: Option<&str>, quota: Option<Quota>) -> Result<(), Refusal> {
+    fn set_quota(&mut self, user: Option<&str>, quota: Option<Quota>) -> Result<(), AccountError> {
         let known = match user {
             Some(user) => &mut self.entity_mut(Kind::User, user)?.quota,
             None => &mut changed(&mut self.record).quota,
         };
         if quota.is_none() && known.is_none() {
-            return Err(Refusal::Missing("There is no quota.".to_owned()));
+            return Err(AccountError::Missing("There is no quota.".to_owned()));
         }
         *known = quota;
         Ok(())
@@ -242,46 +242,52 @@ impl Account {
         name: &str,
         policy: &str,
         document: Option<&Document>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AccountError> {
         let entity = self.entity_mut(kind, name)?;
         match document {
             Some(document) => drop(entity.inline.insert(policy.to_owned(), document.clone())),
             None if entity.inline.remove(policy).is_none() => {
                 let text = format!("The {} policy with name {policy} cannot be found.", kind.name());
-                return Err(Refusal::Missing(text));
+                return Err(AccountError::Missing(text));
             }
             None => {}
         }
         if entity.inline.values().map(weight).sum::<usize>() > INLINE_BYTES_MAX {
             let text = format!("Maximum policy size of {INLINE_BYTES_MAX} bytes exceeded for {name}");
-            return Err(Refusal::Limit(text));
+            return Err(AccountError::Limit(text));
         }
         Ok(())
     }
 
-    fn set_attached(&mut self, kind: Kind, name: &str, arn: &str, is_attached: bool) -> Result<(), Refusal> {
+    fn set_attached(
+        &mut self,
+        kind: Kind,
+        name: &str,
+        arn: &str,
+        is_attached: bool,
+    ) -> Result<(), AccountError> {
         if is_attached && self.document(arn).is_none() {
-            return Err(Refusal::Missing(format!("Policy {arn} does not exist or is not attachable.")));
+            return Err(AccountError::Missing(format!("Policy {arn} does not exist or is not attachable.")));
         }
         let entity = self.entity_mut(kind, name)?;
         if is_attached {
             entity.attached.insert(arn.to_owned());
         } else if !entity.attached.remove(arn) {
-            return Err(Refusal::Missing(format!("Policy {arn} was not found.")));
+            return Err(AccountError::Missing(format!("Policy {arn} was not found.")));
         }
         Ok(())
     }
 
-    fn entity_mut(&mut self, kind: Kind, name: &str) -> Result<&mut Entity, Refusal> {
+    fn entity_mut(&mut self, kind: Kind, name: &str) -> Result<&mut Entity, AccountError> {
         let known = self.entities.get_mut(&(kind, name.to_lowercase()));
         known.map(changed).ok_or_else(|| missing(kind.name(), name))
     }
 
-    fn key_mut(&mut self, id: &str) -> Result<&mut AccessKey, Refusal> {
+    fn key_mut(&mut self, id: &str) -> Result<&mut AccessKey, AccountError> {
         self.keys.get_mut(id).map(changed).ok_or_else(|| missing("access key", id))
     }
 
-    fn create(&mut self, kind: Kind, entity: &Entity) -> Result<(), Refusal> {
+    fn create(&mut self, kind: Kind, entity: &Entity) -> Result<(), AccountError> {
         let (what, most) = match kind {
             Kind::User => ("UsersPerAccount", USERS_MAX),
             Kind::Group => ("GroupsPerAccount", GROUPS_MAX),
@@ -290,7 +296,7 @@ impl Account {
         let name = &entity.name;
         if self.entity(kind, name).is_some() {
             let text = format!("{} with name {name} already exists.", capital(kind));
-            return Err(Refusal::Exists(text));
+            return Err(AccountError::Exists(text));
         }
         if self.all(kind).count() >= most {
             return Err(limit(what, most));
@@ -300,7 +306,7 @@ impl Account {
         Ok(())
     }
 
-    fn delete(&mut self, kind: Kind, name: &str) -> Result<(), Refusal> {
+    fn delete(&mut self, kind: Kind, name: &str) -> Result<(), AccountError> {
         let entity = self.entity(kind, name).ok_or_else(|| missing(kind.name(), name))?;
         let has_keys = || self.keys.values().any(|key| key.user.as_ref() == Some(&entity.name));
         let in_use = match () {
@@ -314,18 +320,18 @@ impl Account {
             () => None,
         };
         if let Some(reason) = in_use {
-            return Err(Refusal::InUse(format!("Cannot delete entity, {reason}.")));
+            return Err(AccountError::InUse(format!("Cannot delete entity, {reason}.")));
         }
         self.entities.remove(&(kind, name.to_lowercase()));
         Ok(())
     }
 
     /// Gives an entity another name and path, also where groups and access keys name it.
-    fn rename(&mut self, kind: Kind, name: &str, new_name: &str, new_path: &str) -> Result<(), Refusal> {
+    fn rename(&mut self, kind: Kind, name: &str, new_name: &str, new_path: &str) -> Result<(), AccountError> {
         let (from, to) = ((kind, name.to_lowercase()), (kind, new_name.to_lowercase()));
         if from != to && self.entities.contains_key(&to) {
             let text = format!("{} with name {new_name} already exists.", capital(kind));
-            return Err(Refusal::Exists(text));
+            return Err(AccountError::Exists(text));
         }
         let mut entity = self.entities.remove(&from).ok_or_else(|| missing(kind.name(), name))?;
         let old_name = entity.name.clone();
@@ -345,10 +351,10 @@ impl Account {
         Ok(())
     }
 
-    fn create_policy(&mut self, policy: &ManagedPolicy) -> Result<(), Refusal> {
+    fn create_policy(&mut self, policy: &ManagedPolicy) -> Result<(), AccountError> {
         // Like all names of IAM, those of policies differ in more than case.
         if self.policies.keys().any(|known| known.eq_ignore_ascii_case(&policy.name)) {
-            return Err(Refusal::Exists(format!("A policy called {} already exists.", policy.name)));
+            return Err(AccountError::Exists(format!("A policy called {} already exists.", policy.name)));
         }
         if self.policies.len() >= POLICIES_MAX {
             return Err(limit("PoliciesPerAccount", POLICIES_MAX));
@@ -358,25 +364,25 @@ impl Account {
         Ok(())
     }
 
-    fn delete_policy(&mut self, name: &str) -> Result<(), Refusal> {
+    fn delete_policy(&mut self, name: &str) -> Result<(), AccountError> {
         let policy = self.policies.get(name).ok_or_else(|| missing("policy", name))?;
         let arn = self.policy_arn(policy);
         let holds = |it: &Arc<Entity>| it.attached.contains(&arn) || it.boundary.as_ref() == Some(&arn);
         if self.entities.values().any(holds) {
-            return Err(Refusal::InUse("Cannot delete a policy attached to entities.".to_owned()));
+            return Err(AccountError::InUse("Cannot delete a policy attached to entities.".to_owned()));
         }
         if policy.versions.len() > 1 {
             let text = "This policy has more than one version. Before you delete a policy, you must delete the policy's versions.";
-            return Err(Refusal::InUse(text.to_owned()));
+            return Err(AccountError::InUse(text.to_owned()));
         }
         self.policies.remove(name);
         Ok(())
     }
 
-    fn version_mut(&mut self, policy: &str, version: u32) -> Result<&mut ManagedPolicy, Refusal> {
+    fn version_mut(&mut self, policy: &str, version: u32) -> Result<&mut ManagedPolicy, AccountError> {
         let known = self.policies.get_mut(policy).ok_or_else(|| missing("policy", policy))?;
         if !known.versions.contains_key(&version) {
-            return Err(Refusal::Missing(format!("Policy {policy} version v{version} does not exist.")));
+            return Err(AccountError::Missing(format!("Policy {policy} version v{version} does not exist.")));
         }
         Ok(changed(known))
     }
@@ -387,14 +393,14 @@ impl Account {
         document: &Document,
         is_default: bool,
         now_ms: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AccountError> {
         check_managed(document)?;
         let known = self.policies.get_mut(policy).ok_or_else(|| missing("policy", policy))?;
         if known.versions.len() >= VERSIONS_MAX {
             let text = format!(
                 "A managed policy can have up to {VERSIONS_MAX} versions. Before you create a new version, you must delete an existing version."
             );
-            return Err(Refusal::Limit(text));
+            return Err(AccountError::Limit(text));
         }
         let known = changed(known);
         let version = PolicyVersion { document: document.clone(), created_ms: now_ms };
@@ -406,7 +412,7 @@ impl Account {
         Ok(())
     }
 
-    fn replace_key(&mut self, seen: &AccessKey, key: &AccessKey) -> Result<(), Refusal> {
+    fn replace_key(&mut self, seen: &AccessKey, key: &AccessKey) -> Result<(), AccountError> {
         assert_eq!(seen.id, key.id, "a key keeps its id");
         let known = self.keys.get_mut(&key.id).ok_or_else(|| missing("access key", &key.id))?;
         if **known != *seen {
@@ -414,13 +420,13 @@ impl Account {
                 "The access key {} was changed by somebody else at the same time. Try again.",
                 key.id
             );
-            return Err(Refusal::InUse(text));
+            return Err(AccountError::InUse(text));
         }
         *known = Arc::new(key.clone());
         Ok(())
     }
 
-    fn create_key(&mut self, key: &AccessKey) -> Result<(), Refusal> {
+    fn create_key(&mut self, key: &AccessKey) -> Result<(), AccountError> {
         if self.keys.contains_key(&key.id) {
             return Err(key_exists(&key.id));
         }
@@ -447,10 +453,10 @@ fn capital(kind: Kind) -> &'static str {
     }
 }
 
-fn check_managed(document: &Document) -> Result<(), Refusal> {
+fn check_managed(document: &Document) -> Result<(), AccountError> {
     // MinIO limits only the length of the text, which parsing has checked.
     if document.policy().dialect() == Dialect::Aws && weight(document) > MANAGED_BYTES_MAX {
-        return Err(Refusal::Limit(format!("Cannot exceed quota for PolicySize: {MANAGED_BYTES_MAX}")));
+        return Err(AccountError::Limit(format!("Cannot exceed quota for PolicySize: {MANAGED_BYTES_MAX}")));
     }
     Ok(())
 }

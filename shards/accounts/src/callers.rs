@@ -7,12 +7,12 @@ use std::{
 };
 
 use stria_base::hash::hash64;
-use stria_iam::{Policy, Principal, Rights};
+use stria_iam::{Permissions, Policy, Principal};
 use zeroize::Zeroizing;
 
 use crate::{
     record::{AccessKey, Entity, Kind, Rate},
-    state::{Account, Opener},
+    state::{Account, SecretDecryptor},
 };
 
 /// Somebody who can sign requests with one access key.
@@ -50,7 +50,7 @@ impl fmt::Debug for Identity {
 /// Where the secrets of access keys come from: those of keys that did not change are taken from the identities of before, because
 /// to open one takes some microseconds, and an account may have thousands.
 pub(crate) struct Secrets<'a> {
-    pub(crate) opener: &'a Opener,
+    pub(crate) opener: &'a SecretDecryptor,
     /// The account before the change, and all identities of that time; `None` when nothing is open yet.
     pub(crate) known: Option<(&'a Account, &'a BTreeMap<Box<str>, Arc<Identity>>)>,
 }
@@ -113,21 +113,21 @@ pub(crate) fn narrowed(principal: Principal, limits: Vec<Vec<Arc<Policy>>>) -> P
         return principal;
     }
     // A principal without policies of its own may do everything.
-    let everything = || Rights { granted: vec![all()], ..Rights::default() };
-    let mut rights = principal.rights.as_deref().map_or_else(everything, Rights::clone);
-    rights.limits.extend(limits);
-    Principal { rights: Some(Arc::new(rights)), ..principal }
+    let everything = || Permissions { granted: vec![all()], ..Permissions::default() };
+    let mut permissions = principal.permissions.as_deref().map_or_else(everything, Permissions::clone);
+    permissions.limits.extend(limits);
+    Principal { permissions: Some(Arc::new(permissions)), ..principal }
 }
 
 /// A user or role of an account, with what its policies permit; `None` for a user that is disabled.
 pub(crate) fn entity(account: &Account, entity: &Entity) -> Option<Principal> {
-    let rights = (!entity.is_disabled).then(|| rights(account, entity))?;
+    let permissions = (!entity.is_disabled).then(|| permissions(account, entity))?;
     Some(Principal {
         name: (*entity.name).into(),
         path: (*entity.path).into(),
         id: (*entity.id).into(),
         tags: entity.tags.iter().map(|(key, value)| (key.to_lowercase().into(), (**value).into())).collect(),
-        rights: Some(Arc::new(rights)),
+        permissions: Some(Arc::new(permissions)),
         ..member(account)
     })
 }
@@ -149,7 +149,7 @@ fn all() -> Arc<Policy> {
 }
 
 /// What the policies of a user or role permit: its own, those of its groups, all managed ones that are attached to either.
-fn rights(account: &Account, entity: &Entity) -> Rights {
+fn permissions(account: &Account, entity: &Entity) -> Permissions {
     let kind = if entity.role.is_some() { Kind::Role } else { Kind::User };
     // A boundary whose policy is gone limits everything away.
     let limit = |arn: &String| {
@@ -162,7 +162,7 @@ fn rights(account: &Account, entity: &Entity) -> Rights {
     let grants =
         account.grants(kind, &entity.name).filter(|grant| grant.arn.is_none_or(|arn| seen.insert(arn)));
     let groups = account.groups_of(&entity.name).filter(|_| kind == Kind::User);
-    Rights {
+    Permissions {
         granted: grants.map(|grant| grant.document.policy().clone()).collect(),
         groups: groups.map(|group| group.name.as_str().into()).collect(),
         boundary: entity.boundary.as_ref().map(limit),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{AccessKey, Document, Entity, Kind, ManagedPolicy, Provider, Quota, Rate, RoleTerms};
+use crate::record::{AccessKey, Document, Entity, Kind, ManagedPolicy, Provider, Quota, Rate, RoleSettings};
 
 /// A change to one account. Ids, times and secrets are in the command, so that every copy of the state makes the same of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +109,7 @@ pub enum Change {
         /// Name of the role.
         role: String,
         /// The terms that hold from now on.
-        terms: RoleTerms,
+        terms: RoleSettings,
     },
     /// Makes a provider of identities known, or replaces what is known of it.
     SetProvider {
@@ -195,7 +195,7 @@ pub enum Change {
 /// Why a command was refused. Nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.message())]
-pub enum Refusal {
+pub enum AccountError {
     /// Something that the command names does not exist.
     Missing(String),
     /// Something with that name exists.
@@ -206,7 +206,7 @@ pub enum Refusal {
     Limit(String),
 }
 
-impl Refusal {
+impl AccountError {
     /// What was wrong, as a message for the client.
     #[must_use]
     pub fn message(&self) -> &str {

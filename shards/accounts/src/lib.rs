@@ -23,12 +23,12 @@ pub use self::{
     },
     builtin::{BUILTIN_POLICIES, arn as builtin_arn},
     callers::Identity,
-    command::{Change, Command, Refusal},
+    command::{AccountError, Change, Command},
     quota::{ACCOUNT_BYTES_MAX, GROUPS_PER_USER_MAX},
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
-        Rate, RoleTerms, resource_tag_values,
+        Rate, RoleSettings, resource_tag_values,
     },
-    session::{SessionOf, TemporaryKey},
-    state::{Account, Accounts, Grant, Opener, Record},
+    session::{SessionKind, TemporaryKey},
+    state::{Account, Accounts, Grant, Record, SecretDecryptor},
 };

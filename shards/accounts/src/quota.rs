@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    command::Refusal,
+    command::AccountError,
     record::{AccessKey, Document, Entity, Kind},
     state::Account,
 };
@@ -26,7 +26,7 @@ const STRING_BYTES: usize = 96;
 const IDENTITY_BYTES: usize = 1_024;
 
 /// Refuses a change that takes an account, or one of its users, further above a quota.
-pub(crate) fn check(before: &Account, after: &Account) -> Result<(), Refusal> {
+pub(crate) fn check(before: &Account, after: &Account) -> Result<(), AccountError> {
     let (of_users, known) = (key_policy_bytes(after), key_policy_bytes(before));
     let has_grown = |(user, bytes): (_, &usize)| {
         *bytes > KEY_POLICY_BYTES_MAX && known.get(user).is_none_or(|known| bytes > known)
@@ -35,14 +35,14 @@ pub(crate) fn check(before: &Account, after: &Account) -> Result<(), Refusal> {
         let text = format!(
             "Cannot exceed quota for the compiled size of one user's key policies: {KEY_POLICY_BYTES_MAX} bytes"
         );
-        return Err(Refusal::Limit(text));
+        return Err(AccountError::Limit(text));
     }
     let bytes = after.memory_bytes();
     if bytes > ACCOUNT_BYTES_MAX && bytes > before.memory_bytes() {
         let text = format!(
             "Cannot exceed quota for the compiled size of the account's users, keys and policies: {ACCOUNT_BYTES_MAX} bytes"
         );
-        return Err(Refusal::Limit(text));
+        return Err(AccountError::Limit(text));
     }
     Ok(())
 }

@@ -120,7 +120,7 @@ pub struct Entity {
     pub is_disabled: bool,
     /// For a role: who may assume it, and for how long; `None` for users and groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<RoleTerms>,
+    pub role: Option<RoleSettings>,
     /// For a user: what all buckets that the user made may have together; `None` when that is not limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
@@ -148,7 +148,7 @@ pub fn resource_tag_values(tags: &BTreeMap<String, String>) -> BTreeMap<String, 
 
 /// On what terms a role is given to others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoleTerms {
+pub struct RoleSettings {
     /// The trust policy: who may assume the role.
     #[serde(deserialize_with = "Document::read_trust")]
     pub trust: Document,

@@ -17,7 +17,7 @@ use crate::{
 
 /// Whom temporary credentials stand for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SessionOf {
+pub enum SessionKind {
     /// Whoever has the permanent access key that asked for the credentials.
     Holder {
         /// The [`Identity::secret_mark`] of that key: with another secret it is another key.
@@ -44,7 +44,7 @@ pub struct TemporaryKey {
     /// The permanent access key that asked for the credentials, perhaps by way of others; empty when a token of a provider did.
     pub parent: String,
     /// Whom the credentials stand for.
-    pub of: SessionOf,
+    pub of: SessionKind,
     /// When the credentials were made, in milliseconds since 1970.
     pub issued_ms: u64,
     /// When the credentials stop to work, in milliseconds since 1970.
@@ -74,7 +74,7 @@ impl TemporaryKey {
         let limits = if limits.is_empty() { Vec::new() } else { vec![limits] };
         let principal = callers::narrowed(principal, limits);
         let role_session = match &self.of {
-            SessionOf::Role { session, .. } => Some((**session).into()),
+            SessionKind::Role { session, .. } => Some((**session).into()),
             _ => None,
         };
         let id = match &role_session {
@@ -103,7 +103,7 @@ impl Accounts {
     #[must_use]
     pub fn of_role(&self, key: &TemporaryKey) -> Option<Identity> {
         let account = self.account(&key.account)?;
-        let SessionOf::Role { id, .. } = &key.of else { return None };
+        let SessionKind::Role { id, .. } = &key.of else { return None };
         let principal = callers::entity(account, account.all(Kind::Role).find(|role| role.id == *id)?)?;
         // Whoever asks for many sessions has no more requests for that.
         let rate = self.key(&key.parent).and_then(|parent| parent.rate);

@@ -20,9 +20,9 @@ type Open = dyn Fn(&AccessKey) -> Option<Zeroizing<String>> + Send + Sync;
 
 /// Opens the sealed secrets of access keys. A state carries it along, because each change prepares identities anew.
 #[derive(Clone)]
-pub struct Opener(Arc<Open>);
+pub struct SecretDecryptor(Arc<Open>);
 
-impl Opener {
+impl SecretDecryptor {
     /// Makes an opener of a function that returns `None` when the root key that sealed a secret is missing.
     pub fn new(open: impl Fn(&AccessKey) -> Option<Zeroizing<String>> + Send + Sync + 'static) -> Self {
         Self(Arc::new(open))
@@ -33,20 +33,20 @@ impl Opener {
     }
 }
 
-impl Default for Opener {
+impl Default for SecretDecryptor {
     /// Opens nothing.
     fn default() -> Self {
         Self::new(|_| None)
     }
 }
 
-impl fmt::Debug for Opener {
+impl fmt::Debug for SecretDecryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Opener")
     }
 }
 
-impl PartialEq for Opener {
+impl PartialEq for SecretDecryptor {
     /// Always true: states that differ only in how they open secrets hold the same.
     fn eq(&self, _: &Self) -> bool {
         true
@@ -112,7 +112,7 @@ impl Account {
     /// Whether the credentials of a principal are all that their holder has: permanent, without a policy, an end or a rate of their own; or
     /// those of a role, which has no others. Only such credentials may make others, or the limits would be without effect.
     #[must_use]
-    pub fn is_whole(&self, principal: &Principal) -> bool {
+    pub fn is_unrestricted(&self, principal: &Principal) -> bool {
         let is_free =
             |key: &Arc<AccessKey>| key.expires_ms.is_none() && key.policy.is_none() && key.rate.is_none();
         let is_permanent = principal.session.is_none();
@@ -196,7 +196,7 @@ pub struct Accounts {
     pub(crate) identities: BTreeMap<Box<str>, Arc<Identity>>,
     /// Ids of the accounts by their canonical ids.
     pub(crate) by_canonical_id: BTreeMap<String, String>,
-    pub(crate) opener: Opener,
+    pub(crate) opener: SecretDecryptor,
 }
 
 /// A record as it is stored: its name, and its text in JSON; `None` instead of the text when the record is gone.
@@ -223,7 +223,7 @@ impl Accounts {
             all.any(|known| known == arn)
         };
         match pattern {
-            PrincipalPattern::Everybody | PrincipalPattern::Elsewhere => true,
+            PrincipalPattern::Wildcard | PrincipalPattern::Service => true,
             PrincipalPattern::Account(id) => self.account(id).is_some(),
             PrincipalPattern::User { .. } | PrincipalPattern::Role { .. } => self.resolve(pattern).is_some(),
             PrincipalPattern::Id(id) => {
@@ -278,7 +278,7 @@ impl Accounts {
     /// When a record is unreadable.
     pub fn load<'r>(
         records: impl Iterator<Item = (&'r str, &'r [u8])>,
-        opener: Opener,
+        opener: SecretDecryptor,
     ) -> Result<Self, serde_json::Error> {
         let mut accounts: BTreeMap<String, Account> = BTreeMap::new();
         let mut rest = Vec::new();

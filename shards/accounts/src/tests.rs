@@ -7,12 +7,12 @@ mod transport;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use stria_iam::{Action, Context, Key, Question};
+use stria_iam::{AccessRequest, Action, Context, Key};
 use zeroize::Zeroizing;
 
 use crate::{
-    AccessKey, Accounts, Change, Command, Document, Entity, Kind, ManagedPolicy, Opener, PolicyVersion,
-    Quota, Rate, Refusal, RoleTerms,
+    AccessKey, AccountError, Accounts, Change, Command, Document, Entity, Kind, ManagedPolicy, PolicyVersion,
+    Quota, Rate, RoleSettings, SecretDecryptor,
 };
 
 const ID: &str = "111122223333";
@@ -46,7 +46,8 @@ fn role(name: &str) -> Entity {
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{{"AWS":"arn:aws:iam::{ID}:user/ann"}},"Action":"sts:AssumeRole"}}]}}"#
     );
     let trust = Document::parse_trust(&trust).expect("well formed");
-    let terms = RoleTerms { trust, users: BTreeMap::new(), session_s_max: 3600, description: String::new() };
+    let terms =
+        RoleSettings { trust, users: BTreeMap::new(), session_s_max: 3600, description: String::new() };
     Entity { id: format!("AROA{name}"), role: Some(terms), ..user(name) }
 }
 
@@ -83,7 +84,7 @@ struct Store(Accounts);
 
 impl Store {
     fn new() -> Self {
-        let mut store = Self(Accounts::load(std::iter::empty(), Opener::new(open)).expect("empty"));
+        let mut store = Self(Accounts::load(std::iter::empty(), SecretDecryptor::new(open)).expect("empty"));
         store
             .run(Change::CreateAccount {
                 name: "first".into(),
@@ -96,7 +97,7 @@ impl Store {
     }
 
     /// Applies a change, and checks that the records that changed give the same state again.
-    fn run(&mut self, change: Change) -> Result<(), Refusal> {
+    fn run(&mut self, change: Change) -> Result<(), AccountError> {
         let next = self.0.apply(&Command { account: ID.into(), change })?;
         let mut records: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         for (before, now) in [(Accounts::default(), &self.0), (self.0.clone(), &next)] {
@@ -108,16 +109,18 @@ impl Store {
             }
         }
         let stored = records.iter().map(|(name, text)| (name.as_str(), text.as_slice()));
-        assert_eq!(Accounts::load(stored, Opener::new(open)).expect("readable"), next);
+        assert_eq!(Accounts::load(stored, SecretDecryptor::new(open)).expect("readable"), next);
         self.0 = next;
         Ok(())
     }
 
     fn may(&self, key: &str, action: Action, resource: &str) -> bool {
         let identity = self.0.identity(key).expect("the key works");
-        let question = Question { action, resource, principal: Some(&identity.principal), context: &Nothing };
-        let rights = identity.principal.rights.as_ref();
-        rights.is_none_or(|rights| rights.permit(false, &|policy| policy.judge(&question)))
+        let access_request =
+            AccessRequest { action, resource, principal: Some(&identity.principal), context: &Nothing };
+        let permissions = identity.principal.permissions.as_ref();
+        permissions
+            .is_none_or(|permissions| permissions.permit(false, &|policy| policy.evaluate(&access_request)))
     }
 }
 
@@ -173,7 +176,7 @@ fn boundaries_and_policies_of_keys_narrow() {
         .expect("set");
     assert!(!store.may("AK1", Action::PutObject, "b/k") && store.may("AK2", Action::GetObject, "b/k"));
     let in_use = store.run(Change::DeletePolicy("limit".into()));
-    assert!(matches!(in_use, Err(Refusal::InUse(_))), "{in_use:?}");
+    assert!(matches!(in_use, Err(AccountError::InUse(_))), "{in_use:?}");
     store.run(Change::CreateKey(AccessKey { id: "AK3".into(), user: None, ..narrowed })).expect("new");
     assert!(store.may("AK3", Action::PutObject, "b/k") && !store.may("AK3", Action::PutObject, "c/k"));
 }
@@ -196,12 +199,12 @@ fn versions_of_a_policy_count_one_at_a_time() {
     store.run(Change::SetDefaultVersion { policy: "p".into(), version: 2 }).expect("there");
     assert!(store.may("AK1", Action::PutObject, "b/k") && !store.may("AK1", Action::GetObject, "b/k"));
     let refused = store.run(Change::DeleteVersion { policy: "p".into(), version: 2 });
-    assert!(matches!(refused, Err(Refusal::InUse(_))), "{refused:?}");
+    assert!(matches!(refused, Err(AccountError::InUse(_))), "{refused:?}");
     store.run(Change::DeleteVersion { policy: "p".into(), version: 1 }).expect("it does not count");
     for _ in 0..4 {
         store.run(add(true)).expect("there is room");
     }
-    assert!(matches!(store.run(add(true)), Err(Refusal::Limit(_))));
+    assert!(matches!(store.run(add(true)), Err(AccountError::Limit(_))));
     assert_eq!(store.0.account(ID).expect("there").policies["p"].default, 6, "numbers are not used again");
 }
 
@@ -209,7 +212,7 @@ fn versions_of_a_policy_count_one_at_a_time() {
 fn names_are_one_whatever_their_case_and_follow_a_rename() {
     let mut store = Store::new();
     store.run(Change::Create(Kind::User, user("Ann"))).expect("new");
-    assert!(matches!(store.run(Change::Create(Kind::User, user("ANN"))), Err(Refusal::Exists(_))));
+    assert!(matches!(store.run(Change::Create(Kind::User, user("ANN"))), Err(AccountError::Exists(_))));
     store.run(Change::CreateKey(key("AK1", Some("Ann")))).expect("new");
     store.run(Change::Create(Kind::Group, user("g"))).expect("new");
     store.run(Change::SetMember { group: "g".into(), user: "ann".into(), is_member: true }).expect("joined");
@@ -223,19 +226,19 @@ fn names_are_one_whatever_their_case_and_follow_a_rename() {
     let account = store.0.account(ID).expect("there");
     assert_eq!(account.groups_of("Eve").count(), 1);
     assert_eq!(&*store.0.identity("AK1").expect("it works").principal.name, "Eve");
-    assert!(matches!(store.run(Change::Delete(Kind::User, "eve".into())), Err(Refusal::InUse(_))));
+    assert!(matches!(store.run(Change::Delete(Kind::User, "eve".into())), Err(AccountError::InUse(_))));
     store
         .run(Change::SetDisabled { kind: Kind::User, name: "eve".into(), is_disabled: true })
         .expect("there");
     assert!(store.0.identity("AK1").is_none(), "her keys are refused");
     store.run(Change::DeleteKey("AK1".into())).expect("there");
     assert!(
-        matches!(store.run(Change::Delete(Kind::User, "eve".into())), Err(Refusal::InUse(_))),
+        matches!(store.run(Change::Delete(Kind::User, "eve".into())), Err(AccountError::InUse(_))),
         "in a group"
     );
     store.run(Change::SetMember { group: "g".into(), user: "eve".into(), is_member: false }).expect("left");
     store.run(Change::Delete(Kind::User, "eve".into())).expect("nothing depends on her");
-    assert!(matches!(store.run(rename("eve", "ann")), Err(Refusal::Missing(_))));
+    assert!(matches!(store.run(rename("eve", "ann")), Err(AccountError::Missing(_))));
 }
 
 #[test]
@@ -246,7 +249,7 @@ fn quotas_and_rates_are_set_and_removed() {
     let quota = Quota { bytes: Some(1_000), objects: None };
     for user in [None, Some("ann".to_owned())] {
         let set = |quota| Change::SetQuota { user: user.clone(), quota };
-        assert!(matches!(store.run(set(None)), Err(Refusal::Missing(_))), "there is none yet");
+        assert!(matches!(store.run(set(None)), Err(AccountError::Missing(_))), "there is none yet");
         store.run(set(Some(quota))).expect("set");
     }
     let account = store.0.account(ID).expect("there");
@@ -288,10 +291,10 @@ fn changes_that_belong_together_take_effect_together_or_not_at_all() {
         Change::Create(Kind::User, user("ann")),
         attach(Kind::User, "ann", "arn:aws:iam::aws:policy/nothing"),
     ]);
-    assert!(matches!(store.run(half), Err(Refusal::Missing(_))));
+    assert!(matches!(store.run(half), Err(AccountError::Missing(_))));
     assert!(store.0.account(ID).expect("there").entity(Kind::User, "ann").is_none());
     store.run(Change::CreateKey(key("AK1", None))).expect("new");
-    assert!(matches!(store.run(Change::CreateKey(key("AK1", None))), Err(Refusal::Exists(_))));
+    assert!(matches!(store.run(Change::CreateKey(key("AK1", None))), Err(AccountError::Exists(_))));
     let renewed = AccessKey { sealed: "sealed:another".into(), ..key("AK1", None) };
     store
         .run(Change::All(vec![Change::DeleteKey("AK1".into()), Change::CreateKey(renewed)]))
@@ -308,5 +311,5 @@ fn no_two_accounts_have_the_same_access_key() {
         Change::CreateAccount { name: "second".into(), canonical_id: "c1".into(), now_ms: 1, root_key: None };
     let two = store.0.apply(&second(name)).expect("new");
     let taken = two.apply(&second(Change::All(vec![Change::CreateKey(key("AK1", None))])));
-    assert!(matches!(taken, Err(Refusal::Exists(_))), "{taken:?}");
+    assert!(matches!(taken, Err(AccountError::Exists(_))), "{taken:?}");
 }

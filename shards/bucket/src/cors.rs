@@ -9,7 +9,7 @@ const COMPARISONS_MAX: usize = 20_000;
 
 /// What CORS rules need to know of a browser's request.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked<'a> {
+pub struct CorsRequest<'a> {
     /// The value of the header `Origin`.
     pub origin: &'a str,
     /// The method of the request, or the one a preflight asks about.
@@ -89,7 +89,7 @@ impl Cors {
     /// The CORS headers that the first rule permitting the request gives; `None` when no rule does, or when it would take too
     /// many comparisons.
     #[must_use]
-    pub fn allowed(&self, asked: &Asked<'_>) -> Option<Allowed> {
+    pub fn allowed(&self, asked: &CorsRequest<'_>) -> Option<Allowed> {
         let names = asked.headers.split(',').map(|name| name.trim().to_ascii_lowercase());
         let names: Vec<String> = names.filter(|name| !name.is_empty()).collect();
         let patterns: usize = self.0.iter().map(|rule| rule.headers.len()).sum();
@@ -101,7 +101,7 @@ impl Cors {
 }
 
 impl Rule {
-    fn allowed(&self, asked: &Asked<'_>, names: &[String]) -> Option<Allowed> {
+    fn allowed(&self, asked: &CorsRequest<'_>, names: &[String]) -> Option<Allowed> {
         let origin = self.origins.iter().find(|pattern| pattern.matches(asked.origin))?;
         let has_method = self.methods.iter().any(|method| method == asked.method);
         let is_known = |name: &String| self.headers.iter().any(|pattern| pattern.matches(name));

@@ -5,8 +5,8 @@
 //! headers (`net/s3` parses and prints settings), storage, clocks.
 
 pub mod acl;
+pub mod authorize;
 pub mod cors;
-pub mod decide;
 pub mod lifecycle;
 pub mod settings;
 pub mod storage_class;
@@ -17,7 +17,7 @@ pub mod website;
 
 pub use self::{
     acl::{ANONYMOUS_ID, Acl, Grant, Grantee, Permission},
-    decide::{Ask, BucketView, Decision, Needs, Want, decide},
+    authorize::{AuthzRequest, BucketView, Decision, Needs, RequiredAccess, decide},
     settings::{DefaultEncryption, LockSettings, Ownership, PublicAccessBlock, Settings},
     storage_class::StorageClass,
     tags::TagSet,

@@ -62,7 +62,7 @@ pub struct Superseded {
 
 /// Where a version stands among the versions of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum VersionState {
     /// The version is the current one.
     Current,
     /// A newer version replaced the version.
@@ -88,7 +88,7 @@ pub struct Subject<'a> {
     /// Storage class of the version.
     pub class: StorageClass,
     /// Where the version stands among the versions of its key.
-    pub standing: Standing,
+    pub standing: VersionState,
     /// Tags of the version; `None` when they were not looked up: then the tags of every rule count as present.
     pub tags: Option<&'a TagSet>,
 }
@@ -97,11 +97,11 @@ pub struct Subject<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// No action is due yet.
-    Stays,
+    Keep,
     /// The version expires.
-    Goes,
+    Expire,
     /// The version gets this storage class.
-    Moves(StorageClass),
+    Transition(StorageClass),
 }
 
 /// The first midnight that is at least `days` days after `from_ms`, in milliseconds since 1970. A day has `day_ms`
@@ -150,9 +150,9 @@ impl Rule {
     fn removes(&self, subject: &Subject<'_>, (now_ms, day_ms): (u64, u64)) -> bool {
         let expires = |when: When| when.due_ms(subject.modified_ms, day_ms) <= now_ms;
         match subject.standing {
-            Standing::Current => self.expiration.is_some_and(expires),
-            Standing::LoneDeleteMarker => self.removes_markers || self.expiration.is_some_and(expires),
-            Standing::Noncurrent { since_ms, newer } => {
+            VersionState::Current => self.expiration.is_some_and(expires),
+            VersionState::LoneDeleteMarker => self.removes_markers || self.expiration.is_some_and(expires),
+            VersionState::Noncurrent { since_ms, newer } => {
                 self.noncurrent.is_some_and(|when| when.is_due(since_ms, newer, (now_ms, day_ms)))
             }
         }
@@ -166,21 +166,21 @@ impl Rule {
         }
         let last = |classes: &mut dyn Iterator<Item = StorageClass>| classes.max_by_key(|class| step(*class));
         match subject.standing {
-            Standing::Current => last(
+            VersionState::Current => last(
                 &mut self
                     .transitions
                     .iter()
                     .filter(|(when, _)| when.due_ms(subject.modified_ms, day_ms) <= now_ms)
                     .map(|(_, class)| *class),
             ),
-            Standing::Noncurrent { since_ms, newer } => last(
+            VersionState::Noncurrent { since_ms, newer } => last(
                 &mut self
                     .noncurrent_transitions
                     .iter()
                     .filter(|(when, _)| when.is_due(since_ms, newer, (now_ms, day_ms)))
                     .map(|(_, class)| *class),
             ),
-            Standing::LoneDeleteMarker => None,
+            VersionState::LoneDeleteMarker => None,
         }
     }
 }
@@ -215,12 +215,12 @@ impl Lifecycle {
     pub fn verdict(&self, subject: &Subject<'_>, now_ms: u64, day_ms: u64) -> Verdict {
         let covering = || self.0.iter().filter(|rule| rule.covers(subject));
         if covering().any(|rule| rule.removes(subject, (now_ms, day_ms))) {
-            return Verdict::Goes;
+            return Verdict::Expire;
         }
         let classes = covering().filter_map(|rule| rule.class(subject, (now_ms, day_ms)));
         match classes.max_by_key(|class| step(*class)) {
-            Some(class) if step(class) > step(subject.class) => Verdict::Moves(class),
-            _ => Verdict::Stays,
+            Some(class) if step(class) > step(subject.class) => Verdict::Transition(class),
+            _ => Verdict::Keep,
         }
     }
 

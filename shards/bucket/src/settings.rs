@@ -116,9 +116,9 @@ pub enum Conflict {
     /// Suspended versions in a bucket that has replication.
     ReplicationWithVersionsSuspended,
     /// An access control list in a bucket whose ownership setting turns such lists off.
-    ListWhereListsAreOff,
+    AclWhileAclsDisabled,
     /// A public access control list in a bucket that blocks such lists.
-    PublicList,
+    PublicAcl,
     /// A public policy in a bucket that blocks public policies.
     PublicPolicy,
 }
@@ -145,13 +145,13 @@ impl Settings {
                 && next.acl.is_some()
                 && (is_new_list || self.ownership != Ownership::Enforced) =>
             {
-                Some(Conflict::ListWhereListsAreOff)
+                Some(Conflict::AclWhileAclsDisabled)
             }
             () if is_new_list
                 && next.public_access.block_public_acls
                 && next.acl.as_ref().is_some_and(Acl::is_public) =>
             {
-                Some(Conflict::PublicList)
+                Some(Conflict::PublicAcl)
             }
             () if is_new_policy && next.public_access.block_public_policy => Some(Conflict::PublicPolicy),
             () => None,

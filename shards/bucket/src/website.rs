@@ -15,7 +15,7 @@ const FOUND_STATUS: u16 = 302;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Website {
     /// Every visit is sent to another host.
-    Elsewhere(Host),
+    RedirectAll(Host),
     /// Objects of the bucket are the pages of the website.
     Pages {
         /// Name of the document that stands for a directory.
@@ -65,7 +65,7 @@ pub enum ReplacedKey {
 
 /// What a website needs to know of a visitor's request.
 #[derive(Clone, Copy, Debug)]
-pub struct Visit<'a> {
+pub struct WebsiteRequest<'a> {
     /// The protocol of the request, `http` or `https`.
     pub scheme: &'static str,
     /// The value of the Host header, with its port.
@@ -87,9 +87,9 @@ impl Website {
     /// The redirect for a visit, if the website redirects all visits or has a rule for this visit. `error_status` is
     /// the status of the failed answer; `None` before the object was looked up.
     #[must_use]
-    pub fn redirect(&self, visit: &Visit<'_>, error_status: Option<u16>) -> Option<Redirect> {
+    pub fn redirect(&self, visit: &WebsiteRequest<'_>, error_status: Option<u16>) -> Option<Redirect> {
         match self {
-            Self::Elsewhere(host) => {
+            Self::RedirectAll(host) => {
                 let mut location = host.base(visit);
                 encode(visit.key.as_bytes(), Keep::Slash, &mut location);
                 Some(Redirect { status: MOVED_STATUS, location })
@@ -105,21 +105,21 @@ impl Website {
 
     /// The key that a visit reads: for a key that ends in a slash, the index document below it.
     #[must_use]
-    pub fn key(&self, visit: &Visit<'_>) -> String {
+    pub fn key(&self, visit: &WebsiteRequest<'_>) -> String {
         let is_directory = visit.key.is_empty() || visit.key.ends_with('/');
         if is_directory { format!("{}{}", visit.key, self.index()) } else { visit.key.to_owned() }
     }
 
     /// Key of the index document to try when a visit may lack a directory's last slash; `None` when it has the slash.
     #[must_use]
-    pub fn index_below(&self, visit: &Visit<'_>) -> Option<String> {
+    pub fn index_below(&self, visit: &WebsiteRequest<'_>) -> Option<String> {
         let is_directory = visit.key.is_empty() || visit.key.ends_with('/');
         (!is_directory).then(|| format!("{}/{}", visit.key, self.index()))
     }
 
     /// The redirect that adds the missing slash, for a visit whose index document [`Self::index_below`] exists.
     #[must_use]
-    pub fn with_slash(&self, visit: &Visit<'_>) -> Redirect {
+    pub fn with_slash(&self, visit: &WebsiteRequest<'_>) -> Redirect {
         let mut location = b"/".to_vec();
         encode(visit.key.as_bytes(), Keep::Slash, &mut location);
         // A location that begins with two slashes would name a host.
@@ -135,20 +135,20 @@ impl Website {
     pub fn error_document(&self) -> Option<&str> {
         match self {
             Self::Pages { error_document, .. } => error_document.as_deref(),
-            Self::Elsewhere(_) => None,
+            Self::RedirectAll(_) => None,
         }
     }
 
     fn index(&self) -> &str {
         match self {
             Self::Pages { index, .. } => index,
-            Self::Elsewhere(_) => "",
+            Self::RedirectAll(_) => "",
         }
     }
 }
 
 impl RoutingRule {
-    fn redirect(&self, visit: &Visit<'_>) -> Redirect {
+    fn redirect(&self, visit: &WebsiteRequest<'_>) -> Redirect {
         let mut location = self.host.base(visit);
         match &self.key {
             ReplacedKey::Same => encode(visit.key.as_bytes(), Keep::Slash, &mut location),
@@ -165,7 +165,7 @@ impl RoutingRule {
 
 impl Host {
     /// The start of the address to which a redirect leads: `protocol://host/`.
-    fn base(&self, visit: &Visit<'_>) -> Vec<u8> {
+    fn base(&self, visit: &WebsiteRequest<'_>) -> Vec<u8> {
         let mut location = Vec::with_capacity(64 + visit.key.len());
         location.extend_from_slice(self.protocol.as_deref().unwrap_or(visit.scheme).as_bytes());
         location.extend_from_slice(b"://");
@@ -197,8 +197,8 @@ mod tests {
 
     use super::*;
 
-    fn visit(key: &str) -> Visit<'_> {
-        Visit { scheme: "http", host: b"b.web:90", key }
+    fn visit(key: &str) -> WebsiteRequest<'_> {
+        WebsiteRequest { scheme: "http", host: b"b.web:90", key }
     }
 
     fn pages(rules: Vec<RoutingRule>) -> Website {

@@ -4,7 +4,7 @@
 use std::hint::black_box;
 
 use md5::Digest as _;
-use stria_md5lanes::{Md5, update_together};
+use stria_md5lanes::{Md5, update_parallel};
 
 const BYTES: usize = 256 << 10;
 
@@ -32,7 +32,7 @@ fn main() {
             let mut hashers = vec![Md5::new(); count];
             let mut streams: Vec<_> =
                 hashers.iter_mut().zip(&bodies).map(|(md5, body)| (md5, &body[..])).collect();
-            update_together(&mut streams);
+            update_parallel(&mut streams);
             black_box(hashers);
         });
         println!("{count:2} streams: {:.2} GB/s", gigabytes(count, took));

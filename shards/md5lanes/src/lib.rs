@@ -8,15 +8,15 @@
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
+mod parallel;
 mod queue;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod together;
 
+pub use parallel::{LANES_MAX, update_parallel};
 pub use queue::{Md5Lanes, Update};
 pub use stream::Md5;
-pub use together::{LANES_MAX, update_together};
 
 /// Length in bytes of a block, which MD5 hashes at once.
 pub(crate) const BLOCK_BYTES: usize = 64;

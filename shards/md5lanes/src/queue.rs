@@ -15,8 +15,8 @@ use std::{
 };
 
 use crate::{
+    parallel::{LANES_MAX, update_parallel},
     stream::Md5,
-    together::{LANES_MAX, update_together},
 };
 
 /// Bytes of each body that are hashed in one go: 16 bodies take about 100 us then, a single one 60 us.
@@ -97,7 +97,7 @@ impl<B: AsRef<[u8]>> Md5Lanes<B> {
             job.done += bytes.len();
             streams.push((&mut job.md5, bytes));
         }
-        update_together(&mut streams);
+        update_parallel(&mut streams);
         drop(streams);
         drop(jobs);
         slots.retain(|slot| {

@@ -14,7 +14,7 @@ use std::{
 use md5::Digest as _;
 use proptest::prelude::*;
 
-use crate::{Md5, Md5Lanes, update_together};
+use crate::{Md5, Md5Lanes, update_parallel};
 
 fn reference(bytes: &[u8]) -> [u8; 16] {
     md5::Md5::digest(bytes).into()
@@ -74,14 +74,14 @@ proptest! {
         let mut hashers = vec![Md5::new(); bodies.len()];
         let mut at = vec![0; bodies.len()];
         for pass in 0..5 {
-            let mut together = Vec::new();
+            let mut parallel = Vec::new();
             for (i, md5) in hashers.iter_mut().enumerate() {
                 let take = streams[i].1.get(pass).copied().unwrap_or(0);
                 let bytes = &bodies[i][at[i]..at[i] + take];
                 at[i] += take;
-                if pass < passes { together.push((md5, bytes)) } else { md5.update(bytes) }
+                if pass < passes { parallel.push((md5, bytes)) } else { md5.update(bytes) }
             }
-            update_together(&mut together);
+            update_parallel(&mut parallel);
         }
         for (md5, body) in hashers.into_iter().zip(&bodies) {
             prop_assert_eq!(md5.finish(), reference(body));

@@ -46,14 +46,15 @@ pub(crate) fn compile(buckets: &Buckets, accounts: &Accounts) -> Quotas {
 
 #[cfg(test)]
 mod tests {
-    use stria_accounts::{Change, Entity, Opener};
+    use stria_accounts::{Change, Entity, SecretDecryptor};
     use stria_base::Amount;
 
     use crate::{Command, Snapshot};
 
     #[test]
     fn a_bucket_is_charged_to_its_own_quota_its_creator_and_its_account() {
-        let accounts = stria_accounts::Accounts::load(std::iter::empty(), Opener::default()).expect("empty");
+        let accounts =
+            stria_accounts::Accounts::load(std::iter::empty(), SecretDecryptor::default()).expect("empty");
         let mut state = Snapshot { accounts: accounts.into(), ..Snapshot::default() };
         let mut run = |command: &Command| {
             state = state.apply(command, |_, _, _, _| {}).expect("allowed");

@@ -13,7 +13,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
-use stria_accounts::{Accounts, Opener};
+use stria_accounts::{Accounts, SecretDecryptor};
 use stria_base::BucketStates;
 use stria_locks::Locks;
 use stria_placement::{ClusterMap, NodeId};
@@ -135,7 +135,7 @@ pub(crate) fn read_header(records: &StateRecords<'_>) -> Result<Header, MetaStor
 pub(crate) fn load(
     records: &StateRecords<'_>,
     compile: Compile,
-    opener: Opener,
+    opener: SecretDecryptor,
     owner_of: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Snapshot, MetaStoreError> {
     let header = read_header(records)?;

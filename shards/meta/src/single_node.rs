@@ -120,13 +120,13 @@ fn apply(store: &mut MetaStore, command: &Command) -> Result<Arc<Snapshot>, Cont
 
 #[cfg(test)]
 mod tests {
-    use stria_accounts::Opener;
+    use stria_accounts::SecretDecryptor;
 
     use super::*;
     use crate::MetaError;
 
     fn open(directory: &std::path::Path) -> MetaStore {
-        MetaStore::open(directory, |_, _, _, _| {}, &|_| None, Opener::default()).expect("opens")
+        MetaStore::open(directory, |_, _, _, _| {}, &|_| None, SecretDecryptor::default()).expect("opens")
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
 use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
-use stria_accounts::{Accounts, Change, Quota, Refusal};
+use stria_accounts::{AccountError, Accounts, Change, Quota};
 use stria_base::{
     BucketId, BucketState, BucketStates, ErrorClass, Quotas,
     limits::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX},
@@ -266,7 +266,7 @@ pub enum MetaError {
     Conflict(Conflict),
     /// An account change was rejected.
     #[error(transparent)]
-    Account(Refusal),
+    Account(AccountError),
     /// A cluster map change was rejected.
     #[error(transparent)]
     Cluster(stria_placement::MapError),
@@ -423,7 +423,7 @@ impl Snapshot {
             None => Ok(()),
             Some(bucket) => {
                 let text = format!("The account still owns buckets, such as {}.", bucket.name);
-                Err(MetaError::Account(Refusal::InUse(text)))
+                Err(MetaError::Account(AccountError::InUse(text)))
             }
         }
     }

@@ -8,7 +8,7 @@ use std::{path::Path, sync::Arc};
 
 use heed::{AnyTls, RoTxn};
 use serde::{Deserialize, Serialize};
-use stria_accounts::Opener;
+use stria_accounts::SecretDecryptor;
 
 use crate::{
     MetaStoreError,
@@ -46,7 +46,7 @@ pub struct MetaStore {
     database: Database,
     current: Arc<Snapshot>,
     compile: Compile,
-    opener: Opener,
+    opener: SecretDecryptor,
     owner: Option<StoreOwner>,
 }
 
@@ -63,7 +63,7 @@ impl MetaStore {
         directory: &Path,
         compile: Compile,
         owner_of: &dyn Fn(&str) -> Option<String>,
-        opener: Opener,
+        opener: SecretDecryptor,
     ) -> Result<Self, MetaStoreError> {
         Self::verify_pages(directory)?;
         let (store, has_checksums) = Self::load(directory, compile, owner_of, opener)?;
@@ -88,7 +88,7 @@ impl MetaStore {
     /// # Errors
     /// As [`Self::open`].
     pub fn open_to_read(directory: &Path, compile: Compile) -> Result<Self, MetaStoreError> {
-        Ok(Self::load(directory, compile, &|_| None, Opener::default())?.0)
+        Ok(Self::load(directory, compile, &|_| None, SecretDecryptor::default())?.0)
     }
 
     /// Verifies the page structure of the store in `directory`, if there is one. No process may
@@ -107,7 +107,7 @@ impl MetaStore {
         directory: &Path,
         compile: Compile,
         owner_of: &dyn Fn(&str) -> Option<String>,
-        opener: Opener,
+        opener: SecretDecryptor,
     ) -> Result<(Self, bool), MetaStoreError> {
         let database = Database::open(directory)?;
         let txn = database.read()?;

@@ -1,7 +1,7 @@
 //! Tasks that wait for an I/O buffer: woken as buffers come back, in the order in which they began to wait.
 //!
 //! Invariant: each buffer that came back wakes one task; a task that the buffer does not serve (the task needs a larger
-//! one) waits anew, and the next task is woken after [`LOOK_NS`] at the latest. Used by one core only.
+//! one) waits anew, and the next task is woken after [`POLL_INTERVAL_NS`] at the latest. Used by one core only.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,7 +11,7 @@ use std::{
 use stria_env::sync::{Receiver, Sender, oneshot};
 
 /// Time after which a waiting task is woken although no buffer came back, in nanoseconds.
-pub(crate) const LOOK_NS: u64 = 1_000_000;
+pub(crate) const POLL_INTERVAL_NS: u64 = 1_000_000;
 
 #[derive(Default)]
 pub(crate) struct BufferQueue {
@@ -40,7 +40,7 @@ impl BufferQueue {
     /// far.
     pub(crate) fn wake(&self, returned: u64, now_ns: u64) {
         let mut due = returned - self.returned_seen.replace(returned);
-        if due == 0 && now_ns.saturating_sub(self.woken_ns.get()) >= LOOK_NS {
+        if due == 0 && now_ns.saturating_sub(self.woken_ns.get()) >= POLL_INTERVAL_NS {
             due = 1;
         }
         while due > 0 {
@@ -76,9 +76,9 @@ mod tests {
         assert_eq!(first.as_mut().poll(&mut context), Poll::Ready(Some(())));
         queue.wake(8, 11);
         assert!(second.as_mut().poll(&mut context).is_pending(), "nothing came back");
-        queue.wake(8, 10 + LOOK_NS);
+        queue.wake(8, 10 + POLL_INTERVAL_NS);
         assert_eq!(second.as_mut().poll(&mut context), Poll::Ready(Some(())), "time for a look");
-        queue.wake(20, 10 + LOOK_NS);
+        queue.wake(20, 10 + POLL_INTERVAL_NS);
         assert_eq!(third.as_mut().poll(&mut context), Poll::Ready(Some(())));
         assert!(queue.is_empty());
     }

@@ -49,7 +49,7 @@ pub use recv_buf::RecvBuf;
 pub use run_loop::run;
 pub use slab::{CHUNK_BYTES, CLASS_BYTES, SlabBuf};
 pub use stats::CoreStats;
-pub use stream::{Breaker, TcpReceiver, TcpSender, TcpStream};
+pub use stream::{AbortHandle, TcpReceiver, TcpSender, TcpStream};
 pub use sys::mono_ns;
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ impl WaitWord {
 
     /// Returns what `look` finds. If it finds nothing, announces that the task `word` waits, and looks again, because a change
     /// in between woke no task.
-    pub(crate) fn look_or_arm<T>(&self, word: u64, mut look: impl FnMut() -> Option<T>) -> Option<T> {
+    pub(crate) fn poll_or_arm<T>(&self, word: u64, mut look: impl FnMut() -> Option<T>) -> Option<T> {
         if let Some(found) = look() {
             return Some(found);
         }
@@ -47,7 +47,7 @@ impl WaitWord {
 }
 
 /// Whether the core sleeps and this call is the one that must wake it. Call it after the change that the core checks for.
-pub(crate) fn must_ring(sleeping: &AtomicBool) -> bool {
+pub(crate) fn must_signal(sleeping: &AtomicBool) -> bool {
     // Pairs with the fence in `try_sleep`: either the other core sees the change, or this side sees that the core sleeps.
     fence(Ordering::SeqCst);
     sleeping.load(Ordering::Relaxed) && sleeping.swap(false, Ordering::AcqRel)

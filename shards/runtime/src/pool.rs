@@ -133,6 +133,6 @@ fn work(slot: u16, shared: &Shared, results: &mpsc::Sender<(u64, i32)>) {
             return;
         }
         shared.results_ready.store(true, Ordering::Release);
-        wake::slot(slot).ring_bell();
+        wake::slot(slot).signal_event_fd();
     }
 }

@@ -257,7 +257,7 @@ impl Inner {
         let next = self.timers.borrow().next_ns();
         let next = next.map(|deadline| deadline.saturating_sub(self.now_ns.get()));
         // Buffers that come back from other cores do not wake this core, so it sleeps only until the next look.
-        let look = (!self.buffer_queue.is_empty()).then_some(buffer_queue::LOOK_NS);
+        let look = (!self.buffer_queue.is_empty()).then_some(buffer_queue::POLL_INTERVAL_NS);
         Wait::Block(next.into_iter().chain(look).min())
     }
 

@@ -41,7 +41,7 @@ struct Chunk {
     next: u32,
 }
 
-struct Home {
+struct OwnerState {
     chunks: Box<[Chunk]>,
     /// For each size class, the head of a list of the chunks that have both a free slot and a used one.
     partial: [u32; CLASS_BYTES.len()],
@@ -59,14 +59,14 @@ pub(crate) struct Shared {
     _map: Mapping,
     base: NonNull<u8>,
     returns: Returns,
-    home: UnsafeCell<Home>,
+    owner_state: UnsafeCell<OwnerState>,
     /// Tells a test whether the memory is still there.
     #[cfg(test)]
     alive: std::sync::Arc<()>,
 }
 
 thread_local! {
-    static HOME: Cell<*const Shared> = const { Cell::new(std::ptr::null()) };
+    static OWNER_STATE: Cell<*const Shared> = const { Cell::new(std::ptr::null()) };
 }
 
 /// The I/O memory as its own core uses it: only this core takes buffers from it.
@@ -75,7 +75,7 @@ pub(crate) struct Slab(NonNull<Shared>);
 impl Slab {
     /// Reserves address space for `budget_bytes` of I/O buffers, rounded down to chunks, at least one.
     pub(crate) fn new(budget_bytes: usize) -> io::Result<Self> {
-        assert!(HOME.get().is_null(), "a thread is home to one slab");
+        assert!(OWNER_STATE.get().is_null(), "a thread is home to one slab");
         let chunk_count = (budget_bytes / CHUNK_BYTES).max(1);
         let map = Mapping::new(chunk_count * CHUNK_BYTES + ALIGN_BYTES)?;
         let pad = map.ptr().align_offset(ALIGN_BYTES);
@@ -90,7 +90,7 @@ impl Slab {
             previous: NONE,
             next: NONE,
         };
-        let home = Home {
+        let owner_state = OwnerState {
             chunks: (0..chunk_count).map(chunk).collect(),
             partial: [NONE; CLASS_BYTES.len()],
             free_registered: Vec::new(),
@@ -104,12 +104,12 @@ impl Slab {
             _map: map,
             base,
             returns: Returns::new(chunk_count * SLOTS_PER_CHUNK as usize),
-            home: UnsafeCell::new(home),
+            owner_state: UnsafeCell::new(owner_state),
             #[cfg(test)]
             alive: std::sync::Arc::default(),
         });
         let shared = NonNull::from(Box::leak(shared));
-        HOME.set(shared.as_ptr());
+        OWNER_STATE.set(shared.as_ptr());
         Ok(Self(shared))
     }
 
@@ -123,11 +123,11 @@ impl Slab {
         let shared = self.shared();
         shared.drain_returned();
         let fitting = CLASS_BYTES.iter().position(|&class_bytes| class_bytes >= bytes)?;
-        // SAFETY: this is the home thread and no other reference to `home` is alive.
-        let home = unsafe { &mut *shared.home.get() };
-        let found = (fitting..CLASS_BYTES.len()).find_map(|class| home.take(shared, class));
+        // SAFETY: this is the home thread and no other reference to `owner_state` is alive.
+        let owner_state = unsafe { &mut *shared.owner_state.get() };
+        let found = (fitting..CLASS_BYTES.len()).find_map(|class| owner_state.take(shared, class));
         let Some((id, class)) = found else {
-            home.refused += 1;
+            owner_state.refused += 1;
             return None;
         };
         Some(SlabBuf {
@@ -136,7 +136,7 @@ impl Slab {
             id,
             bytes: bytes as u32,
             capacity: CLASS_BYTES[class] as u32,
-            registered: home.chunks[(id / SLOTS_PER_CHUNK) as usize].registered,
+            registered: owner_state.chunks[(id / SLOTS_PER_CHUNK) as usize].registered,
         })
     }
 
@@ -151,28 +151,28 @@ impl Slab {
 
     /// Notes that a chunk is registered with the ring; buffers taken from the chunk from now on carry the note.
     pub(crate) fn set_registered(&self, index: u32) {
-        // SAFETY: this is the home thread, and no other reference to `home` is alive.
-        let home = unsafe { &mut *self.shared().home.get() };
-        home.chunks[index as usize].registered = true;
-        if let Some(at) = home.free_chunks.iter().rposition(|&free| free == index) {
-            home.free_chunks.remove(at);
-            home.free_registered.push(index);
+        // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+        let owner_state = unsafe { &mut *self.shared().owner_state.get() };
+        owner_state.chunks[index as usize].registered = true;
+        if let Some(at) = owner_state.free_chunks.iter().rposition(|&free| free == index) {
+            owner_state.free_chunks.remove(at);
+            owner_state.free_registered.push(index);
         }
     }
 
     /// Number of bytes handed out, and of requests refused. Buffers that other threads returned are taken back first.
     pub(crate) fn usage(&self) -> (u64, u64) {
         self.shared().drain_returned();
-        // SAFETY: this is the home thread, and no other reference to `home` is alive.
-        let home = unsafe { &*self.shared().home.get() };
-        (home.used_bytes, home.refused)
+        // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+        let owner_state = unsafe { &*self.shared().owner_state.get() };
+        (owner_state.used_bytes, owner_state.refused)
     }
 
     /// Number of buffers that came back since the start, also those that other threads returned.
     pub(crate) fn returned(&self) -> u64 {
         self.shared().drain_returned();
-        // SAFETY: this is the home thread, and no other reference to `home` is alive.
-        unsafe { &*self.shared().home.get() }.returned
+        // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+        unsafe { &*self.shared().owner_state.get() }.returned
     }
 
     pub(crate) fn owns(&self, buf: &SlabBuf) -> bool {
@@ -182,15 +182,15 @@ impl Slab {
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        if std::ptr::eq(HOME.get(), self.0.as_ptr()) {
-            HOME.set(std::ptr::null());
+        if std::ptr::eq(OWNER_STATE.get(), self.0.as_ptr()) {
+            OWNER_STATE.set(std::ptr::null());
         }
         let shared = self.shared();
         let head = shared.returns.close();
-        // SAFETY: this is the home thread, and buffers that are dropped from now on do not touch `home`.
-        let home = unsafe { &mut *shared.home.get() };
-        shared.take_back(home, head);
-        let out = home.out;
+        // SAFETY: this is the home thread, and buffers that are dropped from now on do not touch `owner_state`.
+        let owner_state = unsafe { &mut *shared.owner_state.get() };
+        shared.reclaim_slot(owner_state, head);
+        let out = owner_state.out;
         if shared.returns.settle(out) {
             // SAFETY: no buffer is handed out any more and the home core has ended, so this is the last reference.
             drop(unsafe { Box::from_raw(self.0.as_ptr()) });
@@ -210,21 +210,21 @@ impl Shared {
     fn drain_returned(&self) {
         let head = self.returns.take();
         if head != NONE {
-            // SAFETY: this is the home thread, and no other reference to `home` is alive.
-            self.take_back(unsafe { &mut *self.home.get() }, head);
+            // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+            self.reclaim_slot(unsafe { &mut *self.owner_state.get() }, head);
         }
     }
 
-    fn take_back(&self, home: &mut Home, mut id: u32) {
+    fn reclaim_slot(&self, owner_state: &mut OwnerState, mut id: u32) {
         while id != NONE {
             let next = self.returns.next(id);
-            home.give_back(self, id);
+            owner_state.release_slot(self, id);
             id = next;
         }
     }
 }
 
-impl Home {
+impl OwnerState {
     fn take(&mut self, shared: &Shared, class: usize) -> Option<(u32, usize)> {
         let index = match self.partial[class] {
             NONE => {
@@ -259,7 +259,7 @@ impl Home {
         Some((id, class))
     }
 
-    fn give_back(&mut self, shared: &Shared, id: u32) {
+    fn release_slot(&mut self, shared: &Shared, id: u32) {
         let index = id / SLOTS_PER_CHUNK;
         let chunk = &mut self.chunks[index as usize];
         let class = usize::from(chunk.class);
@@ -383,10 +383,10 @@ impl Drop for SlabBuf {
     fn drop(&mut self) {
         // SAFETY: the slab outlives its buffers: it is freed only when no buffer is handed out.
         let shared = unsafe { self.shared.as_ref() };
-        if std::ptr::eq(HOME.get(), self.shared.as_ptr()) {
-            // SAFETY: HOME says this is the home thread, and no other reference to `home` is alive,
+        if std::ptr::eq(OWNER_STATE.get(), self.shared.as_ptr()) {
+            // SAFETY: HOME says this is the home thread, and no other reference to `owner_state` is alive,
             // because nothing in this module drops a buffer while it holds one.
-            unsafe { &mut *shared.home.get() }.give_back(shared, self.id);
+            unsafe { &mut *shared.owner_state.get() }.release_slot(shared, self.id);
         } else if shared.returns.give(self.id) {
             // SAFETY: the home core has ended and this was the last buffer, so this is the last reference.
             drop(unsafe { Box::from_raw(self.shared.as_ptr()) });

@@ -156,8 +156,8 @@ impl TcpStream {
 
     /// A handle that can end the connection without the stream.
     #[must_use]
-    pub fn breaker(&self) -> Breaker {
-        Breaker(Rc::downgrade(self.fd()))
+    pub fn abort_handle(&self) -> AbortHandle {
+        AbortHandle(Rc::downgrade(self.fd()))
     }
 
     /// The address of the connection's peer.
@@ -388,9 +388,9 @@ impl TcpSender {
 
 /// Ends a connection from outside of the task that has the stream. The default value stands for a connection that is gone.
 #[derive(Default)]
-pub struct Breaker(Weak<OwnedFd>);
+pub struct AbortHandle(Weak<OwnedFd>);
 
-impl Breaker {
+impl AbortHandle {
     /// Ends both directions: sends and receives in flight fail now, and the peer sees a reset when the stream is dropped.
     pub fn cut(&self) {
         let Some(fd) = self.0.upgrade() else { return };

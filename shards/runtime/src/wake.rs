@@ -111,9 +111,9 @@ impl WaitSlot {
         self.0.arm(task.0);
     }
 
-    /// Returns what `look` finds; otherwise announces that `task` waits: see [`WaitWord::look_or_arm`].
+    /// Returns what `look` finds; otherwise announces that `task` waits: see [`WaitWord::poll_or_arm`].
     pub(crate) fn poll<T>(&self, task: TaskRef, look: impl FnMut() -> Option<T>) -> Poll<T> {
-        self.0.look_or_arm(task.0, look).map_or(Poll::Pending, Poll::Ready)
+        self.0.poll_or_arm(task.0, look).map_or(Poll::Pending, Poll::Ready)
     }
 
     pub(crate) fn disarm(&self) {
@@ -217,12 +217,12 @@ impl Slot {
         self.words[word].fetch_or(1 << (bit % 64), Ordering::AcqRel);
         self.summary[word / 64].fetch_or(1 << (word % 64), Ordering::AcqRel);
         self.any.store(true, Ordering::Release);
-        self.ring_bell();
+        self.signal_event_fd();
     }
 
     /// Ends the core's sleep without marking a task.
-    pub(crate) fn ring_bell(&self) {
-        if parking::must_ring(&self.sleeping) {
+    pub(crate) fn signal_event_fd(&self) {
+        if parking::must_signal(&self.sleeping) {
             let one = 1u64;
             // SAFETY: the pointer is to eight readable bytes. If the counter is full (EAGAIN), an event is pending
             // anyway.

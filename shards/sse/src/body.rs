@@ -19,13 +19,13 @@ pub const PLAIN_BYTES: usize = CHUNK_BYTES - TAG_BYTES;
 
 /// Number of bytes that `plain` bytes of a body take once they are sealed.
 #[must_use]
-pub const fn sealed_bytes(plain: u64) -> u64 {
+pub const fn encrypted_bytes(plain: u64) -> u64 {
     plain + plain.div_ceil(PLAIN_BYTES as u64) * TAG_BYTES as u64
 }
 
 /// A chunk cannot be decrypted: the key is the wrong one, or the chunk is not as it was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Damaged {
+pub struct CorruptChunk {
     /// Number of the chunk in the body.
     pub chunk: u64,
 }
@@ -44,13 +44,13 @@ fn nonce(chunk: u64, is_last: bool) -> Nonce {
 }
 
 /// Seals one body, from its first byte to its last.
-pub struct Sealer {
+pub struct Encryptor {
     cipher: LessSafeKey,
     chunk: u64,
     is_done: bool,
 }
 
-impl Sealer {
+impl Encryptor {
     /// A sealer for one body. The key must not have sealed another one.
     #[must_use]
     pub fn new(key: &DataKey) -> Self {
@@ -63,7 +63,7 @@ impl Sealer {
     /// # Panics
     /// When `buf` has another length, after the last bytes, or when bytes that are not the last do not fill their chunks.
     pub fn seal(&mut self, buf: &mut [u8], plain: usize, is_last: bool) {
-        assert_eq!(buf.len() as u64, sealed_bytes(plain as u64), "room for a tag behind each chunk");
+        assert_eq!(buf.len() as u64, encrypted_bytes(plain as u64), "room for a tag behind each chunk");
         assert!(
             !self.is_done && (is_last || plain.is_multiple_of(PLAIN_BYTES)),
             "only the last chunk is short"
@@ -87,13 +87,13 @@ impl Sealer {
 
 /// Decrypts chunks of one body, in any order, and verifies them.
 #[derive(Clone)]
-pub struct Opener {
+pub struct Decryptor {
     cipher: std::sync::Arc<LessSafeKey>,
     /// Length of the whole sealed body in bytes.
     bytes: u64,
 }
 
-impl Opener {
+impl Decryptor {
     /// Makes an opener for a body whose sealed form has `bytes` bytes.
     #[must_use]
     pub fn new(key: &DataKey, bytes: u64) -> Self {
@@ -103,14 +103,14 @@ impl Opener {
     /// Decrypts whole chunks, from number `first` on, into `out`, which is as long as the plain bytes in these chunks.
     ///
     /// # Errors
-    /// [`Damaged`]: nothing in `out` may be used.
+    /// [`CorruptChunk`]: nothing in `out` may be used.
     ///
     /// # Panics
     /// When `out` has another length.
-    pub fn open(&self, first: u64, sealed: &[u8], out: &mut [u8]) -> Result<(), Damaged> {
+    pub fn open(&self, first: u64, sealed: &[u8], out: &mut [u8]) -> Result<(), CorruptChunk> {
         let mut rest = out;
         for (chunk, bytes) in (first..).zip(sealed.chunks(CHUNK_BYTES)) {
-            let damaged = Damaged { chunk };
+            let damaged = CorruptChunk { chunk };
             let (text, tag) = bytes.split_at_checked(bytes.len().wrapping_sub(TAG_BYTES)).ok_or(damaged)?;
             let is_last = (chunk + 1) * CHUNK_BYTES as u64 >= self.bytes;
             let (here, after) = rest.split_at_mut(text.len());
@@ -129,20 +129,20 @@ mod tests {
     use proptest::prelude::*;
 
     fn sealed(key: &DataKey, plain: &[u8], chunks_at_once: usize) -> Vec<u8> {
-        let (mut sealer, mut out) = (Sealer::new(key), Vec::new());
+        let (mut sealer, mut out) = (Encryptor::new(key), Vec::new());
         let pieces: Vec<_> = plain.chunks(chunks_at_once * PLAIN_BYTES).collect();
         for (nth, piece) in pieces.iter().enumerate() {
             let mut buf = piece.to_vec();
-            buf.resize(sealed_bytes(piece.len() as u64) as usize, 0);
+            buf.resize(encrypted_bytes(piece.len() as u64) as usize, 0);
             sealer.seal(&mut buf, piece.len(), nth + 1 == pieces.len());
             out.extend_from_slice(&buf);
         }
         out
     }
 
-    fn opened(key: &DataKey, sealed: &[u8], plain: usize) -> Result<Vec<u8>, Damaged> {
+    fn opened(key: &DataKey, sealed: &[u8], plain: usize) -> Result<Vec<u8>, CorruptChunk> {
         let mut out = vec![0; plain];
-        Opener::new(key, sealed.len() as u64).open(0, sealed, &mut out).map(|()| out)
+        Decryptor::new(key, sealed.len() as u64).open(0, sealed, &mut out).map(|()| out)
     }
 
     fn text(bytes: usize) -> Vec<u8> {
@@ -155,7 +155,7 @@ mod tests {
         fn what_was_sealed_opens(bytes in 1usize..5 * CHUNK_BYTES, at_once in 1usize..5) {
             let (key, plain) = (DataKey::random(), text(bytes));
             let stored = sealed(&key, &plain, at_once);
-            prop_assert_eq!(stored.len() as u64, sealed_bytes(bytes as u64));
+            prop_assert_eq!(stored.len() as u64, encrypted_bytes(bytes as u64));
             prop_assert!(stored.windows(32).step_by(997).all(|window| !plain.windows(32).step_by(31).any(|p| p == window)));
             prop_assert_eq!(opened(&key, &stored, bytes), Ok(plain));
         }
@@ -165,7 +165,7 @@ mod tests {
     fn a_chunk_opens_by_itself() {
         let (key, plain) = (DataKey::random(), text(3 * PLAIN_BYTES + 5));
         let stored = sealed(&key, &plain, 4);
-        let opener = Opener::new(&key, stored.len() as u64);
+        let opener = Decryptor::new(&key, stored.len() as u64);
         let mut out = vec![0; PLAIN_BYTES + 5];
         opener.open(2, &stored[2 * CHUNK_BYTES..], &mut out).expect("whole chunks");
         assert_eq!(out, plain[2 * PLAIN_BYTES..]);
@@ -176,14 +176,17 @@ mod tests {
         let (key, plain) = (DataKey::random(), text(2 * PLAIN_BYTES));
         let stored = sealed(&key, &plain, 4);
         for at in [0, PLAIN_BYTES, CHUNK_BYTES - 1, CHUNK_BYTES, stored.len() - 1] {
-            let mut hurt = stored.clone();
-            hurt[at] ^= 1;
-            assert_eq!(opened(&key, &hurt, plain.len()), Err(Damaged { chunk: (at / CHUNK_BYTES) as u64 }));
+            let mut corrupted = stored.clone();
+            corrupted[at] ^= 1;
+            assert_eq!(
+                opened(&key, &corrupted, plain.len()),
+                Err(CorruptChunk { chunk: (at / CHUNK_BYTES) as u64 })
+            );
         }
-        assert_eq!(opened(&key, &stored[..CHUNK_BYTES], PLAIN_BYTES), Err(Damaged { chunk: 0 }));
+        assert_eq!(opened(&key, &stored[..CHUNK_BYTES], PLAIN_BYTES), Err(CorruptChunk { chunk: 0 }));
         let swapped = [&stored[CHUNK_BYTES..], &stored[..CHUNK_BYTES]].concat();
-        assert_eq!(opened(&key, &swapped, plain.len()), Err(Damaged { chunk: 0 }));
-        assert_eq!(opened(&DataKey::random(), &stored, plain.len()), Err(Damaged { chunk: 0 }));
-        assert_eq!(opened(&key, &stored[..7], 0), Err(Damaged { chunk: 0 }));
+        assert_eq!(opened(&key, &swapped, plain.len()), Err(CorruptChunk { chunk: 0 }));
+        assert_eq!(opened(&DataKey::random(), &stored, plain.len()), Err(CorruptChunk { chunk: 0 }));
+        assert_eq!(opened(&key, &stored[..7], 0), Err(CorruptChunk { chunk: 0 }));
     }
 }

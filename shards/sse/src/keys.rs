@@ -205,9 +205,9 @@ mod tests {
         let wrapped = kek.wrap(&key);
         assert_eq!(kek.unwrap_key(&wrapped).expect("the same").as_bytes(), key.as_bytes());
         assert_eq!(Kek::of_client(&[8; 32]).unwrap_key(&wrapped).err(), Some(WrongKey));
-        let mut hurt = wrapped;
-        hurt[0] ^= 1;
-        assert_eq!(kek.unwrap_key(&hurt).err(), Some(WrongKey));
+        let mut corrupted = wrapped;
+        corrupted[0] ^= 1;
+        assert_eq!(kek.unwrap_key(&corrupted).err(), Some(WrongKey));
         assert!(!format!("{kek:?} {key:?}").contains(|c: char| c.is_ascii_digit()));
     }
 

@@ -5,11 +5,11 @@
 //! core may run it. Deliberately absent: headers of S3, rows, files, and where keys are kept.
 
 mod body;
+mod envelope;
 mod keys;
-mod seal;
 
 pub use self::{
-    body::{CHUNK_BYTES, Damaged, Opener, PLAIN_BYTES, Sealer, TAG_BYTES, sealed_bytes},
+    body::{CHUNK_BYTES, CorruptChunk, Decryptor, Encryptor, PLAIN_BYTES, TAG_BYTES, encrypted_bytes},
+    envelope::{KeyEnvelope, Method},
     keys::{DataKey, KEY_BYTES, Kek, KeyId, RootKeys, WRAPPED_BYTES, WrongKey},
-    seal::{Method, Seal},
 };

@@ -231,7 +231,7 @@ fn conflict_error(conflict: Conflict) -> S3Error {
             ErrorCode::InvalidRequest,
             "Versioning must be 'Enabled' on the bucket to apply a replication configuration",
         ),
-        Conflict::ListWhereListsAreOff => ErrorCode::InvalidBucketAclWithObjectOwnership.into(),
-        Conflict::PublicList | Conflict::PublicPolicy => ErrorCode::AccessDenied.into(),
+        Conflict::AclWhileAclsDisabled => ErrorCode::InvalidBucketAclWithObjectOwnership.into(),
+        Conflict::PublicAcl | Conflict::PublicPolicy => ErrorCode::AccessDenied.into(),
     }
 }

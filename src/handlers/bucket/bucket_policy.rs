@@ -2,7 +2,7 @@
 //!
 //! Invariant: a stored policy compiles, names known principals only, and is returned byte for byte. Runs on the accepting core.
 
-use stria_bucket::{Ask, decide::would_say};
+use stria_bucket::{AuthzRequest, authorize::would_reveal};
 use stria_iam::{Policy, PolicyError, Verdict, join_bindings, split_bindings};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, config::settings::POLICY, response::policy_status};
@@ -60,13 +60,13 @@ fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<St
                        `--bucket-defaults classic` creates buckets without it.";
         return Err(S3Error::new(ErrorCode::AccessDenied, message));
     }
-    let ask = Ask {
+    let ask = AuthzRequest {
         want: required_access::of(Op::PutBucketPolicy),
         key: None,
         is_version: false,
         context: &Facts { request, bucket: Some(bucket), target: &Target::BUCKET, has_body_values: true },
     };
-    let locks_out = would_say(&policy, request.principal(), &bucket.view(), &ask) == Verdict::Denied;
+    let locks_out = would_reveal(&policy, request.principal(), &bucket.view(), &ask) == Verdict::Denied;
     if locks_out && request.head.get(CONFIRM_HEADER) != Some(b"true") {
         let message = "With this policy you could not change the policy any more. Send x-amz-confirm-remove-self-bucket-access: true to do it all the same.";
         return Err(S3Error::new(ErrorCode::InvalidRequest, message));

@@ -3,7 +3,7 @@
 //! Invariant: an answer names an origin only when a rule of the bucket allows it; CORS grants nothing, it
 //! only lets a browser read what the request was allowed to have. Runs on the accepting core.
 
-use stria_bucket::cors::{Allowed, Asked};
+use stria_bucket::cors::{Allowed, CorsRequest};
 use stria_http::{Head, response};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
@@ -21,7 +21,7 @@ use crate::{
 pub fn of_request(bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
     let origin = text(head, "origin")?;
     let method = std::str::from_utf8(head.method_bytes()).ok()?;
-    bucket?.settings.cors.as_ref()?.allowed(&Asked { origin, method, headers: "" })
+    bucket?.settings.cors.as_ref()?.allowed(&CorsRequest { origin, method, headers: "" })
 }
 
 fn text<'h>(head: &'h Head, name: &str) -> Option<&'h str> {
@@ -48,7 +48,7 @@ pub fn preflight(request: &Request<'_>) -> Result<Reply, Failure> {
                        `mc cors set` or `aws s3api put-bucket-cors`.";
         return Err(S3Error::new(ErrorCode::AccessForbidden, message).into());
     };
-    let found = cors.allowed(&Asked { origin, method, headers });
+    let found = cors.allowed(&CorsRequest { origin, method, headers });
     let rule = found.ok_or(ErrorCode::AccessForbidden)?;
     Ok(to.empty(200, |out| {
         write(out, &rule);

@@ -5,7 +5,7 @@
 
 use std::{borrow::Cow, rc::Rc};
 
-use stria_bucket::website::{MOVED_STATUS, Redirect, Visit, Website};
+use stria_bucket::website::{MOVED_STATUS, Redirect, Website, WebsiteRequest};
 use stria_engine::object::ContentHeader;
 use stria_http::{
     Head, Method, Query,
@@ -86,7 +86,7 @@ async fn visit(request: &Request<'_>) -> Result<Reply, Failure> {
         Ok(found) => found,
         Err(error) => return Ok(error_page(request, &error, None)),
     };
-    let visit = Visit { scheme: request.scheme(), host: request.head.host(), key: &key };
+    let visit = WebsiteRequest { scheme: request.scheme(), host: request.head.host(), key: &key };
     if let Some(redirect) = website.redirect(&visit, None) {
         return Ok(moved(request, &redirect));
     }

@@ -7,12 +7,12 @@
 use std::{net::IpAddr, rc::Rc};
 
 use stria_accounts::{Identity, Quota};
-use stria_bucket::decide::owns;
+use stria_bucket::authorize::owns;
 use stria_http::{Head, Method, Query};
 use stria_iam::Budget;
 use stria_madmin::{
-    Answer, ApiError, BucketFigures, BucketQuota, Call, Code, Figures, Needs, PREFIX, PeerFigures, Plan,
-    Unreadable, VolumeFigures, open, seal,
+    ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, Needs, PREFIX, PeerStats, Plan, Response,
+    ServerStats, VolumeStats, open, seal,
 };
 use stria_meta::{Command, MetaError};
 use stria_placement::NodeState;
@@ -67,8 +67,8 @@ impl From<ApiError> for Refused {
     }
 }
 
-impl From<Unreadable> for Refused {
-    fn from(_: Unreadable) -> Self {
+impl From<DecryptError> for Refused {
+    fn from(_: DecryptError) -> Self {
         let text = "The body is not encrypted with the caller's secret key.";
         Self::Call(ApiError::new(Code::InvalidArgument, text))
     }
@@ -141,10 +141,10 @@ impl Asked<'_> {
         drop(identities);
         let (secret, payload, needs) =
             self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
-        let (mut text, mut figures) = (Zeroizing::<Vec<u8>>::default(), Figures::default());
+        let (mut text, mut figures) = (Zeroizing::<Vec<u8>>::default(), ServerStats::default());
         match needs {
             Needs::Nothing => {}
-            Needs::Figures => figures = self.figures().await?,
+            Needs::ServerStats => figures = self.figures().await?,
             Needs::Body => {
                 *text = read_admin_call(payload, body).await?;
                 self.to.note(|subject| subject.says(&text));
@@ -155,15 +155,15 @@ impl Asked<'_> {
             }
         }
         // That may have taken long: whoever lost his key or rights meanwhile is refused now.
-        let (signer, Plan { command, quota, answer }) =
+        let (signer, Plan { command, quota, response: answer }) =
             self.admitted(|signer, _, call| Ok((signer.clone(), call.plan(&text, &figures)?)))?;
         // The answer is ready before anything changes, because afterwards nothing may fail.
         let reply = match answer {
-            Answer::Done => self.json(200, Vec::new()),
-            Answer::NoContent => self.to.empty(204, |_| {}),
-            Answer::Json(value) => self.json(200, value.to_string().into_bytes()),
-            Answer::JsonText(text) => self.json(200, text.into_bytes()),
-            Answer::Sealed(value) => {
+            Response::Done => self.json(200, Vec::new()),
+            Response::NoContent => self.to.empty(204, |_| {}),
+            Response::Json(value) => self.json(200, value.to_string().into_bytes()),
+            Response::JsonText(text) => self.json(200, text.into_bytes()),
+            Response::Sealed(value) => {
                 let text = Zeroizing::new(value.to_string());
                 let sealed = self.aside(move || seal(&secret, text.as_bytes())).await?;
                 self.to.bytes(200, Some("application/octet-stream"), sealed.into(), |_| {})
@@ -240,29 +240,32 @@ impl Asked<'_> {
         done.await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
     }
 
-    async fn figures(&self) -> Result<Figures, S3Error> {
+    async fn figures(&self) -> Result<ServerStats, S3Error> {
         let found = self.state.ask_control(self.to.holder, Errand::Work, ControlRequest::Figures).await?;
         let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;
-        let volumes = rooms(&found.cores).into_iter().map(|room| VolumeFigures {
+        let volumes = rooms(&found.cores).into_iter().map(|room| VolumeStats {
             core: room.core,
             number: room.volume,
             total_bytes: room.bytes,
             free_bytes: room.free_bytes,
         });
-        let buckets = bucket_sums(&found.buckets).into_iter().map(|(bucket, (objects, bytes))| {
-            BucketFigures { name: bucket.name.clone(), owner: bucket.owner.clone(), objects, bytes }
+        let buckets = bucket_sums(&found.buckets).into_iter().map(|(bucket, (objects, bytes))| BucketStats {
+            name: bucket.name.clone(),
+            owner: bucket.owner.clone(),
+            objects,
+            bytes,
         });
         let offline = found.cores.iter().filter(|report| report.store.absent || report.store.failed);
         let map = self.state.snapshot.borrow().cluster.clone();
         let local = self.state.router.cluster().map(|cluster| cluster.node());
         let peers =
             map.nodes.iter().filter(|(id, node)| Some(**id) != local && node.state != NodeState::Removed);
-        let peers = peers.map(|(id, node)| PeerFigures {
+        let peers = peers.map(|(id, node)| PeerStats {
             node: id.0,
             is_up: node.is_up,
             is_witness: node.state == NodeState::Witness,
         });
-        Ok(Figures {
+        Ok(ServerStats {
             offline_cores: offline.map(|report| report.core).collect(),
             peers: peers.collect(),
             endpoint: String::from_utf8_lossy(self.head.host()).into_owned(),

@@ -8,7 +8,8 @@ use stria_accounts::{Accounts, Identity};
 use stria_http::Query;
 use stria_iam::Principal;
 use stria_iam_api::{
-    Answer, ApiError, Buckets, Code, KnownBucket, Visitor, is_web_identity, plan, write_answer, write_error,
+    ApiError, Buckets, Code, KnownBucket, Response, WebIdentityLogin, is_web_identity, plan, write_error,
+    write_response,
 };
 use stria_meta::{Command, MetaError, Snapshot};
 use stria_s3::{ErrorCode, config::settings::POLICY};
@@ -28,7 +29,7 @@ use crate::{
 };
 
 /// What comes of a request: an answer, an error in the form of these services, or one that S3 has too.
-type Outcome = Result<Result<Answer, ApiError>, Failure>;
+type Outcome = Result<Result<Response, ApiError>, Failure>;
 
 /// Verifies the signature, then does what the request asks.
 pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
@@ -49,7 +50,7 @@ pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Rep
     let (mut out, id) = (Vec::with_capacity(1024), request.to.request_id);
     let status = match outcome {
         Ok(answer) => {
-            write_answer(&answer, id, &mut out);
+            write_response(&answer, id, &mut out);
             200
         }
         Err(error) => {
@@ -104,9 +105,9 @@ async fn answer(request: &Request<'_>, form: &[u8]) -> Outcome {
     match (plan.quota, plan.command) {
         (Some(task), _) => quotas::finish(request, Query::new(form), task).await,
         (None, Some(command)) => {
-            Ok(change(request, Command::Account(command.into())).await?.map(|()| plan.answer))
+            Ok(change(request, Command::Account(command.into())).await?.map(|()| plan.response))
         }
-        (None, None) => Ok(Ok(plan.answer)),
+        (None, None) => Ok(Ok(plan.response)),
     }
 }
 
@@ -125,7 +126,7 @@ pub async fn change(request: &Request<'_>, command: Command) -> Result<Result<()
 /// Gives credentials of a role to somebody who shows the token of a provider of identities.
 async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
     let accounts: &Accounts = request.identities.accounts();
-    let visitor = match Visitor::read(form, accounts) {
+    let visitor = match WebIdentityLogin::read(form, accounts) {
         Ok(visitor) => visitor,
         Err(error) => return Ok(Err(error)),
     };
@@ -143,7 +144,7 @@ async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
             // The provider may have taken long to answer: the role trusts whom it trusts now.
             let identities = request.state.identities_with(None);
             let request = &Request { identities: &identities, ..*request };
-            let visitor = match Visitor::read(form, identities.accounts()) {
+            let visitor = match WebIdentityLogin::read(form, identities.accounts()) {
                 Ok(visitor) if *visitor.provider == provider => visitor,
                 Ok(_) => {
                     return refused(

@@ -4,7 +4,7 @@
 
 use stria_accounts::Quota;
 use stria_http::Query;
-use stria_iam_api::{Answer, ApiError, Code, QuotaTask, QuotaUse};
+use stria_iam_api::{ApiError, Code, QuotaTask, QuotaUse, Response};
 use stria_meta::{Bucket, Command, Snapshot};
 
 use super::query_api::change;
@@ -24,7 +24,7 @@ pub async fn finish(
     request: &Request<'_>,
     form: Query<'_>,
     task: QuotaTask,
-) -> Result<Result<Answer, ApiError>, Failure> {
+) -> Result<Result<Response, ApiError>, Failure> {
     let snapshot = request.state.snapshot.borrow().clone();
     let owned = |name: &str| snapshot.buckets.get(name).filter(|bucket| request.owns(bucket));
     match task {
@@ -57,7 +57,7 @@ async fn set(
     request: &Request<'_>,
     bucket: &Bucket,
     quota: Option<Quota>,
-) -> Result<Result<Answer, ApiError>, Failure> {
+) -> Result<Result<Response, ApiError>, Failure> {
     let command = Command::SetQuota { bucket: bucket.name.clone(), id: bucket.bucket_id(), quota };
     Ok(change(request, command).await?.map(|()| QuotaTask::done(quota)))
 }

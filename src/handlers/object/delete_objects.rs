@@ -90,13 +90,13 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
 /// keys share one evaluation budget. Returns `None` if the signer has no policies.
 fn signer_for_batch(request: &Request<'_>, bucket: &str, entries: &[DeleteEntry]) -> Option<Identity> {
     let (signer, first) = (request.signer?, &entries.first()?.key);
-    let rights = signer.principal.rights.as_ref()?;
+    let rights = signer.principal.permissions.as_ref()?;
     let shared = |bytes, entry: &DeleteEntry| {
         first.bytes().zip(entry.key.bytes()).take(bytes).take_while(|(one, other)| one == other).count()
     };
     let prefix = (0..=entries.iter().fold(first.len(), shared)).rev().find_map(|end| first.get(..end))?;
     let mut narrowed = signer.clone();
-    narrowed.principal.rights = Some(rights.below(&format!("{bucket}/{prefix}"), request.budget).into());
+    narrowed.principal.permissions = Some(rights.below(&format!("{bucket}/{prefix}"), request.budget).into());
     Some(narrowed)
 }
 

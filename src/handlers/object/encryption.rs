@@ -14,7 +14,7 @@ use stria_s3::{
     ErrorCode, S3Error,
     encryption::{ClientKey, Encryption},
 };
-use stria_sse::{Kek, Method, Seal};
+use stria_sse::{Kek, KeyEnvelope, Method};
 
 use crate::{
     conn::{failure::Failure, reply::field},
@@ -134,7 +134,7 @@ fn keys_of(
     bucket: &Bucket,
     meta: &ObjectMeta,
     key: Option<&ClientKey>,
-) -> Result<Option<(Seal, BodyKeys)>, Refused> {
+) -> Result<Option<(KeyEnvelope, BodyKeys)>, Refused> {
     if key.is_some() {
         check_secure(request).map_err(Refused::Other)?;
     }
@@ -143,7 +143,7 @@ fn keys_of(
     }
     let unreadable =
         || Refused::Other(crate::conn::error_map::s3_error(stria_engine::EngineError::UnreadableRow));
-    let seal = Seal::decode(&meta.seal).ok_or_else(unreadable)?;
+    let seal = KeyEnvelope::decode(&meta.seal).ok_or_else(unreadable)?;
     let kek = match (&seal.method, key) {
         (Method::Client, None) => return Err(Refused::NoKey),
         (Method::Client, Some(key)) => Kek::of_client(&key.key),
@@ -207,7 +207,7 @@ pub fn write(head: &mut response::Head<'_>, seal: &[u8], key: Option<&ClientKey>
     if seal.is_empty() {
         return;
     }
-    match (Seal::decode(seal).map(|seal| seal.method), key) {
+    match (KeyEnvelope::decode(seal).map(|seal| seal.method), key) {
         (Some(Method::Bucket { .. }), _) => {
             head.constant("x-amz-server-side-encryption", "AES256");
         }
@@ -236,5 +236,5 @@ pub fn client_key(asked: Option<&Encryption>) -> Option<&ClientKey> {
 
 /// Returns whether only a caller with the object's SSE-C key may read its metadata.
 pub fn needs_client_key(meta: &ObjectMeta) -> bool {
-    !meta.seal.is_empty() && Seal::decode(&meta.seal).is_none_or(|seal| seal.method == Method::Client)
+    !meta.seal.is_empty() && KeyEnvelope::decode(&meta.seal).is_none_or(|seal| seal.method == Method::Client)
 }

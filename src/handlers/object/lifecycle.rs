@@ -5,7 +5,7 @@
 
 use stria_bucket::{
     StorageClass, TagSet,
-    lifecycle::{DAY_MS, Lifecycle, Standing, Subject},
+    lifecycle::{DAY_MS, Lifecycle, Subject, VersionState},
 };
 use stria_engine::object::ObjectMeta;
 use stria_http::{
@@ -49,7 +49,7 @@ pub fn write_expiry(
         bytes: *bytes,
         modified_ms,
         class: StorageClass::Standard,
-        standing: Standing::Current,
+        standing: VersionState::Current,
         tags: Some(tags),
     };
     let Some((due_ms, id)) = rules.expiry(&subject) else { return };

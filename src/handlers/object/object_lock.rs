@@ -16,7 +16,7 @@ use stria_s3::{
     ErrorCode, Op, S3Error,
     config::settings::LOCK,
     lock::{
-        LockHeaders, LockMode, Retention, asks_to_bypass, hold_word, iso, parse_hold, parse_retention,
+        LockHeaders, LockMode, Retention, hold_word, iso, parse_hold, parse_retention, requests_bypass,
         write_hold, write_retention,
     },
 };
@@ -75,7 +75,7 @@ pub fn of_new(request: &Request<'_>, bucket: &Bucket, asked: Lock) -> Lock {
 
 /// Whether the request asks to bypass governance retention, and its caller may do that.
 pub fn bypasses(request: &Request<'_>, bucket: &Bucket, target: &Target<'_>) -> bool {
-    asks_to_bypass(request.head) && check(request, bucket, required_access::BYPASS, target).is_ok()
+    requests_bypass(request.head) && check(request, bucket, required_access::BYPASS, target).is_ok()
 }
 
 /// Handles GetObjectRetention and GetObjectLegalHold.

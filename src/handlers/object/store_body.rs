@@ -16,7 +16,7 @@ use stria_s3::{
     checksum::{Algorithm, BodyDigests, BodyHasher, RequestChecksums},
 };
 use stria_sigv4::PayloadMode;
-use stria_sse::{CHUNK_BYTES, PLAIN_BYTES, Sealer, TAG_BYTES, sealed_bytes};
+use stria_sse::{CHUNK_BYTES, Encryptor, PLAIN_BYTES, TAG_BYTES, encrypted_bytes};
 use stria_store::{NewBody, StoreError};
 
 use crate::{
@@ -58,7 +58,7 @@ pub struct Destination<'a> {
 impl Destination<'_> {
     /// Number of bytes that a body of `length` bytes has when it is stored.
     fn stored_bytes(&self, length: u64) -> u64 {
-        if self.sealing.is_some() { sealed_bytes(length) } else { length }
+        if self.sealing.is_some() { encrypted_bytes(length) } else { length }
     }
 
     /// Whether a body of `length` bytes is small enough to lie inline in the log.
@@ -323,7 +323,7 @@ struct Sink<'a> {
     sealing: Option<&'a Sealing>,
     fan: BodyFan<RealEnv>,
     /// Encrypts what is written; `None` for a body that is not encrypted.
-    sealer: Option<Sealer>,
+    sealer: Option<Encryptor>,
     /// Memory reserved for the buffer that is being filled; `None` before the first one.
     held: Option<Hold>,
 }
@@ -347,7 +347,7 @@ impl<'a> Sink<'a> {
 
     /// A buffer for the next piece of a body that has `left` bytes to come; waits until one is free.
     async fn buffer(&self, left: u64) -> Result<SlabBuf, Failure> {
-        let left = if self.sealer.is_some() { sealed_bytes(left) } else { left };
+        let left = if self.sealer.is_some() { encrypted_bytes(left) } else { left };
         let bytes = (left.min(PIECE_BYTES as u64)) as usize;
         let deadline = self.state.env.mono_ns() + BUFFER_WAIT_NS_MAX;
         loop {
@@ -364,7 +364,7 @@ impl<'a> Sink<'a> {
     async fn push(&mut self, mut buf: SlabBuf, is_last: bool) -> Result<(), Failure> {
         if let Some(sealer) = &mut self.sealer {
             let plain = buf.len();
-            buf.set_len(sealed_bytes(plain as u64) as usize);
+            buf.set_len(encrypted_bytes(plain as u64) as usize);
             sealer.seal(&mut buf, plain, is_last);
         }
         let _storage = self.state.env.stopwatch().during(Phase::Storage);

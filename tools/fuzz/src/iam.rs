@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use stria_iam::{Action, Budget, Context, Key, Policy, Principal, Question};
+use stria_iam::{AccessRequest, Action, Budget, Context, Key, Policy, Principal};
 
 /// The context of a request in which all condition keys have this one value.
 struct Same(&'static str, Budget);
@@ -36,7 +36,7 @@ pub fn bucket_policy(bytes: &[u8]) {
         for (action, resource) in [(Action::GetObject, "bkt/home/alice/k"), (Action::ListBucket, "bkt")] {
             for principal in [None, Some(&alice)] {
                 let verdict = || {
-                    policy.judge(&Question {
+                    policy.evaluate(&AccessRequest {
                         action,
                         resource,
                         principal,

@@ -4,7 +4,7 @@ use std::{borrow::Cow, sync::Arc};
 
 use serde_json::{Value, json};
 
-use crate::{Action, Budget, Context, Key, Policy, Question, Rights, STEPS_MAX};
+use crate::{AccessRequest, Action, Budget, Context, Key, Permissions, Policy, STEPS_MAX};
 
 /// A request in which every condition key has the same value.
 struct Request {
@@ -27,9 +27,10 @@ impl Request {
         Self { value, budget: Budget::default() }
     }
 
-    fn may_delete(&self, rights: &Rights, resource: &str) -> bool {
-        let question = Question { action: Action::DeleteObject, resource, principal: None, context: self };
-        rights.permit(false, &|policy| policy.judge(&question))
+    fn may_delete(&self, permissions: &Permissions, resource: &str) -> bool {
+        let access_request =
+            AccessRequest { action: Action::DeleteObject, resource, principal: None, context: self };
+        permissions.permit(false, &|policy| policy.evaluate(&access_request))
     }
 }
 
@@ -39,10 +40,10 @@ fn policy(statements: Value) -> Arc<Policy> {
 }
 
 /// Rights that allow everything, with `copies` of a denial that never applies.
-fn rights_with(denial: Value, copies: usize) -> Rights {
+fn rights_with(denial: Value, copies: usize) -> Permissions {
     let mut granted = vec![policy(json!({ "Effect": "Allow", "Action": "*", "Resource": "*" }))];
     granted.extend(std::iter::repeat_n(policy(denial), copies));
-    Rights { granted, ..Rights::default() }
+    Permissions { granted, ..Permissions::default() }
 }
 
 fn denial(resources: Value, condition: Value) -> Value {
@@ -91,11 +92,11 @@ fn a_batch_of_keys_fits_the_budget_under_large_ordinary_policies() {
         };
         policy((0..100).map(statement).collect())
     };
-    let rights = Rights { granted: (0..20).map(of_team).collect(), ..Rights::default() };
+    let permissions = Permissions { granted: (0..20).map(of_team).collect(), ..Permissions::default() };
     let request = Request::new(String::new());
     for key in 0..1_000 {
         let (team, nth) = (key % 20, key % 101);
-        let is_allowed = request.may_delete(&rights, &format!("lake/{team}/{nth}/{key}"));
+        let is_allowed = request.may_delete(&permissions, &format!("lake/{team}/{nth}/{key}"));
         assert_eq!(is_allowed, nth != 7 && nth < 100, "key {key} after {} steps", request.budget.spent());
     }
 }
@@ -108,8 +109,8 @@ fn rights_below_a_prefix_keep_exactly_the_policies_that_may_apply() {
     let kept = ["b/x/", "b/x/y/*", "b/*", "*/other", "b/${aws:username}/*"].map(|path| on("Resource", path));
     let kept = [&kept[..], &[on("NotResource", "c/*")]].concat();
     let dropped = ["a/*", "b/w*", "b/y/*", "bb/*"].map(|path| on("Resource", path));
-    let rights = Rights { granted: [&kept[..], &dropped].concat(), ..Rights::default() };
-    assert_eq!(rights.below("b/x/", &Budget::default()).granted, kept);
+    let permissions = Permissions { granted: [&kept[..], &dropped].concat(), ..Permissions::default() };
+    assert_eq!(permissions.below("b/x/", &Budget::default()).granted, kept);
 }
 
 #[test]

@@ -2,11 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::Facts;
+use super::TestContext;
 use crate::{
+    AccessRequest,
     Action::{self, *},
-    Dialect, Key, Policy, PolicyError, Question,
-    Verdict::{self, Allowed, Denied, Silent},
+    Dialect, Key, Policy, PolicyError,
+    Verdict::{self, Allowed, Denied, NotApplicable},
 };
 
 fn parse(document: &Value, dialect: Dialect) -> Result<Policy, PolicyError> {
@@ -14,36 +15,77 @@ fn parse(document: &Value, dialect: Dialect) -> Result<Policy, PolicyError> {
 }
 
 /// Returns the verdicts of a statement in AWS's dialect and in MinIO's.
-fn verdicts(statement: Value, action: Action, resource: &str, context: &Facts) -> [Verdict; 2] {
+fn verdicts(statement: Value, action: Action, resource: &str, context: &TestContext) -> [Verdict; 2] {
     let document = json!({ "Version": "2012-10-17", "Statement": [statement] });
-    let question = Question { action, resource, principal: None, context };
-    [Dialect::Aws, Dialect::Minio].map(|dialect| parse(&document, dialect).expect("valid").judge(&question))
+    let access_request = AccessRequest { action, resource, principal: None, context };
+    [Dialect::Aws, Dialect::Minio]
+        .map(|dialect| parse(&document, dialect).expect("valid").evaluate(&access_request))
 }
 
 #[test]
 fn actions_and_resources_cover_what_they_cover_on_minio() {
     for (effect, element, named, pattern, action, resource, expected) in [
-        ("Deny", "Action", "s3:GetObject", "b/secret/*", GetObjectVersion, "b/secret/a", [Silent, Denied]),
-        ("Deny", "Action", "s3:GetObjectVersion", "b/*", GetObject, "b/a", [Silent, Denied]),
-        ("Deny", "Action", "s3:DeleteObject", "b/*", DeleteObjectVersion, "b/a", [Silent, Denied]),
+        (
+            "Deny",
+            "Action",
+            "s3:GetObject",
+            "b/secret/*",
+            GetObjectVersion,
+            "b/secret/a",
+            [NotApplicable, Denied],
+        ),
+        ("Deny", "Action", "s3:GetObjectVersion", "b/*", GetObject, "b/a", [NotApplicable, Denied]),
+        ("Deny", "Action", "s3:DeleteObject", "b/*", DeleteObjectVersion, "b/a", [NotApplicable, Denied]),
         ("Deny", "Action", "s3:DeleteObjectVersion", "b/*", DeleteObjectVersion, "b/a", [Denied, Denied]),
-        ("Deny", "Action", "s3:DeleteObjectVersion", "b/*", DeleteObject, "b/a", [Silent, Silent]),
-        ("Deny", "Action", "s3:PutObjectTagging", "b/*", PutObjectVersionTagging, "b/a", [Silent, Denied]),
-        ("Deny", "Action", "s3:*", "b/*", ListBucket, "b", [Silent, Denied]),
-        ("Deny", "Action", "s3:*", "b/a", GetObject, "b/a/", [Silent, Denied]),
-        ("Deny", "Action", "s3:PutBucketPolicy", "b", PutBucketAcl, "b", [Silent, Denied]),
-        ("Deny", "NotAction", "s3:GetObject", "b/*", GetObjectVersion, "b/a", [Denied, Silent]),
-        ("Allow", "NotAction", "s3:DeleteObject", "b/*", DeleteObjectVersion, "b/a", [Allowed, Silent]),
-        ("Allow", "Action", "s3:DeleteObjectVersion", "b/*", DeleteObjectVersion, "b/a", [Allowed, Silent]),
-        ("Allow", "Action", "s3:*", "b/*", ListBucket, "b", [Silent, Allowed]),
-        ("Allow", "Action", "s3:*", "b/x/*", ListBucket, "b", [Silent, Silent]),
-        ("Allow", "Action", "s3:*", "b", GetObject, "b/a", [Silent, Silent]),
-        ("Allow", "Action", "s3:ListBucket", "b", ListBucketVersions, "b", [Silent, Allowed]),
+        (
+            "Deny",
+            "Action",
+            "s3:DeleteObjectVersion",
+            "b/*",
+            DeleteObject,
+            "b/a",
+            [NotApplicable, NotApplicable],
+        ),
+        (
+            "Deny",
+            "Action",
+            "s3:PutObjectTagging",
+            "b/*",
+            PutObjectVersionTagging,
+            "b/a",
+            [NotApplicable, Denied],
+        ),
+        ("Deny", "Action", "s3:*", "b/*", ListBucket, "b", [NotApplicable, Denied]),
+        ("Deny", "Action", "s3:*", "b/a", GetObject, "b/a/", [NotApplicable, Denied]),
+        ("Deny", "Action", "s3:PutBucketPolicy", "b", PutBucketAcl, "b", [NotApplicable, Denied]),
+        ("Deny", "NotAction", "s3:GetObject", "b/*", GetObjectVersion, "b/a", [Denied, NotApplicable]),
+        (
+            "Allow",
+            "NotAction",
+            "s3:DeleteObject",
+            "b/*",
+            DeleteObjectVersion,
+            "b/a",
+            [Allowed, NotApplicable],
+        ),
+        (
+            "Allow",
+            "Action",
+            "s3:DeleteObjectVersion",
+            "b/*",
+            DeleteObjectVersion,
+            "b/a",
+            [Allowed, NotApplicable],
+        ),
+        ("Allow", "Action", "s3:*", "b/*", ListBucket, "b", [NotApplicable, Allowed]),
+        ("Allow", "Action", "s3:*", "b/x/*", ListBucket, "b", [NotApplicable, NotApplicable]),
+        ("Allow", "Action", "s3:*", "b", GetObject, "b/a", [NotApplicable, NotApplicable]),
+        ("Allow", "Action", "s3:ListBucket", "b", ListBucketVersions, "b", [NotApplicable, Allowed]),
     ] {
         let statement =
             json!({ "Effect": effect, element: named, "Resource": format!("arn:aws:s3:::{pattern}") });
         assert_eq!(
-            verdicts(statement.clone(), action, resource, &Facts::default()),
+            verdicts(statement.clone(), action, resource, &TestContext::default()),
             expected,
             "{statement} {action:?}"
         );
@@ -52,19 +94,19 @@ fn actions_and_resources_cover_what_they_cover_on_minio() {
 
 #[test]
 fn conditions_and_variables_mean_what_they_mean_on_minio() {
-    let ann = Facts(vec![(Key::UserName, vec!["ann"]), (Key::UserId, vec!["AIDA1"])]);
+    let ann = TestContext(vec![(Key::UserName, vec!["ann"]), (Key::UserId, vec!["AIDA1"])]);
     let deny = |resource: &str, condition: Value| {
         let statement =
             json!({ "Effect": "Deny", "Action": "s3:*", "Resource": resource, "Condition": condition });
         verdicts(statement, GetObject, "b/ann", &ann)
     };
-    assert_eq!(deny("arn:aws:s3:::b/${aws:userid}", json!({})), [Silent, Denied]);
+    assert_eq!(deny("arn:aws:s3:::b/${aws:userid}", json!({})), [NotApplicable, Denied]);
     assert_eq!(
         deny("*", json!({ "ForAnyValue:StringNotEquals": { "aws:groups": "admins" } })),
-        [Silent, Denied]
+        [NotApplicable, Denied]
     );
-    assert_eq!(deny("*", json!({ "StringEquals": { "aws:Referer": "" } })), [Silent, Denied]);
-    assert_eq!(deny("*", json!({ "NumericNotEquals": { "s3:max-keys": "1" } })), [Denied, Silent]);
+    assert_eq!(deny("*", json!({ "StringEquals": { "aws:Referer": "" } })), [NotApplicable, Denied]);
+    assert_eq!(deny("*", json!({ "NumericNotEquals": { "s3:max-keys": "1" } })), [Denied, NotApplicable]);
 }
 
 #[test]
@@ -85,9 +127,13 @@ fn only_the_minio_dialect_has_its_grammar() {
     ] {
         parse(&document, Dialect::Aws).expect_err("not AWS's grammar");
         let policy = parse(&document, Dialect::Minio).unwrap_or_else(|error| panic!("{document}: {error}"));
-        let question =
-            Question { action: GetObject, resource: "b/k", principal: None, context: &Facts::default() };
-        assert_eq!(policy.judge(&question), Allowed, "{document}");
+        let access_request = AccessRequest {
+            action: GetObject,
+            resource: "b/k",
+            principal: None,
+            context: &TestContext::default(),
+        };
+        assert_eq!(policy.evaluate(&access_request), Allowed, "{document}");
     }
     parse(&with("effect", json!("Deny")), Dialect::Minio).expect_err("two effects");
 }

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use proptest::prelude::*;
 
-use super::{ALICE, BOB, Facts};
-use crate::{Action, Key, Policy, Principal, Question, Verdict, pattern::Pattern};
+use super::{ALICE, BOB, TestContext};
+use crate::{AccessRequest, Action, Key, Policy, Principal, Verdict, pattern::Pattern};
 
 /// A statement of a random policy, as its document has it. The flag beside a list says whether the list is inverted, as
 /// in `NotAction`.
@@ -69,7 +69,7 @@ fn holds((operator, values): &(&str, Vec<String>), prefix: Option<&str>) -> bool
     }
 }
 
-fn judge(statements: &[Statement], request: &Request) -> Verdict {
+fn evaluate(statements: &[Statement], request: &Request) -> Verdict {
     let (_, ids) = CALLERS[request.caller];
     let (_, action) = ACTIONS[request.action];
     let resource = format!("bkt/{}", request.key);
@@ -85,7 +85,7 @@ fn judge(statements: &[Statement], request: &Request) -> Verdict {
     let applying: Vec<&Statement> = statements.iter().filter(applies).collect();
     match () {
         () if applying.iter().any(|statement| !statement.allows) => Verdict::Denied,
-        () if applying.is_empty() => Verdict::Silent,
+        () if applying.is_empty() => Verdict::NotApplicable,
         () => Verdict::Allowed,
     }
 }
@@ -153,14 +153,14 @@ proptest! {
         let policy = Policy::parse(document.as_bytes(), "bkt").expect("well formed");
         for request in &requests {
             let prefix = request.prefix.clone().map(|prefix| &*prefix.leak());
-            let context = Facts(prefix.map(|prefix| (Key::Parameter("prefix"), vec![prefix])).into_iter().collect());
-            let question = Question {
+            let context = TestContext(prefix.map(|prefix| (Key::Parameter("prefix"), vec![prefix])).into_iter().collect());
+            let access_request = AccessRequest {
                 action: ACTIONS[request.action].0,
                 resource: &format!("bkt/{}", request.key),
                 principal: CALLERS[request.caller].0(),
                 context: &context,
             };
-            prop_assert_eq!(policy.judge(&question), judge(&statements, request), "{} {:?}", document, request);
+            prop_assert_eq!(policy.evaluate(&access_request), evaluate(&statements, request), "{} {:?}", document, request);
         }
     }
 

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{ALICE, Facts};
+use super::{ALICE, TestContext};
 use crate::{
-    Action, Call, Policy, Principal, PrincipalIds, Question, Trustee,
-    Verdict::{Allowed, Denied, Silent},
+    AccessRequest, Action, Call, Policy, Principal, PrincipalIds, Trustee,
+    Verdict::{Allowed, Denied, NotApplicable},
     join_bindings,
 };
 
@@ -15,14 +15,17 @@ fn a_denial_for_everybody_applies_to_web_identities() {
     let verdict = |effect: &str, element: &str, principal: Value| {
         let statement = json!({ "Effect": effect, element: principal, "Action": "sts:*" });
         let policy = Policy::parse_trust(json!({ "Statement": statement }).to_string().as_bytes());
-        let call =
-            Call { action: "sts:AssumeRoleWithWebIdentity", resource: "arn:r", context: &Facts::default() };
-        policy.expect("valid").judge_trust(&call, Trustee::Provider(PROVIDER))
+        let call = Call {
+            action: "sts:AssumeRoleWithWebIdentity",
+            resource: "arn:r",
+            context: &TestContext::default(),
+        };
+        policy.expect("valid").evaluate_trust(&call, Trustee::Provider(PROVIDER))
     };
     for principal in [json!("*"), json!({ "AWS": "*" }), json!({ "Federated": "id.example" })] {
         assert_eq!(verdict("Deny", "Principal", principal.clone()), Denied, "{principal}");
-        assert_eq!(verdict("Allow", "Principal", principal.clone()), Silent, "{principal}");
-        assert_eq!(verdict("Allow", "NotPrincipal", principal.clone()), Silent, "{principal}");
+        assert_eq!(verdict("Allow", "Principal", principal.clone()), NotApplicable, "{principal}");
+        assert_eq!(verdict("Allow", "NotPrincipal", principal.clone()), NotApplicable, "{principal}");
     }
 }
 
@@ -32,24 +35,24 @@ fn permissions_follow_the_id_and_denials_also_the_name() {
     let user = |name: &str, id: &str| Principal {
         name: name.into(),
         id: id.into(),
-        rights: Some(Default::default()),
+        permissions: Some(Default::default()),
         ..ALICE.clone()
     };
     let callers = [user("alice", "AIDA1"), user("renamed", "AIDA1"), user("alice", "AIDA2")];
     let bound = PrincipalIds::from([(ARN.to_owned(), "AIDA1".to_owned())]);
     for (effect, element, ids, expected) in [
-        ("Allow", "Principal", &bound, [Allowed, Allowed, Silent]),
+        ("Allow", "Principal", &bound, [Allowed, Allowed, NotApplicable]),
         ("Deny", "Principal", &bound, [Denied, Denied, Denied]),
-        ("Deny", "NotPrincipal", &bound, [Silent, Silent, Denied]),
+        ("Deny", "NotPrincipal", &bound, [NotApplicable, NotApplicable, Denied]),
         // A policy that was saved without bindings goes by the name, in any case.
-        ("Deny", "Principal", &PrincipalIds::new(), [Denied, Silent, Denied]),
+        ("Deny", "Principal", &PrincipalIds::new(), [Denied, NotApplicable, Denied]),
     ] {
         let statement = json!({ "Effect": effect, element: { "AWS": ARN }, "Action": "s3:*", "Resource": "arn:aws:s3:::bkt/*" });
         let stored = join_bindings(json!({ "Statement": statement }).to_string(), ids);
         let policy = Policy::parse_stored(&stored, "bkt").expect("valid");
         let verdict = |caller| {
-            let context = &Facts::default();
-            policy.judge(&Question {
+            let context = &TestContext::default();
+            policy.evaluate(&AccessRequest {
                 action: Action::GetObject,
                 resource: "bkt/k",
                 principal: Some(caller),

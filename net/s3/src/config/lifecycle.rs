@@ -66,7 +66,7 @@ fn rule_of(rule: &Element) -> Rule {
 
 #[cfg(test)]
 mod tests {
-    use stria_bucket::lifecycle::{DAY_MS, Standing, Subject, Verdict};
+    use stria_bucket::lifecycle::{DAY_MS, Subject, Verdict, VersionState};
 
     use super::*;
 
@@ -87,7 +87,7 @@ mod tests {
         // 2014-01-15 10:30, the time in an example of S3's user guide.
         modified_ms: 1_389_781_800_000,
         class: StorageClass::Standard,
-        standing: Standing::Current,
+        standing: VersionState::Current,
         tags: None,
     };
     /// 2014-01-19 00:00: the first midnight that is at least three days after the object of the example was modified.
@@ -101,12 +101,12 @@ mod tests {
     fn days_end_at_midnight() {
         let rules = rules(&rule("<Prefix>logs/</Prefix>", "<Expiration><Days>3</Days></Expiration>"));
         assert_eq!(rules.expiry(&SUBJECT), Some((THREE_DAYS_LATER, "r")));
-        assert_eq!(at(&rules, &SUBJECT, THREE_DAYS_LATER - 1), Verdict::Stays);
-        assert_eq!(at(&rules, &SUBJECT, THREE_DAYS_LATER), Verdict::Goes);
-        assert_eq!(at(&rules, &Subject { key: b"log", ..SUBJECT }, u64::MAX), Verdict::Stays);
+        assert_eq!(at(&rules, &SUBJECT, THREE_DAYS_LATER - 1), Verdict::Keep);
+        assert_eq!(at(&rules, &SUBJECT, THREE_DAYS_LATER), Verdict::Expire);
+        assert_eq!(at(&rules, &Subject { key: b"log", ..SUBJECT }, u64::MAX), Verdict::Keep);
         // The length of a day can be shortened to try rules out: here a day has ten seconds.
-        assert_eq!(rules.verdict(&Subject { modified_ms: 1, ..SUBJECT }, 39_999, 10_000), Verdict::Stays);
-        assert_eq!(rules.verdict(&Subject { modified_ms: 1, ..SUBJECT }, 40_000, 10_000), Verdict::Goes);
+        assert_eq!(rules.verdict(&Subject { modified_ms: 1, ..SUBJECT }, 39_999, 10_000), Verdict::Keep);
+        assert_eq!(rules.verdict(&Subject { modified_ms: 1, ..SUBJECT }, 40_000, 10_000), Verdict::Expire);
     }
 
     #[test]
@@ -115,8 +115,8 @@ mod tests {
         let rules = rules(&rule("", action));
         for modified_ms in [0, u64::MAX] {
             let subject = Subject { modified_ms, ..SUBJECT };
-            assert_eq!(at(&rules, &subject, THREE_DAYS_LATER - 1), Verdict::Stays);
-            assert_eq!(at(&rules, &subject, THREE_DAYS_LATER), Verdict::Goes);
+            assert_eq!(at(&rules, &subject, THREE_DAYS_LATER - 1), Verdict::Keep);
+            assert_eq!(at(&rules, &subject, THREE_DAYS_LATER), Verdict::Expire);
         }
     }
 
@@ -128,11 +128,11 @@ mod tests {
         assert!(rules.has_tags());
         let tags = |text: &str| super::super::tags::parse_header(text.as_bytes()).expect("legal");
         for (bytes, tags, verdict) in [
-            (10, None, Verdict::Goes),
-            (10, Some(tags("b=2&a=1")), Verdict::Goes),
-            (10, Some(tags("a=2")), Verdict::Stays),
-            (10, Some(TagSet::default()), Verdict::Stays),
-            (9, Some(tags("a=1")), Verdict::Stays),
+            (10, None, Verdict::Expire),
+            (10, Some(tags("b=2&a=1")), Verdict::Expire),
+            (10, Some(tags("a=2")), Verdict::Keep),
+            (10, Some(TagSet::default()), Verdict::Keep),
+            (9, Some(tags("a=1")), Verdict::Keep),
         ] {
             let subject = Subject { bytes, tags: tags.as_ref(), ..SUBJECT };
             assert_eq!(at(&rules, &subject, u64::MAX), verdict, "{bytes} {tags:?}");
@@ -145,28 +145,28 @@ mod tests {
         let rules = rules(&rule("", action));
         let since_ms = SUBJECT.modified_ms;
         for (newer, now_ms, verdict) in [
-            (2, THREE_DAYS_LATER, Verdict::Goes),
-            (2, THREE_DAYS_LATER - 1, Verdict::Stays),
-            (1, u64::MAX, Verdict::Stays),
+            (2, THREE_DAYS_LATER, Verdict::Expire),
+            (2, THREE_DAYS_LATER - 1, Verdict::Keep),
+            (1, u64::MAX, Verdict::Keep),
         ] {
-            let subject = Subject { standing: Standing::Noncurrent { since_ms, newer }, ..SUBJECT };
+            let subject = Subject { standing: VersionState::Noncurrent { since_ms, newer }, ..SUBJECT };
             assert_eq!(at(&rules, &subject, now_ms), verdict, "{newer} newer");
         }
-        assert_eq!(at(&rules, &SUBJECT, u64::MAX), Verdict::Stays, "the current one");
+        assert_eq!(at(&rules, &SUBJECT, u64::MAX), Verdict::Keep, "the current one");
     }
 
     #[test]
     fn markers_that_cover_nothing() {
-        let marker = Subject { bytes: 0, standing: Standing::LoneDeleteMarker, ..SUBJECT };
+        let marker = Subject { bytes: 0, standing: VersionState::LoneDeleteMarker, ..SUBJECT };
         let at_once = rules(&rule(
             "",
             "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>",
         ));
-        assert_eq!(at(&at_once, &marker, marker.modified_ms), Verdict::Goes);
-        assert_eq!(at(&at_once, &SUBJECT, u64::MAX), Verdict::Stays);
+        assert_eq!(at(&at_once, &marker, marker.modified_ms), Verdict::Expire);
+        assert_eq!(at(&at_once, &SUBJECT, u64::MAX), Verdict::Keep);
         let with_age = rules(&rule("", "<Expiration><Days>3</Days></Expiration>"));
-        assert_eq!(at(&with_age, &marker, THREE_DAYS_LATER - 1), Verdict::Stays);
-        assert_eq!(at(&with_age, &marker, THREE_DAYS_LATER), Verdict::Goes);
+        assert_eq!(at(&with_age, &marker, THREE_DAYS_LATER - 1), Verdict::Keep);
+        assert_eq!(at(&with_age, &marker, THREE_DAYS_LATER), Verdict::Expire);
     }
 
     #[test]
@@ -176,11 +176,11 @@ mod tests {
         };
         let rules = rules(&rule("", &(to(3, "GLACIER") + &to(0, "STANDARD_IA"))));
         let soon = SUBJECT.modified_ms + DAY_MS;
-        assert_eq!(at(&rules, &SUBJECT, soon), Verdict::Moves(StorageClass::StandardIa));
-        assert_eq!(at(&rules, &SUBJECT, THREE_DAYS_LATER), Verdict::Moves(StorageClass::Glacier));
+        assert_eq!(at(&rules, &SUBJECT, soon), Verdict::Transition(StorageClass::StandardIa));
+        assert_eq!(at(&rules, &SUBJECT, THREE_DAYS_LATER), Verdict::Transition(StorageClass::Glacier));
         let archived = Subject { class: StorageClass::DeepArchive, ..SUBJECT };
-        assert_eq!(at(&rules, &archived, u64::MAX), Verdict::Stays);
-        assert_eq!(at(&rules, &Subject { bytes: 1000, ..SUBJECT }, u64::MAX), Verdict::Stays, "too small");
+        assert_eq!(at(&rules, &archived, u64::MAX), Verdict::Keep);
+        assert_eq!(at(&rules, &Subject { bytes: 1000, ..SUBJECT }, u64::MAX), Verdict::Keep, "too small");
     }
 
     #[test]

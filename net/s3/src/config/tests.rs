@@ -1,6 +1,6 @@
 //! Tests of bucket configurations: for each kind, documents that are accepted and documents that are refused.
 
-use stria_bucket::cors::Asked;
+use stria_bucket::cors::CorsRequest;
 
 use super::*;
 
@@ -104,7 +104,7 @@ fn cors_evaluation() {
     );
     let rules = cors::compile(&Element::of_stored(text.as_bytes()).expect("well-formed"));
     let ask = |origin: &str, method: &str, headers: &str| {
-        rules.allowed(&Asked { origin, method, headers }).map(|a| a.origin)
+        rules.allowed(&CorsRequest { origin, method, headers }).map(|a| a.origin)
     };
     assert_eq!(
         ask("https://a.example.org", "PUT", "X-Amz-Date, x-amz-acl"),

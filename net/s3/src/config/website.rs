@@ -10,7 +10,7 @@ use super::tree::Element;
 /// Compiles a `WebsiteConfiguration`.
 pub(super) fn compile(document: &Element) -> Website {
     if let Some(to) = document.child("RedirectAllRequestsTo") {
-        return Website::Elsewhere(host_of(to));
+        return Website::RedirectAll(host_of(to));
     }
     let text = |element: &str, name: &str| {
         document.child(element).and_then(|element| element.text_of(name)).map(str::to_owned)
@@ -48,7 +48,7 @@ fn rule_of(rule: &Element) -> RoutingRule {
 
 #[cfg(test)]
 mod tests {
-    use stria_bucket::website::Visit;
+    use stria_bucket::website::WebsiteRequest;
 
     use super::*;
 
@@ -68,8 +68,8 @@ mod tests {
         compile(&kind.load(content).expect("well-formed"))
     }
 
-    fn visit(key: &str) -> Visit<'_> {
-        Visit { scheme: "http", host: b"b.web:90", key }
+    fn visit(key: &str) -> WebsiteRequest<'_> {
+        WebsiteRequest { scheme: "http", host: b"b.web:90", key }
     }
 
     #[test]

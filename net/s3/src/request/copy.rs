@@ -11,7 +11,7 @@ use crate::code::ErrorCode;
 use crate::conditions::Conditions;
 use crate::content::Content;
 use crate::copy_source::CopySource;
-use crate::encryption::{ClientKey, Encryption, check_not_asked};
+use crate::encryption::{ClientKey, Encryption, check_not_requested};
 use crate::error::S3Error;
 use crate::range::CopyRange;
 use crate::route::Route;
@@ -140,7 +140,7 @@ impl UploadPartCopy {
     /// `InvalidArgument`, `NotImplemented`.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
         unsupported::check(head)?;
-        check_not_asked(head)?;
+        check_not_requested(head)?;
         let number = route.query.get("partNumber").map_err(|_| ErrorCode::InvalidURI)?.unwrap_or_default();
         Ok(Self {
             upload_id: upload_id(route.query)?,

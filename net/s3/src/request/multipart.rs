@@ -12,7 +12,7 @@ use crate::checksum::{Algorithm, Checksum, ChecksumType, RequestChecksums};
 use crate::code::ErrorCode;
 use crate::conditions::Conditions;
 use crate::content::Content;
-use crate::encryption::{ClientKey, Encryption, check_not_asked};
+use crate::encryption::{ClientKey, Encryption, check_not_requested};
 use crate::error::S3Error;
 use crate::route::Route;
 use crate::xml::{Path, Visitor, XmlError, read_up_to};
@@ -85,7 +85,7 @@ impl UploadPart {
     /// `InvalidArgument`, and the errors of [`RequestChecksums::parse`].
     pub fn parse(route: &Route<'_>, head: &Head, has_trailer: bool) -> Result<Self, S3Error> {
         unsupported::check(head)?;
-        check_not_asked(head)?;
+        check_not_requested(head)?;
         let number = route.query.get("partNumber").map_err(|_| ErrorCode::InvalidURI)?.unwrap_or_default();
         Ok(Self {
             upload_id: upload_id(route.query)?,

@@ -10,7 +10,7 @@ use crate::checksum::RequestChecksums;
 use crate::code::ErrorCode;
 use crate::conditions::Conditions;
 use crate::content::{Content, ContentHeaders, response_overrides};
-use crate::encryption::{ClientKey, Encryption, check_not_asked};
+use crate::encryption::{ClientKey, Encryption, check_not_requested};
 use crate::error::S3Error;
 use crate::range::Range;
 use crate::route::Route;
@@ -70,7 +70,7 @@ impl GetObject {
     /// `InvalidArgument`, `InvalidRequest`.
     pub fn parse(route: &Route<'_>, head: &Head, is_anonymous: bool) -> Result<Self, S3Error> {
         unsupported::check(head)?;
-        check_not_asked(head)?;
+        check_not_requested(head)?;
         let number = route.query.get("partNumber").map_err(|_| ErrorCode::InvalidURI)?;
         let part_number = number.map(|text| part_number(&text)).transpose()?;
         let range = head.get("range").and_then(Range::parse);

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::Random;
-use stria_iam::{Action, Question};
+use stria_iam::{AccessRequest, Action};
 
 use super::{ID, Nothing, Store, key, policy, role, user};
-use crate::{Change, Document, Identity, Kind, SessionOf, TemporaryKey};
+use crate::{Change, Document, Identity, Kind, SessionKind, TemporaryKey};
 
 const SEQUENCES: u64 = 3_000;
 const CHANGES: usize = 12;
@@ -193,21 +193,21 @@ fn change_key(random: &mut Random, rule: Rule, on: bool) -> (Change, Box<dyn FnO
 
 fn may(identity: &Identity, (action, bucket): (usize, usize)) -> bool {
     let (principal, resource) = (&identity.principal, format!("{}/k", BUCKETS[bucket]));
-    let question = Question {
+    let access_request = AccessRequest {
         action: ACTIONS[action],
         resource: &resource,
         principal: Some(principal),
         context: &Nothing,
     };
-    let rights = principal.rights.as_ref().expect("users and roles have policies");
-    rights.permit(false, &|policy| policy.judge(&question))
+    let permissions = principal.permissions.as_ref().expect("users and roles have policies");
+    permissions.permit(false, &|policy| policy.evaluate(&access_request))
 }
 
 /// The identity of temporary credentials that the first access key asked for, for itself or for the role, narrowed by `rule`.
 fn session(store: &Store, is_of_role: bool, rule: Option<Rule>) -> Option<Identity> {
     let of = match is_of_role {
-        false => SessionOf::Holder { secret_mark: 0 },
-        true => SessionOf::Role { id: format!("AROA{}", ROLES[0]), session: "s".into() },
+        false => SessionKind::Holder { secret_mark: 0 },
+        true => SessionKind::Role { id: format!("AROA{}", ROLES[0]), session: "s".into() },
     };
     let key = TemporaryKey {
         web_identity: None,

@@ -3,7 +3,7 @@
 use stria_iam::Dialect;
 
 use super::{ID, Store, attach, document, key, policy, user};
-use crate::{ACCOUNT_BYTES_MAX, AccessKey, Accounts, Change, Command, Document, Kind, Refusal};
+use crate::{ACCOUNT_BYTES_MAX, AccessKey, AccountError, Accounts, Change, Command, Document, Kind};
 
 /// A document of 20 KB that compiles to about 700 KB.
 fn large() -> Document {
@@ -15,7 +15,7 @@ fn large() -> Document {
     Document::parse_in(&text, Dialect::Minio).expect("valid")
 }
 
-fn apply(accounts: &Accounts, change: Change) -> Result<Accounts, Refusal> {
+fn apply(accounts: &Accounts, change: Change) -> Result<Accounts, AccountError> {
     accounts.apply(&Command { account: ID.into(), change })
 }
 
@@ -24,7 +24,7 @@ fn an_account_above_its_quota_can_only_shrink() {
     let (mut accounts, large) = (Store::new().0, large());
     let create = |nth: usize| Change::CreatePolicy(policy(&format!("p{nth}"), large.clone()));
     let refused = (0..100).find_map(|nth| apply(&accounts, create(nth)).map(|next| accounts = next).err());
-    assert!(matches!(refused, Some(Refusal::Limit(_))), "{refused:?}");
+    assert!(matches!(refused, Some(AccountError::Limit(_))), "{refused:?}");
     assert!(accounts.accounts[ID].memory_bytes() <= ACCOUNT_BYTES_MAX);
 
     // State from before the quota existed may be above it.
@@ -41,7 +41,7 @@ fn one_user_cannot_fill_the_account_with_key_policies() {
     let create = |id| Change::CreateKey(AccessKey { policy: Some(large()), ..key(id, Some("ann")) });
     // `run` also checks that the document keeps its dialect when it is stored and loaded.
     store.run(create("AK1")).expect("within the quota");
-    assert!(matches!(store.run(create("AK2")), Err(Refusal::Limit(_))));
+    assert!(matches!(store.run(create("AK2")), Err(AccountError::Limit(_))));
 }
 
 #[test]
@@ -55,6 +55,7 @@ fn a_policy_that_several_groups_attach_is_evaluated_once() {
         let attach = attach(Kind::Group, group, &format!("arn:aws:iam::{ID}:policy/p"));
         store.run(Change::All(vec![Change::Create(Kind::Group, user(group)), attach, join])).expect("new");
     }
-    let rights = store.0.identity("AK1").and_then(|it| it.principal.rights.clone()).expect("a user");
-    assert_eq!((rights.granted.len(), rights.groups.len()), (1, 3));
+    let permissions =
+        store.0.identity("AK1").and_then(|it| it.principal.permissions.clone()).expect("a user");
+    assert_eq!((permissions.granted.len(), permissions.groups.len()), (1, 3));
 }

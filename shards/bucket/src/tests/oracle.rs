@@ -5,11 +5,11 @@
 use std::{borrow::Cow, cell::RefCell, collections::BTreeMap, sync::Arc};
 
 use stria_base::Random;
-use stria_iam::{Action, Context, Key, Policy, Principal, Rights};
+use stria_iam::{Action, Context, Key, Permissions, Policy, Principal};
 
 use crate::{
-    ANONYMOUS_ID, Acl, Ask, BucketView, Decision, Grant, Grantee, Needs, Ownership, Permission,
-    PublicAccessBlock, Settings, Want, decide,
+    ANONYMOUS_ID, Acl, AuthzRequest, BucketView, Decision, Grant, Grantee, Needs, Ownership, Permission,
+    PublicAccessBlock, RequiredAccess, Settings, decide,
 };
 
 const CASES: u64 = 200_000;
@@ -223,13 +223,13 @@ fn case(random: &mut Random, principals: &[Option<Principal>]) -> Case {
     if let (Some(principal), Some([granted, boundary, session])) = (&mut principal, &own) {
         let policy = |statements: &Option<Vec<Own>>| statements.as_ref().map(|all| Own::policy(all));
         let (boundary, session) = (policy(boundary), policy(session));
-        let rights = Rights {
+        let permissions = Permissions {
             granted: policy(granted).into_iter().collect(),
             boundary,
             limits: session.map(|it| vec![it]).into_iter().collect(),
-            ..Rights::default()
+            ..Permissions::default()
         };
-        principal.rights = Some(Arc::new(rights));
+        principal.permissions = Some(Arc::new(permissions));
     }
     Case {
         principal,
@@ -247,9 +247,9 @@ fn case(random: &mut Random, principals: &[Option<Principal>]) -> Case {
 /// within one account: `is_granted`.
 fn own_permit(case: &Case, is_granted: bool) -> bool {
     let Some(own) = &case.own else { return true };
-    let said = own.each_ref().map(|all| all.as_ref().map_or((false, true), |all| Own::say(all, case)));
-    let [(_, granted), (_, boundary), (_, session)] = said;
-    !said.iter().any(|(denies, _)| *denies) && session && (is_granted || (granted && boundary))
+    let reported = own.each_ref().map(|all| all.as_ref().map_or((false, true), |all| Own::say(all, case)));
+    let [(_, granted), (_, boundary), (_, session)] = reported;
+    !reported.iter().any(|(denies, _)| *denies) && session && (is_granted || (granted && boundary))
 }
 
 /// Whether a statement of the bucket's policy allows the case to its caller, and not only to the caller's account, which a canonical id
@@ -343,15 +343,15 @@ fn decisions_are_what_the_rules_say() {
                 Action::PutObject => &[Action::PutObject],
                 _ => &[Action::GetBucketPolicy],
             };
-            let want = Want { actions, needs: case.needs };
+            let want = RequiredAccess { actions, needs: case.needs };
             let key = (case.action != Action::GetBucketPolicy).then_some("k");
             let bucket = BucketView { name: "bkt", owner: OWNER, settings: &case.settings };
             let object = case.object.as_ref().map(Option::as_ref);
-            let ask = Ask { want, key, is_version: false, context: case };
+            let ask = AuthzRequest { want, key, is_version: false, context: case };
             decide(case.principal.as_ref(), &bucket, &ask, object)
         };
         match ask(&case) {
-            Decision::Later => {
+            Decision::NeedsObjectAcl => {
                 assert!(case.needs.is_about_object() && case.object.is_none(), "case {nth}: {case:?}");
                 later += 1;
             }

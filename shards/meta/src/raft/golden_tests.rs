@@ -6,7 +6,7 @@
 //! has its own golden test in `stria-placement`.
 
 use serde::{Serialize, de::DeserializeOwned};
-use stria_accounts::Opener;
+use stria_accounts::SecretDecryptor;
 
 use super::{Entry, state_machine::AppliedPosition};
 use crate::{
@@ -154,8 +154,8 @@ fn a_snapshot_loads_and_produces_the_same_records() {
         .map(|table| table.iter().map(|(key, json)| (key.to_string(), expand(json))).collect::<Vec<_>>());
     let snapshot = serde_json::to_vec(&tables).expect("encodes");
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let mut store =
-        MetaStore::open(directory.path(), |_, _, _, _| {}, &|_| None, Opener::default()).expect("opens");
+    let mut store = MetaStore::open(directory.path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
+        .expect("opens");
     store.commit(&store.import(&snapshot).expect("decodes")).expect("commits");
     assert_eq!(store.export().expect("exports"), snapshot);
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use openraft::Vote;
-use stria_accounts::Opener;
+use stria_accounts::SecretDecryptor;
 use stria_placement::{MapChange, Node, NodeId};
 use tokio::{
     sync::watch,
@@ -93,7 +93,8 @@ impl Cluster {
 
     fn start(&mut self, id: u16) {
         self.incarnation += 1;
-        let store = MetaStore::open(self.folders[&id].path(), |_, _, _, _| {}, &|_| None, Opener::default());
+        let store =
+            MetaStore::open(self.folders[&id].path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default());
         let links = TestTransport { from: NodeId(id), net: self.net.clone() };
         let started = RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links);
         let (node, thread) = started.expect("starts");
@@ -262,7 +263,7 @@ async fn a_store_that_left_its_cluster_can_bootstrap_another() {
     cluster.create(1, "a").await.expect("made");
     NODES.into_iter().for_each(|id| cluster.stop(id));
     let decode_record =
-        MetaStore::open(cluster.folders[&1].path(), |_, _, _, _| {}, &|_| None, Opener::default());
+        MetaStore::open(cluster.folders[&1].path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default());
     decode_record.expect("opens").leave_cluster().expect("it is written");
     cluster.incarnation = 0;
     cluster.start(1);
@@ -344,7 +345,8 @@ async fn a_node_that_lost_its_state_votes_only_after_it_has_recovered() {
     let made = cluster.create(1, "a").await.expect("two of three are a majority");
     [1, 2].into_iter().for_each(|id| cluster.stop(id));
     cluster.folders.insert(2, tempfile::tempdir().expect("a temporary directory"));
-    let empty = MetaStore::open(cluster.folders[&2].path(), |_, _, _, _| {}, &|_| None, Opener::default());
+    let empty =
+        MetaStore::open(cluster.folders[&2].path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default());
     RaftNode::prepare_recovery(&empty.expect("opens")).expect("written");
     [2, 3].into_iter().for_each(|id| cluster.start(id));
     assert!(cluster.create(3, "b").await.is_err(), "a quorum without the command has committed another");

@@ -13,7 +13,7 @@ use super::*;
 use crate::state::{BUCKET_FORMAT, BUCKET_FORMAT_WITH_ACLS, BucketRecord, CLOSED_CONFIGS};
 
 pub(super) fn open(directory: &Path) -> Result<MetaStore, MetaStoreError> {
-    MetaStore::open(directory, |_, _, _, _| {}, &|_| None, Opener::default())
+    MetaStore::open(directory, |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
 }
 
 /// A directory in memory if there is one, because these tests sync thousands of times.

@@ -138,11 +138,11 @@ fn a_sender_that_gives_up_wakes_the_next(config: CoreConfig) {
         port.send(other, 0).expect("room");
         port.send(other, 1).expect("room");
         let port = Rc::new(port);
-        let patient = port.clone();
+        let waiting_task = port.clone();
         let done = Rc::new(Cell::new(false));
         let finished = done.clone();
         core.spawn(async move {
-            patient.send_wait(other, 2).await;
+            waiting_task.send_wait(other, 2).await;
             finished.set(true);
         });
         core.yield_now().await;

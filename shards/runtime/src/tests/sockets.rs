@@ -355,12 +355,12 @@ fn accepted_connections_are_bounded(config: CoreConfig) {
 fn a_cut_ends_a_send_that_nobody_takes(config: CoreConfig) {
     go(config, async |core| {
         let (mut client, mut server) = pair(&core).await;
-        let breaker = server.breaker();
+        let breaker = server.abort_handle();
         let ended = Rc::new(Cell::new(false));
-        let told = ended.clone();
+        let reported = ended.clone();
         core.spawn(async move {
             let sent = server.send_bytes(Bytes::from(vec![7; 64 << 20])).await;
-            told.set(sent.is_err());
+            reported.set(sent.is_err());
         });
         core.sleep(50 * MS).await;
         assert!(!ended.get(), "more than the sockets hold");

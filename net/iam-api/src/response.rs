@@ -4,7 +4,7 @@ use stria_accounts::{AccessKey, Account, Document, Entity, Kind, ManagedPolicy};
 use stria_http::percent::{Keep, encode};
 use stria_s3::xml::Writer;
 
-use crate::{Asking, tags::Tags};
+use crate::{ApiCall, tags::Tags};
 
 /// Namespace of IAM's answers.
 pub const IAM: &str = "https://iam.amazonaws.com/doc/2010-05-08/";
@@ -75,13 +75,13 @@ pub fn is_of_sts(action: &str) -> bool {
 
 /// What the answer to a request shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     action: &'static str,
     /// The elements of the result; `None` for an operation without a result.
     result: Option<Vec<(&'static str, Node)>>,
 }
 
-impl Answer {
+impl Response {
     /// The answer to an operation without a result.
     pub const EMPTY: Self = Self { action: "", result: None };
 
@@ -96,8 +96,8 @@ impl Answer {
 }
 
 /// Writes the body of an answer.
-pub fn write_answer(answer: &Answer, request_id: &str, out: &mut Vec<u8>) {
-    let Answer { action, result } = answer;
+pub fn write_response(response: &Response, request_id: &str, out: &mut Vec<u8>) {
+    let Response { action, result } = response;
     let (response, name) = (format!("{action}Response"), format!("{action}Result"));
     let mut xml = Writer::document(out);
     xml.open_with_namespace(&response, if is_of_sts(action) { STS } else { IAM });
@@ -141,11 +141,11 @@ fn write(xml: &mut Writer<'_>, name: &str, node: &Node) {
 }
 
 /// Who the caller is.
-pub fn caller(asking: &Asking<'_>) -> Answer {
-    let principal = asking.request.principal;
-    let account = &asking.account.record.id;
+pub fn caller(call_state: &ApiCall<'_>) -> Response {
+    let principal = call_state.request.principal;
+    let account = &call_state.account.record.id;
     let id = if principal.is_root { account } else { &*principal.id };
-    Answer::with(vec![
+    Response::with(vec![
         ("Arn", principal.caller_arn().into()),
         ("UserId", id.into()),
         ("Account", account.as_str().into()),

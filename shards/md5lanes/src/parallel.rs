@@ -16,7 +16,7 @@ struct Lane<'a> {
 
 /// Hashes each slice of bytes into the MD5 stream that stands beside it. Streams advance together where the CPU can; more than
 /// [`LANES_MAX`] streams take several passes. Best when the inputs are equally long.
-pub fn update_together(streams: &mut [(&mut Md5, &[u8])]) {
+pub fn update_parallel(streams: &mut [(&mut Md5, &[u8])]) {
     let mut lanes = Vec::with_capacity(streams.len());
     let mut tails = Vec::with_capacity(streams.len());
     for (md5, bytes) in &mut *streams {

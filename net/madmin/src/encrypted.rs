@@ -39,23 +39,23 @@ type Key = Zeroizing<[u8; 32]>;
 
 /// The body was not encrypted with this secret key, or is not as it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unreadable;
+pub struct DecryptError;
 
 /// Decrypts a body that a client encrypted with its secret key.
 ///
 /// # Errors
-/// [`Unreadable`]
-pub fn open(secret: &str, body: &[u8]) -> Result<Zeroizing<Vec<u8>>, Unreadable> {
-    let (head, sealed) = body.split_at_checked(HEAD_BYTES).ok_or(Unreadable)?;
+/// [`DecryptError`]
+pub fn open(secret: &str, body: &[u8]) -> Result<Zeroizing<Vec<u8>>, DecryptError> {
+    let (head, sealed) = body.split_at_checked(HEAD_BYTES).ok_or(DecryptError)?;
     let (salt, rest) = head.split_at(SALT_BYTES);
     let stream = Stream::new(rest[0], secret, salt, &rest[1..])?;
     let mut out = Zeroizing::new(Vec::with_capacity(sealed.len()));
     let pieces = sealed.chunks(PIECE_BYTES + TAG_BYTES);
-    let last = pieces.len().checked_sub(1).ok_or(Unreadable)?;
+    let last = pieces.len().checked_sub(1).ok_or(DecryptError)?;
     for (nth, piece) in pieces.enumerate() {
         let mut piece = Zeroizing::new(piece.to_vec());
         let (nonce, aad) = stream.of_piece(nth, nth == last);
-        let plain = stream.cipher.open_in_place(nonce, aad, &mut piece).map_err(|_| Unreadable)?;
+        let plain = stream.cipher.open_in_place(nonce, aad, &mut piece).map_err(|_| DecryptError)?;
         out.extend_from_slice(plain);
     }
     Ok(out)
@@ -92,12 +92,12 @@ struct Stream {
 }
 
 impl Stream {
-    fn new(algorithm: u8, secret: &str, salt: &[u8], nonce: &[u8]) -> Result<Self, Unreadable> {
+    fn new(algorithm: u8, secret: &str, salt: &[u8], nonce: &[u8]) -> Result<Self, DecryptError> {
         let (cipher, key) = match algorithm {
             ARGON2_AES => (&AES_256_GCM, argon2_key(secret, salt)),
             ARGON2_CHACHA => (&CHACHA20_POLY1305, argon2_key(secret, salt)),
             PBKDF2_AES => (&AES_256_GCM, pbkdf2_key(secret, salt)),
-            _ => return Err(Unreadable),
+            _ => return Err(DecryptError),
         };
         let cipher =
             LessSafeKey::new(UnboundKey::new(cipher, &key[..]).expect("the key has the cipher's length"));

@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::{Asking, Plan, answer::Answer, request::time};
+use crate::{ApiCall, Plan, request::time, response::Response};
 
 /// Figures of the server.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct ServerStats {
     /// Host and port by which the client reached the server.
     pub endpoint: String,
     /// Region of the server.
@@ -18,18 +18,18 @@ pub struct Figures {
     /// Seconds since the start of the server.
     pub uptime_s: u64,
     /// The volumes that are in place.
-    pub volumes: Vec<VolumeFigures>,
+    pub volumes: Vec<VolumeStats>,
     /// The cores of this server whose volume is missing or has failed.
     pub offline_cores: Vec<u16>,
     /// The other nodes of the cluster.
-    pub peers: Vec<PeerFigures>,
+    pub peers: Vec<PeerStats>,
     /// All buckets.
-    pub buckets: Vec<BucketFigures>,
+    pub buckets: Vec<BucketStats>,
 }
 
 /// Another node of the cluster, as the cluster map describes it.
 #[derive(Clone, Debug)]
-pub struct PeerFigures {
+pub struct PeerStats {
     /// Number of the node.
     pub node: u16,
     /// Whether the node is up.
@@ -40,7 +40,7 @@ pub struct PeerFigures {
 
 /// How full a volume is.
 #[derive(Clone, Copy, Debug)]
-pub struct VolumeFigures {
+pub struct VolumeStats {
     /// The core that owns the volume.
     pub core: u16,
     /// Number of the volume.
@@ -53,7 +53,7 @@ pub struct VolumeFigures {
 
 /// What a bucket has.
 #[derive(Clone, Debug)]
-pub struct BucketFigures {
+pub struct BucketStats {
     /// Name of the bucket.
     pub name: String,
     /// Canonical id of the bucket's owner.
@@ -75,46 +75,46 @@ fn unsized_drive(name: &str, is_online: bool) -> Value {
 
 /// Lists this node, which has `drives`, and its peers. Peers are named by number, because tenants
 /// may ask too and must not learn internal addresses.
-fn servers(figures: &Figures, drives: Vec<Value>) -> Vec<Value> {
-    let name = |peer: &PeerFigures| format!("node-{}", peer.node);
-    let state = |peer: &PeerFigures| if peer.is_up { "online" } else { "offline" };
+fn servers(stats: &ServerStats, drives: Vec<Value>) -> Vec<Value> {
+    let name = |peer: &PeerStats| format!("node-{}", peer.node);
+    let state = |peer: &PeerStats| if peer.is_up { "online" } else { "offline" };
     let mut network: Map<String, Value> =
-        figures.peers.iter().map(|peer| (name(peer), state(peer).into())).collect();
-    network.insert(figures.endpoint.clone(), "online".into());
+        stats.peers.iter().map(|peer| (name(peer), state(peer).into())).collect();
+    network.insert(stats.endpoint.clone(), "online".into());
     let local = json!({
         "state": "online",
-        "endpoint": figures.endpoint,
-        "uptime": figures.uptime_s,
-        "version": figures.version,
-        "commitID": figures.commit,
+        "endpoint": stats.endpoint,
+        "uptime": stats.uptime_s,
+        "version": stats.version,
+        "commitID": stats.commit,
         "network": network,
         "poolNumber": 1,
         "drives": drives,
     });
-    let peers = figures.peers.iter().map(|peer| {
+    let peers = stats.peers.iter().map(|peer| {
         let drives = Vec::from_iter((!peer.is_witness).then(|| unsized_drive(&name(peer), peer.is_up)));
         json!({ "state": state(peer), "endpoint": name(peer), "poolNumber": 1, "drives": drives })
     });
     std::iter::once(local).chain(peers).collect()
 }
 
-impl Asking<'_> {
+impl ApiCall<'_> {
     /// The buckets of the caller's account; all of them for the operator.
-    fn buckets(&self) -> Vec<&BucketFigures> {
+    fn buckets(&self) -> Vec<&BucketStats> {
         let principal = &self.request.signer.principal;
-        let is_own = |it: &&BucketFigures| principal.is_operator || principal.is_known_as(&it.owner);
-        self.figures.buckets.iter().filter(is_own).collect()
+        let is_own = |it: &&BucketStats| principal.is_operator || principal.is_known_as(&it.owner);
+        self.stats.buckets.iter().filter(is_own).collect()
     }
 
     /// Describes the cluster as a MinIO deployment in which every drive is a set of its own. The
     /// volumes of this node are drives; each other node counts as one drive of unknown size.
     pub fn server_info(&self) -> Plan {
-        let (figures, buckets) = (self.figures, self.buckets());
-        let drives = figures.volumes.iter().map(|volume| {
+        let (stats, buckets) = (self.stats, self.buckets());
+        let drives = stats.volumes.iter().map(|volume| {
             json!({
                 "endpoint": format!("volume {}", volume.number),
                 "path": format!("volume {}", volume.number),
-                "state": if figures.offline_cores.contains(&volume.core) { "offline" } else { "ok" },
+                "state": if stats.offline_cores.contains(&volume.core) { "offline" } else { "ok" },
                 "totalspace": volume.total_bytes,
                 "usedspace": volume.total_bytes.saturating_sub(volume.free_bytes),
                 "availspace": volume.free_bytes,
@@ -124,10 +124,10 @@ impl Asking<'_> {
             })
         });
         let mut drives: Vec<Value> = drives.collect();
-        let is_unlisted = |core: &&u16| figures.volumes.iter().all(|volume| volume.core != **core);
-        let unlisted = figures.offline_cores.iter().filter(is_unlisted);
+        let is_unlisted = |core: &&u16| stats.volumes.iter().all(|volume| volume.core != **core);
+        let unlisted = stats.offline_cores.iter().filter(is_unlisted);
         drives.extend(unlisted.map(|core| unsized_drive(&format!("volume of core {core}"), false)));
-        let mut servers = servers(figures, drives);
+        let mut servers = servers(stats, drives);
         let (mut total, mut online) = (0, 0);
         for drive in servers.iter_mut().filter_map(|server| server["drives"].as_array_mut()).flatten() {
             drive["set_index"] = total.into();
@@ -136,7 +136,7 @@ impl Asking<'_> {
         }
         let info = json!({
             "mode": "online",
-            "region": figures.region,
+            "region": stats.region,
             "buckets": { "count": buckets.len() },
             "objects": { "count": sum(&buckets, |bucket| bucket.objects) },
             "usage": { "size": sum(&buckets, |bucket| bucket.bytes) },
@@ -151,12 +151,12 @@ impl Asking<'_> {
             },
             "servers": servers,
         });
-        Answer::Json(info).into()
+        Response::Json(info).into()
     }
 
     pub fn data_usage(&self) -> Plan {
-        let (volumes, buckets) = (&self.figures.volumes, self.buckets());
-        let usage = |it: &BucketFigures| json!({ "size": it.bytes, "objectsCount": it.objects });
+        let (volumes, buckets) = (&self.stats.volumes, self.buckets());
+        let usage = |it: &BucketStats| json!({ "size": it.bytes, "objectsCount": it.objects });
         let usages: Map<String, Value> = buckets.iter().map(|it| (it.name.clone(), usage(it))).collect();
         let sizes: Map<String, Value> = buckets.iter().map(|it| (it.name.clone(), it.bytes.into())).collect();
         let (total, free) = (sum(volumes, |it| it.total_bytes), sum(volumes, |it| it.free_bytes));
@@ -171,6 +171,6 @@ impl Asking<'_> {
             "freeCapacity": free,
             "usedCapacity": total.saturating_sub(free),
         });
-        Answer::Json(usage).into()
+        Response::Json(usage).into()
     }
 }

@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 
-use stria_iam::{Action, Context, ImplicitGrant, Policy, Principal, Question, Verdict};
+use stria_iam::{AccessRequest, Action, Context, ImplicitGrant, Policy, Principal, Verdict};
 
 use crate::{
     acl::{ANONYMOUS_ID, Acl, Grantee, Permission},
@@ -44,7 +44,7 @@ impl Needs {
 
 /// The access that a kind of request needs.
 #[derive(Clone, Copy, Debug)]
-pub struct Want {
+pub struct RequiredAccess {
     /// The actions by which policies know the request, in their form for current objects; all have to be permitted. Empty when
     /// policies have no action for the request.
     pub actions: &'static [Action],
@@ -54,9 +54,9 @@ pub struct Want {
 
 /// One request for access to a bucket, or to a key in it.
 #[derive(Clone, Copy)]
-pub struct Ask<'a> {
+pub struct AuthzRequest<'a> {
     /// The access that the request needs.
-    pub want: Want,
+    pub want: RequiredAccess,
     /// The object key; `None` when the request is about the bucket itself.
     pub key: Option<&'a str>,
     /// Whether the request names a version of the key.
@@ -77,7 +77,7 @@ pub struct BucketView<'a> {
 }
 
 /// The access control list of an existing object or upload; `None` when only the bucket's owner has access.
-pub type ObjectList<'a> = Option<&'a Acl>;
+pub type ObjectAcl<'a> = Option<&'a Acl>;
 
 /// Whether a caller may do what a request asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ pub enum Decision {
     Denied,
     /// The decision depends on the object or upload: look it up, then call [`decide()`] again with its access control
     /// list.
-    Later,
+    NeedsObjectAcl,
 }
 
 /// Whether `principal` may do what `ask` says; without a signature, the principal is `None`. `object` is the access control
@@ -97,64 +97,66 @@ pub enum Decision {
 pub fn decide(
     principal: Option<&Principal>,
     bucket: &BucketView<'_>,
-    ask: &Ask<'_>,
-    object: Option<ObjectList<'_>>,
+    ask: &AuthzRequest<'_>,
+    object: Option<ObjectAcl<'_>>,
 ) -> Decision {
-    let asking = Asking { principal, bucket };
+    let asking = Authorizer { principal, bucket };
     let policy = bucket.settings.policy.as_ref();
     let needs = ask.want.needs;
     // An upload belongs to the bucket's owner; its access control list only says who started it.
     let list = if needs == Needs::Upload { None } else { object.flatten() };
-    let verdict = policy.map_or(Verdict::Silent, |policy| asking.verdict(policy, ask, list));
-    let asks_for_object = || {
-        let rights = principal.and_then(|principal| principal.rights.as_ref());
-        policy.is_some_and(Policy::asks_for_object) || rights.is_some_and(|rights| rights.ask_for_object())
+    let verdict = policy.map_or(Verdict::NotApplicable, |policy| asking.verdict(policy, ask, list));
+    let references_object_keys = || {
+        let permissions = principal.and_then(|principal| principal.permissions.as_ref());
+        policy.is_some_and(Policy::references_object_keys)
+            || permissions.is_some_and(|permissions| permissions.reference_object_keys())
     };
     if needs.is_about_object() && object.is_none() {
         let is_open = bucket.settings.ownership != Ownership::Enforced;
         return match verdict {
-            _ if asks_for_object() => Decision::Later,
+            _ if references_object_keys() => Decision::NeedsObjectAcl,
             Verdict::Denied => Decision::Denied,
             verdict if !asking.is_permitted(ask, verdict) => Decision::Denied,
             // Uploads are begun by callers with a signature only.
-            Verdict::Silent if needs == Needs::Upload && principal.is_none() => Decision::Denied,
+            Verdict::NotApplicable if needs == Needs::Upload && principal.is_none() => Decision::Denied,
             verdict if verdict.allows() && needs == Needs::Upload => Decision::Allowed,
-            Verdict::Silent if needs == Needs::Upload && asking.owns() => Decision::Allowed,
-            Verdict::Silent if needs == Needs::Upload && policy.is_some() => Decision::Later,
-            Verdict::Silent if !is_open && !asking.owns() => Decision::Denied,
-            _ => Decision::Later,
+            Verdict::NotApplicable if needs == Needs::Upload && asking.owns() => Decision::Allowed,
+            Verdict::NotApplicable if needs == Needs::Upload && policy.is_some() => Decision::NeedsObjectAcl,
+            Verdict::NotApplicable if !is_open && !asking.owns() => Decision::Denied,
+            _ => Decision::NeedsObjectAcl,
         };
     }
     let may = match verdict {
         Verdict::Denied => false,
         Verdict::Allowed | Verdict::AllowedToSession | Verdict::Delegated => true,
-        Verdict::Silent => asking.has(needs, object.flatten()),
+        Verdict::NotApplicable => asking.has(needs, object.flatten()),
     };
     if may && asking.is_permitted(ask, verdict) { Decision::Allowed } else { Decision::Denied }
 }
 
 /// The verdict of `policy` on all actions of `ask`. The bucket need not have the policy yet.
 #[must_use]
-pub fn would_say(
+pub fn would_reveal(
     policy: &Policy,
     principal: Option<&Principal>,
     bucket: &BucketView<'_>,
-    ask: &Ask<'_>,
+    ask: &AuthzRequest<'_>,
 ) -> Verdict {
-    Asking { principal, bucket }.verdict(policy, ask, None)
+    Authorizer { principal, bucket }.verdict(policy, ask, None)
 }
 
 /// Whether `principal` may have the wanted access to any key of the bucket. Checked before the server reads a request body
 /// that names the keys.
 #[must_use]
-pub fn could(principal: Option<&Principal>, bucket: &BucketView<'_>, want: Want) -> bool {
+pub fn could(principal: Option<&Principal>, bucket: &BucketView<'_>, want: RequiredAccess) -> bool {
     let policy = bucket.settings.policy.as_ref();
     let could_allow =
         |policy: &Policy| want.actions.iter().all(|action| policy.could_allow(*action, principal));
-    let asking = Asking { principal, bucket };
-    let rights = principal.and_then(|principal| principal.rights.as_ref());
-    let could_be_permitted =
-        rights.is_none_or(|rights| want.actions.iter().all(|action| rights.could_allow(*action, principal)));
+    let asking = Authorizer { principal, bucket };
+    let permissions = principal.and_then(|principal| principal.permissions.as_ref());
+    let could_be_permitted = permissions.is_none_or(|permissions| {
+        want.actions.iter().all(|action| permissions.could_allow(*action, principal))
+    });
     (could_be_permitted && asking.has(want.needs, None))
         || ((could_be_permitted || asking.owns()) && policy.is_some_and(could_allow))
 }
@@ -163,8 +165,11 @@ pub fn could(principal: Option<&Principal>, bucket: &BucketView<'_>, want: Want)
 /// without policies of its own may do it.
 #[must_use]
 pub fn may(principal: &Principal, action: Action, resource: &str, context: &dyn Context) -> bool {
-    let question = Question { action, resource, principal: Some(principal), context };
-    principal.rights.as_ref().is_none_or(|rights| rights.permit(false, &|policy| policy.judge(&question)))
+    let access_request = AccessRequest { action, resource, principal: Some(principal), context };
+    principal
+        .permissions
+        .as_ref()
+        .is_none_or(|permissions| permissions.permit(false, &|policy| policy.evaluate(&access_request)))
 }
 
 /// Whether the bucket belongs to the account of `principal`, or `principal` is the operator.
@@ -178,12 +183,12 @@ fn resource<'n>(bucket: &'n str, key: Option<&str>) -> Cow<'n, str> {
     key.map_or(Cow::Borrowed(bucket), |key| format!("{bucket}/{key}").into())
 }
 
-struct Asking<'a> {
+struct Authorizer<'a> {
     principal: Option<&'a Principal>,
     bucket: &'a BucketView<'a>,
 }
 
-impl Asking<'_> {
+impl Authorizer<'_> {
     fn owns(&self) -> bool {
         owns(self.principal, self.bucket.owner)
     }
@@ -213,7 +218,7 @@ impl Asking<'_> {
 
     /// Whether the caller fulfils the condition `needs`, by what the caller's account owns and by what access control
     /// lists grant. `list` is the access control list of the object or upload; `None` when there is none.
-    fn has(&self, needs: Needs, list: ObjectList<'_>) -> bool {
+    fn has(&self, needs: Needs, list: ObjectAcl<'_>) -> bool {
         let settings = self.bucket.settings;
         let lists_count = settings.ownership != Ownership::Enforced;
         match (needs, list) {
@@ -238,52 +243,56 @@ impl Asking<'_> {
 
     /// Whether the caller's own policies permit the request, after the bucket's policy has given its verdict. A caller without such
     /// policies may do everything its account may.
-    fn is_permitted(&self, ask: &Ask<'_>, verdict: Verdict) -> bool {
-        let Some(rights) = self.principal.and_then(|principal| principal.rights.as_ref()) else {
+    fn is_permitted(&self, ask: &AuthzRequest<'_>, verdict: Verdict) -> bool {
+        let Some(permissions) = self.principal.and_then(|principal| principal.permissions.as_ref()) else {
             return true;
         };
         // The policy of a bucket in another account opens the bucket, but does not say what this account lets its users do.
         let grant = if self.owns() { ImplicitGrant::ResourcePolicy(verdict) } else { ImplicitGrant::None };
         let resource = resource(self.bucket.name, ask.key);
         ask.want.actions.iter().all(|action| {
-            let question = self.question(ask, *action, &resource);
-            rights.permit_with(grant, &|policy| policy.judge(&question))
+            let access_request = self.access_request(ask, *action, &resource);
+            permissions.permit_with(grant, &|policy| policy.evaluate(&access_request))
         })
     }
 
-    fn question<'q>(&'q self, ask: &'q Ask<'_>, action: Action, resource: &'q str) -> Question<'q> {
+    fn access_request<'q>(
+        &'q self,
+        ask: &'q AuthzRequest<'_>,
+        action: Action,
+        resource: &'q str,
+    ) -> AccessRequest<'q> {
         let action = if ask.is_version { action.on_version() } else { action };
-        Question { action, resource, principal: self.principal, context: ask.context }
+        AccessRequest { action, resource, principal: self.principal, context: ask.context }
     }
 
     /// The strictest verdict of a policy on the actions of a request.
-    fn verdict(&self, policy: &Policy, ask: &Ask<'_>, list: ObjectList<'_>) -> Verdict {
+    fn verdict(&self, policy: &Policy, ask: &AuthzRequest<'_>, list: ObjectAcl<'_>) -> Verdict {
         let resource = resource(self.bucket.name, ask.key);
-        let verdicts =
-            ask.want.actions.iter().map(|action| {
-                self.one_verdict(policy, *action, &self.question(ask, *action, &resource), list)
-            });
-        verdicts.min().unwrap_or(Verdict::Silent)
+        let verdicts = ask.want.actions.iter().map(|action| {
+            self.one_verdict(policy, *action, &self.access_request(ask, *action, &resource), list)
+        });
+        verdicts.min().unwrap_or(Verdict::NotApplicable)
     }
 
     fn one_verdict(
         &self,
         policy: &Policy,
         action: Action,
-        question: &Question<'_>,
-        list: ObjectList<'_>,
+        access_request: &AccessRequest<'_>,
+        list: ObjectAcl<'_>,
     ) -> Verdict {
         let owns = self.owns();
         let is_root = self.principal.is_some_and(|p| p.is_operator || (owns && p.is_root));
         let is_about_policy =
             matches!(action, Action::GetBucketPolicy | Action::PutBucketPolicy | Action::DeleteBucketPolicy);
         if is_root && is_about_policy {
-            return Verdict::Silent;
+            return Verdict::NotApplicable;
         }
-        match policy.judge(question) {
+        match policy.evaluate(access_request) {
             // A bucket's policy cannot open objects that belong to another account.
             verdict if verdict.allows() && list.is_some_and(|list| !self.is_bucket_owners(list)) => {
-                Verdict::Silent
+                Verdict::NotApplicable
             }
             verdict
                 if verdict.allows()
@@ -291,7 +300,7 @@ impl Asking<'_> {
                     && self.bucket.settings.public_access.restrict_public_buckets
                     && policy.is_public() =>
             {
-                Verdict::Silent
+                Verdict::NotApplicable
             }
             verdict => verdict,
         }

@@ -29,7 +29,7 @@ pub enum Method {
 
 /// How a body is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seal {
+pub struct KeyEnvelope {
     /// Who keeps the key that wraps the body's key.
     pub method: Method,
     /// The body's key, wrapped by another key.
@@ -41,7 +41,7 @@ const NAMED: u8 = 2;
 const NAMED_BY_BUCKET: u8 = 3;
 const CLIENT: u8 = 4;
 
-impl Seal {
+impl KeyEnvelope {
     /// The bytes that a row stores to say how its body is encrypted.
     #[must_use]
     pub fn encode(&self) -> Box<[u8]> {
@@ -56,7 +56,7 @@ impl Seal {
         [&[kind][..], &self.wrapped, root, name.as_bytes()].concat().into()
     }
 
-    /// Reads the bytes that [`Seal::encode`] wrote; `None` when they are invalid.
+    /// Reads the bytes that [`KeyEnvelope::encode`] wrote; `None` when they are invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
@@ -84,8 +84,8 @@ mod tests {
         let root = KeyId([1, 2, 3, 4]);
         let name = |name: &str, by_bucket| Method::Named { root, name: name.into(), by_bucket };
         for method in [Method::Bucket { root }, name("k", true), name("", false), Method::Client] {
-            let seal = Seal { method, wrapped: [9; WRAPPED_BYTES] };
-            assert_eq!(Seal::decode(&seal.encode()), Some(seal));
+            let seal = KeyEnvelope { method, wrapped: [9; WRAPPED_BYTES] };
+            assert_eq!(KeyEnvelope::decode(&seal.encode()), Some(seal));
         }
     }
 
@@ -93,7 +93,7 @@ mod tests {
         #[test]
         fn any_bytes_decode_or_do_not(bytes: Vec<u8>, kind in 0u8..6) {
             let bytes = [vec![kind], bytes].concat();
-            if let Some(seal) = Seal::decode(&bytes) {
+            if let Some(seal) = KeyEnvelope::decode(&bytes) {
                 prop_assert_eq!(&*seal.encode(), &bytes[..]);
             }
         }

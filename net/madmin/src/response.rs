@@ -11,7 +11,7 @@ pub struct Plan {
     /// The quota that a bucket is to get; `None` for a call that sets none.
     pub quota: Option<BucketQuota>,
     /// The answer.
-    pub answer: Answer,
+    pub response: Response,
 }
 
 /// A quota of a bucket that is to change.
@@ -25,7 +25,7 @@ pub struct BucketQuota {
 
 /// An answer without an error.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum Response {
     /// Status 200 without a body.
     Done,
     /// Status 204.
@@ -38,8 +38,8 @@ pub enum Answer {
     Sealed(Value),
 }
 
-impl From<Answer> for Plan {
-    fn from(answer: Answer) -> Self {
-        Self { command: None, quota: None, answer }
+impl From<Response> for Plan {
+    fn from(response: Response) -> Self {
+        Self { command: None, quota: None, response }
     }
 }

@@ -9,7 +9,7 @@ use crate::{Action, Budget, ImplicitGrant, Policy, Verdict, principal::Principal
 
 /// The policies of one identity, compiled. Shared by all cores.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Rights {
+pub struct Permissions {
     /// Policies of the identity and of its groups: what any of them allows is permitted.
     pub granted: Vec<Arc<Policy>>,
     /// The permissions boundary of the identity: it has to allow the request too. `None` when the identity has none.
@@ -22,14 +22,14 @@ pub struct Rights {
     pub groups: Vec<Box<str>>,
 }
 
-impl Rights {
-    /// Whether the policies permit what `judge` asks each of them. `is_granted` says that a resource
+impl Permissions {
+    /// Whether the policies permit what `evaluate` asks each of them. `is_granted` says that a resource
     /// policy in the identity's own account allows it already.
     #[must_use]
-    pub fn permit(&self, is_granted: bool, judge: &dyn Fn(&Policy) -> Verdict) -> bool {
+    pub fn permit(&self, is_granted: bool, evaluate: &dyn Fn(&Policy) -> Verdict) -> bool {
         let grant =
             if is_granted { ImplicitGrant::ResourcePolicy(Verdict::Allowed) } else { ImplicitGrant::None };
-        self.permit_with(grant, judge)
+        self.permit_with(grant, evaluate)
     }
 
     /// Returns whether the policies permit a request, given what `evaluate` says for each of them.
@@ -39,7 +39,7 @@ impl Rights {
     #[must_use]
     pub fn permit_with(&self, grant: ImplicitGrant, evaluate: &dyn Fn(&Policy) -> Verdict) -> bool {
         let any = |policies: &[Arc<Policy>]| {
-            let mut verdict = Verdict::Silent;
+            let mut verdict = Verdict::NotApplicable;
             for policy in policies {
                 match evaluate(policy) {
                     Verdict::Denied => return Verdict::Denied,
@@ -67,9 +67,9 @@ impl Rights {
     /// policies that cannot apply there. This saves steps in a batch of keys.
     #[must_use]
     pub fn below(&self, prefix: &str, budget: &Budget) -> Self {
-        let mut rights = self.clone();
-        rights.granted.retain(|policy| policy.may_apply_below(prefix, budget));
-        rights
+        let mut permissions = self.clone();
+        permissions.granted.retain(|policy| policy.may_apply_below(prefix, budget));
+        permissions
     }
 
     /// Returns all policies: those that grant, the boundary, and those that narrow.
@@ -85,7 +85,7 @@ impl Rights {
 
     /// Whether the verdict of a policy may depend on the stored object, not only on the request.
     #[must_use]
-    pub fn ask_for_object(&self) -> bool {
-        self.policies().any(|policy| policy.asks_for_object())
+    pub fn reference_object_keys(&self) -> bool {
+        self.policies().any(|policy| policy.references_object_keys())
     }
 }
