@@ -9,19 +9,18 @@
 use std::{borrow::Cow, hint::black_box, sync::Arc, time::Instant};
 
 use stria::{
-    config::Secret,
-    datadir::Credentials,
+    config::Format,
     host::{env::RealEnv, phases::Phase},
     identity::{Fixed, Identities},
     telemetry::{
-        logs::{CoreLogs, Entry, Format, Target, Writer, Writers},
+        logs::{CoreLogs, Entry, Target, Writer, Writers},
         metrics::{Counters, Served},
     },
 };
 use stria_accounts::{
     AccessKey, Accounts, Change, Command, Document, Entity, Identity, Kind, SecretDecryptor,
 };
-use stria_base::CoreId;
+use stria_base::{CoreId, Credentials, Secret};
 use stria_bucket::{AuthzRequest, BucketView, Decision, Needs, Permission, RequiredAccess, Settings, decide};
 use stria_http::Head;
 use stria_iam::{Action, Context, Key};

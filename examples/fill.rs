@@ -61,7 +61,7 @@ fn main() {
     let config = config::resolve(&flags, &|_| None).unwrap_or_else(|error| panic!("{error}"));
     let directory = DataDir::hold(&config.data).unwrap_or_else(|error| panic!("{error}"));
     let (record, volumes) = kept_store(&directory).unwrap_or_else(|error| panic!("{error}"));
-    let meta = stria::cli::offline::open_meta(&directory.meta_path().expect("a new store"))
+    let meta = stria::datadir::open_meta(&directory.meta_path().expect("a new store"))
         .unwrap_or_else(|error| panic!("{error}"));
     let found = meta.snapshot().buckets.get(bucket.as_str()).cloned().expect("the bucket exists");
     let job = Job {

@@ -8,9 +8,7 @@ use std::{
 use clap::ArgMatches;
 use stria::{
     cli::{
-        self,
-        admin_client::{self, AdminClient},
-        backup, fsck, iam, info,
+        self, backup, fsck, iam, info,
         inspect::{self, What},
         rebuild_index, replace_volume,
         top::{self, Form},
@@ -18,6 +16,7 @@ use stria::{
     config::{self, Config, LogLevel},
     server::{self, cluster},
 };
+use stria_admin::client::{self, AdminClient};
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
     layer::SubscriberExt,
@@ -218,15 +217,15 @@ fn top(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 }
 
 fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    let admin = AdminClient::new(info::admin_port(config)?, config);
+    let admin = info::connect(info::admin_port(config)?, config);
     for pass in ["light", "deep"] {
         if flags.get_flag(pass) {
-            let said = admin.ask("POST", &format!("/scrub/{pass}"));
+            let said = admin.call("POST", &format!("/scrub/{pass}"));
             let said = said.map_err(|error| error.to_string())?;
             eprintln!("{pass} pass {}", said.trim_end());
         }
     }
-    let said = admin.ask("GET", "/scrub").map_err(|error| error.to_string())?;
+    let said = admin.call("GET", "/scrub").map_err(|error| error.to_string())?;
     let page: serde_json::Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
         true => show(&format!("{page:#}")),
@@ -238,7 +237,7 @@ fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 fn cluster_status(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     const PATH: &str = "/cluster/status";
     let admin = info::admin_port(config)?;
-    let said = match admin_client::ask_status(admin, "GET", PATH).map_err(|error| error.to_string())? {
+    let said = match client::request(admin, "GET", PATH).map_err(|error| error.to_string())? {
         (200, said) => said,
         // The node is on another machine.
         (403, _) => order(config, "GET", PATH)?,
@@ -275,7 +274,7 @@ fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 /// Asks the admin port as root. Returns the body of the answer; that of an error is the error.
 fn order(config: &Config, method: &str, path: &str) -> Result<String, String> {
     let root = info::root_credentials(config)?;
-    let answer = admin_client::order(info::admin_port(config)?, method, path, &root);
+    let answer = client::request_signed(info::admin_port(config)?, method, path, &root);
     match answer.map_err(|error| error.to_string())? {
         (200..300, said) => Ok(said),
         (_, why) => Err(why.trim_end().to_owned()),

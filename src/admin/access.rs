@@ -11,11 +11,11 @@ use std::{
 };
 
 use hyper::{HeaderMap, Request};
+use stria_base::Credentials;
 use stria_sigv4::{OneKey, Verified};
 use tokio::sync::Mutex;
 
 use super::signature::signer;
-use crate::datadir::Credentials;
 
 /// Paths that load balancers and Prometheus request.
 const PUBLIC_PATHS: [&str; 3] = ["/health", "/cluster/health", "/metrics"];

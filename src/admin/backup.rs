@@ -12,8 +12,8 @@ use stria_store::{BackupHoldError, VolumeImage};
 
 use super::TEXT;
 use crate::{
+    context::cores::{Cores, QuarantineStep},
     datadir::random_uuid,
-    server::control::{Cores, QuarantineStep},
 };
 
 /// The answer to `POST /backup`.

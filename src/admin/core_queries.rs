@@ -10,7 +10,7 @@ use stria_store::Corruption;
 use tokio::sync::Mutex;
 
 use crate::{
-    server::control::Cores,
+    context::cores::Cores,
     telemetry::metrics::{BucketsReport, CoreReport},
 };
 

@@ -25,10 +25,12 @@ use super::{
     cluster::{Answer, of_json},
     signature::head_of,
 };
-use crate::server::{
-    cluster::status::{Status, undecided},
-    control::Cores,
-    slots::Seat,
+use crate::{
+    context::{control::LockRequest, cores::Cores},
+    server::{
+        cluster::status::{Status, undecided},
+        slots::Seat,
+    },
 };
 
 /// The path of the lock API on the admin port.
@@ -44,20 +46,6 @@ const NAME_BYTES_MAX: usize = 128;
 
 fn says(status: StatusCode, why: impl std::fmt::Display) -> Answer {
     (status, TEXT, format!("{why}\n"))
-}
-
-/// An authorized request of the lock API.
-pub struct LockRequest {
-    /// The HTTP method.
-    pub method: Method,
-    /// The part of the path that follows `/locks`.
-    pub path: String,
-    /// The query string.
-    pub query: String,
-    /// The account of the caller, to which the lock names belong.
-    pub account: String,
-    /// Whether the caller is the operator, who may name other accounts.
-    pub is_operator: bool,
 }
 
 /// Answers a request to the admin port from the address `peer`.

@@ -12,6 +12,7 @@ mod core_queries;
 pub mod locks;
 pub mod signature;
 pub mod startup;
+pub mod volume_watch;
 
 use std::{
     convert::Infallible,
@@ -26,6 +27,8 @@ use std::{
 use http_body_util::Full;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, body::Bytes, service::service_fn};
 use hyper_util::rt::TokioIo;
+use stria_admin::ADMIN_HEADER;
+use stria_base::Secret;
 use stria_meta::Bucket;
 use stria_node::{Pass, describe, hex};
 use stria_store::Corruption;
@@ -34,23 +37,19 @@ use subtle::ConstantTimeEq;
 pub use self::cluster::Answer;
 use self::{access::RootAccess, core_queries::Questions};
 use crate::{
-    cli::top,
-    config::Secret,
+    admin::volume_watch::Watched,
+    context::cores::{Cores, Flushed, QuarantineStep},
     handlers::receipt::Receipt,
     server::{
         cluster::status::Status,
-        control::{Cores, Flushed, QuarantineStep},
         slots::{Patient, Seat, Slots},
-        volume_watch::Watched,
     },
     telemetry::{
         logs::Writers,
         metrics::{self, VolumeRoom},
+        sample::sample,
     },
 };
-
-/// Header that a request needs to begin a scrub pass or a backup.
-pub const ADMIN_HEADER: &str = "x-stria-admin";
 
 /// Facts about the process for the pages of the admin port.
 #[derive(Clone)]
@@ -362,7 +361,7 @@ fn damage_json(damage: &Corruption) -> serde_json::Value {
 /// Answers `/top` with what `stria top` compares: a sample of everything that the cores count.
 async fn top_page(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
     let (reports, hot_keys) = (cores.reports().await, cores.cores.hot_keys().await);
-    let sample = top::sample(about.started.elapsed().as_secs_f64(), &reports, hot_keys);
+    let sample = sample(about.started.elapsed().as_secs_f64(), &reports, hot_keys);
     let text = serde_json::to_string(&sample).expect("numbers and texts encode");
     (StatusCode::OK, "application/json", text)
 }
@@ -386,7 +385,9 @@ async fn usage(cores: &Questions) -> (StatusCode, &'static str, String) {
 async fn metrics_page(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
     let reports = cores.reports().await;
     let mut page = metrics::prometheus(&reports);
-    metrics::node(&mut page, about.memory_bytes, &about.watched, &about.logs);
+    let file_systems: Vec<_> =
+        about.watched.iter().filter_map(|file| Some((file.path(), file.room()?))).collect();
+    metrics::node(&mut page, about.memory_bytes, &file_systems, &about.logs);
     if let Some(cluster) = &about.cluster {
         metrics::cluster(&mut page, &cluster.to_json());
     }

@@ -3,10 +3,8 @@
 //! Invariant: a request counts as somebody's only with a signature in its head; presigned URLs lie in too many logs. Runs on the control thread.
 
 use hyper::Request;
+use stria_admin::SERVICE;
 use stria_sigv4::{Authenticated, KeyCache, RegionPolicy, SecretSource, Verified, VerifyOptions, verify};
-
-/// The service that signatures name.
-pub const SERVICE: &str = "stria";
 
 /// Seconds since 1970.
 pub fn now_unix_s() -> u64 {

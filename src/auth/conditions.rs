@@ -17,7 +17,7 @@ use stria_s3::{
 use stria_sigv4::PayloadMode;
 
 use super::{Target, caller::CallerContext};
-use crate::handlers::{Request, print_version};
+use crate::{auth::request::Request, conn::version_id::print_version};
 
 /// Steps charged for each byte of tags or of a copy source that a look-up parses, and for each tag.
 const PARSE_STEPS: usize = 20;

@@ -6,6 +6,7 @@
 mod authenticate;
 pub mod caller;
 pub mod conditions;
+pub mod request;
 pub mod required_access;
 
 use stria_bucket::{
@@ -30,8 +31,8 @@ use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner}
 
 use self::{caller::CallerContext, conditions::Facts};
 use crate::{
+    auth::request::{Request, name_key, requested_version},
     conn::failure::Failure,
-    handlers::{Request, name_key, object::versions},
     host::env::PinGuard,
     identity::Identities,
 };
@@ -154,7 +155,7 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
     let bucket = request.bucket()?;
     // A malformed version id is treated like the id of a version when the request is authorised; the handler refuses it
     // later.
-    let version = || versions::wanted(request).unwrap_or(VersionSelector::Null);
+    let version = || requested_version(request).unwrap_or(VersionSelector::Null);
     match op {
         // The form's fields name the signer and the key: the handler `post_object` authorises the request.
         Op::PostObject => return Ok(()),
@@ -396,7 +397,7 @@ pub async fn find(
     bucket: &Bucket,
     body: bool,
 ) -> Result<(Found, Option<PinGuard>), Failure> {
-    find_version(request, bucket, versions::wanted(request)?, body).await
+    find_version(request, bucket, requested_version(request)?, body).await
 }
 
 /// Looks up a version of the request's object, and refuses a caller that may not do the request's operation with it.

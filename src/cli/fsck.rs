@@ -330,7 +330,7 @@ async fn read_whole(volumes: &Volumes<RealEnv>, body: &ExtentBody) -> Result<u64
 /// The findings as lines for a person.
 #[must_use]
 pub fn lines(found: &Findings) -> Vec<String> {
-    let size = crate::config::print_size;
+    let size = stria_base::units::print_size;
     let report = found.report;
     let [objects, versions, uploads, parts] = found.rows;
     let mut lines: Vec<String> =

@@ -5,18 +5,16 @@
 
 use std::{cell::RefCell, fmt::Write, net::SocketAddr, rc::Rc};
 
-use stria_base::CoreId;
+use stria_admin::client::{self, AdminClient};
+use stria_base::{CoreId, Credentials, units::print_size};
 use stria_runtime::{CoreConfig, run};
 use stria_store::{VolumeHead, read_head};
 
 use crate::{
-    cli::{
-        admin_client,
-        offline::{self, open_meta},
-    },
-    config::{Config, print_duration, print_size},
+    cli::offline,
+    config::{Config, print_duration},
     datadir::{
-        Credentials, DataDir, DataDirError, read_credentials,
+        DataDir, DataDirError, open_meta, read_credentials,
         volumes::{VolumePath, open_disk},
     },
     host::env::RealEnv,
@@ -149,7 +147,7 @@ fn admin_of(config: &Config, (pid, noted): (Option<u32>, Option<SocketAddr>)) ->
     let is_given = config.given.contains("admin-listen");
     let noted = noted.filter(|_| !is_given);
     let address = noted.unwrap_or(config.admin_listen);
-    let health = admin_client::ask(address, "GET", "/health").ok();
+    let health = client::call(address, "GET", "/health").ok();
     let health: serde_json::Value =
         health.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
     match (health["pid"].as_u64(), pid) {
@@ -213,8 +211,8 @@ fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut
         Err(other) => return line("state", format!("not known: {other}")),
     };
     line("admin port", address.to_string());
-    let admin = admin_client::AdminClient::new(address, config);
-    let ask = |path| admin.ask("GET", path);
+    let admin = connect(address, config);
+    let ask = |path| admin.call("GET", path);
     let (health, scrub) = match (ask("/health"), ask("/scrub")) {
         (Ok(health), Ok(scrub)) => (health, scrub),
         (Err(error), _) | (_, Err(error)) => return line("state", format!("not known: {error}")),
@@ -315,4 +313,10 @@ fn ago(then_ms: u64) -> String {
     let seconds = now.as_secs().saturating_sub(then_ms / 1000);
     let unit = [86_400, 3_600, 60, 1].into_iter().find(|unit| seconds >= *unit).unwrap_or(1);
     format!("{} ago", print_duration(seconds / unit * unit))
+}
+
+/// Returns an admin client with the metrics token and root credentials of `config`, if it has them.
+#[must_use]
+pub fn connect(address: std::net::SocketAddr, config: &Config) -> AdminClient {
+    AdminClient { address, token: config.observe.metrics_token.clone(), root: root_credentials(config).ok() }
 }

@@ -3,7 +3,6 @@
 //! Invariant: the options of the server come from the option table (`config/table.rs`), never from this file. Runs on the main
 //! thread.
 
-pub mod admin_client;
 pub mod backup;
 pub mod fsck;
 pub mod iam;

@@ -23,7 +23,7 @@ use stria_store::{
 
 use crate::{
     datadir::{
-        self, DataDir, DataDirError, INCOMPLETE, StoreRecord,
+        self, DataDir, DataDirError, INCOMPLETE, StoreRecord, open_meta,
         volumes::{OpenError, VolumePath, open_disk},
     },
     host::env::{RealDisk, RealEnv},
@@ -297,12 +297,4 @@ impl Progress {
 #[must_use]
 pub fn shown(paths: &[VolumePath], volume: VolumeId) -> PathBuf {
     paths.iter().find(|path| path.id == volume).map(|path| path.path.clone()).unwrap_or_default()
-}
-
-/// Opens the database of buckets for a command. Owners of buckets are not looked up, because no command needs them.
-///
-/// # Errors
-/// When the metadata store fails.
-pub fn open_meta(path: &Path) -> Result<MetaStore, MetaStoreError> {
-    MetaStore::open_to_read(path, stria_s3::config::settings::compile)
 }

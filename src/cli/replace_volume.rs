@@ -76,7 +76,7 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     let found = on_core(async move |env| look(&env, uuid, &lost, &others, &buckets).await)?;
     let Some(mut loss) = found else { return Ok(None) };
     loss.path = path;
-    note_groups(&mut loss, record, number, &crate::cli::offline::open_meta(&directory.meta_path()?)?);
+    note_groups(&mut loss, record, number, &crate::datadir::open_meta(&directory.meta_path()?)?);
     if !accepts {
         return Ok(Some(loss));
     }

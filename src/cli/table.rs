@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
-use crate::config::print_size;
+use stria_base::units::print_size;
 
 /// Values in rows and columns. A column whose name ends in `bytes` holds sizes.
 pub struct Table {

@@ -4,16 +4,15 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
+use stria_base::Secret;
 use stria_placement::NodeId;
 
 use super::{
-    Secret, Sync,
+    Sync,
     resolve::{ConfigError, DEFAULT, Reader},
 };
-use crate::server::cluster::token::Token;
+use crate::{datadir::SECRET_FILE, server::cluster::token::Token};
 
-/// File of the data directory with the secret of the cluster, which a node gets for its token.
-pub const SECRET_FILE: &str = "cluster.secret";
 /// The smallest cluster that goes on when a node dies.
 const NODES_MIN: usize = 3;
 /// What stands for the seeds when nodes are to find each other in their local network; `:N` follows.

@@ -7,7 +7,9 @@ use std::{collections::BTreeSet, path::Path};
 
 use serde::Deserialize;
 
-use super::{Secret, resolve::ConfigError};
+use stria_base::Secret;
+
+use super::resolve::ConfigError;
 
 /// Longest access or secret key, bytes.
 const KEY_BYTES_MAX: usize = 128;

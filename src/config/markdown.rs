@@ -24,7 +24,7 @@ pub fn markdown() -> String {
             Kind::Paths => "paths, repeatable".to_owned(),
             Kind::Address => "host:port".to_owned(),
             Kind::Count { min, max } => format!("{min} to {max}"),
-            Kind::Size { min, .. } => format!("size, at least {}", super::print_size(min)),
+            Kind::Size { min, .. } => format!("size, at least {}", stria_base::units::print_size(min)),
             Kind::Choice(words) => words.join(", "),
             Kind::Duration { .. } => "time: s, m, h, d".to_owned(),
             Kind::Bool => "true, false".to_owned(),

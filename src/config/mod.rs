@@ -18,14 +18,15 @@ mod variables;
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
+use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
-pub use cluster::{ClusterConfig, Discovery, SECRET_FILE, Search};
+pub use cluster::{ClusterConfig, Discovery, Search};
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
 pub use resolve::{ConfigError, check_variables, flags_command, resolve};
-pub use telemetry::{AuditLog, ObserveConfig};
-pub use values::{parse_duration, parse_size, print_duration, print_size};
+pub use telemetry::{AuditLog, Format, ObserveConfig, Rotation};
+pub use values::{parse_duration, parse_size, print_duration};
 
 /// When an acknowledged write is on stable media (option `sync`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,16 +190,6 @@ pub struct Config {
     pub observe: ObserveConfig,
     /// The cluster of which the server is a node; `None` when it is on its own.
     pub cluster: Option<ClusterConfig>,
-}
-
-/// A secret text. Debug output shows `***` instead, so that the secret never reaches a log.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(pub String);
-
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("***")
-    }
 }
 
 #[cfg(test)]

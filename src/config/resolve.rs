@@ -9,13 +9,14 @@ use std::{
 };
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
 use super::{
-    Config, FlushMethod, IoBackend, LogLevel, Secret, Sync, cluster, file, identity, machine,
+    Config, FlushMethod, IoBackend, LogLevel, Sync, cluster, file, identity, machine,
     table::{HEADINGS, Kind, OPTIONS, OptionRow, env_name, env_names},
     telemetry,
-    values::{parse_duration, parse_size, print_duration, print_size},
+    values::{parse_duration, parse_size, print_duration},
 };
 
 /// Why the options cannot be used. Each error prints as one line with the remedy.

@@ -2,11 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::{
-    Secret,
-    resolve::{ConfigError, Reader},
-};
-use crate::telemetry::logs::{Format, Rotation};
+use stria_base::Secret;
+
+use super::resolve::{ConfigError, Reader};
 
 /// What the server tells its operator, and who may ask.
 #[derive(Clone, Debug)]
@@ -69,3 +67,28 @@ fn metrics_token(read: &Reader<'_>) -> Result<Option<Secret>, ConfigError> {
     let wanted = "give at least 8 letters, digits or signs, without spaces".to_owned();
     Reader::wrong(NAME, ("...".to_owned(), source), wanted)
 }
+
+/// How the lines of a log look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// `name=value`, in quotes where the value needs them.
+    Text,
+    /// One JSON object.
+    Json,
+}
+
+/// When a log file is moved aside, and how many such files are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rotation {
+    /// Largest length of the file, bytes; `None` when it may grow for ever.
+    pub bytes_max: Option<u64>,
+    /// Number of older files that are kept: `FILE.1` is the newest.
+    pub kept: u32,
+}
+
+impl Rotation {
+    /// The file grows for ever, unless somebody else moves it aside.
+    pub const NEVER: Self = Self { bytes_max: None, kept: 0 };
+}
+
+

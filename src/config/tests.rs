@@ -1,7 +1,7 @@
 //! Tests of the options: which source of a value wins, which values are refused, and what the messages say.
 
 use super::*;
-use crate::server::cluster::token::Token;
+use crate::{server::cluster::token::Token, datadir::SECRET_FILE};
 
 fn from(flags: &[&str], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let command = flags_command(clap::Command::new("stria").no_binary_name(true), None);
@@ -139,7 +139,7 @@ fn times_have_units_and_bounds() {
         assert_eq!((print_duration(seconds).as_str(), parse_duration(text)), (text, Some(seconds)));
     }
     assert_eq!(
-        (parse_duration("2w"), parse_duration(""), parse_duration("99999999999999999d")),
+        (parse_duration("2M"), parse_duration(""), parse_duration("99999999999999999d")),
         (None, None, None)
     );
 }

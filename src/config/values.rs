@@ -18,21 +18,6 @@ pub fn parse_size(text: &str) -> Option<u64> {
     number.checked_mul(1 << shift)
 }
 
-/// Writes a number of bytes for people, in the largest unit that fits, with at most one decimal.
-#[must_use]
-pub fn print_size(bytes: u64) -> String {
-    let units = [("TiB", 40u32), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    for (name, shift) in units {
-        let unit = 1u64 << shift;
-        if bytes >= unit {
-            let whole = bytes / unit;
-            let tenths = (bytes % unit) * 10 / unit;
-            return if tenths == 0 { format!("{whole} {name}") } else { format!("{whole}.{tenths} {name}") };
-        }
-    }
-    format!("{bytes} B")
-}
-
 /// Number of seconds that a text such as `90s`, `15m`, `12h`, `14d` or `30` means; `None` when the text is no time.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<u64> {

@@ -6,10 +6,10 @@
 use std::path::Path;
 
 use super::{
-    SECRET_FILE,
     resolve::{ConfigError, Raw, Values},
     table::OPTIONS,
 };
+use crate::datadir::SECRET_FILE;
 
 /// What a variable does.
 pub(super) enum Effect {

@@ -19,7 +19,7 @@ pub fn s3_error(error: EngineError) -> S3Error {
             let code = if named { ErrorCode::MethodNotAllowed } else { ErrorCode::NoSuchKey };
             let error = S3Error::from(code)
                 .with_header("x-amz-delete-marker", b"true")
-                .with_header("x-amz-version-id", crate::handlers::print_version(version).as_bytes());
+                .with_header("x-amz-version-id", crate::conn::version_id::print_version(version).as_bytes());
             if !named {
                 return error;
             }

@@ -12,6 +12,7 @@ pub mod proxy;
 pub mod rate_limit;
 pub mod reply;
 pub mod stream;
+pub mod version_id;
 mod wire;
 
 use std::{
@@ -44,7 +45,6 @@ use self::{
 };
 use crate::{
     context::{ConnectionCount, CoreState},
-    handlers,
     host::phases::{Phase, Timing},
     telemetry::{
         logs::Entry,
@@ -63,6 +63,34 @@ const REFUSAL_NS: u64 = 1_000_000_000;
 /// this answer alone.
 const SMALL_PIECE_BYTES_MAX: usize = 64 << 10;
 
+/// How a request ended.
+pub enum Outcome {
+    /// The request has an answer. The flag says whether the connection can carry another request: it cannot when the
+    /// body of this one was not read to its end.
+    Reply(Reply, bool),
+    /// The request failed, and the connection closes.
+    Failed(Failure),
+    /// The request is answered with an error. Its body was read to the end, so the connection can carry another
+    /// request.
+    FailedInOrder(S3Error),
+}
+
+/// Turns requests into responses. It is a type parameter of [`serve`], so calls are static.
+pub trait Handler {
+    /// Whether the request is a health check. These are served even during shutdown, and without
+    /// a metadata lease.
+    fn is_health_check(state: &CoreState, head: &Head) -> bool;
+
+    /// Handles one request. Sets `operation` as soon as it is known, for metrics and logs.
+    fn handle(
+        state: &Rc<CoreState>,
+        input: &mut Input,
+        head: &Head,
+        to: &ReplyTo<'_>,
+        operation: &mut Option<Op>,
+    ) -> impl Future<Output = Outcome>;
+}
+
 /// What a connection does after an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
@@ -76,7 +104,7 @@ enum Next {
 
 /// Serves one client connection to its end. `count` counts the connection among the open ones. It is `None` for a
 /// connection that came while the process was stopping already: of such a connection only health checks are answered.
-pub async fn serve(state: Rc<CoreState>, count: Option<ConnectionCount>, mut stream: TcpStream) {
+pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCount>, mut stream: TcpStream) {
     let is_late = count.is_none();
     let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
     let mut peer = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
@@ -117,7 +145,7 @@ pub async fn serve(state: Rc<CoreState>, count: Option<ConnectionCount>, mut str
         }
         input.step().await;
         let timing = Timing::begun(input.head_begun_ns);
-        let answered = Box::pin(answer(&state, &mut input, &head, is_late));
+        let answered = Box::pin(answer::<H>(&state, &mut input, &head, is_late));
         let next = state.env.stopwatch().time(timing, seat.holder.worked_ns(), answered).await;
         input.end_pace();
         match next {
@@ -138,15 +166,15 @@ async fn introduced(state: &CoreState, stream: &mut TcpStream) -> io::Result<Opt
 
 /// Answers a request, or whatever came instead of its head, and says what the connection does next. `is_late` when the
 /// connection came while the process was stopping.
-async fn answer(
+async fn answer<H: Handler>(
     state: &Rc<CoreState>,
     input: &mut Input,
     head: &Result<Head, NoHead>,
     is_late: bool,
 ) -> Next {
     let error = match head {
-        Ok(head) if handlers::is_health_check(state, head) || !is_late && state.has_lease().await => {
-            return serve_request(state, input, head).await;
+        Ok(head) if H::is_health_check(state, head) || !is_late && state.has_lease().await => {
+            return serve_request::<H>(state, input, head).await;
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
@@ -185,7 +213,7 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Ne
 }
 
 /// Serves one request, and says what the connection does next.
-async fn serve_request(state: &Rc<CoreState>, input: &mut Input, head: &Head) -> Next {
+async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, head: &Head) -> Next {
     let _under_way = state.counters.begin();
     let request_id = request_id(state);
     let keep = head.keep_alive() && !state.stopping.get();
@@ -202,7 +230,7 @@ async fn serve_request(state: &Rc<CoreState>, input: &mut Input, head: &Head) ->
         subject: state.logs.subject(),
     };
     let mut operation = None;
-    let outcome = handlers::handle(state, input, head, &to, &mut operation).await;
+    let outcome = H::handle(state, input, head, &to, &mut operation).await;
     if holder.take_refusal() {
         input.set_aside();
         // Meanwhile the connection gives way to others like one of a client that is slow.
@@ -212,25 +240,23 @@ async fn serve_request(state: &Rc<CoreState>, input: &mut Input, head: &Head) ->
         holder.works();
     }
     let (mut reply, error) = match outcome {
-        handlers::Outcome::Reply(reply, body_done) => {
+        Outcome::Reply(reply, body_done) => {
             if !body_done {
                 after = Next::Linger;
             }
             (reply, None)
         }
-        handlers::Outcome::Failed(Failure::Gone) => {
+        Outcome::Failed(Failure::Gone) => {
             let asked = Asked { to: &to, head: Some(head), operation, error: None };
             note_end(&asked, input, STATUS_OF_GONE, None);
             return Next::Close;
         }
-        handlers::Outcome::Failed(Failure::Error(error)) => {
+        Outcome::Failed(Failure::Error(error)) => {
             to.close = true;
             after = Next::Linger;
             (error_reply(&to, &error, Some(head), operation), Some(error))
         }
-        handlers::Outcome::FailedInOrder(error) => {
-            (error_reply(&to, &error, Some(head), operation), Some(error))
-        }
+        Outcome::FailedInOrder(error) => (error_reply(&to, &error, Some(head), operation), Some(error)),
     };
     if after == Next::Request && state.stopping.get() {
         after = Next::Close;
@@ -325,7 +351,7 @@ async fn send_reply(state: &CoreState, input: &mut Input, mut reply: Reply) -> b
             Err(error) => {
                 // The head of the answer is sent already, so the error is only logged, by `s3_error`. The client notices it
                 // because the connection breaks.
-                drop(crate::conn::error_map::s3_error(error));
+                drop(error_map::s3_error(error));
                 return false;
             }
         }

@@ -18,33 +18,6 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// All cores together take one part in this many of a second's worth in advance.
 const ADVANCE: u64 = 16;
 
-/// What a core took in advance for an access key.
-#[derive(Clone, Copy, Default)]
-struct Purse {
-    requests: u64,
-    /// Until when the keeper has nothing left, nanoseconds.
-    empty_until_ns: u64,
-    /// Below 0 when more bytes were moved than were taken.
-    bytes: i64,
-}
-
-/// What a core took in advance, by access keys.
-#[derive(Default)]
-pub struct Purses(RefCell<BTreeMap<Box<str>, Purse>>);
-
-impl Purses {
-    fn with<T>(&self, key: &str, change: impl FnOnce(&mut Purse) -> T) -> T {
-        let mut all = self.0.borrow_mut();
-        if let Some(purse) = all.get_mut(key) {
-            return change(purse);
-        }
-        if all.len() > KEYS_MAX {
-            all.clear();
-        }
-        change(all.entry(key.into()).or_default())
-    }
-}
-
 /// Counts a request for the access key that signed it, and lets its bytes keep the key's pace.
 ///
 /// # Errors

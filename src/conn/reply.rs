@@ -175,7 +175,7 @@ impl ReplyTo<'_> {
             head.close();
         }
         if let Some(rule) = self.cors.get() {
-            crate::handlers::bucket::cors::write(&mut head, rule);
+            write_cors(&mut head, rule);
         }
         fields(&mut head);
         match length {
@@ -192,4 +192,20 @@ pub fn field(head: &mut response::Head<'_>, name: &str, value: &[u8]) {
     if let (Ok(name), Ok(value)) = (FieldName::new(name), FieldValue::new(value)) {
         head.field(name, value);
     }
+}
+
+/// Writes the header lines that a CORS rule adds to an answer.
+pub fn write_cors(out: &mut response::Head<'_>, rule: &cors::Allowed) {
+    field(out, "Access-Control-Allow-Origin", rule.origin.as_bytes());
+    field(out, "Access-Control-Allow-Methods", rule.methods.as_bytes());
+    if !rule.expose.is_empty() {
+        field(out, "Access-Control-Expose-Headers", rule.expose.as_bytes());
+    }
+    if let Some(seconds) = &rule.max_age {
+        field(out, "Access-Control-Max-Age", seconds.as_bytes());
+    }
+    if rule.origin != "*" {
+        out.constant("Access-Control-Allow-Credentials", "true");
+    }
+    out.constant("Vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
 }

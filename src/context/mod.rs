@@ -1,6 +1,13 @@
 //! The state that the tasks of one data core share: access to the engines of all cores, the snapshot of the buckets,
 //! caches, counters. The state belongs to that core; cores share only what is in [`Shared`].
 
+pub mod control;
+pub mod cores;
+pub mod lease;
+pub mod proxies;
+pub mod rate_tokens;
+mod report;
+
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
@@ -25,7 +32,12 @@ use stria_sigv4::KeyCache;
 use tokio::sync::oneshot;
 
 use crate::{
-    conn::{proxy::Proxies, rate_limit::Purses},
+    context::{
+        control::{ControlRequest, ControlSender},
+        lease::MetadataLease,
+        proxies::Proxies,
+        rate_tokens::RateTokens,
+    },
     host::{
         env::{RealEnv, Router},
         phases::Phase,
@@ -36,7 +48,6 @@ use crate::{
         sessions::{Sessions, token_of},
     },
     qos::{Errand, Holder, Shares},
-    server::control::{ControlRequest, ControlSender, MetadataLease},
     telemetry::{
         logs::{CoreLogs, Writers},
         metrics::Counters,
@@ -158,7 +169,7 @@ pub struct CoreState {
     /// Notifies tasks when `stopping` is set, and when a connection ends after that.
     pub stop: Notify,
     /// What this core took in advance of the rates of access keys.
-    pub rates: Purses,
+    pub rates: RateTokens,
     /// Memory and connections that clients hold of this core.
     pub shares: Rc<Shares>,
     /// Number of open connections of this core.

@@ -12,10 +12,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{
-    config::print_size,
-    datadir::{VolumeRecord, same_file},
-};
+use stria_base::units::print_size;
+
+use crate::datadir::{VolumeRecord, same_file};
 
 /// The size of a slice of a device is a multiple of this, bytes. So a slice has whole segments, and begins at the start of an
 /// erase block of the drive, however large these blocks are.

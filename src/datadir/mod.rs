@@ -24,15 +24,17 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use stria_base::{Credentials, Secret};
+use stria_meta::{MetaStore, MetaStoreError};
 use stria_sse::RootKeys;
 use zeroize::Zeroizing;
-
-use crate::config::{SECRET_FILE, Secret};
 
 pub use error::DataDirError;
 
 /// Name of the file that says that a directory is an unfinished backup.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
+/// File of the data directory with the secret of the cluster, which a node gets for its token.
+pub const SECRET_FILE: &str = "cluster.secret";
 /// Name of the directory of the metadata store.
 pub const META: &str = "meta";
 /// A file that is deleted to make room for another one, so that a node can start on a full file system.
@@ -81,15 +83,6 @@ pub struct VolumeRecord {
 struct CredentialsRecord {
     access_key: String,
     secret_key: String,
-}
-
-/// Access key and secret key of root.
-#[derive(Clone, Debug)]
-pub struct Credentials {
-    /// Access key of root.
-    pub access_key: String,
-    /// Secret key of root.
-    pub secret_key: Secret,
 }
 
 /// Folder of the database of buckets of the store in the data directory `data`, which another process may hold.
@@ -462,6 +455,14 @@ pub fn same_file(a: &Path, b: &Path) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     let (a, b) = (fs::metadata(a)?, fs::metadata(b)?);
     Ok((a.dev(), a.ino(), a.rdev()) == (b.dev(), b.ino(), b.rdev()))
+}
+
+/// Opens the database of buckets for a command. Owners of buckets are not looked up, because no command needs them.
+///
+/// # Errors
+/// When the metadata store fails.
+pub fn open_meta(path: &Path) -> Result<MetaStore, MetaStoreError> {
+    MetaStore::open_to_read(path, stria_s3::config::settings::compile)
 }
 
 #[cfg(test)]

@@ -19,13 +19,14 @@ use stria_s3::{
 };
 
 use super::{
-    Request,
     bucket::bucket_config,
-    name_key,
     object::{store_body::read_document, versions},
 };
 use crate::{
-    auth::{find, find_version, object_acl},
+    auth::{
+        find, find_version, object_acl,
+        request::{Request, name_key, requested_version},
+    },
     conn::{body::Body, failure::Failure, reply::Reply},
 };
 
@@ -58,7 +59,7 @@ pub async fn put_acl(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply
     let identities = request.identities;
     let bucket_owner = &*bucket.owner;
     let is_object = request.route.operation.scope == Scope::Object;
-    let version = versions::wanted(request)?;
+    let version = requested_version(request)?;
     // The object's own ACL says whether the caller may change that ACL, so the object is looked up before the document
     // is read.
     let found = if is_object { Some(find_version(request, bucket, version, false).await?.0) } else { None };

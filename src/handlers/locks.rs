@@ -5,22 +5,25 @@
 
 use std::{net::IpAddr, rc::Rc};
 
+use stria_admin::SERVICE;
 use stria_http::{Head, Query};
 use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_s3::{ErrorCode, Op, S3Error};
 use tokio::sync::oneshot;
 
-use super::{Outcome, health};
+use super::health;
 use crate::{
-    admin::{locks::LockRequest, signature::SERVICE},
     auth::{admit_call, caller::CallerContext},
     conn::{
-        ConnectionInput, body_of, rate_limit,
+        ConnectionInput, Outcome, body_of, rate_limit,
         reply::{ReplyTo, field},
     },
-    context::CoreState,
+    context::{
+        CoreState,
+        control::{ControlRequest, LockRequest},
+        cores::LockAuthorization,
+    },
     identity::sessions::token_of,
-    server::control::ControlRequest,
 };
 
 /// The path of the lock API on the S3 port. No bucket can be called `-`.
@@ -115,4 +118,15 @@ pub(super) async fn handle(
         }
     };
     Outcome::Reply(reply, body_of(state, input, head, None).drain().await)
+}
+
+/// Authorizes a lock request from the admin port and sends the decision to the control thread. The
+/// admin port has no authorization logic of its own for locks, so sessions, rate limits and
+/// condition keys work as on the S3 port.
+pub async fn authorize_for_admin_port(state: Rc<CoreState>, request: Box<LockAuthorization>) {
+    let peer = Some(state.shared.proxies.client_of(&request.head, request.peer));
+    let received = Received { head: &request.head, path: &request.path, peer, tls_version: None };
+    let decision = authorize(&state, received, None).await;
+    // The send fails only if the client has disconnected.
+    let _ = request.reply.send(decision);
 }

@@ -136,24 +136,6 @@ fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
     S3Error::new(ErrorCode::QuotaExceeded, text)
 }
 
-/// What the buckets of every quota have together, by the quota's ARN. `used` has what the buckets have on each core.
-pub fn used<'u>(
-    snapshot: &Snapshot,
-    used: impl Iterator<Item = &'u BucketUsage>,
-) -> BTreeMap<Arc<str>, Amount> {
-    let quotas = &snapshot.quotas;
-    let mut sums: BTreeMap<Arc<str>, Amount> =
-        quotas.limits.keys().map(|arn| (arn.clone(), Amount::default())).collect();
-    for bucket in used {
-        for arn in quotas.of_bucket.get(&bucket.bucket).into_iter().flatten() {
-            if let Some(sum) = sums.get_mut(arn) {
-                *sum = sum.plus(Amount { bytes: bucket.body_bytes, objects: bucket.objects });
-            }
-        }
-    }
-    sums
-}
-
 /// What each bucket has on every core.
 pub async fn ask_use(router: &Router) -> Vec<BucketUsage> {
     let used = join_all(router.cores().map(|core| router.run_on(core, GetBucketUsage))).await;

@@ -2,14 +2,14 @@
 //!
 //! Invariant: a receipt names the log frame that has the write, or a later one, so that waiting for this frame is long enough.
 //! It is valid only for the process that gave it: after a restart it is unknown what a power cut took. Written on the accepting
-//! core; waited for on the admin port ([`crate::admin`]).
+//! core; waited for on the admin port (`GET /wait`).
 
 use std::fmt::{self, Write as _};
 
 use stria_base::{CoreId, ids::pg_of};
 use stria_s3::Op;
 
-use crate::{conn::reply::Reply, handlers::Request};
+use crate::{auth::request::Request, conn::reply::Reply};
 
 /// Response header that says where the write is durable: `quorum`, on stable media of most nodes that store it; `local`, on that of this
 /// node; or `none`, nowhere yet.

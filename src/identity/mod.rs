@@ -11,12 +11,13 @@ pub mod sessions;
 use std::{collections::BTreeMap, sync::Arc};
 
 use stria_accounts::{Accounts, Identity, SessionKind, TemporaryKey};
+use stria_base::Credentials;
 use stria_iam::{Principal, PrincipalPattern};
 use stria_s3::{config::acl::Directory, response::Owner};
 use stria_sigv4::{AuthError, Secret, SecretSource};
 use zeroize::Zeroizing;
 
-use crate::{config::IdentityConfig, datadir::Credentials};
+use crate::config::IdentityConfig;
 
 /// The identities that a start of the server fixes: the operator first, then those of the configuration file. Shared by all
 /// cores.

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use stria_base::Credentials;
+
 use crate::{
     config::{IdentityConfig, canonical_id_of},
-    datadir::{Credentials, DataDir, DataDirError, read_json},
+    datadir::{DataDir, DataDirError, read_json},
 };
 
 const FILE: &str = "owners.json";

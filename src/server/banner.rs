@@ -10,11 +10,11 @@ use std::{
     time::Instant,
 };
 
+use stria_base::{Credentials, units::print_size};
 use stria_store::ReplayReport;
 
 use crate::{
-    config::{Config, machine, print_size, table::DAY_SECONDS},
-    datadir::Credentials,
+    config::{Config, machine, table::DAY_SECONDS},
     server::data_core::Ready,
 };
 

@@ -5,6 +5,7 @@
 use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
 
 use stria_accounts::{Change, SecretDecryptor};
+use stria_base::Credentials;
 use stria_meta::{
     Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
 };
@@ -14,7 +15,7 @@ use stria_s3::config::settings::compile;
 use super::ServeError;
 use crate::{
     config::Config,
-    datadir::{self, Credentials, DataDir, StoreRecord},
+    datadir::{self, DataDir, StoreRecord},
     identity::{Fixed, keyring::Keyring, owner_ids},
     server::cluster::{
         ControlPlane, JoinError, Member, NodeRecord, clock, forget_node, integrity, note_joined,
@@ -165,7 +166,7 @@ mod tests {
     use stria_base::BucketState;
 
     use super::*;
-    use crate::cli::offline::open_meta;
+    use crate::datadir::open_meta;
 
     #[test]
     fn a_start_opens_buckets_whose_deletion_was_interrupted() {

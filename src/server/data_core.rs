@@ -32,9 +32,14 @@ use stria_store::{FlushMethod, ReplayReport, ScrubConfig, Store};
 
 use crate::{
     config::{Config, IoBackend},
-    conn::rate_limit::Purses,
-    context::{ConnectionCount, CoreState, Shared},
+    context::{
+        ConnectionCount, CoreState, Shared,
+        control::{ControlRequest, ControlSender},
+        cores::{CoreMessage, Flushed, QuarantineStep},
+        rate_tokens::RateTokens,
+    },
     datadir::volumes::{OpenError, StoreFiles, VolumePath},
+    handlers::{S3Handler, locks},
     host::{
         env::{RealEnv, Router},
         net::RealNet,
@@ -43,7 +48,6 @@ use crate::{
     qos::Shares,
     server::{
         cluster::{Condition, Figures, Seat},
-        control::{ControlRequest, ControlSender, CoreMessage, Flushed, QuarantineStep},
         lifecycle,
         memory::MemoryShares,
     },
@@ -179,7 +183,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         hurries: Cell::new(false),
         is_over: Cell::new(false),
         stop: Notify::default(),
-        rates: Purses::default(),
+        rates: RateTokens::default(),
         shares: Shares::new(shares.budgets()),
         connections: Cell::new(0),
     });
@@ -428,7 +432,9 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
             CoreMessage::Images(reply) => {
                 let _ = reply.send(state.router.engine().store().images());
             }
-            CoreMessage::AuthorizeLock(request) => state.env.spawn(request.run(state.clone())),
+            CoreMessage::AuthorizeLock(request) => {
+                state.env.spawn(locks::authorize_for_admin_port(state.clone(), request))
+            }
             CoreMessage::Lost(volume) => state.router.engine().store().lose(volume),
             CoreMessage::Stop => state.begin_stop(),
             CoreMessage::StopNow => state.stop_now(),
@@ -509,7 +515,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
         stream.abort();
         return;
     }
-    state.env.spawn(crate::conn::serve(state.clone(), Some(count), stream));
+    state.env.spawn(crate::conn::serve::<S3Handler>(state.clone(), Some(count), stream));
 }
 
 /// Answers connections that come while the process is about to end: health checks learn that it stops, and other clients that
@@ -517,7 +523,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
 async fn turn_away(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible {
     loop {
         match listener.accept().await {
-            Ok(stream) => state.env.spawn(crate::conn::serve(state.clone(), None, stream)),
+            Ok(stream) => state.env.spawn(crate::conn::serve::<S3Handler>(state.clone(), None, stream)),
             Err(_) => state.env.sleep(10_000_000).await,
         }
     }

@@ -15,6 +15,7 @@ use crate::{
         volumes::{OpenError, resource_hint},
     },
     server::{cluster::JoinError, ports::Holder},
+    telemetry::logs::LogError,
 };
 
 const CORRUPT_METADATA_HINT: &str = "a node of a cluster recovers its metadata from the others when it starts; for a standalone server, restore meta/ from a backup of the same store, which leaves the objects in place";
@@ -62,14 +63,7 @@ pub enum ServeError {
     /// The certificate of the S3 port cannot be used.
     Tls(TlsError),
     /// The file of a log cannot be opened.
-    Log {
-        /// Name of the option that gives the file.
-        option: &'static str,
-        /// Path of the file.
-        path: std::path::PathBuf,
-        /// Why the file cannot be opened.
-        error: std::io::Error,
-    },
+    Log(LogError),
     /// A device that was given for a new store cannot be used.
     Device(DeviceError),
     /// The data directory holds no store.
@@ -113,6 +107,12 @@ impl From<DataDirError> for ServeError {
 impl From<DeviceError> for ServeError {
     fn from(error: DeviceError) -> Self {
         Self::Device(error)
+    }
+}
+
+impl From<LogError> for ServeError {
+    fn from(error: LogError) -> Self {
+        Self::Log(error)
     }
 }
 
@@ -189,10 +189,7 @@ impl std::fmt::Display for ServeError {
                 f,
                 "the memory budget has room for {cores_max} cores, not {cores}; raise --memory or lower --cores"
             ),
-            Self::Log { option, path, error } => {
-                let path = path.display();
-                write!(f, "cannot write to {path}: {error}; give a file in a folder that is there, with --{option}")
-            }
+            Self::Log(error) => write!(f, "{error}"),
             Self::Device(error) => write!(f, "{error}"),
             Self::NoVolume { number } => {
                 write!(f, "the store has no volume {number}; `stria info` lists them")

@@ -20,7 +20,7 @@ use std::{
 };
 
 use rustls::ServerConfig;
-use stria_base::{CoreId, VolumeId};
+use stria_base::{CoreId, Credentials, VolumeId};
 use stria_meta::Consensus;
 use stria_runtime::{InboxReceiver, inbox, mesh};
 use stria_s3::RouteConfig;
@@ -28,23 +28,21 @@ use stria_store::{Geometry, StoreError};
 use tokio::sync::mpsc as control_queue;
 
 use crate::{
-    admin::{About, access::RootAccess, startup::Early},
-    config::{self, ClusterConfig, Config, IoBackend, SECRET_FILE, machine, tls::CertificateFiles},
-    conn::proxy::Proxies,
-    context::Shared,
+    admin::{volume_watch::Watched, About, access::RootAccess, startup::Early},
+    config::{self, ClusterConfig, Config, IoBackend, machine, tls::CertificateFiles},
+    context::{Shared, control::CONTROL_QUEUE, cores::Cores, lease::MetadataLease, proxies::Proxies},
     datadir::{
-        self, Credentials, DataDir, DataDirError, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
+        self, DataDir, DataDirError, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
         volumes::{OpenError, VolumePath},
     },
     identity::{Fixed, keyring::Keyring},
     server::{
         banner::Banner,
         cluster::{NodeRecord, Seat, welcome::Common},
-        control::{CONTROL_QUEUE, Control, Cores, MetadataLease, Moment},
+        control::{Control, Moment},
         data_core::{Ready, Start},
         memory::MemoryShares,
         ports::bind,
-        volume_watch::Watched,
     },
     telemetry::logs::{Logs, Writers},
 };
@@ -59,7 +57,6 @@ pub mod lifecycle;
 pub mod memory;
 pub mod ports;
 pub mod slots;
-pub mod volume_watch;
 
 pub use error::ServeError;
 
@@ -536,7 +533,7 @@ fn bucket_pgs(config: &Config, pg_count: u16) -> u16 {
 struct Started {
     threads: Vec<thread::JoinHandle<std::io::Result<bool>>>,
     inboxes: Cores,
-    requests: control_queue::Receiver<crate::server::control::ControlRequest>,
+    requests: control_queue::Receiver<crate::context::control::ControlRequest>,
     ready: mpsc::Receiver<(CoreId, Result<Ready, OpenError>)>,
 }
 

@@ -4,3 +4,4 @@ pub mod hot_keys;
 pub mod logs;
 pub mod metrics;
 pub mod process;
+pub mod sample;

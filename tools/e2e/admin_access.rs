@@ -8,7 +8,8 @@ use std::{
     thread,
 };
 
-use stria::{cli::admin_client, config::Secret, datadir::Credentials};
+use stria_admin::client;
+use stria_base::{Credentials, Secret};
 
 use crate::{
     client::*,
@@ -42,7 +43,7 @@ fn send(port: u16, request: &str) -> u16 {
 
 fn order_as_root(port: u16, path: &str) -> u16 {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
-    admin_client::order(([127, 0, 0, 1], port).into(), "POST", path, &root).expect("a response").0
+    client::request_signed(([127, 0, 0, 1], port).into(), "POST", path, &root).expect("a response").0
 }
 
 #[test]

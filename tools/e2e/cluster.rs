@@ -2,7 +2,8 @@
 
 use std::{process::Command, thread};
 
-use stria::{cli::admin_client, config::Secret, datadir::Credentials};
+use stria_admin::client;
+use stria_base::{Credentials, Secret};
 
 use crate::{
     client::*,
@@ -251,7 +252,7 @@ fn a_store_with_objects_becomes_a_cluster() {
 pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
     let address = ([127, 0, 0, 1], node.ports.admin).into();
-    let (status, text) = admin_client::order(address, method, path, &root).expect("an answer");
+    let (status, text) = client::request_signed(address, method, path, &root).expect("an answer");
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
 }
 

@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use stria::{cli::admin_client, config::Secret, datadir::Credentials};
+use stria_admin::client;
+use stria_base::{Credentials, Secret};
 
 use crate::{
     client::*,
@@ -98,7 +99,7 @@ fn locks_are_for_whom_a_policy_lets_and_many_may_wait() {
         let key = Credentials { access_key: ann.0.into(), secret_key: Secret(ann.1.into()) };
         let (address, path) =
             (([127, 0, 0, 1], one.ports.admin).into(), format!("/cluster/locks/{name}?owner=a"));
-        admin_client::order(address, "POST", &path, &key).expect("an answer").0
+        client::request_signed(address, "POST", &path, &key).expect("an answer").0
     };
     assert_eq!(claim("ann.job"), 403);
     let policy = allowing(r#"["stria:UseLock"]"#, r#"["arn:stria:stria:::lock/ann.*"]"#);

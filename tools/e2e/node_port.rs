@@ -8,11 +8,8 @@ use std::{
 };
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use stria::{
-    config::Secret,
-    server::cluster::identity::{Identity, authority_key, name_of_any, of_newcomer},
-};
-use stria_base::CoreId;
+use stria::server::cluster::identity::{Identity, authority_key, name_of_any, of_newcomer};
+use stria_base::{CoreId, Secret};
 use stria_env::net::Frame;
 use stria_pg::FORMS;
 use stria_placement::NodeId;

@@ -9,16 +9,13 @@ use std::{
 };
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use stria::{
-    cli::admin_client,
-    config::Secret,
-    server::cluster::{
-        ENTRANCE,
-        identity::{name_of_any, of_newcomer},
-        token::Token,
-    },
+use stria::server::cluster::{
+    ENTRANCE,
+    identity::{name_of_any, of_newcomer},
+    token::Token,
 };
-use stria_base::{CoreId, checksum::crc32c};
+use stria_admin::client;
+use stria_base::{CoreId, Secret, checksum::crc32c};
 use stria_http::base64;
 use stria_rpc::frame::preamble;
 
@@ -73,7 +70,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     put("/joined", "").send_to(one.ports.s3).expect(200);
     put("/joined/before", "written before").send_to(two.ports.s3).expect(200);
     let address = ([127, 0, 0, 1], one.ports.admin).into();
-    let unsigned = admin_client::ask_status(address, "POST", "/cluster/token").expect("an answer");
+    let unsigned = client::request(address, "POST", "/cluster/token").expect("an answer");
     assert!(unsigned.0 == 403 && unsigned.1.contains("root credentials"), "{unsigned:?}");
     let made: serde_json::Value = serde_json::from_str(&cluster(&one, &["token", "--json"])).expect("JSON");
     let token = made["token"].as_str().expect("a token");

@@ -16,6 +16,7 @@ pub mod map;
 pub mod quota;
 pub mod random;
 pub mod throttle;
+pub mod secret;
 pub mod units;
 pub mod versioning;
 
@@ -27,5 +28,6 @@ pub use map::{FixedMap, FixedSet};
 pub use quota::{Amount, Quotas};
 pub use random::Random;
 pub use throttle::{ByteThrottle, Throttle};
+pub use secret::{Credentials, Secret};
 pub use units::{GIB, KIB, MIB};
 pub use versioning::Versioning;

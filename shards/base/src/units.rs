@@ -20,6 +20,21 @@ pub const fn align_up(bytes: u64, align: u64) -> u64 {
     }
 }
 
+/// Formats a size in the largest binary unit that fits, with at most one decimal: `1.5 GiB`.
+#[must_use]
+pub fn print_size(bytes: u64) -> String {
+    let units = [("TiB", 40u32), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    for (name, shift) in units {
+        let unit = 1u64 << shift;
+        if bytes >= unit {
+            let whole = bytes / unit;
+            let tenths = (bytes % unit) * 10 / unit;
+            return if tenths == 0 { format!("{whole} {name}") } else { format!("{whole}.{tenths} {name}") };
+        }
+    }
+    format!("{bytes} B")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,10 +13,11 @@ use std::{
     time::Duration,
 };
 
+use stria_admin::client::AdminClient;
 use stria_store::{BACKUP_HOLD_TTL_NS, VolumeImage};
 
 use super::BackupError;
-use crate::{admin::backup::Begun, cli::admin_client::AdminClient};
+use crate::admin::backup::Begun;
 
 /// Pause between two renewals.
 const RENEW_PAUSE: Duration = Duration::from_nanos(BACKUP_HOLD_TTL_NS / 5);

@@ -13,17 +13,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_admin::client::{AdminClient, AdminError};
+use stria_base::units::print_size;
 use stria_store::VolumeImage;
 
 use self::{copier::Copier, lease::Lease};
 use crate::{
-    cli::{
-        admin_client::{AdminClient, AdminError},
-        info,
-        offline::open_meta,
+    cli::info,
+    config::Config,
+    datadir::{
+        self, DataDir, DataDirError, INCOMPLETE, SECRET_FILE, StoreRecord, VolumeRecord, open_meta,
+        volumes::VolumePath,
     },
-    config::{Config, SECRET_FILE, print_size},
-    datadir::{self, DataDir, DataDirError, INCOMPLETE, StoreRecord, VolumeRecord, volumes::VolumePath},
     server::{self, ServeError, cluster, wait_for_last_writes},
 };
 
@@ -187,7 +188,7 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done,
         }
         Err(DataDirError::Held { .. }) => {
             let admin = info::admin_port(config).map_err(BackupError::Refused)?;
-            let (lease, images) = Lease::begin(AdminClient::new(admin, config))?;
+            let (lease, images) = Lease::begin(info::connect(admin, config))?;
             // The database of buckets is copied after the volumes' images (what to copy of each volume) were taken, so
             // that it has every bucket whose rows are in the images, unless the bucket was deleted meanwhile.
             let part = copy_meta(&datadir::meta_path(data)?, &target)?;

@@ -6,6 +6,8 @@ use std::{fmt, path::Path, time::Duration};
 
 use clap::ArgMatches;
 use serde_json::{Map, Value};
+use stria_admin::client;
+use stria_base::Secret;
 use stria_http::percent::{Keep, encode};
 use stria_s3::{
     checksum::{Algorithm, Hasher},
@@ -15,8 +17,7 @@ use stria_sigv4::sign::{Request, Signer};
 use ureq::Agent;
 
 use crate::{
-    cli::admin_client,
-    config::{Secret, tls},
+    config::tls,
     datadir::{DataDir, DataDirError, read_credentials},
 };
 
@@ -170,7 +171,7 @@ fn server_of(data: &Path) -> Option<String> {
     let is_store = data.join("store.json").exists();
     let held = is_store.then(|| DataDir::hold(data))?;
     let Err(DataDirError::Held { pid, admin: Some(admin), .. }) = held else { return None };
-    let health: Value = serde_json::from_str(&admin_client::ask(admin, "GET", "/health").ok()?).ok()?;
+    let health: Value = serde_json::from_str(&client::call(admin, "GET", "/health").ok()?).ok()?;
     let is_holder = health["pid"].as_u64() == pid.map(u64::from);
     health["s3"].as_str().filter(|_| is_holder).map(str::to_owned)
 }

@@ -235,7 +235,7 @@ fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     client.ask("PutAccessKeyLimit", &fields)?;
     let words = [
         (requests > 0).then(|| format!("{requests} requests")),
-        (bytes > 0).then(|| crate::config::print_size(bytes)),
+        (bytes > 0).then(|| stria_base::units::print_size(bytes)),
     ];
     let words: Vec<String> = words.into_iter().flatten().collect();
     let line = match words.is_empty() {

@@ -149,7 +149,7 @@ fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Said, Troubl
     let mut fields = vec![("Resource", target)];
     fields.extend(numbers.iter().filter_map(|(name, number)| Some((*name, number.as_deref()?))));
     client.ask("PutQuota", &fields)?;
-    let most = [bytes.map(crate::config::print_size), objects.map(|number| format!("{number} objects"))];
+    let most = [bytes.map(stria_base::units::print_size), objects.map(|number| format!("{number} objects"))];
     let most: Vec<String> = most.into_iter().flatten().collect();
     let lines = vec![
         format!("{} may hold up to {}. What is there already stays.", name(target), most.join(" and ")),

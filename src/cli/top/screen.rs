@@ -13,8 +13,8 @@ use ratatui::{
     widgets::{Block, Row, Table as Widget},
 };
 
-use super::{INTERVAL, Sample, view};
-use crate::cli::table::Table;
+use super::{INTERVAL, view};
+use crate::{cli::table::Table, telemetry::sample::Sample};
 
 /// Shows samples that `ask` gets from the server, one after the other.
 pub fn run(ask: &dyn Fn() -> Result<Sample, String>) -> Result<(), String> {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::{CoreSample, Sample};
 use crate::{
     cli::table::Table,
     host::phases::Phase,
     telemetry::{
         hot_keys::HotKey,
         metrics::{Histogram, OperationCount, Phases},
+        sample::{CoreSample, Sample},
     },
 };
 

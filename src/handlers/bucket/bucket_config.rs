@@ -15,12 +15,9 @@ use stria_s3::{
 
 use super::default_config;
 use crate::{
-    auth,
+    auth::{self, request::Request},
     conn::{body::Body, failure::Failure, reply::Reply},
-    handlers::{
-        Request,
-        object::{lifecycle, store_body::read_document},
-    },
+    handlers::object::{lifecycle, store_body::read_document},
 };
 
 /// Largest number of configurations on one page of a listing, as in S3.

@@ -9,9 +9,9 @@ use stria_s3::{ErrorCode, Op, S3Error, config::settings::POLICY, response::polic
 
 use super::bucket_config;
 use crate::{
-    auth::{Target, conditions::Facts, required_access},
+    auth::{Target, conditions::Facts, request::Request, required_access},
     conn::{body::Body, failure::Failure, reply::Reply},
-    handlers::{Request, object::store_body::read_document},
+    handlers::object::store_body::read_document,
 };
 
 /// A caller has to send this header to store a policy that locks the caller out of further policy changes.

@@ -8,13 +8,7 @@ use stria_http::{Head, response};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
 
-use crate::{
-    conn::{
-        failure::Failure,
-        reply::{Reply, field},
-    },
-    handlers::Request,
-};
+use crate::{auth::request::Request, conn::{failure::Failure, reply::{Reply, field, write_cors}}};
 
 /// The CORS rule that applies to a browser's request, for the headers of its answer; `None` without `Origin` or a matching
 /// rule.
@@ -51,25 +45,9 @@ pub fn preflight(request: &Request<'_>) -> Result<Reply, Failure> {
     let found = cors.allowed(&CorsRequest { origin, method, headers });
     let rule = found.ok_or(ErrorCode::AccessForbidden)?;
     Ok(to.empty(200, |out| {
-        write(out, &rule);
+        write_cors(out, &rule);
         if !rule.headers.is_empty() {
             field(out, "Access-Control-Allow-Headers", rule.headers.as_bytes());
         }
     }))
-}
-
-/// Writes the header lines that a CORS rule adds to an answer.
-pub fn write(out: &mut response::Head<'_>, rule: &Allowed) {
-    field(out, "Access-Control-Allow-Origin", rule.origin.as_bytes());
-    field(out, "Access-Control-Allow-Methods", rule.methods.as_bytes());
-    if !rule.expose.is_empty() {
-        field(out, "Access-Control-Expose-Headers", rule.expose.as_bytes());
-    }
-    if let Some(seconds) = &rule.max_age {
-        field(out, "Access-Control-Max-Age", seconds.as_bytes());
-    }
-    if rule.origin != "*" {
-        out.constant("Access-Control-Allow-Credentials", "true");
-    }
-    out.constant("Vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
 }

@@ -17,14 +17,13 @@ use stria_s3::{
 
 use super::bucket_config;
 use crate::{
-    auth::{Target, check, check_creation, required_access},
+    auth::{Target, check, check_creation, request::Request, required_access},
     conn::{
         body::Body,
         failure::Failure,
         reply::{Reply, field},
     },
     handlers::{
-        Request,
         health::RESERVED_BUCKET,
         object::{object_lock, store_body::read_document},
     },

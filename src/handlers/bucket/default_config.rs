@@ -3,9 +3,8 @@
 use stria_s3::{S3Error, Scope, State, response::unset_document};
 
 use crate::{
-    auth::find,
+    auth::{find, request::Request},
     conn::{failure::Failure, reply::Reply},
-    handlers::Request,
 };
 
 /// Checks that the bucket exists, and also the object when the request names one, then answers that nothing is set.

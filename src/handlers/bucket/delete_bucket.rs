@@ -9,9 +9,9 @@ use stria_meta::{Bucket, Command, ControlError, MetaError};
 use stria_s3::{ErrorCode, S3Error, minio};
 
 use crate::{
+    auth::request::Request,
     conn::{error_map::s3_error, failure::Failure, reply::Reply},
     context::{Changed, CoreState},
-    handlers::Request,
 };
 
 /// Pause before another attempt to end a deletion, nanoseconds.

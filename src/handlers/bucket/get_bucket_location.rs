@@ -3,8 +3,8 @@
 use stria_s3::response::bucket_location;
 
 use crate::{
+    auth::request::Request,
     conn::{failure::Failure, reply::Reply},
-    handlers::Request,
 };
 
 /// Answers with the region (LocationConstraint) that the bucket was made with.

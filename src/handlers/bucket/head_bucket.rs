@@ -4,11 +4,11 @@ use stria_meta::Bucket;
 use stria_s3::{Op, region, route::Route};
 
 use crate::{
+    auth::request::Request,
     conn::{
         failure::Failure,
         reply::{Reply, field},
     },
-    handlers::Request,
 };
 
 const REGION: &str = "x-amz-bucket-region";

@@ -9,9 +9,8 @@ use stria_s3::{
 };
 
 use crate::{
-    auth,
+    auth::{self, request::Request},
     conn::{failure::Failure, reply::Reply},
-    handlers::Request,
 };
 
 /// Answers with the buckets of the caller's account, in order of their names; the operator sees all. A caller

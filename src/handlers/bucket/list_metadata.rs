@@ -12,12 +12,9 @@ use stria_s3::{
 };
 
 use crate::{
-    auth::{Target, check, denied, required_access},
+    auth::{Target, check, denied, request::Request, required_access},
     conn::failure::Failure,
-    handlers::{
-        Request,
-        object::{encryption, object_meta::stored_headers},
-    },
+    handlers::object::{encryption, object_meta::stored_headers},
 };
 
 /// Most entries on a page with metadata. Each costs a look-up and up to about 20 KiB of XML.

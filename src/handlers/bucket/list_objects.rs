@@ -20,12 +20,9 @@ use stria_s3::{
 
 use super::list_metadata;
 use crate::{
-    auth::Owners,
+    auth::{Owners, request::Request},
     conn::{failure::Failure, reply::Reply},
-    handlers::{
-        Request,
-        object::object_meta::{checksum_type, wire_algorithm, wire_class},
-    },
+    handlers::object::object_meta::{checksum_type, wire_algorithm, wire_class},
     host::phases::Phase,
 };
 

@@ -14,9 +14,9 @@ use stria_s3::{
 
 use super::bucket_config;
 use crate::{
-    auth::{Target, check, check_terms, required_access},
+    auth::{Target, check, check_terms, request::Request, required_access},
     conn::{body::Body, failure::Failure, reply::Reply},
-    handlers::{Request, object::store_body::read_document},
+    handlers::object::store_body::read_document,
 };
 
 /// The name of the bucket configuration that holds the tags.

@@ -21,14 +21,14 @@ use stria_sigv4::PayloadMode;
 
 use super::cors;
 use crate::{
-    auth,
+    auth::{self, request::Request},
     conn::{
-        ConnectionInput, body_of,
+        ConnectionInput, Outcome, body_of,
         failure::Failure,
         reply::{Reply, ReplyTo, field},
     },
     context::CoreState,
-    handlers::{Outcome, Request, object::get_object::send_object, refused},
+    handlers::{object::get_object::send_object, refused},
     host::phases::Phase,
 };
 

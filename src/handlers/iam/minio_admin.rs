@@ -24,20 +24,19 @@ use crate::{
     COMMIT,
     auth::{self, caller::CallerContext},
     conn::{
-        ConnectionInput,
+        ConnectionInput, Outcome,
         body::Body,
         body_of,
         failure::Failure,
         rate_limit,
         reply::{Reply, ReplyTo},
     },
-    context::{Asker, CoreState},
+    context::{Asker, CoreState, control::ControlRequest},
     datadir::random_text,
-    handlers::{Outcome, health, object::store_body::read_admin_call, refused},
+    handlers::{health, object::store_body::read_admin_call, refused},
     host::phases::Phase,
     identity::sessions::token_of,
     qos::Errand,
-    server::control::ControlRequest,
     telemetry::metrics::{bucket_sums, rooms},
 };
 

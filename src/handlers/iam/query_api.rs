@@ -16,16 +16,16 @@ use stria_s3::{ErrorCode, config::settings::POLICY};
 
 use super::quotas;
 use crate::{
-    auth,
+    auth::{self, request::Request},
     conn::{body::Body, failure::Failure, rate_limit, reply::Reply},
+    context::control::ControlRequest,
     datadir::random_text,
-    handlers::{Request, object::store_body::read_form},
+    handlers::object::store_body::read_form,
     identity::{
         oidc::{Reachable, TokenFault},
         sessions::token_of,
     },
     qos::Errand,
-    server::control::ControlRequest,
 };
 
 /// What comes of a request: an answer, an error in the form of these services, or one that S3 has too.

@@ -9,11 +9,8 @@ use stria_meta::{Bucket, Command, Snapshot};
 
 use super::query_api::change;
 use crate::{
-    conn::failure::Failure,
-    handlers::{
-        Request,
-        quota_reservation::{ask_use, used},
-    },
+    auth::request::Request, conn::failure::Failure, handlers::quota_reservation::ask_use,
+    telemetry::metrics::usage::used,
 };
 
 /// What ARNs of buckets begin with.

@@ -4,8 +4,8 @@ use stria_engine::calls::AbortUpload;
 use stria_s3::request::AbortMultipartUpload;
 
 use crate::{
+    auth::request::Request,
     conn::{failure::Failure, reply::Reply},
-    handlers::Request,
 };
 
 /// Aborts an upload: one log record deletes the upload and its parts.

@@ -19,10 +19,13 @@ use stria_s3::{
 
 use super::upload_part::check_algorithm;
 use crate::{
-    auth::may_use_upload,
+    auth::{
+        may_use_upload,
+        request::{Request, name_key},
+    },
     conn::{body::Body, failure::Failure, reply::Reply},
     handlers::{
-        Request, acl, name_key,
+        acl,
         object::{
             new_object::Made,
             object_lock,

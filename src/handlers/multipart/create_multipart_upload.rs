@@ -8,12 +8,13 @@ use stria_env::Env;
 use stria_s3::{checksum::ChecksumType, request::CreateMultipartUpload, response::create_upload};
 
 use crate::{
+    auth::request::Request,
     conn::{
         failure::Failure,
         reply::{Reply, field},
     },
     handlers::{
-        Request, acl,
+        acl,
         object::{
             encryption, lifecycle, object_lock,
             object_meta::{put_content, stored_algorithm},

@@ -11,14 +11,16 @@ use stria_s3::{
 };
 
 use crate::{
-    auth::Owners,
+    auth::{
+        Owners,
+        request::{Request, parse_upload_id},
+    },
     conn::{failure::Failure, reply::Reply},
     handlers::{
-        Request,
         acl::of_completed,
         bucket::list_objects::{pgs_of, rolled_up, shorten},
         object::object_meta::{checksum_type, wire_algorithm, wire_class},
-        parse_upload_id, print_upload_id,
+        print_upload_id,
     },
 };
 

@@ -7,10 +7,10 @@ use stria_s3::{
 };
 
 use crate::{
-    auth::Owners,
+    auth::{Owners, request::Request},
     conn::{failure::Failure, reply::Reply},
     handlers::{
-        Request, acl,
+        acl,
         object::{
             lifecycle,
             object_meta::{checksum_type, wire_algorithm, wire_checksum, wire_class},

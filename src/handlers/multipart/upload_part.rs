@@ -11,13 +11,13 @@ use stria_s3::{
 };
 
 use crate::{
+    auth::request::Request,
     conn::{
         body::Body,
         failure::Failure,
         reply::{Reply, field},
     },
     handlers::{
-        Request,
         object::{
             encryption,
             object_meta::{stored_checksum, wire_algorithm, wire_checksum},

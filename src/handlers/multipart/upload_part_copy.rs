@@ -14,9 +14,9 @@ use stria_s3::{
 
 use super::upload_part::asked_algorithm;
 use crate::{
+    auth::request::Request,
     conn::{failure::Failure, reply::Reply, stream::ObjectStream},
     handlers::{
-        Request,
         object::{
             copy_object::{SOURCE_VERSION_HEADER, find_source, plain_hasher},
             encryption,

@@ -27,9 +27,12 @@ use super::{
     versions,
 };
 use crate::{
-    auth::{Target, check, check_terms, check_write, look_up, required_access},
-    conn::{failure::Failure, reply::Reply, stream::ObjectStream},
-    handlers::{Request, name_key},
+    auth::{
+        Target, check, check_terms, check_write, look_up,
+        request::{Request, name_key},
+        required_access,
+    },
+    conn::{failure::Failure, reply::Reply, stream::ObjectStream, version_id::parse_version},
     host::env::PinGuard,
     identity::keyring::BodyKeys,
 };
@@ -53,7 +56,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     }
     let copies_tags = wanted.tagging_directive == Directive::Copy;
     if copies_tags && !found.meta.tags.is_empty() {
-        let version = versions::parse(wanted.source.version_id.as_deref())?;
+        let version = parse_version(wanted.source.version_id.as_deref())?;
         let source =
             Target { key: Some(&wanted.source.key), version, object: Some(&found.meta), ..Target::BUCKET };
         check(request, &source_bucket, required_access::READ_TAGS, &source)?;
@@ -111,7 +114,7 @@ pub async fn find_source(
     key: Option<&ClientKey>,
 ) -> Result<(Arc<Bucket>, ObjectLocator, Found, Held), Failure> {
     let bucket = request.bucket_named(&source.bucket)?;
-    let version = versions::parse(source.version_id.as_deref())?;
+    let version = parse_version(source.version_id.as_deref())?;
     check(
         request,
         &bucket,

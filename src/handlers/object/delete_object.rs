@@ -11,27 +11,28 @@ use stria_s3::{S3Error, conditions::DeleteConditions, request::DeleteObject};
 
 use super::{object_lock, object_meta::match_condition, versions};
 use crate::{
-    auth::Target,
+    auth::{Target, request::Request},
     conn::{
         failure::Failure,
         reply::{Reply, field},
+        version_id::{parse_version, print_version},
     },
     context::CoreState,
-    handlers::{Request, acl},
+    handlers::acl,
 };
 
 /// Deletes the object or one version of it, or puts a delete marker over the object. The deletion of a missing key
 /// succeeds too.
 pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = DeleteObject::parse(request.route, request.head)?;
-    let version = versions::parse(wanted.version_id.as_deref())?;
+    let version = parse_version(wanted.version_id.as_deref())?;
     let condition = condition(&wanted.conditions)?;
     let bucket = request.bucket()?;
     let bypass = object_lock::bypasses(request, bucket, &Target { version, ..Target::of(request) });
     let call = Deletion::new(request, bucket, request.locator(bucket), (version, condition), bypass);
     let deleted = call.run(request.state).await?;
     Ok(request.to.empty(204, |out| {
-        let id = deleted.version.map(versions::print).or(wanted.version_id);
+        let id = deleted.version.map(print_version).or(wanted.version_id);
         if let Some(id) =
             id.filter(|_| bucket.settings.versioning != Versioning::Off || deleted.is_delete_marker)
         {

@@ -16,9 +16,14 @@ use super::{
     versions,
 };
 use crate::{
-    auth::{Target, check_deletes},
-    conn::{body::Body, error_map::s3_error, failure::Failure, reply::Reply},
-    handlers::Request,
+    auth::{Target, check_deletes, request::Request},
+    conn::{
+        body::Body,
+        error_map::s3_error,
+        failure::Failure,
+        reply::Reply,
+        version_id::{parse_version, print_version},
+    },
 };
 
 /// Longest time for which keys are checked before other tasks of the core get a turn, nanoseconds.
@@ -70,7 +75,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
         .iter()
         .map(|result| {
             let deleted = result.as_ref().ok().filter(|deleted| deleted.is_delete_marker);
-            deleted.and_then(|deleted| deleted.version).map(versions::print)
+            deleted.and_then(|deleted| deleted.version).map(print_version)
         })
         .collect();
     let outcomes =
@@ -103,6 +108,6 @@ fn signer_for_batch(request: &Request<'_>, bucket: &str, entries: &[DeleteEntry]
 fn checked(entry: &DeleteEntry) -> Result<(VersionSelector, WriteCondition), S3Error> {
     entry.check()?;
     // A single deletion answers InvalidArgument.
-    let version = versions::parse(entry.version_id.as_deref()).map_err(|_| ErrorCode::NoSuchVersion)?;
+    let version = parse_version(entry.version_id.as_deref()).map_err(|_| ErrorCode::NoSuchVersion)?;
     Ok((version, condition(&entry.conditions)?))
 }

@@ -17,8 +17,8 @@ use stria_s3::{
 use stria_sse::{Kek, KeyEnvelope, Method};
 
 use crate::{
+    auth::request::Request,
     conn::{failure::Failure, reply::field},
-    handlers::Request,
     identity::keyring::{BodyKeys, KMS_KEY_DEFAULT, Sealing},
 };
 

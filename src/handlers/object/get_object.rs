@@ -20,13 +20,12 @@ use super::{
     versions,
 };
 use crate::{
-    auth::find,
+    auth::{find, request::Request},
     conn::{
         failure::Failure,
         reply::{Reply, ReplyBody, field},
         stream::ObjectStream,
     },
-    handlers::Request,
     host::env::PinGuard,
 };
 

@@ -16,12 +16,11 @@ use super::{
     versions,
 };
 use crate::{
-    auth::find,
+    auth::{find, request::Request},
     conn::{
         failure::Failure,
         reply::{Reply, field},
     },
-    handlers::Request,
 };
 
 /// Answers with attributes of an object, without reading its body.

@@ -16,7 +16,7 @@ use stria_http::{
 use stria_meta::Bucket;
 use stria_s3::S3Error;
 
-use crate::{conn::reply::field, handlers::Request};
+use crate::{auth::request::Request, conn::reply::field};
 
 /// Header that says from which size on objects change their storage class by lifecycle rules, and its only supported value.
 const MINIMUM: (&str, &str) = ("x-amz-transition-default-minimum-object-size", "all_storage_classes_128K");

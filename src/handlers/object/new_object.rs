@@ -28,8 +28,9 @@ use super::{
     versions,
 };
 use crate::{
-    conn::{failure::Failure, reply::field},
-    handlers::{Request, acl, name_key, quota_reservation::Room},
+    auth::request::{Request, name_key},
+    conn::{failure::Failure, reply::field, version_id::print_version},
+    handlers::{acl, quota_reservation::Room},
     identity::keyring::Sealing,
 };
 
@@ -123,7 +124,7 @@ impl<'r> Made<'r> {
         // While versioning is suspended a write replaces the null version, and S3 does not name that version in the answer.
         let is_enabled = self.bucket.settings.versioning == Versioning::Enabled;
         if let Some(version) = self.version.filter(|version| is_enabled || !version.is_null) {
-            field(out, "x-amz-version-id", versions::print(version).as_bytes());
+            field(out, "x-amz-version-id", print_version(version).as_bytes());
         }
         encryption::write(out, &self.meta.seal, self.key);
         let ruled = Ruled::of(self.bucket, &self.meta);

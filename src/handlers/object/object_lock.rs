@@ -23,13 +23,18 @@ use stria_s3::{
 
 use super::{store_body::read_document, versions};
 use crate::{
-    auth::{Target, check, conditions::remaining_days, find, find_version, required_access},
+    auth::{
+        Target, check,
+        conditions::remaining_days,
+        find, find_version,
+        request::{Request, name_key, requested_version},
+        required_access,
+    },
     conn::{
         body::Body,
         failure::Failure,
         reply::{Reply, field},
     },
-    handlers::{Request, name_key},
 };
 
 /// First configurations of a bucket that is created with object lock.
@@ -100,7 +105,7 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
     let xml = read_document(request, body).await?;
     let bucket = request.bucket()?;
     settings(bucket)?;
-    let version = versions::wanted(request)?;
+    let version = requested_version(request)?;
     let locator = request.locator(bucket);
     let (found, _) = find_version(request, bucket, version, false).await?;
     let target = Target { version, object: Some(&found.meta), ..Target::of(request) };

@@ -9,9 +9,12 @@ use stria_s3::config::tags::{OBJECT_TAGS_MAX, TagSet, parse_document, write_tagg
 
 use super::{store_body::read_document, versions};
 use crate::{
-    auth::{Target, check, find, find_version, required_access},
+    auth::{
+        Target, check, find, find_version,
+        request::{Request, name_key, requested_version},
+        required_access,
+    },
     conn::{body::Body, failure::Failure, reply::Reply},
-    handlers::{Request, name_key},
 };
 
 /// Answers with the tags of an object; the document is empty when the object has none.
@@ -28,7 +31,7 @@ pub async fn get_object_tagging(request: &Request<'_>) -> Result<Reply, Failure>
 /// Replaces the tags of an object.
 pub async fn put_object_tagging(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
-    let version = versions::wanted(request)?;
+    let version = requested_version(request)?;
     let (found, _) = find_version(request, bucket, version, false).await?;
     let tags = parse_document(&read_document(request, body).await?, OBJECT_TAGS_MAX)?;
     // The policy may decide by the new tags, which are known only now.
@@ -41,7 +44,7 @@ pub async fn put_object_tagging(request: &Request<'_>, body: &mut Body<'_>) -> R
 /// Removes the tags of an object.
 pub async fn delete_object_tagging(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
-    let version = versions::wanted(request)?;
+    let version = requested_version(request)?;
     let (found, _) = find_version(request, bucket, version, false).await?;
     set(request, bucket, (version, found), &TagSet::default(), 204).await
 }

@@ -28,14 +28,13 @@ use super::{
     store_body::{Destination, Pieces, from_pieces},
 };
 use crate::{
-    auth,
+    auth::{self, request::Request},
     conn::{
         body::Body,
         failure::Failure,
         rate_limit,
         reply::{Reply, field},
     },
-    handlers::Request,
     qos::Holder,
 };
 

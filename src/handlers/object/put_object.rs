@@ -12,12 +12,12 @@ use super::{
     store_body::{Destination, from_request, payload_sha256},
 };
 use crate::{
+    auth::request::Request,
     conn::{
         body::Body,
         failure::Failure,
         reply::{Reply, field},
     },
-    handlers::Request,
 };
 
 /// Stores an object: receives the body, makes it durable, then writes the row of the object.

@@ -20,9 +20,10 @@ use stria_sse::{CHUNK_BYTES, Encryptor, PLAIN_BYTES, TAG_BYTES, encrypted_bytes}
 use stria_store::{NewBody, StoreError};
 
 use crate::{
+    auth::request::Request,
     conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
     context::CoreState,
-    handlers::{Request, quota_reservation::Room},
+    handlers::quota_reservation::Room,
     host::{env::RealEnv, phases::Phase},
     identity::keyring::{Sealing, seal_whole},
     qos::{Hold, Holder, Pool},

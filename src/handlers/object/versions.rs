@@ -20,50 +20,20 @@ use stria_s3::{
 
 use super::object_meta::{checksum_type, wire_algorithm, wire_class};
 use crate::{
-    auth::Owners,
+    auth::{Owners, request::Request},
     conn::{
         failure::Failure,
         reply::{Reply, field},
+        version_id::{parse_version, print_version},
     },
-    handlers::{
-        Request,
-        bucket::{
-            list_metadata,
-            list_objects::{page_of_cores, shorten},
-        },
+    handlers::bucket::{
+        list_metadata,
+        list_objects::{page_of_cores, shorten},
     },
 };
 
 /// Approximate length of the XML of one listed version, bytes.
 const ENTRY_XML_BYTES: usize = 450;
-
-/// A version id as clients see it: 32 hex digits, or `null`.
-pub fn print(version: Version) -> String {
-    if version.is_null { "null".to_owned() } else { format!("{:032x}", version.id.0) }
-}
-
-/// Parses the version id of a request; a request without one means the current version.
-///
-/// # Errors
-/// `InvalidArgument` for a text that is no version id of this server.
-pub fn parse(text: Option<&str>) -> Result<VersionSelector, S3Error> {
-    let Some(text) = text else { return Ok(VersionSelector::Current) };
-    if text == "null" {
-        return Ok(VersionSelector::Null);
-    }
-    let hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let id = u128::from_str_radix(text, 16).ok().filter(|_| hex);
-    let bad = || S3Error::argument("Invalid version id specified", "versionId", text.as_bytes());
-    id.map(|id| VersionSelector::Id(VersionId(id))).ok_or_else(bad)
-}
-
-/// The version that the request's query names; the current one when it names none.
-///
-/// # Errors
-/// `InvalidArgument` for a text that is no version id of this server.
-pub fn wanted(request: &Request<'_>) -> Result<VersionSelector, S3Error> {
-    parse(request.version_id()?.as_deref())
-}
 
 /// Writes the header `x-amz-version-id`, but only in a bucket that has or had versions.
 pub fn write_id(out: &mut response::Head<'_>, bucket: &Bucket, version: Option<Version>) {
@@ -78,7 +48,7 @@ pub fn write_id_as(
     version: Option<Version>,
 ) {
     match version {
-        Some(version) => field(out, name, print(version).as_bytes()),
+        Some(version) => field(out, name, print_version(version).as_bytes()),
         None if bucket.settings.versioning != Versioning::Off => field(out, name, b"null"),
         None => {}
     }
@@ -92,7 +62,7 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
         (None, _) => None,
         (Some(key), None) => Some((key.as_bytes().into(), None)),
         (Some(key), Some(marker)) => {
-            let id = match parse(Some(marker))? {
+            let id = match parse_version(Some(marker))? {
                 VersionSelector::Id(id) => Some(id),
                 _ => null_of(request, bucket, key).await?,
             };
@@ -153,7 +123,7 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
 }
 
 fn id_of((id, head): &(VersionId, RowHead)) -> String {
-    print(Version { id: *id, is_null: head.is_null })
+    print_version(Version { id: *id, is_null: head.is_null })
 }
 
 fn row<'r>(

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use stria_base::CoreId;
+use stria_base::{CoreId, Secret};
 use stria_env::{
     Env, Net,
     net::{Frame, LinkError, LinkReceiver, LinkSender},
@@ -22,7 +22,6 @@ use stria_runtime::{Backend, CoreConfig, Inbox, InboxReceiver, inbox, run};
 
 use super::RealNet;
 use crate::{
-    config::Secret,
     host::env::RealEnv,
     server::cluster::identity::{Identity, PROOF_BYTES},
 };

@@ -6,7 +6,7 @@ use stria_meta::{Command, Consensus, ControlError, SingleNode, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
 use super::{Member, Seat, status::Status};
-use crate::server::control::MetadataLease;
+use crate::context::lease::MetadataLease;
 
 /// Longest time that a graceful shutdown waits for other nodes to take over primaries.
 const STEP_BACK_MAX: Duration = Duration::from_secs(6);

@@ -20,6 +20,7 @@ use std::{
 
 use aws_lc_rs::hmac;
 use socket2::{Domain, Socket, Type};
+use stria_base::Secret;
 use stria_meta::Consensus;
 use tokio::{
     net::UdpSocket,
@@ -27,7 +28,6 @@ use tokio::{
 };
 
 use super::{Me, identity};
-use crate::config::Secret;
 
 const MAGIC: [u8; 8] = *b"stria/b1";
 const MESSAGE_BYTES: usize = 11;

@@ -19,10 +19,9 @@ use rustls::{
     server::{ParsedCertificate, WebPkiClientVerifier},
     version::TLS13,
 };
+use stria_base::Secret;
 use stria_placement::NodeId;
 use zeroize::Zeroizing;
-
-use crate::config::Secret;
 
 /// The protocol of links between nodes, as TLS negotiates it.
 const PROTOCOL: &[u8] = b"stria-node/1";

@@ -45,7 +45,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_base::CoreId;
+use stria_base::{CoreId, Credentials, Secret};
 use stria_meta::{Command, Consensus, MetaStore, RaftNode, Snapshot, raft::RaftThread};
 use stria_node::hex;
 use stria_pg::FORMS;
@@ -66,9 +66,10 @@ use self::{
     welcome::{Common, Derived},
 };
 use crate::{
-    config::{ClusterConfig, Discovery, Secret},
-    datadir::{self, Credentials, DataDir, DataDirError},
-    server::{ServeError, control::MetadataLease},
+    config::{ClusterConfig, Discovery},
+    context::lease::MetadataLease,
+    datadir::{self, DataDir, DataDirError},
+    server::ServeError,
 };
 
 pub use control_plane::ControlPlane;

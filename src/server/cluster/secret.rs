@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::Secret;
+use stria_base::Secret;
 
 /// Length of 32 bytes in hex, and in base64 without padding.
 const HEX_LENGTH: usize = 64;

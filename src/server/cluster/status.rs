@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use stria_base::ids::pg_in_bucket;
+use stria_base::{Secret, ids::pg_in_bucket};
 use stria_meta::{Command, Consensus, ControlError, MetaError, MetaStoreError, RaftNode, Snapshot};
 use stria_placement::{
     ClusterMap, DEFAULT_WEIGHT, MapChange, MapError, NodeId, NodeState, PgMapping, REPLICATION_FACTOR,
@@ -27,7 +27,7 @@ use super::{
     slowness::in_ms,
     token::{self, Token},
 };
-use crate::{cli::table::Table, config::Secret, server::control::MetadataLease};
+use crate::{cli::table::Table, context::lease::MetadataLease};
 
 /// The most unavailable buckets that the status names, and the most PGs and buckets in its text.
 const BUCKETS_MAX: usize = 1_000;

@@ -15,13 +15,12 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stria_base::checksum::crc32c;
+use stria_base::{Secret, checksum::crc32c};
 use stria_http::base64;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::identity::{self, KEY_BYTES};
-use crate::config::Secret;
 
 /// How long a token is good, seconds.
 pub const LIFE_S: u64 = 3_600;

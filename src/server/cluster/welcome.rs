@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, io, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use stria_base::hash::hash64;
+use stria_base::{Credentials, Secret, hash::hash64};
 use stria_sse::RootKeys;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -28,8 +28,8 @@ use super::{
 };
 use crate::{
     admin::signature::now_unix_s,
-    config::{ClusterConfig, Discovery, Secret},
-    datadir::{Credentials, DataDir, DataDirError, read_credentials, read_file},
+    config::{ClusterConfig, Discovery},
+    datadir::{DataDir, DataDirError, read_credentials, read_file},
     server::ServeError,
 };
 

@@ -22,7 +22,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Cores, MetadataLease};
+use crate::context::{cores::Cores, lease::MetadataLease};
 
 /// Longest time between two verifications of the stored state.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -138,7 +138,7 @@ mod tests {
     use stria_meta::{MetaError, SingleNode};
 
     use super::*;
-    use crate::{cli::offline::open_meta, server::control::CoreMessage};
+    use crate::{context::cores::CoreMessage, datadir::open_meta};
 
     #[tokio::test]
     async fn answers_wait_for_the_cores_refusals_too() {

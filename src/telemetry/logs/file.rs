@@ -10,20 +10,7 @@ use std::{
 };
 
 use super::writer::Target;
-
-/// When a log file is moved aside, and how many such files are kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rotation {
-    /// Largest length of the file, bytes; `None` when it may grow for ever.
-    pub bytes_max: Option<u64>,
-    /// Number of older files that are kept: `FILE.1` is the newest.
-    pub kept: u32,
-}
-
-impl Rotation {
-    /// The file grows for ever, unless somebody else moves it aside.
-    pub const NEVER: Self = Self { bytes_max: None, kept: 0 };
-}
+use crate::config::Rotation;
 
 /// A file that lines are appended to.
 pub struct LogFile {

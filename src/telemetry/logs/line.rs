@@ -6,15 +6,7 @@
 use std::io::Write;
 
 use super::Value;
-
-/// How the lines of a log look.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// `name=value`, in quotes where the value needs them.
-    Text,
-    /// One JSON object.
-    Json,
-}
+use crate::config::Format;
 
 impl Format {
     /// Appends a line to `out`. `fields` shows each field to the function that it gets.

@@ -19,16 +19,10 @@ use stria_s3::{Op, Route, S3Error, Scope};
 pub use self::escape::EscapingWriter;
 pub use self::{
     collector::Collector,
-    file::{LogFile, Output, Rotation},
-    line::Format,
+    file::{LogFile, Output},
     writer::{Batch, Target, Writer},
 };
-use crate::{
-    config::{AuditLog, ObserveConfig},
-    host::{env::RealEnv, phases::Phase},
-    server::ServeError,
-    telemetry::metrics::Served,
-};
+use crate::{config::{AuditLog, Format, ObserveConfig, Rotation}, host::{env::RealEnv, phases::Phase}, telemetry::metrics::Served};
 
 /// Lines wait at most this long on their core, nanoseconds.
 const GATHER_NS: u64 = 100_000_000;
@@ -269,16 +263,35 @@ pub struct Logs {
     threads: Vec<(Writer, JoinHandle<()>)>,
 }
 
+/// A log cannot be started.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    /// The log file cannot be opened.
+    #[error("cannot write to {}: {error}\nhint: set --{option} to a file in an existing directory", path.display())]
+    Open {
+        /// The option that names the file.
+        option: &'static str,
+        /// The path of the file.
+        path: PathBuf,
+        /// The cause.
+        #[source]
+        error: std::io::Error,
+    },
+    /// The writer thread cannot be spawned.
+    #[error("cannot start the log writer thread: {0}")]
+    Thread(#[source] std::io::Error),
+}
+
 impl Logs {
     /// Opens the logs that the options ask for.
     ///
     /// # Errors
     /// When a file cannot be opened.
-    pub fn start(config: &ObserveConfig) -> Result<Self, ServeError> {
+    pub fn start(config: &ObserveConfig) -> Result<Self, LogError> {
         let mut logs = Self::default();
         let open = |option, path: &PathBuf, rotation| match LogFile::open(path, rotation) {
             Ok(file) => Ok(Box::new(file) as Box<dyn Target>),
-            Err(error) => Err(ServeError::Log { option, path: path.clone(), error }),
+            Err(error) => Err(LogError::Open { option, path: path.clone(), error }),
         };
         if let Some(path) = &config.request_log {
             let target: Box<dyn Target> = match config.takes_output() {
@@ -302,8 +315,8 @@ impl Logs {
         name: &'static str,
         format: Format,
         target: Box<dyn Target>,
-    ) -> Result<Writer, ServeError> {
-        let (writer, thread) = Writer::start(name, format, target).map_err(ServeError::Reactor)?;
+    ) -> Result<Writer, LogError> {
+        let (writer, thread) = Writer::start(name, format, target).map_err(LogError::Thread)?;
         self.threads.push((writer.clone(), thread));
         Ok(writer)
     }

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::line::Format;
+use crate::config::Format;
 
 /// Largest number of batches that wait for the thread. One is hardly longer than 32 KiB.
 const BATCHES_MAX: usize = 128;

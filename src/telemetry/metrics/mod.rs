@@ -7,6 +7,7 @@ mod cluster;
 mod histogram;
 mod node;
 mod page;
+pub mod usage;
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,8 +26,9 @@ use stria_store::{StoreStats, VolumeUsage};
 pub use self::{
     cluster::cluster,
     histogram::Histogram,
-    node::{VolumeRoom, bucket_sums, buckets, node, rooms},
+    node::{buckets, node},
     page::prometheus,
+    usage::{VolumeRoom, bucket_sums, rooms},
 };
 use crate::{
     host::phases::{Phase, Timing},
@@ -55,9 +57,9 @@ pub struct Served {
 /// Counters of a core's S3 traffic.
 #[derive(Default)]
 pub struct Counters {
-    by_operation: RefCell<BTreeMap<Op, OperationCount>>,
+    pub(crate) by_operation: RefCell<BTreeMap<Op, OperationCount>>,
     /// How long the phases of requests took, in the order of [`Phase::ALL`].
-    phases: RefCell<Phases>,
+    pub(crate) phases: RefCell<Phases>,
     /// Which keys are asked for most, while somebody wants to know.
     pub hot_keys: HotKeys,
     /// Number of requests that named no S3 operation.
@@ -217,48 +219,4 @@ pub struct BucketsReport {
     pub snapshot: Arc<Snapshot>,
     /// What each bucket with rows has on the core.
     pub used: Vec<BucketUsage>,
-}
-
-impl crate::context::CoreState {
-    /// Says what the buckets have on this core.
-    #[must_use]
-    pub fn report_buckets(&self) -> BucketsReport {
-        let snapshot = self.snapshot.borrow().clone();
-        BucketsReport { snapshot, used: self.router.engine().bucket_use() }
-    }
-
-    /// Copies this core's counters.
-    #[must_use]
-    pub fn report(&self) -> CoreReport {
-        let runtime = self.env.runtime();
-        let counters = &self.counters;
-        CoreReport {
-            core: runtime.id().0,
-            operations: counters
-                .by_operation
-                .borrow()
-                .iter()
-                .map(|(op, count)| (op.name(), *count))
-                .collect(),
-            phases: *counters.phases.borrow(),
-            unrouted: counters.unrouted.get(),
-            under_way: counters.under_way.get(),
-            connections: u64::from(self.connections.get()),
-            accepted: counters.accepted.get(),
-            refused: counters.refused.get(),
-            gave_way: self.shares.gave_way.get(),
-            handshakes_failed: counters.handshakes_failed.get(),
-            cache: self.router.engine().cache().borrow().stats(),
-            calls: self.router.calls(),
-            bucket_changes: counters.bucket_changes.get(),
-            events: self.events.counts(),
-            lifecycle: std::array::from_fn(|deed| counters.lifecycle[deed].get()),
-            runtime: runtime.stats(),
-            store: self.router.engine().store().stats(),
-            lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
-            volumes: self.router.engine().store().volume_usage(),
-            pg_count: self.shared.pg_count,
-            uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
-        }
-    }
 }

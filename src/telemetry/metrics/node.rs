@@ -2,23 +2,21 @@
 //!
 //! Invariant: what is not known is left out of the page. Runs on the control thread.
 
-use std::{collections::BTreeMap, fmt::Write};
+use std::{collections::BTreeMap, fmt::Write, path::Path};
 
 use stria_base::{Amount, BucketId};
 use stria_meta::{Bucket, Snapshot};
 use stria_store::VolumeUsage;
 
-use super::{BucketsReport, CoreReport, page::begin};
+use super::{BucketsReport, CoreReport, bucket_sums, page::begin};
 use crate::{
     COMMIT,
-    handlers::quota_reservation::used,
-    server::volume_watch::Watched,
-    telemetry::{logs::Writers, process},
+    telemetry::{logs::Writers, metrics::usage::used, process},
 };
 
 /// Appends the figures of this process, of its logs of requests, and of the file systems with its files; `memory_bytes` is its
 /// memory budget.
-pub fn node(out: &mut String, memory_bytes: u64, watched: &[Watched], logs: &Writers) {
+pub fn node(out: &mut String, memory_bytes: u64, file_systems: &[(&Path, (u64, u64))], logs: &Writers) {
     let (name, version) = ("stria_build_info", env!("CARGO_PKG_VERSION"));
     begin(out, name, "Always 1; the labels say which release runs.", "gauge");
     let _ = writeln!(out, "{name}{{version=\"{version}\",commit=\"{COMMIT}\"}} 1");
@@ -39,10 +37,8 @@ pub fn node(out: &mut String, memory_bytes: u64, watched: &[Watched], logs: &Wri
         );
         let _ = writeln!(out, "{name} {}", log.dropped());
     }
-    let rooms: Vec<_> = watched
-        .iter()
-        .filter_map(|file| Some((label(&file.path().to_string_lossy()), file.room()?)))
-        .collect();
+    let rooms: Vec<_> =
+        file_systems.iter().map(|(path, room)| (label(&path.to_string_lossy()), *room)).collect();
     let metrics: [(_, _, fn((u64, u64)) -> u64); 2] = [
         ("stria_file_system_bytes", "Size of the file system with this file of the store.", |(_, all)| all),
         (
@@ -62,43 +58,6 @@ pub fn node(out: &mut String, memory_bytes: u64, watched: &[Watched], logs: &Wri
 /// Escapes the value of a label.
 fn label(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-/// How full a volume is.
-pub struct VolumeRoom {
-    /// Id of the core that owns the volume.
-    pub core: u16,
-    /// Number of the volume.
-    pub volume: u16,
-    /// Size of the volume, with what it can still grow by, bytes.
-    pub bytes: u64,
-    /// Bytes of it that are free.
-    pub free_bytes: u64,
-}
-
-/// How full the volumes of all cores are. Volumes that are files usually lie on one file system: each counts its share of what is
-/// left there, so that the sums are right.
-pub fn rooms(reports: &[CoreReport]) -> Vec<VolumeRoom> {
-    let all = || reports.iter().flat_map(|report| report.volumes.iter().map(|volume| (report.core, volume)));
-    let growing = all().filter(|(_, volume)| volume.growable_bytes > 0).count().max(1) as u64;
-    let room = |(core, volume): (u16, &VolumeUsage)| {
-        let share = volume.growable_bytes / growing;
-        let (bytes, free_bytes) = (volume.total_bytes + share, volume.free_bytes + share);
-        VolumeRoom { core, volume: volume.volume.0, bytes, free_bytes }
-    };
-    all().map(room).collect()
-}
-
-/// What each bucket has on all cores together: the number of its objects, and its stored bytes.
-pub fn bucket_sums(reports: &[BucketsReport]) -> Vec<(&Bucket, (u64, u64))> {
-    let Some(first) = reports.first() else { return Vec::new() };
-    let mut sums = BTreeMap::<BucketId, (u64, u64)>::new();
-    for used in reports.iter().flat_map(|report| &report.used) {
-        let (objects, bytes) = sums.entry(used.bucket).or_default();
-        (*objects, *bytes) = (*objects + used.objects, *bytes + used.body_bytes);
-    }
-    let sum = |bucket: &Bucket| sums.get(&bucket.bucket_id()).copied().unwrap_or_default();
-    first.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket))).collect()
 }
 
 /// Appends what each bucket has, and the quotas, from the reports of all cores.

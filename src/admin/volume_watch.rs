@@ -19,7 +19,7 @@ use std::{
 
 use stria_base::VolumeId;
 
-use crate::{datadir::volumes::VolumePath, server::control::Cores};
+use crate::{context::cores::Cores, datadir::volumes::VolumePath};
 
 /// Pause between two checks of the files. A file that is not found by two checks in a row is lost.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

@@ -90,7 +90,7 @@ impl MetadataLease {
     }
 
     /// Renews the lease until the process ends.
-    pub(super) async fn keep_renewed(&self, consensus: &impl Consensus) {
+    pub(crate) async fn keep_renewed(&self, consensus: &impl Consensus) {
         let Some(node) = self.0.node else { return };
         let (mut published, mut states) = (consensus.published().subscribe(), consensus.snapshots());
         let mut was_serving = true;

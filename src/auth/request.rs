@@ -1,0 +1,181 @@
+//! An authenticated S3 request, as authorization and the handlers see it.
+
+use std::{net::IpAddr, rc::Rc, sync::Arc};
+
+use bytes::Bytes;
+use stria_accounts::Identity;
+use stria_base::ids::pg_of;
+use stria_bucket::ANONYMOUS_ID;
+use stria_engine::{
+    calls::{ObjectLocator, UploadLocator},
+    keys::UploadId,
+    object::VersionSelector,
+};
+use stria_http::{
+    Head, Method,
+    percent::{Keep, encode},
+};
+use stria_iam::{Budget, Principal};
+use stria_meta::Bucket;
+use stria_s3::{ErrorCode, Op, Route, S3Error, State, config::tags::TagSet};
+use stria_sigv4::PayloadMode;
+use stria_store::StoreError;
+
+use crate::{
+    conn::{failure::Failure, reply::ReplyTo, version_id::parse_version},
+    context::{Asker, CoreState},
+    identity::Identities,
+};
+
+/// A request as its handler sees it.
+pub struct Request<'a> {
+    /// State of the core that serves the request.
+    pub state: &'a Rc<CoreState>,
+    /// The head of the request.
+    pub head: &'a Head,
+    /// The operation, bucket, key and query that the request names.
+    pub route: &'a Route<'a>,
+    /// How the head declares the body: its SHA-256, signed chunks, or nothing.
+    pub payload: PayloadMode,
+    /// Builds the answer to the request.
+    pub to: &'a ReplyTo<'a>,
+    /// All identities at the time at which the request was admitted.
+    pub identities: &'a Identities,
+    /// The identity that signed the request; `None` for an anonymous request.
+    pub signer: Option<&'a Identity>,
+    /// The bucket that the request names; `None` when it does not exist.
+    pub named_bucket: Option<&'a Arc<Bucket>>,
+    /// Tags from the request's body or from the copied object; `None` until they are known. Tags in a header of the request are
+    /// not here, but parsed where they are needed.
+    pub tags: Option<&'a TagSet>,
+    /// Address of the client; `None` when it is not known.
+    pub peer: Option<IpAddr>,
+    /// TLS version of the connection; `None` for plain HTTP.
+    pub tls_version: Option<&'static str>,
+    /// The budget that all policy evaluations of the request share.
+    pub budget: &'a Budget,
+}
+
+impl Request<'_> {
+    /// The bucket that the request names.
+    ///
+    /// # Errors
+    /// `NoSuchBucket`
+    pub fn bucket(&self) -> Result<&Arc<Bucket>, S3Error> {
+        self.named_bucket.ok_or_else(|| no_such_bucket(self.route.bucket()))
+    }
+
+    /// A bucket other than the request's own; the caller is not authorised for it yet.
+    ///
+    /// # Errors
+    /// `NoSuchBucket`
+    pub fn bucket_named(&self, name: &str) -> Result<Arc<Bucket>, S3Error> {
+        self.state.bucket(name).ok_or_else(|| no_such_bucket(name))
+    }
+
+    /// Whoever asks for a change with this request.
+    pub fn asker(&self) -> Asker<'_> {
+        Asker { holder: self.to.holder, head: self.head, signer: self.signer }
+    }
+
+    /// The identity that signed the request.
+    ///
+    /// # Errors
+    /// `AccessDenied` for an anonymous request.
+    pub fn signer(&self) -> Result<&Identity, S3Error> {
+        self.signer.ok_or_else(|| ErrorCode::AccessDenied.into())
+    }
+
+    /// The request's signer as a principal of policies and access control lists; `None` for an anonymous request.
+    pub fn principal(&self) -> Option<&Principal> {
+        self.signer.map(|identity| &identity.principal)
+    }
+
+    /// Whether the signer is the operator or belongs to the account that owns the bucket.
+    pub fn owns(&self, bucket: &Bucket) -> bool {
+        stria_bucket::authorize::owns(self.principal(), &bucket.owner)
+    }
+
+    /// Canonical id of the owner of an object that this request writes.
+    pub fn writer<'b>(&'b self, bucket: &'b Bucket) -> &'b str {
+        match self.principal() {
+            None => ANONYMOUS_ID,
+            Some(principal) if principal.is_known_as(&bucket.owner) => &bucket.owner,
+            Some(principal) => &principal.canonical_id,
+        }
+    }
+
+    /// Placement group, bucket and key of the request's object.
+    pub fn locator(&self, bucket: &Bucket) -> ObjectLocator {
+        self.place_of(bucket, self.route.key())
+    }
+
+    /// Placement group, bucket and key of any object of a bucket.
+    pub fn place_of(&self, bucket: &Bucket, key: &str) -> ObjectLocator {
+        let id = bucket.bucket_id();
+        let pg = pg_of(id, key.as_bytes(), bucket.pgs, self.state.shared.pg_count);
+        ObjectLocator { pg, bucket: id, key: Bytes::copy_from_slice(key.as_bytes()) }
+    }
+
+    /// The place of a multipart upload of the request's key, once the caller is authorised to use it.
+    ///
+    /// # Errors
+    /// `NoSuchUpload` for a malformed id, `AccessDenied` when the caller may not use the upload.
+    pub async fn upload(&self, bucket: &Bucket, id: &str) -> Result<UploadLocator, Failure> {
+        let upload = UploadLocator { locator: self.locator(bucket), id: parse_upload_id(id)? };
+        super::check_upload(self, bucket, &upload).await?;
+        Ok(upload)
+    }
+
+    /// The version id in the request's query; `None` when there is none.
+    ///
+    /// # Errors
+    /// `InvalidArgument` when the version id is empty.
+    pub fn version_id(&self) -> Result<Option<String>, S3Error> {
+        stria_s3::request::version_id(self.route.query)
+    }
+
+    /// The scheme of this server's URLs: `http`, or `https`.
+    pub fn scheme(&self) -> &'static str {
+        if self.state.shared.is_tls { "https" } else { "http" }
+    }
+
+    /// URL of a key in the request's bucket, with the host that the client used.
+    pub fn location_of(&self, key: &str) -> String {
+        let (host, mut path) = (String::from_utf8_lossy(self.head.host()), Vec::new());
+        encode(key.as_bytes(), Keep::Slash, &mut path);
+        let path = String::from_utf8_lossy(&path);
+        match self.route.virtual_host {
+            true => format!("{}://{host}/{path}", self.scheme()),
+            false => format!("{}://{host}/{}/{path}", self.scheme(), self.route.bucket()),
+        }
+    }
+}
+
+pub(crate) fn no_such_bucket(name: &str) -> S3Error {
+    S3Error::from(ErrorCode::NoSuchBucket).with("BucketName", name.as_bytes())
+}
+
+pub(crate) fn parse_upload_id(text: &str) -> Result<UploadId, S3Error> {
+    let hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let id = u128::from_str_radix(text, 16).ok().filter(|_| hex);
+    id.map(UploadId).ok_or_else(|| S3Error::from(ErrorCode::NoSuchUpload).with("UploadId", text.as_bytes()))
+}
+
+/// Adds the key to the error `NoSuchKey`, as S3 does; other errors stay as they are.
+pub(crate) fn name_key(error: Failure, key: &str) -> Failure {
+    match error {
+        Failure::Error(error) if error.code == ErrorCode::NoSuchKey => {
+            Failure::Error(error.with("Key", key.as_bytes()))
+        }
+        other => other,
+    }
+}
+
+/// The version that the request's query names; the current one when it names none.
+///
+/// # Errors
+/// `InvalidArgument` for a text that is no version id of this server.
+pub fn requested_version(request: &Request<'_>) -> Result<VersionSelector, S3Error> {
+    parse_version(request.version_id()?.as_deref())
+}

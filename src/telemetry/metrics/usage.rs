@@ -1,0 +1,65 @@
+//! Sums the space usage that the cores report, per volume, bucket and quota.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use stria_base::{Amount, BucketId};
+use stria_engine::BucketUsage;
+use stria_meta::{Bucket, Snapshot};
+use stria_store::VolumeUsage;
+
+use super::{BucketsReport, CoreReport};
+
+/// How full a volume is.
+pub struct VolumeRoom {
+    /// Id of the core that owns the volume.
+    pub core: u16,
+    /// Number of the volume.
+    pub volume: u16,
+    /// Size of the volume, with what it can still grow by, bytes.
+    pub bytes: u64,
+    /// Bytes of it that are free.
+    pub free_bytes: u64,
+}
+
+/// How full the volumes of all cores are. Volumes that are files usually lie on one file system: each counts its share of what is
+/// left there, so that the sums are right.
+pub fn rooms(reports: &[CoreReport]) -> Vec<VolumeRoom> {
+    let all = || reports.iter().flat_map(|report| report.volumes.iter().map(|volume| (report.core, volume)));
+    let growing = all().filter(|(_, volume)| volume.growable_bytes > 0).count().max(1) as u64;
+    let room = |(core, volume): (u16, &VolumeUsage)| {
+        let share = volume.growable_bytes / growing;
+        let (bytes, free_bytes) = (volume.total_bytes + share, volume.free_bytes + share);
+        VolumeRoom { core, volume: volume.volume.0, bytes, free_bytes }
+    };
+    all().map(room).collect()
+}
+
+/// What each bucket has on all cores together: the number of its objects, and its stored bytes.
+pub fn bucket_sums(reports: &[BucketsReport]) -> Vec<(&Bucket, (u64, u64))> {
+    let Some(first) = reports.first() else { return Vec::new() };
+    let mut sums = BTreeMap::<BucketId, (u64, u64)>::new();
+    for used in reports.iter().flat_map(|report| &report.used) {
+        let (objects, bytes) = sums.entry(used.bucket).or_default();
+        (*objects, *bytes) = (*objects + used.objects, *bytes + used.body_bytes);
+    }
+    let sum = |bucket: &Bucket| sums.get(&bucket.bucket_id()).copied().unwrap_or_default();
+    first.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket))).collect()
+}
+
+/// What the buckets of every quota have together, by the quota's ARN. `used` has what the buckets have on each core.
+pub fn used<'u>(
+    snapshot: &Snapshot,
+    used: impl Iterator<Item = &'u BucketUsage>,
+) -> BTreeMap<Arc<str>, Amount> {
+    let quotas = &snapshot.quotas;
+    let mut sums: BTreeMap<Arc<str>, Amount> =
+        quotas.limits.keys().map(|arn| (arn.clone(), Amount::default())).collect();
+    for bucket in used {
+        for arn in quotas.of_bucket.get(&bucket.bucket).into_iter().flatten() {
+            if let Some(sum) = sums.get_mut(arn) {
+                *sum = sum.plus(Amount { bytes: bucket.body_bytes, objects: bucket.objects });
+            }
+        }
+    }
+    sums
+}

@@ -1,0 +1,56 @@
+//! The sample that `/top` returns. `stria top` shows the difference between two samples.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    hot_keys::HotKey,
+    metrics::{CoreReport, OperationCount, Phases, rooms},
+    process,
+};
+
+/// What a server counted until a moment.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Sample {
+    /// How long the server had run, seconds.
+    pub uptime_s: f64,
+    /// What each core counted.
+    pub cores: Vec<CoreSample>,
+    /// The keys that are asked for most. A key may be there for several cores.
+    pub hot_keys: Vec<HotKey>,
+}
+
+/// What one core counted until a moment.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CoreSample {
+    /// Id of the core.
+    pub core: u16,
+    /// Processor time that its thread took, seconds; `None` when the kernel does not say.
+    pub cpu_s: Option<f64>,
+    /// Number of open connections.
+    pub connections: u64,
+    /// Number of requests that were being served.
+    pub under_way: u64,
+    /// What was counted of each operation, by its name.
+    pub operations: Vec<(String, OperationCount)>,
+    /// How long the phases of requests took.
+    pub phases: Phases,
+    /// For each volume of the core its number, all its bytes with those it can grow by, and the free ones among them.
+    pub volumes: Vec<(u16, u64, u64)>,
+}
+
+/// Makes a sample of what the cores reported.
+#[must_use]
+pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_keys: Vec<HotKey>) -> Sample {
+    let rooms = rooms(reports);
+    let of_core = |core| rooms.iter().filter(move |room| room.core == core);
+    let cores = reports.iter().map(|report| CoreSample {
+        core: report.core,
+        cpu_s: process::cpu_of_thread(&format!("core-{}", report.core)),
+        connections: report.connections,
+        under_way: report.under_way,
+        operations: report.operations.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
+        phases: report.phases,
+        volumes: of_core(report.core).map(|room| (room.volume, room.bytes, room.free_bytes)).collect(),
+    });
+    Sample { uptime_s, cores: cores.collect(), hot_keys }
+}
