@@ -16,7 +16,7 @@ use stria::{
     config::{self, Config, LogLevel},
     server::{self, cluster},
 };
-use stria_admin::client::{self, AdminClient};
+use stria_admin::client::{self};
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
     layer::SubscriberExt,

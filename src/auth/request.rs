@@ -12,14 +12,13 @@ use stria_engine::{
     object::VersionSelector,
 };
 use stria_http::{
-    Head, Method,
+    Head,
     percent::{Keep, encode},
 };
 use stria_iam::{Budget, Principal};
 use stria_meta::Bucket;
-use stria_s3::{ErrorCode, Op, Route, S3Error, State, config::tags::TagSet};
+use stria_s3::{ErrorCode, Route, S3Error, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
-use stria_store::StoreError;
 
 use crate::{
     conn::{failure::Failure, reply::ReplyTo, version_id::parse_version},

@@ -15,7 +15,7 @@ use std::{
 
 use stria_base::{BucketId, CoreId, VolumeId};
 use stria_engine::keys;
-use stria_meta::{MetaStore, MetaStoreError};
+use stria_meta::MetaStore;
 use stria_runtime::{CoreConfig, SlabConfig, run};
 use stria_store::{
     FlushMethod, MigrationPhase, PgState, Replayed, Store, StoreConfig, StoreError, SyncPolicy, Volumes,

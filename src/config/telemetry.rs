@@ -90,5 +90,3 @@ impl Rotation {
     /// The file grows for ever, unless somebody else moves it aside.
     pub const NEVER: Self = Self { bytes_max: None, kept: 0 };
 }
-
-

@@ -1,7 +1,7 @@
 //! Tests of the options: which source of a value wins, which values are refused, and what the messages say.
 
 use super::*;
-use crate::{server::cluster::token::Token, datadir::SECRET_FILE};
+use crate::{datadir::SECRET_FILE, server::cluster::token::Token};
 
 fn from(flags: &[&str], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let command = flags_command(clap::Command::new("stria").no_binary_name(true), None);

@@ -18,20 +18,17 @@ pub fn parse_size(text: &str) -> Option<u64> {
     number.checked_mul(1 << shift)
 }
 
-/// Number of seconds that a text such as `90s`, `15m`, `12h`, `14d` or `30` means; `None` when the text is no time.
+/// Parses a duration such as `90s`, `15m`, `1h30m` or `14d` into whole seconds. A bare number means
+/// seconds.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit_s = match unit.trim() {
-        "" | "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit_s)
+    // `humantime` reads `M` as months, which is too easily confused with `m`.
+    if text.contains(['M', '+']) {
+        return None;
+    }
+    let with_unit = || humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() == 0);
+    text.parse().ok().or_else(|| with_unit().map(|time| time.as_secs()))
 }
 
 /// Writes a number of seconds for people, in the largest unit that is exact.

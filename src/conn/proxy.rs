@@ -4,11 +4,9 @@
 use crate::context::proxies::address;
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use stria_http::Head;
-use stria_iam::Network;
 use stria_runtime::{RecvBuf, TcpStream};
 
 const V1_START: &[u8] = b"PROXY ";

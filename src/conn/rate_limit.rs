@@ -2,11 +2,11 @@
 //!
 //! Invariant: what a key may do is counted by its keeper alone (`stria_pg::limits`), and each core takes some of it in advance. Too many requests are refused; bytes wait until it is their time. Runs on the accepting core.
 
-use std::{cell::RefCell, collections::BTreeMap, num::NonZeroU64, rc::Rc};
+use std::{num::NonZeroU64, rc::Rc};
 
 use stria_accounts::{Identity, Rate};
 use stria_env::Env;
-use stria_pg::limits::{Ask, Given, KEYS_MAX, Told, Wanted};
+use stria_pg::limits::{Ask, Given, Told, Wanted};
 use stria_s3::{ErrorCode, S3Error};
 
 use crate::{

@@ -14,24 +14,12 @@ pub(crate) mod object;
 pub mod quota_reservation;
 pub mod receipt;
 
-use std::{net::IpAddr, rc::Rc, sync::Arc};
+use std::rc::Rc;
 
-use bytes::Bytes;
-use stria_accounts::Identity;
-use stria_base::ids::pg_of;
-use stria_bucket::ANONYMOUS_ID;
-use stria_engine::{
-    calls::{ObjectLocator, UploadLocator},
-    keys::UploadId,
-};
-use stria_http::{
-    Head, Method,
-    percent::{Keep, encode},
-};
-use stria_iam::{Budget, Principal};
-use stria_meta::Bucket;
-use stria_s3::{ErrorCode, Op, Route, S3Error, State, config::tags::TagSet};
-use stria_sigv4::PayloadMode;
+use stria_engine::keys::UploadId;
+use stria_http::{Head, Method};
+use stria_iam::Budget;
+use stria_s3::{ErrorCode, Op, S3Error, State};
 use stria_store::StoreError;
 
 use crate::{
@@ -45,9 +33,9 @@ use crate::{
         rate_limit,
         reply::{Reply, ReplyTo},
     },
-    context::{Asker, CoreState},
+    context::CoreState,
     host::phases::Phase,
-    identity::{Identities, sessions::token_of},
+    identity::sessions::token_of,
     qos::{Hold, Pool},
 };
 

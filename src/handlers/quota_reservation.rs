@@ -3,7 +3,7 @@
 //! Invariant: a write has its room before its body is taken, on the core that will have its row. `stria_engine::quota` counts, and
 //! `stria_pg::limits` divides. Runs on the accepting core.
 
-use std::{collections::BTreeMap, rc::Rc, sync::Arc};
+use std::rc::Rc;
 
 use stria_base::Amount;
 use stria_engine::{
@@ -12,7 +12,6 @@ use stria_engine::{
     quota::{GetBucketUsage, QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
 use stria_env::{Env, sync::join_all};
-use stria_meta::Snapshot;
 use stria_pg::limits::{Ask, Outcome, Shortfall, Told};
 use stria_s3::{ErrorCode, S3Error};
 

@@ -28,7 +28,7 @@ use stria_store::{Geometry, StoreError};
 use tokio::sync::mpsc as control_queue;
 
 use crate::{
-    admin::{volume_watch::Watched, About, access::RootAccess, startup::Early},
+    admin::{About, access::RootAccess, startup::Early, volume_watch::Watched},
     config::{self, ClusterConfig, Config, IoBackend, machine, tls::CertificateFiles},
     context::{Shared, control::CONTROL_QUEUE, cores::Cores, lease::MetadataLease, proxies::Proxies},
     datadir::{

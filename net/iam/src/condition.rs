@@ -6,6 +6,7 @@
 
 use std::{borrow::Cow, cmp::Ordering, net::IpAddr};
 
+use ipnet::IpNet;
 use stria_base::date::parse_iso;
 
 use crate::{
@@ -116,10 +117,7 @@ const NARROW_ADDRESSES_MAX: u64 = 16 << 24;
 
 /// An IP network: all addresses that share their first bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network {
-    address: IpAddr,
-    prefix_bits: u32,
-}
+pub struct Network(IpNet);
 
 impl Condition {
     /// Compiles a condition from an operator, a condition key and the wanted values.
@@ -364,22 +362,13 @@ impl Network {
         };
         let address: IpAddr = address.parse().ok()?;
         let all_bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = bits.unwrap_or(all_bits);
-        (prefix_bits <= all_bits).then_some(Self { address, prefix_bits })
+        IpNet::new(address, bits.unwrap_or(all_bits)).ok().map(Self)
     }
 
     /// Whether an address is in the network. An IPv4 address must not be given in its IPv6 form (`::ffff:…`).
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        match (self.address, address) {
-            (IpAddr::V4(ours), IpAddr::V4(theirs)) => {
-                (ours.to_bits() ^ theirs.to_bits()).leading_zeros() >= self.prefix_bits
-            }
-            (IpAddr::V6(ours), IpAddr::V6(theirs)) => {
-                (ours.to_bits() ^ theirs.to_bits()).leading_zeros() >= self.prefix_bits
-            }
-            _ => false,
-        }
+        self.0.contains(&address)
     }
 
     /// Whether IPv4 networks have so many addresses together that a grant to them counts as public: each network may be
@@ -387,10 +376,8 @@ impl Network {
     /// are not counted, because a policy has no room for enough of them.
     pub(crate) fn cover_all_addresses<'n>(networks: impl Iterator<Item = &'n Self>) -> bool {
         let range = |network: &Self| {
-            let IpAddr::V4(address) = network.address else { return None };
-            let bytes = 1u64 << (32 - network.prefix_bits);
-            let first = u64::from(address.to_bits()) / bytes * bytes;
-            Some((first, first + bytes))
+            let IpNet::V4(network) = network.0 else { return None };
+            Some((u64::from(network.network().to_bits()), u64::from(network.broadcast().to_bits()) + 1))
         };
         let mut ranges: Vec<(u64, u64)> = networks.filter_map(range).collect();
         ranges.sort_unstable();
@@ -404,6 +391,6 @@ impl Network {
 
     /// Whether the network is so small that S3 does not count a grant to it as public.
     fn is_narrow(&self) -> bool {
-        self.prefix_bits >= if self.address.is_ipv4() { 8 } else { 32 }
+        self.0.prefix_len() >= if self.0.addr().is_ipv4() { 8 } else { 32 }
     }
 }

@@ -15,8 +15,8 @@ pub mod limits;
 pub mod map;
 pub mod quota;
 pub mod random;
-pub mod throttle;
 pub mod secret;
+pub mod throttle;
 pub mod units;
 pub mod versioning;
 
@@ -27,7 +27,7 @@ pub use ids::{BucketId, CoreId, DataId, PgId, VolumeId};
 pub use map::{FixedMap, FixedSet};
 pub use quota::{Amount, Quotas};
 pub use random::Random;
-pub use throttle::{ByteThrottle, Throttle};
 pub use secret::{Credentials, Secret};
+pub use throttle::{ByteThrottle, Throttle};
 pub use units::{GIB, KIB, MIB};
 pub use versioning::Versioning;

@@ -10,7 +10,6 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-
 /// The root user's access key and secret key.
 #[derive(Clone, Debug)]
 pub struct Credentials {

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_admin::client::{AdminClient, AdminError};
+use stria_admin::client::AdminError;
 use stria_base::units::print_size;
 use stria_store::VolumeImage;
 

@@ -277,7 +277,7 @@ impl Client {
             session_token: self.signing.session_token.as_deref(),
         };
         let hash = Hasher::of(Algorithm::Sha256, form).digest;
-        let hash: String = hash.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = const_hex::encode(hash.as_bytes());
         let now = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
         signer.sign(&mut signed, &hash, now).expect("the path has no escapes");
         let mut request = self.agent.post(format!("{}/", self.endpoint));

@@ -156,8 +156,7 @@ fn make_room(client: &Client, arn: &str) -> Result<(), Trouble> {
     let number = |version: &&Value| text(version, "VersionId")[1..].parse::<u32>().unwrap_or(u32::MAX);
     let unused = versions.iter().filter(|version| text(version, "IsDefaultVersion") != "true");
     if let Some(oldest) = unused.min_by_key(number).filter(|_| versions.len() >= VERSIONS_MAX) {
-        client
-            .ask("DeletePolicyVersion", &[("PolicyArn", arn), ("VersionId", text(oldest, "VersionId"))])?;
+        client.ask("DeletePolicyVersion", &[("PolicyArn", arn), ("VersionId", text(oldest, "VersionId"))])?;
     }
     Ok(())
 }

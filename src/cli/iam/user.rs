@@ -187,8 +187,7 @@ fn take_away(client: &Client, name: &str) -> Result<(), Trouble> {
         client.ask("DeleteAccessKey", &[("UserName", name), ("AccessKeyId", text(&key, "AccessKeyId"))])?;
     }
     for group in groups(client, name)? {
-        client
-            .ask("RemoveUserFromGroup", &[("UserName", name), ("GroupName", text(&group, "GroupName"))])?;
+        client.ask("RemoveUserFromGroup", &[("UserName", name), ("GroupName", text(&group, "GroupName"))])?;
     }
     Holder::user(name).take_all(client)?;
     client.ask("DeleteUser", &[("UserName", name)])?;

@@ -8,20 +8,12 @@ mod view;
 
 use std::{thread::sleep, time::Duration};
 
-use serde::{Deserialize, Serialize};
-
 pub use self::view::view;
-use stria_admin::client;
 
 use crate::{
     cli::{info, table::Table},
     config::Config,
-    telemetry::{
-        hot_keys::HotKey,
-        metrics::{CoreReport, OperationCount, Phases, rooms},
-        process,
-        sample::Sample,
-    },
+    telemetry::sample::Sample,
 };
 
 /// Time between two samples.

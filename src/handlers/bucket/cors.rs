@@ -4,11 +4,17 @@
 //! only lets a browser read what the request was allowed to have. Runs on the accepting core.
 
 use stria_bucket::cors::{Allowed, CorsRequest};
-use stria_http::{Head, response};
+use stria_http::Head;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
 
-use crate::{auth::request::Request, conn::{failure::Failure, reply::{Reply, field, write_cors}}};
+use crate::{
+    auth::request::Request,
+    conn::{
+        failure::Failure,
+        reply::{Reply, field, write_cors},
+    },
+};
 
 /// The CORS rule that applies to a browser's request, for the headers of its answer; `None` without `Origin` or a matching
 /// rule.

@@ -9,7 +9,7 @@ use stria_engine::{
 use stria_meta::Bucket;
 use stria_s3::{S3Error, conditions::DeleteConditions, request::DeleteObject};
 
-use super::{object_lock, object_meta::match_condition, versions};
+use super::{object_lock, object_meta::match_condition};
 use crate::{
     auth::{Target, request::Request},
     conn::{

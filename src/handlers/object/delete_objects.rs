@@ -13,7 +13,6 @@ use super::{
     delete_object::{Deletion, condition},
     object_lock,
     store_body::read_xml,
-    versions,
 };
 use crate::{
     auth::{Target, check_deletes, request::Request},

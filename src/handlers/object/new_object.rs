@@ -25,7 +25,6 @@ use super::{
     object_lock,
     object_meta::{etag_text, stored_checksum},
     store_body::StoredBody,
-    versions,
 };
 use crate::{
     auth::request::{Request, name_key},

@@ -21,7 +21,7 @@ use stria_s3::{
     },
 };
 
-use super::{store_body::read_document, versions};
+use super::store_body::read_document;
 use crate::{
     auth::{
         Target, check,

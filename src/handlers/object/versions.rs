@@ -13,7 +13,6 @@ use stria_engine::{
 use stria_http::response;
 use stria_meta::Bucket;
 use stria_s3::{
-    S3Error,
     request::ListObjectVersions,
     response::{ListVersionsResult, VersionRow, list_versions as write_versions},
 };

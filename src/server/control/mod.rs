@@ -7,27 +7,15 @@
 use std::{
     net::TcpListener as StdListener,
     rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
-use rustls::ServerConfig;
-use stria_accounts::Provider;
-use stria_base::{CoreId, PgId, VolumeId};
-use stria_iam_api::Claims;
-use stria_meta::{Command, Consensus, ControlError, Snapshot};
-use stria_node::Pass;
-use stria_placement::PgReport;
-use stria_runtime::{Inbox, InboxFull};
+use stria_meta::Consensus;
 use tokio::{
-    sync::{Semaphore, mpsc, oneshot},
+    sync::{Semaphore, mpsc},
     task::{JoinSet, LocalSet, spawn_local},
 };
-
-use stria_store::{BackupHoldError, Corruption, VolumeImage};
 
 use self::changes::Changes;
 use crate::{
@@ -38,17 +26,12 @@ use crate::{
     config::tls::{self, CertificateFiles},
     context::{
         Shared,
-        control::{ControlRequest, Figures, LockRequest},
+        control::{ControlRequest, Figures},
         cores::Cores,
     },
-    identity::oidc::{Reachable, TokenFault, Verifier},
+    identity::oidc::Verifier,
     server::cluster::status::Status,
-    telemetry::{
-        hot_keys::HotKey,
-        logs,
-        metrics::{BucketsReport, CoreReport},
-        process,
-    },
+    telemetry::{logs, process},
 };
 
 mod changes;

@@ -22,7 +22,11 @@ pub use self::{
     file::{LogFile, Output},
     writer::{Batch, Target, Writer},
 };
-use crate::{config::{AuditLog, Format, ObserveConfig, Rotation}, host::{env::RealEnv, phases::Phase}, telemetry::metrics::Served};
+use crate::{
+    config::{AuditLog, Format, ObserveConfig, Rotation},
+    host::{env::RealEnv, phases::Phase},
+    telemetry::metrics::Served,
+};
 
 /// Lines wait at most this long on their core, nanoseconds.
 const GATHER_NS: u64 = 100_000_000;

@@ -18,7 +18,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_engine::{BucketUsage, calls::CallKind, events::EventKind};
 use stria_meta::Snapshot;
-use stria_pg::{Cluster, Lag};
+use stria_pg::Lag;
 use stria_runtime::CoreStats;
 use stria_s3::Op;
 use stria_store::{StoreStats, VolumeUsage};

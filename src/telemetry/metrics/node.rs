@@ -2,13 +2,12 @@
 //!
 //! Invariant: what is not known is left out of the page. Runs on the control thread.
 
-use std::{collections::BTreeMap, fmt::Write, path::Path};
+use std::{fmt::Write, path::Path};
 
-use stria_base::{Amount, BucketId};
-use stria_meta::{Bucket, Snapshot};
-use stria_store::VolumeUsage;
+use stria_base::Amount;
+use stria_meta::Snapshot;
 
-use super::{BucketsReport, CoreReport, bucket_sums, page::begin};
+use super::{BucketsReport, bucket_sums, page::begin};
 use crate::{
     COMMIT,
     telemetry::{logs::Writers, metrics::usage::used, process},

@@ -1,13 +1,12 @@
-//! Measures what a GET of a small object costs beside its data, each part alone: who the caller is and what he may do, the figures
-//! for monitoring, and the line of the request log.
+//! Measures the fixed CPU costs of a small GET: head parsing, SigV4, policy evaluation, metrics and
+//! the request log. Run it with `cargo bench --bench request`.
 //!
-//! `cargo run --release --example costs`
-//!
-//! Invariant: the functions are those that the server calls for each request, with a user whose rights come from a group, a managed
-//! policy and one of his own. Prints medians of [`ROUNDS`] rounds, nanoseconds for each request. Runs on one core.
+//! The benchmarks call the functions that the server calls for each request. The caller's
+//! permissions come from a group, a managed policy and an inline policy.
 
-use std::{borrow::Cow, hint::black_box, sync::Arc, time::Instant};
+use std::{borrow::Cow, hint::black_box, sync::Arc};
 
+use criterion::Criterion;
 use stria::{
     config::Format,
     host::{env::RealEnv, phases::Phase},
@@ -33,22 +32,20 @@ use stria_sigv4::{
 };
 use zeroize::Zeroizing;
 
-/// The allocator that the server uses, too.
+/// The same allocator as in the server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const ROUNDS: usize = 31;
-const REQUESTS: u32 = 20_000;
 const NOW_S: u64 = 1_790_000_000;
 const ACCOUNT: &str = "111122223333";
 const SECRET: &str = "0123456789012345678901234567890123456789";
 const OWNER: &str = "c0";
 
-/// The facts to which the conditions of the policies refer.
+/// The condition keys that the policies use.
 #[derive(Default)]
-struct Facts(stria_iam::Budget);
+struct Conditions(stria_iam::Budget);
 
-impl Context for Facts {
+impl Context for Conditions {
     fn budget(&self) -> &stria_iam::Budget {
         &self.0
     }
@@ -61,10 +58,10 @@ impl Context for Facts {
     }
 }
 
-/// A log that nobody reads.
-struct Nowhere;
+/// A log target that discards its lines.
+struct Discard;
 
-impl Target for Nowhere {
+impl Target for Discard {
     fn write(&mut self, _: &[u8]) -> std::io::Result<()> {
         Ok(())
     }
@@ -107,47 +104,37 @@ fn accounts() -> Accounts {
 }
 
 /// The head of a GET as the client sends it.
-fn head() -> Head {
+fn head_text() -> String {
     let headers = vec![("host".into(), "127.0.0.1:9000".into())];
     let mut request = Request { method: "GET", path: "/docs/folder/key", query: "", headers };
     let signer =
         Signer { access_key: "AK1", secret: SECRET, region: "us-east-1", service: "s3", session_token: None };
     signer.sign(&mut request, "UNSIGNED-PAYLOAD", NOW_S).expect("a decodable target");
     let lines: String = request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-    let text = format!("GET {} HTTP/1.1\r\nuser-agent: costs/1\r\n{lines}\r\n", request.path);
-    stria_http::head::parse(text.as_bytes()).expect("well formed").expect("whole").0
+    format!("GET {} HTTP/1.1\r\nuser-agent: bench/1\r\n{lines}\r\n", request.path)
 }
 
-/// Prints the median time of one call of `work`.
-#[expect(clippy::disallowed_methods, reason = "a measurement, on no data core")]
-fn measure(name: &str, mut work: impl FnMut()) {
-    let mut rounds: Vec<f64> = (0..ROUNDS)
-        .map(|_| {
-            let begun = Instant::now();
-            (0..REQUESTS).for_each(|_| work());
-            begun.elapsed().as_nanos() as f64 / f64::from(REQUESTS)
-        })
-        .collect();
-    rounds.sort_by(f64::total_cmp);
-    println!(
-        "{name}: {:.0} ns (fastest {:.0}, slowest {:.0})",
-        rounds[ROUNDS / 2],
-        rounds[0],
-        rounds[ROUNDS - 1]
-    );
+fn parse(text: &str) -> Head {
+    stria_http::head::parse(text.as_bytes()).expect("well formed").expect("complete").0
+}
+
+fn measure<T>(criterion: &mut Criterion, name: &str, mut work: impl FnMut() -> T) {
+    criterion.bench_function(name, |bench| bench.iter(&mut work));
 }
 
 fn main() {
     let root = Credentials { access_key: "ROOT".into(), secret_key: Secret(SECRET.into()) };
     let fixed = Arc::new(Fixed::new(&root, OWNER.into(), &[], false));
-    let (identities, head) = (Identities::new(fixed, Arc::new(accounts())), head());
-    rights(&identities, &head);
-    let served = |core| async move { observation(&RealEnv::new(core), &identities, &head) };
+    let (identities, text) = (Identities::new(fixed, Arc::new(accounts())), head_text());
+    let (mut criterion, head) = (Criterion::default().configure_from_args(), parse(&text));
+    measure(&mut criterion, "head parsing", || parse(black_box(&text)));
+    authorization(&mut criterion, &identities, &head);
+    let served = |core| async move { telemetry(&mut criterion, &RealEnv::new(core), &identities, &head) };
     run(CoreConfig::new(CoreId(0)), served).expect("a core runs");
 }
 
 /// Measures the signature and the policies.
-fn rights(identities: &Identities, head: &Head) {
+fn authorization(criterion: &mut Criterion, identities: &Identities, head: &Head) {
     let (mut cache, settings) = (KeyCache::new(), Settings::default());
     let options = VerifyOptions {
         now_unix_s: NOW_S,
@@ -158,34 +145,38 @@ fn rights(identities: &Identities, head: &Head) {
     };
     let want = RequiredAccess { actions: &[Action::GetObject], needs: Needs::Object(Permission::Read) };
     let bucket = BucketView { name: "docs", owner: OWNER, settings: &settings };
-    let mut sign_in = || match verify(&mut cache, identities, head, &options) {
+    let mut authenticate = || match verify(&mut cache, identities, head, &options) {
         Ok(Authenticated::Signed(verified)) => {
             identities.by_access_key(&verified.access_key).expect("it works")
         }
         _ => panic!("the signature is right"),
     };
-    // The server asks twice: before it looks the object up, and with the object's own list.
-    let judge = |signer: &Identity| {
-        let ask =
-            AuthzRequest { want, key: Some("folder/key"), is_version: false, context: &Facts::default() };
+    // The server evaluates twice: before the object lookup, and again with the object's ACL.
+    let authorize = |signer: &Identity| {
+        let ask = AuthzRequest {
+            want,
+            key: Some("folder/key"),
+            is_version: false,
+            context: &Conditions::default(),
+        };
         let first = decide(Some(&signer.principal), &bucket, &ask, None);
         let second = decide(Some(&signer.principal), &bucket, &ask, Some(None));
         assert_eq!((first, second), (Decision::NeedsObjectAcl, Decision::Allowed));
     };
-    measure("signature, identity and policies", || judge(sign_in()));
-    measure("  of it the signature", || {
-        black_box(sign_in());
+    measure(criterion, "sigv4 and policies", || authorize(authenticate()));
+    measure(criterion, "sigv4", || {
+        black_box(authenticate());
     });
     let signer = identities.by_access_key("AK1").expect("the key works");
-    measure("  of it the policies", || judge(signer));
+    measure(criterion, "policies", || authorize(signer));
     // A signature hashes the canonical request (5 blocks of 64 bytes here), then signs a text with its digest (3 blocks and 1).
-    measure("  SHA-256 of as many blocks", || {
+    measure(criterion, "sigv4 baseline: SHA-256 of 9 blocks", || {
         black_box(stria_s3::checksum::Hasher::of(Algorithm::Sha256, black_box(&[7; 9 * 64 - 9])));
     });
 }
 
-/// Measures the figures for monitoring and the request log.
-fn observation(env: &RealEnv, identities: &Identities, head: &Head) {
+/// Measures the metrics and the request log.
+fn telemetry(criterion: &mut Criterion, env: &RealEnv, identities: &Identities, head: &Head) {
     let (counters, stopwatch) = (Counters::default(), env.stopwatch());
     let served = || Served {
         status: 200,
@@ -194,7 +185,7 @@ fn observation(env: &RealEnv, identities: &Identities, head: &Head) {
         received_bytes: 400,
         sent_bytes: 1_500,
     };
-    measure("figures for monitoring", || {
+    measure(criterion, "metrics", || {
         [Phase::Auth, Phase::Work].into_iter().for_each(|phase| stopwatch.enter(phase));
         drop(stopwatch.during(Phase::Storage));
         stopwatch.enter(Phase::Send);
@@ -203,10 +194,10 @@ fn observation(env: &RealEnv, identities: &Identities, head: &Head) {
 
     let route = stria_s3::route(head, &RouteConfig::default()).expect("a GET");
     let signer = identities.by_access_key("AK1").expect("the key works");
-    let (writer, thread) = Writer::start("request log", Format::Text, Box::new(Nowhere)).expect("a thread");
+    let (writer, thread) = Writer::start("request log", Format::Text, Box::new(Discard)).expect("a thread");
     for (name, requests) in [("request log, off", None), ("request log, on", Some(writer.clone()))] {
         let logs = CoreLogs::new(env, &Writers { requests, audit: None });
-        measure(name, || {
+        measure(criterion, name, || {
             let subject = black_box(&logs).subject();
             let Some(subject) = &subject else { return };
             subject.borrow_mut().names(&route);
