@@ -16,8 +16,8 @@ echo "$status"
 if ! grep -q "^3 of 3 nodes are up; node" <<<"$status"; then
     echo "a node is missing: cluster/start.sh starts it, '$compose logs' in cluster/ says why it ended" >&2
     code=1
-elif ! grep -q "all copies complete" <<<"$status"; then
-    echo "a node is still getting copies of what it missed: stop no other one until then" >&2
+elif ! grep -q "all replicas complete" <<<"$status"; then
+    echo "a node is still recovering its replicas: do not stop another node until it has finished" >&2
 fi
 
 address=$($compose port nginx 9000 2>/dev/null) || address=

@@ -14,9 +14,10 @@ use stria::{
         top::{self, Form},
     },
     config::{self, Config, LogLevel},
-    server::{self, cluster},
+    server,
 };
 use stria_admin::client::{self};
+use stria_admin::cluster::{ClusterStatus, JoinTokenResponse, LockStatus};
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
     layer::SubscriberExt,
@@ -243,30 +244,30 @@ fn cluster_status(config: &Config, flags: &ArgMatches) -> Result<(), String> {
         (403, _) => order(config, "GET", PATH)?,
         (_, why) => return Err(why.trim_end().to_owned()),
     };
-    let status: serde_json::Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+    let status: ClusterStatus = serde_json::from_str(&said).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
-        true => show(&format!("{status:#}")),
-        false => show(cluster::status::to_text(&status).trim_end()),
+        true => show(&format!("{:#}", serde_json::json!(status))),
+        false => show(cli::cluster::render_status(&status).trim_end()),
     }
     Ok(())
 }
 
 fn cluster_locks(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     let said = order(config, "GET", "/cluster/locks")?;
-    let locks: serde_json::Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+    let locks: Vec<LockStatus> = serde_json::from_str(&said).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
-        true => show(&format!("{locks:#}")),
-        false => show(cluster::status::locks_to_text(&locks).trim_end()),
+        true => show(&format!("{:#}", serde_json::json!(locks))),
+        false => show(cli::cluster::render_locks(&locks).trim_end()),
     }
     Ok(())
 }
 
 fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     let said = order(config, "POST", "/cluster/token")?;
-    let made: serde_json::Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+    let made: JoinTokenResponse = serde_json::from_str(&said).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
-        true => show(&format!("{made:#}")),
-        false => show(cluster::status::token_to_text(&made).trim_end()),
+        true => show(&format!("{:#}", serde_json::json!(made))),
+        false => show(cli::cluster::render_token(&made).trim_end()),
     }
     Ok(())
 }

@@ -1,210 +1,196 @@
-//! `/cluster` on the admin port: state, changes and tokens for the root user of the cluster, and locks for its clients.
+//! The `/cluster` routes of the admin port: status, admin commands and join tokens.
 //!
-//! Invariant: a change is made once for each request that root signed ([`signed`]): whoever else reaches the port cannot take the cluster apart. A
-//! token does not leave the machine, because this port speaks plain HTTP. Runs on the control thread.
+//! Commands and tokens require the root user's signature, and the cluster accepts each signature only
+//! once, so a captured request cannot be replayed. Tokens are issued only to local clients, because
+//! the admin port uses plain HTTP. Runs on the control thread.
+
+mod handle;
+pub(crate) mod status;
 
 use hyper::{Method, Request, StatusCode};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
+use stria_admin::cluster::{ClusterHealth, ClusterStatus, NodeStatus, ObjectPlacement};
 use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
+use stria_peer::limiter::EvictionExemption;
 use stria_placement::{MapChange, NodeId, NodeState};
 use stria_sigv4::Verified;
 
+pub use self::{handle::ClusterHandle, status::cluster_status};
 use super::{TEXT, access::UNSIGNED};
-use crate::server::{cluster::status::Status, slots::Seat};
 
-/// Beginning of the paths of this module.
+/// The prefix of all routes in this module.
 pub const PATH: &str = "/cluster/";
 
-/// What is said to who asks for a page that is not there, and to who gives such an order.
-const PAGES: &str = "there are /cluster/status, /health, /leader, /nodes, /nodes/N, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage and /locks\n";
-const ORDERS: &str = "there are POST /cluster/join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance and /rebalance/cancel, and DELETE /cluster/nodes/N\n";
+const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks";
+const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, and DELETE /nodes/N";
 
 /// The status, content type and body of a response.
 pub type Answer = (StatusCode, &'static str, String);
 
-/// Where a request comes from.
+/// The client of an admin request.
 #[derive(Clone)]
 pub struct Client {
-    /// Whether that is this machine.
+    /// Whether the client is on this machine.
     pub is_near: bool,
-    /// The address of the connection's other end.
+    /// The client's IP address.
     pub address: std::net::IpAddr,
-    /// Keeps its connection while it waits.
-    pub seat: Seat,
+    /// Protects the client's connection from eviction during a long poll.
+    pub seat: EvictionExemption,
 }
 
-/// An answer in JSON.
-pub(super) fn of_json(status: StatusCode, value: &Value) -> Answer {
-    (status, "application/json", format!("{value}\n"))
+pub(super) fn json_response(status: StatusCode, value: &impl Serialize) -> Answer {
+    (status, "application/json", serde_json::to_string(value).expect("responses encode as JSON") + "\n")
 }
 
-/// Answers a request whose path begins with [`PATH`]. `cluster` is `None` for a server on its own.
-/// `signed` proves root's signature; the caller has refused remote requests that need one and lack it.
+pub(super) fn text_response(status: StatusCode, message: impl std::fmt::Display) -> Answer {
+    (status, TEXT, format!("{message}\n"))
+}
+
+/// Handles a request whose path starts with [`PATH`]. `cluster` is `None` on a standalone server.
+///
+/// `signed` is the root user's verified signature, if the request has one. The caller has already
+/// rejected remote requests that lack a required signature.
 pub async fn answer<B>(
     request: &Request<B>,
-    cluster: Option<&Status>,
+    cluster: Option<&ClusterHandle>,
     from: Client,
     signed: Option<Verified>,
 ) -> Answer {
-    let Client { is_near, .. } = from;
     let Some(cluster) = cluster else {
-        let text = "this server is on its own: a cluster begins with --seeds, see docs/cluster.md\n";
-        return (StatusCode::NOT_FOUND, TEXT, text.to_owned());
+        return text_response(
+            StatusCode::NOT_FOUND,
+            "this is a standalone server; start it with --seeds to form a cluster (see docs/cluster.md)",
+        );
     };
-    let rest = request.uri().path().strip_prefix(PATH).unwrap_or_default();
+    let (route, query) = (request.uri().path().strip_prefix(PATH).unwrap_or_default(), request.uri().query());
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        if rest == "placement" {
-            return placement(
-                &cluster.state(),
-                Query::new(request.uri().query().unwrap_or_default().as_bytes()),
-            );
+        if route == "placement" {
+            return placement(&cluster.state(), Query::new(query.unwrap_or_default().as_bytes()));
         }
-        let unknown = || (StatusCode::NOT_FOUND, TEXT, PAGES.to_owned());
-        return page(&cluster.to_json(), rest).unwrap_or_else(unknown);
+        return status_page(&cluster_status(cluster), route)
+            .unwrap_or_else(|| text_response(StatusCode::NOT_FOUND, UNKNOWN_PAGE));
     }
-    let wants_token = request.method() == Method::POST && ["token", "join"].contains(&rest);
-    let change = order(request.method(), rest, request.uri().query());
+    let wants_token = request.method() == Method::POST && ["token", "join"].contains(&route);
+    let change = parse_command(request.method(), route, query);
     if !wants_token && change.is_none() {
-        return (StatusCode::NOT_FOUND, TEXT, ORDERS.to_owned());
+        return text_response(StatusCode::NOT_FOUND, UNKNOWN_COMMAND);
     }
     let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
     let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
     let Some(change) = change else {
-        // A remote request uses up its signature too, or it could be replayed from this machine.
-        return match cluster.use_once(signature).await {
-            Ok(()) => token(&signed, cluster, is_near),
-            Err(why) => (StatusCode::CONFLICT, TEXT, why + "\n"),
+        // Consume the signature of a remote request too, or it could be replayed from this machine.
+        return match cluster.consume_signature(signature).await {
+            Ok(()) => join_token(&signed, cluster, from.is_near),
+            Err(error) => text_response(StatusCode::CONFLICT, error),
         };
     };
-    match cluster.change(signature, change).await {
-        Ok(said) => (StatusCode::ACCEPTED, TEXT, said + "\n"),
-        Err(why) => (StatusCode::CONFLICT, TEXT, why + "\n"),
+    match cluster.execute(signature, change).await {
+        Ok(description) => text_response(StatusCode::ACCEPTED, description),
+        Err(error) => text_response(StatusCode::CONFLICT, error),
     }
 }
 
-/// Answers with a token for new nodes.
-fn token(signed: &Verified, cluster: &Status, is_near: bool) -> Answer {
-    if !is_near {
-        let text = "a token would cross the network in clear: run stria cluster token on the machine of a node, or in its container\n";
-        return (StatusCode::FORBIDDEN, TEXT, text.to_owned());
+fn join_token(signed: &Verified, cluster: &ClusterHandle, is_local: bool) -> Answer {
+    if !is_local {
+        let message = "a token would cross the network unencrypted; run `stria cluster token` on a node's machine or in its container";
+        return text_response(StatusCode::FORBIDDEN, message);
     }
-    // Its hour begins with the signature.
+    // The token's lifetime starts at the time of the signature.
     let signed_at_s = parse_basic(&signed.amz_date).expect("a verified request has a date");
-    of_json(StatusCode::OK, &cluster.token(signed_at_s))
+    json_response(StatusCode::OK, &cluster.create_token(signed_at_s))
 }
 
-/// Says to which PG a key belongs and which nodes store that, whether the key exists or not.
+/// Reports the PG of a key and the nodes that store it. The object need not exist.
 fn placement(state: &Snapshot, query: Query<'_>) -> Answer {
     let (Ok(Some(bucket)), Ok(Some(key))) = (query.get("bucket"), query.get("key")) else {
-        let text = "name an object: /cluster/placement?bucket=NAME&key=KEY, both percent-encoded\n";
-        return (StatusCode::BAD_REQUEST, TEXT, text.to_owned());
+        return text_response(
+            StatusCode::BAD_REQUEST,
+            "expected /cluster/placement?bucket=NAME&key=KEY, both percent-encoded",
+        );
     };
     let Some(bucket) = state.buckets.get(&*String::from_utf8_lossy(&bucket)) else {
-        return (StatusCode::NOT_FOUND, TEXT, "there is no such bucket\n".to_owned());
+        return text_response(StatusCode::NOT_FOUND, "no such bucket");
     };
     let pg_count = state.cluster.pgs.len() as u16;
     if pg_count < bucket.pgs {
-        return (
+        return text_response(
             StatusCode::SERVICE_UNAVAILABLE,
-            TEXT,
-            "the cluster is being founded: ask again\n".to_owned(),
+            "the cluster is still bootstrapping; retry later",
         );
     }
-    let pg = pg_of(bucket.bucket_id(), &key, bucket.pgs, pg_count);
-    let entry = &state.cluster.pgs[usize::from(pg.0)];
-    let page = json!({
-        "placement_group": pg.0,
-        "epoch": entry.epoch,
-        "primary": entry.primary,
-        "members": entry.acting,
-        "learners": entry.learners,
-    });
-    of_json(StatusCode::OK, &page)
+    let pg = pg_of(bucket.bucket_id(), &key, bucket.pgs, pg_count).0;
+    let mapping = &state.cluster.pgs[usize::from(pg)];
+    let (acting, learners) = (node_ids(&mapping.acting), node_ids(&mapping.learners));
+    json_response(
+        StatusCode::OK,
+        &ObjectPlacement { pg, epoch: mapping.epoch, primary: mapping.primary.0, acting, learners },
+    )
 }
 
-/// What the state says of each node.
-fn nodes_of(status: &Value) -> impl Iterator<Item = &Value> {
-    status["nodes"].as_array().into_iter().flatten()
+fn node_ids(nodes: &[NodeId]) -> Vec<u16> {
+    nodes.iter().map(|id| id.0).collect()
 }
 
-/// The part of the state that a path names; `None` when there is no such part.
-fn page(status: &Value, path: &str) -> Option<Answer> {
-    let nodes = || nodes_of(status);
-    let leader = || nodes().find(|node| node["is_leader"] == true);
-    let is_well = status["leader"].is_u64() && status["placement_groups_without_primary"] == 0;
-    let or_not_now = |is_well| if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Some(match path {
-        "status" => of_json(StatusCode::OK, status),
-        "nodes" | "members" => of_json(StatusCode::OK, &status["nodes"]),
-        "maintenance" | "maintenance/status" => {
-            of_json(StatusCode::OK, &json!({ "is_enabled": status["is_in_maintenance"] }))
+/// Returns the part of the status that `route` selects, or `None` for an unknown route.
+fn status_page(status: &ClusterStatus, route: &str) -> Option<Answer> {
+    let ok_if = |is_healthy| if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let ok = |value| json_response(StatusCode::OK, &value);
+    Some(match route {
+        "status" => json_response(StatusCode::OK, status),
+        "nodes" | "members" => json_response(StatusCode::OK, &status.nodes),
+        "health" => json_response(ok_if(status.is_available()), &ClusterHealth::from(status)),
+        "leader" => {
+            let leader = status.nodes.iter().find(|node| node.is_leader);
+            json_response(ok_if(leader.is_some()), &leader)
         }
-        "rebalance/status" => {
-            let progress = pick(status, &["is_in_maintenance", "placement_groups_moving", "copies_missing"]);
-            of_json(StatusCode::OK, &with_nodes(progress, status, &["primary_of", "stores", "gets"]))
-        }
-        "metrics" => {
-            let both = json!({ "replication": replication(status), "storage": storage(status) });
-            of_json(StatusCode::OK, &both)
-        }
-        "metrics/replication" => of_json(StatusCode::OK, &replication(status)),
-        "metrics/storage" => of_json(StatusCode::OK, &storage(status)),
-        "leader" => of_json(or_not_now(leader().is_some()), leader().unwrap_or(&Value::Null)),
-        "health" => {
-            let up = nodes().filter(|node| node["is_up"] == true).count();
-            let health = json!({
-                "status": if is_well { "ok" } else { "failing" },
-                "nodes_up": up,
-                "nodes": nodes().count(),
-                "nodes_full": nodes().filter(|node| node["is_full"] == true).count(),
-                "placement_groups_degraded": status["placement_groups_degraded"],
-                "has_leader": status["leader"].is_u64(),
-                "placement_groups_without_primary": status["placement_groups_without_primary"],
-            });
-            of_json(or_not_now(is_well), &health)
-        }
-        path => {
-            let id: u64 = path.trim_start_matches("metrics/").strip_prefix("nodes/")?.parse().ok()?;
-            of_json(StatusCode::OK, nodes().find(|node| node["node"] == id)?)
+        "maintenance" | "maintenance/status" => ok(json!({ "is_enabled": status.is_rebalance_paused })),
+        "rebalance/status" => ok(rebalance_page(status)),
+        "metrics" => ok(json!({ "replication": replication_page(status), "storage": storage_page(status) })),
+        "metrics/replication" => ok(replication_page(status)),
+        "metrics/storage" => ok(storage_page(status)),
+        route => {
+            let id = route.trim_start_matches("metrics/").strip_prefix("nodes/")?.parse().ok()?;
+            json_response(StatusCode::OK, status.node(id)?)
         }
     })
 }
 
-/// The fields of an object that have these names.
-fn pick(object: &Value, names: &[&str]) -> Value {
-    names.iter().map(|name| (*name, object[name].clone())).collect()
+/// Builds a JSON object from the named fields of a struct, so that the compiler checks the names.
+macro_rules! select_fields {
+    ($source:expr => $($field:ident),+) => {
+        json!({ $(stringify!($field): $source.$field),+ })
+    };
 }
 
-/// Adds to a page these fields of each node.
-fn with_nodes(mut page: Value, status: &Value, names: &[&str]) -> Value {
-    let names = [&["node"], names].concat();
-    page["nodes"] = nodes_of(status).map(|node| pick(node, &names)).collect();
+fn rebalance_page(status: &ClusterStatus) -> serde_json::Value {
+    let mut page = select_fields!(status => is_rebalance_paused, pgs_moving, replicas_missing);
+    let of_node = |node: &NodeStatus| select_fields!(node => node, primary_pgs, pgs, pgs_backfilling);
+    page["nodes"] = status.nodes.iter().map(of_node).collect();
     page
 }
 
-fn replication(status: &Value) -> Value {
-    let names = [
-        "copies_needed",
-        "copies_missing",
-        "copies_corrupt",
-        "placement_groups",
-        "placement_groups_degraded",
-        "placement_groups_without_primary",
-    ];
-    with_nodes(pick(status, &names), status, &["is_up", "primary_of", "gets", "lag_records"])
+fn replication_page(status: &ClusterStatus) -> serde_json::Value {
+    let mut page = select_fields!(status => min_replicas, replicas_missing, replicas_corrupt, pgs, pgs_degraded, pgs_unavailable);
+    let of_node =
+        |node: &NodeStatus| select_fields!(node => node, is_up, primary_pgs, pgs_backfilling, lag_records);
+    page["nodes"] = status.nodes.iter().map(of_node).collect();
+    page
 }
 
-fn storage(status: &Value) -> Value {
-    let used = nodes_of(status).filter_map(|node| node["used_bytes"].as_u64());
-    let page = json!({ "used_bytes": used.sum::<u64>() });
-    with_nodes(page, status, &["stores", "used_bytes", "is_full", "is_slow", "flush_ms"])
+fn storage_page(status: &ClusterStatus) -> serde_json::Value {
+    let of_node =
+        |node: &NodeStatus| select_fields!(node => node, pgs, used_bytes, is_full, is_slow, flush_ms);
+    let used_bytes: u64 = status.nodes.iter().filter_map(|node| node.used_bytes).sum();
+    json!({ "used_bytes": used_bytes, "nodes": status.nodes.iter().map(of_node).collect::<Vec<_>>() })
 }
 
-/// The change that a request wants. It names its node: a signature does not say to which one it is sent.
-fn order(method: &Method, path: &str, query: Option<&str>) -> Option<MapChange> {
-    match (method, path) {
+/// Parses an admin command. Commands name their target node explicitly, because a signature does not
+/// identify the node to which the request was sent.
+fn parse_command(method: &Method, route: &str, query: Option<&str>) -> Option<MapChange> {
+    match (method, route) {
         (&Method::POST, "leave") => {
             let node = query?.strip_prefix("node=")?.parse().ok()?;
             return Some(MapChange::SetState(NodeId(node), NodeState::Leaving));
@@ -217,8 +203,8 @@ fn order(method: &Method, path: &str, query: Option<&str>) -> Option<MapChange> 
         }
         _ => {}
     }
-    let path = path.strip_prefix("nodes/")?;
-    let (node, verb) = path.split_once('/').unwrap_or((path, ""));
+    let route = route.strip_prefix("nodes/")?;
+    let (node, verb) = route.split_once('/').unwrap_or((route, ""));
     let state = match (method, verb) {
         (&Method::POST, "drain") => NodeState::Drained,
         (&Method::POST, "activate") => NodeState::Active,
@@ -233,43 +219,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_named_by_method_and_path() {
-        let order = |method: &Method, path| order(method, path, Some("node=2"));
-        let assign = |node, state| Some(MapChange::SetState(NodeId(node), state));
-        assert_eq!(order(&Method::POST, "nodes/3/drain"), assign(3, NodeState::Drained));
-        assert_eq!(order(&Method::POST, "nodes/3/activate"), assign(3, NodeState::Active));
-        assert_eq!(order(&Method::DELETE, "nodes/3"), assign(3, NodeState::Leaving));
-        assert_eq!(order(&Method::POST, "leave"), assign(2, NodeState::Leaving));
-        assert_eq!(order(&Method::POST, "maintenance/enable"), Some(MapChange::PauseRebalance(true)));
-        for (method, path) in
+    fn commands_are_parsed_from_method_and_path() {
+        let parse = |method: &Method, route| parse_command(method, route, Some("node=2"));
+        let set_state = |node, state| Some(MapChange::SetState(NodeId(node), state));
+        assert_eq!(parse(&Method::POST, "nodes/3/drain"), set_state(3, NodeState::Drained));
+        assert_eq!(parse(&Method::POST, "nodes/3/activate"), set_state(3, NodeState::Active));
+        assert_eq!(parse(&Method::DELETE, "nodes/3"), set_state(3, NodeState::Leaving));
+        assert_eq!(parse(&Method::POST, "leave"), set_state(2, NodeState::Leaving));
+        assert_eq!(parse(&Method::POST, "maintenance/enable"), Some(MapChange::PauseRebalance(true)));
+        for (method, route) in
             [(Method::GET, "nodes/3"), (Method::POST, "nodes/x/drain"), (Method::DELETE, "nodes/")]
         {
-            assert_eq!(order(&method, path), None, "{path}");
+            assert_eq!(parse(&method, route), None, "{route}");
         }
     }
 
     #[test]
-    fn parts_of_the_state_have_pages_of_their_own() {
-        let node = |id: u64, is_leader: bool| json!({ "node": id, "is_up": true, "is_leader": is_leader, "used_bytes": 10 * id });
-        let mut status = json!({
-            "leader": 2,
-            "placement_groups_without_primary": 0,
-            "is_in_maintenance": false,
-            "nodes": [node(1, false), node(2, true)],
-        });
-        let asked =
-            |status: &Value, path: &str| page(status, path).map(|(code, _, text)| (code.as_u16(), text));
+    fn parts_of_the_status_have_their_own_routes() {
+        let node = |node: u16| NodeStatus {
+            node,
+            is_up: true,
+            is_leader: node == 2,
+            used_bytes: Some(10 * u64::from(node)),
+            ..NodeStatus::default()
+        };
+        let mut status =
+            ClusterStatus { leader: Some(2), nodes: vec![node(1), node(2)], ..ClusterStatus::default() };
+        let get = |status: &ClusterStatus, route: &str| {
+            status_page(status, route).map(|(code, _, body)| (code.as_u16(), body))
+        };
         assert!(
-            asked(&status, "leader").is_some_and(|(code, text)| code == 200 && text.contains("\"node\":2"))
+            get(&status, "leader").is_some_and(|(code, body)| code == 200 && body.contains("\"node\":2"))
         );
-        assert!(asked(&status, "nodes/1").is_some_and(|(_, text)| text.contains("\"node\":1")));
-        assert_eq!((asked(&status, "nodes/7"), asked(&status, "x")), (None, None));
-        assert_eq!(asked(&status, "metrics/nodes/1"), asked(&status, "nodes/1"));
-        assert!(
-            asked(&status, "metrics/storage").is_some_and(|(_, text)| text.contains("\"used_bytes\":30"))
-        );
-        assert_eq!(asked(&status, "health").map(|(code, _)| code), Some(200));
-        status["placement_groups_without_primary"] = 3.into();
-        assert_eq!(asked(&status, "health").map(|(code, _)| code), Some(503));
+        assert!(get(&status, "nodes/1").is_some_and(|(_, body)| body.contains("\"node\":1")));
+        assert_eq!((get(&status, "nodes/7"), get(&status, "x")), (None, None));
+        assert_eq!(get(&status, "metrics/nodes/1"), get(&status, "nodes/1"));
+        assert!(get(&status, "metrics/storage").is_some_and(|(_, body)| body.contains("\"used_bytes\":30")));
+        assert_eq!(get(&status, "health").map(|(code, _)| code), Some(200));
+        status.pgs_unavailable = 3;
+        assert_eq!(get(&status, "health").map(|(code, _)| code), Some(503));
     }
 }

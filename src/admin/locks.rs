@@ -1,87 +1,84 @@
-//! Locks, semaphores and barriers for clients of the cluster: `/-/locks` on the S3 port, and
-//! `/cluster/locks` on the admin port. A data core authorizes each request (`handlers::locks`).
+//! The HTTP API of the lock service: `/-/locks` on the S3 port and `/cluster/locks` on the admin
+//! port.
 //!
 //! ```text
-//! POST   /cluster/locks/NAME?owner=WHO[&slots=N|&parties=N][&lease=SECONDS][&wait=SECONDS]   claims the name
-//! PUT    /cluster/locks/NAME/TICKET[?wait=SECONDS]                                           renews the lease
-//! DELETE /cluster/locks/NAME/TICKET                                                          gives it back
-//! GET    /cluster/locks[/NAME]                                                               who holds, who waits
+//! POST   /cluster/locks/NAME?owner=ID[&slots=N|&parties=N][&lease=SECONDS][&wait=SECONDS]   acquire
+//! PUT    /cluster/locks/NAME/TICKET[?wait=SECONDS]                                          renew
+//! DELETE /cluster/locks/NAME/TICKET                                                         release
+//! GET    /cluster/locks[/NAME]                                                              inspect
 //! ```
 //!
-//! Invariant: names belong to the account whose access key signs, and its users need a policy for them. A request that waits holds no place of the metadata thread. Runs on the control
-//! thread.
+//! Lock names are scoped to the caller's account. A data core authorizes each request against the
+//! caller's policies (`handlers::locks`), and the control thread then executes it. A waiting
+//! request watches the published snapshots, so it does not occupy the metadata thread.
 
 use std::{net::IpAddr, time::Duration};
 
 use hyper::{Request, StatusCode};
-use serde_json::{Value, json};
+use stria_admin::cluster::{LockRequestStatus, LockStatus};
 use stria_http::Method;
 use stria_locks::{Lock, LockChange, LockKind};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
+use stria_peer::limiter::EvictionExemption;
 use tokio::time::timeout;
 
 use super::{
-    TEXT,
-    cluster::{Answer, of_json},
+    cluster::{Answer, ClusterHandle, json_response, text_response},
     signature::head_of,
 };
-use crate::{
-    context::{control::LockRequest, cores::Cores},
-    server::{
-        cluster::status::{Status, undecided},
-        slots::Seat,
-    },
-};
+use crate::context::{control::LockRequest, cores::Cores};
 
 /// The path of the lock API on the admin port.
 pub(super) const PATH: &str = "/cluster/locks";
 const PARAMETERS: [&str; 6] = ["owner", "lease", "wait", "slots", "parties", "account"];
-/// Lease of a claim that names none, and the shortest and the longest one, seconds.
-const LEASE_S: u64 = 30;
-const LEASES_S: std::ops::RangeInclusive<u64> = 1..=3_600;
-/// Longest time that a request waits for its turn, seconds: it asks again.
+/// The default lease duration and its allowed range, in seconds.
+const DEFAULT_LEASE_S: u64 = 30;
+const LEASE_RANGE_S: std::ops::RangeInclusive<u64> = 1..=3_600;
+/// Maximum duration of a long poll, in seconds. Clients repeat the request to wait longer.
 const WAIT_S_MAX: u64 = 30;
-/// Longest name of a lock or an owner, bytes.
+/// Maximum length of a lock name or an owner name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-fn says(status: StatusCode, why: impl std::fmt::Display) -> Answer {
-    (status, TEXT, format!("{why}\n"))
-}
-
-/// Answers a request to the admin port from the address `peer`.
+/// Authorizes and executes a request that arrived on the admin port from `peer`.
 pub(super) async fn answer<B>(
     request: &Request<B>,
-    cluster: Option<&Status>,
+    cluster: Option<&ClusterHandle>,
     cores: &Cores,
     peer: IpAddr,
-    seat: &Seat,
+    exemption: &EvictionExemption,
 ) -> Answer {
     let path =
         request.uri().path().strip_prefix(PATH).filter(|rest| rest.is_empty() || rest.starts_with('/'));
     let Some((head, path)) = head_of(request).zip(path) else {
-        return says(StatusCode::BAD_REQUEST, "the request is malformed");
+        return text_response(StatusCode::BAD_REQUEST, "the request is malformed");
     };
     match cores.authorize_lock(head, path.to_owned(), peer).await {
-        Ok(request) => execute(&request, cluster, seat).await,
-        Err(error) => {
-            says(StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN), error.message())
-        }
+        Ok(request) => execute(&request, cluster, exemption).await,
+        Err(error) => text_response(
+            StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN),
+            error.message(),
+        ),
     }
 }
 
-/// Executes a request from the S3 port. Each one takes a seat, which bounds their number.
-pub async fn execute_for_core(request: &LockRequest, cluster: Option<&Status>) -> Answer {
-    let seat = Seat::default();
-    seat.take(&request.account);
-    if !seat.is_taken() {
-        return says(StatusCode::SERVICE_UNAVAILABLE, "too many lock requests are in progress");
+/// Executes a request from the S3 port. It counts as an exempt connection, which bounds the number
+/// of such requests per account.
+pub async fn execute_for_core(request: &LockRequest, cluster: Option<&ClusterHandle>) -> Answer {
+    let exemption = EvictionExemption::default();
+    exemption.acquire(&request.account);
+    if !exemption.is_acquired() {
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, "too many lock requests are in progress");
     }
-    execute(request, cluster, &seat).await
+    execute(request, cluster, &exemption).await
 }
 
-async fn execute(request: &LockRequest, cluster: Option<&Status>, seat: &Seat) -> Answer {
+async fn execute(
+    request: &LockRequest,
+    cluster: Option<&ClusterHandle>,
+    exemption: &EvictionExemption,
+) -> Answer {
     let Some(cluster) = cluster else {
-        return says(
+        return text_response(
             StatusCode::NOT_FOUND,
             "locks need a cluster, and this server is standalone: see docs/cluster.md",
         );
@@ -94,54 +91,64 @@ async fn execute(request: &LockRequest, cluster: Option<&Status>, seat: &Seat) -
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte))
     };
     if !is_name(name) || parts.next().is_some() {
-        return says(StatusCode::BAD_REQUEST, "a name has at most 128 letters, digits and -_.:");
+        return text_response(
+            StatusCode::BAD_REQUEST,
+            "a lock name may have at most 128 characters: letters, digits and -_.:",
+        );
     }
     let (account, is_operator, query) = (&*request.account, request.is_operator, Query(&request.query));
     if let Some(name) = query.unknown() {
-        return says(
+        return text_response(
             StatusCode::BAD_REQUEST,
-            format!("there is no parameter {name}; there are {}", PARAMETERS.join(", ")),
+            format!("unknown parameter {name}; expected one of {}", PARAMETERS.join(", ")),
         );
     }
-    if query.get("wait").is_some() && !seat.is_taken() {
-        seat.take(account);
+    if query.get("wait").is_some() && !exemption.is_acquired() {
+        exemption.acquire(account);
     }
-    // The operator may look after the locks of others.
+    // The operator may manage the locks of other accounts.
     let account = query.get("account").filter(|_| is_operator).unwrap_or(account);
-    let asked = Asked { cluster, name: format!("{account}/{name}") };
+    let target = LockTarget { cluster, name: format!("{account}/{name}") };
     let ticket = match ticket.map(str::parse) {
         None => None,
         Some(Ok(ticket)) => Some(ticket),
         Some(Err(_)) => {
-            return says(StatusCode::BAD_REQUEST, "a ticket is the number that a claim was answered with");
+            return text_response(
+                StatusCode::BAD_REQUEST,
+                "the ticket must be the number that was returned when the lock was requested",
+            );
         }
     };
     match (request.method, name, ticket) {
-        (Method::Get | Method::Head, "", None) => asked.list(Some(account).filter(|_| !is_operator)),
+        (Method::Get | Method::Head, "", None) => target.list(Some(account).filter(|_| !is_operator)),
         (Method::Get | Method::Head, _, None) => {
             let locks = cluster.state().locks.clone();
-            match locks.get(&asked.name) {
-                Some(lock) => of_json(StatusCode::OK, &lock_json(name, lock)),
-                None => says(StatusCode::NOT_FOUND, "nobody claims this name"),
+            match locks.get(&target.name) {
+                Some(lock) => json_response(StatusCode::OK, &lock_status(name, lock)),
+                None => {
+                    text_response(StatusCode::NOT_FOUND, "no such lock: it is neither held nor requested")
+                }
             }
         }
-        (Method::Post, name, None) if !name.is_empty() => match query.claim() {
-            Ok((claim, wait)) => asked.change(claim, None, wait).await,
-            Err(why) => says(StatusCode::BAD_REQUEST, why),
+        (Method::Post, name, None) if !name.is_empty() => match query.parse_acquire() {
+            Ok((change, wait)) => target.change(change, None, wait).await,
+            Err(error) => text_response(StatusCode::BAD_REQUEST, error),
         },
-        (Method::Put, _, Some(ticket)) => match query.seconds("wait", 0, 0..=WAIT_S_MAX) {
-            Ok(wait) => asked.change(LockChange::Renew(ticket), Some(ticket), wait).await,
-            Err(why) => says(StatusCode::BAD_REQUEST, why),
+        (Method::Put, _, Some(ticket)) => match query.number("wait", 0, 0..=WAIT_S_MAX) {
+            Ok(wait) => target.change(LockChange::Renew(ticket), Some(ticket), wait).await,
+            Err(error) => text_response(StatusCode::BAD_REQUEST, error),
         },
-        (Method::Delete, _, Some(ticket)) => asked.change(LockChange::Release(ticket), Some(ticket), 0).await,
-        _ => says(
+        (Method::Delete, _, Some(ticket)) => {
+            target.change(LockChange::Release(ticket), Some(ticket), 0).await
+        }
+        _ => text_response(
             StatusCode::METHOD_NOT_ALLOWED,
-            "there are GET /cluster/locks, POST /cluster/locks/NAME, and PUT and DELETE /cluster/locks/NAME/TICKET",
+            "expected GET /cluster/locks, POST /cluster/locks/NAME, or PUT or DELETE /cluster/locks/NAME/TICKET",
         ),
     }
 }
 
-/// The parameters of a request.
+/// The query string of a lock request.
 struct Query<'a>(&'a str);
 
 impl<'a> Query<'a> {
@@ -153,103 +160,105 @@ impl<'a> Query<'a> {
             .map(|(_, value)| value)
     }
 
-    /// The first parameter that means nothing here.
+    /// Returns the first unknown parameter, if any.
     fn unknown(&self) -> Option<&'a str> {
         let mut names = self.0.split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name));
         names.find(|name| !name.is_empty() && !PARAMETERS.contains(name))
     }
 
-    fn seconds(&self, name: &str, default: u64, range: std::ops::RangeInclusive<u64>) -> Result<u64, String> {
+    fn number(&self, name: &str, default: u64, range: std::ops::RangeInclusive<u64>) -> Result<u64, String> {
         let value = self.get(name).map_or(Some(default), |text| text.parse().ok());
         let (least, most) = (range.start(), range.end());
         let value = value.filter(|value| range.contains(value));
-        value.ok_or_else(|| format!("{name} has to be a number from {least} to {most}"))
+        value.ok_or_else(|| format!("{name} must be a number from {least} to {most}"))
     }
 
-    /// The claim, and for how many seconds the request waits for its turn.
-    fn claim(&self) -> Result<(LockChange, u64), String> {
+    /// Parses an acquire request. Also returns how many seconds it may wait.
+    fn parse_acquire(&self) -> Result<(LockChange, u64), String> {
         let owner = self.get("owner").filter(|owner| !owner.is_empty() && owner.len() <= NAME_BYTES_MAX);
-        let owner = owner.ok_or("say who claims: owner=NAME, another one for each task")?.to_owned();
-        let count = |name| self.seconds(name, 1, 1..=1_000).map(|count| count as u16);
+        let owner =
+            owner.ok_or("owner=NAME is required, and must be unique to the requesting task")?.to_owned();
+        let count = |name| self.number(name, 1, 1..=1_000).map(|count| count as u16);
         let kind = match (self.get("slots"), self.get("parties")) {
-            (Some(_), Some(_)) => return Err("give slots or parties, not both".to_owned()),
+            (Some(_), Some(_)) => return Err("slots and parties are mutually exclusive".to_owned()),
             (None, Some(_)) => LockKind::Barrier(count("parties")?),
             _ => LockKind::Semaphore(count("slots")?),
         };
-        let lease_ms = self.seconds("lease", LEASE_S, LEASES_S)? as u32 * 1_000;
-        Ok((LockChange::Acquire { kind, owner, lease_ms }, self.seconds("wait", 0, 0..=WAIT_S_MAX)?))
+        let lease_ms = self.number("lease", DEFAULT_LEASE_S, LEASE_RANGE_S)? as u32 * 1_000;
+        Ok((LockChange::Acquire { kind, owner, lease_ms }, self.number("wait", 0, 0..=WAIT_S_MAX)?))
     }
 }
 
-/// A name that a request is about.
-struct Asked<'a> {
-    cluster: &'a Status,
+/// The lock that a request addresses. `name` includes the account prefix.
+struct LockTarget<'a> {
+    cluster: &'a ClusterHandle,
     name: String,
 }
 
-impl Asked<'_> {
-    /// All locks of an account, or of all accounts.
+impl LockTarget<'_> {
+    /// Lists the locks of one account, or of all accounts.
     fn list(&self, account: Option<&str>) -> Answer {
         let locks = self.cluster.state().locks.clone();
         let of_account = locks.all().filter_map(|(name, lock)| {
             let (of, name) = name.split_once('/')?;
-            let mut shown = lock_json(name, lock);
-            shown["account"] = of.into();
-            account.is_none_or(|account| account == of).then_some(shown)
+            account
+                .is_none_or(|account| account == of)
+                .then(|| LockStatus { account: Some(of.into()), ..lock_status(name, lock) })
         });
-        of_json(StatusCode::OK, &of_account.collect())
+        json_response(StatusCode::OK, &of_account.collect::<Vec<_>>())
     }
 
-    /// Makes a change, and says how the claim stands, at the latest after `wait_s` seconds. `ticket` is that of the claim, if it has one already.
+    /// Commits a change, waits up to `wait_s` seconds for the lock to be granted, and reports the
+    /// state of the request. `ticket` identifies an existing request.
     async fn change(&self, change: LockChange, ticket: Option<u64>, wait_s: u64) -> Answer {
         let releases = matches!(change, LockChange::Release(_));
         let owner = if let LockChange::Acquire { owner, .. } = &change { Some(owner.clone()) } else { None };
         let command = Command::Lock { name: self.name.clone(), change };
         let state = match self.cluster.raft.propose(command).await {
             Ok(state) => state,
-            Err(ControlError::Refused(MetaError::Lock(why @ stria_locks::LockError::NoSuchRequest))) => {
-                return says(StatusCode::NOT_FOUND, why);
+            Err(ControlError::Refused(MetaError::Lock(error @ stria_locks::LockError::NoSuchRequest))) => {
+                return text_response(StatusCode::NOT_FOUND, error);
             }
-            Err(ControlError::Refused(why @ MetaError::Invalid(_))) => {
-                return says(StatusCode::BAD_REQUEST, why);
+            Err(ControlError::Refused(error @ MetaError::Invalid(_))) => {
+                return text_response(StatusCode::BAD_REQUEST, error);
             }
-            Err(ControlError::Refused(why)) => return says(StatusCode::CONFLICT, why),
-            Err(error) => return says(StatusCode::SERVICE_UNAVAILABLE, undecided(&error)),
+            Err(ControlError::Refused(error)) => return text_response(StatusCode::CONFLICT, error),
+            Err(error) => return text_response(StatusCode::SERVICE_UNAVAILABLE, error),
         };
         if releases {
-            return says(StatusCode::OK, "released");
+            return text_response(StatusCode::OK, "released");
         }
-        let claim = state.locks.get(&self.name).and_then(|lock| {
-            let is_meant = |claim: &&stria_locks::LockRequest| match ticket {
-                Some(ticket) => claim.ticket == ticket,
-                None => Some(&claim.owner) == owner.as_ref(),
+        let request = state.locks.get(&self.name).and_then(|lock| {
+            let matches = |request: &&stria_locks::LockRequest| match ticket {
+                Some(ticket) => request.ticket == ticket,
+                None => Some(&request.owner) == owner.as_ref(),
             };
-            lock.requests.iter().find(is_meant).cloned()
+            lock.requests.iter().find(matches).cloned()
         });
-        let Some(stria_locks::LockRequest { ticket, lease_ms, .. }) = claim else {
-            return says(StatusCode::NOT_FOUND, stria_locks::LockError::NoSuchRequest);
+        let Some(stria_locks::LockRequest { ticket, lease_ms, .. }) = request else {
+            return text_response(StatusCode::NOT_FOUND, stria_locks::LockError::NoSuchRequest);
         };
-        // Who waits has to renew the lease in time.
+        // Return early enough for the client to renew its lease.
         let wait = Duration::from_secs(wait_s).min(Duration::from_millis(u64::from(lease_ms)) / 2);
-        let waits = |claim: Option<&stria_locks::LockRequest>| {
-            claim.is_some_and(|claim| claim.fencing_token.is_none())
+        let waits = |request: Option<&stria_locks::LockRequest>| {
+            request.is_some_and(|request| request.fencing_token.is_none())
         };
         let mut states = self.cluster.raft.snapshots();
-        let over = states.wait_for(|state| !waits(self.claim(state, ticket)));
-        // Whose turn has not come asks again.
+        let over = states.wait_for(|state| !waits(self.request(state, ticket)));
+        // After a timeout, the client gets 202 and polls again.
         drop(timeout(wait, over).await);
         let state = self.cluster.state();
         match state.locks.get(&self.name).and_then(|lock| Some((lock, lock.request(ticket)?))) {
-            Some((lock, claim)) => {
+            Some((lock, request)) => {
                 let status =
-                    if claim.fencing_token.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
-                of_json(status, &claim_json(lock, claim))
+                    if request.fencing_token.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
+                json_response(status, &request_status(lock, request))
             }
-            None => says(StatusCode::NOT_FOUND, stria_locks::LockError::NoSuchRequest),
+            None => text_response(StatusCode::NOT_FOUND, stria_locks::LockError::NoSuchRequest),
         }
     }
 
-    fn claim<'s>(
+    fn request<'s>(
         &self,
         state: &'s stria_meta::Snapshot,
         ticket: u64,
@@ -258,32 +267,35 @@ impl Asked<'_> {
     }
 }
 
-fn claim_json(lock: &Lock, claim: &stria_locks::LockRequest) -> Value {
-    let ahead = lock.waiting().take_while(|other| other.ticket != claim.ticket).count();
-    json!({
-        "ticket": claim.ticket,
-        "owner": claim.owner,
-        "holds": claim.fencing_token.is_some(),
-        "fence": claim.fencing_token,
-        "ahead": if claim.fencing_token.is_some() { 0 } else { ahead },
-        "lease_seconds": claim.lease_ms / 1_000,
-    })
+fn request_status(lock: &Lock, request: &stria_locks::LockRequest) -> LockRequestStatus {
+    let holds = request.fencing_token.is_some();
+    LockRequestStatus {
+        ticket: request.ticket,
+        owner: request.owner.clone(),
+        holds,
+        fence: request.fencing_token,
+        ahead: if holds {
+            0
+        } else {
+            lock.waiting().take_while(|other| other.ticket != request.ticket).count()
+        },
+        lease_seconds: request.lease_ms / 1_000,
+    }
 }
 
-fn lock_json(name: &str, lock: &Lock) -> Value {
-    let claims = |claims: Vec<&stria_locks::LockRequest>| {
-        claims.into_iter().map(|claim| claim_json(lock, claim)).collect::<Value>()
+fn lock_status(name: &str, lock: &Lock) -> LockStatus {
+    let (slots, parties) = match lock.kind {
+        LockKind::Semaphore(slots) => (Some(slots), None),
+        LockKind::Barrier(parties) => (None, Some(parties)),
     };
-    let (kind, number) = match lock.kind {
-        LockKind::Semaphore(slots) => ("slots", slots),
-        LockKind::Barrier(parties) => ("parties", parties),
-    };
-    json!({
-        "name": name,
-        kind: number,
-        "holders": claims(lock.holders().collect()),
-        "waiting": claims(lock.waiting().collect()),
-    })
+    LockStatus {
+        account: None,
+        name: name.to_owned(),
+        slots,
+        parties,
+        holders: lock.holders().map(|request| request_status(lock, request)).collect(),
+        waiting: lock.waiting().map(|request| request_status(lock, request)).collect(),
+    }
 }
 
 #[cfg(test)]
@@ -291,11 +303,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_says_who_and_for_how_long() {
-        let claim = |query| Query(query).claim();
+    fn acquire_parameters_are_validated() {
+        let parse = |query| Query(query).parse_acquire();
         let wanted = |kind, lease_ms| LockChange::Acquire { kind, owner: "x".into(), lease_ms };
-        assert_eq!(claim("owner=x"), Ok((wanted(LockKind::Semaphore(1), 30_000), 0)));
-        assert_eq!(claim("owner=x&parties=3&lease=5&wait=9"), Ok((wanted(LockKind::Barrier(3), 5_000), 9)));
+        assert_eq!(parse("owner=x"), Ok((wanted(LockKind::Semaphore(1), 30_000), 0)));
+        assert_eq!(parse("owner=x&parties=3&lease=5&wait=9"), Ok((wanted(LockKind::Barrier(3), 5_000), 9)));
         for query in [
             "",
             "owner=",
@@ -304,7 +316,7 @@ mod tests {
             "owner=x&lease=9999",
             "owner=x&wait=x",
         ] {
-            claim(query).expect_err(query);
+            parse(query).expect_err(query);
         }
         assert_eq!([Query("leese=5&owner=x").unknown(), Query("owner=x").unknown()], [Some("leese"), None]);
     }

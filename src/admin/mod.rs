@@ -7,7 +7,7 @@
 
 pub mod access;
 pub mod backup;
-mod cluster;
+pub mod cluster;
 mod core_queries;
 pub mod locks;
 pub mod signature;
@@ -31,19 +31,17 @@ use stria_admin::ADMIN_HEADER;
 use stria_base::Secret;
 use stria_meta::Bucket;
 use stria_node::{Pass, describe, hex};
+use stria_peer::limiter::{ConnectionLimiter, EvictionExemption, WriteTimeoutStream};
 use stria_store::Corruption;
 use subtle::ConstantTimeEq;
 
 pub use self::cluster::Answer;
+use self::cluster::ClusterHandle;
 use self::{access::RootAccess, core_queries::Questions};
 use crate::{
     admin::volume_watch::Watched,
     context::cores::{Cores, Flushed, QuarantineStep},
     handlers::receipt::Receipt,
-    server::{
-        cluster::status::Status,
-        slots::{Patient, Seat, Slots},
-    },
     telemetry::{
         logs::Writers,
         metrics::{self, VolumeRoom},
@@ -86,7 +84,7 @@ pub struct About {
     /// The logs of requests.
     pub logs: Writers,
     /// Who answers for the state of the cluster; `None` for a server on its own.
-    pub cluster: Option<Status>,
+    pub cluster: Option<ClusterHandle>,
 }
 
 /// Paths of requests that begin, renew or end a scrub pass or a backup: they need the method POST and [`ADMIN_HEADER`].
@@ -96,7 +94,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Serves the admin port for ever.
 pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About) {
-    let (mut slots, questions) = (Slots::default(), Questions::new(cores));
+    let (mut slots, questions) = (ConnectionLimiter::default(), Questions::new(cores));
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
             // `accept` fails mostly when no file descriptor is free: the pause leaves the next free one to the S3 port.
@@ -107,7 +105,7 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
         let client = peer.ip().to_canonical();
         let is_near =
             client.is_loopback() || stream.local_addr().is_ok_and(|here| here.ip().to_canonical() == client);
-        let seat = Seat::default();
+        let seat = EvictionExemption::default();
         let from = cluster::Client { is_near, address: client, seat: seat.clone() };
         let served = tokio::spawn(async move {
             let service =
@@ -115,7 +113,7 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
             let connection = hyper::server::conn::http1::Builder::new()
                 .header_read_timeout(std::time::Duration::from_secs(10))
                 .timer(hyper_util::rt::TokioTimer::new())
-                .serve_connection(TokioIo::new(Patient::new(stream)), service);
+                .serve_connection(TokioIo::new(WriteTimeoutStream::new(stream)), service);
             // An error only means that a client of the admin port broke off: nothing to report.
             let _ = connection.await;
         });
@@ -273,10 +271,10 @@ async fn health(cores: &Questions, about: &About) -> (StatusCode, &'static str, 
         // A server that stops says so even when something else is wrong too: load balancers take it out of service by
         // this answer.
         _ if is_stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
-        _ if about.cluster.as_ref().is_some_and(Status::is_cut_off) => {
+        _ if about.cluster.as_ref().is_some_and(ClusterHandle::is_partitioned) => {
             (StatusCode::SERVICE_UNAVAILABLE, "cut off")
         }
-        _ if crate::server::cluster::clock::is_wrong() => (StatusCode::SERVICE_UNAVAILABLE, "wrong clock"),
+        _ if stria_peer::clock::is_wrong() => (StatusCode::SERVICE_UNAVAILABLE, "wrong clock"),
         // A core that still reads its index serves reads, but no writes yet, so the server does not count as healthy.
         (true, _) if !reading.is_empty() => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
         (true, 0) if !full.is_empty() => (StatusCode::SERVICE_UNAVAILABLE, "full"),
@@ -389,7 +387,7 @@ async fn metrics_page(cores: &Questions, about: &About) -> (StatusCode, &'static
         about.watched.iter().filter_map(|file| Some((file.path(), file.room()?))).collect();
     metrics::node(&mut page, about.memory_bytes, &file_systems, &about.logs);
     if let Some(cluster) = &about.cluster {
-        metrics::cluster(&mut page, &cluster.to_json());
+        metrics::cluster(&mut page, &cluster::cluster_status(cluster));
     }
     // What buckets have is known only when every core answers, and has read its whole index.
     if reports.len() == usize::from(about.cores) && !reports.iter().any(|report| report.store.is_starting) {

@@ -8,7 +8,7 @@ use stria_sigv4::{Authenticated, KeyCache, RegionPolicy, SecretSource, Verified,
 
 /// Seconds since 1970.
 pub fn now_unix_s() -> u64 {
-    crate::server::cluster::clock::now_ms() / 1_000
+    stria_peer::clock::now_ms() / 1_000
 }
 
 /// Converts a request to the form in which signatures are verified; `None` if it is malformed.

@@ -106,7 +106,7 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
         verified => (verified?, None),
     };
     if !options.accept_loss.is_empty() {
-        cluster::may_forget(&config.data)?;
+        cluster::node_record::check_may_discard_data(&config.data)?;
     }
     if options.repairs {
         opened.unsettle()?;

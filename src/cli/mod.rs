@@ -4,6 +4,7 @@
 //! thread.
 
 pub mod backup;
+pub mod cluster;
 pub mod fsck;
 pub mod iam;
 pub mod info;

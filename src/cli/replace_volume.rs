@@ -64,7 +64,7 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     let (Some(directory), Some(record)) = (directory, record) else {
         return Err(ServeError::NoStore(config.data.clone()));
     };
-    cluster::may_forget(directory.path())?;
+    cluster::node_record::check_may_discard_data(directory.path())?;
     let mut others = opened.paths.clone();
     let at = others.iter().position(|path| path.id == VolumeId(number));
     let Some(lost) = at.map(|at| others.remove(at)) else { return Err(ServeError::NoVolume { number }) };

@@ -5,13 +5,14 @@
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
 use stria_base::Secret;
+use stria_peer::{Discovery, token::JoinToken};
 use stria_placement::NodeId;
 
 use super::{
     Sync,
     resolve::{ConfigError, DEFAULT, Reader},
 };
-use crate::{datadir::SECRET_FILE, server::cluster::token::Token};
+use crate::datadir::SECRET_FILE;
 
 /// The smallest cluster that goes on when a node dies.
 const NODES_MIN: usize = 3;
@@ -26,18 +27,9 @@ const SECRET_BYTES_MIN: usize = 32;
 #[derive(Clone, Debug)]
 pub struct Search {
     /// The nodes 1 to this number found the cluster.
-    pub founders: u16,
+    pub initial_nodes: u16,
     /// Where their addresses come from.
-    pub by: Discovery,
-}
-
-/// Where the addresses of a [`Search`] come from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Discovery {
-    /// Broadcasts in the local network.
-    Broadcast,
-    /// This name in DNS, which has the addresses of all nodes.
-    Name(String),
+    pub method: Discovery,
 }
 
 /// What a node has to know to be part of a cluster.
@@ -67,7 +59,7 @@ pub struct ClusterConfig {
     /// File from which the secret was read; `None` when it was given itself.
     pub secret_file: Option<PathBuf>,
     /// The token with which the node came; it means nothing once the secret is known.
-    pub token: Option<Token>,
+    pub token: Option<JoinToken>,
 }
 
 impl ClusterConfig {
@@ -121,7 +113,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
     }
     let node = NodeId(read.count("node-id")? as u16);
     // The others would not wait for a founder with another number, and found a cluster beside it.
-    if bootstraps && search.as_ref().is_some_and(|search| node.0 > search.founders) {
+    if bootstraps && search.as_ref().is_some_and(|search| node.0 > search.initial_nodes) {
         let why = "with seeds by broadcast or DNS the nodes 1 to N found the cluster: give the server with objects --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
@@ -142,12 +134,12 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
     }))
 }
 
-fn token(read: &Reader<'_>) -> Result<Option<Token>, ConfigError> {
+fn token(read: &Reader<'_>) -> Result<Option<JoinToken>, ConfigError> {
     const NAME: &str = "cluster-token";
     let given = read.text(NAME).filter(|(text, _)| !text.is_empty());
     let Some((text, source)) = given else { return Ok(None) };
     let wrong = |wanted: &str| Reader::wrong(NAME, ("...".to_owned(), source), wanted.to_owned());
-    Token::parse(&text).map_or_else(wrong, |token| Ok(Some(token)))
+    JoinToken::parse(&text).map_or_else(wrong, |token| Ok(Some(token)))
 }
 
 /// The address of the node port. One that only this machine reaches is refused when the nodes of the token are on others; when they are searched for, when
@@ -155,12 +147,12 @@ fn token(read: &Reader<'_>) -> Result<Option<Token>, ConfigError> {
 fn listen(
     read: &Reader<'_>,
     search: Option<&Search>,
-    token: Option<&Token>,
+    token: Option<&JoinToken>,
 ) -> Result<SocketAddr, ConfigError> {
     const NAME: &str = "node-listen";
     let address = read.address(NAME)?;
     let given = read.text(NAME).expect("it has a default");
-    let broadcasts = search.is_some_and(|search| search.by == Discovery::Broadcast);
+    let broadcasts = search.is_some_and(|search| search.method == Discovery::Broadcast);
     if broadcasts && address.is_ipv6() && !address.ip().is_unspecified() {
         return Reader::wrong(NAME, given, "IPv6 has no broadcasts: give an address of IPv4".to_owned());
     }
@@ -194,7 +186,9 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         return Ok(None);
     }
     match parse_search(&seeds[0]) {
-        Some(search) if seeds.len() == 1 && usize::from(search.founders) >= NODES_MIN => Ok(Some(search)),
+        Some(search) if seeds.len() == 1 && usize::from(search.initial_nodes) >= NODES_MIN => {
+            Ok(Some(search))
+        }
         _ => {
             let wanted = format!(
                 "give {BROADCAST}:{NODES_MIN} or {DNS}:{NODES_MIN}:NAME and nothing else when the nodes 1 to {NODES_MIN} are to found the cluster, or a greater number; the port is that of node-listen"
@@ -206,16 +200,16 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
 
 /// Reads `broadcast:N` or `dns:N:NAME`.
 fn parse_search(seed: &str) -> Option<Search> {
-    let (founders, by) = match seed.split(':').collect::<Vec<_>>()[..] {
-        [BROADCAST, founders] => (founders, Discovery::Broadcast),
-        [DNS, founders, name] if !name.is_empty() => (founders, Discovery::Name(name.into())),
+    let (initial_nodes, method) = match seed.split(':').collect::<Vec<_>>()[..] {
+        [BROADCAST, initial_nodes] => (initial_nodes, Discovery::Broadcast),
+        [DNS, initial_nodes, name] if !name.is_empty() => (initial_nodes, Discovery::Dns(name.into())),
         _ => return None,
     };
-    Some(Search { founders: founders.parse().ok()?, by })
+    Some(Search { initial_nodes: initial_nodes.parse().ok()?, method })
 }
 
 /// The seeds of the options, and those of a token.
-fn seeds(read: &Reader<'_>, token: Option<&Token>) -> Result<Vec<String>, ConfigError> {
+fn seeds(read: &Reader<'_>, token: Option<&JoinToken>) -> Result<Vec<String>, ConfigError> {
     const NAME: &str = "seeds";
     let (mut seeds, source) = given_seeds(read);
     let has_port = |seed: &&String| {
@@ -244,7 +238,7 @@ fn seeds(read: &Reader<'_>, token: Option<&Token>) -> Result<Vec<String>, Config
 fn secret(
     read: &Reader<'_>,
     kept: PathBuf,
-    token: Option<&Token>,
+    token: Option<&JoinToken>,
 ) -> Result<(Option<Secret>, Option<PathBuf>), ConfigError> {
     let of_file = |path: &PathBuf| match std::fs::read_to_string(path) {
         Ok(text) => checked(text.trim(), "cluster-secret-file", path.display().to_string()),
@@ -267,7 +261,7 @@ fn secret(
         _ if are_two => {
             "the data directory has another secret, which this node got for a token: leave out cluster-secret, or delete cluster.secret there if all nodes get a new one"
         }
-        (Some(secret), Some(token)) if !token.is_of(secret) => {
+        (Some(secret), Some(token)) if !token.matches_secret(secret) => {
             "the token is of another cluster than the secret of this node: leave out the token, or give an empty data directory and no secret to join that one"
         }
         (None, None) => {

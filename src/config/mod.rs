@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
-pub use cluster::{ClusterConfig, Discovery, Search};
+pub use cluster::{ClusterConfig, Search};
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
 pub use resolve::{ConfigError, check_variables, flags_command, resolve};

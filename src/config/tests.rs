@@ -1,7 +1,9 @@
 //! Tests of the options: which source of a value wins, which values are refused, and what the messages say.
 
+use stria_peer::token::JoinToken;
+
 use super::*;
-use crate::{datadir::SECRET_FILE, server::cluster::token::Token};
+use crate::datadir::SECRET_FILE;
 
 fn from(flags: &[&str], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let command = flags_command(clap::Command::new("stria").no_binary_name(true), None);
@@ -257,7 +259,7 @@ fn a_token_leads_into_a_cluster_and_the_data_directory_keeps_its_secret() {
     let (ours, theirs) =
         ("0123456789abcdef0123456789abcdef", "another secret of a good length.".replace(' ', "-"));
     let token = |secret: &str, node: &str| {
-        Token::new(&Secret(secret.into()), 1, vec![node.into()]).to_text().to_string()
+        JoinToken::new(&Secret(secret.into()), 1, vec![node.into()]).to_text().to_string()
     };
     let (near, far) = (token(ours, "127.0.0.1:7001"), token(ours, "10.0.0.1:7000"));
     let with = |flags: &[&str], token: &str| {

@@ -61,7 +61,7 @@ impl Env for RealEnv {
     }
 
     fn wall_ms(&self) -> u64 {
-        crate::server::cluster::clock::now_ms()
+        stria_peer::clock::now_ms()
     }
 
     fn random(&self) -> u64 {

@@ -18,7 +18,6 @@ use crate::{
     admin::signature::now_unix_s,
     config::Config,
     datadir::{DataDir, DataDirError},
-    server::cluster,
 };
 
 /// Purpose of the key that seals temporary credentials.
@@ -49,13 +48,14 @@ impl Keyring {
     /// When the root keys cannot be read.
     pub fn load(config: &Config, directory: &DataDir, known: &[String]) -> Result<Self, DataDirError> {
         let first = || match &config.cluster {
-            Some(cluster) => cluster::encryption_key(cluster.secret()),
+            Some(cluster) => stria_peer::secret::encryption_key(cluster.secret()),
             None => RootKeys::random_line(),
         };
         let first = known.is_empty().then(first);
         let roots = directory.root_keys(config.encryption_keys.as_deref(), first)?;
         let cluster_sessions = config.cluster.as_ref().map(|cluster| {
-            RootKeys::parse(&cluster::session_key(cluster.secret())).expect("a derived key is valid")
+            RootKeys::parse(&stria_peer::secret::session_key(cluster.secret()))
+                .expect("a derived key is valid")
         });
         Ok(Self { roots, kms_keys: config.kms_keys.clone(), cluster_sessions })
     }

@@ -11,11 +11,12 @@ use std::{
     cell::{Cell, RefCell},
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
-    net::{IpAddr, Ipv6Addr},
+    net::IpAddr,
     pin::pin,
     rc::Rc,
 };
 
+use stria_base::client_of;
 use stria_env::{
     Env,
     sync::{Either, Sender, oneshot, race},
@@ -194,15 +195,6 @@ impl Drop for Hold {
     fn drop(&mut self) {
         self.shares.add(&self.holder, self.pool, self.bytes.wrapping_neg());
         self.shares.serve_waiting(self.pool);
-    }
-}
-
-/// The address that stands for a client: of an IPv6 address only its network of 64 bits counts.
-pub fn client_of(address: Option<IpAddr>) -> IpAddr {
-    match address.map(|address| address.to_canonical()) {
-        None => Ipv6Addr::UNSPECIFIED.into(),
-        Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        Some(address) => address,
     }
 }
 

@@ -1,14 +1,16 @@
-//! How the control plane starts: its database, who decides on changes, the first account.
+//! Starts the control plane: opens the metadata store, starts consensus and creates the first account.
 //!
-//! Invariant: when the cores start, the cluster knows this node, and there is an account. Runs on the main thread, which waits.
+//! All of this completes on the main thread before the data cores start.
 
 use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
 
 use stria_accounts::{Change, SecretDecryptor};
 use stria_base::Credentials;
+use stria_control::bootstrap::BootstrapError;
 use stria_meta::{
     Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
 };
+use stria_peer::{clock, join::JoinBundle};
 use stria_runtime::Inbox;
 use stria_s3::config::settings::compile;
 
@@ -18,13 +20,13 @@ use crate::{
     datadir::{self, DataDir, StoreRecord},
     identity::{Fixed, keyring::Keyring, owner_ids},
     server::cluster::{
-        ControlPlane, JoinError, Member, NodeRecord, clock, forget_node, integrity, note_joined,
-        welcome::Common,
+        ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
+        node_record::{NodeRecord, record_joined, revert_to_standalone},
     },
 };
 
-/// Pause before the first account is proposed again to a cluster that lost its majority.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Delay between checks for the first account, and between attempts to create it.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Loads the identities that may sign requests, and opens the database of buckets and accounts.
 pub(super) fn open(
@@ -52,9 +54,9 @@ pub(super) fn open(
     };
     let open_existing = || Ok::<_, ServeError>(open(&directory.meta_path()?, 0)?);
     let mut meta = match node {
-        // A standalone store that is about to found a cluster has nobody to recover from.
-        Some(node) if node.founds && node.incarnation == 1 => {
-            open_existing().inspect_err(|_| drop(forget_node(directory)))?
+        // A standalone store that is about to bootstrap a cluster has no peer to recover from.
+        Some(node) if node.bootstraps_alone && node.incarnation == 1 => {
+            open_existing().inspect_err(|_| drop(revert_to_standalone(directory)))?
         }
         Some(node) if has_served => {
             let path = directory.path().join(datadir::META);
@@ -87,44 +89,53 @@ fn open_or_recover(
     Ok(meta)
 }
 
-/// Starts whoever decides on changes: this server alone, or the cluster that it joins. `links` takes connections of other nodes.
+/// Starts consensus: a [`SingleNode`] on a standalone server, or else Raft, by joining the cluster.
 pub(super) fn start(
     config: &Config,
     (directory, mut meta): (&DataDir, MetaStore),
     node: Option<(NodeRecord, TcpListener)>,
     cores: Vec<Inbox<OwnedFd>>,
-    common: Common,
+    bundle: JoinBundle,
 ) -> Result<ControlPlane, ServeError> {
     match (&config.cluster, node) {
-        (Some(cluster), Some((node, links))) => {
-            let meta = (meta, directory.meta_path()?);
-            let joined = Member::join(cluster, (&node, common, config.cores), meta, (links, cores));
-            if let Err(ServeError::Join(JoinError::HasCluster(_))) = &joined {
-                // Should this fail, the next start says that the store belongs to a cluster.
-                let _ = forget_node(directory);
+        (Some(cluster), Some((node, listener))) => {
+            let resources = NodeResources {
+                meta,
+                meta_path: directory.meta_path()?,
+                listener,
+                data_cores: cores,
+                bundle,
+            };
+            let joined = ClusterNode::join(cluster, &node, resources);
+            if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
+                // If this fails, the next start reports that the store belongs to a cluster.
+                let _ = revert_to_standalone(directory);
             }
             let member = joined?;
-            note_joined(directory, node)?;
+            record_joined(directory, node)?;
             Ok(ControlPlane::Cluster(Box::new(member)))
         }
         _ => {
-            give_up_deletions(&mut meta)?;
+            abort_interrupted_deletions(&mut meta)?;
             Ok(ControlPlane::Single(SingleNode::start(meta).map_err(ServeError::Reactor)?))
         }
     }
 }
 
-/// Lets buckets take writes again whose deletion ended with the process: whoever asked for it got no answer and can ask again.
-fn give_up_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreError> {
+/// Reopens buckets whose deletion was interrupted by a restart. The client got no response and can retry.
+fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreError> {
     for bucket in meta.snapshot().buckets.values().filter(|bucket| bucket.is_deleting) {
         let (name, id) = (bucket.name.clone(), bucket.bucket_id());
-        meta.apply(&Command::EndDeletion { name, id, is_empty: false })?.expect("its deletion is under way");
+        meta.apply(&Command::EndDeletion { name, id, is_empty: false })?
+            .expect("the bucket is being deleted");
     }
     Ok(())
 }
 
-/// Id of the store's first account, whose root user is the operator. A store that has none gets it now; its id is random, because
-/// policies of several stores may name each other's accounts. In a cluster one node makes it, and the others wait.
+/// Returns the id of the first account, whose root user is the operator, and creates it if necessary.
+///
+/// The id is random, because policies in different deployments may refer to each other's accounts. In a
+/// cluster, one node creates the account and the others wait for it.
 pub(super) fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
     let first = |state: &Snapshot| {
         let first = state.accounts.all().min_by_key(|account| account.record.created_ms);
@@ -135,14 +146,14 @@ pub(super) fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Res
             if let Some(id) = first(&consensus.snapshots().borrow()) {
                 return Ok(id);
             }
-            if consensus.makes_first_account() {
+            if consensus.creates_first_account() {
                 match consensus.propose(create_account(canonical_id)).await {
                     Err(ControlError::Store(error)) => return Err(error.into()),
                     Ok(_) => continue,
                     Err(_) => {}
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
@@ -169,7 +180,7 @@ mod tests {
     use crate::datadir::open_meta;
 
     #[test]
-    fn a_start_opens_buckets_whose_deletion_was_interrupted() {
+    fn startup_reopens_buckets_whose_deletion_was_interrupted() {
         let folder = tempfile::tempdir().expect("a folder");
         let create = Command::CreateBucket {
             name: "a".into(),
@@ -188,7 +199,7 @@ mod tests {
         drop(meta);
         let mut meta = open_meta(folder.path()).expect("opens");
         assert_eq!(meta.snapshot().states.of(id), BucketState::Deleting);
-        give_up_deletions(&mut meta).expect("durable");
+        abort_interrupted_deletions(&mut meta).expect("durable");
         assert_eq!(meta.snapshot().states.of(id), BucketState::Open);
         assert_eq!(meta.snapshot().buckets, made.buckets);
     }

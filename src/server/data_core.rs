@@ -25,6 +25,7 @@ use stria_http::date::DateCache;
 use stria_md5lanes::Md5Lanes;
 use stria_meta::{Command, Snapshot};
 use stria_node::{ClusterJoin, Maintenance};
+use stria_peer::LocalStats;
 use stria_pg::{Identity, Message};
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
@@ -46,11 +47,7 @@ use crate::{
     },
     identity::Identities,
     qos::Shares,
-    server::{
-        cluster::{Condition, Figures, Seat},
-        lifecycle,
-        memory::MemoryShares,
-    },
+    server::{cluster::ShardHandle, lifecycle, memory::MemoryShares},
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
 
@@ -79,7 +76,7 @@ pub struct Start {
     /// TLS settings of the S3 port; `None` for plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
     /// The core's place in a cluster, and the connections that other nodes open to it; `None` on a server on its own.
-    pub seat: Option<(Seat, InboxReceiver<OwnedFd>)>,
+    pub shard_handle: Option<(ShardHandle, InboxReceiver<OwnedFd>)>,
     /// The state of all buckets when the server starts.
     pub snapshot: Arc<Snapshot>,
     /// Gets the report of how the start of this core went.
@@ -115,7 +112,7 @@ pub fn run(start: Start) -> std::io::Result<bool> {
     let mut shares =
         MemoryShares::of(start.config.memory_bytes, start.config.index_bytes, start.config.cores);
     // A member of a cluster keeps as much of the newest records for other nodes.
-    shares.cache -= if start.seat.is_some() { shares.pg_log } else { 0 };
+    shares.cache -= if start.shard_handle.is_some() { shares.pg_log } else { 0 };
     let config = CoreConfig {
         pin_cpu: start.pin_cpu,
         backend: match start.config.io_backend {
@@ -139,16 +136,17 @@ pub fn run(start: Start) -> std::io::Result<bool> {
 async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let env = RealEnv::new(core);
     start.port.bind(env.runtime());
-    let Start { config, shared, port, inbox, control, snapshot, ready, tls, seat, .. } = start;
+    let Start { config, shared, port, inbox, control, snapshot, ready, tls, shard_handle, .. } = start;
     let router = Router::start(env.clone(), port);
-    let figures = seat.as_ref().map(|(seat, _)| seat.figures.clone());
+    let stats = shard_handle.as_ref().map(|(shard_handle, _)| shard_handle.stats.clone());
     let store = StoreFiles {
         identity: start.identity,
         volumes: start.volumes,
         allow_missing_volumes: start.allow_missing_volumes,
     };
-    let is_in_cluster = seat.is_some();
-    let joining = seat.map(|seat| joining(seat, &env, &config, shares.pg_log, &snapshot));
+    let is_in_cluster = shard_handle.is_some();
+    let joining =
+        shard_handle.map(|shard_handle| joining(shard_handle, &env, &config, shares.pg_log, &snapshot));
     let state = (snapshot.clone(), joining, control.clone());
     let opened = match open_core(&router, &config, &shared, store, state, shares).await {
         Ok(opened) => opened,
@@ -194,7 +192,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let (starting, drain_ns) = (state.clone(), config.drain_s * 1_000_000_000);
     env.spawn(async move {
         if tell_ready(&starting, beginning, how, ready).await && starting.all_begun(u64::MAX).await {
-            begin_upkeep(&starting, config, figures);
+            begin_upkeep(&starting, config, stats);
         }
     });
     if is_in_cluster {
@@ -211,7 +209,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
 
 /// What the core brings into its cluster. It keeps `record_bytes_max` of the newest records for other nodes.
 fn joining(
-    (Seat { identity, incarnation, .. }, links): (Seat, InboxReceiver<OwnedFd>),
+    (ShardHandle { identity, incarnation, .. }, links): (ShardHandle, InboxReceiver<OwnedFd>),
     env: &RealEnv,
     config: &Config,
     record_bytes_max: usize,
@@ -229,10 +227,10 @@ fn joining(
 }
 
 /// Begins what a core does beside requests.
-fn begin_upkeep(state: &Rc<CoreState>, config: Arc<Config>, figures: Option<Figures>) {
+fn begin_upkeep(state: &Rc<CoreState>, config: Arc<Config>, stats: Option<LocalStats>) {
     state.upkeep.start(scrubbing(&config));
-    if let Some(figures) = figures {
-        state.env.spawn(tell_figures(state.clone(), figures));
+    if let Some(stats) = stats {
+        state.env.spawn(publish_stats(state.clone(), stats));
         state.env.spawn(give_up_when_useless(state.clone()));
         state.env.spawn(report_to_map(state.clone()));
     }
@@ -461,9 +459,9 @@ async fn give_up_when_useless(state: Rc<CoreState>) {
 }
 
 /// Says, again and again, how this core is.
-async fn tell_figures(state: Rc<CoreState>, figures: Figures) {
+async fn publish_stats(state: Rc<CoreState>, stats: LocalStats) {
     while let Some(cluster) = state.router.cluster() {
-        figures.set(state.env.core(), Condition::of_core(state.router.engine().store(), cluster));
+        stats.set(state.env.core(), stria_node::core_stats(state.router.engine().store(), cluster));
         state.env.sleep(250_000_000).await;
     }
 }

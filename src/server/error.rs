@@ -5,7 +5,9 @@
 use std::net::SocketAddr;
 
 use stria_base::CoreId;
+use stria_control::bootstrap::BootstrapError;
 use stria_meta::MetaStoreError;
+use stria_peer::join::RedeemError;
 
 use crate::{
     config::tls::TlsError,
@@ -134,7 +136,12 @@ impl ServeError {
     pub fn needs_a_person(&self) -> bool {
         // A node that came before the first one of its cluster takes the keys of that at the next start.
         let may_pass = |error: &JoinError| {
-            matches!(error, JoinError::NoAnswer(_) | JoinError::Keys(_) | JoinError::PgCount { .. })
+            matches!(
+                error,
+                JoinError::Token(RedeemError::NoResponse(_))
+                    | JoinError::Bootstrap(BootstrapError::NewNodeKeyMismatch(_))
+                    | JoinError::Bootstrap(BootstrapError::PgCountMismatch { .. })
+            )
         };
         matches!(self, Self::Join(error) if !may_pass(error))
     }
@@ -210,3 +217,9 @@ impl std::fmt::Display for ServeError {
 }
 
 impl std::error::Error for ServeError {}
+
+impl From<JoinError> for ServeError {
+    fn from(error: JoinError) -> Self {
+        Self::Join(error)
+    }
+}

@@ -25,12 +25,12 @@ use stria_engine::{
 use stria_env::{Env, sync::join_all};
 use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_meta::{Bucket, Snapshot};
+use stria_peer::clock;
 
 use crate::{
     config::Config,
     context::CoreState,
     handlers::{stored_class, wire_class},
-    server::cluster::clock,
 };
 
 /// Pause between two checks whether rules are due, nanoseconds.

@@ -38,7 +38,7 @@ use crate::{
     identity::{Fixed, keyring::Keyring},
     server::{
         banner::Banner,
-        cluster::{NodeRecord, Seat, welcome::Common},
+        cluster::{ShardHandle, node_record::NodeRecord},
         control::{Control, Moment},
         data_core::{Ready, Start},
         memory::MemoryShares,
@@ -56,7 +56,6 @@ mod error;
 pub mod lifecycle;
 pub mod memory;
 pub mod ports;
-pub mod slots;
 
 pub use error::ServeError;
 
@@ -93,8 +92,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
         control_plane::open(&mut config, &directory, &credentials, &keyring, (&record, node.as_ref()))?;
     wait_for_last_writes(&volumes)?;
     let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
-    let common = Common::read(&directory, record.pg_count, keyring.ids(), &credentials)?;
-    let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, common)?;
+    let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
+    let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, bundle)?;
     identities
         .join(&control_plane::first_account(&consensus, &identities.operator().principal.canonical_id)?);
     machine::limit_connections(&mut config);
@@ -106,13 +105,14 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     unsettle(&config, &directory, &mut record, &volumes)?;
     directory.begin_serving(admin.address().unwrap_or(config.admin_listen))?;
     let state = (consensus.snapshots().borrow().clone(), tls);
-    let cores = start_cores(&config, &shared, &record, &volumes, state, (consensus.seat(), links_out))?;
+    let cores =
+        start_cores(&config, &shared, &record, &volumes, state, (consensus.shard_handle(), links_out))?;
     let ready = wait_ready(&cores.ready, config.cores)?;
     note_settled(&ready, &mut record, config.cores)?;
     directory.keep_store(&record)?;
     let watched = Arc::new(Watched::all(&volumes, &directory.meta_path()?));
     let about = About {
-        cluster: consensus.status(),
+        cluster: consensus.cluster_handle(),
         ..about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone())
     };
     let control = Control {
@@ -274,25 +274,25 @@ fn check_backend(config: &Config) -> Result<Option<String>, ServeError> {
 /// Finds out which start of which node this is. A new node gets what the data directories of its cluster have in common, and for a token the
 /// secret too.
 fn begin_as_node(config: &mut Config, directory: &DataDir) -> Result<Option<NodeRecord>, ServeError> {
-    let admitted = config.cluster.as_ref().map(cluster::welcome::redeem).transpose()?.flatten();
-    let node = cluster::begin(directory, config.cluster.as_ref())?;
+    let admitted = config.cluster.as_ref().map(cluster::join::redeem_token).transpose()?.flatten();
+    let node = cluster::node_record::start_incarnation(directory, config.cluster.as_ref())?;
     let Some(cluster) = &mut config.cluster else { return Ok(node) };
-    let mut common = None;
+    let mut bundle = None;
     if let Some((secret, of_cluster)) = admitted {
         directory.keep_secret(SECRET_FILE, &secret.0)?;
-        (cluster.secret, common) = (Some(secret), Some(of_cluster));
+        (cluster.secret, bundle) = (Some(secret), Some(of_cluster));
     }
-    let is_weak = cluster::secret::is_weak(cluster.secret());
+    let is_weak = stria_peer::secret::is_weak(cluster.secret());
     if directory.store()?.is_none() {
-        if common.is_none() {
-            common = cluster::welcome::ask(cluster)?;
+        if bundle.is_none() {
+            bundle = cluster::join::fetch_bundle(cluster)?;
         }
-        if common.is_none() && is_weak {
+        if bundle.is_none() && is_weak {
             return Err(cluster::JoinError::WeakSecret.into());
         }
-        if let Some(common) = common {
-            common.keep(directory)?;
-            config.pg_count = common.pg_count;
+        if let Some(bundle) = bundle {
+            cluster::join::write_bundle(directory, &bundle)?;
+            config.pg_count = bundle.pg_count;
         }
     }
     if is_weak {
@@ -307,7 +307,7 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
     if let (Some(access_key), Some(secret_key)) = (&config.root_access_key, &config.root_secret_key) {
         return Ok((Credentials { access_key: access_key.clone(), secret_key: secret_key.clone() }, false));
     }
-    let of_cluster = |cluster: &ClusterConfig| cluster::credentials(cluster.secret());
+    let of_cluster = |cluster: &ClusterConfig| stria_peer::secret::root_credentials(cluster.secret());
     let first = || config.cluster.as_ref().map_or_else(datadir::random_credentials, of_cluster);
     let (credentials, are_made) = directory.credentials(first)?;
     // Credentials without a store come from a start that failed before it showed them to anybody, so they count as new.
@@ -543,7 +543,7 @@ fn start_cores(
     record: &StoreRecord,
     volumes: &[VolumePath],
     (snapshot, tls): (Arc<stria_meta::Snapshot>, Option<Arc<ServerConfig>>),
-    (seat, links): (Option<Seat>, Vec<InboxReceiver<OwnedFd>>),
+    (shard_handle, links): (Option<ShardHandle>, Vec<InboxReceiver<OwnedFd>>),
 ) -> Result<Started, ServeError> {
     let uuid = u128::from_str_radix(&record.uuid, 16).unwrap_or_default();
     let cpus = machine::cpus();
@@ -568,7 +568,7 @@ fn start_cores(
             control: control.clone(),
             snapshot: snapshot.clone(),
             tls: tls.clone(),
-            seat: seat.clone().map(|seat| (seat, links)),
+            shard_handle: shard_handle.clone().map(|shard_handle| (shard_handle, links)),
             ready: ready_sender.clone(),
         };
         let thread = thread::Builder::new().name(format!("core-{i}")).spawn(move || data_core::run(start));

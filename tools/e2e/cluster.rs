@@ -78,7 +78,7 @@ pub fn node(id: usize, asked: &Server) -> serde_json::Value {
 /// Whether the node `id` is up, and how many PGs it is primary of, as `asked` sees it.
 fn state_of(id: usize, asked: &Server) -> (bool, u64) {
     let node = node(id, asked);
-    (node["is_up"] == true, node["primary_of"].as_u64().expect("a number"))
+    (node["is_up"] == true, node["primary_pgs"].as_u64().expect("a number"))
 }
 
 /// The primary of a key of the bucket `made-0`, as `asked` sees it.
@@ -145,17 +145,17 @@ fn any_two_nodes_go_on_without_the_third() {
         .arg(three.data())
         .output();
     let said = String::from_utf8(replaced.expect("it runs").stderr).expect("text");
-    assert!(said.contains("may not come back with less than it acknowledged"), "{said}");
+    assert!(said.contains("must not rejoin without data that it has acknowledged"), "{said}");
 
     // Another node takes its place.
-    assert!(cluster(&one, &["remove-node", "3"]).contains("node 3 leaves"));
+    assert!(cluster(&one, &["remove-node", "3"]).contains("removing node 3"));
     wait_for("the need for another", || {
-        cluster(&one, &["status"]).contains("still needed: add one").then_some(())
+        cluster(&one, &["status"]).contains("still needed to hold replicas").then_some(())
     });
     let four = nodes.start(4);
     put("/made-0/later", "written while the fourth node learns").send_to(four.ports.s3).expect(200);
     wait_for("the end of the replacement", || node(3, &one).is_null().then_some(()));
-    assert_eq!(node(4, &two)["stores"], 64);
+    assert_eq!(node(4, &two)["pgs"], 64);
     one.signal("KILL");
     drop(one);
     for (key, text) in
@@ -205,13 +205,13 @@ fn one_of_two_nodes_goes_on_with_a_witness() {
     });
     put("/pair", "").send_to(witness.ports.s3).expect(200);
     put("/pair/both", "at two nodes").send_to(witness.ports.s3).expect(200);
-    assert_eq!([1, 2, 3].map(|id| node(id, &one)["stores"].as_u64()), [Some(64), Some(64), Some(0)]);
+    assert_eq!([1, 2, 3].map(|id| node(id, &one)["pgs"].as_u64()), [Some(64), Some(64), Some(0)]);
     one.signal("KILL");
     drop(one);
     assert_eq!(get("/pair/both").send_to(two.ports.s3).expect(200).text(), "at two nodes");
     put("/pair/alone", "at one node").send_to(witness.ports.s3).expect(200);
     let one = start(1, "--witness=false");
-    wait_for("both copies", || (node(1, &two)["stores"] == 64).then_some(()));
+    wait_for("both copies", || (node(1, &two)["pgs"] == 64).then_some(()));
     two.signal("KILL");
     drop(two);
     assert_eq!(get("/pair/alone").send_to(one.ports.s3).expect(200).text(), "at one node");
@@ -236,7 +236,7 @@ fn a_store_with_objects_becomes_a_cluster() {
     let (two, three) = (nodes.start(2), nodes.start(3));
     put("/before/1", "written while others learn").send_to(three.ports.s3).expect(200);
     put("/after", "").send_to(two.ports.s3).expect(200);
-    wait_for("all copies", || (node(2, &one)["stores"] == 32 && node(3, &one)["stores"] == 32).then_some(()));
+    wait_for("all copies", || (node(2, &one)["pgs"] == 32 && node(3, &one)["pgs"] == 32).then_some(()));
     one.signal("KILL");
     drop(one);
     assert_eq!(get("/before/0").send_to(two.ports.s3).expect(200).text(), "written alone");
@@ -281,8 +281,8 @@ fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
     wait_for("the release", || {
         (ask(&others[0], "GET", "/cluster/locks").1 == serde_json::json!([])).then_some(())
     });
-    assert!(cluster(&others[0], &["pause"]).contains("until stria cluster resume"));
-    assert!(cluster(&others[1], &["status"]).contains("MAINTENANCE"));
+    assert!(cluster(&others[0], &["pause"]).contains("until `stria cluster resume`"));
+    assert!(cluster(&others[1], &["status"]).contains("PAUSED"));
 }
 
 /// A copy of a node that came back in its place would have forgotten what the node acknowledged since.
@@ -312,8 +312,8 @@ fn a_copy_of_a_node_does_not_take_its_place_and_serves_on_its_own() {
     let copied = Command::new("cp").arg("-a").args([&stopped, &folder("stopped")]).status();
     assert!(copied.expect("it runs").success());
     drop(start_again());
-    assert!(refused_with(&folder("while-it-ran"), &nodes.flags(3)).contains("is a copy of that of node 3"));
-    assert!(refused_with(&folder("stopped"), &nodes.flags(3)).contains("later start of this node"));
+    assert!(refused_with(&folder("while-it-ran"), &nodes.flags(3)).contains("is a copy of node 3"));
+    assert!(refused_with(&folder("stopped"), &nodes.flags(3)).contains("later restart of this node"));
 
     let alone = Server::start(&folder("backup"));
     assert_eq!(get("/copied/before").send_to(alone.ports.s3).expect(200).text(), "in the copy");
@@ -335,7 +335,7 @@ fn a_store_does_not_change_between_a_cluster_and_its_own() {
     let data = folder.path().join("alone");
     Server::start(&data).stop();
     let flags = nodes.flags(1);
-    assert!(refused_with(&data, &flags).contains("made by a server on its own"));
+    assert!(refused_with(&data, &flags).contains("belongs to a standalone server"));
     let data = folder.path().join("node");
     std::fs::create_dir(&data).expect("made");
     std::fs::write(data.join("lock"), "").expect("written");

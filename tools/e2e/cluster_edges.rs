@@ -54,7 +54,7 @@ fn uploads_through_other_nodes_outlive_an_orderly_stop() {
     });
     let uploads: Vec<Connection> = uploads.collect();
     two.signal("TERM");
-    wait_for("other primaries", || (node(2, &one)["primary_of"] == 0).then_some(()));
+    wait_for("other primaries", || (node(2, &one)["primary_pgs"] == 0).then_some(()));
     // By now it would have ended.
     thread::sleep(Duration::from_secs(2));
     let finish = |mut connection: Connection| {
@@ -85,7 +85,7 @@ fn an_order_that_was_refused_cannot_be_sent_again_later() {
     assert_eq!(status_of(one.ports.admin, &overheard), "409", "there is no such node");
     let _four = nodes.start(4);
     assert_eq!(status_of(one.ports.admin, &overheard), "409");
-    assert!(cluster(&one, &["remove-node", "4"]).contains("leaves"));
+    assert!(cluster(&one, &["remove-node", "4"]).contains("removing node 4"));
 }
 
 #[test]

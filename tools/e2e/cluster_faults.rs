@@ -41,9 +41,9 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     let [one, two, three] = nodes.start_three();
     put("/kept", "").send_to(one.ports.s3).expect(200);
     drop(three);
-    wait_for("failover", || (node(3, &one)["primary_of"] == 0).then_some(()));
+    wait_for("failover", || (node(3, &one)["primary_pgs"] == 0).then_some(()));
     // Until their next heartbeat, primaries also report the lost replicas as behind.
-    let counts = || ["copies_missing", "placement_groups_degraded"].map(|name| status(&one)[name].clone());
+    let counts = || ["replicas_missing", "pgs_degraded"].map(|name| status(&one)[name].clone());
     wait_for("one missing replica in each PG", || (counts() == [64, 64]).then_some(()));
     let body = "acknowledged by two nodes. ".repeat(70);
     wait_for("peering", || (get("/kept").send_to(one.ports.s3).status == 200).then_some(()));
@@ -58,15 +58,15 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
         let one = Server::start_logged_with(&data, &log, &nodes.flags(1).each_ref().map(String::as_str));
         (one, three.join().expect("a node"))
     });
-    wait_for("failover", || (node(2, &one)["primary_of"] == 0).then_some(()));
+    wait_for("failover", || (node(2, &one)["primary_pgs"] == 0).then_some(()));
     wait_for("blocked peering", || (status(&one)["unavailable_buckets"] == json!(["kept"])).then_some(()));
     get("/kept/key").send_to(three.ports.s3).expect(503);
     assert!(std::fs::read_to_string(&log).expect("a log").contains("discarded the tail of the WAL"));
 
     let _two = nodes.start(2);
-    wait_for("repair", || cluster(&one, &["status"]).contains("all copies complete").then_some(()));
+    wait_for("repair", || cluster(&one, &["status"]).contains("all replicas complete").then_some(()));
     assert_eq!(get("/kept/key").send_to(three.ports.s3).expect(200).text(), body);
-    assert_eq!(status(&one)["placement_groups_without_primary"], 0);
+    assert_eq!(status(&one)["pgs_unavailable"], 0);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn five_nodes_survive_the_loss_of_the_zone_that_has_three() {
         (has_three(&b) && has_three(&c)).then_some(())
     });
     drop((a1, a2, a3));
-    wait_for("failover", || (1..=3).all(|id| node(id, &b)["primary_of"] == 0).then_some(()));
+    wait_for("failover", || (1..=3).all(|id| node(id, &b)["primary_pgs"] == 0).then_some(()));
     assert_eq!(get("/zones/before").send_to(c.ports.s3).expect(200).text(), "text");
     put("/without-zone-a", "").send_to(c.ports.s3).expect(200);
     put("/without-zone-a/after", "text").send_to(b.ports.s3).expect(200);

@@ -69,7 +69,7 @@ fn a_removed_node_gets_no_keys() {
     assert!(
         fs::read_to_string(four.data().join("credentials.json")).expect("a member's").contains("rotated")
     );
-    assert!(cluster(&one, &["remove-node", "4"]).contains("still knows the cluster secret"));
+    assert!(cluster(&one, &["remove-node", "4"]).contains("still has the cluster secret"));
     wait_for("the removal", || {
         [&one, &two, &three].iter().all(|asked| node(4, asked).is_null()).then_some(())
     });

@@ -62,7 +62,7 @@ fn start_scrub(server: &Server) {
 }
 
 fn wait_for_primaries(id: usize, asked: &Server) {
-    wait_for("primaries", || (node(id, asked)["primary_of"].as_u64() >= Some(10)).then_some(()));
+    wait_for("primaries", || (node(id, asked)["primary_pgs"].as_u64() >= Some(10)).then_some(()));
 }
 
 /// The id of the Raft leader, if `server` knows one.
@@ -94,11 +94,13 @@ fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
     // A scrub finds corruption while the node runs.
     corrupt_bucket_id(three.data());
     start_scrub(&three);
-    wait_for("restart", || (node(3, &two)["starts"] == 2 && node(3, &two)["is_up"] == true).then_some(()));
+    wait_for("restart", || {
+        (node(3, &two)["incarnation"] == 2 && node(3, &two)["is_up"] == true).then_some(())
+    });
     assert!(three.data().join("meta/data.mdb.corrupt").exists());
 
     // The two recovered nodes are a quorum.
-    wait_for("backfill", || cluster(&one, &["status"]).contains("all copies complete").then_some(()));
+    wait_for("backfill", || cluster(&one, &["status"]).contains("all replicas complete").then_some(()));
     drop(two);
     expect_keys("photos", &three);
     available(&put("/later", ""), &three).expect(200);
@@ -345,7 +347,7 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
 
     clock.set(40 * DAY_S);
     expect_locked(&versions);
-    wait_for("other primaries", || (node(3, &one)["primary_of"] == 0).then_some(()));
+    wait_for("other primaries", || (node(3, &one)["primary_pgs"] == 0).then_some(()));
     assert_eq!((&*health(&one), &*health(&three)), ("ok\n", "wrong clock\n"));
     let said = cluster(&one, &["status"]);
     assert!(said.contains("WRONG CLOCK") && said.contains("the clock of node 3 is 345"), "{said}");

@@ -8,10 +8,10 @@ use std::{
 };
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use stria::server::cluster::identity::{Identity, authority_key, name_of_any, of_newcomer};
 use stria_base::{CoreId, Secret};
 use stria_env::net::Frame;
-use stria_pg::FORMS;
+use stria_peer::identity::{Identity, any_node_server_name, authority_key, join_client_config};
+use stria_pg::PROTOCOL_VERSION;
 use stria_placement::NodeId;
 use stria_rpc::frame::{Head, preamble};
 
@@ -26,7 +26,7 @@ fn is_answered(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8])>
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
     stream.write_all(clear).expect("sends");
     let Some((settings, hidden)) = tls else { return stream.read_exact(&mut [0]).is_ok() };
-    let tls = ClientConnection::new(settings.clone(), name_of_any()).expect("settings");
+    let tls = ClientConnection::new(settings.clone(), any_node_server_name()).expect("settings");
     let mut link = StreamOwned::new(tls, stream);
     link.write_all(hidden).and_then(|()| link.flush()).and_then(|()| link.read_exact(&mut [0])).is_ok()
 }
@@ -48,8 +48,8 @@ fn only_a_node_is_heard_and_only_under_its_own_number() {
         let introduction = format!("{{\"node\":{says}}}").into_bytes();
         let introduction = [&(introduction.len() as u32).to_le_bytes()[..], &[0; 5], &introduction].concat();
         // A greeting, and a question for grants in no placement group.
-        let question = [frame(1, FORMS, says.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
-        let to_core = [&preamble(CoreId(0))[..], &two.proof_of(&preamble(CoreId(0)))].concat();
+        let question = [frame(1, PROTOCOL_VERSION, says.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
+        let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
         [(preamble(CoreId(u16::MAX)).to_vec(), introduction), (to_core, question)]
             .map(|(clear, hidden)| is_answered(port, &clear, Some((settings, &hidden))))
     };
@@ -66,7 +66,7 @@ fn only_a_node_is_heard_and_only_under_its_own_number() {
     let foreign = Identity::new(NodeId(2), &Secret("the-secret-of-some-other-cluster!".into()));
     assert_eq!(heard(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
     assert_eq!(
-        heard(&with_certificate_of(&of_newcomer(&authority_key(&secret))), 2),
+        heard(&with_certificate_of(&join_client_config(&authority_key(&secret))), 2),
         [false; 2],
         "no certificate"
     );

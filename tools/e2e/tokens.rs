@@ -9,15 +9,15 @@ use std::{
 };
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use stria::server::cluster::{
-    ENTRANCE,
-    identity::{name_of_any, of_newcomer},
-    token::Token,
-};
 use stria_admin::client;
 use stria_base::{CoreId, Secret, checksum::crc32c};
 use stria_http::base64;
-use stria_rpc::frame::preamble;
+use stria_peer::{
+    JOIN_CHANNEL, MessageKind,
+    identity::{any_node_server_name, join_client_config},
+    token::JoinToken,
+};
+use stria_rpc::frame::{Head, preamble};
 
 use crate::{
     client::*,
@@ -25,23 +25,24 @@ use crate::{
     server::{Server, refused_with},
 };
 
-// The kinds of messages between nodes, as they stand in a frame.
-const INTRODUCE: u8 = 0;
-const RAFT: u8 = 1;
-const WELCOME: u8 = 2;
-
 fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs()
 }
 
 /// Opens a connection for `core` of a node, as somebody who has a token, and sends a message. Returns all that comes back.
-fn answer(port: u16, core: CoreId, settings: &Arc<ClientConfig>, (kind, body): (u8, &[u8])) -> Vec<u8> {
+fn answer(
+    port: u16,
+    core: CoreId,
+    settings: &Arc<ClientConfig>,
+    (kind, body): (MessageKind, &[u8]),
+) -> Vec<u8> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connects");
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
     stream.write_all(&preamble(core)).expect("sends");
-    let tls = ClientConnection::new(settings.clone(), name_of_any()).expect("settings");
+    let tls = ClientConnection::new(settings.clone(), any_node_server_name()).expect("settings");
     let mut link = StreamOwned::new(tls, stream);
-    let message = [&(body.len() as u32).to_le_bytes()[..], &[0; 4], &[kind], body].concat();
+    let head = Head { message_bytes: body.len(), attached_bytes: 0, kind: kind as u16, flags: 0, number: 0 };
+    let message = [&head.encode(body), body].concat();
     let mut said = Vec::new();
     if link.write_all(&message).and_then(|()| link.flush()).is_ok() {
         // The other end may close the connection without a word.
@@ -86,7 +87,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     let four = start(&first);
     assert_eq!(get("/joined/before").send_to(four.ports.s3).expect(200).text(), "written before");
     put("/joined/after", "written at the new node").send_to(four.ports.s3).expect(200);
-    wait_for("its part", || (node(4, &one)["stores"].as_u64() > Some(0)).then_some(()));
+    wait_for("its part", || (node(4, &one)["pgs"].as_u64() > Some(0)).then_some(()));
     let kept = data.join("cluster.secret");
     assert_eq!(std::fs::read_to_string(&kept).expect("kept"), SECRET);
     assert_eq!(std::fs::metadata(&kept).expect("kept").permissions().mode() & 0o777, 0o600);
@@ -105,11 +106,11 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
 }
 
 #[test]
-fn a_token_opens_nothing_but_the_entrance_and_only_for_an_hour() {
+fn a_token_opens_nothing_but_the_join_channel_and_only_for_an_hour() {
     let nodes = Nodes::new();
     let _servers = nodes.start_three();
     let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
-    let token = |secret: &Secret, until_s| Token::new(secret, until_s, vec![format!("127.0.0.1:{port}")]);
+    let token = |secret: &Secret, until_s| JoinToken::new(secret, until_s, vec![format!("127.0.0.1:{port}")]);
     let good = token(&secret, now_s() + 600);
 
     let refused = |text: &str| {
@@ -120,28 +121,34 @@ fn a_token_opens_nothing_but_the_entrance_and_only_for_an_hour() {
         said
     };
     let over = refused(&token(&secret, now_s() - 1).to_text());
-    assert!(over.contains("its hour is over") && over.contains("stria cluster token"), "{over}");
-    assert!(refused(&prolonged(&good.to_text())).contains("it was changed"));
+    assert!(over.contains("it has expired") && over.contains("stria cluster token"), "{over}");
+    assert!(refused(&prolonged(&good.to_text())).contains("it was modified"));
     let foreign = token(&Secret("the secret of some other cluster".replace(' ', "-")), now_s() + 600);
     let said = refused(&foreign.to_text());
-    assert!(said.contains("no node of the cluster answers") && said.contains("another cluster"), "{said}");
+    assert!(said.contains("no node of the cluster responded") && said.contains("another cluster"), "{said}");
     assert!(!nodes.folder.path().join("4/node.json").exists(), "a refused start leaves no node behind");
 
-    let entrance = of_newcomer(&good.authority);
-    let answered = |kind, body: &[u8]| answer(port, ENTRANCE, &entrance, (kind, body));
-    let granted = answered(WELCOME, good.shown());
+    let join_config = join_client_config(&good.authority);
+    let answered = |kind, body: &[u8]| answer(port, JOIN_CHANNEL, &join_config, (kind, body));
+    let granted = answered(MessageKind::Join, good.credential());
     assert!(String::from_utf8_lossy(&granted).contains(SECRET), "what the others do not get");
-    let longer = [&good.shown()[..], &[0; 1 << 20]].concat();
-    for (kind, body) in [(INTRODUCE, &b"{\"node\":4}"[..]), (RAFT, good.shown()), (WELCOME, &longer)] {
-        assert_eq!(answered(kind, body), b"", "{kind}, {} bytes", body.len());
+    let longer = [&good.credential()[..], &[0; 1 << 20]].concat();
+    for (kind, body) in [
+        (MessageKind::Heartbeat, &b"{\"node\":4}"[..]),
+        (MessageKind::Raft, good.credential()),
+        (MessageKind::Join, &longer),
+    ] {
+        assert_eq!(answered(kind, body), b"", "{kind:?}, {} bytes", body.len());
     }
     // Links are for nodes with a certificate, whichever protocol a stranger speaks.
-    let mut link = ClientConfig::clone(&entrance);
-    link.alpn_protocols = vec![b"stria-node/1".to_vec()];
-    for settings in [entrance, Arc::new(link)] {
+    let mut link = ClientConfig::clone(&join_config);
+    link.alpn_protocols = vec![b"stria-node/2".to_vec()];
+    for settings in [join_config, Arc::new(link)] {
         for core in [0, u16::MAX] {
-            for (kind, body) in [(INTRODUCE, &b"{\"node\":4}"[..]), (WELCOME, good.shown())] {
-                assert_eq!(answer(port, CoreId(core), &settings, (kind, body)), b"", "core {core}, {kind}");
+            for (kind, body) in
+                [(MessageKind::Heartbeat, &b"{\"node\":4}"[..]), (MessageKind::Join, good.credential())]
+            {
+                assert_eq!(answer(port, CoreId(core), &settings, (kind, body)), b"", "core {core}, {kind:?}");
             }
         }
     }

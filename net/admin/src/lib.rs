@@ -1,6 +1,7 @@
 //! The admin API as clients see it: a blocking client, and the types of requests and responses.
 
 pub mod client;
+pub mod cluster;
 
 /// The header that a request needs to start a scrub or a backup, or to read key names. A web page
 /// cannot send a custom header to another origin, so this prevents cross-site request forgery.

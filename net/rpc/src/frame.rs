@@ -79,6 +79,19 @@ impl Head {
         Self { message_bytes, attached_bytes, kind: frame.kind, flags: frame.flags, number: frame.number }
     }
 
+    /// Parses a header without validating its lengths or its checksum. [`decode`] does both.
+    #[must_use]
+    pub fn parse(bytes: &[u8; HEAD_BYTES]) -> Self {
+        let mut fields = &bytes[..];
+        Self {
+            message_bytes: fields.get_u32_le() as usize,
+            attached_bytes: fields.get_u32_le() as usize,
+            kind: fields.get_u16_le(),
+            flags: fields.get_u16_le(),
+            number: fields.get_u32_le(),
+        }
+    }
+
     /// Returns how many bytes of the flow-control window the frame uses.
     #[must_use]
     pub fn window_bytes(&self) -> u64 {
@@ -113,15 +126,8 @@ fn checksum(head: &[u8], message: &[u8]) -> u32 {
 /// # Errors
 /// [`LinkError::Malformed`] if a length exceeds its limit or the checksum is wrong.
 pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkError> {
-    let Some(mut fields) = received.get(..HEAD_BYTES) else { return Ok(None) };
-    let head = Head {
-        message_bytes: fields.get_u32_le() as usize,
-        attached_bytes: fields.get_u32_le() as usize,
-        kind: fields.get_u16_le(),
-        flags: fields.get_u16_le(),
-        number: fields.get_u32_le(),
-    };
-    let crc = fields.get_u32_le();
+    let Some(head_bytes) = received.first_chunk() else { return Ok(None) };
+    let (head, crc) = (Head::parse(head_bytes), (&head_bytes[16..]).get_u32_le());
     if head.message_bytes > MESSAGE_BYTES_MAX || head.attached_bytes > ATTACHED_BYTES_MAX {
         return Err(LinkError::Malformed("frame length exceeds the limit"));
     }

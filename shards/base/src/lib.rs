@@ -7,6 +7,7 @@
 pub mod bucket_states;
 pub mod checksum;
 pub mod class;
+mod client;
 pub mod date;
 pub mod hash;
 pub mod hlc;
@@ -22,6 +23,7 @@ pub mod versioning;
 
 pub use bucket_states::{BucketState, BucketStates};
 pub use class::ErrorClass;
+pub use client::client_of;
 pub use hlc::{Hlc, HlcClock};
 pub use ids::{BucketId, CoreId, DataId, PgId, VolumeId};
 pub use map::{FixedMap, FixedSet};

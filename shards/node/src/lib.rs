@@ -7,6 +7,7 @@ mod housekeeping;
 mod maintenance;
 mod scrub;
 mod start;
+mod stats;
 
 pub use housekeeping::release_foreign_extents;
 pub use maintenance::{Maintenance, compact_segment, sync_migration_phase};
@@ -15,3 +16,4 @@ pub use start::{
     ClusterJoin, Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError, accept_incomplete_pgs, begin,
     open,
 };
+pub use stats::core_stats;

@@ -13,5 +13,5 @@ mod router;
 mod several;
 
 pub use body::{BodyFan, BodySource, PIECE_BYTES, data_id};
-pub use cluster::{Cluster, FORMS, Identity, Lag};
+pub use cluster::{Cluster, Identity, Lag, PROTOCOL_VERSION};
 pub use router::{Message, PinGuard, Router, Undelivered};

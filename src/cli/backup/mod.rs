@@ -30,7 +30,7 @@ use crate::{
 
 /// Files of a data directory that are not copied as they are: the lock is that of the running server, a backup gets a store.json of its own,
 /// and it is no node of a cluster.
-const NOT_COPIED: [&str; 4] = ["lock", "store.json", cluster::FILE, SECRET_FILE];
+const NOT_COPIED: [&str; 4] = ["lock", "store.json", cluster::node_record::NODE_FILE, SECRET_FILE];
 /// Why there is no backup. Each error prints as one line with the remedy.
 #[derive(Debug)]
 pub enum BackupError {
@@ -217,7 +217,8 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     open_meta(from)?.copy_to(&to)?;
     let mut copy = open_meta(&to)?;
     let map = copy.snapshot().cluster.clone();
-    let node = cluster::node_of(from.parent().unwrap_or(from))?.filter(|_| map.has_mappings());
+    let node =
+        cluster::node_record::read_node_id(from.parent().unwrap_or(from))?.filter(|_| map.has_mappings());
     let Some(node) = node else { return Ok(None) };
     copy.leave_cluster()?;
     let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&node)).count();

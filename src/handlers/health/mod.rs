@@ -8,11 +8,11 @@ mod minio;
 use std::sync::atomic::Ordering;
 
 use stria_http::{Head, Method};
+use stria_peer::clock;
 
 use crate::{
     conn::reply::{Reply, ReplyTo},
     context::CoreState,
-    server::cluster::clock,
 };
 
 /// A name that no new bucket may have: MinIO's paths for health checks begin with it.

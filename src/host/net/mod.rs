@@ -17,13 +17,11 @@ use bytes::{Bytes, BytesMut};
 use rustls::{ClientConnection, Connection, ServerConnection};
 use stria_base::CoreId;
 use stria_env::{Net, net::LinkError, sync::Notify};
+use stria_peer::identity::{self, Identity};
 use stria_rpc::{Reader, Receiver, Sender, Writer, frame::preamble};
 use stria_runtime::{InboxReceiver, SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
-use crate::{
-    host::env::RealEnv,
-    server::cluster::identity::{self, Identity},
-};
+use crate::host::env::RealEnv;
 
 /// Longest time until the other end of a connection has proved itself, nanoseconds.
 const PROOF_NS_MAX: u64 = 5_000_000_000;
@@ -92,8 +90,8 @@ impl Shared {
             stream.send_bytes(Bytes::copy_from_slice(&preamble)).await?;
             return Ok(plain(&self.env, stream));
         };
-        stream.send_bytes([&preamble[..], &identity.proof_of(&preamble)].concat().into()).await?;
-        let session = ClientConnection::new(identity.client.clone(), identity::name_of_any());
+        stream.send_bytes([&preamble[..], &identity.sign_preamble(&preamble)].concat().into()).await?;
+        let session = ClientConnection::new(identity.client.clone(), identity::any_node_server_name());
         secure(&self.env, stream, session.map_err(io::Error::other)?.into()).await
     }
 }
@@ -150,7 +148,7 @@ async fn secure(env: &RealEnv, mut stream: TcpStream, mut session: Connection) -
         }
         decrypt(&mut session, &received, &mut plain)?;
     }
-    let node = session.peer_certificates().and_then(identity::node_of);
+    let node = session.peer_certificates().and_then(identity::certified_node);
     let node = node.ok_or(io::ErrorKind::PermissionDenied)?.0;
     let (sender, receiver) = stream.into_halves();
     let session = Rc::new(RefCell::new(session));

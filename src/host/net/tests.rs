@@ -14,6 +14,7 @@ use stria_env::{
     Env, Net,
     net::{Frame, LinkError, LinkReceiver, LinkSender},
 };
+use stria_peer::identity::{Identity, PREAMBLE_MAC_BYTES};
 use stria_placement::NodeId;
 use stria_rpc::frame::{
     ATTACHED_BYTES_MAX, Head, MESSAGE_BYTES_MAX, PREAMBLE_BYTES, WINDOW_BYTES, parse_preamble, preamble,
@@ -21,10 +22,7 @@ use stria_rpc::frame::{
 use stria_runtime::{Backend, CoreConfig, Inbox, InboxReceiver, inbox, run};
 
 use super::RealNet;
-use crate::{
-    host::env::RealEnv,
-    server::cluster::identity::{Identity, PROOF_BYTES},
-};
+use crate::host::env::RealEnv;
 
 const MS: u64 = 1_000_000;
 
@@ -39,13 +37,13 @@ fn hand_on(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&I
     while let Ok((mut stream, _)) = listener.accept() {
         let mut bytes = [0; PREAMBLE_BYTES];
         let core = stream.read_exact(&mut bytes).ok().and_then(|()| parse_preamble(&bytes));
-        let mut is_proven = |identity: &Identity| {
-            let mut proof = [0; PROOF_BYTES];
-            stream.read_exact(&mut proof).is_ok() && identity.is_proven(&bytes, &proof)
+        let mut verify_preamble = |identity: &Identity| {
+            let mut proof = [0; PREAMBLE_MAC_BYTES];
+            stream.read_exact(&mut proof).is_ok() && identity.verify_preamble(&bytes, &proof)
         };
         match core.map(|core| core.0) {
             Some(END) => return,
-            Some(_) if !identity.is_none_or(&mut is_proven) => {}
+            Some(_) if !identity.is_none_or(&mut verify_preamble) => {}
             Some(core) => drop(cores.get(usize::from(core)).map(|core| core.try_send(stream.into()))),
             None => {}
         }

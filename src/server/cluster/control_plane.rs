@@ -5,43 +5,37 @@ use std::{sync::Arc, time::Duration};
 use stria_meta::{Command, Consensus, ControlError, SingleNode, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
-use super::{Member, Seat, status::Status};
+use super::{ClusterNode, ShardHandle};
+use crate::admin::cluster::ClusterHandle;
 use crate::context::lease::MetadataLease;
 
 /// Longest time that a graceful shutdown waits for other nodes to take over primaries.
-const STEP_BACK_MAX: Duration = Duration::from_secs(6);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Decides on changes of buckets, accounts and the map: alone, or with the other nodes.
+/// The [`Consensus`] implementation of a standalone server or of a cluster node.
 pub enum ControlPlane {
-    /// The server is on its own.
+    /// The server is standalone.
     Single(SingleNode),
     /// The server is a node of a cluster.
-    Cluster(Box<Member>),
+    Cluster(Box<ClusterNode>),
 }
 
 impl ControlPlane {
     /// The handle that reads and changes the cluster state; `None` on a standalone server.
     #[must_use]
-    pub fn status(&self) -> Option<Status> {
+    pub fn cluster_handle(&self) -> Option<ClusterHandle> {
         match self {
             Self::Single(_) => None,
-            Self::Cluster(member) => Some(Status {
-                node: member.seat.identity.node,
-                secret: member.secret.clone(),
-                raft: member.raft.clone(),
-                links: member.links.clone(),
-                lease: member.lease.clone(),
-                figures: member.seat.figures.clone(),
-            }),
+            Self::Cluster(node) => Some(node.local.cluster.clone()),
         }
     }
 
     /// The data cores' view of the cluster; `None` on a standalone server.
     #[must_use]
-    pub fn seat(&self) -> Option<Seat> {
+    pub fn shard_handle(&self) -> Option<ShardHandle> {
         match self {
             Self::Single(_) => None,
-            Self::Cluster(member) => Some(member.seat.clone()),
+            Self::Cluster(node) => Some(node.shard_handle.clone()),
         }
     }
 
@@ -50,18 +44,19 @@ impl ControlPlane {
     pub fn lease(&self) -> MetadataLease {
         match self {
             Self::Single(_) => MetadataLease::new(None),
-            Self::Cluster(member) => member.lease.clone(),
+            Self::Cluster(node) => node.local.cluster.lease.clone(),
         }
     }
 
-    /// Whether it is this node that makes the first account: of a cluster only the one with the lowest id, or there would be several.
+    /// Whether this node creates the first account. In a cluster, only the node with the lowest id does,
+    /// so that there is exactly one.
     #[must_use]
-    pub fn makes_first_account(&self) -> bool {
+    pub fn creates_first_account(&self) -> bool {
         match self {
             Self::Single(_) => true,
-            Self::Cluster(member) => {
-                let map = member.raft.snapshots().borrow().cluster.clone();
-                map.nodes.keys().next() == Some(&member.seat.identity.node)
+            Self::Cluster(node) => {
+                let map = node.local.cluster.raft.snapshots().borrow().cluster.clone();
+                map.nodes.keys().next() == Some(&node.local.cluster.node)
             }
         }
     }
@@ -71,54 +66,54 @@ impl Consensus for ControlPlane {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         match self {
             Self::Single(node) => node.propose(command).await,
-            Self::Cluster(member) => member.raft.propose(command).await,
+            Self::Cluster(node) => node.local.cluster.raft.propose(command).await,
         }
     }
 
     fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
         match self {
             Self::Single(node) => node.snapshots(),
-            Self::Cluster(member) => member.raft.snapshots(),
+            Self::Cluster(node) => node.local.cluster.raft.snapshots(),
         }
     }
 
     fn published(&self) -> watch::Sender<u64> {
         match self {
             Self::Single(node) => node.published(),
-            Self::Cluster(member) => member.raft.published(),
+            Self::Cluster(node) => node.local.cluster.raft.published(),
         }
     }
 
     async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
         match self {
             Self::Single(node) => node.confirmed_state().await,
-            Self::Cluster(member) => member.raft.confirmed_state().await,
+            Self::Cluster(node) => node.local.cluster.raft.confirmed_state().await,
         }
     }
 
     async fn scrub(&self) -> Result<(), ControlError> {
         match self {
             Self::Single(node) => node.scrub().await,
-            Self::Cluster(member) => member.raft.scrub().await,
+            Self::Cluster(node) => node.local.cluster.raft.scrub().await,
         }
     }
 
     async fn propagate(&self) {
-        if let Self::Cluster(member) = self {
-            member.raft.propagate().await;
+        if let Self::Cluster(node) = self {
+            node.local.cluster.raft.propagate().await;
         }
     }
 
     async fn release_lease(&self) {
-        if let Self::Cluster(member) = self {
-            member.raft.release_lease().await;
+        if let Self::Cluster(node) = self {
+            node.local.cluster.raft.release_lease().await;
         }
     }
 
     async fn step_down(&self) {
-        if let Self::Cluster(member) = self {
-            let _ = timeout(STEP_BACK_MAX, member.step_down()).await;
-            member.raft.transfer_leadership().await;
+        if let Self::Cluster(node) = self {
+            let _ = timeout(HANDOVER_TIMEOUT, node.hand_over_primaries()).await;
+            node.local.cluster.raft.transfer_leadership().await;
         }
     }
 }

@@ -20,6 +20,7 @@ use tokio::{
 use self::changes::Changes;
 use crate::{
     admin::{
+        cluster::ClusterHandle,
         locks::execute_for_core,
         volume_watch::{self, Watched},
     },
@@ -30,7 +31,6 @@ use crate::{
         cores::Cores,
     },
     identity::oidc::Verifier,
-    server::cluster::status::Status,
     telemetry::{logs, process},
 };
 
@@ -165,7 +165,7 @@ impl<C: Consensus + 'static> Control<C> {
 /// turn to other nodes; zero without a load balancer, or outside a cluster.
 fn notice(shared: &Shared, is_in_cluster: bool) -> Duration {
     let asked_at = Duration::from_millis(shared.health_asked_ms.load(Ordering::Relaxed));
-    let now = Duration::from_millis(crate::server::cluster::clock::now_ms());
+    let now = Duration::from_millis(stria_peer::clock::now_ms());
     if is_in_cluster && now < asked_at + HEALTH_CHECK_PAUSE_MAX { NOTICE } else { Duration::ZERO }
 }
 
@@ -197,7 +197,7 @@ fn answer<C: Consensus + 'static>(
     changes: &Rc<Changes<C>>,
     under_way: &mut JoinSet<()>,
     verifier: &Verifier,
-    cluster: Option<&Status>,
+    cluster: Option<&ClusterHandle>,
     request: ControlRequest,
 ) -> std::io::Result<()> {
     match request {

@@ -1,72 +1,72 @@
-//! The part of the page `/metrics` that is about the cluster, as the node that is asked sees it.
-//!
-//! Invariant: the figures are those of `/cluster/status`. Runs on the control thread.
+//! The cluster metrics on `/metrics`, derived from the same status as `/cluster/status`.
 
 use std::fmt::Write;
 
-use serde_json::Value;
+use stria_admin::cluster::{ClusterStatus, NodeStatus};
 
 use super::page::begin;
 
-/// Appends what `status` says: the state that `/cluster/status` answers.
-pub fn cluster(out: &mut String, status: &Value) {
-    let number = |value: &Value| value.as_u64().unwrap_or(u64::from(*value == true));
+/// Appends the cluster-wide and per-node gauges.
+pub fn cluster(out: &mut String, status: &ClusterStatus) {
     for (name, help, value) in [
         (
             "stria_cluster_has_leader",
-            "1 while buckets and accounts can change.",
-            u64::from(status["leader"].is_u64()),
+            "1 if the cluster has a Raft leader, so that metadata can change.",
+            u64::from(status.leader.is_some()),
         ),
         (
-            "stria_cluster_placement_groups_without_primary",
-            "Placement groups that no living node serves.",
-            number(&status["placement_groups_without_primary"]),
+            "stria_cluster_pgs_unavailable",
+            "Placement groups whose primary is down or that have no quorum.",
+            status.pgs_unavailable as u64,
         ),
         (
-            "stria_cluster_placement_groups_degraded",
+            "stria_cluster_pgs_degraded",
             "Placement groups with fewer usable replicas than they should have.",
-            number(&status["placement_groups_degraded"]),
+            status.pgs_degraded,
         ),
         (
             "stria_cluster_replicas_missing",
             "Replicas that are down, incomplete or corrupt.",
-            number(&status["copies_missing"]),
+            status.replicas_missing,
         ),
     ] {
         begin(out, name, help, "gauge");
         let _ = writeln!(out, "{name} {value}");
     }
-    for (name, help, field) in [
-        ("stria_cluster_node_up", "1 while the others hear the node.", "is_up"),
-        (
-            "stria_cluster_node_slow",
-            "1 while the node's drives are much slower than those of others, which are primary in its place.",
-            "is_slow",
-        ),
-        (
-            "stria_cluster_node_clock_wrong",
-            "1 while the node's wall clock is far from that of the majority.",
-            "has_wrong_clock",
-        ),
-        ("stria_cluster_node_primaries", "Placement groups whose primary the node is.", "primary_of"),
-        ("stria_cluster_node_placement_groups", "Placement groups that the node stores.", "stores"),
-        ("stria_cluster_node_learning", "Placement groups that the node gets copies of.", "gets"),
-        (
-            "stria_cluster_node_corrupt_replicas",
-            "Replicas of the node with known corruption.",
-            "corrupt_replicas",
-        ),
-    ] {
+    let mut per_node = |name: &str, help: &str, value: fn(&NodeStatus) -> Option<f64>| {
         begin(out, name, help, "gauge");
-        for node in status["nodes"].as_array().into_iter().flatten() {
-            let _ = writeln!(out, "{name}{{node=\"{}\"}} {}", node["node"], number(&node[field]));
+        for (node, value) in status.nodes.iter().filter_map(|node| Some((node.node, value(node)?))) {
+            let _ = writeln!(out, "{name}{{node=\"{node}\"}} {value}");
         }
-    }
-    let name = "stria_cluster_node_clock_offset_seconds";
-    begin(out, name, "How far the wall clock of a reachable node is ahead of that of the majority.", "gauge");
-    for node in status["nodes"].as_array().into_iter().flatten() {
-        if let Some(offset) = node["clock_offset_seconds"].as_f64() {
-            let _ = writeln!(out, "{name}{{node=\"{}\"}} {offset}", node["node"]);
-        }
-    }
+    };
+    per_node("stria_cluster_node_up", "1 if the node is up.", |node| Some(node.is_up.into()));
+    per_node(
+        "stria_cluster_node_slow",
+        "1 if the node's drives are so slow that its primaries were moved.",
+        |node| Some(node.is_slow.into()),
+    );
+    per_node(
+        "stria_cluster_node_clock_wrong",
+        "1 if the node's wall clock is far from the cluster time.",
+        |node| Some(node.has_wrong_clock.into()),
+    );
+    per_node("stria_cluster_node_primaries", "Placement groups of which the node is the primary.", |node| {
+        Some(node.primary_pgs as f64)
+    });
+    per_node("stria_cluster_node_pgs", "Placement groups of which the node holds a replica.", |node| {
+        Some(node.pgs as f64)
+    });
+    per_node(
+        "stria_cluster_node_pgs_backfilling",
+        "Placement groups that are being backfilled to the node.",
+        |node| Some(node.pgs_backfilling as f64),
+    );
+    per_node("stria_cluster_node_corrupt_replicas", "Replicas on the node with known corruption.", |node| {
+        Some(node.corrupt_replicas.unwrap_or(0) as f64)
+    });
+    per_node(
+        "stria_cluster_node_clock_offset_seconds",
+        "How far a reachable node's wall clock is ahead of the cluster time.",
+        |node| node.clock_offset_seconds,
+    );
 }

@@ -20,9 +20,9 @@ use stria_placement::NodeId;
 use crate::Command;
 
 pub use lease::{LEASE, may_hold_lease};
-pub use network::{Transport, TransportError};
-pub use node::{MembershipChange, RaftFailure, RaftNode, RaftStatus, RaftThread};
-pub use state_machine::{StateDigest, StateDigests};
+pub use network::Transport;
+pub use node::{RaftNode, RaftThread};
+use stria_control::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.

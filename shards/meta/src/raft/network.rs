@@ -14,20 +14,10 @@ use openraft::{
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use stria_control::TransportError;
 use stria_placement::NodeId;
 
 use super::{Proposal, Types};
-
-/// The reason why a request to another node got no response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransportError {
-    /// The request never left this node.
-    #[error("no connection to the node")]
-    NotSent,
-    /// The connection broke or timed out. The other node may have received the request.
-    #[error("the node did not respond")]
-    NoResponse,
-}
 
 /// Delivers requests to other nodes, which pass them to
 /// [`RaftNode::handle_request`](crate::RaftNode::handle_request).

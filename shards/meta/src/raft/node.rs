@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, io, sync::Arc, thread};
 
+use stria_control::{MembershipChange, RaftStatus};
 use stria_placement::NodeId;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -19,55 +20,7 @@ use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapsho
 /// Capacity of the worker's request queue. Senders wait when it is full.
 const QUEUE_CAPACITY: usize = 256;
 
-/// The reason why Raft has stopped on a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RaftFailure {
-    /// The stored state is corrupt. The node can recover it from the others.
-    Corrupt(String),
-    /// The drive failed.
-    Storage(String),
-}
-
-/// One node's view of Raft membership, leadership and health.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RaftStatus {
-    /// The voters. Empty while this node belongs to no cluster.
-    pub voters: BTreeSet<NodeId>,
-    /// The learners, which receive the log but do not vote.
-    pub learners: BTreeSet<NodeId>,
-    /// Whether a membership change is in its joint-consensus phase.
-    pub is_joint: bool,
-    /// The leader, if one is known. A leader that has lost contact with its quorum reports `None`.
-    pub leader: Option<NodeId>,
-    /// Whether this node lost its state and has not yet recovered it from the others.
-    pub is_recovering: bool,
-    /// Whether the file system is so full that the metadata store is using its space reserve.
-    pub is_disk_full: bool,
-    /// The reason why Raft has stopped on this node; `None` while it runs.
-    pub failure: Option<RaftFailure>,
-}
-
-impl RaftStatus {
-    /// Whether this node belongs to a cluster.
-    #[must_use]
-    pub fn has_cluster(&self) -> bool {
-        !self.voters.is_empty() || self.is_recovering
-    }
-}
-
-/// A change of the Raft membership.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MembershipChange {
-    /// Adds a node as a learner.
-    AddLearner(NodeId),
-    /// Promotes learners to voters. An empty list completes a pending joint-consensus change.
-    Promote(Vec<NodeId>),
-    /// Replaces the set of voters in one change. Former voters become learners.
-    ReplaceVoters(BTreeSet<NodeId>),
-    /// Removes a voter or a learner.
-    Remove(NodeId),
-}
-
+/// A request from a [`RaftNode`] to its worker thread.
 pub(super) enum WorkerRequest {
     Propose(Command, oneshot::Sender<Result<Arc<Snapshot>, ControlError>>),
     HandleRpc(Vec<u8>, oneshot::Sender<Vec<u8>>),

@@ -17,6 +17,7 @@ use openraft::{
     storage::{RaftStateMachine, Snapshot as RaftSnapshot},
 };
 use serde::{Deserialize, Serialize};
+use stria_control::{StateDigest, StateDigests};
 use stria_placement::NodeId;
 use tokio::sync::{oneshot, watch};
 
@@ -37,19 +38,6 @@ type Storage<T> = Result<T, StorageError<NodeId>>;
 const APPLIED_KEY: &str = "applied";
 /// Every node computes a digest at log indexes that are multiples of this, however it batches entries.
 const CHECKPOINT_ENTRIES: u64 = 64;
-
-/// The digest of a node's replicated state after it applied the log up to `index`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct StateDigest {
-    /// Index of the last applied log entry.
-    pub index: u64,
-    /// Hash of all records of the state.
-    pub hash: u64,
-}
-
-/// A node's digests at its last checkpoint and at its last applied entry. Under constant load,
-/// nodes rarely have the same last entry, but they do share checkpoints.
-pub type StateDigests = [Option<StateDigest>; 2];
 
 /// The last applied log id, and the Raft membership at that point.
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -16,10 +16,10 @@ use tokio::{
 };
 
 use super::{
-    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, StateDigests, Types,
+    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, StateDigests, TransportError, Types,
     lease::{LEASE, LEASE_EXPIRY},
     log::RaftLog,
-    network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport, TransportError},
+    network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport},
     node::WorkerRequest,
     recovery::Recovery,
     state_machine::StateMachine,

@@ -25,9 +25,9 @@ use crate::protocol::NodeId;
 
 /// Number of the forms in which nodes talk to each other and keep what they have in common: questions, calls of data cores, commands, the map. A
 /// change of any of them raises it. Nodes with different numbers would misunderstand each other, and refuse their links.
-pub const FORMS: u16 = 8;
+pub const PROTOCOL_VERSION: u16 = 8;
 
-/// The first frame of a link, whose number is the node that opened it, and whose flags are its [`FORMS`].
+/// The first frame of a link, whose number is the node that opened it, and whose flags are its [`PROTOCOL_VERSION`].
 const HELLO: u16 = 1;
 const QUESTION: u16 = 2;
 const ANSWER: u16 = 3;
@@ -186,7 +186,8 @@ impl<E: Env> Links<E> {
             // Nodes have exchanged their addresses, and the map does not say so yet.
             return Err(Lost::Unsent);
         }
-        let hello = Frame { kind: HELLO, flags: FORMS, number: u32::from(self.me.0), ..Frame::default() };
+        let hello =
+            Frame { kind: HELLO, flags: PROTOCOL_VERSION, number: u32::from(self.me.0), ..Frame::default() };
         sender.send(hello).await.map_err(|_| Lost::Unsent)?;
         if self.dropped_ns.borrow().get(&to.node).is_some_and(|dropped_ns| *dropped_ns >= now_ns) {
             return Err(Lost::Unsent);
@@ -279,7 +280,7 @@ async fn serve<E: Env, S: Serve>(
     let Some(from) = u16::try_from(hello.number).ok().filter(|_| hello.kind == HELLO).map(NodeId) else {
         return;
     };
-    if hello.flags != FORMS || receiver.node().is_some_and(|node| node != from.0) {
+    if hello.flags != PROTOCOL_VERSION || receiver.node().is_some_and(|node| node != from.0) {
         return;
     }
     drop(hello);

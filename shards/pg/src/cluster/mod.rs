@@ -39,7 +39,7 @@ use stria_env::{
 use stria_placement::{ClusterMap, Node, NodeId, NodeState, PgReport, should_store};
 use stria_store::{Replicator, SpaceLevel, Store, StoreError};
 
-pub use self::links::FORMS;
+pub use self::links::PROTOCOL_VERSION;
 use self::{
     bodies::Bodies,
     group::Member,

@@ -177,16 +177,14 @@ fn complete(nodes: &mut Nodes, count: usize) -> io::Result<()> {
     let (begun, mut since) = (Instant::now(), Instant::now());
     loop {
         let status = nodes.status(0).unwrap_or_default();
-        let gets_nothing = status.split("\"gets\":").skip(1).all(|rest| rest.starts_with('0'));
-        let is_there = status.matches("\"is_up\":true").count() == count;
-        let all_lead = status.split("\"primary_of\":").skip(1).all(|rest| !rest.starts_with('0'));
-        if !(is_there && gets_nothing && all_lead && status.contains("\"copies_missing\":0")) {
+        let is_balanced = status.nodes.iter().all(|node| node.pgs_backfilling == 0 && node.primary_pgs > 0);
+        if !(is_balanced && status.count_nodes(|node| node.is_up) == count && status.replicas_missing == 0) {
             since = Instant::now();
         }
         if since.elapsed() >= CALM {
             return Ok(());
         }
-        demand(begun.elapsed() < COPIES_MAX, || format!("copies are missing: {status}"))?;
+        demand(begun.elapsed() < COPIES_MAX, || format!("replicas are missing: {status:?}"))?;
         thread::sleep(Duration::from_millis(500));
     }
 }

@@ -11,6 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use serde::de::DeserializeOwned;
+use stria_admin::cluster::{ClusterStatus, ObjectPlacement};
+
 use crate::{
     client::{ACCESS_KEY, Client, SECRET_KEY},
     faults::demand,
@@ -169,9 +172,9 @@ impl Nodes {
     ///
     /// # Errors
     /// When it does not answer.
-    pub fn status(&self, nth: usize) -> io::Result<String> {
+    pub fn status(&self, nth: usize) -> io::Result<ClusterStatus> {
         let answer = Client::of_admin(self.nodes[nth].setup.admin).request("GET", "/cluster/status", b"")?;
-        Ok(String::from_utf8_lossy(&answer.body).into_owned())
+        Ok(serde_json::from_slice(&answer.body)?)
     }
 
     /// Waits until so many nodes are the primary of no placement group.
@@ -180,7 +183,7 @@ impl Nodes {
     /// When that takes longer than [`START_MAX`].
     pub fn wait_for_backups(&self, count: usize) -> io::Result<()> {
         let begun = Instant::now();
-        while self.status(0)?.matches("\"primary_of\":0").count() < count {
+        while self.status(0)?.count_nodes(|node| node.primary_pgs == 0) < count {
             demand(begun.elapsed() < START_MAX, || "nodes stay primaries".to_owned())?;
             thread::sleep(10 * POLL);
         }
@@ -279,23 +282,23 @@ impl Nodes {
     /// Which node leads Raft, as the first node that answers knows it.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        self.node_named("/cluster/status", "leader")
+        self.find_node("/cluster/status", |status: ClusterStatus| status.leader)
     }
 
     /// Which node is the primary of a key of [`BUCKET`], as the first node that answers knows it.
     #[must_use]
     pub fn primary_of(&self, key: &str) -> Option<usize> {
-        self.node_named(&format!("/cluster/placement?bucket={BUCKET}&key={key}"), "primary")
+        let page = format!("/cluster/placement?bucket={BUCKET}&key={key}");
+        self.find_node(&page, |placement: ObjectPlacement| Some(placement.primary))
     }
 
-    /// The node that a field of a page of the admin port names.
-    fn node_named(&self, page: &str, field: &str) -> Option<usize> {
+    /// Requests `page` from each running node until `select` finds a node id in it. Returns that node's index.
+    fn find_node<T: DeserializeOwned>(&self, page: &str, select: fn(T) -> Option<u16>) -> Option<usize> {
         let alive = self.nodes.iter().filter(|node| node.server.is_some());
-        let ask = |node: &Node| Client::of_admin(node.setup.admin).request("GET", page, b"").ok();
-        alive.filter_map(ask).find_map(|answer| {
-            let text = String::from_utf8_lossy(&answer.body).into_owned();
-            let digits = text.split_once(&format!("\"{field}\":"))?.1.split([',', '}']).next()?;
-            digits.parse::<usize>().ok()?.checked_sub(1)
-        })
+        let get = |node: &Node| Client::of_admin(node.setup.admin).request("GET", page, b"").ok();
+        let id = alive
+            .filter_map(get)
+            .find_map(|response| select(serde_json::from_slice(&response.body).ok()?))?;
+        usize::from(id).checked_sub(1)
     }
 }

@@ -1,0 +1,243 @@
+//! The JSON responses of the `/cluster` routes.
+//!
+//! The server, the CLI, the metrics page and the load generator all use these types. Field names are
+//! part of the public admin API. Nodes are identified by their `--node-id`.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use stria_placement::NodeState;
+
+/// The state of the cluster as one node sees it. Response of `GET /cluster/status`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The node that produced this response.
+    pub reported_by: u16,
+    /// The Raft leader; `None` if there is none, or the reporting node is partitioned from it.
+    pub leader: Option<u16>,
+    /// The Raft voters.
+    pub voters: Vec<u16>,
+    /// Whether an operator has paused rebalancing. Failover still happens.
+    pub is_rebalance_paused: bool,
+    /// Number of replicas that each PG must keep when a node is removed.
+    pub min_replicas: usize,
+    /// Number of placement groups (PGs).
+    pub pgs: usize,
+    /// Number of PGs with a backfill or a primary transfer in progress.
+    pub pgs_moving: usize,
+    /// Number of PGs that rebalancing has yet to move.
+    pub pgs_misplaced: usize,
+    /// Number of PGs with too few usable replicas.
+    pub pgs_degraded: u64,
+    /// Number of PGs whose primary is down or that have no quorum.
+    pub pgs_unavailable: usize,
+    /// Number of replicas that are down, incomplete or corrupt.
+    pub replicas_missing: u64,
+    /// Number of replicas with known corruption.
+    pub replicas_corrupt: u64,
+    /// The ids of the unavailable PGs.
+    pub unavailable_pgs: Vec<u16>,
+    /// The buckets that use an unavailable PG, up to 1,000 of them.
+    pub unavailable_buckets: Vec<String>,
+    /// All nodes that have not been removed.
+    pub nodes: Vec<NodeStatus>,
+}
+
+impl ClusterStatus {
+    /// Returns the node with this id.
+    #[must_use]
+    pub fn node(&self, id: u16) -> Option<&NodeStatus> {
+        self.nodes.iter().find(|node| node.node == id)
+    }
+
+    /// Counts the nodes that match `predicate`.
+    pub fn count_nodes(&self, predicate: impl Fn(&NodeStatus) -> bool) -> usize {
+        self.nodes.iter().filter(|node| predicate(node)).count()
+    }
+
+    /// Whether the cluster has a leader and all PGs are available.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        self.leader.is_some() && self.pgs_unavailable == 0
+    }
+}
+
+/// The state of one node. Optional statistics are `None` while the node is unreachable.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The node's id.
+    pub node: u16,
+    /// The address of its node port.
+    pub address: String,
+    /// The node's administrative state.
+    pub state: NodeRole,
+    /// Whether the node is up.
+    pub is_up: bool,
+    /// Whether the node is the Raft leader.
+    pub is_leader: bool,
+    /// Whether the node's drives are so slow that its primaries were moved.
+    pub is_slow: bool,
+    /// Whether the node is out of space.
+    pub is_full: bool,
+    /// Whether the node's wall clock is far from the cluster time.
+    pub has_wrong_clock: bool,
+    /// How far the node's wall clock is ahead of the cluster time.
+    pub clock_offset_seconds: Option<f64>,
+    /// Number of data cores.
+    pub cores: u16,
+    /// Number of times that the node has started.
+    pub incarnation: u64,
+    /// The node's failure domain; empty if none is configured.
+    pub zone: String,
+    /// The node's share of the data, relative to the weights of the other nodes.
+    pub weight: u16,
+    /// Number of PGs of which the node holds a replica.
+    pub pgs: usize,
+    /// Number of PGs of which the node is the primary.
+    pub primary_pgs: usize,
+    /// Number of PGs that are being backfilled to the node.
+    pub pgs_backfilling: u64,
+    /// Number of the node's replicas with known corruption.
+    pub corrupt_replicas: Option<u64>,
+    /// Number of log records that the node's primaries have yet to replicate.
+    pub lag_records: Option<u64>,
+    /// Bytes in use on the node's volumes.
+    pub used_bytes: Option<u64>,
+    /// WAL flush latency of the slowest core, in milliseconds. Also `None` while the node is idle.
+    pub flush_ms: Option<f64>,
+}
+
+/// A node's [`NodeState`] under its public name, which is independent of the name stored on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeRole {
+    /// The node stores PGs and can be a primary.
+    #[default]
+    Active,
+    /// The node stores PGs, but its primaries are moved to other nodes.
+    Drained,
+    /// The node takes part in Raft but stores no PGs.
+    Witness,
+    /// The node has been down for so long that its replicas are rebuilt elsewhere.
+    Out,
+    /// The node's PGs are being moved away so that it can be removed.
+    Leaving,
+    /// The node has been removed permanently.
+    Removed,
+}
+
+impl From<NodeState> for NodeRole {
+    fn from(state: NodeState) -> Self {
+        match state {
+            NodeState::Active => Self::Active,
+            NodeState::Drained => Self::Drained,
+            NodeState::Witness => Self::Witness,
+            NodeState::Out => Self::Out,
+            NodeState::Leaving => Self::Leaving,
+            NodeState::Removed => Self::Removed,
+        }
+    }
+}
+
+impl fmt::Display for NodeRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// Response of `GET /cluster/health`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterHealth {
+    /// `ok` if the cluster has a leader and all PGs are available, otherwise `failing`.
+    pub status: String,
+    /// Whether the cluster has a Raft leader.
+    pub has_leader: bool,
+    /// Number of nodes.
+    pub nodes: usize,
+    /// Number of nodes that are up.
+    pub nodes_up: usize,
+    /// Number of nodes that are out of space.
+    pub nodes_full: usize,
+    /// Number of PGs with too few usable replicas.
+    pub pgs_degraded: u64,
+    /// Number of PGs that cannot serve requests.
+    pub pgs_unavailable: usize,
+}
+
+impl From<&ClusterStatus> for ClusterHealth {
+    fn from(status: &ClusterStatus) -> Self {
+        Self {
+            status: if status.is_available() { "ok" } else { "failing" }.to_owned(),
+            has_leader: status.leader.is_some(),
+            nodes: status.nodes.len(),
+            nodes_up: status.count_nodes(|node| node.is_up),
+            nodes_full: status.count_nodes(|node| node.is_full),
+            pgs_degraded: status.pgs_degraded,
+            pgs_unavailable: status.pgs_unavailable,
+        }
+    }
+}
+
+/// The PG of an object key and the nodes that store it. Response of `GET /cluster/placement`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectPlacement {
+    /// The PG's id.
+    pub pg: u16,
+    /// The PG's current epoch.
+    pub epoch: u32,
+    /// The PG's primary.
+    pub primary: u16,
+    /// The acting set: the nodes whose replicas count towards the quorum.
+    pub acting: Vec<u16>,
+    /// The nodes that are being backfilled in order to join the acting set.
+    pub learners: Vec<u16>,
+}
+
+/// Response of `POST /cluster/token`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinTokenResponse {
+    /// The join token.
+    pub token: String,
+    /// The token's expiry time, in seconds since the Unix epoch.
+    pub valid_until_s: u64,
+    /// An example command that starts a new node with this token.
+    pub command: String,
+}
+
+/// A client lock with its holders and waiters. Response of `GET /cluster/locks/NAME`, and an element
+/// of the response of `GET /cluster/locks`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockStatus {
+    /// The account that owns the lock. Present only in listings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub account: Option<String>,
+    /// The lock's name.
+    pub name: String,
+    /// The number of slots, if this is a lock or a semaphore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slots: Option<u16>,
+    /// The number of parties, if this is a barrier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parties: Option<u16>,
+    /// The granted requests.
+    pub holders: Vec<LockRequestStatus>,
+    /// The waiting requests, oldest first.
+    pub waiting: Vec<LockRequestStatus>,
+}
+
+/// One client's request for a lock. Response of acquiring or renewing it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockRequestStatus {
+    /// The id with which the client renews or releases the request.
+    pub ticket: u64,
+    /// The name that the client chose for the requesting task.
+    pub owner: String,
+    /// Whether the request has been granted.
+    pub holds: bool,
+    /// The fencing token, once the request has been granted.
+    pub fence: Option<u64>,
+    /// Number of waiting requests ahead of this one.
+    pub ahead: usize,
+    /// The lease duration.
+    pub lease_seconds: u32,
+}

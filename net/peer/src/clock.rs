@@ -1,0 +1,76 @@
+//! The process's wall clock, corrected by the cluster time.
+//!
+//! `stria_control::clock` explains how the nodes agree on the cluster time. This module stores it for
+//! the whole process. [`now_ms`] compares the local clock with it on every call, so a jump of the
+//! local clock never affects a decision, not even before the next heartbeat. A standalone server has
+//! no cluster time and trusts its own clock.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicI64, Ordering::Relaxed},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use stria_control::{
+    MonoTime, Peers,
+    clock::{ClockOffset, TOLERANCE_MS, majority_clock, node_clocks},
+};
+use stria_placement::NodeId;
+
+const UNKNOWN: i64 = i64::MIN;
+/// The cluster time as a [`ClockOffset`], or [`UNKNOWN`].
+static CLUSTER_TIME: AtomicI64 = AtomicI64::new(UNKNOWN);
+
+/// Reads the monotonic clock, which keeps running while the machine is suspended.
+#[must_use]
+pub fn mono_now() -> MonoTime {
+    MonoTime::from_nanos(stria_runtime::mono_ns())
+}
+
+/// Reads this machine's wall clock, in milliseconds since the Unix epoch.
+#[expect(clippy::disallowed_methods, reason = "this is the adapter that reads the wall clock")]
+pub(crate) fn local_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
+}
+
+fn cluster_offset() -> Option<ClockOffset> {
+    Some(ClockOffset(CLUSTER_TIME.load(Relaxed))).filter(|offset| offset.0 != UNKNOWN)
+}
+
+/// Returns the cluster time in milliseconds since the Unix epoch, or `None` while it is unknown.
+pub(crate) fn cluster_ms() -> Option<u64> {
+    cluster_offset().map(|offset| offset.wall_ms(mono_now()))
+}
+
+/// Returns the time to use for every decision and timestamp, in milliseconds since the Unix epoch:
+/// the local clock, or the cluster time if the local clock is wrong. Any thread may call it.
+#[must_use]
+pub fn now_ms() -> u64 {
+    let local = local_ms();
+    cluster_ms().filter(|cluster| cluster.abs_diff(local) > TOLERANCE_MS).unwrap_or(local)
+}
+
+/// Whether the local clock differs from the cluster time by more than [`TOLERANCE_MS`].
+#[must_use]
+pub fn is_wrong() -> bool {
+    cluster_ms().is_some_and(|cluster| cluster.abs_diff(local_ms()) > TOLERANCE_MS)
+}
+
+/// Updates the cluster time from the latest heartbeats. Returns whether it is known.
+pub fn update(local: NodeId, peers: &Peers, voters: &BTreeSet<NodeId>) -> bool {
+    let clocks = node_clocks(peers, local, local_ms(), mono_now());
+    let of_running_node = || peers.values().find_map(|peer| peer.cluster_time);
+    let time = majority_clock(&clocks, voters).or_else(cluster_offset).or_else(of_running_node);
+    time.inspect(|offset| CLUSTER_TIME.store(offset.0, Relaxed)).is_some()
+}
+
+/// Returns how far the clocks of the local node and its reachable peers are ahead of the cluster
+/// time, in milliseconds. Empty while the cluster time is unknown.
+#[must_use]
+pub fn skew_ms(local: NodeId, peers: &Peers) -> BTreeMap<NodeId, i64> {
+    let Some(cluster) = cluster_offset() else { return BTreeMap::new() };
+    node_clocks(peers, local, local_ms(), mono_now())
+        .into_iter()
+        .map(|(id, clock)| (id, clock.0 - cluster.0))
+        .collect()
+}

@@ -1,0 +1,263 @@
+//! Peer discovery by UDP broadcast or DNS, for clusters whose addresses are not listed as seeds.
+//!
+//! Discovery yields only candidate addresses. The TLS handshake of the control connection proves who
+//! is there, so a forged DNS record or a replayed datagram merely causes a failed connection.
+//!
+//! A node searches once before it creates its store. Afterwards it searches whenever it has no
+//! cluster or misses a peer, because that peer's address may have changed. Broadcasts go to the UDP
+//! port with the same number as the node port, in this format:
+//!
+//! ```text
+//! 0   "stria/b1"
+//! 8   the sender's node port u16
+//! 10  1 in a probe, 0 in a response
+//! 11  HMAC-SHA256 of the preceding bytes, with a key derived from the cluster secret
+//! ```
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    rc::Rc,
+    time::Duration,
+};
+
+use aws_lc_rs::hmac;
+use socket2::{Domain, Socket, Type};
+use stria_base::Secret;
+use tokio::{
+    net::{UdpSocket, lookup_host},
+    time::{interval, sleep, timeout},
+};
+
+use crate::{
+    LocalNode, clock::mono_now, connections::DISCOVERED_MAX, endpoint::Endpoint, secret::derive_key,
+};
+
+const MAGIC: [u8; 8] = *b"stria/b1";
+const MESSAGE_BYTES: usize = 11;
+const DATAGRAM_BYTES: usize = MESSAGE_BYTES + 32;
+/// Time between two searches of a node that misses peers.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of probes that a new node broadcasts before it assumes that no cluster exists.
+const INITIAL_PROBES: usize = 3;
+/// Time to collect responses after each initial probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for a new node's initial DNS lookup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A method for finding the addresses of other nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Discovery {
+    /// UDP broadcast on the local IPv4 network.
+    Broadcast,
+    /// A DNS name that resolves to the addresses of all nodes.
+    Dns(String),
+}
+
+impl Discovery {
+    /// Searches once for running nodes, on behalf of a new node that will listen on `listen`.
+    ///
+    /// # Errors
+    /// If the broadcast sockets cannot be opened. A failed DNS lookup is not an error, because the
+    /// name may get its addresses only once the nodes are running.
+    pub async fn search_once(&self, listen: SocketAddr, secret: &Secret) -> io::Result<Vec<String>> {
+        if let Self::Dns(name) = self {
+            return Ok(timeout(LOOKUP_TIMEOUT, resolve(name, listen))
+                .await
+                .into_iter()
+                .flatten()
+                .flatten()
+                .collect());
+        }
+        let (beacon, mut found) = (Beacon::new(listen, secret)?, BTreeSet::new());
+        for _ in 0..INITIAL_PROBES {
+            beacon.probe().await;
+            let collect = async {
+                while let Ok(address) = beacon.next_node().await {
+                    found.insert(address.to_string());
+                }
+            };
+            let _ = timeout(PROBE_TIMEOUT, collect).await;
+        }
+        Ok(found.into_iter().collect())
+    }
+}
+
+/// Runs the configured discovery method, if any, for the lifetime of the node.
+pub(crate) async fn run<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
+    match &endpoint.options.discovery {
+        Some(Discovery::Broadcast) => match Beacon::new(endpoint.listen, &endpoint.options.secret) {
+            Ok(beacon) => run_broadcast(&beacon, &endpoint).await,
+            Err(error) => {
+                tracing::error!(%error, "cannot start broadcast discovery; other nodes will not find this one")
+            }
+        },
+        Some(Discovery::Dns(name)) => run_dns(name, &endpoint).await,
+        None => {}
+    }
+}
+
+/// Whether this node has no cluster, reaches no peer, or cannot reach a node of the cluster map.
+fn is_missing_peers<N: LocalNode>(endpoint: &Endpoint<N>) -> bool {
+    let (map, local, now) = (endpoint.node.cluster_map(), endpoint.options.identity.node, mono_now());
+    !endpoint.node.raft_status().has_cluster()
+        || endpoint.connections.with_table(|table| {
+            table.reachable(now).is_empty() || !table.unreachable(&map, local, now).is_empty()
+        })
+}
+
+async fn run_broadcast<N: LocalNode>(beacon: &Beacon, endpoint: &Endpoint<N>) {
+    let mut searches = interval(SEARCH_INTERVAL);
+    endpoint.connections.record_discovery_attempt(None);
+    loop {
+        tokio::select! {
+            _ = searches.tick() => {
+                if is_missing_peers(endpoint) {
+                    beacon.probe().await;
+                }
+            }
+            received = beacon.next_node() => match received {
+                Ok(address) => endpoint.connections.record_discovered(address.to_string()),
+                Err(_) => sleep(SEARCH_INTERVAL).await,
+            }
+        }
+    }
+}
+
+async fn run_dns<N: LocalNode>(name: &str, endpoint: &Endpoint<N>) {
+    let mut was_failing = false;
+    loop {
+        if is_missing_peers(endpoint) {
+            let found = resolve(name, endpoint.listen).await;
+            found
+                .iter()
+                .flatten()
+                .for_each(|address| endpoint.connections.record_discovered(address.clone()));
+            if let (Err(error), false) = (&found, was_failing) {
+                tracing::warn!(name, %error, "cannot resolve the DNS name in --seeds; retrying");
+            }
+            was_failing = found.is_err();
+            let error =
+                found.err().map(|error| format!("an address for the name {name} in --seeds ({error})"));
+            endpoint.connections.record_discovery_attempt(error);
+        }
+        sleep(SEARCH_INTERVAL).await;
+    }
+}
+
+/// Resolves `name` to candidate addresses. All nodes use the same port and IP version as `listen`.
+async fn resolve(name: &str, listen: SocketAddr) -> io::Result<Vec<String>> {
+    let all = lookup_host((name, listen.port())).await?;
+    // Bootstrap would wait forever for addresses of the other IP version. Only `[::]` listens on both.
+    let is_dual_stack = listen.is_ipv6() && listen.ip().is_unspecified();
+    let usable = all.filter(|address| is_dual_stack || address.is_ipv4() == listen.is_ipv4());
+    let found: Vec<String> = usable.take(DISCOVERED_MAX).map(|address| address.to_string()).collect();
+    if found.is_empty() {
+        return Err(io::Error::other(format!(
+            "it has no IPv{} address",
+            if listen.is_ipv4() { 4 } else { 6 }
+        )));
+    }
+    Ok(found)
+}
+
+/// The UDP sockets that send and respond to discovery broadcasts.
+struct Beacon {
+    key: hmac::Key,
+    /// The number of the node port, which is also the UDP port for broadcasts.
+    port: u16,
+    /// Receives probes from other nodes.
+    broadcast_socket: UdpSocket,
+    /// Sends from the node port's IP address, and receives responses.
+    unicast_socket: UdpSocket,
+}
+
+impl Beacon {
+    fn new(listen: SocketAddr, secret: &Secret) -> io::Result<Self> {
+        let own = match listen.ip() {
+            IpAddr::V4(own) => own,
+            own if own.is_unspecified() => Ipv4Addr::UNSPECIFIED,
+            _ => return Err(io::Error::other("broadcast discovery requires an IPv4 address")),
+        };
+        let open = |ip: Ipv4Addr, port: u16| {
+            let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+            // Several nodes on one machine must all receive the broadcasts.
+            socket.set_reuse_address(true)?;
+            socket.set_broadcast(true)?;
+            socket.set_nonblocking(true)?;
+            socket.bind(&SocketAddr::from((ip, port)).into())?;
+            UdpSocket::from_std(socket.into())
+        };
+        Ok(Self {
+            key: hmac::Key::new(hmac::HMAC_SHA256, &derive_key(secret, b"broadcast")[..]),
+            port: listen.port(),
+            broadcast_socket: open(Ipv4Addr::UNSPECIFIED, listen.port())?,
+            unicast_socket: open(own, 0)?,
+        })
+    }
+
+    async fn send(&self, to: SocketAddr, is_probe: bool) {
+        let message = [&MAGIC[..], &self.port.to_le_bytes(), &[u8::from(is_probe)]].concat();
+        let mac = hmac::sign(&self.key, &message);
+        // Sending fails while the network is down. Probes are repeated, so ignore the error.
+        let _ = self.unicast_socket.send_to(&[&message, mac.as_ref()].concat(), to).await;
+    }
+
+    /// Broadcasts a probe, to which all nodes of this cluster on the local network respond.
+    async fn probe(&self) {
+        self.send((Ipv4Addr::BROADCAST, self.port).into(), true).await;
+    }
+
+    /// Waits for a probe or a response, and returns the sender's node port address. Responds to
+    /// probes, including this node's own.
+    async fn next_node(&self) -> io::Result<SocketAddr> {
+        loop {
+            let (mut probe, mut response) = ([0; DATAGRAM_BYTES + 1], [0; DATAGRAM_BYTES + 1]);
+            let (datagram, (bytes, from)) = tokio::select! {
+                received = self.broadcast_socket.recv_from(&mut probe) => (&probe, received?),
+                received = self.unicast_socket.recv_from(&mut response) => (&response, received?),
+            };
+            if let Some((port, is_probe)) = self.parse(&datagram[..bytes]) {
+                if is_probe {
+                    self.send(from, false).await;
+                }
+                return Ok(SocketAddr::new(from.ip(), port));
+            }
+        }
+    }
+
+    /// Returns a datagram's port and whether it is a probe, or `None` if its HMAC is invalid.
+    fn parse(&self, datagram: &[u8]) -> Option<(u16, bool)> {
+        let (message, mac) = datagram.split_at_checked(MESSAGE_BYTES)?;
+        hmac::verify(&self.key, message, mac).ok()?;
+        let rest = message.strip_prefix(&MAGIC)?;
+        Some((u16::from_le_bytes([rest[0], rest[1]]), rest[2] == 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_nodes_with_the_same_secret_discover_each_other() {
+        let port = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|free| free.local_addr());
+        let port = port.expect("a free port").port();
+        let beacon = |last: u8, secret: &str| {
+            let listen = SocketAddr::from(([127, 0, 0, last], port));
+            (listen, Beacon::new(listen, &Secret(secret.into())).expect("sockets"))
+        };
+        let ((one, prober), (two, responder), (_, foreign)) =
+            (beacon(1, "ours"), beacon(2, "ours"), beacon(3, "theirs"));
+        prober.probe().await;
+        assert_eq!(responder.next_node().await.expect("the probe"), one);
+        let found = [
+            prober.next_node().await.expect("its own probe"),
+            prober.next_node().await.expect("the response"),
+        ];
+        assert!(found.contains(&one) && found.contains(&two), "{found:?}");
+        assert!(timeout(Duration::from_millis(50), foreign.next_node()).await.is_err());
+        assert_eq!(responder.parse(&[&MAGIC[..], &[1, 2, 1], &[0; 32]].concat()), None);
+    }
+}

@@ -1,0 +1,132 @@
+//! The local end of all control connections, and the interface to the server behind it.
+
+use std::{io, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc};
+
+use stria_base::{CoreId, PgId, Secret};
+use stria_control::{Heartbeat, RaftStatus};
+use stria_placement::ClusterMap;
+use tokio::{net::TcpListener, task::spawn_local};
+
+use crate::{
+    Discovery, PeerConnections, clock, connections, discovery, error::PeerError, identity::Identity,
+    join::JoinBundle, listener,
+};
+
+/// The parts of the server that control connections need. All methods run on the peer thread, and must not block.
+pub trait LocalNode: 'static {
+    /// Returns a heartbeat with the node's state: incarnation, store, Raft status, statistics and
+    /// cluster map. This crate fills in the identity, clock and connection fields.
+    fn heartbeat(&self) -> Heartbeat;
+
+    /// Returns the latest cluster map.
+    fn cluster_map(&self) -> Arc<ClusterMap>;
+
+    /// Returns the Raft membership and leader.
+    fn raft_status(&self) -> RaftStatus;
+
+    /// Handles a peer's Raft request. Returns `None` if this node cannot or may not respond.
+    fn handle_raft_request(&self, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>>;
+
+    /// Returns the encoded status of the local replica of `pg`, or `None` if it is not available.
+    fn replica_status(&self, pg: PgId) -> impl Future<Output = Option<Vec<u8>>>;
+
+    /// Passes an inbound connection to the data core that its preamble addresses.
+    fn accept_data_connection(&self, core: CoreId, connection: OwnedFd);
+}
+
+/// The settings of the node port.
+pub struct PeerOptions {
+    /// This node's id and TLS configuration.
+    pub identity: Identity,
+    /// The cluster secret, which authenticates discovery datagrams and join tokens.
+    pub secret: Secret,
+    /// The addresses of nodes to connect to, as `HOST:PORT`.
+    pub seeds: Vec<String>,
+    /// The method for finding further nodes, if any.
+    pub discovery: Option<Discovery>,
+    /// The cluster protocol version. Peers with another version are rejected.
+    pub protocol_version: u16,
+    /// A random id of this process.
+    pub process_id: u64,
+    /// The settings and key files that this node hands to joining nodes.
+    pub bundle: JoinBundle,
+}
+
+/// The state that the listener, the outbound connections and discovery share.
+pub(crate) struct Endpoint<N> {
+    pub options: PeerOptions,
+    /// The address to which the node port is bound.
+    pub listen: SocketAddr,
+    pub connections: PeerConnections,
+    pub node: N,
+}
+
+/// Spawns the tasks that accept connections on `listener`, connect to all peers and run discovery.
+/// Must be called inside a tokio `LocalSet`, with which the tasks end.
+///
+/// # Errors
+/// If the listener's address cannot be read.
+pub fn spawn(
+    options: PeerOptions,
+    listener: TcpListener,
+    connections: PeerConnections,
+    node: impl LocalNode,
+) -> io::Result<()> {
+    let endpoint = Rc::new(Endpoint { options, listen: listener.local_addr()?, connections, node });
+    spawn_local(listener::accept_connections(listener, endpoint.clone()));
+    spawn_local(discovery::run(endpoint.clone()));
+    spawn_local(connections::maintain_all(endpoint));
+    Ok(())
+}
+
+impl<N: LocalNode> Endpoint<N> {
+    /// Builds this node's current heartbeat.
+    pub fn heartbeat(&self) -> Heartbeat {
+        let PeerOptions { identity, bundle, .. } = &self.options;
+        let (reachable, advertised_address) = self.connections.with_table(|table| {
+            (table.reachable(clock::mono_now()), table.own_seed.as_ref().map(|own| own.seed.clone()))
+        });
+        Heartbeat {
+            node: identity.node,
+            protocol_version: self.options.protocol_version,
+            process_id: self.options.process_id,
+            pg_count: bundle.pg_count,
+            key_ids: bundle.key_ids.clone(),
+            root_credentials_hash: Some(bundle.root_credentials_hash),
+            clock_ms: Some(clock::local_ms()),
+            cluster_time_ms: clock::cluster_ms(),
+            reachable,
+            uses_discovery: self.options.discovery.is_some(),
+            advertised_address,
+            ..self.node.heartbeat()
+        }
+    }
+
+    /// Checks that a peer speaks this protocol version and belongs to this cluster.
+    ///
+    /// A matching secret is not enough. The peer may belong to a cluster that was recreated with the
+    /// same secret, whose elections must not affect this one. It may also have lost its data
+    /// directory, and would then vote without the entries that it acknowledged.
+    pub fn check_peer(&self, peer: &Heartbeat) -> Result<(), PeerError> {
+        if peer.protocol_version != self.options.protocol_version {
+            return Err(PeerError::IncompatibleRelease);
+        }
+        if peer.has_conflicting_store(&self.node.cluster_map().nodes) {
+            return Err(PeerError::DifferentCluster(peer.node));
+        }
+        // This is only a warning, because root credentials are rotated one node at a time.
+        if peer.root_credentials_hash.is_some_and(|hash| hash != self.options.bundle.root_credentials_hash) {
+            tracing::warn!(node = %peer.node, "peer has different root credentials; configure the same ones on all nodes");
+        }
+        Ok(())
+    }
+}
+
+/// Whether a connection that was opened to `dialed` was accepted at that same address.
+///
+/// Discovery can lead to an attacker who merely relays the bytes. The relay's address must not enter
+/// the cluster map, because all traffic would then depend on it.
+pub(crate) fn is_direct(dialed: SocketAddr, accepted: SocketAddr) -> bool {
+    let canonical = |address: SocketAddr| (address.ip().to_canonical(), address.port());
+    canonical(dialed) == canonical(accepted)
+}

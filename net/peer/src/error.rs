@@ -1,0 +1,48 @@
+//! Errors of control connections. Operators see them when a node waits for its peers.
+
+use std::{io, net::SocketAddr};
+
+use rustls::{AlertDescription, CertificateError};
+use stria_placement::NodeId;
+
+/// The reason why a connection to a peer could not be established or was closed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerError {
+    #[error(transparent)]
+    Io(io::Error),
+    #[error("invalid message: {0}")]
+    InvalidMessage(#[from] serde_json::Error),
+    #[error("timed out")]
+    Timeout,
+    #[error("connection lost")]
+    Disconnected,
+    #[error("the peer has a different cluster secret")]
+    DifferentSecret,
+    #[error("the peer runs an incompatible release; stop all nodes, upgrade them, then start them again")]
+    IncompatibleRelease,
+    #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
+    DifferentCluster(NodeId),
+    #[error("the peer also has --node-id {0}; give each node a unique id")]
+    SameNodeId(NodeId),
+    #[error("the peer and {other_address} both have --node-id {node}; give each node a unique id")]
+    DuplicateNodeId { node: NodeId, other_address: String },
+    #[error("the connection is forwarded to {0}; behind NAT or a proxy, list the nodes in --seeds")]
+    Forwarded(SocketAddr),
+    #[error("the peer claims to be node {0}, but its certificate names another node")]
+    CertificateMismatch(NodeId),
+}
+
+impl From<io::Error> for PeerError {
+    fn from(error: io::Error) -> Self {
+        match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+            // Each cluster secret yields its own certificate authority.
+            Some(rustls::Error::InvalidCertificate(
+                CertificateError::BadSignature | CertificateError::UnknownIssuer,
+            )) => Self::DifferentSecret,
+            Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => {
+                Self::IncompatibleRelease
+            }
+            _ => Self::Io(error),
+        }
+    }
+}

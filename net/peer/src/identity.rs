@@ -1,0 +1,285 @@
+//! A node's TLS identity, generated at every start from the cluster secret.
+//!
+//! The key of the cluster's certificate authority (CA) is derived from the secret and never stored,
+//! so each node issues its own certificate. Connections use mutual TLS: both ends must know the
+//! secret, and each learns the other's node id from its certificate. Anyone who has the secret can
+//! therefore impersonate any node.
+//!
+//! A new node that has only a join token has no certificate. It can connect only to the join
+//! channel.
+
+use std::sync::Arc;
+
+use aws_lc_rs::hmac;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose, PKCS_ED25519,
+};
+use rustls::{
+    ClientConfig, RootCertStore, ServerConfig,
+    client::verify_server_name,
+    crypto::aws_lc_rs as provider,
+    pki_types::{CertificateDer, Der, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName},
+    server::{ParsedCertificate, WebPkiClientVerifier},
+    version::TLS13,
+};
+use stria_base::Secret;
+use stria_placement::NodeId;
+use zeroize::Zeroizing;
+
+use crate::secret::derive_key;
+
+/// The ALPN name for control and data connections. It changes when the framing changes.
+const PROTOCOL: &[u8] = b"stria-node/2";
+/// The ALPN name for the join channel.
+const JOIN_PROTOCOL: &[u8] = b"stria-join/2";
+/// Size of an Ed25519 key (private or public), and of every key derived from the cluster secret.
+pub const KEY_BYTES: usize = 32;
+/// Size of the HMAC that follows the preamble of a data connection.
+pub const PREAMBLE_MAC_BYTES: usize = 32;
+/// The PKCS #8 prefix of a 32-byte Ed25519 private key (RFC 8410).
+const ED25519_PKCS8_PREFIX: [u8; 16] =
+    [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
+
+/// A node's id and its TLS configurations for the node port. Cheap to clone.
+#[derive(Clone)]
+pub struct Identity {
+    /// The node id in the certificate.
+    pub node: NodeId,
+    /// The configuration for outbound connections.
+    pub client: Arc<ClientConfig>,
+    /// The configuration for inbound connections, which requires a client certificate.
+    pub server: Arc<ServerConfig>,
+    /// The configuration for the join channel, which requires no client certificate.
+    pub join_server: Arc<ServerConfig>,
+    /// The key that authenticates the preambles of data connections.
+    preamble_key: Arc<hmac::Key>,
+}
+
+/// Returns the TLS server name that only this node's certificate has.
+#[must_use]
+pub fn server_name(node: NodeId) -> ServerName<'static> {
+    let name = format!("node-{node}.stria.internal");
+    name.try_into().expect("letters, digits, dots and dashes make a name")
+}
+
+/// Returns the TLS server name that all nodes' certificates have, for dialing an unknown node.
+#[must_use]
+pub fn any_node_server_name() -> ServerName<'static> {
+    ServerName::try_from("node.stria.internal").expect("a name")
+}
+
+/// Whether a peer's verified certificate chain belongs to `node`.
+#[must_use]
+pub fn certifies(certificates: Option<&[CertificateDer<'_>]>, node: NodeId) -> bool {
+    let first = certificates.and_then(<[_]>::first).and_then(|first| ParsedCertificate::try_from(first).ok());
+    first.is_some_and(|certificate| verify_server_name(&certificate, &server_name(node)).is_ok())
+}
+
+/// Returns the node id in a peer's verified certificate chain, if it has one.
+#[must_use]
+pub fn certified_node(certificates: &[CertificateDer<'_>]) -> Option<NodeId> {
+    let certificate = ParsedCertificate::try_from(certificates.first()?).ok()?;
+    let mut nodes = (1..=u16::MAX).map(NodeId);
+    nodes.find(|node| verify_server_name(&certificate, &server_name(*node)).is_ok())
+}
+
+impl Identity {
+    /// Generates a key pair and issues a certificate for `node`.
+    ///
+    /// # Panics
+    /// If the kernel provides no random bytes.
+    #[must_use]
+    pub fn new(node: NodeId, secret: &Secret) -> Self {
+        let authority = authority(secret);
+        let key = KeyPair::generate_for(&PKCS_ED25519).expect("the kernel has random bytes");
+        let names = [server_name(node), any_node_server_name()].map(|name| name.to_str().into_owned());
+        let mut params = CertificateParams::new(names).expect("names of ASCII letters");
+        params.distinguished_name.push(DnType::CommonName, format!("stria node {node}"));
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let certificate = params.signed_by(&key, &authority).expect("a valid key signs");
+        let chain = vec![certificate.der().clone()];
+        let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
+
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.der().clone()).expect("the certificate was just made");
+        let roots = Arc::new(roots);
+        let provider = Arc::new(provider::default_provider());
+        const SUPPORTED: &str = "the provider has TLS 1.3 and Ed25519";
+        let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
+        let client = client.expect(SUPPORTED).with_root_certificates(roots.clone());
+        let mut client = client.with_client_auth_cert(chain.clone(), key()).expect(SUPPORTED);
+        client.alpn_protocols = vec![PROTOCOL.to_vec()];
+        let peers =
+            WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build().expect(SUPPORTED);
+        let settings = || {
+            let settings = ServerConfig::builder_with_provider(provider.clone());
+            settings.with_protocol_versions(&[&TLS13]).expect(SUPPORTED)
+        };
+        let server = settings().with_client_cert_verifier(peers);
+        let mut server = server.with_single_cert(chain.clone(), key()).expect(SUPPORTED);
+        server.alpn_protocols = vec![PROTOCOL.to_vec()];
+        // Do not clone `server`. A shared session cache would let a client resume a session without
+        // a certificate on a channel that requires one.
+        let mut join_server =
+            settings().with_no_client_auth().with_single_cert(chain, key()).expect(SUPPORTED);
+        join_server.alpn_protocols = vec![JOIN_PROTOCOL.to_vec()];
+        let key = derive_key(secret, b"connection to a data core");
+        let preamble_key = Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &key[..]));
+        let (client, server, join_server) = (Arc::new(client), Arc::new(server), Arc::new(join_server));
+        Self { node, client, server, join_server, preamble_key }
+    }
+
+    /// Returns the HMAC that must follow the preamble of a data connection. It keeps
+    /// unauthenticated clients from causing TLS handshakes on a data core. It does not identify the
+    /// peer; TLS does that.
+    #[must_use]
+    pub fn sign_preamble(&self, preamble: &[u8]) -> [u8; PREAMBLE_MAC_BYTES] {
+        hmac::sign(&self.preamble_key, preamble).as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
+    /// Whether `mac` is the valid HMAC of `preamble`.
+    #[must_use]
+    pub fn verify_preamble(&self, preamble: &[u8], mac: &[u8; PREAMBLE_MAC_BYTES]) -> bool {
+        hmac::verify(&self.preamble_key, preamble, mac).is_ok()
+    }
+}
+
+/// Returns the client configuration for the join channel. It trusts only the CA with this public
+/// key.
+#[must_use]
+pub fn join_client_config(authority_key: &[u8; KEY_BYTES]) -> Arc<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    // The CAs of all clusters differ only in their public key, which ends the SubjectPublicKeyInfo.
+    roots.add(authority(&Secret(String::new())).der().clone()).expect("the certificate was just made");
+    let key = &mut roots.roots[0].subject_public_key_info;
+    *key = Der::from([&key[..key.len() - KEY_BYTES], authority_key].concat());
+    let client = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
+    let client = client.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
+    let mut client = client.with_root_certificates(roots).with_no_client_auth();
+    client.alpn_protocols = vec![JOIN_PROTOCOL.to_vec()];
+    Arc::new(client)
+}
+
+/// Returns the public key of the cluster's CA.
+#[must_use]
+pub fn authority_key(secret: &Secret) -> [u8; KEY_BYTES] {
+    authority(secret).key().public_key_raw().try_into().expect("a key of Ed25519")
+}
+
+/// Builds the cluster's CA, which has the same key and name on every node.
+fn authority(secret: &Secret) -> CertifiedIssuer<'static, KeyPair> {
+    let seed = derive_key(secret, b"certificate authority");
+    let key = Zeroizing::new([&ED25519_PKCS8_PREFIX[..], &seed[..]].concat());
+    let key = PrivatePkcs8KeyDer::from(&key[..]);
+    let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519).expect("any 32 bytes are a key");
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, "stria cluster");
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    CertifiedIssuer::self_signed(params, key).expect("a valid key signs")
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{ClientConnection, Connection, ServerConnection};
+
+    use super::*;
+
+    fn identity(node: u16, secret: &str) -> Identity {
+        Identity::new(NodeId(node), &Secret(secret.into()))
+    }
+
+    /// Performs a handshake in memory. Returns whether the client sees node 2 and the server sees
+    /// node 1.
+    fn handshake(
+        client: Arc<ClientConfig>,
+        server: &Identity,
+        name: ServerName<'static>,
+    ) -> Result<(bool, bool), rustls::Error> {
+        handshake_with(client, &server.server, name)
+    }
+
+    fn handshake_with(
+        client: Arc<ClientConfig>,
+        server: &Arc<ServerConfig>,
+        name: ServerName<'static>,
+    ) -> Result<(bool, bool), rustls::Error> {
+        let mut client = Connection::from(ClientConnection::new(client, name)?);
+        let mut server = Connection::from(ServerConnection::new(server.clone())?);
+        for _ in 0..4 {
+            deliver(&mut client, &mut server)?;
+            deliver(&mut server, &mut client)?;
+        }
+        Ok((
+            certifies(client.peer_certificates(), NodeId(2)),
+            certifies(server.peer_certificates(), NodeId(1)),
+        ))
+    }
+
+    /// Delivers the bytes that one end has written to the other end.
+    fn deliver(from: &mut Connection, to: &mut Connection) -> Result<(), rustls::Error> {
+        let mut bytes = Vec::new();
+        while from.wants_write() {
+            from.write_tls(&mut bytes).expect("writes to memory");
+        }
+        let mut bytes = &bytes[..];
+        while !bytes.is_empty() {
+            to.read_tls(&mut bytes).expect("reads from memory");
+            to.process_new_packets()?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn only_nodes_with_the_same_secret_authenticate_each_other() {
+        const SECRET: &str = "0123456789abcdef0123456789abcdef";
+        let (one, two) = (identity(1, SECRET), identity(2, SECRET));
+        assert_eq!(handshake(one.client.clone(), &two, server_name(NodeId(2))), Ok((true, true)));
+        assert_eq!(handshake(one.client.clone(), &two, any_node_server_name()), Ok((true, true)));
+        let third = identity(3, SECRET);
+        assert!(
+            handshake(one.client.clone(), &third, server_name(NodeId(2))).is_err(),
+            "node 3 is not node 2"
+        );
+        assert_eq!(handshake(third.client.clone(), &two, any_node_server_name()), Ok((true, false)));
+        let foreign = identity(1, "another secret of a good length.");
+        assert!(handshake(foreign.client.clone(), &two, any_node_server_name()).is_err());
+        assert!(handshake(one.client.clone(), &foreign, any_node_server_name()).is_err());
+        let mut roots = RootCertStore::empty();
+        roots.add(authority(&Secret(SECRET.into())).der().clone()).expect("a certificate");
+        let unknown = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
+        let unknown =
+            unknown.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_root_certificates(roots);
+        let mut unknown = unknown.with_no_client_auth();
+        unknown.alpn_protocols = vec![PROTOCOL.to_vec()];
+        assert!(
+            handshake(Arc::new(unknown), &two, any_node_server_name()).is_err(),
+            "a client without certificate"
+        );
+    }
+
+    #[test]
+    fn a_joining_node_verifies_its_cluster_and_can_use_only_the_join_channel() {
+        const SECRET: &str = "0123456789abcdef0123456789abcdef";
+        let (two, foreign) = (identity(2, SECRET), identity(2, "another secret of a good length."));
+        let joining = join_client_config(&authority_key(&Secret(SECRET.into())));
+        assert_eq!(
+            handshake_with(joining.clone(), &two.join_server, any_node_server_name()),
+            Ok((true, false))
+        );
+        assert!(
+            handshake_with(joining.clone(), &foreign.join_server, any_node_server_name()).is_err(),
+            "not its cluster"
+        );
+        let mut other = ClientConfig::clone(&joining);
+        other.alpn_protocols = vec![PROTOCOL.to_vec()];
+        for client in [joining, Arc::new(other)] {
+            assert!(
+                handshake(client, &two, any_node_server_name()).is_err(),
+                "control connections require a certificate"
+            );
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Connection limits for ports that unauthenticated clients can reach: the admin port and the node
+//! port.
+//!
+//! A new connection is always accepted. If that exceeds the limit, the client with the most
+//! connections loses its oldest one, so no client can lock out the others. Authenticated long polls
+//! can be exempted from eviction. A client that does not read its response is disconnected.
+
+use std::{
+    collections::BTreeMap,
+    future::Future,
+    io,
+    net::IpAddr,
+    pin::Pin,
+    sync::{Arc, MutexGuard, OnceLock},
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+use stria_base::client_of;
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+    task::AbortHandle,
+    time::{Sleep, sleep},
+};
+
+/// Maximum number of evictable connections on one port.
+const CONNECTIONS_MAX: usize = 64;
+/// Maximum number of connections with an [`EvictionExemption`]. An account may use half of what the
+/// other accounts leave, which is at most 1,000: enough for the largest barrier.
+const EXEMPTIONS_MAX: usize = 2_000;
+/// A connection fails if its client accepts no bytes for this long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Tracks the evictable connections of one port, oldest first: the client's address, the handle
+/// that aborts the connection's task, and its exemption.
+#[derive(Default)]
+pub struct ConnectionLimiter(Vec<(IpAddr, AbortHandle, EvictionExemption)>);
+
+/// Protects one connection from eviction once it has been acquired. Clones refer to the same
+/// connection.
+#[derive(Clone, Default)]
+pub struct EvictionExemption(Arc<OnceLock<ExemptionPermit>>);
+
+impl EvictionExemption {
+    /// Exempts the connection from eviction and from the connection limit until it closes, unless
+    /// `account` has used up its share. Intended for authenticated clients that long-poll.
+    pub fn acquire(&self, account: &str) {
+        // If the connection is already exempt, the new permit is dropped again.
+        let _ = ExemptionPermit::new(account).map(|exemption| self.0.set(exemption));
+    }
+
+    /// Whether [`Self::acquire`] has succeeded.
+    #[must_use]
+    pub fn is_acquired(&self) -> bool {
+        self.0.get().is_some()
+    }
+}
+
+/// Locks the process-wide table of exempt connections per account.
+#[expect(clippy::disallowed_types, reason = "data cores never take this lock")]
+fn exempt_counts() -> MutexGuard<'static, BTreeMap<String, usize>> {
+    static COUNTS: std::sync::Mutex<BTreeMap<String, usize>> = std::sync::Mutex::new(BTreeMap::new());
+    COUNTS.lock().expect("no holder of this lock panics")
+}
+
+/// One exempt connection of the named account. Dropping it releases the permit.
+struct ExemptionPermit(String);
+
+impl ExemptionPermit {
+    /// Acquires a permit, unless the account already has as many as are still free.
+    fn new(account: &str) -> Option<Self> {
+        let mut exempt_counts = exempt_counts();
+        let free = EXEMPTIONS_MAX - exempt_counts.values().sum::<usize>();
+        (exempt_counts.get(account).copied().unwrap_or(0) < free).then(|| {
+            *exempt_counts.entry(account.to_owned()).or_default() += 1;
+            Self(account.to_owned())
+        })
+    }
+}
+
+impl Drop for ExemptionPermit {
+    fn drop(&mut self) {
+        let mut exempt_counts = exempt_counts();
+        exempt_counts.entry(self.0.clone()).and_modify(|count| *count -= 1);
+        exempt_counts.retain(|_, count| *count > 0);
+    }
+}
+
+impl ConnectionLimiter {
+    /// Registers a new connection, and evicts another one if the limit is reached.
+    pub fn add(&mut self, client: IpAddr, task: AbortHandle, exemption: EvictionExemption) {
+        let client = client_of(Some(client));
+        self.0.retain(|(_, task, exemption)| !task.is_finished() && exemption.0.get().is_none());
+        if self.0.len() >= CONNECTIONS_MAX {
+            let mut counts = BTreeMap::<IpAddr, usize>::new();
+            self.0.iter().for_each(|(client, ..)| *counts.entry(*client).or_default() += 1);
+            let most = counts.values().max().copied();
+            // Evict the oldest connection among the clients with the most connections. Requests
+            // take milliseconds, so an old connection is probably idle.
+            if let Some(nth) = self.0.iter().position(|(client, ..)| counts.get(client).copied() == most) {
+                self.0.remove(nth).1.abort();
+            }
+        }
+        self.0.push((client, task, exemption));
+    }
+}
+
+/// A TCP stream whose writes fail if they make no progress for ten seconds.
+pub struct WriteTimeoutStream {
+    stream: TcpStream,
+    /// The timer of the currently blocked write, if there is one.
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl WriteTimeoutStream {
+    /// Wraps a stream.
+    #[must_use]
+    pub fn new(stream: TcpStream) -> Self {
+        Self { stream, deadline: None }
+    }
+
+    fn check_timeout<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if written.is_ready() {
+            self.deadline = None;
+            return written;
+        }
+        let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
+        ready!(deadline.as_mut().poll(context));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl AsyncRead for WriteTimeoutStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buf)
+    }
+}
+
+impl AsyncWrite for WriteTimeoutStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.check_timeout(context, written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+        self.check_timeout(context, written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_account_cannot_use_all_exemptions() {
+        let acquire_all = |account| std::iter::from_fn(|| ExemptionPermit::new(account)).collect::<Vec<_>>();
+        let (first, second) = (acquire_all("first"), acquire_all("second"));
+        assert_eq!((first.len(), second.len()), (1_000, 500));
+        drop((first, second));
+        assert!(exempt_counts().is_empty());
+    }
+
+    /// Regression test: when all clients had one connection each, the newest could be evicted.
+    #[tokio::test]
+    async fn the_client_with_the_most_connections_loses_its_oldest() {
+        let mut limiter = ConnectionLimiter::default();
+        let address = |last: usize| IpAddr::from([192, 0, 2, last as u8]);
+        for last in (0..CONNECTIONS_MAX).chain([200, 200, 201]) {
+            limiter.add(
+                address(last),
+                tokio::spawn(std::future::pending::<()>()).abort_handle(),
+                EvictionExemption::default(),
+            );
+        }
+        let task: Vec<IpAddr> = limiter.0.iter().map(|(client, ..)| *client).collect();
+        let expected: Vec<IpAddr> = (2..CONNECTIONS_MAX).chain([200, 201]).map(address).collect();
+        assert_eq!(task, expected);
+    }
+}

@@ -1,0 +1,98 @@
+//! Cluster time: the wall clock on which a majority of the Raft voters agree.
+//!
+//! Lifecycle expiry, object locks and timestamps depend on the wall clock, so one wrong clock could
+//! delete data on all replicas. Heartbeats therefore carry each node's clock. When more than half of
+//! the voters are within [`TOLERANCE_MS`] of one another, their median is the cluster time.
+//!
+//! A node keeps that time as an offset from its monotonic clock, so a jump of the local wall clock
+//! does not affect it. While there is no majority, the last offset stays in force. A starting node
+//! without a majority adopts the cluster time of a running node, or else waits. The supervisor marks
+//! nodes with a wrong clock in the cluster map, which moves their primaries to other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stria_placement::{ClusterMap, MapChange, NodeId};
+
+use crate::{MonoTime, Peers, reachable_peers};
+
+/// The largest difference between a correct clock and the cluster time. It is well above the delay
+/// of a heartbeat, which is at most two seconds.
+pub const TOLERANCE_MS: u64 = 10_000;
+
+/// A wall clock minus the local monotonic clock, in milliseconds. It is constant while both run normally.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClockOffset(pub i64);
+
+impl ClockOffset {
+    /// Returns the offset of a wall clock that reads `wall_ms` at `now`.
+    #[must_use]
+    pub fn of(wall_ms: u64, now: MonoTime) -> Self {
+        Self(wall_ms.min(i64::MAX as u64 / 2) as i64 - now.as_millis())
+    }
+
+    /// Returns the wall clock's reading at `now`, in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn wall_ms(self, now: MonoTime) -> u64 {
+        (self.0 + now.as_millis()).max(0) as u64
+    }
+
+    fn is_near(self, other: Self) -> bool {
+        self.0.abs_diff(other.0) <= TOLERANCE_MS
+    }
+}
+
+/// Returns the wall clocks of the local node and of all reachable peers.
+#[must_use]
+pub fn node_clocks(
+    peers: &Peers,
+    local: NodeId,
+    local_ms: u64,
+    now: MonoTime,
+) -> BTreeMap<NodeId, ClockOffset> {
+    let of_peers = reachable_peers(peers, now).filter_map(|(id, peer)| Some((id, peer.clock?)));
+    of_peers.chain([(local, ClockOffset::of(local_ms, now))]).collect()
+}
+
+/// Returns the median of the clocks with which more than half of the voters agree.
+#[must_use]
+pub fn majority_clock(
+    clocks: &BTreeMap<NodeId, ClockOffset>,
+    voters: &BTreeSet<NodeId>,
+) -> Option<ClockOffset> {
+    let votes = || voters.iter().filter_map(|voter| clocks.get(voter).copied());
+    let has_majority =
+        |one: &ClockOffset| 2 * votes().filter(|other| one.is_near(*other)).count() > voters.len();
+    let mut agreed: Vec<ClockOffset> = votes().filter(has_majority).collect();
+    agreed.sort_unstable();
+    agreed.get(agreed.len().checked_sub(1)? / 2).copied()
+}
+
+/// Returns the change that sets or clears a node's wrong-clock flag. The flag is cleared only at half
+/// the tolerance, so that a clock near the limit does not move primaries back and forth.
+pub(crate) fn next_change(map: &ClusterMap, skew_ms: &BTreeMap<NodeId, i64>) -> Option<MapChange> {
+    map.nodes.iter().find_map(|(id, node)| {
+        let limit_ms = if node.has_wrong_clock { TOLERANCE_MS / 2 } else { TOLERANCE_MS };
+        let is_wrong = skew_ms.get(id)?.unsigned_abs() > limit_ms;
+        let change = MapChange::SetWrongClock { node: *id, incarnation: node.incarnation, is_wrong };
+        (is_wrong != node.has_wrong_clock).then_some(change)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_time_needs_a_majority_of_the_voters() {
+        const DAY: i64 = 86_400_000;
+        let of = |clocks: &[(u16, i64)]| {
+            let clocks = clocks.iter().map(|(id, ms)| (NodeId(*id), ClockOffset(*ms))).collect();
+            majority_clock(&clocks, &[1, 2, 3].map(NodeId).into()).map(|offset| offset.0)
+        };
+        assert_eq!(of(&[(1, 0), (2, 5), (3, 40 * DAY)]), Some(0));
+        assert_eq!(of(&[(1, 0), (2, 5), (3, -40 * DAY)]), Some(0));
+        assert_eq!(of(&[(1, 0), (2, 8_000), (3, 16_000)]), Some(8_000));
+        assert_eq!(of(&[(1, 0), (3, DAY)]), None, "one of the two is wrong");
+        assert_eq!(of(&[(1, 0), (3, DAY), (4, DAY)]), None, "node 4 is not a voter");
+    }
+}

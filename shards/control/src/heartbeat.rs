@@ -1,0 +1,214 @@
+//! Heartbeats: the message in which a node describes itself to its peers.
+//!
+//! Every node opens a control connection to every other node and sends a [`Heartbeat`] on it each
+//! [`HEARTBEAT_INTERVAL`]. The receiver responds with its own heartbeat. A peer is *reachable* while
+//! it has responded within [`HEARTBEAT_TIMEOUT`]. Reachability is local and directional: it says
+//! that requests from this node to the peer work. Whether a node is *up* is a cluster-wide fact in
+//! the cluster map, which only the Raft leader's supervisor changes.
+//!
+//! The first exchange on a connection also serves as the handshake, in which both sides check the
+//! protocol version and that they belong to the same cluster. Later heartbeats carry the inputs of
+//! failure detection, clock checks and metadata integrity checks, so none of these needs a message
+//! of its own. Heartbeats are sent as JSON and are never stored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use stria_placement::{Node, NodeId};
+
+use crate::{MonoTime, StateDigests, clock::ClockOffset};
+
+/// Time between two heartbeats on a control connection.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A peer that has not responded to a heartbeat for this long is unreachable.
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A node's description of itself and of its view of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Heartbeat {
+    /// The sender's node id. The receiver checks it against the connection's TLS certificate.
+    pub node: NodeId,
+    /// The sender's cluster protocol version. Peers with another version are rejected.
+    pub protocol_version: u16,
+    /// A random id of the sending process, by which a node recognizes a connection to itself.
+    pub process_id: u64,
+    /// The sender's incarnation, which increases with every process start.
+    pub incarnation: u64,
+    /// The unique id of the sender's data directory; empty if it has none yet.
+    pub store: String,
+    /// The number of PGs that the sender is configured with.
+    pub pg_count: u16,
+    /// The ids of the sender's root encryption keys.
+    pub key_ids: Vec<String>,
+    /// A hash of the sender's root credentials, used to warn when nodes have different ones.
+    pub root_credentials_hash: Option<u64>,
+    /// Whether the sender belongs to a cluster, or is about to bootstrap one on its own.
+    pub has_cluster: bool,
+    /// Whether the sender's data cores are serving requests.
+    pub is_serving: bool,
+    /// The sender's storage and replication statistics.
+    pub stats: NodeStats,
+    /// The sender's wall clock, in milliseconds since the Unix epoch.
+    pub clock_ms: Option<u64>,
+    /// The sender's estimate of the cluster time, in milliseconds since the Unix epoch.
+    pub cluster_time_ms: Option<u64>,
+    /// Digests of the sender's metadata, for detecting divergence.
+    pub digests: StateDigests,
+    /// Whether the file system that holds the sender's metadata is full.
+    pub is_metadata_full: bool,
+    /// The peers that currently respond to the sender's heartbeats.
+    pub reachable: BTreeSet<NodeId>,
+    /// The Raft voters. Set only if the sender is the leader and has a quorum.
+    pub voters: Option<BTreeSet<NodeId>>,
+    /// Whether the sender finds its peers by broadcast or DNS instead of a seed list.
+    pub uses_discovery: bool,
+    /// The address at which peers should connect to the sender, if it knows one.
+    pub advertised_address: Option<String>,
+    /// Set only in the handshake: the listening end of the connection, as the sender sees it. Behind
+    /// NAT, the two sides see different addresses.
+    pub listener_address: Option<SocketAddr>,
+    /// The nodes in the sender's copy of the cluster map.
+    pub nodes: BTreeMap<NodeId, Node>,
+}
+
+impl Heartbeat {
+    /// Whether the sender associates a node id (including its own) with another data directory than
+    /// `nodes` does. If so, it belongs to another cluster, or a node has lost its data directory.
+    #[must_use]
+    pub fn has_conflicting_store(&self, nodes: &BTreeMap<NodeId, Node>) -> bool {
+        let own = Some((&self.node, &self.store)).filter(|_| !self.store.is_empty());
+        let mut stores = self.nodes.iter().map(|(id, node)| (id, &node.store)).chain(own);
+        stores.any(|(id, store)| nodes.get(id).is_some_and(|node| node.store != *store))
+    }
+}
+
+/// Storage and replication statistics of a node, or of one of its cores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStats {
+    /// WAL flush latency of the slowest core, in microseconds; `None` while the node is idle.
+    pub flush_us: Option<u64>,
+    /// Number of this node's PG replicas that are still being backfilled.
+    pub pgs_backfilling: u64,
+    /// Number of replicas on other nodes that lag far behind a primary on this node.
+    pub lagging_replicas: u64,
+    /// Whether any core is out of space for new objects.
+    pub is_full: bool,
+    /// Bytes in use on the node's volumes.
+    pub used_bytes: u64,
+    /// Number of log records that primaries on this node have yet to replicate.
+    pub lag_records: u64,
+    /// Number of this node's replicas with corruption that scrubbing could not repair.
+    pub corrupt_replicas: u64,
+}
+
+impl NodeStats {
+    /// Combines the statistics of two cores.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            flush_us: self.flush_us.max(other.flush_us),
+            pgs_backfilling: self.pgs_backfilling + other.pgs_backfilling,
+            lagging_replicas: self.lagging_replicas + other.lagging_replicas,
+            is_full: self.is_full || other.is_full,
+            used_bytes: self.used_bytes + other.used_bytes,
+            lag_records: self.lag_records + other.lag_records,
+            corrupt_replicas: self.corrupt_replicas + other.corrupt_replicas,
+        }
+    }
+}
+
+/// The latest heartbeat response from another node.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// The peer's latest heartbeat.
+    pub heartbeat: Heartbeat,
+    /// The time at which that heartbeat arrived.
+    pub last_seen: MonoTime,
+    /// The peer's wall clock; `None` if the round trip was too slow for a reliable reading.
+    pub clock: Option<ClockOffset>,
+    /// The peer's estimate of the cluster time; `None` if it has none or the reading is unreliable.
+    pub cluster_time: Option<ClockOffset>,
+}
+
+/// All peers that have responded since this process started, whether or not they still do.
+pub type Peers = BTreeMap<NodeId, Peer>;
+
+impl Peer {
+    /// Records the response to a heartbeat that this node sent at `sent_at`.
+    #[must_use]
+    pub fn new(heartbeat: Heartbeat, sent_at: MonoTime, now: MonoTime) -> Self {
+        // If this process was paused, the clock readings in the response may be arbitrarily old.
+        let is_fresh = now.duration_since(sent_at) <= HEARTBEAT_TIMEOUT;
+        let offset = |reading: Option<u64>| reading.filter(|_| is_fresh).map(|ms| ClockOffset::of(ms, now));
+        let (clock, cluster_time) = (offset(heartbeat.clock_ms), offset(heartbeat.cluster_time_ms));
+        Self { heartbeat, last_seen: now, clock, cluster_time }
+    }
+
+    /// Whether the peer has responded within [`HEARTBEAT_TIMEOUT`].
+    #[must_use]
+    pub fn is_reachable(&self, now: MonoTime) -> bool {
+        now.duration_since(self.last_seen) < HEARTBEAT_TIMEOUT
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_test(node: NodeId, reachable: BTreeSet<NodeId>, last_seen: MonoTime) -> Self {
+        Self::new(Heartbeat { node, reachable, ..Heartbeat::default() }, last_seen, last_seen)
+    }
+}
+
+/// Returns the peers that have responded within [`HEARTBEAT_TIMEOUT`].
+pub fn reachable_peers(peers: &Peers, now: MonoTime) -> impl Iterator<Item = (NodeId, &Peer)> {
+    peers.iter().filter(move |(_, peer)| peer.is_reachable(now)).map(|(id, peer)| (*id, peer))
+}
+
+/// Returns the statistics of the local node and of all reachable peers.
+#[must_use]
+pub fn node_stats(
+    peers: &Peers,
+    local: NodeId,
+    local_stats: NodeStats,
+    now: MonoTime,
+) -> BTreeMap<NodeId, NodeStats> {
+    reachable_peers(peers, now)
+        .map(|(id, peer)| (id, peer.heartbeat.stats))
+        .chain([(local, local_stats)])
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_data_directory_cannot_reuse_a_node_id() {
+        let known = BTreeMap::from([(NodeId(1), Node { store: "old".into(), ..Node::default() })]);
+        let from =
+            |id, store: &str| Heartbeat { node: NodeId(id), store: store.into(), ..Heartbeat::default() };
+        assert!(from(1, "new").has_conflicting_store(&known));
+        for accepted in [from(1, "old"), from(1, ""), from(2, "new")] {
+            assert!(!accepted.has_conflicting_store(&known), "{accepted:?}");
+        }
+    }
+
+    /// If this fails, increment the cluster protocol version. `node` and `protocol_version` must keep
+    /// their names, so that different releases can report the mismatch.
+    #[test]
+    fn heartbeats_keep_their_encoding() {
+        let json = concat!(
+            r#"{"node":1,"protocol_version":2,"process_id":3,"incarnation":4,"store":"s","pg_count":8,"#,
+            r#""key_ids":["k"],"root_credentials_hash":5,"has_cluster":true,"is_serving":true,"#,
+            r#""stats":{"flush_us":1,"pgs_backfilling":2,"lagging_replicas":3,"is_full":true,"#,
+            r#""used_bytes":4,"lag_records":5,"corrupt_replicas":6},"clock_ms":6,"cluster_time_ms":7,"#,
+            r#""digests":[null,{"index":8,"hash":9}],"is_metadata_full":true,"reachable":[2],"voters":[1],"#,
+            r#""uses_discovery":true,"advertised_address":"a:1","listener_address":"127.0.0.1:1","nodes":{}}"#,
+        );
+        let heartbeat: Heartbeat = serde_json::from_str(json).expect("decodes");
+        assert_eq!(serde_json::to_string(&heartbeat).expect("encodes"), json);
+    }
+}

@@ -1,0 +1,33 @@
+//! The decisions of the cluster's control plane, as pure functions and state machines.
+//!
+//! Nodes exchange [`Heartbeat`]s and keep the latest one of each peer in a [`PeerTable`]. From that
+//! table, a starting node decides whether it may bootstrap or join a cluster ([`bootstrap`]), and
+//! the Raft leader's [`Supervisor`] decides how the cluster map and the Raft membership must change.
+//!
+//! This crate performs no I/O and reads no clock. Callers pass in the time and their observations,
+//! and execute the commands that come back. The server and the simulator therefore run the same code.
+
+pub mod bootstrap;
+pub mod clock;
+mod heartbeat;
+pub mod integrity;
+mod lock_leases;
+mod partial_partition;
+mod peer_table;
+mod raft;
+pub mod redundancy;
+mod slow_nodes;
+mod supervisor;
+mod time;
+mod voters;
+
+pub use heartbeat::{
+    HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, NodeStats, Peer, Peers, node_stats, reachable_peers,
+};
+pub use peer_table::{OwnSeed, PeerTable};
+pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
+pub use supervisor::{
+    BUCKET_DELETION_TIMEOUT, DownReason, ExitReason, Observations, Supervisor, SupervisorCommand,
+    SupervisorConfig, SupervisorEvent,
+};
+pub use time::MonoTime;

@@ -1,0 +1,80 @@
+//! Plain data types that describe Raft. `stria-meta` produces them, and the supervisor and the
+//! heartbeats consume them.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use stria_placement::NodeId;
+
+/// The reason why Raft has stopped on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RaftFailure {
+    /// The stored state is corrupt. The node can recover it from the others.
+    Corrupt(String),
+    /// The drive failed.
+    Storage(String),
+}
+
+/// One node's view of Raft membership, leadership and health.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftStatus {
+    /// The voters. Empty while this node belongs to no cluster.
+    pub voters: BTreeSet<NodeId>,
+    /// The learners, which receive the log but do not vote.
+    pub learners: BTreeSet<NodeId>,
+    /// Whether a membership change is in its joint-consensus phase.
+    pub is_joint: bool,
+    /// The leader, if one is known. A leader that has lost contact with its quorum reports `None`.
+    pub leader: Option<NodeId>,
+    /// Whether this node lost its state and has not yet recovered it from the others.
+    pub is_recovering: bool,
+    /// Whether the file system is so full that the metadata store is using its space reserve.
+    pub is_disk_full: bool,
+    /// The reason why Raft has stopped on this node; `None` while it runs.
+    pub failure: Option<RaftFailure>,
+}
+
+impl RaftStatus {
+    /// Whether this node belongs to a cluster.
+    #[must_use]
+    pub fn has_cluster(&self) -> bool {
+        !self.voters.is_empty() || self.is_recovering
+    }
+}
+
+/// A change of the Raft membership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MembershipChange {
+    /// Adds a node as a learner.
+    AddLearner(NodeId),
+    /// Promotes learners to voters. An empty list completes a pending joint-consensus change.
+    Promote(Vec<NodeId>),
+    /// Replaces the set of voters in one change. Former voters become learners.
+    ReplaceVoters(BTreeSet<NodeId>),
+    /// Removes a voter or a learner.
+    Remove(NodeId),
+}
+
+/// The digest of a node's replicated state after it applied the log up to `index`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StateDigest {
+    /// Index of the last applied log entry.
+    pub index: u64,
+    /// Hash of all records of the state.
+    pub hash: u64,
+}
+
+/// A node's digests at its last checkpoint and at its last applied entry. Under constant load,
+/// nodes rarely have the same last entry, but they do share checkpoints.
+pub type StateDigests = [Option<StateDigest>; 2];
+
+/// The reason why a request to another node got no response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransportError {
+    /// The request never left this node.
+    #[error("no connection to the node")]
+    NotSent,
+    /// The connection broke or timed out. The other node may have received the request.
+    #[error("the node did not respond")]
+    NoResponse,
+}

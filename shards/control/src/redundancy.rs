@@ -1,0 +1,55 @@
+//! Counts of missing replicas and of degraded and unavailable PGs, for status, metrics and the log.
+//!
+//! A replica is usable if its node is up, it has caught up, and it has no known corruption. The
+//! cluster map gives the first condition for each PG. Heartbeats carry the other two as totals per node.
+
+use std::collections::BTreeMap;
+
+use stria_placement::{ClusterMap, NodeId, NodeState, PgMapping, min_replicas, target_replicas};
+
+use crate::NodeStats;
+
+/// A summary of how far the cluster is from full redundancy.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RedundancySummary {
+    /// Number of replicas that are down, incomplete or corrupt.
+    pub missing_replicas: u64,
+    /// Number of replicas with known corruption. They are included in `missing_replicas`.
+    pub corrupt_replicas: u64,
+    /// Number of PGs with too few usable replicas. This is a lower bound while replicas are corrupt,
+    /// because heartbeats do not say which PGs are affected.
+    pub degraded_pgs: u64,
+}
+
+impl RedundancySummary {
+    /// Computes the summary from the cluster map and the statistics of the reachable nodes.
+    #[must_use]
+    pub fn of(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>) -> Self {
+        // Leaving nodes are included, because they keep their replicas until these have been moved.
+        let storage_nodes =
+            map.nodes.values().filter(|node| !matches!(node.state, NodeState::Witness | NodeState::Removed));
+        let target = target_replicas(map).max(min_replicas(map).min(storage_nodes.count()));
+        let shortfalls =
+            map.pgs.iter().map(|mapping| target.saturating_sub(map.count_up(&mapping.last_acting)) as u64);
+        // The shortfalls already include all replicas of nodes that are down.
+        let up = stats.iter().filter(|(id, _)| map.count_up(&[**id]) == 1).map(|(_, stats)| stats);
+        let corrupt = up.clone().map(|stats| stats.corrupt_replicas);
+        let lagging: u64 = up.clone().map(|stats| stats.lagging_replicas).sum();
+        // A backfilling replica usually also appears as a shortfall or as lagging, so do not add them up.
+        let backfilling: u64 = up.map(|stats| stats.pgs_backfilling).sum();
+        let incomplete = backfilling.max(shortfalls.clone().sum::<u64>() + lagging);
+        let short_pgs = shortfalls.filter(|missing| *missing > 0).count() as u64;
+        Self {
+            missing_replicas: incomplete + corrupt.clone().sum::<u64>(),
+            corrupt_replicas: corrupt.clone().sum(),
+            degraded_pgs: corrupt.fold(short_pgs, u64::max),
+        }
+    }
+}
+
+/// Returns the PGs whose primary is down or that have no quorum, in ascending order.
+#[must_use]
+pub fn unavailable_pgs(map: &ClusterMap) -> Vec<u16> {
+    let is_available = |mapping: &PgMapping| map.count_up(&[mapping.primary]) == 1 && map.has_quorum(mapping);
+    (0..).zip(&map.pgs).filter(|(_, mapping)| !is_available(mapping)).map(|(pg, _)| pg).collect()
+}

@@ -1,0 +1,234 @@
+//! Detection of nodes whose drives are slow or hung, from the WAL flush latency in heartbeats.
+//!
+//! A write needs only a quorum of replicas, but it always needs the primary. A node with a slow
+//! drive therefore delays every PG of which it is primary. If its flushes stay far slower than those
+//! of the other nodes, the leader flags it as slow, which moves its primaries elsewhere. Clearing the
+//! flag takes longer and uses a lower threshold, so that primaries do not move back and forth.
+//!
+//! A node whose flushes do not complete at all cannot even hand over its primaries, because that
+//! requires its drive. The leader marks such a node down instead.
+//!
+//! Both measures shift load to the other nodes. They apply to at most one node, and only while all
+//! other storage nodes are up.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use stria_placement::{ClusterMap, Node, NodeId, NodeState};
+
+use crate::MonoTime;
+
+/// A node is slow if its flush latency exceeds both this minimum and [`SLOW_FACTOR`] times the typical latency.
+const SLOW_LATENCY_MIN: Duration = Duration::from_millis(10);
+const SLOW_FACTOR: u32 = 5;
+/// How long a node must be slow before it is flagged.
+const FLAG_DELAY: Duration = Duration::from_secs(5);
+/// How long a flagged node must stay below half the threshold before the flag is cleared.
+const CLEAR_DELAY: Duration = Duration::from_secs(60);
+/// A drive is considered hung if a flush takes this long.
+const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The WAL flush latency of each node that has recently flushed.
+pub(crate) type FlushLatencies = BTreeMap<NodeId, Duration>;
+
+/// A decision to set or clear a node's slow flag, with the measurements behind it.
+pub(crate) struct SlowFlagChange {
+    pub node: NodeId,
+    pub is_slow: bool,
+    pub latency: LatencyComparison,
+}
+
+/// One node's flush latency, and the median latency of the other nodes.
+#[derive(Clone, Copy)]
+pub(crate) struct LatencyComparison {
+    pub own: Duration,
+    pub typical: Duration,
+}
+
+impl LatencyComparison {
+    /// Returns `None` unless `id` and at least two other nodes report a latency. The median is rounded
+    /// up, so that two slow nodes out of three are not both compared with the fast one.
+    fn of(latencies: &FlushLatencies, id: NodeId) -> Option<Self> {
+        let mut others: Vec<Duration> =
+            latencies.iter().filter(|(other, _)| **other != id).map(|(_, latency)| *latency).collect();
+        others.sort_unstable();
+        Some(Self {
+            own: *latencies.get(&id)?,
+            typical: *others.get(others.len() / 2).filter(|_| others.len() > 1)?,
+        })
+    }
+
+    fn threshold(self) -> Duration {
+        SLOW_LATENCY_MIN.max(self.typical * SLOW_FACTOR)
+    }
+}
+
+/// Decides when to set and clear the slow flag of a node in the cluster map.
+#[derive(Default)]
+pub(crate) struct SlowNodeDetector {
+    /// The node whose latency contradicts its flag, and since when it has done so.
+    pending: Option<(NodeId, MonoTime)>,
+}
+
+impl SlowNodeDetector {
+    /// Returns the flag change that is due, if any.
+    pub fn detect(
+        &mut self,
+        map: &ClusterMap,
+        latencies: &FlushLatencies,
+        now: MonoTime,
+    ) -> Option<SlowFlagChange> {
+        let flagged = storage_nodes(map).find(|(_, node)| node.is_slow).map(|(id, _)| id);
+        let (candidate, delay) = match flagged {
+            // An idle node reports no latency, which leaves the timer as it is.
+            Some(id) => {
+                let latency = LatencyComparison::of(latencies, id)?;
+                ((latency.own * 2 <= latency.threshold()).then_some(id), CLEAR_DELAY)
+            }
+            None => (only_slow_node(map, latencies), FLAG_DELAY),
+        };
+        let since = self.pending.filter(|(id, _)| candidate == Some(*id)).map_or(now, |(_, since)| since);
+        self.pending = candidate.map(|id| (id, since));
+        let node = candidate.filter(|_| now.duration_since(since) >= delay)?;
+        Some(SlowFlagChange {
+            node,
+            is_slow: flagged.is_none(),
+            latency: LatencyComparison::of(latencies, node)?,
+        })
+    }
+}
+
+/// Returns the node to mark down because its drive is hung. Returns `None` if several are hung,
+/// another storage node is down, or the node holds the last replica of a PG.
+pub(crate) fn hung_node(map: &ClusterMap, latencies: &FlushLatencies) -> Option<NodeId> {
+    let is_hung = |id: &NodeId| latencies.get(id).is_some_and(|latency| *latency >= HUNG_TIMEOUT);
+    let mut hung = storage_nodes(map).map(|(id, _)| id).filter(is_hung);
+    let id = hung.next().filter(|_| hung.next().is_none())?;
+    let are_others_up = storage_nodes(map).all(|(other, node)| other == id || node.is_up);
+    (are_others_up && !map.is_last_replica(id)).then_some(id)
+}
+
+/// Whether the node is meant to store PGs, as opposed to a witness or a node that is out or leaving.
+pub(crate) fn is_storage_node(node: &Node) -> bool {
+    matches!(node.state, NodeState::Active | NodeState::Drained)
+}
+
+fn storage_nodes(map: &ClusterMap) -> impl Iterator<Item = (NodeId, &Node)> {
+    map.nodes.iter().filter(|(_, node)| is_storage_node(node)).map(|(id, node)| (*id, node))
+}
+
+/// Returns the slow storage node, provided that it is the only one and all storage nodes are up.
+fn only_slow_node(map: &ClusterMap, latencies: &FlushLatencies) -> Option<NodeId> {
+    let is_slow = |id: &NodeId| {
+        LatencyComparison::of(latencies, *id).is_some_and(|latency| latency.own > latency.threshold())
+    };
+    let mut slow = storage_nodes(map).map(|(id, _)| id).filter(is_slow);
+    slow.next().filter(|_| slow.next().is_none() && storage_nodes(map).all(|(_, node)| node.is_up))
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_placement::MapChange;
+
+    use super::*;
+
+    fn cluster(count: u16) -> ClusterMap {
+        (1..=count).fold(ClusterMap::default(), |map, id| {
+            let node = Node { store: id.to_string(), incarnation: 4, is_up: true, ..Node::default() };
+            map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("new")
+        })
+    }
+
+    /// Runs the detector for `seconds`, with flush latencies `ms` on nodes 1, 2 and so on (0 means idle).
+    /// Returns the resulting map, and after how many seconds it changed.
+    fn run(
+        detector: &mut SlowNodeDetector,
+        at: &mut MonoTime,
+        map: &ClusterMap,
+        ms: &[u64],
+        seconds: u64,
+    ) -> (ClusterMap, Option<u64>) {
+        let latencies = (1..).map(NodeId).zip(ms.iter().copied().map(Duration::from_millis));
+        let latencies = latencies.filter(|(_, time)| !time.is_zero()).collect();
+        let (mut map, start, mut changed) = (map.clone(), *at, None);
+        while at.duration_since(start) < Duration::from_secs(seconds) {
+            *at = *at + Duration::from_millis(250);
+            if let Some(SlowFlagChange { node, is_slow, .. }) = detector.detect(&map, &latencies, *at) {
+                let change = MapChange::SetSlow { node, incarnation: map.nodes[&node].incarnation, is_slow };
+                map = map.apply(&change).expect("it fits the map");
+                assert_eq!(
+                    changed.replace(at.duration_since(start).as_secs()),
+                    None,
+                    "the flag changed twice"
+                );
+            }
+        }
+        (map, changed)
+    }
+
+    #[test]
+    fn a_slow_node_is_flagged_after_seconds_and_cleared_after_a_minute() {
+        let (mut detector, mut at, map) = (SlowNodeDetector::default(), MonoTime::default(), cluster(3));
+        let mut run = |map: &ClusterMap, ms: &[u64], seconds| run(&mut detector, &mut at, map, ms, seconds);
+        assert_eq!(run(&map, &[1, 60, 2], 4).1, None);
+        assert_eq!(run(&map, &[1, 6, 2], 1).1, None);
+        let (slow, after) = run(&map, &[1, 60, 2], 20);
+        assert_eq!((after, slow.nodes[&NodeId(2)].is_slow), (Some(5), true));
+        assert_eq!(run(&slow, &[1, 2, 2], 50).1, None);
+        assert_eq!(run(&slow, &[1, 9, 2], 1).1, None, "nearly slow is not normal");
+        assert_eq!(run(&slow, &[1, 2, 2], 50).1, None);
+        assert_eq!(run(&slow, &[60, 2, 2], 5).1, None, "only one node is flagged at a time");
+        let (normal, after) = run(&slow, &[1, 2, 2], 20);
+        assert!(after.is_some() && normal.nodes.values().all(|node| !node.is_slow));
+    }
+
+    #[test]
+    fn a_hung_node_is_marked_down_only_if_the_others_can_serve() {
+        let detected = |map: &ClusterMap, seconds: &[u64]| {
+            let latencies = (1..).map(NodeId).zip(seconds.iter().copied().map(Duration::from_secs)).collect();
+            hung_node(map, &latencies).map(|id| id.0)
+        };
+        let two = cluster(2);
+        assert_eq!(detected(&two, &[0, 12]), Some(2));
+        assert_eq!(detected(&two, &[0, 8]), None);
+        assert_eq!(detected(&two, &[12, 12]), None);
+        let down = |node| {
+            two.apply(&MapChange::SetLiveness { node: NodeId(node), incarnation: 4, is_up: false })
+                .expect("known")
+        };
+        assert_eq!(detected(&down(2), &[0, 12]), Some(2), "it stays down");
+        assert_eq!(detected(&down(1), &[0, 12]), None, "the other one is down");
+    }
+
+    #[test]
+    fn a_node_is_slow_only_in_comparison_with_healthy_nodes() {
+        let detected = |map: &ClusterMap, ms: &[u64]| {
+            let (map, after) = run(&mut SlowNodeDetector::default(), &mut MonoTime::default(), map, ms, 20);
+            let slow = map.nodes.iter().find(|(_, node)| node.is_slow && is_storage_node(node));
+            after.and_then(|_| slow.map(|(id, _)| id.0))
+        };
+        let three = cluster(3);
+        assert_eq!(detected(&three, &[60, 1, 1]), Some(1));
+        assert_eq!(detected(&three, &[60, 60, 1]), None, "two are slow");
+        assert_eq!(detected(&three, &[60, 1, 0]), None, "one has nothing to flush");
+        assert_eq!(detected(&three, &[40, 10, 10]), None, "all are slow drives");
+        assert_eq!(detected(&three, &[9, 1, 1]), None, "below the minimum latency");
+        assert_eq!(detected(&cluster(5), &[60, 60, 1, 1, 1]), None, "two are slow");
+        let mark_down = MapChange::SetLiveness { node: NodeId(2), incarnation: 4, is_up: false };
+        assert_eq!(
+            detected(&cluster(4).apply(&mark_down).expect("known"), &[60, 0, 1, 1]),
+            None,
+            "one is down"
+        );
+        let gone = three
+            .apply(&MapChange::SetSlow { node: NodeId(3), incarnation: 4, is_slow: true })
+            .expect("known");
+        let leave = |map: &ClusterMap, state| {
+            map.apply(&MapChange::SetState(NodeId(3), state)).expect("it stores nothing")
+        };
+        let gone = leave(&leave(&gone, NodeState::Leaving), NodeState::Removed);
+        let four = gone
+            .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
+            .expect("new");
+        assert_eq!(detected(&four, &[1, 60, 0, 1]), Some(2), "a slow node that was removed is ignored");
+    }
+}

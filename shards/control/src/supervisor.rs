@@ -1,0 +1,463 @@
+//! The supervisor: failure detection, failover and rebalancing, decided by the Raft leader.
+//!
+//! Every node calls [`Supervisor::tick`] a few times per second with its current [`Observations`],
+//! and executes the commands that it returns. On a follower, the supervisor only checks whether the
+//! node must exit or correct its own address. On the leader, it also expires lock leases, aborts
+//! abandoned bucket deletions, adjusts the Raft membership, and proposes at most one change to the
+//! cluster map per tick. The first change that applies is chosen:
+//!
+//! 1. Flag a node whose wall clock is wrong, or clear that flag.
+//! 2. Create the initial PG mappings, once all initial nodes have registered.
+//! 3. Mark a node down or up. A node is down if it misses heartbeats, its drive is hung, or it was
+//!    chosen to resolve a partial partition.
+//! 4. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
+//!    been stable for [`SupervisorConfig::rebalance_delay`].
+//! 5. Mark a leaving node as removed, once it stores nothing and does not vote.
+//! 6. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that its
+//!    replicas are rebuilt elsewhere.
+//! 7. Flag a slow node, or clear that flag.
+//!
+//! The supervisor keeps only timers. It derives each command from the current state, so a command
+//! that fails is returned again by a later tick, and a new leader needs no handover. A stale leader
+//! is harmless, because commands take effect only through Raft.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use stria_base::{BucketId, BucketState, BucketStates};
+use stria_locks::{LockChange, Locks};
+use stria_placement::{
+    ClusterMap, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR, RebalanceLimits, initial_mappings,
+    plan_changes,
+};
+
+use crate::{
+    HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peers, RaftFailure, RaftStatus, clock,
+    lock_leases::LockLeaseTable,
+    node_stats,
+    partial_partition::{PartialPartitionDetector, connectivity},
+    reachable_peers,
+    redundancy::unavailable_pgs,
+    slow_nodes::{FlushLatencies, SlowFlagChange, SlowNodeDetector, hung_node, is_storage_node},
+    voters::{next_membership_change, next_removal},
+};
+
+/// The leader aborts a bucket deletion that takes longer than this, assuming that its node has failed.
+///
+/// A live node must give up well before then. Otherwise its outdated emptiness check could complete
+/// a later deletion of the same bucket, and objects written in between would be lost.
+pub const BUCKET_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
+/// A node receives no new PGs for this long after it was last full, because it would soon fill up again.
+const FULL_COOLDOWN: Duration = Duration::from_secs(600);
+
+/// The settings of a [`Supervisor`].
+#[derive(Clone, Copy, Debug)]
+pub struct SupervisorConfig {
+    /// The node on which this supervisor runs.
+    pub node: NodeId,
+    /// Number of nodes that must register before a new cluster gets its first PG mappings.
+    pub initial_nodes: usize,
+    /// Number of PGs in a new cluster.
+    pub pg_count: u16,
+    /// Rebalancing waits until no node has gone up or down for this long, so that a flapping node
+    /// does not cause repeated PG moves.
+    pub rebalance_delay: Duration,
+    /// Limits on the number of concurrent primary transfers and backfills during rebalancing.
+    pub rebalance_limits: RebalanceLimits,
+    /// A node that stays down for this long is marked out, and its replicas are rebuilt elsewhere.
+    pub down_out_interval: Duration,
+}
+
+impl SupervisorConfig {
+    /// Returns the settings that the server uses.
+    #[must_use]
+    pub fn new(node: NodeId, initial_nodes: usize, pg_count: u16) -> Self {
+        Self {
+            node,
+            initial_nodes,
+            pg_count,
+            rebalance_delay: Duration::from_secs(10),
+            rebalance_limits: RebalanceLimits { primaries: 64, backfills: 16 },
+            down_out_interval: Duration::from_secs(1_800),
+        }
+    }
+}
+
+/// The inputs of one supervisor tick: the replicated state and the local node's view of its peers.
+#[derive(Clone, Copy)]
+pub struct Observations<'a> {
+    /// The latest cluster map that this node has applied.
+    pub map: &'a ClusterMap,
+    /// The client locks.
+    pub locks: &'a Locks,
+    /// The state of each bucket, which shows the deletions in progress.
+    pub buckets: &'a BucketStates,
+    /// The Raft membership and leader.
+    pub raft: &'a RaftStatus,
+    /// The latest heartbeat of each peer.
+    pub peers: &'a Peers,
+    /// How far each node's wall clock is ahead of the cluster time, in milliseconds.
+    pub clock_skew_ms: &'a BTreeMap<NodeId, i64>,
+    /// The local node's statistics.
+    pub local_stats: NodeStats,
+    /// Whether the local node's data cores are serving requests.
+    pub is_serving: bool,
+    /// Whether a leader with a quorum has recently responded to the local node.
+    pub has_quorum: bool,
+    /// The address at which peers have connected to the local node.
+    pub external_address: Option<SocketAddr>,
+}
+
+/// An action that the caller of [`Supervisor::tick`] must perform. Failures may be ignored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SupervisorCommand {
+    /// Propose a change to the cluster map, and wait for the result before the next tick.
+    ChangeMap(MapChange),
+    /// Start a change of the Raft membership.
+    ChangeMembership(MembershipChange),
+    /// Propose a change to a client lock.
+    ChangeLock {
+        /// The lock's name.
+        name: String,
+        /// The expiry of one of its requests.
+        change: LockChange,
+    },
+    /// Propose to reopen a bucket whose deletion has timed out.
+    AbortBucketDeletion(BucketId),
+    /// Log an event.
+    Log(SupervisorEvent),
+    /// Exit the process.
+    Exit(ExitReason),
+}
+
+/// A finding of the supervisor that operators need in the log and that the cluster map does not record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SupervisorEvent {
+    /// The supervisor is about to mark a node down.
+    MarkingDown {
+        /// The affected node.
+        node: NodeId,
+        /// The failure that was detected.
+        reason: DownReason,
+    },
+    /// The supervisor is about to set or clear a node's slow flag.
+    ChangingSlowFlag {
+        /// The affected node.
+        node: NodeId,
+        /// The new value of the flag.
+        is_slow: bool,
+        /// The node's WAL flush latency.
+        latency: Duration,
+        /// The median flush latency of the other nodes.
+        typical_latency: Duration,
+    },
+    /// The set of PGs that remain unavailable after failover has changed. It may now be empty.
+    UnavailablePgs(Vec<u16>),
+}
+
+/// The failure for which the supervisor marks a node down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DownReason {
+    /// The node has not responded to the leader's heartbeats.
+    #[error("heartbeat timeout")]
+    HeartbeatTimeout,
+    /// A WAL flush on the node does not complete.
+    #[error("hung drive")]
+    HungDrive,
+    /// The node and another storage node cannot reach each other.
+    #[error("partial partition")]
+    PartialPartition,
+    /// The node is the leader itself. It reaches its peers, but none of them can connect to it.
+    #[error("no inbound connections")]
+    NoInboundConnections,
+}
+
+/// The reason why a node cannot continue to run.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExitReason {
+    /// The drive with the Raft log failed.
+    #[error("Raft storage failed: {0}. Shutting down. Repair the metadata drive, then restart the node")]
+    RaftStorageFailed(String),
+    /// The node has been removed from the cluster.
+    #[error(
+        "this node was removed from the cluster. Shutting down. Its objects are on other nodes, so its data directory can be deleted"
+    )]
+    Removed,
+}
+
+/// The leader's verdict on whether a node is working.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Liveness {
+    Up,
+    Down(DownReason),
+    /// The node is starting or stopping, so its entry in the map stays as it is.
+    Unknown,
+}
+
+/// Timers that are meaningful only during one period of leadership.
+#[derive(Default)]
+struct LeaderTimers {
+    lock_leases: LockLeaseTable,
+    slow_nodes: SlowNodeDetector,
+    partial_partitions: PartialPartitionDetector,
+    /// When the leader first saw each bucket deletion, or last tried to abort it.
+    deletions: BTreeMap<BucketId, MonoTime>,
+    /// When the leader first saw each active node as down.
+    down_since: BTreeMap<NodeId, MonoTime>,
+}
+
+/// Decides how the cluster map and the Raft membership must change. See the module documentation.
+pub struct Supervisor {
+    config: SupervisorConfig,
+    started_at: MonoTime,
+    /// The nodes that were up at the last tick, and the time at which that set last changed.
+    up: BTreeSet<NodeId>,
+    up_changed_at: MonoTime,
+    /// When a peer last reported that it reaches this node. Advances on every tick on a follower.
+    reached_at: MonoTime,
+    /// When each node last reported that it was full.
+    full_at: BTreeMap<NodeId, MonoTime>,
+    /// The unavailable PGs as last logged.
+    unavailable: Vec<u16>,
+    timers: LeaderTimers,
+}
+
+impl Supervisor {
+    /// Creates the supervisor of a node that starts at `now`.
+    #[must_use]
+    pub fn new(config: SupervisorConfig, now: MonoTime) -> Self {
+        Self {
+            config,
+            started_at: now,
+            up: BTreeSet::new(),
+            up_changed_at: now,
+            reached_at: now,
+            full_at: BTreeMap::new(),
+            unavailable: Vec::new(),
+            timers: LeaderTimers::default(),
+        }
+    }
+
+    /// Advances the timers to `now`, and returns the commands to execute, in order.
+    pub fn tick(&mut self, now: MonoTime, observed: &Observations<'_>) -> Vec<SupervisorCommand> {
+        let Observations { map, raft, peers, .. } = *observed;
+        let local = self.config.node;
+        let up = map.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect();
+        if self.up != up {
+            (self.up, self.up_changed_at) = (up, now);
+        }
+        if let Some(reason) = exit_reason(local, observed) {
+            return vec![SupervisorCommand::Exit(reason)];
+        }
+        let mut commands = Vec::new();
+        commands.extend(
+            address_correction(map, local, observed.external_address).map(SupervisorCommand::ChangeMap),
+        );
+        if raft.leader != Some(local) {
+            (self.timers, self.reached_at) = (LeaderTimers::default(), now);
+            return commands;
+        }
+        if raft.voters.len() == 1 || is_reached_by_a_peer(peers, local, now) {
+            self.reached_at = now;
+        }
+        commands.extend(self.timers.lock_leases.expire(observed.locks, now));
+        commands.extend(
+            self.timed_out_deletion(observed.buckets, now).map(SupervisorCommand::AbortBucketDeletion),
+        );
+        commands
+            .extend(next_membership_change(map, raft, peers, now).map(SupervisorCommand::ChangeMembership));
+        commands.extend(self.availability_change(map, now).map(SupervisorCommand::Log));
+        if let Some((change, event)) = self.next_map_change(observed, now) {
+            commands.extend(event.map(SupervisorCommand::Log));
+            commands.push(SupervisorCommand::ChangeMap(change));
+        }
+        commands
+    }
+
+    /// Runs all failure detectors, and returns the most urgent map change with its log event.
+    fn next_map_change(
+        &mut self,
+        observed: &Observations<'_>,
+        now: MonoTime,
+    ) -> Option<(MapChange, Option<SupervisorEvent>)> {
+        let map = observed.map;
+        let stats = node_stats(observed.peers, self.config.node, observed.local_stats, now);
+        let latency =
+            |(id, stats): (&NodeId, &NodeStats)| Some((*id, Duration::from_micros(stats.flush_us?)));
+        let latencies: FlushLatencies = stats.iter().filter_map(latency).collect();
+        let full = self.recently_full_nodes(&stats, now);
+        let slow = self.timers.slow_nodes.detect(map, &latencies, now);
+        let impaired = hung_node(map, &latencies).map(|id| (id, DownReason::HungDrive)).or_else(|| {
+            let connectivity = connectivity(observed.peers, self.config.node, now);
+            let id = self.timers.partial_partitions.detect(map, &connectivity, &stats, now)?;
+            Some((id, DownReason::PartialPartition))
+        });
+        let without_event = |change| (change, None);
+        clock::next_change(map, observed.clock_skew_ms)
+            .map(without_event)
+            .or_else(|| self.liveness_change(observed, impaired, now))
+            .or_else(|| self.mapping_change(map, &full, now).map(without_event))
+            .or_else(|| next_removal(map, observed.raft).map(without_event))
+            .or_else(|| self.node_to_mark_out(map, now).map(without_event))
+            .or_else(|| {
+                let SlowFlagChange { node, is_slow, latency } = slow?;
+                let event = SupervisorEvent::ChangingSlowFlag {
+                    node,
+                    is_slow,
+                    latency: latency.own,
+                    typical_latency: latency.typical,
+                };
+                Some((
+                    MapChange::SetSlow { node, incarnation: map.nodes[&node].incarnation, is_slow },
+                    Some(event),
+                ))
+            })
+    }
+
+    /// Returns the change for the first node whose liveness in the map is outdated. `impaired` is a
+    /// node that must be down although it responds to heartbeats.
+    fn liveness_change(
+        &self,
+        observed: &Observations<'_>,
+        impaired: Option<(NodeId, DownReason)>,
+        now: MonoTime,
+    ) -> Option<(MapChange, Option<SupervisorEvent>)> {
+        if !observed.map.has_mappings() {
+            return None;
+        }
+        observed.map.nodes.iter().find_map(|(id, node)| {
+            let liveness = match impaired {
+                Some((impaired, reason)) if impaired == *id => Liveness::Down(reason),
+                _ => self.liveness(observed, *id, node, now),
+            };
+            let change = |is_up| MapChange::SetLiveness { node: *id, incarnation: node.incarnation, is_up };
+            match liveness {
+                Liveness::Up if !node.is_up => Some((change(true), None)),
+                // The node has completed a graceful shutdown, so peering must stop waiting for it.
+                Liveness::Down(_) if node.is_stopping => Some((change(false), None)),
+                Liveness::Down(reason) if node.is_up => {
+                    Some((change(false), Some(SupervisorEvent::MarkingDown { node: *id, reason })))
+                }
+                _ => None,
+            }
+        })
+    }
+
+    /// Determines a node's liveness from heartbeats alone.
+    fn liveness(&self, observed: &Observations<'_>, id: NodeId, node: &Node, now: MonoTime) -> Liveness {
+        let is_serving = if id == self.config.node {
+            // Peers could not forward requests to this node's primaries, so these must fail over.
+            if now.duration_since(self.reached_at) >= HEARTBEAT_TIMEOUT && !observed.map.is_last_replica(id) {
+                return Liveness::Down(DownReason::NoInboundConnections);
+            }
+            observed.is_serving
+        } else {
+            let peer = observed.peers.get(&id).filter(|peer| peer.heartbeat.incarnation == node.incarnation);
+            if now.duration_since(peer.map_or(self.started_at, |peer| peer.last_seen)) >= HEARTBEAT_TIMEOUT {
+                return Liveness::Down(DownReason::HeartbeatTimeout);
+            }
+            peer.is_some_and(|peer| peer.heartbeat.is_serving)
+        };
+        if is_serving { Liveness::Up } else { Liveness::Unknown }
+    }
+
+    /// Whether no node has gone up or down within the rebalance delay.
+    fn is_membership_stable(&self, now: MonoTime) -> bool {
+        now.duration_since(self.up_changed_at) >= self.config.rebalance_delay
+    }
+
+    /// Returns the initial PG mappings, or the remappings for failover and rebalancing.
+    fn mapping_change(&self, map: &ClusterMap, full: &BTreeSet<NodeId>, now: MonoTime) -> Option<MapChange> {
+        if !map.has_mappings() {
+            let is_complete = map.nodes.len() >= self.config.initial_nodes;
+            return is_complete.then(|| MapChange::SetMappings(initial_mappings(map, self.config.pg_count)));
+        }
+        let may_rebalance = !map.rebalance_paused && self.is_membership_stable(now);
+        let limits = if may_rebalance { self.config.rebalance_limits } else { RebalanceLimits::NONE };
+        let mappings = plan_changes(map, limits, full);
+        (!mappings.is_empty()).then_some(MapChange::SetMappings(mappings))
+    }
+
+    /// Returns the nodes that are full, or were full within [`FULL_COOLDOWN`].
+    fn recently_full_nodes(
+        &mut self,
+        stats: &BTreeMap<NodeId, NodeStats>,
+        now: MonoTime,
+    ) -> BTreeSet<NodeId> {
+        self.full_at.extend(stats.iter().filter(|(_, stats)| stats.is_full).map(|(id, _)| (*id, now)));
+        self.full_at.retain(|_, at| now.duration_since(*at) < FULL_COOLDOWN);
+        self.full_at.keys().copied().collect()
+    }
+
+    /// Returns the change that marks a node out after the down-out interval, provided that enough
+    /// nodes are up to hold all replicas and rebalancing is not paused.
+    fn node_to_mark_out(&mut self, map: &ClusterMap, now: MonoTime) -> Option<MapChange> {
+        let down_since = &mut self.timers.down_since;
+        let is_down = |id: &NodeId| {
+            map.nodes.get(id).is_some_and(|node| !node.is_up && node.state == NodeState::Active)
+        };
+        down_since.retain(|id, _| is_down(id));
+        for id in map.nodes.keys().filter(|id| is_down(id)) {
+            down_since.entry(*id).or_insert(now);
+        }
+        let up = map.nodes.values().filter(|node| node.is_up && is_storage_node(node)).count();
+        let (id, _) = down_since
+            .iter()
+            .find(|(_, since)| now.duration_since(**since) >= self.config.down_out_interval)?;
+        (up >= REPLICATION_FACTOR && !map.rebalance_paused)
+            .then_some(MapChange::SetState(*id, NodeState::Out))
+    }
+
+    /// Returns a bucket whose deletion has exceeded [`BUCKET_DELETION_TIMEOUT`].
+    fn timed_out_deletion(&mut self, buckets: &BucketStates, now: MonoTime) -> Option<BucketId> {
+        let deletions = &mut self.timers.deletions;
+        deletions.retain(|id, _| buckets.of(*id) == BucketState::Deleting);
+        let id = buckets
+            .deleting()
+            .find(|id| now.duration_since(*deletions.entry(*id).or_insert(now)) >= BUCKET_DELETION_TIMEOUT)?;
+        // Restart the timer, because a duplicate command could abort a later deletion of this bucket.
+        deletions.insert(id, now);
+        Some(id)
+    }
+
+    /// Returns an event if the set of unavailable PGs has changed. Waits for stable membership, so
+    /// that a normal failover is not reported.
+    fn availability_change(&mut self, map: &ClusterMap, now: MonoTime) -> Option<SupervisorEvent> {
+        let pgs = self
+            .is_membership_stable(now)
+            .then(|| unavailable_pgs(map))
+            .filter(|pgs| *pgs != self.unavailable)?;
+        self.unavailable.clone_from(&pgs);
+        Some(SupervisorEvent::UnavailablePgs(pgs))
+    }
+}
+
+fn exit_reason(local: NodeId, observed: &Observations<'_>) -> Option<ExitReason> {
+    if let Some(RaftFailure::Storage(error)) = &observed.raft.failure {
+        return Some(ExitReason::RaftStorageFailed(error.clone()));
+    }
+    // A removed node no longer receives the Raft log, so it learns of its removal from heartbeats.
+    let mut entries = observed.peers.values().filter_map(|peer| peer.heartbeat.nodes.get(&local));
+    (!observed.has_quorum && entries.any(|node| node.state == NodeState::Removed))
+        .then_some(ExitReason::Removed)
+}
+
+/// Returns the change that replaces this node's loopback address in the map with the address that
+/// peers use. A machine's own host name often resolves to `127.0.1.1` locally.
+fn address_correction(map: &ClusterMap, local: NodeId, external: Option<SocketAddr>) -> Option<MapChange> {
+    let (node, external) = (map.nodes.get(&local)?, external?);
+    let registered: SocketAddr = node.address.parse().ok()?;
+    let is_better = registered.ip().is_loopback() && !external.ip().is_loopback();
+    is_better.then(|| MapChange::RegisterNode(local, Node { address: external.to_string(), ..node.clone() }))
+}
+
+/// Whether a reachable peer reports that it can reach `local`.
+fn is_reached_by_a_peer(peers: &Peers, local: NodeId, now: MonoTime) -> bool {
+    reachable_peers(peers, now).any(|(_, peer)| peer.heartbeat.reachable.contains(&local))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,187 @@
+//! Tests that drive the supervisor through `tick` against a model of the cluster.
+
+use super::*;
+use crate::{Heartbeat, Peer};
+
+const TICK: Duration = Duration::from_millis(250);
+const LEADER: NodeId = NodeId(1);
+
+/// A cluster led by node 1, in which map changes commit immediately.
+struct TestCluster {
+    supervisor: Supervisor,
+    now: MonoTime,
+    map: ClusterMap,
+    buckets: BucketStates,
+    raft: RaftStatus,
+    peers: Peers,
+    /// The heartbeats with which the running peers respond.
+    running: BTreeMap<NodeId, Heartbeat>,
+}
+
+impl TestCluster {
+    fn new(count: u16) -> Self {
+        let (now, ids) = (MonoTime::default(), (1..=count).map(NodeId).collect::<BTreeSet<_>>());
+        let node = |id: &NodeId| {
+            (*id, Node { cores: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Node::default() })
+        };
+        let heartbeat = |id: &NodeId| {
+            (
+                *id,
+                Heartbeat {
+                    incarnation: 1,
+                    is_serving: true,
+                    reachable: ids.clone(),
+                    ..Heartbeat::default()
+                },
+            )
+        };
+        let mut cluster = Self {
+            supervisor: Supervisor::new(SupervisorConfig::new(LEADER, count.into(), 16), now),
+            now,
+            map: ClusterMap { nodes: ids.iter().map(node).collect(), ..ClusterMap::default() },
+            buckets: BucketStates::default(),
+            peers: Peers::new(),
+            running: ids.iter().skip(1).map(heartbeat).collect(),
+            raft: RaftStatus { voters: ids, leader: Some(LEADER), ..RaftStatus::default() },
+        };
+        cluster.run(1);
+        assert_eq!(cluster.map.pgs.len(), 16);
+        cluster
+    }
+
+    /// Ticks for `seconds`, applies the map changes, and returns all commands.
+    fn run(&mut self, seconds: u32) -> Vec<SupervisorCommand> {
+        let mut all = Vec::new();
+        for _ in 0..seconds * 4 {
+            self.now = self.now + TICK;
+            let now = self.now;
+            self.peers.extend(
+                self.running.iter().map(|(id, heartbeat)| (*id, Peer::new(heartbeat.clone(), now, now))),
+            );
+            let observed = Observations {
+                map: &self.map,
+                locks: &Locks::default(),
+                buckets: &self.buckets,
+                raft: &self.raft,
+                peers: &self.peers,
+                clock_skew_ms: &BTreeMap::new(),
+                local_stats: NodeStats::default(),
+                is_serving: true,
+                has_quorum: true,
+                external_address: None,
+            };
+            for command in self.supervisor.tick(now, &observed) {
+                if let SupervisorCommand::ChangeMap(change) = &command {
+                    self.map = self.map.apply(change).expect("the change is valid");
+                }
+                all.push(command);
+            }
+        }
+        all
+    }
+
+    fn heartbeat(&mut self, id: u16) -> &mut Heartbeat {
+        self.running.get_mut(&NodeId(id)).expect("the node is running")
+    }
+
+    fn node(&self, id: u16) -> &Node {
+        &self.map.nodes[&NodeId(id)]
+    }
+}
+
+fn marking_down(node: u16, reason: DownReason) -> SupervisorCommand {
+    SupervisorCommand::Log(SupervisorEvent::MarkingDown { node: NodeId(node), reason })
+}
+
+#[test]
+fn pgs_are_mapped_only_after_all_initial_nodes_have_registered() {
+    let supervisor = Supervisor::new(SupervisorConfig::new(LEADER, 3, 16), MonoTime::default());
+    let map = ClusterMap { nodes: [(LEADER, Node::default())].into(), ..ClusterMap::default() };
+    assert_eq!(supervisor.mapping_change(&map, &BTreeSet::new(), MonoTime::default()), None);
+}
+
+#[test]
+fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
+    let mut cluster = TestCluster::new(3);
+    assert_eq!(cluster.run(20), []);
+    let heartbeat = cluster.running.remove(&NodeId(2)).expect("running");
+    assert!(cluster.run(3).contains(&marking_down(2, DownReason::HeartbeatTimeout)));
+    assert!(cluster.map.pgs.iter().all(|mapping| mapping.primary != NodeId(2)));
+    cluster.running.insert(NodeId(2), Heartbeat { is_serving: false, ..heartbeat });
+    assert_eq!(cluster.run(20), [], "the node is reachable but not serving yet");
+    cluster.heartbeat(2).is_serving = true;
+    assert_eq!(cluster.run(9).len(), 1, "the node is marked up, and nothing moves");
+    assert!(cluster.node(2).is_up);
+}
+
+#[test]
+fn a_node_is_marked_out_after_the_interval_if_enough_nodes_remain() {
+    for (count, expected) in [(4, NodeState::Out), (3, NodeState::Active)] {
+        let mut cluster = TestCluster::new(count);
+        cluster.running.remove(&NodeId(2));
+        cluster.run(1_790);
+        assert_eq!(cluster.node(2).state, NodeState::Active);
+        cluster.run(20);
+        assert_eq!(cluster.node(2).state, expected, "{count} nodes");
+    }
+}
+
+#[test]
+fn nodes_that_respond_but_cannot_work_are_marked_down() {
+    let mut cluster = TestCluster::new(3);
+    cluster.heartbeat(3).stats.flush_us = Some(12_000_000);
+    assert!(cluster.run(1).contains(&marking_down(3, DownReason::HungDrive)));
+
+    let mut cluster = TestCluster::new(3);
+    cluster.heartbeat(2).reachable.remove(&NodeId(3));
+    assert!(cluster.run(3).contains(&marking_down(3, DownReason::PartialPartition)));
+
+    let mut cluster = TestCluster::new(3);
+    cluster.running.clear();
+    assert!(cluster.run(5).contains(&marking_down(1, DownReason::NoInboundConnections)));
+}
+
+#[test]
+fn a_follower_changes_nothing() {
+    let mut cluster = TestCluster::new(3);
+    cluster.raft.leader = Some(NodeId(3));
+    cluster.running.remove(&NodeId(2));
+    assert_eq!(cluster.run(20), []);
+}
+
+#[test]
+fn an_abandoned_bucket_deletion_is_aborted_once() {
+    let mut cluster = TestCluster::new(3);
+    cluster.buckets.set(BucketId(7), BucketState::Deleting);
+    assert_eq!(cluster.run(59), []);
+    assert_eq!(cluster.run(10), [SupervisorCommand::AbortBucketDeletion(BucketId(7))]);
+    cluster.buckets.set(BucketId(7), BucketState::Open);
+    assert!(cluster.run(1).is_empty() && cluster.supervisor.timers.deletions.is_empty());
+}
+
+#[test]
+fn a_loopback_address_is_replaced_with_the_external_one() {
+    let at = |address: &str| Node { address: address.into(), incarnation: 1, ..Node::default() };
+    let correct = |registered, external: &str| {
+        let map = ClusterMap { nodes: [(LEADER, at(registered))].into(), ..ClusterMap::default() };
+        address_correction(&map, LEADER, external.parse().ok())
+    };
+    assert_eq!(
+        correct("127.0.1.1:7000", "10.0.0.1:7000"),
+        Some(MapChange::RegisterNode(LEADER, at("10.0.0.1:7000")))
+    );
+    assert_eq!(correct("10.0.0.9:7000", "10.0.0.1:7000"), None);
+    assert_eq!(correct("127.0.0.1:7000", "127.0.0.1:7000"), None);
+}
+
+#[test]
+fn only_recent_heartbeats_show_that_a_peer_reaches_the_leader() {
+    let now = MonoTime::default();
+    let peer = |id, reachable: &[u16], at| {
+        (NodeId(id), Peer::for_test(NodeId(id), reachable.iter().copied().map(NodeId).collect(), at))
+    };
+    let later = now + HEARTBEAT_TIMEOUT;
+    assert!(is_reached_by_a_peer(&[peer(2, &[3], now), peer(3, &[1, 2], now)].into(), LEADER, now));
+    assert!(!is_reached_by_a_peer(&[peer(2, &[3], now), peer(3, &[2], now)].into(), LEADER, now));
+    assert!(!is_reached_by_a_peer(&[peer(2, &[1], now), peer(3, &[2], later)].into(), LEADER, later));
+}

@@ -1,0 +1,259 @@
+//! Raft membership: which nodes receive the log, and which of them vote.
+//!
+//! A new node is first added as a learner, so that it has the metadata before it registers in the
+//! cluster map. Learners are promoted so that the number of voters is odd, because an even number
+//! tolerates no more failures than the odd number below it. There are at most [`VOTERS_MAX`] voters,
+//! since every metadata change waits for a majority of them.
+//!
+//! If nodes share zones, voters are chosen so that a majority survives the loss of any one zone. With
+//! an odd number `n` of voters, a zone may have at most `n / 2` of them, and the largest feasible `n`
+//! wins. For example, five nodes in zones a, a, a, b, c yield three voters and two learners. A node
+//! without a zone is a zone of its own.
+//!
+//! A voter that is being removed keeps its vote until it stores no PG, and until the remaining voters
+//! have a reachable majority. The leader makes one membership change at a time.
+
+use std::collections::BTreeSet;
+
+use stria_placement::{ClusterMap, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR};
+
+use crate::{Heartbeat, MembershipChange, MonoTime, Peers, RaftStatus};
+
+/// Maximum number of Raft voters.
+const VOTERS_MAX: usize = 7;
+
+/// Returns the next membership change that the leader should make, if any.
+pub(crate) fn next_membership_change(
+    map: &ClusterMap,
+    raft: &RaftStatus,
+    peers: &Peers,
+    now: MonoTime,
+) -> Option<MembershipChange> {
+    if !map.has_mappings() {
+        // PGs must first be mapped to the bootstrapping nodes, which may hold existing objects.
+        return None;
+    }
+    if raft.is_joint {
+        // Complete the change that the previous leader started.
+        return Some(MembershipChange::Promote(Vec::new()));
+    }
+    let is_reachable =
+        |id: &NodeId| raft.leader == Some(*id) || peers.get(id).is_some_and(|peer| peer.is_reachable(now));
+    let has_reachable_majority =
+        |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|id| is_reachable(id)).count() > voters.len();
+    let is_promotable =
+        |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.is_up && node.state != NodeState::Leaving);
+    let promotable: Vec<NodeId> = raft.learners.iter().copied().filter(is_promotable).collect();
+
+    if let Some(leaving) = raft.voters.iter().find(|id| is_evacuated(map, **id)) {
+        let mut voters = &raft.voters - &[*leaving].into();
+        if voters.len().is_multiple_of(2) {
+            voters.extend(promotable.first());
+        }
+        // Do not go from three voters to two, which would tolerate no failure.
+        if voters.len() >= raft.voters.len().min(REPLICATION_FACTOR) && has_reachable_majority(&voters) {
+            return Some(MembershipChange::ReplaceVoters(voters));
+        }
+    }
+
+    // Drop an unreachable node that is out or leaving, if that lowers the quorum or a learner can
+    // take over its vote.
+    let is_even = raft.voters.len().is_multiple_of(2);
+    let should_drop = |id: &&NodeId| match map.nodes.get(id).map(|node| node.state) {
+        Some(NodeState::Removed) => true,
+        Some(NodeState::Leaving | NodeState::Out) => !is_reachable(id) && (is_even || !promotable.is_empty()),
+        _ => false,
+    };
+    if let Some(id) = raft.voters.iter().chain(&raft.learners).find(should_drop) {
+        return Some(MembershipChange::Remove(*id));
+    }
+
+    let to_next_odd = if is_even { 1 } else { 2 };
+    if let Some(voters) = voters_across_zones(map, raft) {
+        if voters != raft.voters && has_reachable_majority(&voters) {
+            return Some(MembershipChange::ReplaceVoters(voters));
+        }
+    } else if promotable.len() >= to_next_odd && raft.voters.len() + to_next_odd <= VOTERS_MAX {
+        return Some(MembershipChange::Promote(promotable[..to_next_odd].to_vec()));
+    }
+
+    let is_member = |id: &NodeId| raft.voters.contains(id) || raft.learners.contains(id);
+    let joining = peers
+        .iter()
+        .find(|(id, peer)| !is_member(id) && is_reachable(id) && may_join(map, **id, &peer.heartbeat));
+    joining.map(|(id, _)| MembershipChange::AddLearner(*id))
+}
+
+/// Whether a peer may become a learner: it must not be removed or belong to another cluster.
+fn may_join(map: &ClusterMap, id: NodeId, peer: &Heartbeat) -> bool {
+    if let Some(node) = map.nodes.get(&id) {
+        return node.state != NodeState::Removed;
+    }
+    // A peer that has this cluster's map was added by an earlier leader whose change was never committed.
+    let is_known_to_peer =
+        |(id, node): (&NodeId, &Node)| peer.nodes.get(id).is_some_and(|known| known.store == node.store);
+    !peer.has_cluster || map.nodes.iter().any(is_known_to_peer)
+}
+
+/// Whether the node is leaving and no PG is mapped to it any more.
+fn is_evacuated(map: &ClusterMap, id: NodeId) -> bool {
+    map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Leaving)
+        && !map.pgs.iter().any(|mapping| mapping.includes(id))
+}
+
+/// Returns the change that marks an evacuated node as removed. The node must no longer be a voter,
+/// because it shuts down when it learns of its removal.
+pub(crate) fn next_removal(map: &ClusterMap, raft: &RaftStatus) -> Option<MapChange> {
+    let evacuated = map.nodes.keys().find(|id| is_evacuated(map, **id) && !raft.voters.contains(id));
+    evacuated.filter(|_| !raft.is_joint).map(|id| MapChange::SetState(*id, NodeState::Removed))
+}
+
+/// Returns a set of voters whose majority survives the loss of any one zone.
+///
+/// Returns `None` if zones do not matter: no two nodes share one, or no such set exists. The leader
+/// and the current voters are preferred, but a node that is up replaces a voter that is down.
+fn voters_across_zones(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<NodeId>> {
+    let is_candidate = |id: &&NodeId| {
+        map.nodes.get(id).is_some_and(|node| match node.state {
+            NodeState::Removed => false,
+            _ if raft.voters.contains(id) => true,
+            state => node.is_up && state != NodeState::Leaving,
+        })
+    };
+    let mut candidates: Vec<NodeId> =
+        raft.voters.union(&raft.learners).filter(is_candidate).copied().collect();
+    candidates.sort_by_key(|id| (raft.leader != Some(*id), !map.nodes[id].is_up, !raft.voters.contains(id)));
+    // A candidate's rank is the number of preferred candidates in the same zone.
+    let ranked = candidates.iter().enumerate().map(|(at, id)| {
+        let zone = &map.nodes[id].zone;
+        let shares_zone = |other: &&NodeId| !zone.is_empty() && map.nodes[*other].zone == *zone;
+        (*id, candidates[..at].iter().filter(shares_zone).count())
+    });
+    let ranked: Vec<(NodeId, usize)> = ranked.collect();
+    if ranked.iter().all(|(_, rank)| *rank == 0) {
+        return None;
+    }
+    (3..=VOTERS_MAX).rev().filter(|count| count % 2 == 1).find_map(|count| {
+        let allowed = ranked.iter().filter(|(_, rank)| *rank < count / 2);
+        let voters: BTreeSet<NodeId> = allowed.map(|(id, _)| *id).take(count).collect();
+        (voters.len() == count).then_some(voters)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_placement::initial_mappings;
+
+    use super::*;
+    use crate::Peer;
+
+    /// Each letter of `zones` is the zone of one node, numbered from 1. Capitals are down. Node 2 leads.
+    fn chosen(zones: &str, voters: &[u16]) -> Option<Vec<u16>> {
+        let node = |zone: char| Node {
+            zone: zone.to_lowercase().filter(|zone| *zone != '-').collect(),
+            is_up: !zone.is_uppercase(),
+            ..Node::default()
+        };
+        let nodes = (1..).map(NodeId).zip(zones.chars().map(node)).collect();
+        let map = ClusterMap { nodes, ..ClusterMap::default() };
+        let (voters, learners) = map.nodes.keys().partition(|id| voters.contains(&id.0));
+        let raft = RaftStatus { leader: Some(NodeId(2)), voters, learners, ..RaftStatus::default() };
+        voters_across_zones(&map, &raft).map(|voters| voters.iter().map(|id| id.0).collect())
+    }
+
+    #[test]
+    fn no_zone_has_a_majority_of_the_voters() {
+        assert_eq!(chosen("aaabc", &[1, 2, 3, 4, 5]), Some(vec![2, 4, 5]));
+        assert_eq!(chosen("aaabc", &[1, 2, 3]), Some(vec![2, 4, 5]));
+        assert_eq!(chosen("aabbc", &[1, 2, 3]), Some(vec![1, 2, 3, 4, 5]));
+        assert_eq!(chosen("aaaabbbc", &[1, 2, 3, 4, 5, 6, 7]), Some(vec![1, 2, 3, 5, 6, 7, 8]));
+        assert_eq!(chosen("aaa--", &[1, 2, 3]), Some(vec![2, 4, 5]));
+    }
+
+    #[test]
+    fn voters_stay_unless_a_live_node_can_replace_them() {
+        assert_eq!(chosen("abbbc", &[1, 2, 5]), Some(vec![1, 2, 5]));
+        assert_eq!(chosen("Abaac", &[1, 2, 5]), Some(vec![2, 3, 5]));
+        assert_eq!(chosen("AbAbc", &[1, 2, 3, 4, 5]), Some(vec![1, 2, 3, 4, 5]));
+    }
+
+    #[test]
+    fn zones_that_cannot_help_are_ignored() {
+        for zones in ["-----", "abcde", "aaaaa", "aaabb"] {
+            assert_eq!(chosen(zones, &[1, 2, 3]), None, "{zones}");
+        }
+    }
+
+    fn cluster(up: &[(u16, bool)]) -> ClusterMap {
+        let node = |(id, is_up): &(u16, bool)| {
+            (NodeId(*id), Node { store: id.to_string(), incarnation: 1, is_up: *is_up, ..Node::default() })
+        };
+        let map = ClusterMap { nodes: up.iter().map(node).collect(), ..ClusterMap::default() };
+        map.apply(&MapChange::SetMappings(initial_mappings(&map, 8))).expect("never refused")
+    }
+
+    #[test]
+    fn the_number_of_voters_is_kept_odd() {
+        let now = MonoTime::default();
+        let ids = |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let next = |map: &ClusterMap, voters: &[u16], learners: &[u16], reachable: &[u16]| {
+            let raft = RaftStatus { voters: ids(voters), learners: ids(learners), ..RaftStatus::default() };
+            let peer = |id: &NodeId| (*id, Peer::for_test(*id, BTreeSet::new(), now));
+            next_membership_change(map, &raft, &ids(reachable).iter().map(peer).collect(), now)
+        };
+        let all = cluster(&[(1, true), (2, true), (3, true)]);
+        assert_eq!(next(&all, &[1], &[2], &[2]), None, "two voters tolerate no more failures than one");
+        assert_eq!(
+            next(&all, &[1], &[2, 3], &[2, 3]),
+            Some(MembershipChange::Promote(vec![NodeId(2), NodeId(3)]))
+        );
+        assert_eq!(next(&all, &[1, 2], &[3], &[2, 3]), Some(MembershipChange::Promote(vec![NodeId(3)])));
+        let with_leaving = all.apply(&MapChange::SetState(NodeId(3), NodeState::Leaving)).expect("known");
+        assert_eq!(next(&with_leaving, &[1, 2, 3], &[], &[2, 3]), None, "it still stores PGs");
+        assert_eq!(
+            next(&with_leaving, &[1, 2, 3], &[], &[2]),
+            None,
+            "removing it would not lower the quorum"
+        );
+        let four = with_leaving
+            .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
+            .expect("new");
+        assert_eq!(next(&four, &[1, 2, 3], &[4], &[2, 4]), Some(MembershipChange::Remove(NodeId(3))));
+        assert_eq!(next(&four, &[1, 2], &[4], &[2, 4]), Some(MembershipChange::Promote(vec![NodeId(4)])));
+        assert_eq!(
+            next(&with_leaving, &[1, 2], &[], &[2, 3]),
+            Some(MembershipChange::AddLearner(NodeId(3))),
+            "it started again"
+        );
+    }
+
+    #[test]
+    fn a_leaving_voter_is_removed_only_after_it_has_been_replaced() {
+        let (now, ids) =
+            (MonoTime::default(), |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>());
+        let raft = |voters, learners| RaftStatus {
+            voters: ids(voters),
+            learners: ids(learners),
+            ..RaftStatus::default()
+        };
+        let reachable =
+            |all| ids(all).into_iter().map(|id| (id, Peer::for_test(id, BTreeSet::new(), now))).collect();
+        let mut map = cluster(&[(1, true), (2, false)]);
+        for (id, state) in [(3, NodeState::Leaving), (4, NodeState::Active)] {
+            map.nodes.insert(NodeId(id), Node { is_up: true, state, ..Node::default() });
+        }
+        let before = raft(&[1, 2, 3], &[4]);
+        assert_eq!(next_removal(&map, &before), None, "without it there would be no majority");
+        let replaced = Some(MembershipChange::ReplaceVoters(ids(&[1, 2, 4])));
+        assert_eq!(next_membership_change(&map, &before, &reachable(&[1, 3, 4]), now), replaced);
+        assert_eq!(
+            next_membership_change(&map, &before, &reachable(&[1, 3]), now),
+            None,
+            "the new voters would have no reachable majority"
+        );
+        assert_eq!(
+            next_removal(&map, &raft(&[1, 2, 4], &[3])),
+            Some(MapChange::SetState(NodeId(3), NodeState::Removed))
+        );
+    }
+}

@@ -1,0 +1,21 @@
+//! Collects the statistics that a core contributes to its node's heartbeats.
+
+use stria_control::NodeStats;
+use stria_env::Env;
+use stria_pg::Cluster;
+use stria_store::{SpaceLevel, Store};
+
+/// Returns the current statistics of the core that owns `store` and `cluster`.
+#[must_use]
+pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
+    let lag = cluster.lag();
+    NodeStats {
+        flush_us: store.flush_ns().map(|ns| ns / 1_000),
+        pgs_backfilling: lag.copying,
+        lagging_replicas: lag.behind,
+        is_full: store.space_level() != SpaceLevel::All,
+        used_bytes: store.bytes_in_use(),
+        lag_records: lag.records,
+        corrupt_replicas: store.corrupt_pg_count(),
+    }
+}

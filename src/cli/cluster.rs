@@ -1,0 +1,235 @@
+//! Renders the responses of the `/cluster` routes as text for `stria cluster`.
+
+use std::fmt::Write;
+
+use serde_json::json;
+use stria_admin::cluster::{
+    ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus,
+};
+use stria_placement::{DEFAULT_WEIGHT, REPLICATION_FACTOR};
+
+use crate::cli::table::Table;
+
+/// Maximum number of unavailable PGs and buckets that are listed in text output.
+const LISTED_MAX: usize = 16;
+
+/// Renders the output of `stria cluster status`.
+#[must_use]
+pub fn render_status(status: &ClusterStatus) -> String {
+    format!("{}\n{}{}", summary_line(status), warnings(status), node_table(&status.nodes))
+}
+
+fn summary_line(status: &ClusterStatus) -> String {
+    let up = status.count_nodes(|node| node.is_up);
+    let leader =
+        status.leader.map_or_else(|| "NO LEADER".to_owned(), |leader| format!("node {leader} is the leader"));
+    let backfilling: u64 = status.nodes.iter().map(|node| node.pgs_backfilling).sum();
+    let mut line = format!("{up} of {} nodes are up; {leader}; {} PGs", status.nodes.len(), status.pgs);
+    for (count, label) in [
+        (status.pgs_unavailable as u64, "UNAVAILABLE"),
+        (status.pgs_degraded, "degraded"),
+        (status.pgs_misplaced as u64, "misplaced"),
+    ] {
+        if count > 0 {
+            let _ = write!(line, ", {count} {label}");
+        }
+    }
+    match status.replicas_missing.max(backfilling) {
+        0 if up == status.nodes.len() => line.push_str("; all replicas complete"),
+        0 => {}
+        missing => line.push_str(&format!("; {missing} replicas missing")),
+    }
+    if status.is_rebalance_paused {
+        line.push_str("; rebalancing PAUSED");
+    }
+    line
+}
+
+/// Lists the problems that need an operator's attention, each with a hint.
+fn warnings(status: &ClusterStatus) -> String {
+    let mut text = String::new();
+    let mut warn = |problem: &str, hint: &str| text.push_str(&format!("warning: {problem}\nhint: {hint}\n"));
+    if status.leader.is_none() {
+        warn(
+            "no Raft quorum, so buckets and accounts cannot be changed",
+            "start or reconnect a majority of the nodes",
+        );
+    }
+    if let full @ 1.. = status.count_nodes(|node| node.is_full) {
+        warn(
+            &format!("{full} of the nodes are full; new objects are rejected with 507"),
+            "delete objects or add a node",
+        );
+    }
+    for node in &status.nodes {
+        if let Some(offset) = node.clock_offset_seconds.filter(|_| node.has_wrong_clock) {
+            let direction = if offset > 0.0 { "ahead of" } else { "behind" };
+            warn(
+                &format!("the clock of node {} is {:.0} s {direction} the cluster", node.node, offset.abs()),
+                "synchronize it with NTP",
+            );
+        }
+        if let Some(count @ 1..) = node.corrupt_replicas {
+            warn(
+                &format!("node {} has {count} corrupt replicas", node.node),
+                "run `stria scrub` on that node",
+            );
+        }
+    }
+    let storage_nodes = status.count_nodes(|node| matches!(node.state, NodeRole::Active | NodeRole::Drained));
+    let is_node_leaving = status.count_nodes(|node| node.state == NodeRole::Leaving && node.pgs > 0) > 0;
+    if status.pgs_unavailable > 0 && status.count_nodes(|node| !node.is_up) > 0 {
+        warn(
+            "some PGs are unavailable",
+            "if this persists, only nodes that are down have their latest writes; start those nodes",
+        );
+    } else if is_node_leaving && storage_nodes < status.min_replicas {
+        warn("a leaving node is still needed to hold replicas", "add a node with a new id to replace it");
+    } else if status.nodes.len() < REPLICATION_FACTOR {
+        warn("fewer than 3 nodes, no fault tolerance", "add a node with `stria cluster token`");
+    }
+    let pgs: Vec<String> = status.unavailable_pgs.iter().map(ToString::to_string).collect();
+    for (label, names) in [("PGs", &pgs), ("buckets", &status.unavailable_buckets)] {
+        if !names.is_empty() {
+            let more = if names.len() > LISTED_MAX { ", ... (see --json)" } else { "" };
+            let _ =
+                writeln!(text, "affected {label}: {}{more}", names[..names.len().min(LISTED_MAX)].join(", "));
+        }
+    }
+    text
+}
+
+fn node_table(nodes: &[NodeStatus]) -> String {
+    const COLUMNS: [&str; 12] = [
+        "node",
+        "state",
+        "address",
+        "cores",
+        "incarnation",
+        "pgs",
+        "primary",
+        "backfilling",
+        "used bytes",
+        "flush ms",
+        "zone",
+        "weight",
+    ];
+    // Omit the last two columns unless zones or weights are configured.
+    let uses_defaults = nodes.iter().all(|node| node.zone.is_empty() && node.weight == DEFAULT_WEIGHT);
+    let columns = if uses_defaults { COLUMNS.len() - 2 } else { COLUMNS.len() };
+    let mut table = Table::new("nodes", &COLUMNS[..columns]);
+    for node in nodes {
+        let row = [
+            json!(node.node),
+            json!(state_label(node)),
+            json!(node.address),
+            json!(node.cores),
+            json!(node.incarnation),
+            json!(node.pgs),
+            json!(node.primary_pgs),
+            json!(node.pgs_backfilling),
+            json!(node.used_bytes),
+            json!(node.flush_ms),
+            json!(node.zone),
+            json!(node.weight),
+        ];
+        table.push(row[..columns].to_vec());
+    }
+    table.to_text()
+}
+
+fn state_label(node: &NodeStatus) -> String {
+    match (node.is_up, node.state) {
+        (true, _) if node.has_wrong_clock => "WRONG CLOCK".to_owned(),
+        (true, NodeRole::Active) if node.is_full => "FULL".to_owned(),
+        (true, NodeRole::Active) if node.is_slow => "slow".to_owned(),
+        (true, NodeRole::Active) => "up".to_owned(),
+        (true, state) => state.to_string(),
+        (false, NodeRole::Active) => "DOWN".to_owned(),
+        (false, state) => format!("DOWN, {state}"),
+    }
+}
+
+/// Renders the output of `stria cluster token`.
+#[must_use]
+pub fn render_token(response: &JoinTokenResponse) -> String {
+    format!(
+        "{}\n\nThis token is valid for one hour. Keep it secret: it grants access to all data. Run this on the new machine, with an unused node id and the options that all nodes share (such as --root-access-key):\n\n{}\n",
+        response.token, response.command
+    )
+}
+
+/// Renders the output of `stria cluster locks`.
+#[must_use]
+pub fn render_locks(locks: &[LockStatus]) -> String {
+    let owners = |requests: &[LockRequestStatus]| {
+        json!(requests.iter().map(|request| &*request.owner).collect::<Vec<_>>().join(", "))
+    };
+    let mut table = Table::new("locks", &["account", "name", "held by", "waiting"]);
+    for lock in locks {
+        table.push(vec![json!(lock.account), json!(lock.name), owners(&lock.holders), owners(&lock.waiting)]);
+    }
+    table.to_text()
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+    use stria_control::NodeStats;
+    use stria_placement::{ClusterMap, MapChange, Node, NodeId, initial_mappings};
+
+    use super::*;
+    use crate::admin::cluster::status::summarize;
+
+    fn three_nodes() -> ClusterMap {
+        let node = |id| {
+            (
+                NodeId(id),
+                Node {
+                    address: format!("10.0.0.{id}:7000"),
+                    cores: 2,
+                    incarnation: 1,
+                    is_up: true,
+                    ..Node::default()
+                },
+            )
+        };
+        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
+        map.apply(&MapChange::SetMappings(initial_mappings(&map, 60))).expect("accepted")
+    }
+
+    #[test]
+    fn the_status_shows_down_full_and_slow_nodes() {
+        let mut map = three_nodes();
+        map.nodes.get_mut(&NodeId(2)).expect("exists").is_up = false;
+        map.nodes.get_mut(&NodeId(3)).expect("exists").is_slow = true;
+        let of = |flush_us, is_full| NodeStats {
+            flush_us: Some(flush_us),
+            is_full,
+            used_bytes: 3 << 30,
+            ..NodeStats::default()
+        };
+        let stats = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
+        expect![[r#""#]].assert_eq(&render_status(&summarize(&map, &stats, Some(NodeId(3)))));
+        assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
+    }
+
+    #[test]
+    fn replicas_that_are_down_or_corrupt_count_as_missing() {
+        let mut map = three_nodes();
+        let status = |map: &ClusterMap, corrupt_replicas| {
+            summarize(
+                map,
+                &[(NodeId(2), NodeStats { corrupt_replicas, ..NodeStats::default() })].into(),
+                Some(NodeId(1)),
+            )
+        };
+        let counts = |status: ClusterStatus| (status.replicas_missing, status.pgs_degraded);
+        assert!(render_status(&status(&map, 0)).contains("all replicas complete"));
+        let text = render_status(&status(&map, 7));
+        assert!(!text.contains("all replicas complete") && text.contains("node 2 has 7 corrupt"), "{text}");
+        assert_eq!(counts(status(&map, 7)), (7, 7));
+        map.nodes.get_mut(&NodeId(3)).expect("exists").is_up = false;
+        assert_eq!(counts(status(&map, 7)), (67, 60));
+    }
+}
