@@ -1,8 +1,10 @@
-//! Lifecycle rules as background work of one core: each day, and when rules change, all versions and uploads of its placement
-//! groups are judged, and what is due is deleted or gets another storage class.
+//! The lifecycle job of one core. Once a day, and whenever rules change, it evaluates the rules for
+//! all versions and uploads in the core's placement groups, and expires or transitions those that
+//! are due.
 //!
-//! Invariant: `stria_bucket::lifecycle` decides, and the engine acts only on a version that has not changed since. Once rules
-//! are removed, no further page of versions is judged by them. The work keeps to `upkeep-share`.
+//! Invariant: `stria_bucket::lifecycle` makes the decision, and the engine applies it only if the
+//! version has not changed since. Once rules are removed, they are applied to no further page. The
+//! job is throttled to `--maintenance-share`.
 
 use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
 
@@ -33,16 +35,16 @@ use crate::{
     handlers::{stored_class, wire_class},
 };
 
-/// Pause between two checks whether rules are due, nanoseconds.
+/// Interval at which the job checks whether rules are due, in nanoseconds.
 const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// Longest pause between two pages of versions or uploads, nanoseconds.
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
-/// Number of versions or uploads that are judged at once.
+/// The number of versions or uploads evaluated per step.
 const PAGE_ENTRIES: usize = 256;
 
-/// What a lifecycle rule did to an object, a version or an upload.
+/// An action that a lifecycle rule performed on an object, version or upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum LifecycleAction {
     /// An object expired.
     Expired,
     /// A noncurrent version was deleted.
@@ -51,15 +53,15 @@ pub enum Deed {
     Marker,
     /// An upload was aborted.
     Upload,
-    /// A version got another storage class.
+    /// A version was transitioned to another storage class.
     Moved,
 }
 
-impl Deed {
-    /// Every kind of deed, in the order of [`Deeds`].
+impl LifecycleAction {
+    /// All actions, in the order of [`ActionCounts`].
     pub const ALL: [Self; 5] = [Self::Expired, Self::Noncurrent, Self::Marker, Self::Upload, Self::Moved];
 
-    /// Name of the deed in metrics.
+    /// The label of the action in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -72,11 +74,12 @@ impl Deed {
     }
 }
 
-/// How often lifecycle rules did each [`Deed`], in the order of [`Deed::ALL`].
-pub type Deeds = [u64; Deed::ALL.len()];
+/// The number of times that each [`LifecycleAction`] was performed, in the order of
+/// [`LifecycleAction::ALL`].
+pub type ActionCounts = [u64; LifecycleAction::ALL.len()];
 
-/// The lifecycle rules of a bucket as they were applied last, and the time span in which they need not be applied
-/// again, milliseconds since 1970.
+/// The rules last applied to a bucket, and the time range (in milliseconds since 1970) in which
+/// they need not be applied again.
 struct LastPass {
     rules: Lifecycle,
     valid_ms: Range<u64>,
@@ -100,7 +103,7 @@ impl LifecycleJob {
         Self {
             state,
             day_ms: u64::from(config.lifecycle_day_s) * 1000,
-            throttle: Throttle::duty_cycle(config.upkeep_share).with_pause_ns_max(PAUSE_NS_MAX),
+            throttle: Throttle::time_share(config.upkeep_share).with_pause_ns_max(PAUSE_NS_MAX),
             last_passes: BTreeMap::new(),
             idle: None,
         }
@@ -163,16 +166,16 @@ fn may_expire(state: &CoreState) -> bool {
 }
 
 /// A version of a key, and whether it is current, noncurrent or a delete marker without older versions.
-struct Seen {
+struct ListedVersion {
     key: Box<[u8]>,
     version: (VersionId, RowHead),
     standing: VersionState,
 }
 
-/// Goes through a listing of versions, and finds out which are current, noncurrent, or a delete marker without older versions.
-/// The listing has the keys in order, and the newest version of a key first.
+/// Classifies the entries of a version listing as current, noncurrent, or a delete marker without
+/// older versions. The listing is in key order, with the newest version of each key first.
 #[derive(Default)]
-struct Walk {
+struct VersionClassifier {
     key: Box<[u8]>,
     /// Time of the version that was listed just before, milliseconds since 1970; `None` before the first one. If that
     /// version has the same key, it is the next newer version.
@@ -182,32 +185,32 @@ struct Walk {
     marker: Option<(VersionId, RowHead)>,
 }
 
-impl Walk {
-    fn step(&mut self, entry: VersionEntry, seen: &mut Vec<Seen>) {
+impl VersionClassifier {
+    fn step(&mut self, entry: VersionEntry, listed: &mut Vec<ListedVersion>) {
         let Some(version) = entry.version else { return };
         let modified_ms = Some(version.1.modified_ms);
         if let Some(since_ms) = self.newer_ms.filter(|_| entry.key == self.key) {
             self.marker = None;
             let standing = VersionState::Noncurrent { since_ms, newer: self.noncurrent };
             self.noncurrent += 1;
-            seen.push(Seen { key: entry.key, version, standing });
+            listed.push(ListedVersion { key: entry.key, version, standing });
         } else {
-            self.end(seen);
+            self.end(listed);
             self.key.clone_from(&entry.key);
             self.noncurrent = 0;
             if version.1.is_delete_marker {
                 self.marker = Some(version);
             } else {
-                seen.push(Seen { key: entry.key, version, standing: VersionState::Current });
+                listed.push(ListedVersion { key: entry.key, version, standing: VersionState::Current });
             }
         }
         self.newer_ms = modified_ms;
     }
 
-    /// Ends the listing of a key that has no more versions. When its only version is a delete marker, that is added to `seen`.
-    fn end(&mut self, seen: &mut Vec<Seen>) {
+    /// Ends the listing of a key that has no more versions. When its only version is a delete marker, that is added to `listed`.
+    fn end(&mut self, listed: &mut Vec<ListedVersion>) {
         let marker = self.marker.take();
-        seen.extend(marker.map(|version| Seen {
+        listed.extend(marker.map(|version| ListedVersion {
             key: self.key.clone(),
             version,
             standing: VersionState::LoneDeleteMarker,
@@ -223,7 +226,7 @@ struct Pass<'a> {
     begun_ms: u64,
     day_ms: u64,
     throttle: Throttle,
-    deeds: Cell<Deeds>,
+    actions: Cell<ActionCounts>,
     /// The first failure of the store in this pass; `None` without a failure.
     failed: Cell<Option<EngineError>>,
 }
@@ -244,7 +247,7 @@ impl<'a> Pass<'a> {
             begun_ms,
             day_ms,
             throttle,
-            deeds: Cell::default(),
+            actions: Cell::default(),
             failed: Cell::default(),
         }
     }
@@ -256,36 +259,37 @@ impl<'a> Pass<'a> {
         let count = self.state.shared.pg_count;
         let pgs = (0..self.bucket.pgs).map(|nth| pg_in_bucket(self.bucket.bucket_id(), nth, count));
         for pg in pgs.filter(|pg| self.state.router.leads(*pg)) {
-            self.note(self.versions(pg, prefix).await);
+            self.record_error(self.versions(pg, prefix).await);
             if self.rules.has_uploads() {
-                self.note(self.uploads(pg, prefix).await);
+                self.record_error(self.uploads(pg, prefix).await);
             }
         }
         let failed = self.failed.take();
-        self.tell(failed.as_ref());
+        self.log_result(failed.as_ref());
         if failed.is_some() {
             return self.begun_ms + self.day_ms.div_ceil(24);
         }
         (self.begun_ms / self.day_ms + 1) * self.day_ms
     }
 
-    fn tell(&self, failed: Option<&EngineError>) {
-        let (core, name, deeds) = (self.state.env.core().0, &self.bucket.name, self.deeds.get());
+    fn log_result(&self, failed: Option<&EngineError>) {
+        let (core, name, actions) = (self.state.env.core().0, &self.bucket.name, self.actions.get());
         if let Some(error) = failed.filter(|_| !self.state.stopping.get()) {
-            tracing::warn!("core {core}: lifecycle rules of bucket {name} were not run to the end: {error}");
+            tracing::warn!(core, bucket = %name, %error, "lifecycle pass failed; retrying later");
         }
-        if deeds != Deeds::default() {
-            let did = Deed::ALL.iter().zip(deeds).filter(|(_, count)| *count > 0);
-            let did: Vec<String> = did.map(|(deed, count)| format!("{count} {}", deed.name())).collect();
-            tracing::info!("core {core}: lifecycle rules of bucket {name}: {}", did.join(", "));
+        if actions != ActionCounts::default() {
+            let summary = LifecycleAction::ALL.iter().zip(actions).filter(|(_, count)| *count > 0);
+            let summary: Vec<String> =
+                summary.map(|(action, count)| format!("{count} {}", action.name())).collect();
+            tracing::info!("core {core}: lifecycle rules of bucket {name}: {}", summary.join(", "));
         }
     }
 
     /// Whether the bucket still has the lifecycle rules that this pass applies; false too when the process is stopping.
     /// A pass that may not continue counts as failed, so that it is repeated.
-    fn holds(&self) -> bool {
+    fn may_continue(&self) -> bool {
         if !may_expire(self.state) {
-            self.note(Err(EngineError::Unreachable));
+            self.record_error(Err(EngineError::Unreachable));
             return false;
         }
         let bucket = self.state.bucket(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id);
@@ -297,15 +301,15 @@ impl<'a> Pass<'a> {
         operation.run(self.state.router.engine()).await
     }
 
-    /// Rests in proportion to the time worked since `from_ns`, so that lifecycle rules keep to their share of the core.
-    async fn rest(&self, from_ns: u64) {
+    /// Pauses after a step that started at `from_ns`, as the throttle requires.
+    async fn pause(&self, from_ns: u64) {
         let took_ns = self.state.env.mono_ns() - from_ns;
         self.state.env.sleep(self.throttle.pause_ns(took_ns)).await;
     }
 
     async fn versions(&self, pg: PgId, prefix: &str) -> Result<(), EngineError> {
-        let (mut walk, mut after) = (Walk::default(), None);
-        while self.holds() {
+        let (mut classifier, mut after) = (VersionClassifier::default(), None);
+        while self.may_continue() {
             let from_ns = self.state.env.mono_ns();
             let query = VersionQuery {
                 prefix: prefix.as_bytes().into(),
@@ -317,68 +321,72 @@ impl<'a> Pass<'a> {
             let (entries, more) = self.call(list).await?;
             let last = entries.last().filter(|_| more);
             after = last.map(|last| (last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
-            let mut seen = Vec::with_capacity(entries.len() + 1);
-            entries.into_iter().for_each(|entry| walk.step(entry, &mut seen));
+            let mut listed = Vec::with_capacity(entries.len() + 1);
+            entries.into_iter().for_each(|entry| classifier.step(entry, &mut listed));
             if after.is_none() {
-                walk.end(&mut seen);
+                classifier.end(&mut listed);
             }
-            seen.retain(|seen| self.judge(seen, None) != Verdict::Keep);
-            let acts = join_all(seen.iter().map(|seen| self.act(pg, seen))).await;
-            acts.into_iter().for_each(|outcome| self.note(outcome));
+            listed.retain(|listed| self.evaluate(listed, None) != Verdict::Keep);
+            let results = join_all(listed.iter().map(|listed| self.apply_rules(pg, listed))).await;
+            results.into_iter().for_each(|outcome| self.record_error(outcome));
             if after.is_none() {
                 return Ok(());
             }
-            self.rest(from_ns).await;
+            self.pause(from_ns).await;
         }
         Ok(())
     }
 
-    fn judge(&self, seen: &Seen, tags: Option<&TagSet>) -> Verdict {
-        let (none, head) = (TagSet::default(), &seen.version.1);
+    fn evaluate(&self, listed: &ListedVersion, tags: Option<&TagSet>) -> Verdict {
+        let (none, head) = (TagSet::default(), &listed.version.1);
         let subject = Subject {
-            key: &seen.key,
+            key: &listed.key,
             bytes: head.size,
             modified_ms: head.modified_ms,
             class: wire_class(head.storage_class),
-            standing: seen.standing,
+            standing: listed.standing,
             tags: if head.is_delete_marker { Some(&none) } else { tags },
         };
         self.rules.verdict(&subject, self.begun_ms, self.day_ms)
     }
 
-    /// Judges one version, and does what the rules demand: deletes it or changes its storage class, if anything.
-    async fn act(&self, pg: PgId, seen: &Seen) -> Result<(), EngineError> {
-        let key = bytes::Bytes::copy_from_slice(&seen.key);
+    /// Evaluates the rules for one version, and expires or transitions it if it is due.
+    async fn apply_rules(&self, pg: PgId, listed: &ListedVersion) -> Result<(), EngineError> {
+        let key = bytes::Bytes::copy_from_slice(&listed.key);
         let locator = ObjectLocator { pg, bucket: self.bucket.bucket_id(), key };
-        let (id, head) = &seen.version;
+        let (id, head) = &listed.version;
         let version = Version { id: *id, is_null: head.is_null };
         let named = if version.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
-        let mut verdict = self.judge(seen, None);
+        let mut verdict = self.evaluate(listed, None);
         if self.rules.has_tags() && !head.is_delete_marker {
             let found = self.call(Lookup { locator: locator.clone(), version: named, body: false }).await?;
-            verdict = self.judge(seen, Some(&TagSet::decode(&found.meta.tags)));
+            verdict = self.evaluate(listed, Some(&TagSet::decode(&found.meta.tags)));
         }
         match verdict {
             // The rules may have changed while the page was listed.
-            _ if !self.holds() => {}
+            _ if !self.may_continue() => {}
             Verdict::Keep => {}
             Verdict::Expire => {
-                let (standing, deed) = match seen.standing {
-                    VersionState::Current => (expire::VersionState::Current, Deed::Expired),
-                    VersionState::Noncurrent { .. } => (expire::VersionState::Noncurrent, Deed::Noncurrent),
-                    VersionState::LoneDeleteMarker => (expire::VersionState::LoneDeleteMarker, Deed::Marker),
+                let (standing, action) = match listed.standing {
+                    VersionState::Current => (expire::VersionState::Current, LifecycleAction::Expired),
+                    VersionState::Noncurrent { .. } => {
+                        (expire::VersionState::Noncurrent, LifecycleAction::Noncurrent)
+                    }
+                    VersionState::LoneDeleteMarker => {
+                        (expire::VersionState::LoneDeleteMarker, LifecycleAction::Marker)
+                    }
                 };
                 let mode = self.state.bucket(&self.bucket.name).map(|bucket| bucket.settings.versioning);
                 let mode = mode.ok_or(EngineError::NoSuchBucket)?;
                 if self.state.router.call(pg, Expire { locator, version, state: standing, mode }).await? {
-                    self.count(deed);
+                    self.count(action);
                 }
             }
             Verdict::Transition(class) => {
                 let Ok(class) = stored_class(class) else { return Ok(()) };
                 let change = MetadataChange::Class { of: *id, class };
                 self.state.router.call(pg, UpdateMetadata { locator, version: named, change }).await?;
-                self.count(Deed::Moved);
+                self.count(LifecycleAction::Moved);
             }
         }
         Ok(())
@@ -386,7 +394,7 @@ impl<'a> Pass<'a> {
 
     async fn uploads(&self, pg: PgId, prefix: &str) -> Result<(), EngineError> {
         let (bucket, mut after) = (self.bucket.bucket_id(), None);
-        while self.holds() {
+        while self.may_continue() {
             let from_ns = self.state.env.mono_ns();
             let list = ListUploads {
                 bucket,
@@ -404,28 +412,28 @@ impl<'a> Pass<'a> {
             let due = page
                 .uploads
                 .iter()
-                .filter(|upload| is_due(&upload.key, upload.meta.modified_ms) && self.holds());
+                .filter(|upload| is_due(&upload.key, upload.meta.modified_ms) && self.may_continue());
             let aborts = due.map(async |upload| {
                 let key = bytes::Bytes::copy_from_slice(&upload.key);
                 let upload = UploadLocator { locator: ObjectLocator { pg, bucket, key }, id: upload.id };
                 self.call(AbortUpload { upload }).await?;
-                self.count(Deed::Upload);
+                self.count(LifecycleAction::Upload);
                 Ok(())
             });
-            join_all(aborts).await.into_iter().for_each(|outcome| self.note(outcome));
+            join_all(aborts).await.into_iter().for_each(|outcome| self.record_error(outcome));
             let last = page.uploads.last().filter(|_| page.more);
             after = last.map(|last| (last.key.clone(), Some(last.id)));
             if after.is_none() {
                 return Ok(());
             }
-            self.rest(from_ns).await;
+            self.pause(from_ns).await;
         }
         Ok(())
     }
 
     /// Remembers the first failure of the store. Other errors are expected: a client changed the version first, or a lock
     /// protects it.
-    fn note(&self, outcome: Result<(), EngineError>) {
+    fn record_error(&self, outcome: Result<(), EngineError>) {
         if let Err(
             error @ (EngineError::Store(_)
             | EngineError::OverBudget
@@ -438,11 +446,11 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn count(&self, deed: Deed) {
-        let mut deeds = self.deeds.get();
-        deeds[deed as usize] += 1;
-        self.deeds.set(deeds);
-        let counter = &self.state.counters.lifecycle[deed as usize];
+    fn count(&self, action: LifecycleAction) {
+        let mut actions = self.actions.get();
+        actions[action as usize] += 1;
+        self.actions.set(actions);
+        let counter = &self.state.counters.lifecycle[action as usize];
         counter.set(counter.get() + 1);
     }
 }

@@ -103,7 +103,7 @@ fn a_volume_without_its_end_is_as_good_as_missing() {
     assert!(left > 0 && left < KEYS, "{left} of {KEYS}");
     server.stop();
     let said = refused(&mut on_cores(folder.path(), "1"));
-    assert!(said.contains("its end is missing") && said.contains("restore the whole file"), "{said}");
+    assert!(said.contains("is truncated") && said.contains("restore the complete file"), "{said}");
     fs::write(&path, &whole).expect("restored");
     let server = Server::start(folder.path());
     assert_eq!(readable(server.ports.s3), KEYS);
@@ -119,7 +119,7 @@ fn nothing_is_served_when_rows_may_lie_elsewhere_or_all_volumes_are_missing() {
     server.stop();
     hide(folder.path());
     let said = refused(&mut on_cores(folder.path(), "1"));
-    assert!(said.contains("0001") && said.contains("a drive may be missing"), "{said}");
+    assert!(said.contains("0001") && said.contains("drive may be missing"), "{said}");
     fs::rename(folder.path().join("volumes/0000"), folder.path().join("hidden-too")).expect("moved");
     let said = refused(&mut command(Ports::free(), folder.path()));
     assert!(said.contains("no volume of the store can be read"), "{said}");

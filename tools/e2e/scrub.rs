@@ -104,7 +104,7 @@ fn hurt_bodies_are_found_named_and_never_served() {
     let admin = format!("127.0.0.1:{}", server.ports.admin);
     let data = folder.path().to_str().expect("UTF-8");
     let said = stria(&["info", "--data", data, "--admin-listen", &admin]);
-    assert!(said.contains("a body does not verify") && said.contains("placement group"), "{said}");
+    assert!(said.contains("object data is corrupt") && said.contains("placement group"), "{said}");
     let metrics = get("/metrics").send_to(server.ports.admin).expect(200).text();
     let found: f64 = metrics
         .lines()

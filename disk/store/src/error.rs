@@ -5,27 +5,27 @@ use std::io;
 
 use stria_base::{DataId, ErrorClass, PgId, VolumeId};
 
-/// Why a storage call failed.
+/// The reason why a storage operation failed.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum StoreError {
     /// An operation on a volume failed.
     #[error("cannot {doing} volume {}: {error}", .volume.0)]
     Io {
-        /// The operation that failed, as the words before "volume" in a message: "write to", "flush".
+        /// The operation that failed, worded to fit "cannot ... volume 1": "write to", "flush".
         #[serde(skip, default = "remote_operation")]
         doing: Operation,
         /// The volume that the operation was for.
         volume: VolumeId,
-        /// The error that the system gave.
+        /// The operating system's error.
         #[serde(with = "system_error")]
         #[source]
         error: io::Error,
     },
-    /// The log failed earlier: what was in flight then may or may not be durable, nothing further is
-    /// accepted on this core until a restart.
+    /// The WAL failed earlier. Writes that were in flight may or may not be durable, and this core
+    /// accepts no further writes until a restart.
     #[error("the WAL of this core has failed; restart the server to recover")]
     Failed,
-    /// The volume has no room for new data: the space that is left is kept for deletions and the log.
+    /// The volume is full. The remaining space is reserved for deletions and the log.
     #[error("volume {} is full; delete objects, or free space on its file system", .volume.0)]
     Full {
         /// The volume that is full.
@@ -34,14 +34,14 @@ pub enum StoreError {
     /// This core's I/O buffers are all in use.
     #[error("all I/O buffers of this core are in use")]
     NoBuffer,
-    /// A block of a body or of a run does not verify.
+    /// A block of a body or run has a checksum mismatch.
     #[error("checksum mismatch in block {block} of body {:032x} on volume {}", .id.0, .volume.0)]
     Corrupt {
         /// Identity of the body, or number of the run.
         id: DataId,
         /// Number of the block in the body or run.
         block: u64,
-        /// The volume that the block lies on.
+        /// The volume that holds the block.
         volume: VolumeId,
     },
     /// The PG may have lost an acknowledged write; it takes no more writes until it is repaired.
@@ -50,22 +50,23 @@ pub enum StoreError {
         /// The PG that is read-only.
         pg: PgId,
     },
-    /// The record was taken back, or would have been: others decided without it. The change did not happen.
+    /// The record was rolled back, or was rejected because this node is not the PG's primary. The
+    /// change did not take effect.
     #[error("the write was rolled back; retry it")]
     RolledBack,
-    /// Another node of the cluster did not answer, or lacks what it was asked for.
+    /// Another node did not respond, or does not have the requested data.
     #[error("no response from another node")]
     NoResponse,
-    /// The volume carries no superblock of Stria.
+    /// The volume has no Stria superblock.
     #[error("volume {} has no Stria superblock; its drive may be missing or swapped: attach the original drive", .volume.0)]
     NotAVolume {
         /// The volume without a superblock.
         volume: VolumeId,
     },
-    /// No two of the four superblock copies verify and have the same version number, the epoch.
+    /// No two of the four superblock copies are valid and have the same epoch (version number).
     #[error("volume {}: {valid} of 4 superblock copies are valid and no two match; restore it from a replica or a backup", .volume.0)]
     NoSuperblock {
-        /// The volume whose superblock is damaged.
+        /// The volume whose superblock is corrupt.
         volume: VolumeId,
         /// How many of the four copies verify.
         valid: u8,
@@ -73,17 +74,18 @@ pub enum StoreError {
     /// Neither of the two copies of the device map verifies.
     #[error("volume {}: both copies of the device map are corrupt; restore it from a replica or a backup", .volume.0)]
     NoMap {
-        /// The volume whose device map is damaged.
+        /// The volume whose device map is corrupt.
         volume: VolumeId,
     },
-    /// The volume is shorter than its device map says: copying it broke off, or the new drive is smaller.
+    /// The volume is shorter than its device map requires: a copy was interrupted, or the new drive
+    /// is smaller.
     #[error("volume {} is truncated: it has {bytes} of {expected} bytes; restore the complete file or attach the complete device (`stria fsck` lists what is lost)", .volume.0)]
     VolumeTruncated {
         /// The volume that is too short.
         volume: VolumeId,
-        /// Bytes that the volume has.
+        /// The actual length of the volume, in bytes.
         bytes: u64,
-        /// Bytes that the volume should have, by its device map.
+        /// The length that the device map requires, in bytes.
         expected: u64,
     },
     /// A newer release wrote the volume.
@@ -94,7 +96,7 @@ pub enum StoreError {
         /// The number of the volume's format.
         found: u32,
     },
-    /// The volume found belongs to another store, or has another number than expected.
+    /// The volume belongs to another store, or does not have the expected id.
     #[error("expected volume {}, but found volume {} or a volume of another store; attach the original drive", .volume.0, .found.0)]
     WrongVolume {
         /// The number of the volume that was expected.
@@ -102,13 +104,13 @@ pub enum StoreError {
         /// The number of the volume that was found instead.
         found: VolumeId,
     },
-    /// The volume was not there when the store was opened.
+    /// The volume was missing when the store was opened.
     #[error("volume {} was missing or unreadable at startup; attach its drive and restart", .volume.0)]
     VolumeMissing {
         /// The volume that was missing.
         volume: VolumeId,
     },
-    /// The index is still being read after a start: reads are served, writes have to wait.
+    /// The index is still loading after startup. Reads are served, but writes must wait.
     #[error("the index is still loading; reads are served, but writes must wait")]
     Starting,
     /// A log record is larger than a frame may be.
@@ -122,12 +124,13 @@ pub enum StoreError {
 /// The name of an operation. The alias keeps `serde` from borrowing it from a message.
 pub type Operation = &'static str;
 
-/// Stands for an operation of another node, of which only the error travels.
+/// The placeholder for the operation in an error received from another node, which does not send
+/// it.
 fn remote_operation() -> &'static str {
     "use, on another node,"
 }
 
-/// An error of the system on its way to another node, as a text.
+/// Serializes an operating system error as text, for sending to another node.
 mod system_error {
     use std::io;
 
@@ -143,8 +146,8 @@ mod system_error {
 }
 
 impl StoreError {
-    /// Whether a drive is missing, exchanged or unreadable. Errors that come from this release or from its memory budget do not
-    /// count.
+    /// Whether a drive is missing, swapped or unreadable. Returns false for errors caused by this
+    /// release or by its memory budget.
     #[must_use]
     pub fn is_drive_fault(&self) -> bool {
         if let Self::Io { error, .. } = self {
@@ -160,7 +163,7 @@ impl StoreError {
         )
     }
 
-    /// The class of the error, which tells what the caller may do about it.
+    /// The class of the error, which determines how the caller should react.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
@@ -189,7 +192,7 @@ impl StoreError {
     }
 }
 
-/// Whether an error of the system means that a drive is missing or failing.
+/// Whether an operating system error means that a drive is missing or failing.
 ///
 /// Only then may a volume be treated as lost. Exhausted limits, missing permissions and errors
 /// that are not known here say nothing about the data on it.

@@ -1,9 +1,23 @@
-//! One core's storage: volumes, the log with group commit, the resident index, the allocator, replay.
+//! The storage layer of one core: a transactional, ordered key-value store on raw volumes.
 //!
-//! Invariant: a row is visible only when the record that made it is durable at the promised level, and
-//! an extent is reused only when no durable row names it and nobody reads it. One `Store` per core; it
-//! never leaves its core. Deliberately absent: buckets, objects, S3: row keys and metadata are opaque
-//! bytes. Docs: docs/format/volume.md, docs/format/wal.md, docs/format/rows.md.
+//! A store holds the rows of the placement groups (PGs) that its core owns. A row is an index
+//! entry: a key, opaque metadata and an optional body. The store knows nothing of buckets, objects
+//! or S3.
+//!
+//! - **Volumes** are divided into equal segments. A device map records whether each segment is
+//!   free, holds log, or holds extents (`space`).
+//! - **Writes** are appended to the core's write-ahead log as records, and many records share one
+//!   frame (group commit). Small bodies are stored inline in the log. Large bodies are written to
+//!   extents first, and the record references them (`log`, `store`).
+//! - **The index** of a PG is in memory, unless memory is short and the PG is paged out (`index`).
+//! - **Checkpoints** write the index as sorted runs, list these in a manifest, and advance the
+//!   replay position in the superblock. Startup loads the runs and replays the log from that
+//!   position (`start`).
+//! - **Maintenance** compacts the log, defragments extent segments and scrubs (`maintenance`).
+//!
+//! Invariant: a row becomes visible only once its record is as durable as the sync policy promises.
+//! An extent is reused only when no durable row references it and no read is in progress. A `Store`
+//! never leaves its core. Formats: docs/format/volume.md, docs/format/wal.md, docs/format/rows.md.
 
 mod error;
 mod index;
@@ -66,6 +80,6 @@ pub fn fuzz_decode(bytes: &[u8]) {
     let volume = stria_base::VolumeId(0);
     if let Some(manifest) = index::manifest::Manifest::decode(bytes, volume) {
         let again = index::manifest::Manifest::decode(&manifest.encode(volume), volume);
-        assert!(again.as_ref() == Some(&manifest), "a manifest is not what it was");
+        assert!(again.as_ref() == Some(&manifest), "the manifest changed in a round trip");
     }
 }

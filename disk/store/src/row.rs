@@ -13,7 +13,7 @@ use stria_wal::{BodyKind, INLINE_HEADER_BYTES, InlineHeader};
 /// A contiguous range of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Extent {
-    /// The volume that the range lies on.
+    /// The volume that holds the range.
     pub volume: VolumeId,
     /// Byte offset of the range in the volume, a multiple of 4 KiB.
     pub offset: u64,
@@ -21,8 +21,8 @@ pub struct Extent {
     pub bytes: u32,
 }
 
-/// Where a part of a body or run lies: the bytes `at..at + bytes` of what fills `extents` in order. Returns pieces of at most
-/// `most` bytes, each as volume, offset in the volume, and bytes. Ends early where the extents end.
+/// Maps the byte range `at..at + bytes` of a body or run onto its `extents`. Yields pieces of at
+/// most `most` bytes as (volume, offset, length). Stops early at the end of the extents.
 pub(crate) fn pieces(
     extents: &[Extent],
     at: u64,
@@ -42,23 +42,23 @@ pub(crate) fn pieces(
     })
 }
 
-/// Space that was given out for a body and that no row names yet.
+/// Space allocated for a body that no row references yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
     /// The extents of this space, in the order in which the body fills them.
     pub extents: Vec<Extent>,
 }
 
-/// Where a body in extents lies, and its checksums.
+/// The location of a body in extents, and its checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentBody {
     /// The node on whose volumes the extents are; 0 for this one. Not stored.
     pub node: u16,
-    /// The identity of the body.
+    /// The id of the body.
     pub id: DataId,
-    /// The size of the body, bytes.
+    /// The size of the body, in bytes.
     pub bytes: u64,
-    /// Binary logarithm of the bytes of a block, the part of the body that one checksum covers.
+    /// The base-2 logarithm of the checksum block size.
     pub block_log2: u8,
     /// The extents that hold the body, in order.
     pub extents: Vec<Extent>,
@@ -66,7 +66,7 @@ pub struct ExtentBody {
     pub crcs: Vec<u32>,
 }
 
-/// Bodies of up to this many bytes have checksums of small blocks, larger ones of large blocks.
+/// Bodies up to this size use small checksum blocks, and larger bodies use large ones.
 const SMALL_BLOCK_BODY_BYTES_MAX: u64 = 64 * MIB;
 const BLOCK_LOG2_SMALL: u8 = 16;
 const BLOCK_LOG2_LARGE: u8 = 20;
@@ -76,8 +76,9 @@ const EXTENT_BYTES: usize = 16;
 const _: () = assert!(EXTENT_BYTES_MAX.is_multiple_of(1 << BLOCK_LOG2_LARGE), "a piece holds whole blocks");
 const _: () = assert!(INLINE_BYTES_MAX < u32::MAX as u64);
 
-/// Binary logarithm of the checksum block for a body of `bytes`: small blocks make small reads cheap, large ones keep
-/// the rows of large bodies small (64 KiB: 1/16384 of the body in memory; 1 MiB: 1/262144).
+/// The base-2 logarithm of the checksum block for a body of `bytes`: small blocks make small reads
+/// cheap, large ones keep the rows of large bodies small (64 KiB: 1/16384 of the body in memory; 1
+/// MiB: 1/262144).
 #[must_use]
 pub fn block_log2(bytes: u64) -> u8 {
     if bytes <= SMALL_BLOCK_BODY_BYTES_MAX { BLOCK_LOG2_SMALL } else { BLOCK_LOG2_LARGE }
@@ -108,7 +109,7 @@ impl ExtentBody {
         out
     }
 
-    /// Length of the body that a valid description is about, bytes.
+    /// The body length recorded in a valid encoded extent list, in bytes.
     pub(crate) fn described_bytes(description: &[u8]) -> u64 {
         u64::from_le_bytes(description[16..24].try_into().expect("eight bytes"))
     }
@@ -171,7 +172,7 @@ impl ExtentBody {
 /// A change to one row.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Makes the row, or replaces it.
+    /// Inserts or replaces the row.
     Put {
         /// The key of the row.
         key: Box<[u8]>,
@@ -203,25 +204,25 @@ pub enum NewBody {
     None,
     /// The body goes into the log with the row.
     Inline {
-        /// The identity of the body.
+        /// The id of the body.
         id: DataId,
-        /// The bytes of the body, at most 32 KiB by convention. They are no part of an I/O buffer, because readers of feeds may
-        /// keep them for long.
+        /// The bytes of the body, by convention at most 32 KiB. They must not be part of an I/O
+        /// buffer, because replication may keep them for a long time.
         bytes: Bytes,
     },
-    /// The body is durable in extents already. When the row that is replaced has a body of the same identity, the extents
-    /// stay: only metadata changes.
+    /// The body is already durable in extents. If the replaced row has the same body id, the
+    /// extents are kept and only the metadata changes.
     Extents(Box<ExtentBody>),
 }
 
-/// Where an inline body lies in the log, and its checksum.
+/// Where an inline body is in the log, and its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InlineRef {
-    /// The identity of the body.
+    /// The id of the body.
     pub id: DataId,
     /// The volume whose log holds the body.
     pub volume: VolumeId,
-    /// The size of the body, bytes.
+    /// The size of the body, in bytes.
     pub bytes: u32,
     /// The checksum of the body.
     pub crc: u32,
@@ -229,44 +230,45 @@ pub struct InlineRef {
     pub offset: u64,
 }
 
-/// Where a row's body is.
+/// The location of a row's body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BodyRef {
     /// The row has no body.
     None,
-    /// The body lies in the log, in the row's record.
+    /// The body is in the log, in the row's record.
     Inline(InlineRef),
-    /// The body lies in extents.
+    /// The body is in extents.
     Extents(Arc<ExtentBody>),
 }
 
 /// A row of the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The number in the PG of the change that made the row.
+    /// The PG sequence number of the change that wrote the row.
     pub seq: u64,
-    /// The stamp of the change that made the row.
+    /// The timestamp of the change that wrote the row.
     pub hlc: Hlc,
     /// The metadata of the row, opaque bytes for the store.
     pub meta: Box<[u8]>,
-    /// Where the row's body is.
+    /// The location of the row's body.
     pub body: BodyRef,
-    /// Where the row's record lies in the log.
+    /// Where the row's record is in the log.
     pub location: LogLocation,
 }
 
 /// The log segment that holds a row's record, and the bytes that the row takes there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLocation {
-    /// The volume that the log segment lies on.
+    /// The volume that holds the log segment.
     pub volume: VolumeId,
     /// The number of the log segment.
     pub segment: u32,
-    /// Bytes that the change of the row takes in its log record.
+    /// The size of the change of the row in its log record.
     pub bytes: u32,
 }
 
-/// The row that a change makes; `None` when the description of its body is broken, which the record's checksum excludes.
+/// Builds the row that a change writes. Returns `None` if its extent list is malformed, which the
+/// record's checksum rules out.
 pub(crate) fn row_of(change: &stria_wal::Change<'_>, location: LogLocation, payload_at: u64) -> Option<Row> {
     let body = match change.body_kind {
         BodyKind::None => BodyRef::None,

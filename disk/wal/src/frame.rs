@@ -1,4 +1,4 @@
-//! Headers of log frames, and the checksums that tie a frame to its place.
+//! Log frame headers, and the checksums that bind a frame to its location.
 
 use stria_base::{
     checksum::{Crc32c, crc32c_seeded, seed_crc},
@@ -16,7 +16,8 @@ const CRC_AT: usize = 60;
 
 const _: () = assert!(CRC_AT + 4 == FRAME_HEADER_BYTES);
 
-/// The seed of a frame's checksums, made from its place: read anywhere else, the frame does not verify.
+/// The seed of a frame's checksums. It is derived from the frame's location, so the frame is
+/// invalid anywhere else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(u64);
 
@@ -31,7 +32,7 @@ impl Seed {
     }
 }
 
-/// The header of a log frame: its place in the log, and length and checksum of its records.
+/// The header of a log frame: its position in the log, and the length and checksum of its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
     /// The number of records in the frame; 0 for a marker, which only proves that earlier frames are durable.
@@ -51,7 +52,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Bytes that the frame takes in its segment, with header and padding.
+    /// The size of the frame in its segment, with header and padding.
     #[must_use]
     pub fn frame_bytes(&self) -> u64 {
         frame_bytes(u64::from(self.payload_bytes))
@@ -68,7 +69,7 @@ impl FrameHeader {
         self.payload_crc = crc.finish();
     }
 
-    /// The bytes of the header as written at the place for which `seed` was made.
+    /// Encodes the header for the location from which `seed` was derived.
     #[must_use]
     pub fn encode(&self, seed: Seed) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0u8; FRAME_HEADER_BYTES];
@@ -85,8 +86,8 @@ impl FrameHeader {
         out
     }
 
-    /// Decodes a frame header. `seed` begins its checksum, and is made of the header's offset, volume and store, so a header
-    /// copied from elsewhere does not verify: `None`.
+    /// Decodes a frame header, or returns `None` if it is invalid. `seed` is derived from the
+    /// offset, volume and store, so a header copied from elsewhere is invalid.
     #[must_use]
     pub fn decode(bytes: &[u8], seed: Seed) -> Option<Self> {
         let head = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
@@ -127,7 +128,7 @@ impl FrameHeader {
     }
 }
 
-/// Bytes that a frame with `payload_bytes` of records takes in its segment.
+/// The size of a frame with `payload_bytes` of records in its segment.
 #[must_use]
 pub fn frame_bytes(payload_bytes: u64) -> u64 {
     align_up(FRAME_HEADER_BYTES as u64 + payload_bytes, FRAME_ALIGN)
@@ -142,7 +143,8 @@ pub struct Frame<'a> {
     pub payload: &'a [u8],
 }
 
-/// The log frame at the start of `bytes`; `None` unless it is whole, verifies and is of `generation`.
+/// Decodes the frame at the start of `bytes`. Returns `None` unless it is complete, valid and of
+/// `generation`.
 #[must_use]
 pub fn decode_frame(bytes: &[u8], seed: Seed, generation: u64) -> Option<Frame<'_>> {
     let header = FrameHeader::decode(bytes, seed)?;

@@ -1,8 +1,11 @@
-//! Frames and records of the log: bytes to values and back, and where a log ends.
+//! The write-ahead log format: encodes and decodes frames and records, and finds the end of a log.
 //!
-//! Invariant: a frame decodes only where it was written, in the store that wrote it, and while its log
-//! segment has the same generation; anything else is `None`. Decoding never panics, whatever the bytes.
-//! Deliberately absent: I/O, allocation of segments, rows. Docs: docs/format/wal.md.
+//! A frame is one write to the log and holds any number of records. A record is one atomic set of
+//! row changes in one PG.
+//!
+//! Invariant: a frame decodes only at the offset, in the store and in the segment generation for
+//! which it was written. Decoding never panics. This crate does no I/O and allocates no segments.
+//! Format: docs/format/wal.md.
 
 mod frame;
 mod record;

@@ -47,31 +47,34 @@ impl InlineHeader {
     }
 }
 
-/// What a record is for. The numbers are the stored values.
+/// The kind of a record. The discriminants are stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum RecordKind {
     /// The record has new changes; they carry its number `pg_seq`.
     Changes = 1,
-    /// The record repeats rows because cleaning or emptying moves them; they keep the numbers they had.
+    /// The record relocates rows for compaction or defragmentation. They keep their sequence
+    /// numbers.
     Relocated = 2,
-    /// The record has new changes like [`RecordKind::Changes`], but being on stable media here does not commit them: an
-    /// [`RecordKind::Epoch`] record may take them back.
+    /// Like [`RecordKind::Changes`], but local durability does not commit the record: a later
+    /// [`RecordKind::Epoch`] record may roll it back.
     Replicated = 3,
-    /// The record begins an epoch of its PG, without changes: records between `kept` and its own number do not count.
+    /// The record has no changes and starts a new epoch of its PG. It rolls back the records
+    /// between `kept` and its own sequence number.
     Epoch = 4,
 }
 
-/// Numbers of a PG's records have the epoch in the bits from this one on.
+/// The bits of a PG sequence number from this one upwards hold the epoch.
 const EPOCH_BIT: u32 = 40;
 
-/// The number of the record that begins the epoch after that of the record `pg_seq`.
+/// The first sequence number of the epoch after that of `pg_seq`.
 #[must_use]
 pub fn next_epoch(pg_seq: u64) -> u64 {
     ((pg_seq >> EPOCH_BIT) + 1) << EPOCH_BIT
 }
 
-/// Whether an epoch that kept the records up to `kept` and has the first number `begin` takes back the record with this number.
+/// Whether an epoch record with sequence number `begin`, which keeps the records up to `kept`,
+/// rolls back the record `pg_seq`.
 #[must_use]
 pub fn rolls_back((kept, begin): (u64, u64), pg_seq: u64) -> bool {
     kept < pg_seq && pg_seq < begin
@@ -89,9 +92,9 @@ pub fn begins_epoch(pg_seq: u64) -> bool {
 pub enum BodyKind {
     /// The row has no body.
     None = 0,
-    /// The body lies in the record.
+    /// The body is in the record.
     Inline = 1,
-    /// The body lies in extents, which the record describes.
+    /// The body is in extents, which the record describes.
     Extents = 2,
 }
 
@@ -100,9 +103,9 @@ pub enum BodyKind {
 pub struct Change<'a> {
     /// Whether the row is deleted.
     pub delete: bool,
-    /// The number of the change.
+    /// The sequence number of the change.
     pub seq: u64,
-    /// The stamp of the change.
+    /// The timestamp of the change.
     pub hlc: Hlc,
     /// The key of the row.
     pub key: &'a [u8],
@@ -110,33 +113,35 @@ pub struct Change<'a> {
     pub meta: &'a [u8],
     /// How the body of the row is kept.
     pub body_kind: BodyKind,
-    /// What the record has of the row's body: an inline header and the body, or a description of extents.
+    /// The encoded body: an inline header followed by the data, or an extent list.
     pub body: &'a [u8],
     /// Byte offset of `body` in the payload of the log frame.
     pub body_at: usize,
-    /// Bytes that the whole change takes in the record.
+    /// The size of the whole change in the record.
     pub bytes: usize,
 }
 
 /// A record decoded from the payload of a log frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    /// What the record is for: new changes, or moved rows.
+    /// The kind of the record.
     pub kind: RecordKind,
     /// The PG whose rows the record changes.
     pub pg: PgId,
-    /// The number of the record in its PG; 0 when it repeats moved rows.
+    /// The record's sequence number in its PG, or 0 if it relocates rows.
     pub pg_seq: u64,
-    /// The stamp that the record got when it was sequenced; 0 when it repeats moved rows.
+    /// The timestamp assigned when the record was sequenced, or 0 if it relocates rows.
     pub hlc: Hlc,
-    /// Of a record that begins an epoch, the number of the last record before it that counts; else 0.
+    /// In an epoch record, the sequence number of the last earlier record that is kept. Otherwise
+    /// 0.
     pub kept: u64,
     count: u32,
     changes: &'a [u8],
     changes_at: usize,
 }
 
-/// Decodes the records in the payload of a log frame, in order. A record that does not verify ends the iteration with an `Err`.
+/// Decodes the records in the payload of a log frame, in order. A record that fails verification
+/// ends the iteration with an `Err`.
 pub fn records(payload: &[u8]) -> impl Iterator<Item = Result<Record<'_>, BadRecord>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -157,7 +162,7 @@ pub fn records(payload: &[u8]) -> impl Iterator<Item = Result<Record<'_>, BadRec
     })
 }
 
-/// The error for a record that does not verify, or that a newer release wrote.
+/// The error for a record that fails verification, or that a newer release wrote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BadRecord;
 
@@ -210,8 +215,8 @@ fn decode_record(payload: &[u8], at: usize) -> Option<(Record<'_>, usize)> {
 }
 
 impl<'a> Record<'a> {
-    /// Whether the record is a mark, which says how far its PG has come. If the PG lacks rows that other nodes have, the number of the last record
-    /// that it had acknowledged before.
+    /// Returns `Some` if the record is a backfill mark. The inner value is set if the PG is
+    /// incomplete, and is the last sequence number that it acknowledged before the backfill.
     #[must_use]
     pub fn mark(&self) -> Option<Option<u64>> {
         let incomplete_since = Some(self.kept).filter(|kept| *kept > 0);
@@ -266,7 +271,7 @@ fn decode_change(changes: &[u8], at: usize, changes_at: usize) -> Option<Change<
     })
 }
 
-/// Bytes that a change takes in a record, from the bytes of its key, metadata and body.
+/// The size of a change in a record, from the bytes of its key, metadata and body.
 #[must_use]
 pub fn change_bytes(key_bytes: usize, meta_bytes: usize, body_bytes: usize) -> usize {
     CHANGE_HEADER_BYTES + key_bytes + meta_bytes + body_bytes
@@ -304,17 +309,20 @@ impl RecordBuilder {
         }
     }
 
-    /// A record with the number `begin` that begins an epoch of `pg`: records between `kept` and `begin` do not count.
+    /// Builds an epoch record with sequence number `begin`. It rolls back the records of `pg`
+    /// between `kept` and `begin`.
     #[must_use]
     pub fn epoch(pg: PgId, kept: u64, begin: u64, hlc: Hlc) -> Self {
         Self { kept, ..Self::new(RecordKind::Epoch, pg, begin, hlc) }
     }
 
-    /// A mark: `pg` has come to the record with the number `reached`. When it lacks rows that other nodes have, records above that number do not
-    /// count, and `incomplete_since` is the number of the last record that it had acknowledged before.
+    /// Builds a backfill mark, which records that `pg` has reached sequence number `reached`. If
+    /// `incomplete_since` is set, the PG is incomplete, its records above `reached` are discarded,
+    /// and the value is the last sequence number that it acknowledged.
     #[must_use]
     pub fn mark(pg: PgId, reached: u64, incomplete_since: Option<u64>) -> Self {
-        // 0 says that the PG lacks nothing, and to have acknowledged record 1 promises no less than to have acknowledged none.
+        // 0 encodes a complete PG, so "nothing acknowledged" is stored as 1. Overstating the
+        // acknowledged sequence number is safe.
         let kept = incomplete_since.map_or(0, |acknowledged| acknowledged.max(1));
         Self { kept, ..Self::new(RecordKind::Relocated, pg, reached, Hlc(0)) }
     }
@@ -390,7 +398,8 @@ impl RecordBuilder {
         if !self.open.is_empty() {
             self.pieces.push(Bytes::from(std::mem::take(&mut self.open)));
         }
-        // The first piece starts with room for the record's header, which is filled in now. Nobody else holds this piece yet.
+        // The first piece starts with a placeholder for the record header, which is filled in now.
+        // The piece is not shared yet.
         let mut first = Vec::from(self.pieces.remove(0));
         first[..4].copy_from_slice(&record_bytes.to_le_bytes());
         first[8..10].copy_from_slice(&(self.kind as u16).to_le_bytes());
@@ -451,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_says_which_records_before_it_count() {
+    fn an_epoch_record_determines_which_records_are_kept() {
         let begin = next_epoch(next_epoch(7) + 5);
         let payload = RecordBuilder::epoch(PgId(3), 5, begin, Hlc(9)).finish().concat();
         let record = records(&payload).next().expect("one").expect("verifies");

@@ -1,8 +1,8 @@
-//! Where a log ends, and whether it ends in a torn tail, which is left out, or in rot, which counts as damage.
+//! Finds the end of a log, and distinguishes a torn tail, which is discarded, from corruption.
 
 use crate::frame::FrameHeader;
 
-/// What it means that a frame of an open log segment does not verify: that the log ends there, or that it is damaged.
+/// The meaning of an invalid frame in an open log segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// A write that a crash interrupted, or corruption of a frame that no later one proves durable.
@@ -32,8 +32,9 @@ impl Chain {
     }
 }
 
-/// Judges the bad frame number `bad_seq` by the valid frames after it, which are of the same segment and generation. A
-/// frame that was written when `bad_seq` was already durable proves that the bad frame had been acknowledged.
+/// Classifies the invalid frame `bad_seq` using the valid frames after it in the same segment and
+/// generation. A frame written after `bad_seq` became durable proves that the invalid frame had
+/// been acknowledged.
 pub fn find_end(bad_seq: u64, behind: impl IntoIterator<Item = FrameHeader>) -> End {
     let proves = |header: FrameHeader| header.seq > bad_seq && header.durable_upto >= bad_seq;
     if behind.into_iter().any(proves) { End::Corrupt } else { End::Torn }
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_frame_that_knew_it_durable_proves_rot() {
+    fn only_a_frame_written_after_the_flush_proves_corruption() {
         assert_eq!(find_end(5, []), End::Torn);
         assert_eq!(find_end(5, [header(6, 4)]), End::Torn, "6 was in flight beside 5");
         assert_eq!(find_end(5, [header(6, 4), header(7, 5)]), End::Corrupt);

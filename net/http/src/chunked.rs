@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn any_cut_gives_the_same_body() {
+    fn any_split_yields_the_same_body() {
         let input = b"4;a=b\r\nWiki\r\nA\r\n0123456789\r\n000\r\nX-T: v\r\n\r\nGET / HTTP/1.1";
         for step in 1..=input.len() {
             let (payload, taken, end) = run(input, step).expect("well-formed");

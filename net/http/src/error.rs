@@ -50,7 +50,8 @@ pub enum HeadError {
 }
 
 impl HeadError {
-    /// The HTTP status of the answer to this error, 400 to 505. The connection closes after the answer.
+    /// The HTTP status of the response to this error, 400 to 505. The connection closes after the
+    /// response.
     #[must_use]
     pub const fn status(self) -> u16 {
         match self {
@@ -67,7 +68,7 @@ impl HeadError {
         ErrorClass::Client
     }
 
-    /// One sentence that says what is wrong, for the answer's body and for the log.
+    /// One sentence that says what is wrong, for the response's body and for the log.
     #[must_use]
     pub const fn reason(self) -> &'static str {
         match self {

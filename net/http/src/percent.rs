@@ -20,7 +20,7 @@ pub enum Keep {
     Slash,
 }
 
-/// What a `+` in the text means for [`decode`].
+/// The meaning of `+` for [`decode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plus {
     /// `+` means itself, as in paths.

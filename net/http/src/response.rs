@@ -236,8 +236,8 @@ impl<'o> Head<'o> {
         self.constant("Connection", "close")
     }
 
-    /// Ends the head with a Content-Length. A body of that many bytes follows, except in an answer to HEAD, which only tells
-    /// the length.
+    /// Ends the head with a Content-Length. A body of that many bytes follows, except in a response
+    /// to HEAD, which only tells the length.
     ///
     /// # Panics
     /// When the status is 204 or 304, which have no body and no length.
@@ -247,10 +247,10 @@ impl<'o> Head<'o> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Ends the head of a response with the status 204 or 304, which has no body.
+    /// Ends the head of a 204 or 304 response, which has no body.
     ///
     /// # Panics
-    /// With any other status, because nobody could tell where its body ends.
+    /// With any other status, because the client could not find the end of the body.
     pub fn finish_empty(self) {
         assert!(matches!(self.status, 204 | 304), "{} needs a length", self.status);
         self.out.extend_from_slice(b"\r\n");

@@ -22,7 +22,7 @@ fn shown(account: &Account) -> Node {
 impl ApiCall<'_> {
     pub fn check_operator(&self) -> Result<(), ApiError> {
         if self.request.principal.is_operator {
-            // The policy of his access key or session may still forbid it.
+            // The policy of the operator's access key or session may still deny it.
             return self.check("*");
         }
         let text = "Only the operator, who has the root credentials of the server, may do this.";

@@ -35,7 +35,7 @@ impl ApiCall<'_> {
     pub fn named(&self, kind: Kind) -> Result<&Arc<Entity>, ApiError> {
         let name = self.form.name(parameter(kind))?;
         let found = self.account.entity(kind, &name);
-        // Without a permission the caller is not told whether the entity exists.
+        // Do not reveal to an unauthorized caller whether the entity exists.
         let unknown = || format!("arn:aws:iam::{}:{}/{name}", self.account.record.id, kind.name());
         self.check_on(&found.map_or_else(unknown, |entity| self.account.arn(kind, entity)), found)?;
         found.ok_or_else(|| {

@@ -4,22 +4,22 @@ use stria_accounts::AccountError;
 use stria_iam::PolicyError;
 use stria_s3::xml::Writer;
 
-/// An error code of IAM, which gives the status of the answer.
+/// An error code of IAM, which gives the status of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     /// The caller's policies do not permit the action.
     AccessDenied,
-    /// Something depends on what is to be deleted.
+    /// The resource cannot be deleted, because another one depends on it.
     DeleteConflict,
     /// Something with that name exists.
     EntityAlreadyExists,
     /// There is no such operation.
     InvalidAction,
-    /// The token of a provider of identities has expired.
+    /// The token of a identity provider has expired.
     ExpiredTokenException,
-    /// A provider of identities cannot be reached, or does not answer as one.
+    /// An identity provider is unreachable or returned an invalid response.
     IdpCommunicationError,
-    /// The token of a provider of identities cannot be accepted.
+    /// The token of a identity provider cannot be accepted.
     InvalidIdentityToken,
     /// A parameter has a value that the operation does not take.
     InvalidInput,
@@ -66,7 +66,7 @@ impl Code {
 pub struct ApiError {
     /// The error code.
     pub code: Code,
-    /// What is wrong, for a person.
+    /// A human-readable description of the error.
     pub message: String,
 }
 
@@ -77,7 +77,7 @@ impl ApiError {
         Self { code, message }
     }
 
-    /// HTTP status of the answer.
+    /// HTTP status of the response.
     #[must_use]
     pub fn status(&self) -> u16 {
         self.code.row().0
@@ -102,7 +102,7 @@ impl From<PolicyError> for ApiError {
     }
 }
 
-/// Writes the body of the answer for an error.
+/// Writes the body of the response for an error.
 pub fn write_error(error: &ApiError, request_id: &str, out: &mut Vec<u8>) {
     let (status, code) = error.code.row();
     let mut xml = Writer::document(out);

@@ -101,7 +101,8 @@ impl Form<'_> {
 
     /// A list of texts: `NAME.member.1` and so on.
     pub fn members(&self, name: &str) -> Result<Vec<String>, ApiError> {
-        // One pass over the form, however many there are: whoever sends them has not been judged yet.
+        // Make a single pass over the form, because the sender is not authorized yet and must not
+        // cause quadratic work.
         let mut numbered = BTreeMap::new();
         for (key, _) in self.0.pairs() {
             let number = key.strip_prefix(name.as_bytes()).and_then(|rest| rest.strip_prefix(b".member."));
@@ -157,13 +158,13 @@ impl Form<'_> {
         })
     }
 
-    /// The most items that the answer may have.
+    /// The most items that the response may have.
     pub fn items_max(&self) -> Result<usize, ApiError> {
         Ok(self.number("MaxItems", 1..=ITEMS_MAX, ITEMS_USUAL)? as usize)
     }
 }
 
-/// Whether two keys are those of one tag: IAM keeps upper and lower case, but does not tell them apart.
+/// Whether two tag keys are equal. IAM preserves case but ignores it in comparisons.
 pub fn is_same_tag(one: &str, other: &str) -> bool {
     one.to_lowercase() == other.to_lowercase()
 }

@@ -9,7 +9,7 @@ use crate::{
     response::{self, KEY_FIELDS_OF_AWS, Node, Response},
 };
 
-/// Longest life of an access key that has an end, seconds: ten years.
+/// Longest life of an access key that has an end, in seconds: ten years.
 const DURATION_SECONDS_MAX: u64 = 10 * 365 * 86_400;
 /// Longest description of an access key, in characters.
 const DESCRIPTION_LETTERS_MAX: usize = 256;

@@ -1,9 +1,9 @@
-//! The query APIs of IAM and STS: a form in, a change of accounts and the text of an answer out.
+//! The IAM and STS query APIs: turns a request form into an account change and an XML response.
 //!
-//! Invariant: [`plan`] changes nothing. It checks that the caller's policies permit the action, then says what has to change and how
-//! the answer is written from the state after the change. Runs on any core, without I/O. Source: IAM API reference (version
-//! 2010-05-08), STS API reference (version 2011-06-15). Deliberately absent: MFA, certificates and whatever is about services that
-//! this server does not have.
+//! Invariant: [`plan`] changes nothing. It authorizes the action, then returns the change to apply
+//! and the response to send afterwards. Runs on any core, without I/O. Source: IAM API reference
+//! (version 2010-05-08), STS API reference (version 2011-06-15). MFA, certificates and operations
+//! on other AWS services are not supported.
 
 mod accounts;
 mod entities;
@@ -39,7 +39,7 @@ pub use self::{
 };
 use self::{form::Form, tags::Tagged};
 
-/// A signed request to IAM or STS, and what is needed to answer it.
+/// A signed IAM or STS request, with the state needed to handle it.
 pub struct Request<'a> {
     /// The parameters of the request.
     pub form: Query<'a>,
@@ -47,7 +47,7 @@ pub struct Request<'a> {
     pub principal: &'a Principal,
     /// The mark of the secret key with which the request was signed ([`stria_accounts::Identity::secret_mark`]); 0 without a signature.
     pub secret_mark: u64,
-    /// The other facts of the request, to which policies refer.
+    /// The request context, for policy conditions.
     pub context: &'a dyn Context,
     /// All accounts as they are now.
     pub accounts: &'a Accounts,
@@ -59,20 +59,21 @@ pub struct Request<'a> {
     pub seal: &'a dyn Fn(&str, &str) -> Option<String>,
     /// Seals temporary credentials into their token; `None` when the store has no root key.
     pub seal_session: &'a dyn Fn(&TemporaryKey) -> Option<String>,
-    /// Whether a principal of a policy stands for somebody who exists.
+    /// Whether a policy principal refers to an existing identity.
     pub knows: &'a dyn Fn(&PrincipalPattern) -> bool,
     /// The buckets of this store.
     pub buckets: &'a dyn Buckets,
 }
 
-/// What a request asks for: a change, if any, and the answer that is written once the change took effect.
+/// The result of planning a request: an optional change, and the response to send once it has been
+/// applied.
 #[derive(Debug)]
 pub struct Plan {
     /// The change; `None` for a request that only reads.
     pub command: Option<Command>,
-    /// What the answer shows.
+    /// The response to send.
     pub response: Response,
-    /// What is left to do for a request about quotas, which also makes its answer; `None` for all others.
+    /// For a quota request, the remaining work, which also produces the response.
     pub quota: Option<QuotaTask>,
 }
 
@@ -164,7 +165,7 @@ static OPERATIONS: &[(&str, Planner)] = &[
     ("TagOpenIDConnectProvider", |call_state| call_state.tag(Tagged::Provider)),
     ("UntagOpenIDConnectProvider", |call_state| call_state.untag(Tagged::Provider)),
     ("ListOpenIDConnectProviderTags", |call_state| call_state.list_tags(Tagged::Provider)),
-    // Tools that remove users and roles ask for these first. There are none here.
+    // Tools list these before deleting a user or role. The lists are always empty here.
     ("ListInstanceProfilesForRole", |call_state| call_state.list_none(Some(Kind::Role), "InstanceProfiles")),
     ("ListMFADevices", |call_state| call_state.list_none(Some(Kind::User), "MFADevices")),
     ("ListSigningCertificates", |call_state| call_state.list_none(Some(Kind::User), "Certificates")),
@@ -197,7 +198,7 @@ static OPERATIONS: &[(&str, Planner)] = &[
     ("DeleteServerCertificate", |call_state| call_state.find_none(None, "server certificate")),
     ("SimulatePrincipalPolicy", |call_state| call_state.simulate_principal()),
     ("SimulateCustomPolicy", |call_state| call_state.simulate_custom()),
-    // AWS has no operation that refuses all keys of a user at once, or that ends what a group may do.
+    // These are extensions: AWS has no operation that disables a user or a group.
     ("DisableUser", |call_state| call_state.set_disabled(Kind::User, true)),
     ("EnableUser", |call_state| call_state.set_disabled(Kind::User, false)),
     ("DisableGroup", |call_state| call_state.set_disabled(Kind::Group, true)),
@@ -236,7 +237,7 @@ struct ApiCall<'a> {
     account: &'a Account,
 }
 
-/// Says what a request changes and answers.
+/// Authorizes a request, and returns its change and its response.
 ///
 /// # Errors
 /// `InvalidAction` for an unknown operation, `AccessDenied`, and the errors of the operation.
@@ -251,7 +252,7 @@ pub fn plan(request: &Request<'_>) -> Result<Plan, ApiError> {
     let principal = request.principal;
     let named = form.get("AccountId")?;
     if named.is_some() && !principal.is_operator {
-        let text = "Only the operator may name an account: everybody else works in his own.";
+        let text = "Only the operator may specify an account. Other callers use their own.";
         return Err(ApiError::new(Code::AccessDenied, text.to_owned()));
     }
     let id = named.as_deref().or(principal.account.as_deref()).unwrap_or_default();
@@ -277,8 +278,8 @@ impl ApiCall<'_> {
         self.check_on(resource, None)
     }
 
-    /// What conditions of policies may ask about an operation: the policies that it names, and tags and boundary of `entity`, which it
-    /// is about.
+    /// The condition context of an operation: the policies named in the request, and the tags and
+    /// boundary of the target `entity`.
     fn condition_values(
         &self,
         resource: &str,
@@ -290,7 +291,8 @@ impl ApiCall<'_> {
         let mut add = |name: String, value: Option<String>| {
             more.extend(value.map(|value| (name, vec![value])));
         };
-        // A parameter counts where the operation reads it: elsewhere the caller could fulfil any condition with it.
+        // Expose a parameter only if the operation uses it. Otherwise the caller could add it to
+        // satisfy any condition.
         if self.action.starts_with("Attach") || self.action.starts_with("Detach") {
             add("iam:policyarn".to_owned(), self.form.get("PolicyArn")?);
         }

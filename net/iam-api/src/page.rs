@@ -4,7 +4,8 @@ use crate::{error::ApiError, form::Form, response::Node};
 
 type Fields = Vec<(&'static str, Node)>;
 
-/// One page of items, which come in the order of their names. The answer's elements come after the list itself.
+/// One page of items, which come in the order of their names. The response's elements come after
+/// the list itself.
 pub fn page(
     form: &Form<'_>,
     list: &'static str,
@@ -15,7 +16,7 @@ pub fn page(
     Ok(fields)
 }
 
-/// Selects the page that the request asks for from `items`, which are sorted by their markers. Also
+/// Selects the page that the request has from `items`, which are sorted by their markers. Also
 /// returns the elements `IsTruncated` and `Marker`.
 pub fn select_page<T>(
     form: &Form<'_>,

@@ -14,7 +14,7 @@ use crate::{
     response::{self, Node, Response, escaped},
 };
 
-/// What a managed policy may be used for, as filters name it.
+/// The values of the policy usage filter.
 const USAGES: [&str; 2] = ["PermissionsPolicy", "PermissionsBoundary"];
 
 /// Whether a user or group uses the managed policy `arn` for `usage`, one of [`USAGES`], or for either.
@@ -42,7 +42,7 @@ fn built_in((name, document): &(&str, Document)) -> ManagedPolicy {
         name: (*name).to_owned(),
         path: "/".to_owned(),
         id: format!("ANPA{}", name.to_uppercase()),
-        description: "Comes with the server".to_owned(),
+        description: "Built-in policy".to_owned(),
         created_ms: 0,
         versions: BTreeMap::from([(1, PolicyVersion { document: document.clone(), created_ms: 0 })]),
         default: 1,

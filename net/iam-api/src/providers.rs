@@ -1,4 +1,4 @@
-//! Operations on providers of identities (OpenID Connect), whose tokens roles may trust.
+//! Operations on identity provider (OpenID Connect), whose tokens roles may trust.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -14,12 +14,13 @@ use crate::{
 const CLIENTS_MAX: usize = 100;
 /// Most thumbprints of one provider, as in AWS.
 const THUMBPRINTS_MAX: usize = 5;
-/// Longest address of a provider, bytes.
+/// Longest address of a provider, in bytes.
 const URL_BYTES_MAX: usize = 255;
 
-/// Checks the address of a provider: `https`, or `http` on this machine, where nobody listens in.
+/// Checks a provider URL. It must use `https`, or `http` to the local host, where it cannot be
+/// intercepted.
 fn check_url(url: &str, is_operator: bool) -> Result<(), ApiError> {
-    // What listens on this machine is nobody's business but the operator's.
+    // Only the operator may direct requests to services on the local host.
     let plain = || url.strip_prefix("http://").filter(|it| is_operator && is_here(it));
     let rest = url.strip_prefix("https://").or_else(plain);
     // RFC 3986's characters for a host and a path, without user information, query and fragment.
@@ -35,7 +36,7 @@ fn check_url(url: &str, is_operator: bool) -> Result<(), ApiError> {
     Err(ApiError::new(Code::ValidationError, text.to_owned()))
 }
 
-/// Whether the rest of an address, behind its scheme, names this machine.
+/// Whether a URL, without its scheme, refers to the local host.
 fn is_here(rest: &str) -> bool {
     let host = rest.split('/').next().unwrap_or_default();
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_matches(['[', ']']);
@@ -136,14 +137,14 @@ mod tests {
 
     #[test]
     fn only_this_machine_is_reached_without_tls() {
-        for good in [
+        for valid in [
             "https://id.example.com/realms/a",
             "http://127.0.0.1:8080",
             "http://[::1]:80/x",
             "http://localhost/",
         ] {
-            assert!(check_url(good, true).is_ok(), "{good}");
-            assert_eq!(check_url(good, false).is_ok(), good.starts_with("https:"), "{good}");
+            assert!(check_url(valid, true).is_ok(), "{valid}");
+            assert_eq!(check_url(valid, false).is_ok(), valid.starts_with("https:"), "{valid}");
         }
         for bad in [
             "http://id.example.com",

@@ -1,6 +1,8 @@
-//! Operations on quotas, and on the limits of access keys. AWS has none of them: they are this server's own.
+//! Operations on quotas and on the rate limits of access keys. These are extensions that AWS does
+//! not have.
 //!
-//! Invariant: nobody lifts a limit that holds for his whole account: only the operator changes those of accounts and their root users.
+//! Invariant: a tenant cannot lift a limit on its own account. Only the operator changes the limits
+//! of accounts and their root users.
 
 use std::num::NonZeroU64;
 
@@ -14,10 +16,11 @@ use crate::{
     response::{Node, Response},
 };
 
-/// What is left to do for a request about quotas: buckets, and what they have, are not known here.
+/// The part of a quota request that the caller must carry out, because this crate has no access to
+/// buckets or their usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuotaTask {
-    /// Limits what a bucket may have.
+    /// Sets the quota of a bucket.
     SetOfBucket {
         /// Name of the bucket.
         bucket: String,
@@ -30,7 +33,7 @@ pub enum QuotaTask {
     List(String),
 }
 
-/// A quota and what counts for it.
+/// A quota and its current usage.
 #[derive(Clone, Debug)]
 pub struct QuotaUse {
     /// ARN of the bucket, user or account that has the quota.
@@ -55,19 +58,20 @@ impl QuotaUse {
 }
 
 impl QuotaTask {
-    /// The answer to a request that changed the quota of a bucket.
+    /// The response to a request that changed the quota of a bucket.
     #[must_use]
     pub fn done(quota: Option<Quota>) -> Response {
         Response::EMPTY.of(if quota.is_some() { "PutQuota" } else { "DeleteQuota" })
     }
 
-    /// The answer to a request that asks for one quota.
+    /// The response to a request that asks for one quota.
     #[must_use]
     pub fn shown(one: &QuotaUse) -> Response {
         Response::with(vec![("Quota", one.node())]).of("GetQuota")
     }
 
-    /// The answer to a request for a list of quotas: a page of `all`, which are in the order of their ARNs.
+    /// The response to a request for a list of quotas: a page of `all`, which are in the order of
+    /// their ARNs.
     ///
     /// # Errors
     /// `ValidationError` when the request's `MaxItems` is malformed.
@@ -77,7 +81,7 @@ impl QuotaTask {
     }
 }
 
-/// What a request names as its `Resource`.
+/// The target of a request's `Resource` parameter.
 enum Resource<'a> {
     Bucket(String),
     Account(&'a Account),
@@ -160,7 +164,7 @@ impl ApiCall<'_> {
         let id = self.form.needed("AccessKeyId")?;
         let key = self.account.keys.get(&id);
         let user = key.and_then(|key| self.account.entity(Kind::User, key.user.as_deref()?));
-        // Without a permission the caller is not told whether the key exists.
+        // Do not reveal to an unauthorized caller whether the key exists.
         let root = || format!("arn:aws:iam::{}:root", self.account.record.id);
         self.check_on(&user.map_or_else(root, |user| self.account.arn(Kind::User, user)), user)?;
         if key.is_none() {
@@ -186,6 +190,6 @@ impl ApiCall<'_> {
         let number = text.parse::<u64>().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()));
         // The largest number stands for no limit.
         let number = number.filter(|number| *number < u64::MAX);
-        number.map(Some).ok_or_else(|| invalid(format!("{parameter} is {text}; a whole number is wanted.")))
+        number.map(Some).ok_or_else(|| invalid(format!("{parameter} is {text}; expected an integer.")))
     }
 }

@@ -1,4 +1,4 @@
-//! Answers as trees of named values, and their text in XML.
+//! Responses as trees of named values, and their text in XML.
 
 use stria_accounts::{AccessKey, Account, Document, Entity, Kind, ManagedPolicy};
 use stria_http::percent::{Keep, encode};
@@ -6,11 +6,11 @@ use stria_s3::xml::Writer;
 
 use crate::{ApiCall, tags::Tags};
 
-/// Namespace of IAM's answers.
+/// Namespace of IAM's responses.
 pub const IAM: &str = "https://iam.amazonaws.com/doc/2010-05-08/";
 const STS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 
-/// A value in an answer.
+/// A value in a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Node {
     /// A text.
@@ -67,13 +67,13 @@ impl From<usize> for Node {
     }
 }
 
-/// Whether an operation belongs to STS, whose answers name another service.
+/// Whether an operation belongs to STS, whose responses name another service.
 pub fn is_of_sts(action: &str) -> bool {
     action.starts_with("AssumeRole")
         || ["GetCallerIdentity", "GetSessionToken", "GetAccessKeyInfo"].contains(&action)
 }
 
-/// What the answer to a request shows.
+/// The contents of a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Response {
     action: &'static str,
@@ -82,10 +82,10 @@ pub struct Response {
 }
 
 impl Response {
-    /// The answer to an operation without a result.
+    /// The response to an operation without a result.
     pub const EMPTY: Self = Self { action: "", result: None };
 
-    /// An answer with these elements.
+    /// A response with these elements.
     pub fn with(fields: Vec<(&'static str, Node)>) -> Self {
         Self { action: "", result: Some(fields) }
     }
@@ -95,7 +95,7 @@ impl Response {
     }
 }
 
-/// Writes the body of an answer.
+/// Writes the body of a response.
 pub fn write_response(response: &Response, request_id: &str, out: &mut Vec<u8>) {
     let Response { action, result } = response;
     let (response, name) = (format!("{action}Response"), format!("{action}Result"));
@@ -140,7 +140,7 @@ fn write(xml: &mut Writer<'_>, name: &str, node: &Node) {
     }
 }
 
-/// Who the caller is.
+/// The response to GetCallerIdentity.
 pub fn caller(call_state: &ApiCall<'_>) -> Response {
     let principal = call_state.request.principal;
     let account = &call_state.account.record.id;
@@ -152,7 +152,7 @@ pub fn caller(call_state: &ApiCall<'_>) -> Response {
     ])
 }
 
-/// A user, group or role, as answers show it.
+/// A user, group or role, as responses show it.
 pub fn entity(account: &Account, kind: Kind, entity: &Entity) -> Node {
     let (name, id) = match kind {
         Kind::User => ("UserName", "UserId"),
@@ -186,7 +186,7 @@ pub fn entity(account: &Account, kind: Kind, entity: &Entity) -> Node {
     Node::Fields(fields)
 }
 
-/// The text of a document as answers have it: percent-encoded.
+/// The text of a document as responses have it: percent-encoded.
 pub fn escaped(document: &Document) -> Node {
     let mut out = Vec::new();
     encode(document.text().as_bytes(), Keep::Unreserved, &mut out);
@@ -223,10 +223,11 @@ pub fn policy(account: &Account, policy: &ManagedPolicy, arn: String) -> Vec<(&'
     ]
 }
 
-/// How many fields of [`key`] are AWS's own. Fields of this server come behind them.
+/// The number of standard AWS fields in [`key`]. This server's extensions follow them.
 pub const KEY_FIELDS_OF_AWS: usize = 4;
 
-/// An access key, as answers show it, without its secret. `now_ms` is the current time, in milliseconds since 1970.
+/// An access key, as responses show it, without its secret. `now_ms` is the current time, in
+/// milliseconds since 1970.
 pub fn key(key: &AccessKey, user: &str, now_ms: u64) -> Vec<(&'static str, Node)> {
     let status = match key.expires_ms {
         Some(end) if end <= now_ms => "Expired",

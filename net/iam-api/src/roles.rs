@@ -8,9 +8,9 @@ use crate::{
     response::{self, Node, Response},
 };
 
-/// Longest time for which somebody may assume a role when the role does not say, seconds.
+/// The default maximum session duration of a role, in seconds.
 const SESSION_S_USUAL: u32 = 3_600;
-/// Longest time for which a role may be assumed, seconds.
+/// Longest time for which a role may be assumed, in seconds.
 const SESSION_S_MAX: u32 = 43_200;
 /// Longest description of a role, characters.
 const DESCRIPTION_MAX: usize = 1_000;
@@ -34,8 +34,8 @@ impl ApiCall<'_> {
     /// A trust policy, whose principals have to exist.
     fn trust(&self, parameter: &str) -> Result<Document, ApiError> {
         let document = Document::parse_trust(&self.form.needed(parameter)?)?;
-        if let Some(nobody) = document.policy().principals().find(|it| !(self.request.knows)(it)) {
-            let text = format!("Invalid principal in policy: \"AWS\":\"{nobody}\"");
+        if let Some(unknown) = document.policy().principals().find(|it| !(self.request.knows)(it)) {
+            let text = format!("Invalid principal in policy: \"AWS\":\"{unknown}\"");
             return Err(ApiError::new(Code::MalformedPolicyDocument, text));
         }
         Ok(document)
@@ -62,7 +62,7 @@ impl ApiCall<'_> {
         Ok(self.reads(Response::with(vec![("Role", role)])))
     }
 
-    /// Changes the description of a role or how long it may be assumed; what the request does not name stays.
+    /// Updates the description or maximum session duration of a role. Omitted fields are unchanged.
     pub fn update_role(&self) -> Result<Plan, ApiError> {
         let (role, terms) = self.role()?;
         let range = SESSION_S_USUAL..=SESSION_S_MAX;

@@ -1,9 +1,10 @@
-//! The operations SimulatePrincipalPolicy and SimulateCustomPolicy: what policies would say to a request that nobody sends.
+//! SimulatePrincipalPolicy and SimulateCustomPolicy, which evaluate policies for a hypothetical
+//! request.
 //!
-//! Invariant: the verdict is that of `stria_bucket::decide` and `stria_iam`, which judge real requests; this file only names the
-//! statements behind it. Access control lists are not looked at. The policy of a bucket of this store counts in
-//! SimulatePrincipalPolicy, unlike in AWS, where the caller has to send it. Source: IAM API reference, "SimulatePrincipalPolicy" and
-//! "EvaluationResult".
+//! Invariant: the decision comes from `stria_bucket::decide` and `stria_iam`, as for real requests.
+//! This module only adds the matching statements. ACLs are not evaluated. Unlike AWS,
+//! SimulatePrincipalPolicy includes the bucket's stored policy without the caller sending it.
+//! Source: IAM API reference, "SimulatePrincipalPolicy" and "EvaluationResult".
 
 use std::{
     borrow::Cow,
@@ -29,7 +30,8 @@ use crate::{
     response::{Node, Response},
 };
 
-/// Most combinations of an action and a resource that one answer judges: each costs as much as the judgement of a request.
+/// The maximum number of action and resource pairs per response. Each costs as much as authorizing
+/// a request.
 const RESULTS_MAX: usize = 100;
 /// A page ends once its results have taken this many steps, or this many bytes. Each result has a
 /// whole budget, so that it gets the decision that a real request would get.
@@ -46,7 +48,7 @@ const ENTRIES_MAX: usize = 100;
 
 /// A bucket of this store, as simulations need it.
 pub struct KnownBucket<'a> {
-    /// What decides about access to the bucket.
+    /// The settings that determine access to the bucket.
     pub view: BucketView<'a>,
     /// The document of the bucket's policy; empty when it has none.
     pub policy: &'a str,
@@ -58,7 +60,7 @@ pub trait Buckets {
     fn find(&self, name: &str) -> Option<KnownBucket<'_>>;
 }
 
-/// A policy that takes part in a simulation, and how answers name it.
+/// A policy in a simulation, with the name by which responses identify it.
 struct Source {
     id: String,
     /// The kind of policy, as AWS names it: `user`, `group`, `aws-managed`, `user-managed`, `resource`, `none`.
@@ -83,7 +85,7 @@ struct Policies {
 struct SimulationInput {
     principal: Principal,
     policies: Policies,
-    /// The document that the request wants every bucket to have as its policy.
+    /// The policy document from the request, which is applied to every bucket.
     resource_policy: Option<String>,
     /// Canonical id of the account to which resources belong that are not in this store.
     owner: String,
@@ -91,14 +93,15 @@ struct SimulationInput {
     uses_buckets: bool,
 }
 
-/// The facts of the simulated request: those that the form gives, and those that follow from the caller and the time.
+/// The context of the simulated request: values from the form, and values derived from the caller
+/// and the time.
 struct SimulationContext<'a> {
     entries: &'a [(Key, Vec<String>)],
     budget: Budget,
     principal: &'a Principal,
-    /// Facts of the request that asks for the simulation.
+    /// The context of the real request that started the simulation.
     call_state: &'a dyn Context,
-    /// Names of the condition keys that a policy asked for and nobody gave.
+    /// The condition keys that a policy referenced but the request did not supply.
     missing: RefCell<BTreeSet<String>>,
 }
 
@@ -145,7 +148,8 @@ fn is_user(principal: &Principal) -> bool {
     !principal.name.is_empty() && !principal.is_root && principal.role_session().is_none()
 }
 
-/// An entity as the caller of a simulation. A group has no name there, because nobody signs as a group.
+/// Converts an entity to the simulated caller. A group gets no name, because a group cannot sign
+/// requests.
 fn caller(kind: Kind, entity: &Entity) -> Principal {
     let session = || Session {
         issued_ms: 0,
@@ -208,7 +212,7 @@ impl Source {
         texts.into_iter().enumerate().map(read).collect()
     }
 
-    /// Adds to `shown` what an answer says of each of these statements, while there is room.
+    /// Appends the response elements for these statements to `shown`, up to the size limit.
     fn show(&self, numbers: &[usize], budget: &Budget, shown: &mut Vec<Node>) {
         if numbers.is_empty() {
             return;
@@ -245,13 +249,13 @@ impl Source {
     }
 }
 
-/// Returns whether a result has no room for more matched statements.
+/// Whether a result has reached its limit of matched statements.
 fn is_full(statements: &[Node]) -> bool {
     statements.len() >= STATEMENTS_MAX
         || statements.iter().map(Node::bytes).sum::<usize>() >= STATEMENT_BYTES_MAX
 }
 
-/// One combination of an action and a resource, while it is judged.
+/// One pair of an action and a resource to evaluate.
 struct SimulatedRequest<'a> {
     input: &'a SimulationInput,
     context: &'a SimulationContext<'a>,
@@ -259,7 +263,7 @@ struct SimulatedRequest<'a> {
     resource: &'a str,
 }
 
-/// Whether a combination is permitted, and how each policy looks at it.
+/// The decision for one pair, with functions that evaluate it against a single policy.
 struct Evaluation<'a> {
     is_permitted: bool,
     /// Whether the bucket belongs to another account than the caller.
@@ -302,7 +306,8 @@ impl<'a> SimulatedRequest<'a> {
         }
     }
 
-    /// The element of the answer about this combination; `of_bucket` is the policy of the bucket, when one takes part.
+    /// The element of the response about this combination; `of_bucket` is the policy of the bucket,
+    /// when one takes part.
     fn shown(&self, evaluation: &Evaluation<'_>, of_bucket: Option<&Source>) -> Node {
         let (of_bucket, Policies { granted, boundary, of_key }) =
             (of_bucket.into_iter(), &self.input.policies);
@@ -392,8 +397,8 @@ impl ApiCall<'_> {
         format!("arn:aws:iam::{}:root", self.account.record.id)
     }
 
-    /// ARN of whom a simulation is about, once the caller may ask that. `AccessKeyId` is a parameter of this server: it stands for the
-    /// key's user, and the key's policy takes part.
+    /// Authorizes the caller and returns the ARN of the simulated principal. `AccessKeyId` is an
+    /// extension: it selects the key's user and includes the key's policy.
     fn simulated(&self) -> Result<(String, Option<&Arc<AccessKey>>), ApiError> {
         let Some(id) = self.form.get("AccessKeyId")? else {
             let arn = self.form.needed("PolicySourceArn")?;
@@ -402,7 +407,7 @@ impl ApiCall<'_> {
         };
         let key = self.account.keys.get(&id);
         let user = key.and_then(|key| self.account.entity(Kind::User, key.user.as_deref()?));
-        // Without a permission the caller is not told whether the key exists.
+        // Do not reveal to an unauthorized caller whether the key exists.
         let arn = user.map_or_else(|| self.root_arn(), |user| self.account.arn(Kind::User, user));
         self.check(&arn)?;
         if key.is_none() {
@@ -412,7 +417,7 @@ impl ApiCall<'_> {
         Ok((arn, key))
     }
 
-    /// The policy that stands for the rights of the account's root user.
+    /// The policy that stands for the permissions of the account's root user.
     fn everything(&self) -> Source {
         let name = "AdministratorAccess";
         let document = self.account.document(&builtin_arn(name)).expect("the policy is built in");
@@ -437,7 +442,7 @@ impl ApiCall<'_> {
         Some(Source { holder: Some(("boundary", entity.name.clone())), ..Source::of(&grant) })
     }
 
-    /// Judges each action with each resource, for the caller `who` with these policies.
+    /// Evaluates every action on every resource for the principal `who` with these policies.
     fn simulate(&self, who: Principal, policies: Policies, uses_buckets: bool) -> Result<Plan, ApiError> {
         let record = &self.account.record;
         let caller = self.form.get("CallerArn")?;
@@ -470,7 +475,7 @@ impl ApiCall<'_> {
         let owner = self.form.get("ResourceOwner")?;
         let owner = owner.map(|arn| {
             let account = arn.split(':').nth(4).and_then(|id| self.request.accounts.account(id));
-            // Who is unknown here shares nothing with the caller.
+            // An unknown owner never matches the caller.
             account.map_or(arn, |account| account.record.canonical_id.clone())
         });
         let owner = owner.unwrap_or_else(|| record.canonical_id.clone());
@@ -517,7 +522,8 @@ impl ApiCall<'_> {
         Ok(self.reads(Response::with(fields)))
     }
 
-    /// The facts that the form gives. A condition key that no policy of this server can ask for is left out.
+    /// The context entries in the form. Condition keys that this server does not support are
+    /// omitted.
     fn context_entries(&self) -> Result<Vec<(Key, Vec<String>)>, ApiError> {
         // The form is read once, because a look-up for each value would take quadratic time.
         let mut entries: BTreeMap<usize, (String, Vec<String>)> = BTreeMap::new();
@@ -569,7 +575,8 @@ impl ApiCall<'_> {
             }
             (None, Some(known)) => {
                 let settings = known.view.settings;
-                // The policy of a bucket in another account has a say, but is not for this account to read.
+                // The policy of another account's bucket affects the decision, but must not be
+                // revealed.
                 let policy = settings.policy.as_ref().filter(|_| input.principal.is_known_as(owner));
                 simulated_request.context.budget.spend(policy.map_or(0, Policy::memory_bytes));
                 let source = policy.map(|policy| Source {

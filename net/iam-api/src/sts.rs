@@ -1,7 +1,7 @@
 //! Temporary credentials for callers with a signature.
 //!
-//! Invariant: they never permit more than the caller's own rights or the role's. Source: STS API reference; IAM user guide, "Methods
-//! to assume a role" and "Session policies".
+//! Invariant: they never permit more than the caller's own permissions or the role's. Source: STS
+//! API reference; IAM user guide, "Methods to assume a role" and "Session policies".
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,17 +16,19 @@ use crate::{
     response::{Node, Response},
 };
 
-/// Shortest time for which credentials are made, seconds.
+/// Shortest time for which credentials are made, in seconds.
 const SESSION_S_MIN: u32 = 900;
-/// Time for which a role is assumed when the request names none, seconds.
+/// Time for which a role is assumed when the request names none, in seconds.
 const ROLE_S_USUAL: u32 = 3_600;
-/// Time for which a user gets credentials when the request names none, and the longest one, seconds.
+/// Time for which a user gets credentials when the request names none, and the longest one, in
+/// seconds.
 const USER_S: [u32; 2] = [43_200, 129_600];
-/// Longest session from `AssumeRole` without a role, seconds: seven days, for clients of MinIO.
+/// Longest session from `AssumeRole` without a role, in seconds: seven days, for clients of MinIO.
 const OWN_SESSION_S_MAX: u32 = 604_800;
-/// Longest session token, bytes. It must fit into a request head together with the other headers.
+/// Longest session token, in bytes. It must fit into a request head together with the other
+/// headers.
 const TOKEN_BYTES_MAX: usize = 12 << 10;
-/// Longest policy of a session, bytes.
+/// Longest policy of a session, in bytes.
 const POLICY_BYTES_MAX: usize = 2_048;
 /// Most managed policies that narrow a session.
 const ARNS_MAX: usize = 10;
@@ -47,21 +49,21 @@ pub fn session_name(form: &Form<'_>) -> Result<String, ApiError> {
     Err(ApiError::new(Code::ValidationError, "RoleSessionName has 2 to 64 characters.".to_owned()))
 }
 
-/// What new credentials are for.
+/// The parameters of new temporary credentials.
 pub struct SessionRequest<'a> {
     /// Account of the role or user.
     pub account: &'a Account,
     /// Whom the credentials stand for.
     pub of: SessionKind,
-    /// How long they work, seconds.
+    /// How long they work, in seconds.
     pub seconds: u32,
     /// The claims of the OIDC token that is exchanged for them, if any.
     pub web_identity: Option<WebIdentity>,
 }
 
 impl Request<'_> {
-    /// Makes temporary credentials. Also returns what the answer shows of them, and the size of their token
-    /// in percent of the limit.
+    /// Makes temporary credentials. Also returns what the response shows of them, and the size of
+    /// their token in percent of the limit.
     pub fn temporary(
         &self,
         form: &Form<'_>,
@@ -103,7 +105,7 @@ impl Request<'_> {
     }
 }
 
-/// The policies in a request that narrow its session: one of them has to allow what the session asks for.
+/// The session policies in a request. At least one of them must allow each request of the session.
 fn session_policies(form: &Form<'_>, account: &Account, of: &SessionKind) -> Result<Vec<Document>, ApiError> {
     // Only MinIO has session policies without a role.
     let dialect = if matches!(of, SessionKind::Role { .. }) { Dialect::Aws } else { Dialect::Minio };
@@ -129,8 +131,8 @@ fn session_policies(form: &Form<'_>, account: &Account, of: &SessionKind) -> Res
 }
 
 impl ApiCall<'_> {
-    /// Gives the caller credentials of a role. Without a role, they are the caller's own, narrowed by the request's policy: clients
-    /// that know MinIO ask for that.
+    /// Issues credentials for a role. Without a role, it issues credentials for the caller,
+    /// restricted by the request's policy, as MinIO clients expect.
     pub fn assume_role(&self) -> Result<Plan, ApiError> {
         let Some(arn) = self.form.get("RoleArn")?.filter(|arn| !self.is_placeholder(arn)) else {
             let range = SESSION_S_MIN..=OWN_SESSION_S_MAX;
@@ -164,7 +166,7 @@ impl ApiCall<'_> {
         !is_of_iam && self.account.entity(Kind::Role, name).is_none()
     }
 
-    /// How long a role is assumed. A caller who has assumed a role himself gets an hour at most.
+    /// The duration of a role session. Role chaining is limited to one hour.
     fn role_seconds(&self, most: u32) -> Result<u32, ApiError> {
         let is_chained = self.request.principal.role_session().is_some();
         let most = if is_chained { ROLE_S_USUAL } else { most };
@@ -239,7 +241,7 @@ impl ApiCall<'_> {
     }
 }
 
-/// The session of a role, as answers show it.
+/// The session of a role, as responses show it.
 pub fn assumed(account: &Account, role: &Entity, session: &str) -> Node {
     let arn = format!("arn:aws:sts::{}:assumed-role/{}/{session}", account.record.id, role.name);
     Node::Fields(vec![("AssumedRoleId", format!("{}:{session}", role.id).into()), ("Arn", arn.into())])

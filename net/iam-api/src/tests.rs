@@ -1,4 +1,4 @@
-//! Requests and their answers, without a server.
+//! Requests and their responses, without a server.
 
 use std::borrow::Cow;
 
@@ -116,7 +116,7 @@ fn a_user_may_call_what_its_policies_permit() {
     let ann = |service: &Service| service.accounts.identity(id).expect("it works").principal.clone();
     let refused = service.ask_as(&ann(&service), "Action=GetUser").expect_err("no policy yet");
     assert_eq!(refused.code, Code::AccessDenied);
-    let who = service.ask_as(&ann(&service), "Action=GetCallerIdentity").expect("anybody may ask");
+    let who = service.ask_as(&ann(&service), "Action=GetCallerIdentity").expect("any caller may ask");
     assert!(who.contains("<Arn>arn:aws:iam::111122223333:user/ann</Arn><UserId>AIDARRR"), "{who}");
     service
         .ask(&format!("Action=PutUserPolicy&UserName=ann&PolicyName=p&PolicyDocument={READ}"))
@@ -133,15 +133,15 @@ fn a_user_may_call_what_its_policies_permit() {
     assert!(service.accounts.identity(id).is_none());
 }
 
-/// A former bug: anybody learned which access keys there are, and whose account they belong to.
+/// Regression test: any caller could learn which access keys exist and which account owns them.
 #[test]
-fn whose_an_access_key_is_learns_who_may_ask() {
+fn key_ownership_is_revealed_only_to_authorized_callers() {
     let mut service = Service::new();
     service.ask("Action=CreateUser&UserName=ann").expect("made");
     service.ask("Action=CreateAccessKey&UserName=ann").expect("made");
     let id = "AKIARRRRRRRRRRRRRRRR";
     let ann = service.accounts.identity(id).expect("it works").principal.clone();
-    for asked in [id, "AKIANOBODYS"] {
+    for asked in [id, "AKIAUNKNOWNS"] {
         let form = format!("Action=GetAccessKeyInfo&AccessKeyId={asked}");
         let refused = service.ask_as(&ann, &form).expect_err("no policy permits it");
         assert_eq!(refused.code, Code::AccessDenied, "{asked}");
@@ -151,7 +151,7 @@ fn whose_an_access_key_is_learns_who_may_ask() {
 }
 
 #[test]
-fn pages_go_on_where_they_ended() {
+fn pagination_resumes_after_the_marker() {
     let mut service = Service::new();
     for name in ["a", "b", "c"] {
         service.ask(&format!("Action=CreateGroup&GroupName={name}")).expect("made");
@@ -185,7 +185,7 @@ fn simulations_name_the_statement_that_decides() {
             "Action=SimulatePrincipalPolicy&PolicySourceArn={arn}&ActionNames.member.1={action}&ResourceArns.member.1=arn:aws:s3:::docs/k{more}"
         ))
     };
-    let reported = why(&mut service, "s3:GetObject", "").expect("judged");
+    let reported = why(&mut service, "s3:GetObject", "").expect("the simulation succeeds");
     assert!(
         reported.contains("<EvalDecision>implicitDeny</EvalDecision><MatchedStatements></Matched"),
         "{reported}"
@@ -196,7 +196,7 @@ fn simulations_name_the_statement_that_decides() {
     service
         .ask(&format!("Action=PutUserPolicy&UserName=ann&PolicyName=p&PolicyDocument={policy}"))
         .expect("put");
-    let reported = why(&mut service, "s3:GetObject", "").expect("judged");
+    let reported = why(&mut service, "s3:GetObject", "").expect("the simulation succeeds");
     assert!(reported.contains("<EvalDecision>allowed</EvalDecision>"), "{reported}");
     assert!(
         reported.contains("<SourcePolicyId>user_ann_p</SourcePolicyId><SourcePolicyType>user<"),
@@ -208,13 +208,13 @@ fn simulations_name_the_statement_that_decides() {
     );
     assert!(reported.contains("<MissingContextValues><member>aws:referer</member>"), "{reported}");
     let referer = "&ContextEntries.member.1.ContextKeyName=aws:Referer&ContextEntries.member.1.ContextKeyValues.member.1=x";
-    let reported = why(&mut service, "s3:GetObject", referer).expect("judged");
+    let reported = why(&mut service, "s3:GetObject", referer).expect("the simulation succeeds");
     assert!(reported.contains("<EvalDecision>explicitDeny</EvalDecision>"), "{reported}");
     assert!(
         reported.contains("<StartPosition><Line>3</Line><Column>2</Column></StartPosition>"),
         "{reported}"
     );
-    let reported = why(&mut service, "iam:GetUser", "").expect("judged");
+    let reported = why(&mut service, "iam:GetUser", "").expect("the simulation succeeds");
     assert!(reported.contains("<EvalDecision>allowed</EvalDecision>"), "{reported}");
     for wrong in ["s3:Fetch", "s3:Get*", "GetObject", ":"] {
         assert_eq!(why(&mut service, wrong, "").expect_err("refused").code, Code::InvalidInput, "{wrong}");
@@ -226,16 +226,18 @@ fn simulations_name_the_statement_that_decides() {
     let custom = format!(
         "Action=SimulateCustomPolicy&ActionNames.member.1=s3:GetObject&ResourceArns.member.1=arn:aws:s3:::docs/k&PolicyInputList.member.1={READ}&ResourcePolicy={of_bucket}"
     );
-    assert_eq!(service.code(&custom), Code::InvalidInput, "nobody is the caller");
+    assert_eq!(service.code(&custom), Code::InvalidInput, "there is no caller");
     let custom =
         custom.replace(READ, &escaped(r#"{"Statement":{"Effect":"Allow","Action":"iam:*","Resource":"*"}}"#));
     let by = |name: &str| format!("{custom}&CallerArn=arn:aws:iam::111122223333:user/{name}");
-    assert!(service.ask(&by("eve")).expect("judged").contains("<EvalDecision>allowed<"));
-    assert!(service.ask(&by("bob")).expect("judged").contains("<EvalDecision>implicitDeny<"));
+    assert!(service.ask(&by("eve")).expect("the simulation succeeds").contains("<EvalDecision>allowed<"));
+    assert!(
+        service.ask(&by("bob")).expect("the simulation succeeds").contains("<EvalDecision>implicitDeny<")
+    );
 }
 
 #[test]
-fn simulations_judge_access_keys_roles_and_buckets_of_others() {
+fn simulations_cover_access_keys_roles_and_foreign_buckets() {
     let mut service = Service::new();
     service.ask("Action=CreateUser&UserName=ann").expect("made");
     let trust = escaped(
@@ -256,17 +258,17 @@ fn simulations_judge_access_keys_roles_and_buckets_of_others() {
     };
     for allowed in ["user/ann", "role/copy", "root"] {
         let who = format!("PolicySourceArn=arn:aws:iam::{ID}:{allowed}");
-        let reported = why(&mut service, &who).expect("judged");
+        let reported = why(&mut service, &who).expect("the simulation succeeds");
         assert!(
             reported.contains("<EvalDecision>allowed<") && !reported.contains("OtherAccount"),
             "{reported}"
         );
         let elsewhere = format!("{who}&ResourceOwner=arn:aws:iam::999999999999:root");
-        let reported = why(&mut service, &elsewhere).expect("judged");
+        let reported = why(&mut service, &elsewhere).expect("the simulation succeeds");
         assert!(reported.contains("<EvalDecision>implicitDeny<"), "{reported}");
         assert!(reported.contains("<AllowedByIdentityPolicies>true<"), "{reported}");
     }
-    let reported = why(&mut service, "AccessKeyId=AKIARRRRRRRRRRRRRRRR").expect("judged");
+    let reported = why(&mut service, "AccessKeyId=AKIARRRRRRRRRRRRRRRR").expect("the simulation succeeds");
     assert!(reported.contains("<EvalDecision>implicitDeny<"), "{reported}");
     assert!(reported.contains("<AllowedByKeyPolicy>false<"), "{reported}");
     assert_eq!(why(&mut service, "AccessKeyId=AKIA").expect_err("unknown").code, Code::NoSuchEntity);
@@ -287,7 +289,7 @@ fn a_disabled_group_is_shown_and_gives_nothing() {
         let why = format!(
             "Action=SimulatePrincipalPolicy&PolicySourceArn=arn:aws:iam::{ID}:user/ann&ActionNames.member.1=s3:GetObject"
         );
-        let reported = service.ask(&why).expect("judged");
+        let reported = service.ask(&why).expect("the simulation succeeds");
         assert!(reported.contains(&format!("<EvalDecision>{decision}<")), "{reported}");
     }
 }
@@ -336,11 +338,11 @@ fn quotas_of_users_and_accounts_are_changes_of_accounts_and_others_are_left_to_d
     let tenant = Principal { is_operator: false, ..service.root.clone() };
     for form in [format!("Action=DeleteQuota&{root}"), format!("Action=PutQuota&MaxBytes=9000&{root}")] {
         assert_eq!(
-            service.ask_as(&tenant, &form).expect_err("the limit is his own").code,
+            service.ask_as(&tenant, &form).expect_err("a tenant cannot lift its own limit").code,
             Code::AccessDenied
         );
     }
-    service.ask_as(&tenant, &format!("Action=DeleteQuota&{user}")).expect("his user");
+    service.ask_as(&tenant, &format!("Action=DeleteQuota&{user}")).expect("a user of its account");
     assert_eq!(service.code(&format!("Action=DeleteQuota&{user}")), Code::NoSuchEntity);
 }
 
@@ -359,7 +361,7 @@ fn limits_of_an_access_key_are_shown_with_it() {
 }
 
 #[test]
-fn conditions_are_about_what_an_operation_does() {
+fn conditions_see_only_parameters_that_the_operation_uses() {
     let mut service = Service::new();
     let policy =
         |statements: &str| escaped(&format!(r#"{{"Version":"2012-10-17","Statement":[{statements}]}}"#));
@@ -384,7 +386,7 @@ fn conditions_are_about_what_an_operation_does() {
         // The operation does not read this boundary.
         format!("{attach}=ann&PermissionsBoundary={bound}"),
         "Action=CreateUser&UserName=eve".to_owned(),
-        // Who names nobody means himself.
+        // Without a user name, the operation applies to the caller.
         "Action=CreateAccessKey&UserName=ann".to_owned(),
         "Action=CreateAccessKey".to_owned(),
         "Action=TagUser&UserName=ann&Tags.member.1.Key=Locked&Tags.member.1.Value=no".to_owned(),

@@ -1,7 +1,9 @@
-//! Credentials of a role for somebody without a signature, who shows the token of a provider of identities instead.
+//! AssumeRoleWithWebIdentity: issues role credentials to an unsigned caller that presents a token
+//! from an identity provider.
 //!
-//! Invariant: nothing that a token claims is believed before its signature was verified; until then only its issuer is read, to find
-//! the keys. Source: STS API reference, "AssumeRoleWithWebIdentity"; OpenID Connect Core 1.0, section 2.
+//! Invariant: no claim of a token is trusted before its signature is verified. Until then, only the
+//! issuer is read, to find the signing keys. Source: STS API reference,
+//! "AssumeRoleWithWebIdentity"; OpenID Connect Core 1.0, section 2.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
@@ -20,7 +22,7 @@ use crate::{
 };
 
 const ACTION: &str = "AssumeRoleWithWebIdentity";
-/// Shortest time for which a role is assumed, and the time when the request names none, seconds.
+/// Shortest time for which a role is assumed, and the time when the request names none, in seconds.
 const SESSION_S: [u32; 2] = [900, 3_600];
 
 /// The claims of a verified token.
@@ -35,7 +37,7 @@ pub fn is_web_identity(form: &[u8]) -> bool {
         .is_ok_and(|action| action.is_some_and(|name| name.starts_with("AssumeRoleWith")))
 }
 
-/// Somebody who asks for a role with the token of a provider.
+/// A request to assume a role with a token from an identity provider.
 pub struct WebIdentityLogin<'a> {
     form: Form<'a>,
     /// The account that the role's ARN names.
@@ -43,7 +45,7 @@ pub struct WebIdentityLogin<'a> {
     arn: String,
     /// The provider that has to have signed the token.
     pub provider: &'a Arc<Provider>,
-    /// The token, which nobody has verified yet.
+    /// The token, not yet verified.
     pub token: String,
 }
 
@@ -72,10 +74,11 @@ fn issuer(token: &str) -> Option<String> {
 }
 
 impl<'a> WebIdentityLogin<'a> {
-    /// Reads what a visitor asks for.
+    /// Parses the request.
     ///
     /// # Errors
-    /// `InvalidIdentityToken` when the token is none, or of a provider that the role's account does not know.
+    /// `InvalidIdentityToken` if the token is malformed, or its provider is not registered in the
+    /// role's account.
     pub fn read(form: &'a [u8], accounts: &'a Accounts) -> Result<Self, ApiError> {
         let form = Form(Query::new(form));
         if form.needed("Action")? != ACTION {
@@ -101,11 +104,11 @@ impl<'a> WebIdentityLogin<'a> {
         Ok(Self { form, account, arn, provider, token })
     }
 
-    /// The answer with credentials of the role, once the token was verified: `claims` are its own. Of `request` the facts and
-    /// functions count, not its principal.
+    /// Issues the role's credentials, given the `claims` of the verified token. The principal of
+    /// `request` is ignored.
     ///
     /// # Errors
-    /// `AccessDenied` when the role does not trust the token, or what is wrong in the request.
+    /// `AccessDenied` if the role does not trust the token, or a validation error.
     pub fn admit(&self, request: &Request<'_>, claims: &Claims) -> Result<Response, ApiError> {
         let (provider, session) = (self.account.provider_arn(self.provider), session_name(&self.form)?);
         let identity = self.identity(claims)?;

@@ -40,7 +40,7 @@ enum Quantifier {
     Any,
 }
 
-/// The values that a condition wants. A value of the request passes when it matches any of them.
+/// The values of a condition. A request value passes if it matches any of them.
 #[derive(Clone, Debug, PartialEq)]
 enum Test {
     Text(Vec<Pattern>),
@@ -110,9 +110,9 @@ const OPERATORS: [(&str, Kind, bool); 27] = [
     ("Null", Kind::Null, false),
 ];
 
-/// Most IPv4 addresses that the networks of a grant may have together before the grant counts as public, that is open
-/// to everybody: 16 networks of /8, a sixteenth of the Internet. The published lists of the largest providers stay
-/// below it.
+/// The maximum number of IPv4 addresses that a grant may cover before it is considered public: 16
+/// networks of size /8, a sixteenth of the Internet. The published ranges of the largest providers
+/// stay below this.
 const NARROW_ADDRESSES_MAX: u64 = 16 << 24;
 
 /// An IP network: all addresses that share their first bits.
@@ -249,7 +249,8 @@ impl Condition {
         }
     }
 
-    /// Whether the condition narrows a grant to everybody down to certain callers: see [`Key::limits_callers`].
+    /// Whether the condition restricts a wildcard grant to specific callers. See
+    /// [`Key::limits_callers`].
     pub(crate) fn limits_callers(&self) -> bool {
         if self.negated || self.if_exists || self.of == Quantifier::All {
             return false;
@@ -264,7 +265,7 @@ impl Condition {
 }
 
 impl Test {
-    /// Reads the values that a policy document wants for a condition.
+    /// Parses the values of a condition.
     fn parse(kind: Kind, values: &[&str], syntax: Syntax) -> Result<Self, PolicyError> {
         let pattern = |wildcards| move |text: &&str| Pattern::parse(text, Syntax { wildcards, ..syntax });
         let patterns = |wildcards| exact(values.iter().map(pattern(wildcards)));
@@ -371,9 +372,9 @@ impl Network {
         self.0.contains(&address)
     }
 
-    /// Whether IPv4 networks have so many addresses together that a grant to them counts as public: each network may be
-    /// small enough for [`Network::is_narrow`] while all of them together cover most of the Internet. IPv6 networks
-    /// are not counted, because a policy has no room for enough of them.
+    /// Whether IPv4 networks together cover so many addresses that a grant to them is public. Each
+    /// may pass [`Network::is_narrow`] while together they cover most of the Internet. IPv6
+    /// networks are ignored, because a policy cannot hold enough of them.
     pub(crate) fn cover_all_addresses<'n>(networks: impl Iterator<Item = &'n Self>) -> bool {
         let range = |network: &Self| {
             let IpNet::V4(network) = network.0 else { return None };

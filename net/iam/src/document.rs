@@ -57,8 +57,9 @@ pub(crate) fn shape(message: &str) -> PolicyError {
     PolicyError::Shape(message.into())
 }
 
-/// Where the statements of a policy document lie in its text, as ranges of bytes in the order of the document. Empty for a text that
-/// is no policy. Compiled policies do not keep this, because only explanations need it.
+/// Where the statements of a policy document are in its text, as ranges of bytes in the order of
+/// the document. Empty for a text that is no policy. Compiled policies do not keep this, because
+/// only explanations need it.
 #[must_use]
 pub fn statement_ranges(text: &str) -> Vec<Range<usize>> {
     let fields = value_at(text, 0).map(|document| values_in(text, &document)).unwrap_or_default();
@@ -144,7 +145,7 @@ impl<'de> Visitor<'de> for Reader {
         }
         let mut names = BTreeSet::new();
         if let Some((name, _)) = fields.iter().find(|(name, _)| !names.insert(name)) {
-            return Err(A::Error::custom(format_args!("`{name}` is there twice")));
+            return Err(A::Error::custom(format_args!("`{name}` appears twice")));
         }
         Ok(Json::Object(fields))
     }

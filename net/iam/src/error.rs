@@ -38,7 +38,7 @@ pub enum PolicyError {
 }
 
 impl PolicyError {
-    /// What is wrong with the policy, as a message for the client: in S3's own words where S3 has any.
+    /// The error message for the client, in S3's wording where S3 has one.
     #[must_use]
     pub fn message(&self) -> &'static str {
         match self {
@@ -55,7 +55,7 @@ impl PolicyError {
             Self::Both("Principal") => "A statement has either Principal or NotPrincipal",
             Self::Both("Action") => "A statement has either Action or NotAction",
             Self::Both(_) => "A statement has either Resource or NotResource",
-            Self::Effect => "Invalid effect: Allow or Deny is wanted",
+            Self::Effect => "Invalid effect: expected Allow or Deny",
             Self::SameSid(_) => "Statement IDs (SID) in a single policy must be unique.",
             Self::Action(_) => "Policy has invalid action",
             Self::Resource(_) => "Policy has invalid resource",

@@ -1,4 +1,4 @@
-//! Condition keys: the facts of a request that a policy may refer to.
+//! Condition keys: the attributes of a request that a policy can test.
 //!
 //! Invariant: a key that is accepted has a value whenever AWS would give it one. An unknown key is
 //! refused wherever its absence would weaken a policy.
@@ -19,7 +19,8 @@ pub enum Key {
     VersionId,
     /// The object that the request copies, as `bucket/key`.
     CopySource,
-    /// The name of the encryption key (SSE-KMS) that the request asks for, in the form that [`kms_key_name`] returns.
+    /// The name of the encryption key (SSE-KMS) that the request has, in the form that
+    /// [`kms_key_name`] returns.
     KmsKey,
     /// The value that the request gives to the tag with this key.
     RequestTag(Box<str>),
@@ -65,7 +66,7 @@ pub enum Key {
     PrincipalArn,
     /// The account of the caller.
     PrincipalAccount,
-    /// What the caller is: `Account`, `User` or `Anonymous`.
+    /// The type of the caller: `Account`, `User` or `Anonymous`.
     PrincipalType,
     /// The access key of the caller.
     UserId,
@@ -79,8 +80,9 @@ pub enum Key {
     ViaService,
     /// When the caller's temporary credentials were made, as a date; permanent ones have no such time.
     TokenIssueTime,
-    /// A condition key of another service or of a provider of identities, such as `sts:externalid`; the name is in lower case.
-    /// S3 requests have values only for the claims of a [`crate::WebIdentity`].
+    /// A condition key of another service or of a identity provider, such as `sts:externalid`; the
+    /// name is in lower case. S3 requests have values only for the claims of a
+    /// [`crate::WebIdentity`].
     Other(Box<str>),
     /// A fact that no request to this server has, because it is about networks, organisations, sessions or services of
     /// AWS. The text is the name of the condition key.
@@ -196,7 +198,7 @@ pub fn kms_key_name(key: &str) -> &str {
     name.strip_prefix("key/").or_else(|| name.strip_prefix("alias/")).unwrap_or(name)
 }
 
-/// The text that a policy wants for a condition key, in the form in which requests give their values.
+/// Normalizes a policy's value for a condition key to the form that requests use.
 pub(crate) fn wanted_text<'t>(key: &Key, text: &'t str) -> &'t str {
     if *key != Key::KmsKey {
         return text;
@@ -213,7 +215,7 @@ impl Key {
     /// Start of the names of the [`Key::Other`] that hold the values of the tags in a request.
     pub const REQUEST_TAG_PREFIX: &'static str = "aws:requesttag/";
 
-    /// The name of the condition key in policies, in lower case but for the keys of tags.
+    /// The name of the condition key in policies, in lower case except for the keys of tags.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -314,9 +316,9 @@ impl Key {
         }
     }
 
-    /// Whether a condition that fixes the value of this condition key narrows a grant to everybody down to certain
-    /// callers. Source: S3 user guide, "The meaning of public"; but on this server encryption keys of SSE-KMS belong to
-    /// no account, so that everybody may name them.
+    /// Whether fixing the value of this key restricts a wildcard grant to specific callers. Source:
+    /// S3 user guide, "The meaning of public". Unlike on AWS, SSE-KMS keys do not qualify, because
+    /// any caller may use them here.
     pub(crate) fn limits_callers(&self) -> bool {
         match self {
             Self::PrincipalArn | Self::PrincipalAccount | Self::UserId => true,

@@ -1,9 +1,9 @@
-//! Policies of buckets and identities: documents that say who may do what, and when.
+//! Parses and evaluates bucket policies and identity policies.
 //!
-//! Invariant: an explicit denial wins over everything; a document is compiled whole or refused, and what is refused
-//! names the reason. The crate does not know HTTP requests: it answers [`AccessRequest`]s about them. Runs on any core,
-//! without I/O. Source: AWS IAM user guide, "JSON policy element reference" and "Policy evaluation logic"; S3 user
-//! guide, "Bucket policies".
+//! Invariant: an explicit denial overrides everything. A document is either compiled completely or
+//! rejected with a reason. This crate knows nothing of HTTP: it evaluates [`AccessRequest`]s. Runs
+//! on any core, without I/O. Source: AWS IAM user guide, "JSON policy element reference" and
+//! "Policy evaluation logic"; S3 user guide, "Bucket policies".
 
 mod action;
 mod authorize;

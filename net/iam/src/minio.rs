@@ -83,7 +83,7 @@ pub(crate) fn normalize(value: Json) -> Result<Json, PolicyError> {
             continue;
         }
         if known.iter().any(|(other, _)| other == name) {
-            return Err(shape(&format!("`{name}` is there twice")));
+            return Err(shape(&format!("`{name}` appears twice")));
         }
         known.push((name.to_owned(), if name == "Statement" { normalize(value)? } else { value }));
     }
@@ -129,7 +129,7 @@ pub(crate) fn second_admin_action(
     is_on_caller: impl FnOnce() -> bool,
 ) -> Option<&'static str> {
     match operation {
-        // Rewriting a policy changes the permissions of everybody who has it.
+        // Rewriting a policy changes the permissions of every entity that it is attached to.
         "createpolicyversion" | "setdefaultpolicyversion" => Some("admin:attachuserorgrouppolicy"),
         "putuserpolicy" | "putgrouppolicy" | "putrolepolicy" => Some("admin:createpolicy"),
         // A key for another user is as good as resetting that user's secret.

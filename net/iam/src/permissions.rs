@@ -1,7 +1,8 @@
-//! What the policies of an identity permit: its own and those of its groups, within the policies that narrow them.
+//! The effective permissions of an identity: its own and its groups' policies, limited by its
+//! boundary and session policies.
 //!
-//! Invariant: a denial in any of the policies wins; a policy that narrows gives nothing by itself. Source: IAM user guide,
-//! "Policy evaluation logic" and "Permissions boundaries for IAM entities".
+//! Invariant: a denial in any policy wins, and a limiting policy grants nothing by itself. Source:
+//! IAM user guide, "Policy evaluation logic" and "Permissions boundaries for IAM entities".
 
 use std::sync::Arc;
 
@@ -16,15 +17,16 @@ pub struct Permissions {
     pub boundary: Option<Arc<Policy>>,
     /// Policies that narrow what the access key and the session may do: of each list, one policy has to allow the request too.
     pub limits: Vec<Vec<Arc<Policy>>>,
-    /// Whether these are the rights of a role, whose boundary also limits what policies of buckets grant.
+    /// Whether these are the permissions of a role, whose boundary also limits what policies of
+    /// buckets grant.
     pub is_of_role: bool,
     /// Names of the user's groups, for the condition key `aws:groups`.
     pub groups: Vec<Box<str>>,
 }
 
 impl Permissions {
-    /// Whether the policies permit what `evaluate` asks each of them. `is_granted` says that a resource
-    /// policy in the identity's own account allows it already.
+    /// Whether the policies permit a request, given the result of `evaluate` for each. `is_granted`
+    /// means that a resource policy in the identity's own account already allows it.
     #[must_use]
     pub fn permit(&self, is_granted: bool, evaluate: &dyn Fn(&Policy) -> Verdict) -> bool {
         let grant =
@@ -63,8 +65,8 @@ impl Permissions {
             && self.limits.iter().all(|policies| passes(policies, needs_limits))
     }
 
-    /// Returns rights that decide the same for all resources that begin with `prefix`, without the
-    /// policies that cannot apply there. This saves steps in a batch of keys.
+    /// Returns permissions that decide the same for all resources that begin with `prefix`, without
+    /// the policies that cannot apply there. This saves steps in a batch of keys.
     #[must_use]
     pub fn below(&self, prefix: &str, budget: &Budget) -> Self {
         let mut permissions = self.clone();

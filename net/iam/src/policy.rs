@@ -1,7 +1,7 @@
-//! Compiled policies of buckets and identities, and their verdicts on requests.
+//! Compiled bucket and identity policies, and their evaluation.
 //!
-//! Invariant: every element of the document is in the compiled form, or the document is refused. Compiled once for each
-//! core and bucket, asked with every request.
+//! Invariant: the compiled form represents every element of the document, or the document is
+//! rejected. A policy is compiled once per core and bucket, and evaluated on every request.
 
 use std::{borrow::Cow, collections::BTreeSet};
 
@@ -40,32 +40,32 @@ pub enum Dialect {
     Minio,
 }
 
-/// A request, as a policy judges it.
+/// An S3 request to evaluate against a policy.
 #[derive(Clone, Copy)]
 pub struct AccessRequest<'a> {
-    /// The action that the request asks for.
+    /// The action that the request has.
     pub action: Action,
     /// The target of the request, as `bucket` or `bucket/key`.
     pub resource: &'a str,
     /// The caller; `None` for a request without a signature.
     pub principal: Option<&'a Principal>,
-    /// The other facts of the request, to which conditions refer.
+    /// The request context, for conditions.
     pub context: &'a dyn Context,
 }
 
-/// A call of a service beside S3, such as IAM, as the policy of an identity judges it.
+/// A request to a service other than S3, such as IAM, to evaluate against an identity policy.
 #[derive(Clone, Copy)]
 pub struct Call<'a> {
     /// The action with its service, such as `iam:CreateUser`.
     pub action: &'a str,
-    /// The ARN of what the call is about; `*` when it is about nothing in particular.
+    /// The ARN of the target, or `*` if there is none.
     pub resource: &'a str,
-    /// The other facts of the request, to which conditions refer.
+    /// The request context, for conditions.
     pub context: &'a dyn Context,
 }
 
-/// The verdict of a policy on a request. When a request asks several questions, the verdict that comes first among
-/// these variants decides.
+/// The result of evaluating a policy. If a request needs several actions, the earliest of these
+/// variants wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// A statement denies the request, whatever else allows it.
@@ -105,7 +105,7 @@ impl Policy {
     /// Compiles the policy document of a bucket.
     ///
     /// # Errors
-    /// The first thing that is wrong in the document. Whether the principals exist is not checked here.
+    /// The first error in the document. Whether the principals exist is not checked here.
     pub fn parse(document: &[u8], bucket: &str) -> Result<Self, PolicyError> {
         Self::parse_kind(document, Kind::Bucket(bucket), Dialect::Aws)
     }
@@ -131,8 +131,9 @@ impl Policy {
     /// Compiles the policy document of a user, group, role, session or access key.
     ///
     /// # Errors
-    /// The first thing that is wrong in the document. Actions and condition keys of any service are taken, because such policies
-    /// are shared between services; only condition keys of S3 have to be known.
+    /// The first error in the document. Actions and condition keys of any service are taken,
+    /// because such policies are shared between services; only condition keys of S3 have to be
+    /// known.
     pub fn parse_identity(document: &[u8]) -> Result<Self, PolicyError> {
         Self::parse_kind(document, Kind::Identity, Dialect::Aws)
     }
@@ -148,7 +149,7 @@ impl Policy {
     /// Compiles the trust policy of a role, which says who may assume it.
     ///
     /// # Errors
-    /// The first thing that is wrong in the document. Whether the principals exist is not checked here.
+    /// The first error in the document. Whether the principals exist is not checked here.
     pub fn parse_trust(document: &[u8]) -> Result<Self, PolicyError> {
         Self::parse_kind(document, Kind::Trust, Dialect::Aws)
     }
@@ -215,7 +216,7 @@ impl Policy {
         self.memory_bytes
     }
 
-    /// A policy that denies everything to everybody. It takes the place of a policy that cannot be read.
+    /// A policy that denies everything. It replaces a policy that cannot be parsed.
     #[must_use]
     pub fn denying_all() -> Self {
         let statement = Statement {
@@ -256,7 +257,7 @@ impl Policy {
         access_request.resource.into()
     }
 
-    /// The policy's verdict on a call of another service than S3. Policies of buckets are silent.
+    /// Evaluates a request to a service other than S3. Bucket policies never apply.
     #[must_use]
     pub fn evaluate_call(&self, call: &Call<'_>) -> Verdict {
         let action = CallAction::new(call, None);
@@ -278,7 +279,7 @@ impl Policy {
         })
     }
 
-    /// The verdict of a role's trust policy on somebody who wants to assume the role with `call`.
+    /// Evaluates a role's trust policy for a caller that wants to assume the role.
     #[must_use]
     pub fn evaluate_trust(&self, call: &Call<'_>, trustee: Trustee<'_>) -> Verdict {
         let principal = match trustee {
@@ -295,8 +296,8 @@ impl Policy {
         self.statements.iter().map(|statement| (statement, ()))
     }
 
-    /// The statements that apply to a request of S3 and allow it, or deny it: their numbers in the document, from 0. Explains what
-    /// [`Policy::evaluate`] says, as far as the request's budget lasts.
+    /// The 0-based indexes of the statements that allow (or deny) an S3 request. This explains the
+    /// result of [`Policy::evaluate`], as far as the request's budget allows.
     #[must_use]
     pub fn matching_statements(&self, access_request: &AccessRequest<'_>, allows: bool) -> Vec<usize> {
         let resource = self.resource(access_request);

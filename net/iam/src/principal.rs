@@ -18,7 +18,8 @@ pub struct Principal {
     pub id: Box<str>,
     /// Access key of the principal.
     pub access_key: Box<str>,
-    /// The canonical id that answers show for the principal, and under which it owns what it makes.
+    /// The canonical id that responses show for the principal, and that owns the resources it
+    /// creates.
     pub canonical_id: Box<str>,
     /// Account of the principal, never empty; `None` when it has no account.
     pub account: Option<Box<str>>,
@@ -26,13 +27,13 @@ pub struct Principal {
     pub tenant: Option<Box<str>>,
     /// Whether the principal is the root user of its account.
     pub is_root: bool,
-    /// Whether the principal has the operator's own credentials and may use everybody's buckets.
+    /// Whether the principal has the operator's credentials and may access all buckets.
     pub is_operator: bool,
     /// Every id under which something may belong to the principal or to its account, sorted.
     pub owner_ids: Vec<Box<str>>,
     /// Tags of the user or role; the keys are in lower case, because policies may write them in any.
     pub tags: Vec<(Box<str>, Box<str>)>,
-    /// What the principal's own policies permit; `None` for a principal that may do everything its account may.
+    /// The principal's identity policies, or `None` if it has all permissions of its account.
     pub permissions: Option<Arc<Permissions>>,
     /// The session of a principal with temporary credentials; `None` for an access key that stays.
     pub session: Option<Box<Session>>,
@@ -43,7 +44,8 @@ pub struct Principal {
 pub struct Session {
     /// When the credentials were made, in milliseconds since 1970.
     pub issued_ms: u64,
-    /// The permanent access key that asked for the credentials, perhaps by way of others; empty when a token of a provider did.
+    /// The permanent access key from which the credentials were obtained, directly or through role
+    /// chaining. Empty for a web identity.
     pub parent: Box<str>,
     /// Name that the caller gave the session of the role it assumed; `None` when the principal is no role.
     pub role_session: Option<Box<str>>,
@@ -64,7 +66,8 @@ impl Principal {
         self.account.as_deref().or(self.tenant.as_deref()).unwrap_or_default()
     }
 
-    /// The permanent access key that stands behind the principal; empty when a token of a provider of identities does.
+    /// The permanent access key that stands behind the principal; empty when a token of a identity
+    /// provider does.
     #[must_use]
     pub fn permanent_key(&self) -> &str {
         self.session.as_ref().map_or(&*self.access_key, |session| &*session.parent)
@@ -94,7 +97,7 @@ impl Principal {
         }
     }
 
-    /// The ARN by which answers name the caller: for an assumed role, that of its session.
+    /// The ARN by which responses name the caller: for an assumed role, that of its session.
     #[must_use]
     pub fn caller_arn(&self) -> String {
         match self.role_session() {
@@ -105,8 +108,8 @@ impl Principal {
         }
     }
 
-    /// Returns an upper estimate of the memory that a copy of the principal and its rights takes, in
-    /// bytes, without the shared policies.
+    /// Returns an upper estimate of the memory that a copy of the principal and its permissions
+    /// takes, in bytes, without the shared policies.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let tags = self.tags.iter().map(|(key, value)| 64 + key.len() + value.len());
@@ -154,7 +157,7 @@ pub enum PrincipalPattern {
         /// Unique ID of the user when the policy was saved; `None` if it is not bound.
         id: Option<Box<str>>,
     },
-    /// Whoever has assumed a role of an account.
+    /// Any session of a role.
     Role {
         /// Account of the role.
         account: Box<str>,
@@ -167,21 +170,22 @@ pub enum PrincipalPattern {
         /// Name of the one session that is meant; `None` means all.
         session: Option<Box<str>>,
     },
-    /// The user with this id, the identity of the configuration file with this access key, or whoever has this canonical id. Access keys
-    /// of users do not count: their holders may choose them.
+    /// The user with this id, the configured identity with this access key, or any principal with
+    /// this canonical id. Access keys of users never match, because users can choose them.
     Id(Box<str>),
-    /// Whoever has a token of the provider of identities with this ARN. Only trust policies of roles let them in.
+    /// Any holder of a token from the identity provider with this ARN. It applies only in trust
+    /// policies.
     Provider(Box<str>),
     /// A service of AWS: no caller of this server is one.
     Service,
 }
 
-/// Somebody who wants to assume a role.
+/// A caller that wants to assume a role.
 #[derive(Clone, Copy, Debug)]
 pub enum Trustee<'a> {
     /// A caller with a signature.
     Principal(&'a Principal),
-    /// Somebody with a token of the provider of identities that has this ARN.
+    /// The holder of a token from the identity provider with this ARN.
     Provider(&'a str),
 }
 

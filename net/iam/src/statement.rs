@@ -21,14 +21,14 @@ use crate::{
 /// Steps charged for comparing the caller with one principal of a statement.
 const PRINCIPAL_STEPS: usize = 12;
 
-/// What a policy belongs to, which decides what its statements have to say.
+/// The kind of policy, which determines the elements that its statements must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind<'a> {
     /// The bucket with this name: statements name principals, and resources in this bucket only.
     Bucket(&'a str),
     /// A user, group or role: statements name no principals, and resources of any service.
     Identity,
-    /// Who may assume a role: statements name principals, and no resources.
+    /// A role's trust policy. Its statements have principals and no resources.
     Trust,
 }
 
@@ -167,7 +167,7 @@ impl Statement {
         self.allows == self.principals.inverted
     }
 
-    /// Whether the statement's principals include somebody who wants to assume a role.
+    /// Whether the statement's principals include a caller that wants to assume a role.
     pub(crate) fn trusts(&self, trustee: Trustee<'_>, budget: &Budget) -> bool {
         let arn = match trustee {
             Trustee::Principal(principal) => return self.names(Some(principal), budget),
@@ -188,8 +188,9 @@ impl Statement {
 
     /// Whether the statement's principals include `principal`.
     ///
-    /// A denial with `NotPrincipal` has to name a user's account beside the user. That excepts the user and the root user, and nobody else of the
-    /// account; a role beside one of its sessions excepts that session. Source: IAM user guide, "AWS JSON policy elements: NotPrincipal".
+    /// To exempt a user, a denial with `NotPrincipal` must list both the user and its account. That
+    /// exempts only the user and the root user. Listing a role and one of its sessions exempts that
+    /// session. Source: IAM user guide, "AWS JSON policy elements: NotPrincipal".
     pub(crate) fn names(&self, principal: Option<&Principal>, budget: &Budget) -> bool {
         let Except { of, inverted } = &self.principals;
         let scan = || budget.spend(PRINCIPAL_STEPS * of.len());
@@ -236,9 +237,9 @@ impl Statement {
         self.allows && (self.principals.inverted || self.principals.of.contains(&PrincipalPattern::Wildcard))
     }
 
-    /// The networks of a statement that allows something to everybody in them; empty when other conditions limit the
-    /// callers too. Of several conditions about networks only the first is used, because no caller outside its networks
-    /// is let in.
+    /// The networks to which a statement grants unrestricted access. Empty if other conditions also
+    /// restrict the callers. Only the first network condition is used, because it already excludes
+    /// all other callers.
     pub(crate) fn networks(&self) -> &[Network] {
         let limits = self.conditions.iter().filter(|condition| condition.limits_callers());
         let networks: Option<Vec<&[Network]>> = limits.map(Condition::networks).collect();
@@ -302,8 +303,8 @@ fn parse_principals(value: &Json) -> Result<Vec<PrincipalPattern>, PolicyError> 
     exact(principals.into_iter().map(Ok))
 }
 
-/// Compiles the resources of a statement, `bucket` or `bucket/key`, which have to lie in this bucket. Also returns the actions
-/// that are possible on them.
+/// Compiles the resources of a statement, `bucket` or `bucket/key`, which have to be in this
+/// bucket. Also returns the actions that are possible on them.
 fn parse_resources(
     resources: Except<Vec<&str>>,
     bucket: &str,

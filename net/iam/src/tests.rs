@@ -12,7 +12,7 @@ mod dialects;
 mod oracle;
 mod trust;
 
-/// Facts of a request.
+/// The condition values of a request.
 #[derive(Default)]
 struct TestContext(Vec<(Key, Vec<&'static str>)>);
 
@@ -93,7 +93,7 @@ fn a_denial_wins_in_any_order() {
 }
 
 #[test]
-fn principals_are_whom_they_name() {
+fn principals_match_only_the_named_callers() {
     let table = [
         (r#""*""#, true, true, true),
         (r#"{"AWS": "*"}"#, true, true, true),
@@ -109,10 +109,11 @@ fn principals_are_whom_they_name() {
         (r#"{"CanonicalUser": "a11ce"}"#, true, false, false),
         (r#"{"Service": "logging.s3.amazonaws.com"}"#, false, false, false),
     ];
-    for (principal, alice, bob, nobody) in table {
+    for (principal, alice, bob, anonymous) in table {
         for (element, inverted) in [("Principal", false), ("NotPrincipal", true)] {
             let rest = format!(r#""Effect": "Allow", "{element}": {principal}, "Action": "s3:GetObject""#);
-            for (principal_of_request, named) in [(Some(&*ALICE), alice), (Some(&*BOB), bob), (None, nobody)]
+            for (principal_of_request, named) in
+                [(Some(&*ALICE), alice), (Some(&*BOB), bob), (None, anonymous)]
             {
                 let verdict =
                     evaluate(&rest, Action::GetObject, principal_of_request, TestContext::default());
@@ -127,7 +128,7 @@ fn principals_are_whom_they_name() {
 }
 
 #[test]
-fn a_user_who_is_excepted_from_a_denial_does_not_except_his_account() {
+fn exempting_a_user_from_a_denial_does_not_exempt_its_account() {
     let role = |session: &str| Principal {
         name: "ops".into(),
         account: Some("111122223333".into()),
@@ -235,7 +236,7 @@ fn variables_are_no_wildcards() {
     assert_eq!(ask("bkt/home/alice/x", &["alice"]), Verdict::Allowed);
     assert_eq!(ask("bkt/home/bob/x", &["alice"]), Verdict::NotApplicable);
     assert_eq!(ask("bkt/home/bob/x", &["*"]), Verdict::NotApplicable);
-    assert_eq!(ask("bkt/home//x", &[]), Verdict::NotApplicable, "who has no name has no home");
+    assert_eq!(ask("bkt/home//x", &[]), Verdict::NotApplicable, "the variable has no value");
     assert_eq!(ask("bkt/guest/*", &[]), Verdict::Allowed);
     assert_eq!(ask("bkt/guest/x", &[]), Verdict::NotApplicable);
     let old = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
@@ -261,7 +262,7 @@ fn refused(from: &str, to: &str) -> PolicyError {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn errors_identify_the_invalid_element() {
     let text = |text: &str| text.into();
     assert_eq!(refused("{", "<"), PolicyError::NoJson);
     assert_eq!(refused("{\"V", "[{\"V"), PolicyError::NoJson);
@@ -285,7 +286,7 @@ fn what_is_wrong_is_named() {
     assert_eq!(refused("StringLike", "StringsLike"), PolicyError::Operator(text("StringsLike")));
     assert_eq!(refused("StringLike", "ForAnyValue:Null"), PolicyError::Operator(text("ForAnyValue:Null")));
     assert_eq!(refused("StringLike", "IpAddress"), PolicyError::Value(text("x")));
-    assert_eq!(refused("bkt/*", "bkt/${aws:nobody}"), PolicyError::Key(text("aws:nobody")));
+    assert_eq!(refused("bkt/*", "bkt/${aws:unknown}"), PolicyError::Key(text("aws:unknown")));
     assert_eq!(refused("\"Action\"", "\"NotAction\": \"s3:*\", \"Action\""), PolicyError::Both("Action"));
     for (from, to) in [
         ("\"Sid\"", "\"Effect\": \"Deny\", \"Sid\""),
@@ -306,7 +307,7 @@ fn what_is_wrong_is_named() {
 }
 
 #[test]
-fn public_is_what_anybody_may() {
+fn wildcard_grants_are_public_unless_restricted() {
     let public = |rest: &str| {
         let statement = format!(r#"{{"Action": "s3:GetObject", "Resource": "arn:aws:s3:::bkt/*", {rest}}}"#);
         parse(&statement).unwrap_or_else(|error| panic!("{rest}: {error}")).is_public()
@@ -359,10 +360,10 @@ fn networks_of_several_statements_count_together() {
     assert!(statements(17).is_public());
 }
 
-/// The server finds an encryption key of SSE-KMS by its name, so policies must judge the name too, however the request
-/// writes it. Otherwise an ARN with a foreign account would get past a statement that denies the name.
+/// The server looks an SSE-KMS key up by name, so policies must compare the name however the
+/// request spells it. Otherwise an ARN with another account would bypass a denial of that name.
 #[test]
-fn a_key_of_sse_kms_is_judged_by_its_name() {
+fn sse_kms_keys_are_compared_by_name() {
     let denied = |wanted: &str, named: &'static str| {
         let rest = format!(
             r#""Effect": "Deny", "Principal": "*", "Action": "s3:*",
@@ -444,7 +445,7 @@ fn statements_are_found_by_number_and_place() {
 }
 
 #[test]
-fn a_trust_policy_trusts_whom_it_names() {
+fn a_trust_policy_admits_only_its_principals() {
     let trust = |principal: &str, rest: &str| {
         let text = format!(
             r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{principal},"Action":"sts:AssumeRole*"{rest}}}]}}"#

@@ -61,7 +61,7 @@ pub fn open(secret: &str, body: &[u8]) -> Result<Zeroizing<Vec<u8>>, DecryptErro
     Ok(out)
 }
 
-/// Encrypts an answer for the client that has this secret key.
+/// Encrypts a response for the client that has this secret key.
 ///
 /// # Panics
 /// When the kernel gives no random bytes.

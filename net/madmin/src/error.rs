@@ -6,7 +6,7 @@ use serde_json::json;
 use stria_accounts::AccountError;
 use stria_iam::PolicyError;
 
-/// An error code of the admin API, which gives the status of the answer.
+/// An error code of the admin API, which gives the status of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     /// The caller's policies do not permit the call.
@@ -25,7 +25,7 @@ pub enum Code {
     GroupNotEmpty,
     /// The policies are attached already, or are not attached.
     NoChange,
-    /// An access key is too short, has forbidden characters, or belongs to somebody else.
+    /// An access key is too short, has forbidden characters, or belongs to another user.
     InvalidAccessKey,
     /// A secret key is too short.
     InvalidSecretKey,
@@ -33,7 +33,7 @@ pub enum Code {
     MalformedPolicy,
     /// A parameter or field is missing or malformed.
     InvalidArgument,
-    /// The account has as many of these as it may, or something still depends on what is to be removed.
+    /// The account has reached a limit, or another resource depends on the one to be removed.
     Conflict,
     /// MinIO has this call, this server does not.
     NotImplemented,
@@ -68,7 +68,7 @@ impl Code {
 pub struct ApiError {
     /// The error code.
     pub code: Code,
-    /// What is wrong, for a person.
+    /// A human-readable description of the error.
     pub message: String,
 }
 
@@ -79,13 +79,13 @@ impl ApiError {
         Self { code, message: message.into() }
     }
 
-    /// HTTP status of the answer.
+    /// HTTP status of the response.
     #[must_use]
     pub fn status(&self) -> u16 {
         self.code.row().0
     }
 
-    /// The body of the answer.
+    /// The body of the response.
     #[must_use]
     pub fn body(&self, request_id: &str) -> Vec<u8> {
         error_body(self.code.row().1, &self.message, request_id)
@@ -97,14 +97,15 @@ impl ApiError {
     }
 }
 
-/// The body of an answer with an error, in JSON. `code` may also be one of S3.
+/// The body of a response with an error, in JSON. `code` may also be one of S3.
 #[must_use]
 pub fn error_body(code: &str, message: &str, request_id: &str) -> Vec<u8> {
     json!({ "Code": code, "Message": message, "RequestId": request_id }).to_string().into_bytes()
 }
 
 impl From<AccountError> for ApiError {
-    /// Plans name only what exists, so a refusal means that a limit is reached, or that another change came between.
+    /// A plan references only existing resources, so a failure means a limit or a concurrent
+    /// change.
     fn from(refusal: AccountError) -> Self {
         Self::new(Code::Conflict, refusal.message())
     }

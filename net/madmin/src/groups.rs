@@ -41,7 +41,8 @@ impl ApiCall<'_> {
         check(REMOVE).or_else(|_| check(ADD))
     }
 
-    /// Adds users to a group, which is made when there is none; or removes them. Removing nobody removes an empty group.
+    /// Adds users to a group, creating it if necessary, or removes them. A removal with no members
+    /// deletes an empty group.
     pub fn update_members(&self) -> Result<Plan, ApiError> {
         let asked: Members = self.fields()?;
         let [admin_action, iam_action] = if asked.is_remove { REMOVE } else { ADD };

@@ -20,7 +20,7 @@ const NAME_BYTES_MAX: usize = 32;
 const DRAWN_BYTES: usize = 20;
 /// Longest description of an access key, in bytes.
 const DESCRIPTION_BYTES_MAX: usize = 256;
-/// What the root user of an account is called that has no access key of its own in the configuration.
+/// The name of an account's root user if it has no configured access key.
 const ROOT: &str = "root";
 
 /// The admin actions on access keys. The arrays also have the IAM action.
@@ -39,7 +39,7 @@ struct NewKey {
     secret_key: String,
     name: String,
     description: String,
-    /// What older clients send instead of a description.
+    /// The description, as older clients send it.
     comment: String,
     expiration: Option<String>,
 }
@@ -102,7 +102,7 @@ impl ApiCall<'_> {
         self.check_self_service(admin_action, iam_action, Target::owner(user))
     }
 
-    /// What the account's root user is called: by its access key, if it is the operator.
+    /// The name of the account's root user. For the operator, this is its access key.
     fn root(&self) -> &str {
         let operator = self.request.operator;
         let is_operators = operator.account.as_deref() == Some(&*self.account.record.id);
@@ -126,7 +126,7 @@ impl ApiCall<'_> {
         self.key(UPDATE)
     }
 
-    /// Refuses a caller that may create keys neither for itself nor for anybody else.
+    /// Rejects a caller that may not create keys for any user, including itself.
     pub fn precheck_add_key(&self) -> Result<(), ApiError> {
         self.check_unrestricted()?;
         // The shortest lifetime passes every limit that a policy may set on it.
@@ -190,8 +190,8 @@ impl ApiCall<'_> {
         Ok(self.changes(vec![Change::CreateKey(key)], response))
     }
 
-    /// Refuses a caller who may not choose the name of an access key: users are named after theirs, and he could take the name that
-    /// somebody is to have.
+    /// Rejects a caller that may not choose an access key id. Users are named after their key, so
+    /// the caller could otherwise take a future user's name.
     fn check_chosen(&self, id: &str) -> Result<(), ApiError> {
         const ACTION: &str = "admin:CreateServiceAccount";
         if self.check(ACTION, "iam:CreateUser", Target::Entity(Kind::User, id)).is_ok() {
@@ -209,7 +209,7 @@ impl ApiCall<'_> {
             "accountStatus": if key.is_active { "on" } else { "off" },
             "impliedPolicy": key.policy.is_none(),
             "accessKey": key.id,
-            // `mc` wants an end here, and takes the year 1970 for none.
+            // `mc` requires an expiration here, and treats 1970 as none.
             "expiration": time(key.expires_ms.unwrap_or_default()),
         });
         for (name, text) in [("name", &key.name), ("description", &key.description)] {
@@ -317,7 +317,7 @@ impl ApiCall<'_> {
     }
 }
 
-/// Whether an access key looks like those that `mc` draws when its user names none.
+/// Whether an access key looks like one that `mc` generates at random.
 fn is_drawn(id: &str) -> bool {
     id.len() == DRAWN_BYTES && id.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit())
 }

@@ -1,10 +1,11 @@
-//! MinIO's admin API, as far as `mc admin` and MinIO's Terraform provider manage users, groups, policies and access keys with it: a
-//! call in, a change of accounts and an answer out.
+//! The subset of MinIO's admin API that `mc admin` and MinIO's Terraform provider use to manage
+//! users, groups, policies and access keys.
 //!
-//! Invariant: [`Call::plan`] changes nothing. It says what has to change, in one command, and how the answer looks once the change
-//! took effect. A call is about the account of its caller. Runs on any core, without I/O, except [`open`] and [`seal`], which take
-//! long. Source of names and forms: the client library `github.com/minio/madmin-go`. Deliberately absent: whatever MinIO does with
-//! several servers, and its configuration.
+//! Invariant: [`Call::plan`] changes nothing. It returns the change as a single command, and the
+//! response to send afterwards. A call applies to the caller's own account. Runs on any core,
+//! without I/O; only [`open`] and [`seal`] are slow. Source of names and formats: the client
+//! library `github.com/minio/madmin-go`. MinIO's multi-server and configuration APIs are not
+//! supported.
 
 mod authorize;
 mod encrypted;
@@ -37,7 +38,7 @@ pub const PREFIX: &str = "/minio/admin/";
 /// The version of the admin API, which paths name first.
 const VERSION: &str = "v3/";
 
-/// What a call needs beside its head.
+/// The input that a call needs in addition to its request head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needs {
     /// Nothing: a body is ignored.
@@ -46,7 +47,7 @@ pub enum Needs {
     Body,
     /// A body in JSON that the client has encrypted.
     SealedBody,
-    /// The figures of the server.
+    /// The statistics of the server.
     ServerStats,
 }
 
@@ -59,8 +60,8 @@ struct Operation {
     method: Method,
     /// The operation's path behind its version.
     path: &'static str,
-    /// Refuses callers before the body is read or decrypted, or the figures are gathered. The plan
-    /// authorizes the exact targets.
+    /// Refuses callers before the body is read or decrypted, or the statistics are gathered. The
+    /// plan authorizes the exact targets.
     precheck: Precheck,
     needs: Needs,
     plan: Planner,
@@ -122,7 +123,7 @@ static OPERATIONS: &[Operation] = {
     ]
 };
 
-/// A call that its caller may make, as far as its head tells.
+/// A call that passed the checks that need only the request head.
 #[derive(Clone, Copy)]
 pub struct Call<'a> {
     request: &'a Request<'a>,
@@ -131,7 +132,8 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Finds the operation that a request asks for, and refuses callers whose policies do not permit it.
+    /// Finds the operation that a request specifies, and refuses callers whose policies do not
+    /// permit it.
     ///
     /// # Errors
     /// `NotImplemented` for an unknown operation, or `AccessDenied`.
@@ -156,14 +158,14 @@ impl<'a> Call<'a> {
         Ok(Self { request, operation, account })
     }
 
-    /// What the call needs beside its head.
+    /// The input that the call needs in addition to its request head.
     #[must_use]
     pub fn needs(&self) -> Needs {
         self.operation.needs
     }
 
-    /// Says what the call changes and answers. `body` is the call's body, decrypted; `stats` are those of the server, for a call
-    /// that needs them.
+    /// Returns the change and the response of the call. `body` is the decrypted request body, and
+    /// `stats` is used only by calls that need it.
     ///
     /// # Errors
     /// The errors of the operation.

@@ -1,7 +1,7 @@
-//! Managed policies, which MinIO calls canned, and whom they are attached to.
+//! Managed policies, which MinIO calls canned policies, and their attachments.
 //!
-//! Invariant: clients know policies by their names alone. The account's own policy of a name counts before one that comes with the
-//! server.
+//! Clients identify policies by name alone. An account's own policy takes precedence over a
+//! built-in one of the same name.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,12 +24,12 @@ use crate::{
 
 /// The admin action for attaching and detaching policies.
 pub const ATTACH: &str = "admin:AttachUserOrGroupPolicy";
-/// The policies that MinIO comes with.
+/// MinIO's built-in policies.
 const OF_MINIO: [&str; 5] = ["consoleAdmin", "diagnostics", "readonly", "readwrite", "writeonly"];
 /// Most versions of a policy that are kept when its document is replaced.
 const VERSIONS_KEPT: usize = 4;
 
-/// Most names in one answer about who has which policies.
+/// The maximum number of names in one response about policy attachments.
 const NAMES_MAX: usize = 100_000;
 
 /// The body of `idp/builtin/policy/attach` and `detach`.
@@ -166,7 +166,7 @@ impl ApiCall<'_> {
         let (name, now_ms) = (self.needed("name")?, self.request.now_ms);
         check_name("The policy", &name)?;
         if BUILTIN_POLICIES.iter().any(|(known, _)| *known == name) {
-            let text = format!("The policy {name} comes with the server. Choose another name.");
+            let text = format!("The policy {name} is built in. Choose another name.");
             return Err(ApiError::argument(text));
         }
         let text =
@@ -191,7 +191,7 @@ impl ApiCall<'_> {
         let arn = self.account.policy_arn(known);
         let has_it = |it: &Arc<Entity>| it.attached.contains(&arn) || it.boundary.as_ref() == Some(&arn);
         if self.account.entities.values().any(has_it) {
-            // Whoever has the policy is given other rights with it.
+            // This changes the permissions of every entity that the policy is attached to.
             self.check(ATTACH, "iam:CreatePolicyVersion", Target::Policy(&name))?;
         }
         let others = known.versions.keys().filter(|version| **version != known.default);
@@ -209,7 +209,7 @@ impl ApiCall<'_> {
         self.check("admin:DeletePolicy", "iam:DeletePolicy", Target::Policy(&name))?;
         let Some(known) = self.account.policies.get(&name) else {
             self.arn_of(&name)?;
-            return Err(ApiError::argument(format!("The policy {name} comes with the server.")));
+            return Err(ApiError::argument(format!("The policy {name} is built in.")));
         };
         let others = known.versions.keys().filter(|version| **version != known.default);
         let versions = others.map(|it| Change::DeleteVersion { policy: name.clone(), version: *it });
@@ -264,7 +264,8 @@ impl ApiCall<'_> {
         Ok(Response::JsonText(text + "}").into())
     }
 
-    /// Who has which policies: of the users, groups and policies that the call names, or of all when it names none.
+    /// Lists the policy attachments of the requested users, groups and policies, or all attachments
+    /// if none are given.
     pub fn policy_entities(&self) -> Result<Plan, ApiError> {
         self.check("admin:ListUserPolicies", "iam:ListEntitiesForPolicy", Target::Account)?;
         let [users, groups, policies] =
@@ -288,7 +289,9 @@ impl ApiCall<'_> {
             (10 + group.attached.len()) * group.members.iter().filter(|name| wants(&users, name)).count()
         };
         if of(Kind::Group).map(listed).sum::<usize>() > NAMES_MAX {
-            return Err(ApiError::argument("The answer would be too large. Name users, groups or policies."));
+            return Err(ApiError::argument(
+                "The response would be too large. Specify users, groups or policies.",
+            ));
         }
         let user_rows: Vec<Value> =
             self.account.all(Kind::User).map(|it| &**it).filter(is_wanted_user).map(user).collect();

@@ -1,4 +1,4 @@
-//! A call as it came, its parameters, and what its caller may do.
+//! An admin API request, and the parsing of its parameters.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -15,7 +15,7 @@ const KEY_BYTES_MIN: usize = 3;
 /// Longest access key or name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// A signed call, and what is needed to answer it.
+/// A signed call, with the state needed to handle it.
 pub struct Request<'a> {
     /// The method of the request.
     pub method: Method,
@@ -27,7 +27,7 @@ pub struct Request<'a> {
     pub signer: &'a Identity,
     /// The operator of the server.
     pub operator: &'a Principal,
-    /// The other facts of the request, to which policies refer.
+    /// The request context, for policy conditions.
     pub context: &'a dyn Context,
     /// All accounts as they are now.
     pub accounts: &'a Accounts,
@@ -45,10 +45,11 @@ pub struct Request<'a> {
 }
 
 impl ApiCall<'_> {
-    /// Name of the user who calls; `None` for the account's root user.
+    /// The name of the calling user, or `None` for the account's root user.
     ///
     /// # Errors
-    /// `AccessDenied` for a role, or somebody of the configuration file: they have no access keys here.
+    /// `AccessDenied` for a role or an identity from the configuration file, which have no access
+    /// keys here.
     pub fn caller(&self) -> Result<Option<&str>, ApiError> {
         let principal = &self.request.signer.principal;
         let user = self.account.user(principal).map(|user| &*user.name);
@@ -104,7 +105,7 @@ impl ApiCall<'_> {
                 fields.retain(|_, value| !value.is_null());
                 serde_json::from_value(fields.into())
             })
-            .map_err(|error| ApiError::argument(format!("The body is not what the call wants: {error}")))
+            .map_err(|error| ApiError::argument(format!("The request body is invalid: {error}")))
     }
 
     /// Seals the secret of a new access key, once both are found good.
@@ -155,7 +156,7 @@ pub fn parse_time(text: &str) -> Result<u64, ApiError> {
     ms.ok_or_else(|| ApiError::argument(format!("The time {text} is malformed.")))
 }
 
-/// A time as the answers have it.
+/// A time as the responses have it.
 pub fn time(ms: u64) -> String {
     String::from_utf8_lossy(&date::format_iso_ms(ms)).into_owned()
 }

@@ -1,16 +1,17 @@
-//! Answers of the admin API.
+//! Responses of the admin API.
 
 use serde_json::Value;
 use stria_accounts::Command;
 
-/// What a call asks for: a change, if any, and the answer once the change took effect.
+/// The result of planning a call: an optional change, and the response to send once it has been
+/// applied.
 #[derive(Debug)]
 pub struct Plan {
     /// The change; `None` for a call that only reads.
     pub command: Option<Command>,
     /// The quota that a bucket is to get; `None` for a call that sets none.
     pub quota: Option<BucketQuota>,
-    /// The answer.
+    /// The response.
     pub response: Response,
 }
 
@@ -23,7 +24,7 @@ pub struct BucketQuota {
     pub bytes_max: Option<u64>,
 }
 
-/// An answer without an error.
+/// A successful response.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
     /// Status 200 without a body.

@@ -1,10 +1,10 @@
-//! What the server has and holds, as `mc admin info` shows it.
+//! Server and usage statistics for `mc admin info`.
 
 use serde_json::{Map, Value, json};
 
 use crate::{ApiCall, Plan, request::time, response::Response};
 
-/// Figures of the server.
+/// Statistics of the server.
 #[derive(Clone, Debug, Default)]
 pub struct ServerStats {
     /// Host and port by which the client reached the server.
@@ -51,7 +51,7 @@ pub struct VolumeStats {
     pub free_bytes: u64,
 }
 
-/// What a bucket has.
+/// The usage of one bucket.
 #[derive(Clone, Debug)]
 pub struct BucketStats {
     /// Name of the bucket.

@@ -1,4 +1,4 @@
-//! Calls and their answers, without a server; bodies that a client made.
+//! Calls and their responses, without a server; bodies that a client made.
 
 mod authorization;
 
@@ -61,7 +61,7 @@ impl Service {
         Self { accounts, root }
     }
 
-    /// The answer to a call of the user with this access key; of root, when that is empty.
+    /// The response to a call of the user with this access key; of root, when that is empty.
     fn ask_as(&mut self, key: &str, method: Method, call: &str, body: Value) -> Result<Value, ApiError> {
         let signer = if key.is_empty() {
             self.root.clone()
@@ -278,7 +278,7 @@ fn policies_of_minio_are_taken() {
 }
 
 #[test]
-fn everybody_manages_the_keys_of_himself() {
+fn users_manage_their_own_keys() {
     let mut service = Service::new();
     service.add_user("ann");
     service.add_user("bob");
@@ -337,9 +337,9 @@ fn everybody_manages_the_keys_of_himself() {
     assert!(service.accounts.identity(NARROW).is_none() && service.accounts.identity("roots").is_some());
 }
 
-/// Whoever may make users, policies or keys for programs is not given more than that.
+/// Permission to create users, policies or service accounts must not allow privilege escalation.
 #[test]
-fn nobody_becomes_somebody_else_by_a_call() {
+fn no_call_allows_privilege_escalation() {
     let mut service = Service::new();
     let may = |action: &str| json!({ "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "arn:aws:s3:::*" }] });
     for (name, action) in
@@ -353,7 +353,7 @@ fn nobody_becomes_somebody_else_by_a_call() {
     service.attach("boss", "consoleAdmin");
     let named = |key: &str| json!({ "accessKey": key, "secretKey": "12345678" });
     let narrow = json!({ "accessKey": NARROW, "secretKey": "12345678", "policy": may("admin:*") });
-    service.ask_as("boss", Method::Put, "add-service-account", narrow).expect("his own");
+    service.ask_as("boss", Method::Put, "add-service-account", narrow).expect("the caller's own key");
     let secret = json!({ "secretKey": "known to others" });
     for (who, call, body) in [
         ("mia", "add-user?accessKey=boss", secret.clone()),
@@ -379,9 +379,9 @@ fn nobody_becomes_somebody_else_by_a_call() {
     }
 }
 
-/// Root's keys answer to root alone, also when a user may manage everybody's.
+/// Only root can manage root's keys, even if a user may manage those of all users.
 #[test]
-fn users_have_no_say_about_the_keys_of_root() {
+fn users_cannot_manage_the_keys_of_root() {
     let mut service = Service::new();
     service.add_user("ann");
     service.attach("ann", "consoleAdmin");
@@ -402,7 +402,7 @@ fn users_have_no_say_about_the_keys_of_root() {
 }
 
 #[test]
-fn what_was_sealed_opens_with_the_same_secret_only() {
+fn decryption_needs_the_same_secret() {
     for bytes in [0, 16 << 10, (16 << 10) + 1] {
         let plain: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
         let sealed = seal("a secret", &plain);
@@ -421,7 +421,7 @@ fn what_was_sealed_opens_with_the_same_secret_only() {
 }
 
 #[test]
-fn calls_say_what_they_need() {
+fn calls_declare_their_inputs() {
     let service = Service::new();
     let request = |method, path| Request {
         method,
@@ -451,7 +451,7 @@ fn calls_say_what_they_need() {
 
 /// The body was made by `madmin.EncryptData("minioadmin", []byte(`{"secretKey":"12345678"}`))` of madmin-go 3.0.96.
 #[test]
-fn what_a_client_sealed_opens() {
+fn a_body_encrypted_by_a_client_decrypts() {
     const BODY: &[&str] = &[
         "5b37019651b02000cb346f60e2f3ba0c3b0943716d290685702a83fca04a020700f22947c3381a23941af116ec0cfccef5ca",
         "85b4a2979b2c95d9b86ad91a8257181bd55c6adb03caa750c594505b29211b",

@@ -67,7 +67,7 @@ impl ApiCall<'_> {
             return Err(ApiError::new(Code::InvalidAccessKey, text));
         }
         if known_user.is_some() {
-            // Whoever knows the secret is that user from now on.
+            // Setting the secret lets the caller act as that user.
             self.check_credentials("admin:CreateServiceAccount", &key)?;
         }
         let mut changes = Vec::new();

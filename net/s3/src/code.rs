@@ -20,13 +20,13 @@ macro_rules! error_codes {
             /// Every error code, in the order of the table below.
             pub const ALL: &'static [ErrorCode] = &[$(ErrorCode::$name,)*];
 
-            /// The name of the error code, as it stands in the element `<Code>` of an answer.
+            /// The name of the error code, as it stands in the element `<Code>` of a response.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => error_codes!(@text $name $($text)?),)* }
             }
 
-            /// The HTTP status of an answer with this error code, 304 to 503.
+            /// The HTTP status of a response with this error code, 304 to 503.
             #[must_use]
             pub const fn status(self) -> u16 {
                 match self { $(Self::$name => $status,)* }
@@ -59,7 +59,7 @@ error_codes! {
     IllegalLocationConstraintException 400 "The specified location constraint is incompatible for the region specific endpoint this request was sent to."
     IllegalVersioningConfigurationException 400 "The Versioning element must be specified"
     IncompleteBody 400 "You did not provide the number of bytes specified by the Content-Length HTTP header"
-    InsufficientStorage 507 "There is no room for new data."
+    InsufficientStorage 507 "There is not enough free space for new data."
     InternalError 500 "We encountered an internal error. Please try again."
     InvalidAccessKeyId 403 "The AWS Access Key Id you provided does not exist in our records."
     InvalidArgument 400 "Invalid Argument"
@@ -121,7 +121,7 @@ error_codes! {
     OwnershipControlsNotFoundError 404 "The bucket ownership controls were not found"
     PermanentRedirect 301 "The bucket you are attempting to access must be addressed using the specified endpoint. Please send all future requests to this endpoint."
     PreconditionFailed 412 "At least one of the pre-conditions you specified did not hold"
-    QuotaExceeded 403 "A quota leaves no room for this."
+    QuotaExceeded 403 "The request would exceed a quota."
     ReplicationConfigurationNotFoundError 404 "The replication configuration was not found"
     RequestHeaderSectionTooLarge 400 "Your request header section exceeds the maximum allowed size."
     RequestTimeTooSkewed 403 "The difference between the request time and the current time is too large."
@@ -146,7 +146,7 @@ impl ErrorCode {
         Self::ALL.iter().copied().find(|code| code.name() == name)
     }
 
-    /// The class of an error with this code, which says what can be done about it.
+    /// The class of an error with this code.
     #[must_use]
     pub const fn class(self) -> ErrorClass {
         match self {

@@ -79,14 +79,14 @@ pub struct ObjectState<'a> {
     pub now_unix_s: u64,
 }
 
-/// What the preconditions of a request decide.
+/// The result of evaluating a request's preconditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The preconditions hold: the request goes on.
+    /// The preconditions hold: the request continues.
     Proceed,
-    /// The object was not modified: the answer to a read is 304.
+    /// The object was not modified: the response to a read is 304.
     NotModified,
-    /// The precondition of this header does not hold: the answer is 412.
+    /// The precondition of this header does not hold: the response is 412.
     PreconditionFailed(&'static str),
 }
 
@@ -215,8 +215,8 @@ impl DeleteConditions {
 }
 
 impl Decision {
-    /// The error with which the request is answered, unless the request goes on. `NotModified` is an error here because it ends
-    /// the request; the answer 304 has no body.
+    /// The error with which the request is answered, unless the request continues. `NotModified` is
+    /// an error here because it ends the request; the answer 304 has no body.
     ///
     /// # Errors
     /// The error code that belongs to the decision.

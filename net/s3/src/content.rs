@@ -57,7 +57,7 @@ impl ContentHeader {
         }
     }
 
-    /// Name of the query parameter of GET that overrides the content header in the answer.
+    /// Name of the query parameter of GET that overrides the content header in the response.
     #[must_use]
     pub const fn override_name(self) -> &'static str {
         match self {
@@ -172,10 +172,12 @@ fn metadata(head: &Head) -> Result<UserMetadata, S3Error> {
     Ok(metadata)
 }
 
-/// Reads the `response-*` parameters of GET and HEAD, which override content headers of the answer.
+/// Reads the `response-*` parameters of GET and HEAD, which override content headers of the
+/// response.
 ///
 /// # Errors
-/// `InvalidRequest` when an anonymous request has such a parameter; `InvalidArgument` when a value cannot stand in a header.
+/// `InvalidRequest` when an anonymous request has such a parameter; `InvalidArgument` when a value
+/// cannot stand in a header.
 pub fn response_overrides(query: Query<'_>, is_anonymous: bool) -> Result<ContentHeaders, S3Error> {
     let mut overrides = Vec::new();
     if !query.raw().windows(9).any(|window| window == b"response-") {

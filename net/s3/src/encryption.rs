@@ -1,7 +1,8 @@
 //! The headers by which requests ask for encryption at rest.
 //!
-//! Invariant: a request for encryption is understood whole or refused; a client's key never prints. Runs on any core.
-//! Source: S3 user guide, "Protecting data with server-side encryption"; errors as S3 answers them.
+//! Invariant: a request for encryption is understood whole or refused; a client's key never prints.
+//! Runs on any core. Source: S3 user guide, "Protecting data with server-side encryption"; errors
+//! as S3 responses them.
 
 use stria_http::Head;
 
@@ -15,7 +16,7 @@ const ALGORITHM: &str = "x-amz-server-side-encryption";
 const KMS_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const KMS_BY_BUCKET: &str = "x-amz-server-side-encryption-bucket-key-enabled";
 
-/// Who keeps the key that encrypts an object.
+/// The kind of server-side encryption, by the owner of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Encryption {
     /// The server keeps the key (SSE-S3).
@@ -36,7 +37,7 @@ pub enum Encryption {
 pub struct ClientKey {
     /// The key itself, for AES-256.
     pub key: [u8; 32],
-    /// MD5 of the key in base64, as answers repeat it.
+    /// MD5 of the key in base64, as responses repeat it.
     pub md5: Box<str>,
 }
 
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_key_is_taken_whole_or_refused() {
+    fn incomplete_client_key_headers_are_rejected() {
         let whole = [(OWN.algorithm, "AES256"), (OWN.key, KEY), (OWN.md5, MD5)];
         let found = ClientKey::parse(&head(&whole)).expect("good").expect("there");
         assert_eq!((&found.key[..], &*found.md5), (&b"32byteslongsecretkeymustprovided"[..], MD5));
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_write_asks_for() {
+    fn encryption_headers_of_a_write_are_parsed() {
         let kms = |key: Option<&str>, by_bucket| Some(Encryption::Kms { key: key.map(Box::from), by_bucket });
         let parse = |lines: &[(&str, &str)]| Encryption::parse(&head(lines));
         assert_eq!(parse(&[]), Ok(None));

@@ -1,7 +1,7 @@
-//! An error as the client sees it: a code, perhaps a better message, perhaps more XML elements.
+//! An S3 error response: a code, an optional specific message, and optional extra XML elements.
 //!
-//! Invariant: messages say nothing that the request said; its text appears only in named elements. The writer escapes both. Runs
-//! on any core.
+//! Invariant: messages never contain request data, which appears only in named elements. The writer
+//! escapes both. Runs on any core.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,8 @@ use stria_base::ErrorClass;
 use crate::code::ErrorCode;
 use crate::xml::Writer;
 
-/// A further XML element in the body of an error, for example `BucketName`, or a further header line of the answer.
+/// A further XML element in the body of an error, for example `BucketName`, or a further header
+/// line of the response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Detail {
     /// Name of the element or header.
@@ -29,7 +30,7 @@ pub struct S3Error {
     pub message: Option<Cow<'static, str>>,
     /// Further XML elements of the error's body, in the order written.
     pub details: Vec<Detail>,
-    /// Further header lines of the answer.
+    /// Further header lines of the response.
     pub headers: Vec<Detail>,
 }
 
@@ -67,14 +68,14 @@ impl S3Error {
         self
     }
 
-    /// Adds a header line to the answer.
+    /// Adds a header line to the response.
     #[must_use]
     pub fn with_header(mut self, name: &'static str, value: &[u8]) -> Self {
         self.headers.push(Detail { name, value: value.into() });
         self
     }
 
-    /// The HTTP status of the answer.
+    /// The HTTP status of the response.
     #[must_use]
     pub fn status(&self) -> u16 {
         self.code.status()
@@ -93,7 +94,7 @@ impl S3Error {
     }
 }
 
-/// Facts of the request that the body of every error names.
+/// The request details that every error body includes.
 #[derive(Clone, Copy, Debug)]
 pub struct ErrorContext<'a> {
     /// The path of the request, as the client sent it.
@@ -104,7 +105,8 @@ pub struct ErrorContext<'a> {
     pub host_id: &'a str,
 }
 
-/// Appends the XML body of `error`. An answer to HEAD does not send this body, and an answer with the status 304 has none.
+/// Appends the XML body of `error`. A response to HEAD does not send this body, and a response with
+/// the status 304 has none.
 pub fn write_error(error: &S3Error, context: &ErrorContext<'_>, out: &mut Vec<u8>) {
     let mut xml = Writer::document(out);
     xml.open("Error");

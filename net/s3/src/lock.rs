@@ -1,7 +1,7 @@
-//! Object lock in requests and answers: retention and legal hold in headers and XML documents.
+//! Object lock in requests and responses: retention and legal hold in headers and XML documents.
 //!
-//! Invariant: a lock with half of its fields is refused, never ignored. Runs on any core. Source: S3 user guide,
-//! "Object Lock", and the pages of its operations; errors as S3 answers them.
+//! Invariant: a lock with half of its fields is refused, never ignored. Runs on any core. Source:
+//! S3 user guide, "Object Lock", and the pages of its operations; errors as S3 responses them.
 
 use stria_http::{
     Head,
@@ -145,7 +145,7 @@ pub fn parse_hold(body: &[u8]) -> Result<bool, S3Error> {
     Ok(document(body, "LegalHold", HOLD)?.text_of("Status") == Some("ON"))
 }
 
-/// Writes the answer of GetObjectRetention.
+/// Writes the response of GetObjectRetention.
 pub fn write_retention(out: &mut Vec<u8>, retention: &Retention) {
     let mut xml = Writer::document(out);
     xml.open_root("Retention");
@@ -154,7 +154,7 @@ pub fn write_retention(out: &mut Vec<u8>, retention: &Retention) {
     xml.close("Retention");
 }
 
-/// Writes the answer of GetObjectLegalHold.
+/// Writes the response of GetObjectLegalHold.
 pub fn write_hold(out: &mut Vec<u8>, on: bool) {
     let mut xml = Writer::document(out);
     xml.open_root("LegalHold");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_say_all_or_nothing() {
+    fn incomplete_lock_headers_are_rejected() {
         assert_eq!(headers(&[]), Ok(LockHeaders::default()));
         let found = headers(&[(MODE, "COMPLIANCE"), (UNTIL, LATER), (HOLD, "OFF")]).expect("good");
         let retention = found.retention.expect("there");

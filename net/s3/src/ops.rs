@@ -8,7 +8,7 @@ use stria_http::Method;
 
 use crate::code::ErrorCode;
 
-/// What an operation is about: the service, a bucket or an object.
+/// The target of an operation: the service, a bucket or an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
     /// The whole service: the request names no bucket.
@@ -19,16 +19,18 @@ pub enum Scope {
     Object,
 }
 
-/// How this server answers an operation today.
+/// The implementation status of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// This server has a handler for the operation.
     Implemented,
-    /// The operation reads a sub-resource that cannot be set yet. If the caller has the permission and the bucket (in object
-    /// scope: the object) exists, the answer is this error, as on a bucket where the sub-resource was never set.
+    /// The operation reads a sub-resource that cannot be set yet. If the caller has the permission
+    /// and the bucket (in object scope: the object) exists, the response is this error, as on a
+    /// bucket where the sub-resource was never set.
     UnsetError(ErrorCode),
-    /// The operation reads a sub-resource that cannot be set yet, and S3 has a document for one that was never set: the
-    /// answer is 200 and this XML document, given as name and content of its root element.
+    /// The operation reads a sub-resource that cannot be set yet, and S3 has a document for one
+    /// that was never set: the response is 200 and this XML document, given as name and content of
+    /// its root element.
     UnsetDocument(&'static str, &'static str),
     /// The operation is recognised and refused with 501 NotImplemented.
     NotYet,
@@ -213,7 +215,7 @@ pub struct Operation {
     pub op: Op,
     /// HTTP method of the operation.
     pub method: Method,
-    /// What the operation is about: the service, a bucket or an object.
+    /// The target of the operation: the service, a bucket or an object.
     pub scope: Scope,
     /// Query parameters that a request for the operation must have.
     pub query: SubResourceSet,
@@ -222,7 +224,7 @@ pub struct Operation {
     pub allowed: SubResourceSet,
     /// The header that a request for the operation must have.
     pub header: HeaderMark,
-    /// How this server answers the operation.
+    /// The implementation status of the operation.
     pub state: State,
 }
 
@@ -416,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_told_apart_by_their_discriminators() {
+    fn operations_have_distinct_discriminators() {
         for (at, row) in OPERATIONS.iter().enumerate() {
             assert_eq!(row.op as usize, at);
             assert_eq!(row.op.row().op, row.op);

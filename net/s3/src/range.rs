@@ -1,6 +1,8 @@
-//! Byte ranges: of GET, where a doubtful one is ignored, and of UploadPartCopy, where it is refused.
+//! Byte ranges: of GET, where a doubtful one is ignored, and of UploadPartCopy, where it is
+//! refused.
 //!
-//! Invariant: the range that a request gets lies inside the object and is not empty. Runs on any core.
+//! Invariant: the range that a request gets is inside the object and is not empty. Runs on any
+//! core.
 
 use crate::code::ErrorCode;
 use crate::error::S3Error;
@@ -17,7 +19,7 @@ pub enum Resolved {
         /// Position of the last byte: at least `first` and below the object's length.
         last: u64,
     },
-    /// No byte, because the object has none of those asked for; the status is 416.
+    /// No byte, because the object has none of those requested; the status is 416.
     Unsatisfiable,
 }
 
@@ -42,8 +44,9 @@ fn position(digits: &[u8]) -> Option<u64> {
 }
 
 impl Range {
-    /// Parses the value of a Range header. `None` for anything but one byte range: a unit other than bytes, several
-    /// ranges, a malformed range, or one that ends before it begins. S3 answers such requests with the whole object.
+    /// Parses the value of a Range header. `None` for anything but one byte range: a unit other
+    /// than bytes, several ranges, a malformed range, or one that ends before it begins. S3
+    /// responses such requests with the whole object.
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {
         let (unit, spec) = value.split_at_checked(6)?;
@@ -85,7 +88,7 @@ pub fn resolve(header: Option<&[u8]>, total: u64) -> Resolved {
     header.and_then(Range::parse).map_or(Resolved::Whole, |range| range.resolve(total))
 }
 
-/// The error for [`Resolved::Unsatisfiable`]: the object has none of the bytes asked for.
+/// The error for [`Resolved::Unsatisfiable`]: the object has none of the bytes requested.
 #[must_use]
 pub fn unsatisfiable(header: &[u8], total: u64) -> S3Error {
     S3Error::from(ErrorCode::InvalidRange)
@@ -118,10 +121,10 @@ impl CopyRange {
         }
     }
 
-    /// Checks that the range lies in a source of `total` bytes.
+    /// Checks that the range is in a source of `total` bytes.
     ///
     /// # Errors
-    /// `InvalidArgument` when the range does not lie in the source.
+    /// `InvalidArgument` when the range does not be in the source.
     pub fn check(self, total: u64) -> Result<Self, S3Error> {
         if self.last < total {
             return Ok(self);

@@ -47,7 +47,7 @@ const KNOWN: [&str; 40] = [
     "eusc-de-east-1",
 ];
 
-/// The name of a region in answers about buckets: only GetBucketLocation knows `EU`.
+/// The name of a region in responses about buckets: only GetBucketLocation knows `EU`.
 #[must_use]
 pub fn full_name(name: &str) -> &str {
     if name == "EU" { "eu-west-1" } else { name }

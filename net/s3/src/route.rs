@@ -41,7 +41,7 @@ pub struct Route<'h> {
 }
 
 impl Route<'_> {
-    /// The operation that the request asks for.
+    /// The operation that the request has.
     #[must_use]
     pub fn op(&self) -> Op {
         self.operation.op
@@ -184,8 +184,8 @@ pub fn website_bucket<'h>(head: &'h Head, config: &RouteConfig) -> Option<Cow<'h
     base.is_none_or(|(_, base_bytes)| base_bytes < domain_bytes).then_some(bucket)
 }
 
-/// Splits a Host header `bucket.domain[:port]`. Returns the bucket, and the length in bytes of the domain; `None` when the host
-/// lies below none of `domains`.
+/// Splits a Host header `bucket.domain[:port]`. Returns the bucket, and the length in bytes of the
+/// domain; `None` when the host is below none of `domains`.
 fn bucket_of_host<'h>(host: &'h [u8], domains: &[String]) -> Option<(Cow<'h, str>, usize)> {
     if domains.is_empty() || host.starts_with(b"[") {
         return None;

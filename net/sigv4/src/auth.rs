@@ -81,7 +81,7 @@ impl<'h> Credential<'h> {
     }
 }
 
-/// What a request with a signature claims.
+/// The unverified signature fields of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignedRequest<'h> {
     /// The access key and the scope for which the client says it signed the request.
@@ -105,7 +105,7 @@ pub enum AuthKind<'h> {
     Header(SignedRequest<'h>),
     /// The request has a signature of version 4 in its query string: it came as a presigned URL.
     Presigned {
-        /// What the presigned URL claims.
+        /// The unverified signature fields of the URL.
         request: SignedRequest<'h>,
         /// How long the URL is valid from its date on, 1..=604,800 seconds.
         expires_s: u64,

@@ -14,7 +14,7 @@ pub struct Parts<'a> {
     pub method: &'a [u8],
     /// The path of the request, as sent.
     pub path: &'a [u8],
-    /// The query string of the request, as sent; `X-Amz-Signature` is left out.
+    /// The query string of the request, as sent; `X-Amz-Signature` is omitted.
     pub query: Query<'a>,
     /// Whether the values of a repeated parameter are sorted, as the specification demands.
     pub sorts_values: bool,

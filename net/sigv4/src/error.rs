@@ -1,7 +1,8 @@
-//! Why a request or its body is not authentic, with the S3 code, message and elements of each answer.
+//! Why a request or its body is not authentic, with the S3 code, message and elements of each
+//! response.
 //!
-//! Invariant: messages are constants; what the client sent appears only in named details. No variant carries a secret
-//! or a signature of ours. Runs on any core.
+//! Invariant: messages are constants; what the client sent appears only in named details. No
+//! variant carries a secret or a signature of ours. Runs on any core.
 
 use stria_base::ErrorClass;
 
@@ -49,12 +50,12 @@ pub enum AuthError {
     BadUri,
     /// The request's date is more than 15 minutes from the server's time.
     Skewed {
-        /// The request's date, seconds since 1970.
+        /// The request's date, in seconds since 1970.
         request_unix_s: u64,
-        /// The server's time, seconds since 1970.
+        /// The server's time, in seconds since 1970.
         server_unix_s: u64,
     },
-    /// The date of the presigned URL lies in the future.
+    /// The date of the presigned URL is in the future.
     NotYetValid,
     /// The lifetime of the presigned URL is over.
     Expired {
@@ -62,7 +63,7 @@ pub enum AuthError {
         expires_s: u64,
         /// When the lifetime ended, in seconds since 1970.
         expired_unix_s: u64,
-        /// The server's time, seconds since 1970.
+        /// The server's time, in seconds since 1970.
         server_unix_s: u64,
     },
     /// This access key does not exist.

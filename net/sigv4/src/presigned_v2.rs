@@ -15,7 +15,7 @@ use crate::{
     verify::{Authenticated, DUMMY, SecretSource, Verified, check_token},
 };
 
-/// Query parameters that are signed, because they name a sub-resource or change the answer.
+/// Query parameters that are signed, because they name a sub-resource or change the response.
 const SIGNED_PARAMETERS: [&str; 35] = [
     "accelerate",
     "acl",
@@ -61,7 +61,7 @@ pub fn is_signed_in_v2(name: &str) -> bool {
     SIGNED_PARAMETERS.contains(&name)
 }
 
-/// What a presigned URL of version 2 claims, as sent.
+/// The unverified signature fields of a version 2 presigned URL, as sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PresignedV2 {
     /// The query parameter `AWSAccessKeyId`.

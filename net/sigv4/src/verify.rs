@@ -25,7 +25,7 @@ pub struct Secret<'a> {
     pub session_token: Option<&'a [u8]>,
 }
 
-/// Gives the secrets of access keys to those who verify signatures.
+/// Looks up the secret of an access key for signature verification.
 pub trait SecretSource {
     /// The secret of an access key; `None` when the key does not exist or may not be used now.
     fn secret(&self, access_key: &str) -> Option<Secret<'_>>;
@@ -60,7 +60,7 @@ pub enum RegionPolicy<'a> {
     Only(&'a str),
 }
 
-/// The facts beside the request that verification needs.
+/// The inputs to verification other than the request.
 #[derive(Clone, Copy, Debug)]
 pub struct VerifyOptions<'a> {
     /// The current time in seconds since 1970, from `Env::wall_ms`.
@@ -75,7 +75,7 @@ pub struct VerifyOptions<'a> {
     pub refuses_v2: bool,
 }
 
-/// Who sent a request.
+/// The authenticated sender of a request.
 #[derive(Clone, Debug)]
 pub enum Authenticated {
     /// A request without a signature.

@@ -1,4 +1,5 @@
-//! Commands applied to a state: each is checked whole, then gives a new state.
+//! Applies commands to the account state. Each command is validated completely, then produces a new
+//! state.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ pub const USERS_MAX: usize = 5_000;
 pub const GROUPS_MAX: usize = 300;
 /// Most roles of an account.
 pub const ROLES_MAX: usize = 1_000;
-/// Most providers of identities of an account.
+/// Most identity provider of an account.
 const PROVIDERS_MAX: usize = 100;
 /// Most managed policies of an account.
 pub const POLICIES_MAX: usize = 1_500;
@@ -416,10 +417,7 @@ impl Account {
         assert_eq!(seen.id, key.id, "a key keeps its id");
         let known = self.keys.get_mut(&key.id).ok_or_else(|| missing("access key", &key.id))?;
         if **known != *seen {
-            let text = format!(
-                "The access key {} was changed by somebody else at the same time. Try again.",
-                key.id
-            );
+            let text = format!("The access key {} was changed concurrently. Try again.", key.id);
             return Err(AccountError::InUse(text));
         }
         *known = Arc::new(key.clone());
@@ -433,7 +431,7 @@ impl Account {
         if let Some(user) = &key.user {
             self.entity(Kind::User, user).ok_or_else(|| missing("user", user))?;
         }
-        // Keys that have ended are of no use to anybody, and would count for ever.
+        // Drop expired keys, or they would count towards the limit forever.
         self.keys.retain(|_, known| {
             known.user != key.user || known.expires_ms.is_none_or(|end_ms| end_ms > key.created_ms)
         });

@@ -1,4 +1,4 @@
-//! Managed policies that every account has without making them: those of AWS that are about S3, and those that MinIO's users know.
+//! The built-in managed policies of every account: AWS's policies for S3, and MinIO's.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,5 @@
-//! Identities of access keys: what a request needs to know of its caller, prepared when accounts change.
+//! The identity behind each access key. Identities are precomputed when accounts change, so that
+//! requests only look them up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,14 +16,14 @@ use crate::{
     state::{Account, SecretDecryptor},
 };
 
-/// Somebody who can sign requests with one access key.
+/// The identity that signs requests with one access key.
 #[derive(Clone, PartialEq)]
 pub struct Identity {
     /// The identity in the form in which policies and access control lists know it.
     pub principal: Principal,
     /// The secret key.
     pub secret_key: Zeroizing<String>,
-    /// Name that answers show for the owner of buckets and objects; may be empty.
+    /// Name that responses show for the owner of buckets and objects; may be empty.
     pub display_name: String,
     /// E-mail address by which grants may name the identity; `None` when it has none.
     pub email: Option<String>,
@@ -33,7 +34,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Tells the secret key from others, without showing it to whoever reads a token that has the mark.
+    /// A fingerprint of the secret key. It is embedded in session tokens and does not reveal the
+    /// secret.
     #[must_use]
     pub fn secret_mark(&self) -> u64 {
         hash64(0, self.secret_key.as_bytes())
@@ -47,8 +49,8 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// Where the secrets of access keys come from: those of keys that did not change are taken from the identities of before, because
-/// to open one takes some microseconds, and an account may have thousands.
+/// Supplies the secrets of access keys. Secrets of unchanged keys are reused from the previous
+/// identities, because decrypting one takes microseconds and an account may have thousands.
 pub(crate) struct Secrets<'a> {
     pub(crate) opener: &'a SecretDecryptor,
     /// The account before the change, and all identities of that time; `None` when nothing is open yet.
@@ -68,7 +70,7 @@ impl Secrets<'_> {
 
 /// The identities of all access keys of an account that may be used.
 pub(crate) fn of_account(account: &Account, secrets: &Secrets<'_>) -> Vec<(Box<str>, Arc<Identity>)> {
-    // The keys of one user share its rights.
+    // The keys of one user share its permissions.
     let mut principals = BTreeMap::new();
     let usable = account.keys.values().filter(|key| key.is_active);
     let with_identity = usable.filter_map(|key| {
@@ -132,7 +134,7 @@ pub(crate) fn entity(account: &Account, entity: &Entity) -> Option<Principal> {
     })
 }
 
-/// What everybody in an account has in common.
+/// The principal fields that all members of an account share.
 fn member(account: &Account) -> Principal {
     let record = &account.record;
     Principal {
@@ -148,10 +150,11 @@ fn all() -> Arc<Policy> {
     everything.expect("the policy is built in").policy().clone()
 }
 
-/// What the policies of a user or role permit: its own, those of its groups, all managed ones that are attached to either.
+/// The permissions of a user or role: its own inline and attached policies, and those of its
+/// groups.
 fn permissions(account: &Account, entity: &Entity) -> Permissions {
     let kind = if entity.role.is_some() { Kind::Role } else { Kind::User };
-    // A boundary whose policy is gone limits everything away.
+    // A boundary whose policy no longer exists denies everything.
     let limit = |arn: &String| {
         account
             .document(arn)

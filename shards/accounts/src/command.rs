@@ -11,11 +11,11 @@ use crate::record::{AccessKey, Document, Entity, Kind, ManagedPolicy, Provider, 
 pub struct Command {
     /// Id of the account that changes.
     pub account: String,
-    /// What changes.
+    /// The change to apply.
     pub change: Change,
 }
 
-/// What a [`Command`] changes in its account.
+/// A change that a [`Command`] makes to its account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Makes the account.
@@ -104,21 +104,21 @@ pub enum Change {
         /// Whether the keys are refused, or the policies do not count, from now on.
         is_disabled: bool,
     },
-    /// Sets on what terms a role is given to others.
+    /// Sets the trust policy and session settings of a role.
     SetTerms {
         /// Name of the role.
         role: String,
         /// The terms that hold from now on.
         terms: RoleSettings,
     },
-    /// Makes a provider of identities known, or replaces what is known of it.
+    /// Registers or replaces an identity provider.
     SetProvider {
         /// The provider.
         provider: Provider,
         /// Whether the provider may not be known yet.
         is_new: bool,
     },
-    /// Forgets the provider of identities with this name.
+    /// Forgets the identity provider with this name.
     DeleteProvider(String),
     /// Makes a managed policy.
     CreatePolicy(ManagedPolicy),
@@ -137,7 +137,7 @@ pub enum Change {
         policy: String,
         /// The new document.
         document: Document,
-        /// Whether the new version counts from now on.
+        /// Whether the new version becomes the default.
         is_default: bool,
         /// The current time, in milliseconds since 1970.
         now_ms: u64,
@@ -174,7 +174,7 @@ pub enum Change {
     },
     /// Removes an access key.
     DeleteKey(String),
-    /// Limits what the buckets of the account, or those that one of its users made, may have together.
+    /// Sets the quota for all buckets of the account, or for those that one of its users created.
     SetQuota {
         /// Name of the user; `None` for the account.
         user: Option<String>,
@@ -200,14 +200,14 @@ pub enum AccountError {
     Missing(String),
     /// Something with that name exists.
     Exists(String),
-    /// Something else still depends on what the command removes.
+    /// Another resource depends on the one that the command removes.
     InUse(String),
     /// The account has as many of these as it may.
     Limit(String),
 }
 
 impl AccountError {
-    /// What was wrong, as a message for the client.
+    /// The error message for the client.
     #[must_use]
     pub fn message(&self) -> &str {
         match self {

@@ -1,9 +1,10 @@
-//! Accounts of a store: their users, groups, policies and access keys, as values that commands change.
+//! The accounts of a store, with their users, groups, policies and access keys.
 //!
-//! Invariant: every change is a [`Command`] that [`Accounts::apply`] checks whole before anything changes, and the same commands
-//! always give the same state. What requests need to know of a caller is prepared when the state changes, not when a request
-//! comes. Any core may read a state; the control thread alone makes new ones. Source of names and limits: IAM user guide, "IAM
-//! and AWS STS quotas".
+//! Invariant: every change is a [`Command`] that [`Accounts::apply`] validates completely before
+//! applying it, and the same commands always produce the same state. Caller identities are
+//! precomputed when the state changes, not per request. Any core may read a state, but only the
+//! control thread creates new ones. Source of names and limits: IAM user guide, "IAM and AWS STS
+//! quotas".
 
 mod apply;
 mod builtin;

@@ -42,7 +42,7 @@ pub struct Rate {
     /// Most requests per second; `None` when they are not limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<NonZeroU64>,
-    /// Most bytes of requests and answers per second; `None` when they are not limited.
+    /// Most bytes of requests and responses per second; `None` when they are not limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<NonZeroU64>,
 }
@@ -52,13 +52,13 @@ pub struct Rate {
 pub struct AccountRecord {
     /// Id of the account, 12 digits.
     pub id: String,
-    /// Name of the account, for people.
+    /// The display name of the account.
     pub name: String,
     /// Canonical id under which the account owns buckets and objects.
     pub canonical_id: String,
     /// When the account was made, in milliseconds since 1970.
     pub created_ms: u64,
-    /// What all buckets of the account may have together; `None` when that is not limited.
+    /// The quota for all buckets of the account together, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
 }
@@ -70,7 +70,7 @@ pub enum Kind {
     User,
     /// A set of users that share policies.
     Group,
-    /// Rights that others take for some time, with credentials of their own.
+    /// A set of permissions that other identities assume with temporary credentials.
     Role,
 }
 
@@ -94,7 +94,8 @@ impl Kind {
 pub struct Entity {
     /// Name of the entity, unique among those of its kind whatever their case.
     pub name: String,
-    /// Path of the entity, which begins and ends with `/`: it sorts entities for people and for policies.
+    /// The IAM path of the entity, which starts and ends with `/`. It groups entities in listings
+    /// and policies.
     pub path: String,
     /// Id that no other entity ever has, such as `AIDA…`.
     pub id: String,
@@ -121,7 +122,7 @@ pub struct Entity {
     /// For a role: who may assume it, and for how long; `None` for users and groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<RoleSettings>,
-    /// For a user: what all buckets that the user made may have together; `None` when that is not limited.
+    /// For a user, the quota for all buckets that it created, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
 }
@@ -146,7 +147,7 @@ pub fn resource_tag_values(tags: &BTreeMap<String, String>) -> BTreeMap<String, 
     tags.iter().flat_map(keys).collect()
 }
 
-/// On what terms a role is given to others.
+/// The trust policy and session settings of a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleSettings {
     /// The trust policy: who may assume the role.
@@ -156,21 +157,22 @@ pub struct RoleSettings {
     /// or role of the same name is not trusted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: PrincipalIds,
-    /// Longest time for which one may assume the role, seconds.
+    /// Longest time for which one may assume the role, in seconds.
     pub session_s_max: u32,
-    /// What the role is for, in its maker's words.
+    /// A free-form description of the role.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
 }
 
-/// A provider of identities (OpenID Connect) whose tokens roles may trust.
+/// A identity provider (OpenID Connect) whose tokens roles may trust.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provider {
     /// The provider's address, which its tokens name as their issuer.
     pub url: String,
     /// Clients of the provider whose tokens are taken.
     pub client_ids: BTreeSet<String>,
-    /// Digests of certificates, kept for clients that ask for them. Certificates are judged by what the machine trusts.
+    /// Certificate thumbprints, stored only for clients that read them back. Certificates are
+    /// verified against the system's trust store.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub thumbprints: Vec<String>,
     /// When the provider was made known, in milliseconds since 1970.
@@ -201,13 +203,13 @@ pub struct ManagedPolicy {
     pub path: String,
     /// Id that no other policy ever has, such as `ANPA…`.
     pub id: String,
-    /// What the policy is for, in its maker's words.
+    /// A free-form description of the policy.
     pub description: String,
     /// When the policy was made, in milliseconds since 1970.
     pub created_ms: u64,
     /// Versions of the document by their numbers, which begin at 1.
     pub versions: BTreeMap<u32, PolicyVersion>,
-    /// Number of the version that counts.
+    /// The number of the default version.
     pub default: u32,
     /// Number that the next version gets; it never goes back.
     pub next: u32,
@@ -217,7 +219,7 @@ pub struct ManagedPolicy {
 }
 
 impl ManagedPolicy {
-    /// The version of the document that counts.
+    /// The default version of the policy.
     #[must_use]
     pub fn current(&self) -> &PolicyVersion {
         &self.versions[&self.default]
@@ -252,13 +254,13 @@ pub struct AccessKey {
     /// Policy that narrows what the user may do with this key; `None` when nothing does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Document>,
-    /// What the key is for, in its maker's words.
+    /// A free-form description of the key.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// How much the key may be used; `None` when that is not limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<Rate>,
-    /// Name of the key, for people; empty when it has none.
+    /// The display name of the key, which may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
 }
@@ -277,7 +279,7 @@ impl Document {
     /// Compiles the document of a policy of identities.
     ///
     /// # Errors
-    /// The first thing that is wrong in the document.
+    /// The first error in the document.
     pub fn parse(text: &str) -> Result<Self, PolicyError> {
         Self::parse_in(text, Dialect::Aws)
     }
@@ -285,7 +287,7 @@ impl Document {
     /// Compiles an identity policy that is written in `dialect`.
     ///
     /// # Errors
-    /// The first thing that is wrong in the document.
+    /// The first error in the document.
     pub fn parse_in(text: &str, dialect: Dialect) -> Result<Self, PolicyError> {
         Ok(Self { text: text.into(), policy: Arc::new(Policy::parse_identity_in(text.as_bytes(), dialect)?) })
     }
@@ -305,12 +307,12 @@ impl Document {
     /// Compiles the trust policy of a role.
     ///
     /// # Errors
-    /// The first thing that is wrong in the document.
+    /// The first error in the document.
     pub fn parse_trust(text: &str) -> Result<Self, PolicyError> {
         Ok(Self { text: text.into(), policy: Arc::new(Policy::parse_trust(text.as_bytes())?) })
     }
 
-    /// Reads a stored trust policy. One that this release cannot compile trusts nobody.
+    /// Reads a stored trust policy. If this release cannot compile it, it denies everything.
     fn read_trust<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let policy = Policy::parse_trust(text.as_bytes()).unwrap_or_else(|_| Policy::denying_all());

@@ -1,7 +1,8 @@
-//! Temporary credentials: an access key whose token says whom it stands for.
+//! Temporary credentials: an access key whose session token identifies its principal.
 //!
-//! Invariant: the server keeps no list of them. Whoever holds the token has what its access key or role has at that moment, so a key or
-//! role that was removed or changed counts at once. The token is sealed with a root key of the store, so only the store can make one.
+//! The server keeps no list of sessions. A session has the current permissions of its parent key or
+//! role, so changing or removing those takes effect immediately. The token is encrypted with a root
+//! key of the store, so only the store can issue one.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::{
 /// Whom temporary credentials stand for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionKind {
-    /// Whoever has the permanent access key that asked for the credentials.
+    /// A session of the owner of the permanent access key that requested it.
     Holder {
         /// The [`Identity::secret_mark`] of that key: with another secret it is another key.
         secret_mark: u64,
@@ -32,7 +33,7 @@ pub enum SessionKind {
     },
 }
 
-/// A temporary access key with everything that its token says.
+/// A temporary access key, with the contents of its session token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemporaryKey {
     /// The access key, as requests name it.
@@ -41,7 +42,8 @@ pub struct TemporaryKey {
     pub secret_key: String,
     /// Id of the account to which the credentials belong.
     pub account: String,
-    /// The permanent access key that asked for the credentials, perhaps by way of others; empty when a token of a provider did.
+    /// The permanent access key from which the credentials were obtained, directly or through role
+    /// chaining. Empty for a web identity.
     pub parent: String,
     /// Whom the credentials stand for.
     pub of: SessionKind,
@@ -57,7 +59,7 @@ pub struct TemporaryKey {
 }
 
 impl TemporaryKey {
-    /// Whoever signs with credentials that the permanent key of `holder` asked for.
+    /// The identity of a session that the permanent key of `holder` requested.
     #[must_use]
     pub fn of_holder(&self, holder: &Identity) -> Identity {
         let ends = [holder.expires_ms, Some(self.expires_ms)];
@@ -68,7 +70,7 @@ impl TemporaryKey {
         }
     }
 
-    /// Whoever signs with the key, given the principal it stands for, and the name that answers show for that one.
+    /// The identity of this session, given its underlying principal and display name.
     fn identity(&self, principal: Principal, display_name: String) -> Identity {
         let limits: Vec<Arc<Policy>> = self.limits.iter().map(|it| it.policy().clone()).collect();
         let limits = if limits.is_empty() { Vec::new() } else { vec![limits] };
@@ -99,13 +101,14 @@ impl TemporaryKey {
 }
 
 impl Accounts {
-    /// Whoever signs with temporary credentials of a role; `None` when the role is gone.
+    /// The identity of a role session, or `None` if the role was deleted.
     #[must_use]
     pub fn of_role(&self, key: &TemporaryKey) -> Option<Identity> {
         let account = self.account(&key.account)?;
         let SessionKind::Role { id, .. } = &key.of else { return None };
         let principal = callers::entity(account, account.all(Kind::Role).find(|role| role.id == *id)?)?;
-        // Whoever asks for many sessions has no more requests for that.
+        // Sessions share the rate limit of their parent key, so creating more of them gains
+        // nothing.
         let rate = self.key(&key.parent).and_then(|parent| parent.rate);
         Some(Identity { rate, ..key.identity(principal, account.record.name.clone()) })
     }

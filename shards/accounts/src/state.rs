@@ -18,7 +18,8 @@ use crate::{
 
 type Open = dyn Fn(&AccessKey) -> Option<Zeroizing<String>> + Send + Sync;
 
-/// Opens the sealed secrets of access keys. A state carries it along, because each change prepares identities anew.
+/// Decrypts the stored secrets of access keys. The state holds it, because every change recomputes
+/// identities.
 #[derive(Clone)]
 pub struct SecretDecryptor(Arc<Open>);
 
@@ -64,7 +65,7 @@ pub struct Grant<'a> {
     pub arn: Option<&'a str>,
     /// Name of the policy.
     pub name: &'a str,
-    /// The document that counts.
+    /// The effective policy document.
     pub document: &'a Document,
 }
 
@@ -79,7 +80,7 @@ pub struct Account {
     pub policies: BTreeMap<String, Arc<ManagedPolicy>>,
     /// Access keys by their ids.
     pub keys: BTreeMap<String, Arc<AccessKey>>,
-    /// Providers of identities by their names, which are addresses without the scheme.
+    /// Identity provider by their names, which are addresses without the scheme.
     pub providers: BTreeMap<String, Arc<Provider>>,
 }
 
@@ -161,7 +162,7 @@ impl Account {
         format!("arn:aws:iam::{}:{}{}{}", self.record.id, kind.name(), entity.path, entity.name)
     }
 
-    /// ARN of a provider of identities of this account.
+    /// ARN of a identity provider of this account.
     #[must_use]
     pub fn provider_arn(&self, provider: &Provider) -> String {
         format!("arn:aws:iam::{}:oidc-provider/{}", self.record.id, provider.name())
@@ -180,7 +181,7 @@ impl Account {
         (self.policy_arn(policy) == arn).then_some(policy)
     }
 
-    /// The document that counts for an ARN that may be attached: of a policy of this account, or of a built-in one.
+    /// The default version of an attachable policy: one of this account, or a built-in one.
     #[must_use]
     pub fn document(&self, arn: &str) -> Option<&Document> {
         let own = self.policy_by_arn(arn).map(|policy| &policy.current().document);
@@ -214,7 +215,7 @@ impl Accounts {
         self.accounts.values()
     }
 
-    /// Whether a principal of a policy stands for somebody in an account.
+    /// Whether a policy principal refers to an existing identity.
     #[must_use]
     pub fn knows(&self, pattern: &PrincipalPattern) -> bool {
         let is_provider = |arn: &str| {
@@ -230,7 +231,7 @@ impl Accounts {
                 let has_id = |account: &Arc<Account>| account.all(Kind::User).any(|user| user.id == **id);
                 self.by_canonical_id(id).is_some() || self.all().any(has_id)
             }
-            // Providers that everybody knows, such as accounts.google.com, have no ARN.
+            // Well-known providers, such as accounts.google.com, have no ARN.
             PrincipalPattern::Provider(arn) => !arn.starts_with("arn:") || is_provider(arn),
         }
     }

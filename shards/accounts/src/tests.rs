@@ -202,14 +202,14 @@ fn versions_of_a_policy_count_one_at_a_time() {
     assert!(matches!(refused, Err(AccountError::InUse(_))), "{refused:?}");
     store.run(Change::DeleteVersion { policy: "p".into(), version: 1 }).expect("it does not count");
     for _ in 0..4 {
-        store.run(add(true)).expect("there is room");
+        store.run(add(true)).expect("below the limit");
     }
     assert!(matches!(store.run(add(true)), Err(AccountError::Limit(_))));
     assert_eq!(store.0.account(ID).expect("there").policies["p"].default, 6, "numbers are not used again");
 }
 
 #[test]
-fn names_are_one_whatever_their_case_and_follow_a_rename() {
+fn names_are_case_insensitive_and_follow_a_rename() {
     let mut store = Store::new();
     store.run(Change::Create(Kind::User, user("Ann"))).expect("new");
     assert!(matches!(store.run(Change::Create(Kind::User, user("ANN"))), Err(AccountError::Exists(_))));

@@ -12,12 +12,12 @@ use std::{
 
 use crate::{BucketId, FixedMap, Versioning};
 
-/// Whether a bucket takes writes.
+/// Whether a bucket accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketState {
-    /// The bucket takes writes.
+    /// The bucket accepts writes.
     Open,
-    /// The bucket is being deleted: it takes no writes until that has ended, and may be open again then.
+    /// The bucket is being deleted. It accepts no writes, but reopens if the deletion fails.
     Deleting,
     /// The bucket was deleted, and its remaining rows may be purged.
     Gone,
@@ -75,7 +75,8 @@ impl BucketStates {
         self.versioned.get(&bucket).copied().unwrap_or_default()
     }
 
-    /// The state of one bucket. An unknown bucket is open: another core may know it already.
+    /// The state of one bucket. An unknown bucket is open, because another core may already have
+    /// learned of it.
     #[must_use]
     pub fn of(&self, bucket: BucketId) -> BucketState {
         if self.tombstones.range(..=bucket.0).next_back().is_some_and(|(_, last)| bucket.0 <= *last) {

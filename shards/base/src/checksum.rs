@@ -1,5 +1,5 @@
-//! CRC32C as the log, the index and the extents use it: always seeded with the identity of the bytes it
-//! covers, so that a valid block in the wrong place fails: misdirected and lost writes are found.
+//! CRC32C for the log, the index and extents. Each checksum is seeded with the identity of the data
+//! that it covers, so misdirected and lost writes are detected too.
 
 use crate::{DataId, hash::hash64};
 
@@ -9,8 +9,8 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
-/// CRC32C of `bytes` mixed with `seed`, which identifies the place of the bytes: bytes that are valid elsewhere (in an
-/// earlier use of the log segment, or in another body) do not verify here.
+/// The CRC32C of `bytes` mixed with `seed`, which identifies their location. Data that is valid
+/// elsewhere, such as in an earlier use of the segment or in another body, fails this checksum.
 #[must_use]
 pub fn crc32c_seeded(seed: u64, bytes: &[u8]) -> u32 {
     seed_crc(seed, crc32c(bytes))

@@ -1,4 +1,5 @@
-//! Classes of errors: they say what can be done about an error. Every error enum of the workspace answers `class()`.
+//! Error classes, which determine how a caller should react. Every error enum of the workspace has
+//! a `class()` method.
 
 /// The five classes of failure. They drive logging (only `Corrupt` and `Bug` are ERROR) and the choice
 /// between a 4xx, a 503 and a 500.
@@ -6,11 +7,11 @@
 pub enum ErrorClass {
     /// The request is wrong; repeating it unchanged fails again.
     Client,
-    /// Nothing is wrong with the request; later it may succeed.
+    /// The request is valid, and a retry may succeed.
     Retry,
-    /// Stored bytes failed verification. Never served; a human must look.
+    /// Stored data failed verification. It is never served, and an operator must intervene.
     Corrupt,
-    /// No room: disk, memory budget or a configured limit.
+    /// The disk, the memory budget or a configured limit is exhausted.
     Full,
     /// A broken invariant of the server.
     Bug,

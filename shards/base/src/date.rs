@@ -1,7 +1,8 @@
-//! Dates of HTTP (RFC 9110 §5.6.7), of SigV4 and of S3's XML, from and to seconds since 1970 (UTC).
+//! Converts between Unix time and the UTC date formats of HTTP (RFC 9110 §5.6.7), SigV4 and S3's
+//! XML.
 //!
-//! Invariant: a date parses only when every field is in its range; one before 1970 is read as the first second of 1970, because
-//! nothing that is compared with dates is older. No clock is read here. Any core may use this module.
+//! A date parses only if every field is in range. Dates before 1970 are clamped to 1970, because
+//! nothing that they are compared with is older. This module reads no clock.
 
 use jiff::{
     SignedDuration,
@@ -124,9 +125,10 @@ fn zone(name: &[u8]) -> Option<i64> {
     Some(hours * 3600)
 }
 
-/// Reads an HTTP date in any of the three forms that a recipient must read: IMF-fixdate, RFC 850, asctime. Returns seconds
-/// since 1970. Two-digit years below 70 belong to this century. Some clients send dates in the form of mail, so the day of
-/// the week may be missing, and the zone may be another one than GMT. The day of the week is not compared with the date.
+/// Parses an HTTP date in any of the three formats that a recipient must accept (IMF-fixdate, RFC
+/// 850, asctime), and returns seconds since 1970. Two-digit years below 70 are in the 21st century.
+/// Some clients send email-style dates, so the weekday is optional and other zones than GMT are
+/// accepted. The weekday is not validated.
 #[must_use]
 pub fn parse_http(text: &[u8]) -> Option<u64> {
     let mut words = [&b""[..]; 6];
@@ -175,7 +177,7 @@ pub fn parse_iso(text: &[u8]) -> Option<u64> {
     parse_iso_ms(text).map(|ms| ms / 1000)
 }
 
-/// As [`parse_iso`], but returns milliseconds since 1970; what is smaller is cut off.
+/// Like [`parse_iso`], but returns milliseconds since 1970, truncating any finer precision.
 #[must_use]
 pub fn parse_iso_ms(text: &[u8]) -> Option<u64> {
     let (text, east_s) = match text {
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_before_1970_is_its_first_second() {
+    fn dates_before_1970_are_clamped() {
         assert_eq!(parse_http(b"Sun, 06 Nov 1960 08:49:37 GMT"), Some(0));
         assert_eq!(parse_http(b"Thu, 01 Jan 1970 00:00:00 +0100"), Some(0));
         assert_eq!(parse_iso(b"1066-10-14T09:00:00Z"), Some(0));

@@ -15,13 +15,13 @@ pub struct PgId(pub u16);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VolumeId(pub u16);
 
-/// Identifies a bucket's incarnation. Never reused: a bucket made again under the same name has another id, so rows of the
-/// deleted one can never be seen in it.
+/// Identifies one incarnation of a bucket. Ids are never reused, so a re-created bucket can never
+/// see rows of its deleted namesake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BucketId(pub u64);
 
-/// Identity of one body as written to a device (an object or a part attempt). Seeds the checksum of
-/// each of its blocks, so that a valid block of another body never passes for one of this.
+/// Identifies one stored body: an object, or one upload of a part. It seeds the block checksums, so
+/// that a block of another body is never accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DataId(pub u128);
 
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_lies_in_one_of_the_pgs_the_listing_asks() {
+    fn every_key_maps_to_a_pg_that_listings_scan() {
         let bucket = BucketId(99);
         let asked: Vec<_> = (0..8).map(|n| pg_in_bucket(bucket, n, 256)).collect();
         for i in 0..1_000u32 {

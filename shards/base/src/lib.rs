@@ -1,8 +1,8 @@
-//! The shared vocabulary: ids, units, limits, checksums, time stamps, error classes.
+//! Shared basic types: ids, units, limits, checksums, timestamps, throttles and error classes.
 //!
-//! Invariant: everything here is a value. No I/O, no clock, no randomness but what follows from a seed, no allocation
-//! that outlives a call, so any core and any tool may use it. Deliberately absent: anything that knows S3, HTTP, a
-//! disk or a socket.
+//! Invariant: everything here is a plain value. There is no I/O, no clock and no unseeded
+//! randomness, so any core or tool may use it. This crate knows nothing of the S3 protocol, HTTP,
+//! disks or sockets.
 
 pub mod bucket_states;
 pub mod checksum;

@@ -1,5 +1,5 @@
-//! Every limit of the process in one place. At a limit the answer is an error of the protocol, never
-//! growth. Source of the S3 figures: the AWS S3 user guide, "Amazon S3 limits and quotas".
+//! The fixed limits of the server. A request that exceeds one gets a protocol error; nothing grows
+//! without bound. Source of the S3 limits: the AWS S3 user guide, "Amazon S3 limits and quotas".
 
 use crate::units::{GIB, KIB, MIB};
 
@@ -15,7 +15,8 @@ pub const IDLE_TIMEOUT_MS: u64 = 60_000;
 pub const BODY_BYTES_PER_SECOND_MIN: u64 = KIB;
 /// Time over which a body's rate is measured: only time in which the server waits for the client counts.
 pub const BODY_RATE_WINDOW_MS: u64 = 10_000;
-/// Largest XML request body, bytes. CompleteMultipartUpload and DeleteObjects have higher limits.
+/// Largest XML request body, in bytes. CompleteMultipartUpload and DeleteObjects have higher
+/// limits.
 pub const XML_BYTES_MAX: usize = 2 * MIB as usize;
 /// The largest number of bytes of a form for IAM, STS or SNS; the largest thing in such a form is a percent-encoded
 /// policy.
@@ -49,8 +50,8 @@ pub const PRESIGN_SECONDS_MAX: u64 = 7 * 24 * 3600;
 pub const CLOCK_SKEW_SECONDS_MAX: u64 = 15 * 60;
 /// Largest inline body: bodies up to this size live in the log frame that committed them, larger ones in extents.
 pub const INLINE_BYTES_MAX: u64 = 32 * KIB;
-/// Largest extent that is asked of the allocator.
+/// The largest extent that is requested from the allocator.
 pub const EXTENT_BYTES_MAX: u64 = 4 * MIB;
 
 const _: () = assert!(INLINE_BYTES_MAX < EXTENT_BYTES_MAX);
-const _: () = assert!(PART_BYTES_MIN > INLINE_BYTES_MAX, "a full-sized part never lies in the log");
+const _: () = assert!(PART_BYTES_MIN > INLINE_BYTES_MAX, "a full-sized part is never stored inline");

@@ -1,7 +1,8 @@
 //! Hash maps whose order is the same in every process, for ids that no client chooses.
 //!
-//! The default hasher of std is seeded anew in each process, so simulations could not be repeated with it. Keys that
-//! clients choose belong into a `BTreeMap` instead: with a fixed hash function clients could pick keys that collide.
+//! The default hasher of std is seeded again in each process, so simulations could not be repeated
+//! with it. Keys that clients choose belong into a `BTreeMap` instead: with a fixed hash function
+//! clients could pick keys that collide.
 
 use std::hash::{BuildHasherDefault, Hasher};
 

@@ -1,21 +1,21 @@
-//! Quotas: how much buckets may have, and which quotas hold for which bucket.
+//! Quota limits, and the quotas that apply to each bucket.
 
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::BucketId;
 
-/// Bytes and objects together: what a quota permits, what buckets have, or what a write needs.
+/// A number of bytes and objects: a quota limit, a usage, or the needs of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amount {
     /// Bytes of bodies, as they are stored.
     pub bytes: u64,
-    /// The number of objects that listings show.
+    /// The number of objects visible in listings.
     pub objects: u64,
 }
 
 impl Amount {
-    /// As much as this and `more` together.
+    /// The sum of both amounts.
     #[must_use]
     pub fn plus(self, more: Self) -> Self {
         Self {
@@ -24,7 +24,7 @@ impl Amount {
         }
     }
 
-    /// What is left of this without `less`; never below 0.
+    /// The difference of both amounts, saturating at 0.
     #[must_use]
     pub fn minus(self, less: Self) -> Self {
         Self {
@@ -37,8 +37,9 @@ impl Amount {
 /// All quotas of a store. Immutable; shared by all cores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quotas {
-    /// The limit of each quota, by the ARN of the bucket, user or account that has it; `u64::MAX` for what is not limited.
+    /// The limit of each quota, by the ARN of its bucket, user or account. `u64::MAX` means
+    /// unlimited.
     pub limits: BTreeMap<Arc<str>, Amount>,
-    /// For each bucket with quotas, the ARNs of these.
+    /// The ARNs of the quotas that apply to each bucket.
     pub of_bucket: BTreeMap<BucketId, Vec<Arc<str>>>,
 }

@@ -1,7 +1,6 @@
-//! Random cases for tests, which can be repeated: they follow from a seed.
+//! A seeded random number generator for reproducible tests.
 //!
-//! Invariant: the same seed gives the same numbers. Anybody can foretell them, so nothing that has to stay secret comes from
-//! here.
+//! Its output is predictable, so it must never be used for secrets.
 
 /// A generator of random numbers (xorshift64*).
 #[derive(Clone, Debug)]
@@ -14,7 +13,7 @@ impl Random {
     /// When `seed` is 0, after which only zeros would come.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        assert_ne!(seed, 0, "a generator of zeros");
+        assert_ne!(seed, 0, "a seed of 0 generates only zeros");
         Self(seed)
     }
 

@@ -7,10 +7,7 @@ use std::{cell::Cell, num::NonZeroU64};
 
 const NS_PER_SECOND: u128 = 1_000_000_000;
 
-/// Limits work to a share of the elapsed time (a duty cycle).
-///
-/// The pause is proportional to the duration of the last step. Steps take longer on a busy drive,
-/// so throttled work backs off under client load without measuring that load.
+/// Limits work to a share of the elapsed time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Throttle {
     share_percent: u32,
@@ -19,15 +16,15 @@ pub struct Throttle {
 
 impl Throttle {
     /// A throttle that never pauses.
-    pub const UNLIMITED: Self = Self::duty_cycle(100);
+    pub const UNLIMITED: Self = Self::time_share(100);
 
     /// Creates a throttle that allows work for `share_percent` percent of the time.
     ///
     /// # Panics
     /// If `share_percent` is not in `1..=100`.
     #[must_use]
-    pub const fn duty_cycle(share_percent: u32) -> Self {
-        assert!(share_percent >= 1 && share_percent <= 100, "a duty cycle must be 1 to 100 percent");
+    pub const fn time_share(share_percent: u32) -> Self {
+        assert!(share_percent >= 1 && share_percent <= 100, "a share must be 1 to 100 percent");
         Self { share_percent, pause_ns_max: u64::MAX }
     }
 
@@ -84,9 +81,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duty_cycle_pauses_in_proportion_to_the_step() {
-        assert_eq!(Throttle::duty_cycle(10).pause_ns(100), 900);
-        assert_eq!(Throttle::duty_cycle(10).with_pause_ns_max(500).pause_ns(100), 500);
+    fn pause_is_proportional_to_the_step() {
+        assert_eq!(Throttle::time_share(10).pause_ns(100), 900);
+        assert_eq!(Throttle::time_share(10).with_pause_ns_max(500).pause_ns(100), 500);
         assert_eq!(Throttle::UNLIMITED.pause_ns(u64::MAX), 0);
     }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The versioning of a bucket: what a write does with earlier versions of the key.
+/// The versioning state of a bucket, which determines whether a write keeps earlier versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Versioning {
     /// A key has one version, which every write replaces in place.
@@ -15,7 +15,7 @@ pub enum Versioning {
 }
 
 impl Versioning {
-    /// Of two modes the one under which a write removes less.
+    /// Returns the mode under which a write removes less data.
     #[must_use]
     pub fn safer(self, other: Self) -> Self {
         if self == Self::Off || other == Self::Enabled { other } else { self }

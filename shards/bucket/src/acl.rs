@@ -6,7 +6,7 @@
 /// The canonical id that stands for callers without a signature, and that owns what they write.
 pub const ANONYMOUS_ID: &str = "65a011a29cdf8ec533ec3d1ccaae921c";
 
-/// What a grant permits. Stored access control lists have a letter for each permission.
+/// A permission of an ACL grant. Stored ACLs encode each as one letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
     /// Listing a bucket, reading an object.
@@ -53,7 +53,7 @@ impl Permission {
 pub enum Grantee {
     /// An account, by canonical id.
     Id(Box<str>),
-    /// Everybody.
+    /// All callers, including anonymous ones.
     AllUsers,
     /// All callers who sign their requests.
     AuthenticatedUsers,
@@ -89,8 +89,8 @@ impl Grantee {
         }
     }
 
-    /// Whether the grantee stands for callers that nobody chose: everybody, all callers who sign, or the canonical id
-    /// of callers without a signature.
+    /// Whether the grantee is public: all users, all authenticated users, or the anonymous
+    /// canonical id.
     #[must_use]
     pub fn is_public(&self) -> bool {
         match self {
@@ -120,14 +120,14 @@ pub struct Acl {
 }
 
 impl Acl {
-    /// The access control list that gives the owner full control and grants nothing to anybody else.
+    /// The ACL that gives the owner full control and has no other grants.
     #[must_use]
     pub fn private(owner: &str) -> Self {
         let grant = Grant { grantee: Grantee::Id(owner.into()), permission: Permission::FullControl };
         Self { owner: owner.into(), grants: vec![grant] }
     }
 
-    /// Whether the access control list grants anything to everybody, or to all callers who sign.
+    /// Whether the ACL has a grant to a public grantee.
     #[must_use]
     pub fn is_public(&self) -> bool {
         self.grants.iter().any(|grant| grant.grantee.is_public())

@@ -1,11 +1,11 @@
-//! The access decision: whether a caller may do what a request asks, by the bucket's settings and the object's access
-//! control list.
+//! Authorizes S3 requests from identity policies, the bucket's settings and the object's ACL.
 //!
-//! Invariant: a denial of any policy wins over everything, but the owner's root user cannot be locked out of the policy
-//! itself; where the bucket's policy is silent, an account may do everything with its own buckets and objects, the operator with
-//! all, other accounts what access control lists grant. A caller with policies of its own needs their permission for what its
-//! account may. Source: S3 user guide, "How Amazon S3 authorizes a request" and "Blocking public access to your Amazon S3
-//! storage"; IAM user guide, "Policy evaluation logic".
+//! An explicit denial in any policy wins, except that the owner's root user cannot be locked out of
+//! the bucket policy itself. If no bucket policy statement applies, an account has full access to
+//! its own buckets and objects, the operator has access to all, and other accounts get what ACLs
+//! grant. A caller with identity policies also needs their permission. Source: S3 user guide, "How
+//! Amazon S3 authorizes a request" and "Blocking public access to your Amazon S3 storage"; IAM user
+//! guide, "Policy evaluation logic".
 
 use std::borrow::Cow;
 
@@ -16,11 +16,11 @@ use crate::{
     settings::{Ownership, Settings},
 };
 
-/// The condition for access when the policy of the bucket is silent.
+/// The access that the caller needs if no bucket policy statement applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needs {
-    /// No condition: the access comes with another one that is permitted, as setting an object's access control list comes with
-    /// the write of the object.
+    /// No further access is needed, because the action is part of another authorized one, such as
+    /// setting an ACL while writing the object.
     Nothing,
     /// The caller's account owns the bucket.
     BucketOwner,
@@ -45,10 +45,10 @@ impl Needs {
 /// The access that a kind of request needs.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredAccess {
-    /// The actions by which policies know the request, in their form for current objects; all have to be permitted. Empty when
-    /// policies have no action for the request.
+    /// The policy actions of the request, in their unversioned form. All must be permitted. Empty
+    /// if the request has no policy action.
     pub actions: &'static [Action],
-    /// The condition for access when the policy of the bucket is silent.
+    /// The access that the caller needs if no bucket policy statement applies.
     pub needs: Needs,
 }
 
@@ -61,11 +61,11 @@ pub struct AuthzRequest<'a> {
     pub key: Option<&'a str>,
     /// Whether the request names a version of the key.
     pub is_version: bool,
-    /// The other facts that conditions of policies refer to.
+    /// The request context, for policy conditions.
     pub context: &'a dyn Context,
 }
 
-/// What the access decision needs to know of a bucket.
+/// The bucket data that authorization needs.
 #[derive(Clone, Copy, Debug)]
 pub struct BucketView<'a> {
     /// Name of the bucket.
@@ -79,20 +79,20 @@ pub struct BucketView<'a> {
 /// The access control list of an existing object or upload; `None` when only the bucket's owner has access.
 pub type ObjectAcl<'a> = Option<&'a Acl>;
 
-/// Whether a caller may do what a request asks.
+/// The result of authorizing a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The caller may do what the request asks.
+    /// The request is allowed.
     Allowed,
-    /// The caller may not do what the request asks.
+    /// The request is denied.
     Denied,
     /// The decision depends on the object or upload: look it up, then call [`decide()`] again with its access control
     /// list.
     NeedsObjectAcl,
 }
 
-/// Whether `principal` may do what `ask` says; without a signature, the principal is `None`. `object` is the access control
-/// list of the object or upload; `None` as long as it was not looked up.
+/// Authorizes the request `ask` for `principal`, which is `None` for an anonymous caller. `object`
+/// is the ACL of the object or upload, or `None` if it has not been looked up yet.
 #[must_use]
 pub fn decide(
     principal: Option<&Principal>,
@@ -247,7 +247,8 @@ impl Authorizer<'_> {
         let Some(permissions) = self.principal.and_then(|principal| principal.permissions.as_ref()) else {
             return true;
         };
-        // The policy of a bucket in another account opens the bucket, but does not say what this account lets its users do.
+        // Another account's bucket policy can grant access to this account, but its users still
+        // need their own permission.
         let grant = if self.owns() { ImplicitGrant::ResourcePolicy(verdict) } else { ImplicitGrant::None };
         let resource = resource(self.bucket.name, ask.key);
         ask.want.actions.iter().all(|action| {

@@ -7,7 +7,7 @@
 /// millisecond.
 const COMPARISONS_MAX: usize = 20_000;
 
-/// What CORS rules need to know of a browser's request.
+/// The parts of a browser's request that CORS rules test.
 #[derive(Clone, Copy, Debug)]
 pub struct CorsRequest<'a> {
     /// The value of the header `Origin`.
@@ -18,7 +18,7 @@ pub struct CorsRequest<'a> {
     pub headers: &'a str,
 }
 
-/// The CORS headers of an answer.
+/// The CORS headers of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allowed {
     /// `Access-Control-Allow-Origin`: the origin, or `*`.
@@ -75,9 +75,10 @@ pub struct Rule {
     pub methods: Vec<String>,
     /// Request headers that the rule permits, in lower case.
     pub headers: Vec<Glob>,
-    /// Headers of the answer that scripts of the page may read.
+    /// Headers of the response that scripts of the page may read.
     pub expose: Vec<String>,
-    /// How long a browser may remember the answer to a preflight, in seconds; `None` when the rule does not say.
+    /// How long a browser may remember the response to a preflight, in seconds; `None` when the
+    /// rule does not say.
     pub max_age: Option<String>,
 }
 

@@ -1,8 +1,8 @@
-//! A bucket as values: its settings, and the decision who may do what with it and with its objects.
+//! Bucket settings, and the authorization of requests to buckets and objects.
 //!
-//! Invariant: settings are compiled when they are stored, never when a request comes, and [`decide()`] is the only
-//! place that permits anything. The code has no side effects, and any core may run it. Deliberately absent: XML and
-//! headers (`net/s3` parses and prints settings), storage, clocks.
+//! Invariant: settings are compiled when they are stored, never per request, and only [`decide()`]
+//! grants access. This crate has no side effects and runs on any core. `net/s3` handles the XML and
+//! header formats.
 
 pub mod acl;
 pub mod authorize;

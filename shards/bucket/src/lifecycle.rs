@@ -1,8 +1,8 @@
 //! Lifecycle rules: when an object expires, and when it changes its storage class.
 //!
-//! Invariant: a verdict follows from the facts and the time that are passed in, and from nothing else. The length of a
-//! day is a parameter, so that tests need not wait for real days. Source: S3 user guide, "Managing the lifecycle of
-//! objects".
+//! Invariant: a verdict follows from the attributes and the time that are passed in, and from
+//! nothing else. The length of a day is a parameter, so that tests need not wait for real days.
+//! Source: S3 user guide, "Managing the lifecycle of objects".
 
 use crate::{storage_class::StorageClass, tags::TagSet};
 
@@ -18,7 +18,7 @@ pub struct Lifecycle(pub Vec<Rule>);
 /// An enabled lifecycle rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Id of the rule, as answers name it.
+    /// Id of the rule, as responses name it.
     pub id: String,
     /// Prefix of the keys to which the rule applies.
     pub prefix: String,
@@ -93,7 +93,7 @@ pub struct Subject<'a> {
     pub tags: Option<&'a TagSet>,
 }
 
-/// What lifecycle rules do with a version now.
+/// The action that lifecycle rules currently require for a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// No action is due yet.
@@ -209,8 +209,8 @@ impl Lifecycle {
         self.0.iter().any(|rule| rule.abort_days.is_some())
     }
 
-    /// What the rules do with a version at `now_ms`; a day has `day_ms` milliseconds. Expiry wins over a change of storage
-    /// class.
+    /// The action that the rules require for a version at `now_ms`, with days of `day_ms`
+    /// milliseconds. Expiration takes precedence over a transition.
     #[must_use]
     pub fn verdict(&self, subject: &Subject<'_>, now_ms: u64, day_ms: u64) -> Verdict {
         let covering = || self.0.iter().filter(|rule| rule.covers(subject));

@@ -14,7 +14,7 @@ use crate::{acl::Acl, cors::Cors, lifecycle::Lifecycle, website::Website};
 pub enum Ownership {
     /// Objects belong to the bucket's owner; access control lists are off.
     Enforced,
-    /// Objects belong to the bucket's owner when the writer gives him full control.
+    /// Objects belong to the bucket's owner if the writer grants it full control.
     Preferred,
     /// Objects belong to the writer.
     #[default]
@@ -33,13 +33,13 @@ impl Ownership {
 /// The four switches of a bucket against public access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublicAccessBlock {
-    /// Whether access control lists that grant anything to everybody are refused.
+    /// Whether public ACLs are rejected.
     pub block_public_acls: bool,
-    /// Whether grants to everybody have no effect.
+    /// Whether public ACL grants are ignored.
     pub ignore_public_acls: bool,
-    /// Whether policies that permit anything to everybody are refused.
+    /// Whether public policies are rejected.
     pub block_public_policy: bool,
-    /// Whether a policy that permits anything to everybody counts for the owner's account only.
+    /// Whether a public policy applies only to the owner's account.
     pub restrict_public_buckets: bool,
 }
 
@@ -52,7 +52,8 @@ pub enum DefaultEncryption {
     Kms {
         /// Name or ARN of the encryption key; `None` for the default key, `aws/s3`.
         key: Option<Box<str>>,
-        /// Whether the configuration enables S3 Bucket Keys. Answers repeat this to clients; it has no other effect.
+        /// Whether the configuration enables S3 Bucket Keys. Responses repeat this to clients; it
+        /// has no other effect.
         by_bucket: bool,
     },
 }
@@ -76,7 +77,7 @@ pub struct DefaultRetention {
 /// Everything that decides what a bucket does with a request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
-    /// What writes do with earlier versions of a key.
+    /// The versioning state.
     pub versioning: Versioning,
     /// To whom objects of the bucket belong.
     pub ownership: Ownership,

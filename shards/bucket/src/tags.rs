@@ -38,7 +38,7 @@ impl TagSet {
         out
     }
 
-    /// Reads tags from their stored form; what does not decode is left out.
+    /// Reads tags from their stored form; what does not decode is omitted.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Self {
         let mut texts = Vec::new();

@@ -6,7 +6,8 @@
 
 use stria_http::percent::{Keep, encode};
 
-/// HTTP status of a redirect whose rule names no status, and of the answer for an object that has a redirect location.
+/// HTTP status of a redirect whose rule names no status, and of the response for an object that has
+/// a redirect location.
 pub const MOVED_STATUS: u16 = 301;
 /// HTTP status of the redirect that adds a directory's missing slash.
 const FOUND_STATUS: u16 = 302;
@@ -63,7 +64,7 @@ pub enum ReplacedKey {
     Prefix(String),
 }
 
-/// What a website needs to know of a visitor's request.
+/// The parts of a request that a website configuration tests.
 #[derive(Clone, Copy, Debug)]
 pub struct WebsiteRequest<'a> {
     /// The protocol of the request, `http` or `https`.
@@ -74,18 +75,18 @@ pub struct WebsiteRequest<'a> {
     pub key: &'a str,
 }
 
-/// The answer that sends a visitor to another address.
+/// The response that sends a visitor to another address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Redirect {
-    /// HTTP status of the answer, 301..=399.
+    /// HTTP status of the response, 301..=399.
     pub status: u16,
     /// The value of the Location header.
     pub location: Vec<u8>,
 }
 
 impl Website {
-    /// The redirect for a visit, if the website redirects all visits or has a rule for this visit. `error_status` is
-    /// the status of the failed answer; `None` before the object was looked up.
+    /// The redirect for a visit, if the website redirects all visits or has a rule for this visit.
+    /// `error_status` is the status of the failed response; `None` before the object was looked up.
     #[must_use]
     pub fn redirect(&self, visit: &WebsiteRequest<'_>, error_status: Option<u16>) -> Option<Redirect> {
         match self {

@@ -1,11 +1,13 @@
-//! Verified bodies kept in memory, by `DataId`. A body never changes under its id, so nothing is ever
-//! invalidated; a stale entry merely ages out.
+//! An in-memory cache of verified bodies, keyed by `DataId`. A body never changes under its id, so
+//! entries are never invalidated and simply age out.
 //!
-//! CLOCK (second chance, Corbató 1968): one reference bit per entry, no list surgery on a hit. A large body
-//! is cached only on its second request, and in a full cache only if it was requested more often than the body it
-//! replaces (TinyLFU, Einziger 2014): reading all objects once, or evenly more than fits, must not cost a copy per
-//! read. The bound is in bytes: a body that is still being sent is not replaced, because its memory would stay and
-//! not count. Owned by one core; each core caches what it reads.
+//! Eviction uses CLOCK (Corbató 1968), which needs only a reference bit on a hit. Admission uses
+//! TinyLFU (Einziger 2014): a large body is cached only on its second request and, if the cache is
+//! full, only if it is more popular than the victim. A scan, or a uniform load larger than the
+//! cache, therefore does not cost a copy per read.
+//!
+//! A body that is being sent is not evicted, because its memory would remain in use without being
+//! counted. Each core has its own cache.
 
 use std::collections::VecDeque;
 
@@ -14,9 +16,9 @@ use stria_base::{DataId, FixedMap};
 
 /// Bytes of bookkeeping for each cached body (map slot, queue slot, allocation headers), counted against the cache's bound.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
-/// Number of small bodies of other nodes that are kept outside the bound.
+/// The number of small bodies fetched from other nodes that are kept outside the memory limit.
 const FETCHED_MAX: usize = 16;
-/// The search for an entry to evict gives up after this many entries whose bodies are being sent.
+/// The search for a victim stops after this many entries that are being sent.
 const IN_USE_PASSED_MAX: usize = 64;
 
 struct Entry {
@@ -24,8 +26,8 @@ struct Entry {
     referenced: bool,
 }
 
-/// Approximate number of recent requests per body: each body has two counters, shared with other bodies, and the
-/// smaller is the better estimate. All counters are halved from time to time, so that old popularity fades.
+/// A count-min sketch of recent requests. Each body maps to two counters, and the smaller is its
+/// estimate. All counters are halved periodically, so that old popularity decays.
 struct FrequencySketch {
     counts: Box<[u8]>,
     /// Number of requests until all counters are halved again.
@@ -34,8 +36,8 @@ struct FrequencySketch {
 
 /// Number of counters in each of the two rows of `counts`; a power of two.
 const SKETCH_COUNTERS: usize = 1 << 15;
-/// Number of requests between two halvings of the counters: enough that a counter means something, few enough that it stays
-/// below 255.
+/// The number of requests between two halvings. It is large enough to make counts meaningful, and
+/// small enough to keep them below 255.
 const SKETCH_AGING_INTERVAL: usize = 4 * SKETCH_COUNTERS;
 const _: () = assert!(SKETCH_COUNTERS.is_power_of_two());
 
@@ -74,7 +76,7 @@ pub struct BodyCache {
     frequencies: FrequencySketch,
     bytes: usize,
     bytes_max: usize,
-    /// The last bodies that came from another node because they cannot be read here.
+    /// The bodies most recently fetched from another node because the local copy is unreadable.
     fetched: VecDeque<(DataId, Bytes)>,
     hits: u64,
     misses: u64,
@@ -126,14 +128,14 @@ impl BodyCache {
         let Some(victim) = self.victim() else { return false };
         let better = seen > self.frequencies.count(victim);
         if !better {
-            // Moves on to another entry, with which the next body that asks for a place is compared.
+            // Advance the clock, so that the next candidate is compared with a different victim.
             self.clock.rotate_left(1);
         }
         better
     }
 
-    /// Caches `body`; answers whether it did. Bodies above an eighth of the cache's bound are not cached, because one of them
-    /// would push out everything else.
+    /// Caches `body` and returns whether it was accepted. Bodies larger than an eighth of the cache
+    /// are rejected, because one of them would evict too much.
     pub fn put(&mut self, id: DataId, body: Bytes) -> bool {
         let cost = body.len() + ENTRY_OVERHEAD_BYTES;
         if cost > self.bytes_max / 8 || self.entries.contains_key(&id) {
@@ -150,7 +152,8 @@ impl BodyCache {
         true
     }
 
-    /// Keeps a small body that came from another node, outside the bound, until some more come.
+    /// Briefly keeps a small body fetched from another node. It does not count towards the memory
+    /// limit.
     pub fn keep_fetched(&mut self, id: DataId, body: Bytes) {
         self.fetched.truncate(FETCHED_MAX - 1);
         self.fetched.push_front((id, body));
@@ -168,7 +171,7 @@ impl BodyCache {
         let mut in_use = 0;
         while in_use < IN_USE_PASSED_MAX {
             let &id = self.clock.front()?;
-            let entry = self.entries.get_mut(&id).expect("the clock names entries only");
+            let entry = self.entries.get_mut(&id).expect("the clock holds only cached ids");
             let is_in_use = !entry.body.is_unique();
             if !is_in_use && !std::mem::take(&mut entry.referenced) {
                 return Some(id);
@@ -183,7 +186,7 @@ impl BodyCache {
     fn evict_one(&mut self) -> bool {
         let Some(id) = self.victim() else { return false };
         self.clock.pop_front();
-        let entry = self.entries.remove(&id).expect("the clock names entries only");
+        let entry = self.entries.remove(&id).expect("the clock holds only cached ids");
         self.bytes -= entry.body.len() + ENTRY_OVERHEAD_BYTES;
         true
     }
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn holds_its_bound_and_prefers_what_was_read() {
+    fn respects_its_limit_and_keeps_recently_read_bodies() {
         let mut cache = BodyCache::new(10_000);
         for i in 0..10 {
             cache.put(DataId(i), body(i as u8));
@@ -212,13 +215,13 @@ mod tests {
     }
 
     #[test]
-    fn a_large_body_comes_in_when_it_was_asked_for_more_than_what_it_replaces() {
+    fn a_large_body_is_admitted_if_more_popular_than_the_victim() {
         let mut cache = BodyCache::new(10_000);
         let id = |n: u128| DataId(n << 64 | n);
         assert!(cache.get(id(1)).is_none());
-        assert!(!cache.admits(id(1), 872), "asked for once");
+        assert!(!cache.admits(id(1), 872), "requested once");
         assert!(cache.get(id(1)).is_none());
-        assert!(cache.admits(id(1), 872), "asked for again, and there is room");
+        assert!(cache.admits(id(1), 872), "requested again, and there is space");
         for n in 1..=10 {
             assert!(cache.get(id(n)).is_none());
             cache.put(id(n), body(n as u8));
@@ -227,7 +230,7 @@ mod tests {
             assert!((1..=10).all(|n| cache.get(id(n)).is_some()));
         }
         assert!(cache.get(id(11)).is_none() && cache.get(id(11)).is_none());
-        assert!(!cache.admits(id(11), 872), "all of the others are asked for more often");
+        assert!(!cache.admits(id(11), 872), "all other bodies are requested more often");
         for _ in 0..3 {
             assert!(cache.get(id(11)).is_none());
         }
@@ -237,13 +240,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_sent_keeps_its_place() {
+    fn bodies_being_sent_are_not_evicted() {
         let mut cache = BodyCache::new(10_000);
         for i in 0..10 {
             assert!(cache.put(DataId(i), body(i as u8)));
         }
         let mut sent: Vec<_> = (0..10).map(|i| cache.get(DataId(i))).collect();
-        assert!(!cache.put(DataId(10), body(10)), "its memory would come on top");
+        assert!(!cache.put(DataId(10), body(10)), "it would exceed the memory limit");
         sent.remove(3);
         assert!(cache.put(DataId(10), body(10)));
         assert_eq!((cache.stats().0, cache.get(DataId(3))), (10_000, None));

@@ -1,7 +1,8 @@
-//! The calls that a PG's owner core answers: one plain value per call, the same whether it comes from a
-//! task of that core or over a message ring.
+//! The operations that run on a PG's owner core. Each call is a plain value, whether it comes from
+//! a task on the same core or over a ring from another core.
 //!
-//! Invariant: a call carries descriptors and reference-counted buffers, never a body by value.
+//! Invariant: a call carries only descriptors and reference-counted buffers, so sending it never
+//! copies a body.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -31,24 +32,24 @@ use crate::{
     version_list::{VersionEntry, VersionQuery},
 };
 
-/// A call to an owner core: the type of its answer, and how it runs there.
+/// A call to an owner core, with its result type and its implementation.
 pub trait Operation: Into<Call> {
-    /// The type of the call's answer.
+    /// The result of the call.
     type Output;
     /// The kind of the call.
     const KIND: CallKind;
     /// Runs the call on the owner core.
     fn run<E: Env>(self, engine: &Engine<E>) -> impl Future<Output = Self::Output>;
-    /// Unwraps the answer of the call, which came back over a message ring.
+    /// Extracts this call's result from a reply received over a ring.
     ///
     /// # Panics
     /// When the reply is of another call: replies are matched by number, so that is a bug.
     fn output(reply: Reply) -> Self::Output;
 }
 
-/// The answer to a call, which can say that the volume with the PG's rows is absent.
+/// The result of a call, which may be able to report that the PG's volume is missing.
 pub(crate) trait CallOutput: Sized {
-    /// The answer when the volume is absent; `None` for calls that may run without it.
+    /// The result if the volume is missing, or `None` if the call can run without it.
     fn volume_missing(_: StoreError) -> Option<Self> {
         None
     }
@@ -64,7 +65,8 @@ impl CallOutput for () {}
 
 impl CallOutput for MigrationPhase {
     fn volume_missing(_: StoreError) -> Option<Self> {
-        // A store opens with an absent volume only when all rows are home: no row is left to move.
+        // A store opens with a missing volume only if all rows are local, so there is nothing to
+        // migrate.
         Some(Self::Moved)
     }
 }
@@ -74,7 +76,8 @@ impl CallOutput for Result<ReferencedSpace, StoreError> {}
 /// `Store::relocate` checks for the absent volume itself.
 impl CallOutput for Result<(), StoreError> {}
 
-/// Declares the calls: the two enums, the conversions and the dispatch, from one list. Calls that `serde` skips stay on their node.
+/// Generates the `Call` and `Reply` enums, their conversions and the dispatch from one list. Calls
+/// that `serde` skips never leave their node.
 macro_rules! calls {
     ($($(#[$attribute:meta])? $name:ident => $output:ty, $run:ident;)*) => {
         /// Any call, as it is sent over a message ring.
@@ -87,7 +90,7 @@ macro_rules! calls {
             /// Names of all kinds of calls, in the order of their numbers.
             pub const NAMES: [&'static str; [$(stringify!($name)),*].len()] = [$(stringify!($name)),*];
         }
-        /// Any answer, as it is sent over a message ring.
+        /// The result of any call, as it is sent over a ring.
         #[derive(Debug, Serialize, Deserialize)]
         pub enum Reply { $($(#[$attribute])? #[doc = concat!("Answers [`", stringify!($name), "`]")] $name($output),)* }
         impl Call {
@@ -140,7 +143,8 @@ calls! {
     List => Result<(Vec<ListEntry>, bool), EngineError>, list;
     ListUploads => Result<UploadsPage, EngineError>, list_uploads;
     IsEmpty => Result<bool, EngineError>, is_empty;
-    // Those that stay on their node come last: `serde` numbers the others as if these were not there.
+    // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
+    // not exist.
     #[serde(skip)]
     FindCopy => Result<Option<Arc<ExtentBody>>, EngineError>, find_copy;
     #[serde(skip)]
@@ -176,40 +180,40 @@ pub struct Lookup {
     pub body: bool,
 }
 
-/// The answer to [`Lookup`].
+/// The result of [`Lookup`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Found {
     /// The version's metadata.
     pub meta: ObjectMeta,
     /// When the version was sequenced.
     pub hlc: Hlc,
-    /// The bytes of the body, or where they are.
+    /// The body, or its location.
     pub body: FoundBody,
-    /// Keeps the body's space until [`Unpin`] gives the pin back; `None` when nothing has to be kept.
+    /// Protects the body's space until it is passed to [`Unpin`]. `None` if no pin is needed.
     pub pin: Option<Pin>,
-    /// The node that has the pin; 0 for this one.
+    /// The node that holds the pin, or 0 for this node.
     pub pin_node: u16,
 }
 
-/// A body as its owner core hands it out.
+/// A body as returned by its owner core.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum FoundBody {
-    /// No body: the call did not ask for it, or the object is empty.
+    /// The body was not requested, or the object is empty.
     None,
     /// The bytes, verified against their checksum.
     Bytes(Bytes),
     /// Extents, which the accepting core reads through its own queue.
     Extents(Arc<ExtentBody>),
-    /// The bytes lie in the parts of a completed upload: ask for each with [`FindPart`].
+    /// The object consists of the parts of a completed upload. Look each one up with [`FindPart`].
     Parts,
 }
 
 /// Keeps a body's space from being reused while it is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pin {
-    /// Keeps the space of this body.
+    /// Pins one body.
     Data(DataId),
-    /// Keeps the space of all parts of this completed upload.
+    /// Pins all parts of a completed upload.
     Parts(UploadId),
 }
 
@@ -224,17 +228,17 @@ pub struct FindPart {
     pub number: u16,
 }
 
-/// The answer to [`FindPart`].
+/// The result of [`FindPart`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FoundPart {
     /// Size, ETag and checksum of the part.
     pub meta: ObjectMeta,
-    /// The bytes of the part, or where they are.
+    /// The body of the part, or its location.
     pub body: FoundBody,
 }
 
-/// Finds a large body in the rows that this node has, whether it leads in their PG or not. The body's space is pinned until
-/// [`Unpin`].
+/// Finds a large body in this node's copy of a PG, whether or not the node is the primary. The body
+/// is pinned until [`Unpin`].
 #[derive(Clone, Debug)]
 pub struct FindCopy {
     /// The PG of the rows.
@@ -245,10 +249,10 @@ pub struct FindCopy {
     pub id: DataId,
 }
 
-/// Gives back a [`Pin`], which kept a body's space. Nobody waits for the answer.
+/// Releases a [`Pin`]. The caller does not wait for the result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Unpin {
-    /// The pin to give back.
+    /// The pin to release.
     pub pin: Pin,
 }
 
@@ -259,7 +263,7 @@ pub struct Allocate {
     pub bytes: u64,
 }
 
-/// Frees extents of a volume in which no row has its body.
+/// Frees extents that no row references.
 #[derive(Clone, Debug)]
 pub struct Release {
     /// The extents to free.
@@ -277,11 +281,11 @@ pub struct PutObject {
     pub body: NewBody,
     /// The precondition on the key's current object.
     pub condition: WriteCondition,
-    /// The room that the write was promised, if its bucket has quotas.
+    /// The write's quota reservation, if its bucket has quotas.
     pub reservation: Option<ReservationId>,
 }
 
-/// The answer to a write, which is durable by then.
+/// The result of a write, returned once the write is durable.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Written {
     /// When the write was sequenced.
@@ -305,18 +309,19 @@ pub struct PutVersion {
     pub condition: WriteCondition,
     /// The bucket's versioning; never `Off`.
     pub mode: Versioning,
-    /// The room that the write was promised, if its bucket has quotas.
+    /// The write's quota reservation, if its bucket has quotas.
     pub reservation: Option<ReservationId>,
 }
 
-/// Puts a delete marker, or removes one version for good.
+/// Puts a delete marker, or removes one version permanently.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeleteVersion {
     /// The object key, with its bucket and PG.
     pub locator: ObjectLocator,
     /// The precondition on the version to remove, or, for a delete marker, on the current one.
     pub condition: WriteCondition,
-    /// What to delete: `Current` puts a delete marker; any other version is removed for good.
+    /// The version to delete. `Current` puts a delete marker, and any other version is removed
+    /// permanently.
     pub version: VersionSelector,
     /// The bucket's versioning; not `Off` when a delete marker is to be put.
     pub mode: Versioning,
@@ -346,7 +351,7 @@ pub struct DeleteObject {
     pub condition: WriteCondition,
 }
 
-/// The answer to [`DeleteObject`] and [`DeleteVersion`].
+/// The result of [`DeleteObject`] and [`DeleteVersion`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Deleted {
     /// Whether there was an object or version to delete.
@@ -368,19 +373,19 @@ pub struct UpdateMetadata {
     pub change: MetadataChange,
 }
 
-/// What [`UpdateMetadata`] changes.
+/// The change that [`UpdateMetadata`] applies.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum MetadataChange {
-    /// Replaces the tags. Refused when the access control list is no longer the one by which the request was allowed.
+    /// Replaces the tags. Fails if the ACL has changed since the request was authorized.
     Tags {
-        /// The access control list by which the request was allowed.
+        /// The ACL against which the request was authorized.
         authorized_acl: Box<[u8]>,
         /// The new tags, as `stria_bucket::TagSet` encodes them; empty for none.
         tags: Box<[u8]>,
     },
     /// Replaces the retention; refused as `Locked` when the old retention forbids the change.
     Retention {
-        /// The access control list by which the request was allowed.
+        /// The ACL against which the request was authorized.
         authorized_acl: Box<[u8]>,
         /// The new retention; `None` removes it.
         retention: Option<Retention>,
@@ -389,21 +394,21 @@ pub enum MetadataChange {
     },
     /// Sets or lifts the legal hold of the version.
     Hold {
-        /// The access control list by which the request was allowed.
+        /// The ACL against which the request was authorized.
         authorized_acl: Box<[u8]>,
         /// Whether the version is held from now on.
         on: bool,
     },
-    /// Replaces the storage class; refused when the row has become another version than `of`.
+    /// Replaces the storage class. Fails if the row is no longer version `of`.
     Class {
         /// The version whose class is to change.
         of: VersionId,
         /// The new storage class.
         class: StorageClass,
     },
-    /// Replaces the access control list. Refused when the version's present list is not the one in `authorized_acl` any more.
+    /// Replaces the ACL. Fails if the ACL has changed since the request was authorized.
     Acl {
-        /// The access control list by which the request was allowed.
+        /// The ACL against which the request was authorized.
         authorized_acl: Box<[u8]>,
         /// The new access control list, as `stria_bucket::Acl` encodes it.
         acl: Box<[u8]>,
@@ -413,11 +418,12 @@ pub enum MetadataChange {
 /// Starts a multipart upload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreateUpload {
-    /// The key of the object to come.
+    /// The key of the object that the upload will create.
     pub locator: ObjectLocator,
-    /// Random bits for the id of the upload, so that nobody can guess it.
+    /// Random bits that make the upload id unguessable.
     pub random: u64,
-    /// Metadata for the object to come: headers, user metadata, class, checksum algorithm.
+    /// The metadata of the future object: headers, user metadata, storage class and checksum
+    /// algorithm.
     pub meta: ObjectMeta,
 }
 
@@ -439,7 +445,7 @@ pub struct PutPart {
     pub meta: ObjectMeta,
     /// The body of the part.
     pub body: NewBody,
-    /// The room that the write was promised, if its bucket has quotas.
+    /// The write's quota reservation, if its bucket has quotas.
     pub reservation: Option<ReservationId>,
 }
 
@@ -450,7 +456,7 @@ pub struct ListParts {
     pub upload: UploadLocator,
     /// Only parts with a number above this are listed.
     pub after: u16,
-    /// The largest number of parts that the answer may have.
+    /// The maximum number of parts to return.
     pub parts_max: usize,
 }
 
@@ -459,13 +465,14 @@ pub struct ListParts {
 pub struct PartEntry {
     /// Number of the part.
     pub number: u16,
-    /// The stamp of the part's row, the same at all nodes: a part that is uploaded again has another one.
+    /// The timestamp of the part's row. It is the same on all nodes, and changes if the part is
+    /// uploaded again.
     pub hlc: Hlc,
     /// Size, ETag, time and checksum of the part.
     pub meta: ObjectMeta,
 }
 
-/// The answer to [`ListParts`].
+/// The result of [`ListParts`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PartsPage {
     /// The metadata that the upload was started with.
@@ -476,12 +483,12 @@ pub struct PartsPage {
     pub more: bool,
 }
 
-/// A part that CompleteMultipartUpload names, as [`ListParts`] showed it.
+/// A part selected by CompleteMultipartUpload, as returned by [`ListParts`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct PickedPart {
     /// Number of the part.
     pub number: u16,
-    /// The stamp that the part's row had when it was listed.
+    /// The timestamp that the part's row had when it was listed.
     pub hlc: Hlc,
     /// Size of the part in bytes.
     pub bytes: u64,
@@ -500,7 +507,7 @@ pub struct CompleteUpload {
     pub condition: WriteCondition,
     /// The bucket's versioning.
     pub mode: Versioning,
-    /// The room that the write was promised, if its bucket has quotas.
+    /// The write's quota reservation, if its bucket has quotas.
     pub reservation: Option<ReservationId>,
 }
 
@@ -533,7 +540,7 @@ pub struct ListUploads {
     pub prefix: Box<[u8]>,
     /// Only uploads of greater keys are listed, or of this key with a greater upload id; `None` for all.
     pub after: Option<(Box<[u8]>, Option<UploadId>)>,
-    /// The largest number of uploads that the answer may have.
+    /// The maximum number of uploads to return.
     pub uploads_max: usize,
 }
 
@@ -548,7 +555,7 @@ pub struct UploadEntry {
     pub meta: ObjectMeta,
 }
 
-/// The answer to [`ListUploads`].
+/// The result of [`ListUploads`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UploadsPage {
     /// The uploads, sorted by key, then by id.
@@ -557,30 +564,31 @@ pub struct UploadsPage {
     pub more: bool,
 }
 
-/// Asks whether a bucket has no object on the called core.
+/// Checks whether a bucket has no objects on the called core.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IsEmpty {
     /// The bucket.
     pub bucket: BucketId,
-    /// Whether the answer has to hold until the deletion of the bucket ends. Then it waits for writes in flight, and is no when the
-    /// called core takes writes to the bucket.
+    /// Whether the result must stay valid until the bucket's deletion finishes. If so, the call
+    /// waits for writes in flight, and returns false if the core still accepts writes to the
+    /// bucket.
     pub is_final: bool,
 }
 
-/// Writes those rows of the called core again that lie in a log segment which another core wants to free.
+/// Rewrites the called core's live rows in a log segment that another core is compacting.
 #[derive(Clone, Debug)]
 pub struct Relocate {
-    /// The log segment that is to become free.
+    /// The log segment being compacted.
     pub segment: LogSegment,
 }
 
-/// Asks how far the called core has come with its checkpoints since the store was opened.
+/// Returns the migration phase that the called core has reached since its store was opened.
 #[derive(Clone, Debug)]
 pub struct GetMigrationPhase;
 
-/// Asks which space in a part (window) of a volume belongs to rows of the called core.
+/// Returns the blocks in a range of a volume that the called core's rows reference.
 #[derive(Clone, Debug)]
 pub struct GetReferencedSpace {
-    /// The part of the volume that is asked about.
+    /// The range of the volume to check.
     pub window: SpaceWindow,
 }

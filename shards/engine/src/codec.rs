@@ -279,7 +279,8 @@ fn decode_parts(value: &[u8]) -> Option<PartTable> {
             count: u16::from_le_bytes([run[2], run[3]]),
             bytes: u64::from_le_bytes(run[4..].try_into().ok()?),
         };
-        // The sums must not overflow in `PartTable`, even if the row is forged or rotted without its checksum noticing.
+        // The sums in `PartTable` must not overflow, even for a forged row or undetected
+        // corruption.
         run.first.checked_add(run.count)?;
         parts_total += u32::from(run.count);
         bytes_total = bytes_total.checked_add(run.bytes.checked_mul(u64::from(run.count))?)?;
@@ -293,7 +294,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Rows written by any release name their algorithm by these numbers.
+    /// These numbers are stored in rows, so they must never change.
     #[test]
     fn the_numbers_of_checksum_algorithms_are_stored() {
         let numbers = ChecksumAlgorithm::ALL.map(|algorithm| algorithm as u8);

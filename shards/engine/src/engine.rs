@@ -1,7 +1,8 @@
-//! One core's engine: its store, its body cache, which buckets take writes, and the parts being read.
+//! The engine of one core: its store, its body cache, the states of buckets, and the readers of
+//! multipart objects.
 //!
-//! Invariant: between judging a write and sequencing it there is no await, so two writes of a key are
-//! ordered by the order in which this core judged them.
+//! Invariant: there is no await between checking a write and sequencing it, so writes to a key are
+//! ordered as they were checked.
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc};
 
@@ -23,18 +24,18 @@ use crate::{
 /// Memory bounds of one core's engine.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
-    /// The largest number of bytes of memory for cached bodies, together with changes that readers of feeds have still to get.
+    /// The memory limit of the body cache, in bytes.
     pub cache_bytes_max: usize,
     /// The largest number of bytes of memory for rows: above it, writes that add rows are refused.
     pub index_bytes_max: usize,
 }
 
-/// What a bucket has on one core.
+/// The usage of one bucket on one core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketUsage {
     /// The bucket.
     pub bucket: BucketId,
-    /// The number of objects that a listing would show; versions that are not current do not count.
+    /// The number of objects that a listing would return. Noncurrent versions are excluded.
     pub objects: u64,
     /// Bytes of all bodies as they are stored: of objects, of their older versions, and of parts that were uploaded.
     pub body_bytes: u64,
@@ -61,7 +62,7 @@ pub(crate) struct Inner<E: Env> {
     part_readers: RefCell<FixedMap<UploadId, PartReaders>>,
     pub(crate) locked_keys: RefCell<LockedKeys>,
     pub(crate) key_unlocked: Notify,
-    /// This core's part in the quotas.
+    /// This core's share of the quotas.
     pub(crate) quota_account: RefCell<QuotaAccount>,
     sink: Box<dyn EventSink>,
 }
@@ -70,14 +71,16 @@ pub(crate) struct Inner<E: Env> {
 #[derive(Default)]
 struct PartReaders {
     count: u32,
-    /// Bodies that were given out to be read. Each is pinned once, because a part may be moved to another place meanwhile.
+    /// The part bodies returned to readers. Each is pinned individually, because defragmentation
+    /// may move a part meanwhile.
     bodies: BTreeSet<DataId>,
-    /// The removal of the part rows, and the next epoch of their PG as it was then; `None` while the object is there.
+    /// Set once the object is deleted: its PG, the PG's next epoch at that time, and the deferred
+    /// deletions of the part rows.
     dropped: Option<(PgId, u64, Vec<Change>)>,
 }
 
-/// A write that is judged and not yet durable. The deletion of a bucket, and completing or aborting an upload, waits until no
-/// write to the bucket or upload is left in this state.
+/// A write that has been admitted but is not yet durable. Deleting a bucket, and completing or
+/// aborting an upload, wait until no such write is left.
 pub(crate) struct InFlight<'a, E: Env> {
     engine: &'a Engine<E>,
     bucket: BucketId,
@@ -85,8 +88,8 @@ pub(crate) struct InFlight<'a, E: Env> {
 }
 
 impl<E: Env> Engine<E> {
-    /// An engine over an opened store. Before traffic, [`Engine::sweep`] has to drop the rows that an interrupted deletion
-    /// left.
+    /// Creates an engine on an opened store. Before serving requests, call [`Engine::sweep`] to
+    /// remove rows left by interrupted deletions.
     #[must_use]
     pub fn new(store: Store<E>, volumes: Volumes<E>, config: EngineConfig, sink: Box<dyn EventSink>) -> Self {
         let cache = BodyCache::new(config.cache_bytes_max);
@@ -113,7 +116,7 @@ impl<E: Env> Engine<E> {
         &self.0.store
     }
 
-    /// The surroundings of this core.
+    /// The environment of this core.
     #[must_use]
     pub fn env(&self) -> &E {
         self.0.store.env()
@@ -131,7 +134,7 @@ impl<E: Env> Engine<E> {
         &self.0.cache
     }
 
-    /// What each bucket has on this core, in the order of the buckets' ids. Buckets without rows are left out.
+    /// The usage of each bucket on this core, in bucket id order. Buckets without rows are omitted.
     #[must_use]
     pub fn bucket_use(&self) -> Vec<BucketUsage> {
         let mut all: Vec<BucketUsage> = Vec::new();
@@ -147,10 +150,10 @@ impl<E: Env> Engine<E> {
         all
     }
 
-    /// Announces a write to `bucket`; hold the result until the write is durable or refused.
+    /// Registers a write to `bucket`. Hold the result until the write is durable or has failed.
     pub(crate) fn begin_write(&self, bucket: BucketId) -> Result<InFlight<'_, E>, EngineError> {
-        // After a failure of the log every write is refused, also a deletion that finds no row: a put that was in flight at the
-        // failure may be there after a restart.
+        // After a log failure, reject even a deletion that finds no row. A put that was in flight
+        // may reappear after a restart.
         if self.0.store.is_failed() {
             return Err(EngineError::Store(StoreError::Failed));
         }
@@ -175,8 +178,8 @@ impl<E: Env> Engine<E> {
         Ok(in_flight)
     }
 
-    /// Waits until every judged part write of the upload `id` is durable or refused, so that the visible part rows are
-    /// complete.
+    /// Waits until all admitted part writes of upload `id` are durable or have failed, so that the
+    /// visible part rows are complete.
     pub(crate) async fn drain_part_writes(&self, id: UploadId) {
         loop {
             let drained = self.0.drained.notified();
@@ -195,8 +198,8 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// Takes the states of all buckets from a new snapshot: from now on only open buckets take writes. Returns the buckets whose
-    /// deletion has ended with their removal: [`Engine::purge`] drops their rows.
+    /// Applies the bucket states of a new metadata snapshot. Returns the newly deleted buckets,
+    /// whose rows [`Engine::purge`] must remove.
     #[must_use]
     pub fn set_bucket_states(&self, states: &Arc<BucketStates>) -> Vec<BucketId> {
         let before = self.0.bucket_states.replace(states.clone());
@@ -207,13 +210,13 @@ impl<E: Env> Engine<E> {
         self.0.bucket_states.borrow().of(bucket)
     }
 
-    /// The versioning under which a write is made that was judged under `requested`. That may have been long ago, or at a node with an old state: then it must not
-    /// remove what the bucket keeps by now.
+    /// The versioning mode to use for a write that was prepared under `requested`. That mode may be
+    /// outdated, and the write must not remove versions that the bucket now keeps.
     pub(crate) fn versioning(&self, bucket: BucketId, requested: Versioning) -> Versioning {
         requested.safer(self.0.bucket_states.borrow().versioning(bucket))
     }
 
-    /// Waits for the writes in flight to a bucket that takes no new ones.
+    /// Waits for the writes in flight to a bucket that accepts no new ones.
     pub(crate) async fn drain_bucket_writes(&self, bucket: BucketId) {
         assert_ne!(self.bucket_state(bucket), BucketState::Open, "bucket {} takes writes", bucket.0);
         loop {
@@ -252,16 +255,17 @@ impl<E: Env> Engine<E> {
             self.0.store.unpin(body);
         }
         if let Some((pg, next_epoch, changes)) = dropped {
-            // In a later epoch the replacement of the object may have been taken back. What is not removed here is swept when the next epoch or the next
-            // start begins.
+            // If a new epoch has started, the object's replacement may have been rolled back. Parts
+            // left behind here are swept at the next epoch or startup.
             if self.0.store.next_epoch(pg) == next_epoch {
                 self.0.store.commit_later(pg, changes);
             }
         }
     }
 
-    /// Drops the part rows of an object whose replacement or deletion is durable: at once, or, while the parts are
-    /// being read, after the last reader. Until then they are garbage that only costs space.
+    /// Deletes the part rows of an object whose replacement or deletion is durable. If the parts
+    /// are being read, this is deferred until the last reader finishes. Until then they only waste
+    /// space.
     pub(crate) fn retire_parts(&self, pg: PgId, bucket: BucketId, parts: &PartTable) {
         let changes: Vec<Change> = parts
             .numbers()
@@ -307,7 +311,7 @@ impl<E: Env> Drop for InFlight<'_, E> {
     }
 }
 
-/// Decrements the number of writes in flight for `key`; answers whether it reached zero.
+/// Decrements the number of writes in flight for `key`. Returns whether it reached zero.
 fn leave<K: std::hash::Hash + Eq>(counts: &mut FixedMap<K, u32>, key: K) -> bool {
     let left = counts.get_mut(&key).expect("counted when the write began");
     *left -= 1;

@@ -1,4 +1,4 @@
-//! Errors of engine calls. Only `src/error_map.rs` turns them into error codes of S3.
+//! Errors of engine calls. The server maps them to S3 error codes in a single place.
 
 use serde::{Deserialize, Serialize};
 use stria_base::ErrorClass;
@@ -6,13 +6,13 @@ use stria_store::StoreError;
 
 use crate::object::Version;
 
-/// A failed engine call. Nothing of it took effect, except where a variant says otherwise.
+/// The failure of an engine call. The call had no effect, unless the variant says otherwise.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum EngineError {
     /// The bucket was deleted.
     #[error("the bucket does not exist")]
     NoSuchBucket,
-    /// The bucket is being deleted. It takes writes again if it turns out not to be empty.
+    /// The bucket is being deleted. It accepts writes again if it turns out not to be empty.
     #[error("the bucket is being deleted")]
     BucketBeingDeleted,
     /// The key has no object.
@@ -21,7 +21,7 @@ pub enum EngineError {
     /// The key has no such version.
     #[error("the version does not exist")]
     NoSuchVersion,
-    /// The version asked for, or the current one, is a delete marker.
+    /// The requested version, or the current one, is a delete marker.
     #[error("the version is a delete marker")]
     IsDeleteMarker {
         /// The version that is a delete marker.
@@ -51,7 +51,7 @@ pub enum EngineError {
         #[serde(with = "header")]
         condition: Header,
     },
-    /// After the request was allowed, the object got another access control list, or another version took its place.
+    /// The object's ACL or current version changed after the request was authorized.
     #[error("the object changed after the request was authorized")]
     ConcurrentUpdate,
     /// A part that CompleteMultipartUpload names was never uploaded, or its ETag or checksum differs.
@@ -69,7 +69,8 @@ pub enum EngineError {
     /// Another core owns the placement group. The call was not run.
     #[error("another core owns the placement group")]
     WrongShard,
-    /// The core that owns the placement group has ended. It is unknown whether the call took effect.
+    /// The core that owns the placement group has stopped. It is unknown whether the call took
+    /// effect.
     #[error("the core or node that owns the placement group is unreachable")]
     Unreachable,
     /// The store refused or failed.
@@ -80,7 +81,7 @@ pub enum EngineError {
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
 pub type Header = &'static str;
 
-/// The header of a condition on its way to another node.
+/// Serializes the header of a condition, for sending to another node.
 mod header {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -96,7 +97,7 @@ mod header {
 }
 
 impl EngineError {
-    /// The class of the error, which says what can be done about it.
+    /// The class of the error, which determines how the caller should react.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {

@@ -1,5 +1,5 @@
-//! Storage events: one per committed change, emitted after the commit is durable. Notifications, replication
-//! and the change feed will read them; today's sinks count, discard or collect them.
+//! Storage events: one per committed change, emitted once the change is durable. The server counts
+//! them for its metrics, and the simulator checks them.
 
 use std::{
     cell::{Cell, RefCell},
@@ -122,7 +122,8 @@ impl EventKind {
     }
 }
 
-/// Where a core's events go. Called on that core, after durability, in commit order per PG; it must not block.
+/// Receives the events of one core. It is called on that core once a change is durable, in commit
+/// order per PG, and must not block.
 pub trait EventSink {
     /// Receives one event.
     fn emit(&self, event: StorageEvent);

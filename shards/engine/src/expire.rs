@@ -1,7 +1,8 @@
-//! Versions removed because a lifecycle rule of their bucket says so.
+//! Removes versions that lifecycle rules have expired.
 //!
-//! Invariant: a version is removed only while it still has the standing that the rule saw: a write or a deletion in between
-//! wins. A lock protects a version from rules as from clients. Runs on the owner core.
+//! Invariant: a version is removed only if it is still in the state that the rule saw, so a
+//! concurrent write or deletion wins. Object Lock protects a version from rules as it does from
+//! clients. Runs on the owner core.
 
 use serde::{Deserialize, Serialize};
 use stria_env::Env;
@@ -17,28 +18,29 @@ use crate::{
     versions::StableRow,
 };
 
-/// Removes a version that a lifecycle rule expires, or covers it with a delete marker. Answers false when the version's
-/// standing changed in the meantime.
+/// Removes an expired version or covers it with a delete marker. Returns false if the version's
+/// state has changed meanwhile.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Expire {
     /// The object key, with its bucket and PG.
     pub locator: ObjectLocator,
     /// The version to remove, as a listing showed it.
     pub version: Version,
-    /// Where the version stood among those of its key when the rule was applied.
+    /// The state of the version when the rule was evaluated.
     pub state: VersionState,
     /// The bucket's versioning.
     pub mode: Versioning,
 }
 
-/// Where a version stands among the versions of its key.
+/// The state of a version relative to the other versions of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VersionState {
-    /// The current version: it is covered with a delete marker, or removed for good in a bucket without versions.
+    /// The current version. It is covered with a delete marker, or removed permanently in an
+    /// unversioned bucket.
     Current,
-    /// A version with a newer one: it is removed for good.
+    /// A version with a newer one: it is removed permanently.
     Noncurrent,
-    /// A delete marker that is the only version left: it is removed for good.
+    /// A delete marker that is the only version left: it is removed permanently.
     LoneDeleteMarker,
 }
 
@@ -74,7 +76,7 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    /// Whether the version still stands among those of its key as the lifecycle rule saw it.
+    /// Whether the version is still in the state that the lifecycle rule saw.
     async fn has_state(
         &self,
         locator: &ObjectLocator,
@@ -98,7 +100,7 @@ impl<E: Env> Engine<E> {
         })
     }
 
-    /// Removes the object of a key without versions; false when a write came in between.
+    /// Removes the object of a key without versions; false when a write intervened.
     async fn remove_plain(
         &self,
         locator: &ObjectLocator,

@@ -27,8 +27,9 @@ pub mod kind {
     pub const PART: u8 = 4;
 }
 
-/// Id of a multipart upload: the stamp of its beginning, then random bits, so that the ids of one key sort by the time at which
-/// the uploads began. Once the upload is completed, its parts keep the id.
+/// Id of a multipart upload: the timestamp of its beginning, then random bits, so that the ids of
+/// one key sort by the time at which the uploads began. Once the upload is completed, its parts
+/// keep the id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UploadId(pub u128);
 
@@ -65,7 +66,8 @@ pub fn version(bucket: BucketId, key: &[u8], id: VersionId) -> Box<[u8]> {
     row.into_boxed_slice()
 }
 
-/// The least row key that a version of `key` or of a later key can have; of `key`, only versions older than `after` count.
+/// The smallest row key for versions of `key` or later keys. Versions of `key` itself start after
+/// (are older than) `after`.
 #[must_use]
 pub fn versions_from(bucket: BucketId, key: &[u8], after: Option<VersionId>) -> Box<[u8]> {
     let mut row = start(bucket, kind::VERSION, key.len() + 19);
@@ -103,7 +105,8 @@ pub fn upload(bucket: BucketId, key: &[u8], id: UploadId) -> Box<[u8]> {
     row.into_boxed_slice()
 }
 
-/// The least row key that an upload of `key` or of a later key can have; of `key`, only uploads with an id above `after` count.
+/// The smallest row key for uploads of `key` or later keys. Uploads of `key` itself start above the
+/// id `after`.
 #[must_use]
 pub fn upload_from(bucket: BucketId, key: &[u8], after: Option<UploadId>) -> Box<[u8]> {
     let mut row = start(bucket, kind::UPLOAD, key.len() + 19);

@@ -1,9 +1,9 @@
-//! Objects, multipart uploads and listings of the PGs one core owns.
+//! Objects, multipart uploads and listings for the PGs that one core owns.
 //!
-//! Invariant: a row is judged, sequenced and published on its owner core only, and nothing is visible
-//! before it is durable at the promised level (the store below guarantees the second half).
-//! Deliberately absent: HTTP, XML, signatures, sockets, other cores. A call arrives as a plain value
-//! (`calls`), from this core or over a message ring; the engine cannot tell which.
+//! Invariant: a write is checked, sequenced and published only on its owner core, and the store
+//! makes it visible only once it is as durable as promised. This crate knows nothing of HTTP, XML,
+//! signatures, sockets or other cores. Each operation arrives as a plain value (see `calls`), and
+//! the engine cannot tell whether it came from this core or another.
 
 pub mod cache;
 pub mod calls;

@@ -1,7 +1,7 @@
 //! Listing the objects of the PGs this core owns: roll-up in each PG, k-way merge over them.
 //!
 //! Invariant: the page is a prefix, in byte order, of what the core's PGs hold above the marker; an
-//! entry appears once even when its common prefix lies in several PGs. Runs on the owner core; the
+//! entry appears once even when its common prefix is in several PGs. Runs on the owner core; the
 //! accepting core merges the pages of all cores with [`merge`].
 
 use serde::{Deserialize, Serialize};
@@ -27,8 +27,8 @@ pub struct ListQuery {
     pub prefix: Box<[u8]>,
     /// Keys that have this text after the prefix are rolled up to a common prefix; empty means no roll-up.
     pub delimiter: Box<[u8]>,
-    /// Only entries above this key or common prefix are listed; `None` for all. After a common prefix, all keys with
-    /// the prefix are passed over.
+    /// Only entries above this key or common prefix are listed; `None` for all. After a common
+    /// prefix, all keys with the prefix are skipped.
     pub after: Option<Box<[u8]>>,
     /// The largest number of entries that the page may have.
     pub entries_max: usize,
@@ -39,7 +39,7 @@ pub struct ListQuery {
 pub struct ListEntry {
     /// The key or common prefix.
     pub key: Box<[u8]>,
-    /// What the listing shows of the object; `None` for a common prefix.
+    /// The listed attributes of the object, or `None` for a common prefix.
     pub head: Option<RowHead>,
     /// Canonical id of the object's owner; empty for the bucket's owner.
     pub owner: Box<[u8]>,
@@ -60,8 +60,8 @@ pub trait RowScan {
     fn is_resident(&self, pg: PgId) -> bool;
 }
 
-/// Number of entries that a listing reads from each of `pgs` PGs before the merge asks for more: what an even spread needs plus
-/// one standard deviation. A row read in vain costs a cache miss and a copy, a second scan one seek.
+/// The number of entries to read initially from each of `pgs` PGs: an even share plus one standard
+/// deviation. An unneeded row costs a cache miss and a copy, whereas a second scan costs a seek.
 fn batch_entries(entries_max: usize, pgs: usize) -> usize {
     let mean = entries_max / pgs.max(1);
     mean + mean.isqrt() + 4
@@ -215,9 +215,9 @@ async fn fill(
     Ok(())
 }
 
-/// Scans a PG until the batch is full, a key rolls up (then the scan goes on after the whole common prefix, so that a
-/// folder of a million keys costs one seek), or the prefix ends. Returns where the next scan starts; `None` when the PG
-/// is exhausted.
+/// Scans a PG until the batch is full, a key rolls up (then the scan continues after the whole
+/// common prefix, so that a folder of a million keys costs one seek), or the prefix ends. Returns
+/// where the next scan starts; `None` when the PG is exhausted.
 async fn fill_to_next_prefix(
     rows: &impl RowScan,
     bucket: BucketId,

@@ -28,7 +28,7 @@ impl RowScan for Rows {
         Ok(())
     }
 
-    /// Half of the PGs count as not in memory, so that the listing reads them at the same time.
+    /// Half of the PGs are reported as paged, so that the listing reads them concurrently.
     fn is_resident(&self, pg: PgId) -> bool {
         pg.0.is_multiple_of(2)
     }

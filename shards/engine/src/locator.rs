@@ -1,4 +1,4 @@
-//! Names of objects and uploads, as calls bring them.
+//! Locators, which identify the object or upload that a call refers to.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

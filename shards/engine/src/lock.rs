@@ -1,7 +1,8 @@
-//! Object locks: a retention keeps a version until a date, a legal hold until a caller lifts it.
+//! Object Lock. A retention protects a version until a date, and a legal hold protects it until the
+//! hold is lifted.
 //!
-//! Invariant: the owner core judges removal and change against the row that it is about to replace, so no request slips in
-//! between. Source: S3 user guide, "Object Lock".
+//! Invariant: the owner core checks the lock on the very row that it is about to replace, so no
+//! other request can intervene. Source: S3 user guide, "Object Lock".
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,8 @@ pub struct Retention {
 pub struct Lock {
     /// The retention, which keeps the version until a date; `None` when there is none.
     pub retention: Option<Retention>,
-    /// Whether there is a legal hold, which keeps the version whatever the retention says; `None` if it was never set.
+    /// Whether there is a legal hold, which protects the version regardless of its retention.
+    /// `None` if it was never set.
     pub hold: Option<bool>,
 }
 
@@ -44,8 +46,9 @@ impl Lock {
         retained || self.hold == Some(true)
     }
 
-    /// Whether the retention may become `new` now. The end of a retention may always be put off in the same mode; any other
-    /// change is allowed only when the old retention does not keep the version, as [`Lock::prevents_removal`] judges it.
+    /// Whether the retention may be changed to `new`. Extending it in the same mode is always
+    /// allowed. Any other change requires that the old retention does not protect the version, as
+    /// defined by [`Lock::prevents_removal`].
     #[must_use]
     pub fn allows_retention(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
         let Some(old) = self.retention else { return true };
@@ -112,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_a_version() {
+    fn retention_and_legal_hold_prevent_removal() {
         for (retention, hold, bypass, prevents_removal) in [
             (None, None, false, false),
             (None, Some(true), true, true),
@@ -130,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_grows_and_shrinks_only_for_who_may() {
+    fn shortening_a_retention_requires_bypass() {
         for (old, new, freely, with_leave) in [
             (None, until(true, 20), true, true),
             (until(false, 20), until(false, 21), true, true),

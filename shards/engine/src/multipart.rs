@@ -1,5 +1,5 @@
-//! Multipart uploads. All rows of one upload lie in the PG of the final key, so Complete and Abort are
-//! one record each.
+//! Multipart uploads. All rows of one upload are in the PG of the final key, so Complete and Abort
+//! are one record each.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -27,8 +27,8 @@ impl<E: Env> Engine<E> {
         let CreateUpload { locator, random, mut meta } = call;
         let _in_flight = self.begin_write(locator.bucket)?;
         self.admit_row()?;
-        // An upload's id begins with a stamp, so ids sort by the time at which the uploads began: listings show them in
-        // this order.
+        // An upload's id begins with a timestamp, so ids sort by the time at which the uploads
+        // began: listings show them in this order.
         let id = UploadId(u128::from(self.0.store.next_hlc().0) << 64 | u128::from(random));
         meta.modified_ms = self.0.store.wall_ms();
         let key = keys::upload(locator.bucket, &locator.key, id);
@@ -52,7 +52,8 @@ impl<E: Env> Engine<E> {
         let _held = self.0.store.resolve(upload.locator.pg, &[&key]).await?;
         let newest = self.newest(upload.locator.pg, &key)?;
         if let (None, Some(ticket)) = (&newest.meta, newest.pending) {
-            // The upload row's deletion is pending: a client that hears "no such upload" must find the completed object.
+            // The upload row's deletion is pending. Wait for it, because a client that gets
+            // `NoSuchUpload` must be able to find the completed object.
             ticket.wait().await?;
         }
         newest.meta.ok_or(EngineError::NoSuchUpload)
@@ -184,7 +185,7 @@ impl<E: Env> Engine<E> {
         let (hlc, retired) = loop {
             let mut current = self.current_of(locator, mode).await?;
             let Some(upload) = self.newest(locator.pg, &upload_key)?.meta else {
-                // Another Complete or an Abort of the same upload had its turn first.
+                // A concurrent Complete or Abort of the same upload finished first.
                 return self.completed_before(locator, id, &meta).await;
             };
             condition.evaluate_for_upload(&upload, current.as_ref().map(|row| &row.meta))?;
@@ -207,8 +208,8 @@ impl<E: Env> Engine<E> {
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version })
     }
 
-    /// Answers a repeated Complete, which finds no upload row. If the key's object is the one that the first Complete
-    /// made, it gets the same answer as the first one.
+    /// Handles a retried Complete, which finds no upload row. If the key still has the object that
+    /// the first attempt created, the retry gets the same result.
     async fn completed_before(
         &self,
         locator: &ObjectLocator,
@@ -310,7 +311,7 @@ impl<E: Env> Engine<E> {
     ) -> Result<Vec<UploadEntry>, EngineError> {
         let from = match &call.after {
             Some((key, Some(id))) => keys::upload_from(call.bucket, key, Some(*id)),
-            // Without an upload marker, all uploads of the marked key are passed over.
+            // Without an upload marker, all uploads of the marked key are skipped.
             Some((key, None)) => keys::upload_from(call.bucket, key, Some(UploadId(u128::MAX))),
             None => keys::upload_from(call.bucket, b"", None),
         };

@@ -76,8 +76,8 @@ impl ChecksumAlgorithm {
     }
 }
 
-/// The checksum of an object or part as its row stores it. The row of an upload has a checksum with an empty value,
-/// which says what kind of checksum the upload asks for.
+/// The stored checksum of an object or part. In an upload's row the value is empty, and the
+/// checksum only records the requested algorithm and type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredChecksum {
     /// The algorithm that computes the checksum.
@@ -88,7 +88,7 @@ pub struct StoredChecksum {
     pub value: Box<[u8]>,
 }
 
-/// S3's storage class names, stored and returned; all data lies on the same drives today.
+/// S3's storage class names, stored and returned; all data is on the same drives today.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum StorageClass {
@@ -211,7 +211,7 @@ pub struct PartRun {
     pub bytes: u64,
 }
 
-/// Where the bytes of a multipart object are: in the part rows of the upload `id`.
+/// The layout of a multipart object, whose data is in the part rows of upload `id`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartTable {
     /// Id of the upload from which the parts came.
@@ -220,12 +220,12 @@ pub struct PartTable {
     pub runs: Vec<PartRun>,
 }
 
-/// One part of an object, and where it lies in the object.
+/// One part of an object, with its offset in the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartAt {
     /// Number of the part in its upload.
     pub number: u16,
-    /// Place of the part among the object's parts, from 1.
+    /// The 1-based position of the part in the object.
     pub ordinal: u16,
     /// Offset of the part's first byte in the object.
     pub start: u64,
@@ -276,7 +276,8 @@ impl PartTable {
         None
     }
 
-    /// The part at the place `ordinal`, from 1, as GET's `partNumber` counts; `None` when the object has fewer parts.
+    /// The part at the 1-based position `ordinal`, as used by GET's `partNumber`. `None` if the
+    /// object has fewer parts.
     #[must_use]
     pub fn at_ordinal(&self, ordinal: u16) -> Option<PartAt> {
         let (mut start, mut first_ordinal) = (0u64, 1u16);
@@ -307,7 +308,8 @@ impl PartTable {
 pub struct VersionId(pub u128);
 
 impl VersionId {
-    /// The id that orders a row from before versioning among the versions of its key.
+    /// The id by which an object written before versioning was enabled is ordered among its key's
+    /// versions.
     #[must_use]
     pub fn of_plain(hlc: Hlc) -> Self {
         Self(u128::from(hlc.0) << 64)
@@ -363,7 +365,8 @@ pub struct ObjectMeta {
     pub lock: Lock,
     /// `modified_ms` of the object that the key had when this upload began, 0 for none; `None` for anything but an upload.
     pub replaces_ms: Option<u64>,
-    /// CRC64NVME of a part whose `checksum` is another one although its upload named no algorithm; `None` for anything else.
+    /// The CRC64NVME of a part that was sent with a different checksum although its upload
+    /// specified no algorithm. Otherwise `None`.
     pub crc64nvme: Option<[u8; 8]>,
     /// Name of the region that ordered the write of this row; `None` stands for the local region.
     pub home_region: Option<Box<[u8]>>,

@@ -1,5 +1,6 @@
-//! Preconditions of writes, judged on the owner core at sequencing time against the newest sequenced
-//! state. Preconditions of reads are judged on the accepting core, because reads change nothing.
+//! Write preconditions. The owner core evaluates them against the newest sequenced state when it
+//! sequences the write. Read preconditions are evaluated on the accepting core instead, because
+//! reads change nothing.
 
 use crate::{
     error::EngineError,
@@ -22,7 +23,8 @@ pub enum WriteCondition {
 }
 
 impl WriteCondition {
-    /// Judges the condition against the ETag of the key's newest object; `None` when the key has no object.
+    /// Evaluates the condition against the ETag of the key's newest object; `None` when the key has
+    /// no object.
     ///
     /// # Errors
     /// `PreconditionFailed`, or `NoSuchKey` when an object is demanded and there is none.
@@ -48,10 +50,11 @@ impl WriteCondition {
         }
     }
 
-    /// Judges the condition of a CompleteMultipartUpload against the key's newest object, and against the one that the
-    /// key had when the upload began: a client that looked at the key before it uploaded the parts must hear of a write
-    /// or deletion since. An object that was both written and deleted since goes unnoticed. Uploads that an earlier
-    /// release began are not checked for this, because they do not say what the key had.
+    /// Evaluates the condition of a CompleteMultipartUpload against both the key's newest object
+    /// and the object that it had when the upload began. A client that checked the key before
+    /// uploading its parts must learn of any write or deletion since. An object that was created
+    /// and deleted in between goes unnoticed. Uploads started by an earlier release skip the second
+    /// check, because they did not record the key's state.
     ///
     /// # Errors
     /// The errors of [`WriteCondition::evaluate`]; `ChangedDuringUpload` when the key was written or deleted since the upload

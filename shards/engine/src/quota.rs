@@ -1,8 +1,8 @@
-//! Room for writes in buckets with quotas, on the core that owns their rows.
+//! Quota reservations for writes, made on the core that owns the written row.
 //!
-//! Invariant: room is promised before a body is taken, and held until the row of the write is counted or the write has failed,
-//! whichever core the request came to. Between the last look at a key and its change the room for an object is certain. Runs on
-//! the owner core.
+//! Invariant: quota is reserved before a body is received, whichever core accepted the request. The
+//! reservation is held until the row is counted or the write has failed. The object count is
+//! secured between the last check of the key and its change. Runs on the owner core.
 
 use serde::{Deserialize, Serialize};
 use std::{cell::RefMut, sync::Arc};
@@ -18,72 +18,73 @@ use crate::{
     quota_account::QuotaAccount,
 };
 
-/// Names the room that a write was promised. Unique on its core, and never used again.
+/// Identifies a quota reservation. It is unique on its core and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationId(pub u64);
 
-/// Promises a write room under the quotas of its bucket, or more room to a write that has some.
+/// Reserves quota for a write, or extends an existing reservation.
 #[derive(Clone, Debug)]
 pub struct ReserveQuota {
     /// The object key, with its bucket and PG.
     pub locator: ObjectLocator,
-    /// What the write will add. Room for an object is needed only while the key has none.
+    /// The amount that the write will add. An object is reserved only if the key has none.
     pub amount: Amount,
-    /// The room that is to grow; `None` for a write that has none yet.
+    /// The reservation to extend, or `None` for a new one.
     pub reservation: Option<ReservationId>,
 }
 
-/// The answer to [`ReserveQuota`].
+/// The result of [`ReserveQuota`].
 #[derive(Debug)]
 pub enum ReserveOutcome {
     /// The bucket has no quota.
     Unlimited,
-    /// The write has room: its call names it, or else [`ReleaseQuota`] gives it back.
+    /// The quota is reserved. Pass the id to the write, or release it with [`ReleaseQuota`].
     Reserved(ReservationId),
-    /// This core's part of a quota is used up.
+    /// This core's allotment of a quota is exhausted.
     Exhausted(QuotaShortage),
 }
 
-/// A quota of which a core needs more than it has.
+/// Describes a quota for which a core needs a larger allotment.
 #[derive(Clone, Debug)]
 pub struct QuotaShortage {
-    /// ARN of what has the quota.
+    /// The ARN of the bucket, user or account that has the quota.
     pub quota: Arc<str>,
-    /// The limit of the quota, as the core knows it.
+    /// The limit of the quota as known to the core.
     pub limit: Amount,
-    /// What the write needs.
+    /// The amount that the write needs.
     pub needed: Amount,
 }
 
-/// Gives the room of a write back that will not come. Nobody waits for the answer.
+/// Releases the quota reservation of an aborted write. The caller does not wait for the result.
 #[derive(Clone, Debug)]
 pub struct ReleaseQuota {
-    /// The room to give back.
+    /// The reservation to release.
     pub reservation: ReservationId,
 }
 
-/// Keeps the called core from taking more of a quota until [`SetAllotment`]. Answers how much is taken there, or `None` when the core
-/// knows another limit.
+/// Stops new reservations under a quota on the called core until [`SetAllotment`]. Returns the
+/// amount used and reserved there, or `None` if the core has a different limit.
 #[derive(Clone, Debug)]
 pub struct FreezeAllotment {
-    /// ARN of what has the quota.
+    /// The ARN of the bucket, user or account that has the quota.
     pub quota: Arc<str>,
     /// The limit of the quota.
     pub limit: Amount,
 }
 
-/// Sets how much of a quota the called core may take.
+/// Sets the called core's allotment of a quota.
 #[derive(Clone, Debug)]
 pub struct SetAllotment {
-    /// ARN of what has the quota.
+    /// The ARN of the bucket, user or account that has the quota.
     pub quota: Arc<str>,
-    /// The limit of which the ceiling is a part: a core that knows another one does not take it.
+    /// The limit from which the allotment was computed. A core with a different limit ignores the
+    /// call.
     pub limit: Amount,
-    /// What the core may take, with what it has.
+    /// The new allotment, including the core's current usage.
     pub allotment: Amount,
 }
 
-/// Asks what each bucket has on the called core.
+/// Returns the usage of each bucket on the called core.
 #[derive(Clone, Debug)]
 pub struct GetBucketUsage;
 
@@ -91,18 +92,19 @@ impl CallOutput for Option<Amount> {}
 
 impl CallOutput for Vec<BucketUsage> {}
 
-/// A write that was sequenced or is about to be, with its room if its bucket has quotas. Dropping it gives the room back, so it
-/// is dropped once the row is counted or the write has failed.
+/// Holds the quota reservation, if any, of a write that is being sequenced. Drop it once the row is
+/// counted or the write has failed, which releases the reservation.
 pub(crate) struct ReservationGuard<'a, E: Env> {
     engine: &'a Engine<E>,
     reservation: Option<ReservationId>,
 }
 
 impl<E: Env> ReservationGuard<'_, E> {
-    /// To be called just before the write is sequenced. `is_new` says whether it adds an object.
+    /// Call this just before sequencing the write. `is_new` is whether the write adds an object.
     ///
     /// # Errors
-    /// `ConcurrentUpdate` when the key had an object as the write was promised room, has none now, and there is no room for one.
+    /// `ConcurrentUpdate` if the key's object was deleted after the reservation was made and the
+    /// quota allows no further object.
     pub fn claim(&self, is_new: bool) -> Result<(), EngineError> {
         match self.reservation {
             Some(reservation) if is_new && !self.engine.quota_account().claim_object(reservation) => {
@@ -122,7 +124,7 @@ impl<E: Env> Drop for ReservationGuard<'_, E> {
 }
 
 impl<E: Env> Engine<E> {
-    /// Takes the quotas of a new snapshot of the buckets and accounts.
+    /// Applies the quotas of a new metadata snapshot.
     pub fn set_quotas(&self, quotas: &Arc<Quotas>) {
         let mut quota_account = self.0.quota_account.borrow_mut();
         quota_account.set_quotas(quotas);
@@ -131,13 +133,13 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    /// Whether writes to the bucket need room.
+    /// Whether writes to the bucket need a quota reservation.
     #[must_use]
     pub fn has_quota(&self, bucket: BucketId) -> bool {
         self.0.quota_account.borrow().has_quota(bucket)
     }
 
-    /// The ledger with the rows as they are now.
+    /// The quota account, updated with the current row counts.
     fn quota_account(&self) -> RefMut<'_, QuotaAccount> {
         let (mut quota_account, store) = (self.0.quota_account.borrow_mut(), &self.0.store);
         if quota_account.is_stale {
@@ -150,7 +152,7 @@ impl<E: Env> Engine<E> {
         quota_account
     }
 
-    /// Begins a write with the room that it was promised, if any.
+    /// Starts a write under its quota reservation, if it has one.
     pub(crate) fn begin_reserved_write(&self, reservation: Option<ReservationId>) -> ReservationGuard<'_, E> {
         if let Some(reservation) = reservation {
             self.0.quota_account.borrow_mut().begin(reservation);

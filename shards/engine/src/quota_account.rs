@@ -1,12 +1,16 @@
-//! One core's part in the quotas: what its rows take, what is promised to writes, and how far the core may go.
+//! Quota accounting on one core: its usage, its reservations and its allotment.
 //!
-//! The core that owns a quota gives every core a ceiling, a part of the limit. A write may begin while what its bucket has on
-//! this core, what other writes were promised and the write itself stay below the ceilings. So most writes ask nobody, and a
-//! deletion makes room where it happens. A core that runs short asks for more: then no core takes anything until all have said
-//! what they have ([`QuotaAccount::freeze_allotment`]), and the limit is divided anew ([`divide_quota`], [`QuotaAccount::set_allotment`]).
+//! The core that coordinates a quota divides the limit into one allotment per core. A write may
+//! start if the core's usage, its existing reservations and the write itself fit into the
+//! allotment. Most writes therefore need no coordination, and a deletion frees quota on the core
+//! where it happens.
 //!
-//! Invariant: the ceilings of all cores sum up to the limit at most. Nothing here is stored: a start counts the rows. No I/O;
-//! owned by one core.
+//! A core that exhausts its allotment requests a redistribution. Every core then freezes its
+//! allotment and reports its usage ([`QuotaAccount::freeze_allotment`]), and the coordinator
+//! divides the limit again ([`divide_quota`], [`QuotaAccount::set_allotment`]).
+//!
+//! Invariant: the allotments of all cores never add up to more than the limit. Nothing is stored,
+//! because startup recounts the rows. This module does no I/O. Owned by one core.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,16 +25,16 @@ use crate::{
 /// First bytes of row keys: a bucket and a kind of row.
 type Group = [u8; GROUP_BYTES];
 
-/// One core's part of one quota.
+/// One core's share of one quota.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allotment {
     /// The limit of the whole quota, `u64::MAX` for what is not limited.
     limit: Amount,
-    /// How much this core may take.
+    /// The maximum that this core may use or reserve.
     allotment: Amount,
-    /// What the rows of this core take.
+    /// The usage of this core's rows.
     used: Amount,
-    /// What writes under way were promised.
+    /// The sum of the reservations of writes in flight.
     reserved: Amount,
 }
 
@@ -41,16 +45,18 @@ impl Allotment {
 
     fn can_reserve(&self, more: Amount) -> bool {
         let (limit, allotment, next) = (self.limit, self.allotment, self.taken().plus(more));
-        // Who needs nothing of a kind is not refused because there is too much of it already.
+        // A write that needs no bytes (or no objects) is not rejected because that limit is already
+        // exceeded.
         let fits = |more, limit, allotment, next| more == 0 || limit == u64::MAX || next <= allotment;
         fits(more.bytes, limit.bytes, allotment.bytes, next.bytes)
             && fits(more.objects, limit.objects, allotment.objects, next.objects)
     }
 }
 
-/// Divides a quota among all cores, of which `taken` is taken already, and of which the core with the number `requester` needs
-/// `needed` more. Returns the new ceilings: each core gets what it has, and an equal part of the rest. The flag is false when the
-/// limit does not leave as much as `needed`; the rest is divided all the same, for writes that need less.
+/// Divides a quota among all cores, and returns their new allotments. Each core gets its current
+/// usage `taken` plus an equal share of the remainder, after `needed` is set aside for core
+/// `requester`. The flag is false if `needed` does not fit; the remainder is then still divided,
+/// for smaller writes.
 #[must_use]
 pub fn divide_quota(
     limit: Amount,
@@ -64,7 +70,8 @@ pub fn divide_quota(
         fits(limit.bytes, all.bytes, needed.bytes) && fits(limit.objects, all.objects, needed.objects);
     let needed = if is_enough { needed } else { Amount::default() };
     let next = all.plus(needed);
-    // Where more than the limit is there already, nobody may take any, also not where something is deleted.
+    // If usage already exceeds the limit, no core gets an allotment, not even one on which objects
+    // are deleted.
     let share = |limit: u64, next: u64| Some(limit.checked_sub(next)? / taken.len() as u64);
     let (bytes, objects) = (share(limit.bytes, next.bytes), share(limit.objects, next.objects));
     let allotment = |(core, taken): (usize, &Amount)| {
@@ -77,23 +84,24 @@ pub fn divide_quota(
     (taken.iter().enumerate().map(allotment).collect(), is_enough)
 }
 
-/// What a write was promised.
+/// The quota reserved for one write.
 #[derive(Debug)]
 struct Reservation {
     bucket: BucketId,
     amount: Amount,
-    /// Whether the write came to be sequenced: only its end gives the room back then.
+    /// Whether the write has reached sequencing. From then on, only its completion releases the
+    /// reservation.
     is_writing: bool,
 }
 
-/// The part that one core has in all quotas.
+/// One core's share of all quotas.
 #[derive(Default)]
 pub(crate) struct QuotaAccount {
     quotas: Arc<Quotas>,
     allotments: BTreeMap<Arc<str>, Allotment>,
-    /// What each group of rows of a bucket with quotas had when it was last counted.
+    /// The last counted usage of each key prefix, for buckets that have quotas.
     counted: BTreeMap<Group, Amount>,
-    /// Promises by their ids.
+    /// The open reservations, by id.
     reservations: FixedMap<u64, Reservation>,
     next_reservation_id: u64,
     /// Whether the quotas are new, and the rows are still to be counted for them.
@@ -101,7 +109,7 @@ pub(crate) struct QuotaAccount {
 }
 
 impl QuotaAccount {
-    /// Takes other quotas. The rows have to be counted before the next promise.
+    /// Replaces the quotas. The rows must be recounted before the next reservation.
     pub fn set_quotas(&mut self, quotas: &Arc<Quotas>) {
         if !Arc::ptr_eq(&self.quotas, quotas) {
             self.quotas = quotas.clone();
@@ -123,7 +131,8 @@ impl QuotaAccount {
         names.filter_map(|name| self.quotas.limits.get(name)).any(|limit| limit.objects != u64::MAX)
     }
 
-    /// Counts all rows for new quotas. Where the limit is another one than before, the core has to ask for its part anew.
+    /// Recounts all rows for new quotas. If a limit has changed, the core must request a new
+    /// allotment.
     pub fn recount(&mut self, sums: Vec<(Group, PrefixUsage)>) {
         let before = std::mem::take(&mut self.allotments);
         for (name, limit) in &self.quotas.limits {
@@ -157,7 +166,7 @@ impl QuotaAccount {
         }
     }
 
-    /// Promises room to a write in a bucket.
+    /// Reserves quota for a write to a bucket.
     pub fn reserve(&mut self, bucket: BucketId, amount: Amount) -> ReserveOutcome {
         if !self.has_quota(bucket) {
             return ReserveOutcome::Unlimited;
@@ -170,7 +179,7 @@ impl QuotaAccount {
         ReserveOutcome::Reserved(ReservationId(self.next_reservation_id))
     }
 
-    /// Promises `more` to a write that has room already.
+    /// Adds `more` to an existing reservation.
     pub fn extend_reservation(&mut self, id: ReservationId, more: Amount) -> ReserveOutcome {
         let Some(bucket) = self.reservations.get(&id.0).map(|reservation| reservation.bucket) else {
             return ReserveOutcome::Unlimited;
@@ -195,7 +204,8 @@ impl QuotaAccount {
         Ok(())
     }
 
-    /// Sees to it that a write has room for one object. Most have: only a key that lost its object after the promise needs more.
+    /// Ensures that a reservation covers one object. It usually does, unless the key's object was
+    /// deleted after the reservation was made.
     pub fn claim_object(&mut self, id: ReservationId) -> bool {
         let has_one = self.reservations.get(&id.0).is_none_or(|reservation| reservation.amount.objects > 0);
         has_one
@@ -205,21 +215,21 @@ impl QuotaAccount {
             )
     }
 
-    /// Notes that a write came to be sequenced.
+    /// Records that a write has reached sequencing.
     pub fn begin(&mut self, id: ReservationId) {
         if let Some(reservation) = self.reservations.get_mut(&id.0) {
             reservation.is_writing = true;
         }
     }
 
-    /// Gives the room of a write back that will not come any more.
+    /// Releases the reservation of an aborted write.
     pub fn release_quota(&mut self, id: ReservationId) {
         if self.reservations.get(&id.0).is_some_and(|reservation| !reservation.is_writing) {
             self.end(id);
         }
     }
 
-    /// Gives the room of a write back whose row is counted, or that failed.
+    /// Releases the reservation of a write that has failed or whose row is now counted.
     pub fn end(&mut self, id: ReservationId) {
         let Some(reservation) = self.reservations.remove(&id.0) else { return };
         for name in self.quotas.of_bucket.get(&reservation.bucket).into_iter().flatten() {
@@ -229,14 +239,15 @@ impl QuotaAccount {
         }
     }
 
-    /// Takes no more of a quota until [`QuotaAccount::set_allotment`], and says what is taken; `None` when this core knows another limit of it.
+    /// Stops new reservations under a quota until [`QuotaAccount::set_allotment`], and returns the
+    /// amount used and reserved. Returns `None` if this core has a different limit.
     pub fn freeze_allotment(&mut self, quota: &str, limit: Amount) -> Option<Amount> {
         let part = self.allotments.get_mut(quota).filter(|part| part.limit == limit)?;
         part.allotment = Amount::default();
         Some(part.taken())
     }
 
-    /// Sets the ceiling of a quota, unless this core knows another limit of it by now.
+    /// Sets this core's allotment of a quota, unless its limit has changed meanwhile.
     pub fn set_allotment(&mut self, quota: &str, limit: Amount, allotment: Amount) {
         if let Some(part) = self.allotments.get_mut(quota).filter(|part| part.limit == limit) {
             part.allotment = allotment;

@@ -1,4 +1,4 @@
-//! Calls that change nothing: lookups, part lookups, listings of objects.
+//! Read-only calls: object lookups, part lookups and object listings.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -149,7 +149,8 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    /// Why a key has no current row: it has no object at all, or its newest version is a delete marker.
+    /// The error for a key without a current row: either it has no object, or its newest version is
+    /// a delete marker.
     pub(crate) async fn no_current_error(&self, locator: &ObjectLocator) -> Result<EngineError, EngineError> {
         Ok(match self.newest_version(locator, None).await? {
             Some((id, head)) if head.is_delete_marker => EngineError::IsDeleteMarker {
@@ -187,7 +188,8 @@ impl<E: Env> Engine<E> {
         Ok(FoundPart { meta: seen.meta, body })
     }
 
-    /// Finds and pins a body that a row here names. The row may be too new to be visible, but its body is on stable media.
+    /// Finds and pins a body that a local row references. The row may not be visible yet, but its
+    /// body is durable.
     pub(crate) async fn find_copy(&self, call: FindCopy) -> Result<Option<Arc<ExtentBody>>, EngineError> {
         let store = &self.0.store;
         let wanted = |row: Option<RowView<'_>>| match row?.body() {

@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl MetadataChange {
-    /// Whether the row changed since the request was allowed: it has another access control list, or is another version.
+    /// Whether the row's ACL or version has changed since the request was authorized.
     fn is_stale(&self, row: &StableRow) -> bool {
         match self {
             Self::Tags { authorized_acl, .. }

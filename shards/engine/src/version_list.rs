@@ -31,8 +31,8 @@ pub struct VersionQuery {
     pub prefix: Box<[u8]>,
     /// Keys that have this text after the prefix are rolled up to a common prefix; empty means no roll-up.
     pub delimiter: Box<[u8]>,
-    /// Only entries above this key are listed and, if there is a version id, the versions of this key that are older than it. A
-    /// common prefix equal to the key is passed over.
+    /// Only entries above this key are listed and, if there is a version id, the versions of this
+    /// key that are older than it. A common prefix equal to the key is skipped.
     pub after: Option<(Box<[u8]>, Option<VersionId>)>,
     /// The largest number of entries that the page may have.
     pub entries_max: usize,
@@ -136,7 +136,8 @@ impl<E: Env> Engine<E> {
         Ok((page, more))
     }
 
-    /// Whether the entry is the newest version of its key, judged by the rows: for a page that begins in the middle of a key.
+    /// Reads the rows to determine whether an entry is the newest version of its key. This is
+    /// needed when a page starts in the middle of a key.
     async fn is_latest(&self, pg: PgId, bucket: BucketId, entry: &VersionEntry) -> Result<bool, EngineError> {
         let Some((id, head)) = &entry.version else { return Ok(false) };
         let locator =
@@ -174,7 +175,7 @@ impl<E: Env> Engine<E> {
     }
 }
 
-/// What the scans of one kind of row have found for a page.
+/// The entries that the scans of one kind of row have collected for a page.
 struct Found<'a> {
     query: &'a VersionQuery,
     rows: &'a Rows,
@@ -186,7 +187,7 @@ struct Found<'a> {
 impl<'a> Found<'a> {
     fn new(query: &'a VersionQuery, rows: &'a Rows) -> Self {
         let first = match &query.after {
-            // Versions that the page before had are passed over at once.
+            // Skip the versions that the previous page returned.
             Some((key, Some(id))) if !rows.is_plain && **key >= *query.prefix => {
                 keys::versions_from(rows.bucket, key, Some(*id))
             }
@@ -195,7 +196,7 @@ impl<'a> Found<'a> {
         Self { query, rows, page: Vec::new(), next: Some(first) }
     }
 
-    /// Adds the entry of a row, unless it is none of the page's. `Break` ends the scan.
+    /// Adds a row's entry if it belongs on the page. `Break` ends the scan.
     fn add(&mut self, row_key: &[u8], hlc: Hlc, meta: &[u8]) -> ControlFlow<()> {
         let (query, rows) = (self.query, self.rows);
         let Some(head) = decode_head(meta) else { return ControlFlow::Continue(()) };
@@ -205,8 +206,9 @@ impl<'a> Found<'a> {
             return ControlFlow::Break(());
         }
         let end = common_prefix(&key, &query.prefix, &query.delimiter);
-        // The row of a key with versions is left out, because the versions have rows of their own. It is not
-        // left out when it rolls up to a common prefix, so that one seek passes over all keys with the prefix.
+        // The row of a key with versions is omitted, because the versions have rows of their own.
+        // It is not omitted when it rolls up to a common prefix, so that one seek skips all keys
+        // with the prefix.
         if rows.is_plain && head.is_versioned && end.is_none() {
             return ControlFlow::Continue(());
         }
@@ -231,7 +233,8 @@ impl<'a> Found<'a> {
             self.page.push(entry);
         }
         match after {
-            // The scan goes on after the common prefix. That costs one seek, however many keys have the prefix.
+            // The scan continues after the common prefix. That costs one seek, however many keys
+            // have the prefix.
             Some(after) => {
                 self.next = after.map(|after| rows.first(&after));
                 ControlFlow::Break(())
@@ -280,7 +283,7 @@ mod tests {
         object::{ObjectMeta, Version},
     };
 
-    /// A former bug: every row of a folder was read when its keys had versions.
+    /// Regression test: every row under a common prefix was read if its keys had versions.
     #[test]
     fn one_seek_passes_over_a_folder() {
         let bucket = BucketId(5);

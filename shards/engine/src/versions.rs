@@ -41,7 +41,7 @@ pub(crate) struct StableRow {
     pub(crate) body: BodyRef,
     /// The body for the new version row, when a row from before versioning is to become one.
     moved: NewBody,
-    /// Keeps the body's extents in place until the changes that name them again are sequenced.
+    /// Keeps the body's extents in place until the changes that reference them again are sequenced.
     pub(crate) move_guard: Option<MoveGuard>,
 }
 
@@ -129,7 +129,7 @@ impl<E: Env> Engine<E> {
                 return Ok(Some(row));
             }
             row.moved = self.body_for_rewrite(&row.body).await?;
-            // A write judged before the bucket had versions may have come in between.
+            // A write that was admitted before versioning was enabled may have intervened.
             if self.is_newest(locator.pg, &row_key, row.seq) {
                 return Ok(Some(row));
             }
@@ -143,8 +143,8 @@ impl<E: Env> Engine<E> {
             .newest(pg, row_key, |row, pending| pending.is_none() && row.is_some_and(|row| row.seq == seq))
     }
 
-    /// The body for a change that writes its row again: extents stay where they are, an inline body is written again,
-    /// because the old frame may be cleaned away.
+    /// The body for a change that writes its row again: extents stay where they are, an inline body
+    /// is written again, because the old frame may be compacted away.
     pub(crate) async fn body_for_rewrite(&self, body: &BodyRef) -> Result<NewBody, EngineError> {
         Ok(match body {
             BodyRef::None => NewBody::None,
@@ -221,7 +221,7 @@ impl<E: Env> Engine<E> {
         self.0.store.row(locator.pg, &row_key, |row| row.map(decode_row).transpose())
     }
 
-    /// Makes a stamp, and a version id above every version that the key has.
+    /// Makes a timestamp, and a version id above every version that the key has.
     async fn next_version(
         &self,
         locator: &ObjectLocator,
@@ -235,8 +235,9 @@ impl<E: Env> Engine<E> {
         Ok((hlc, VersionId(drawn.max(least))))
     }
 
-    /// Prepares the old rows for a new newest version: a row from before versioning becomes a version row, or, if the new
-    /// version is `null`, the old null version is removed. Returns the metadata of the removed version.
+    /// Prepares the existing rows for a new latest version. An object from before versioning
+    /// becomes a version row. If the new version is `null`, the old null version is removed
+    /// instead, and its metadata is returned.
     async fn demote_previous_versions(
         &self,
         locator: &ObjectLocator,
@@ -271,7 +272,7 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    /// Refuses the removal of a version that its lock keeps.
+    /// Rejects the removal of a version that Object Lock protects.
     pub(crate) fn check_lock(&self, meta: &ObjectMeta, bypass: bool) -> Result<(), EngineError> {
         if meta.lock != Lock::default() && meta.lock.prevents_removal(self.0.store.wall_ms(), bypass) {
             return Err(EngineError::Locked);
@@ -279,8 +280,8 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// The changes that make `meta` the newest version of a key, with their stamp, and the metadata of the version that they
-    /// remove.
+    /// The changes that make `meta` the newest version of a key, with their timestamp, and the
+    /// metadata of the version that they remove.
     pub(crate) async fn version_changes(
         &self,
         locator: &ObjectLocator,
@@ -386,8 +387,8 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    /// Commits changes that were computed from a key's current row; `None` when that row is not the newest any more, because a
-    /// write judged before the bucket had versions came in between.
+    /// Commits changes computed from a key's current row. Returns `None` if that row is outdated,
+    /// because a write admitted before versioning was enabled has intervened.
     pub(crate) async fn commit_on(
         &self,
         locator: &ObjectLocator,
@@ -406,7 +407,7 @@ impl<E: Env> Engine<E> {
         Ok(Some(self.0.store.commit(locator.pg, changes)?))
     }
 
-    /// Covers the key with a delete marker that belongs to `owner`; `None` when a write came in between.
+    /// Covers the key with a delete marker that belongs to `owner`; `None` when a write intervened.
     pub(crate) async fn put_marker(
         &self,
         locator: &ObjectLocator,
@@ -429,8 +430,8 @@ impl<E: Env> Engine<E> {
         Ok(Some(Deleted { existed, version: meta.version, is_delete_marker: true }))
     }
 
-    /// Removes one version of a key for good. If it was the newest, the next older one becomes current. `None` when a write
-    /// came in between.
+    /// Removes one version of a key permanently. If it was the newest, the next older one becomes
+    /// current. `None` when a write intervened.
     pub(crate) async fn remove_version(
         &self,
         locator: &ObjectLocator,

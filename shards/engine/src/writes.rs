@@ -24,7 +24,7 @@ use crate::{
     reads::decode_row,
 };
 
-/// The newest sequenced state of a key and, while it is not yet durable, what to wait for.
+/// The newest sequenced state of a key, with a ticket to wait on if it is not yet durable.
 pub(crate) struct Newest {
     pub(crate) meta: Option<ObjectMeta>,
     pub(crate) pending: Option<Ticket>,
@@ -38,22 +38,22 @@ impl<E: Env> Engine<E> {
         })
     }
 
-    /// When a change with this stamp was made, for clients: milliseconds since 1970. As long as the clocks of nodes differ by minutes at most, no
-    /// change of a key is older than the one before.
+    /// The Last-Modified time for a change with this timestamp, in milliseconds since 1970. It
+    /// never decreases for a key, provided that node clocks differ by no more than minutes.
     pub(crate) fn modified_ms(&self, hlc: Hlc) -> u64 {
         const AHEAD_MS_MAX: u64 = 900_000;
         let now_ms = self.0.store.wall_ms();
         if hlc.wall_ms() <= now_ms + AHEAD_MS_MAX { hlc.wall_ms() } else { now_ms }
     }
 
-    /// Judges `condition` against the newest state of a key.
+    /// Evaluates `condition` against the newest state of a key.
     pub(crate) async fn evaluate(newest: &mut Newest, condition: WriteCondition) -> Result<(), EngineError> {
         let verdict = condition.evaluate(newest.meta.as_ref().map(|meta| meta.etag));
         Self::durable(newest, verdict).await
     }
 
-    /// Returns `verdict`, which was reached by `newest`. A refusal waits until the write that caused it is durable: the client
-    /// must find that write after any crash.
+    /// Returns `verdict`, which was computed from `newest`. A rejection first waits until the
+    /// conflicting write is durable, because the client must find that write even after a crash.
     pub(crate) async fn durable(
         newest: &mut Newest,
         verdict: Result<(), EngineError>,
@@ -124,13 +124,14 @@ impl<E: Env> Engine<E> {
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
 
-    /// Refuses to replace or remove a locked object as one without versions. The bucket has versions then, which this core did not know when the call began.
+    /// Rejects an unversioned overwrite or deletion of a locked object. This happens if the core
+    /// did not yet know that the bucket is versioned when the call began.
     pub(crate) fn check_removal(&self, object: Option<&ObjectMeta>) -> Result<(), EngineError> {
         object.map_or(Ok(()), |meta| self.check_lock(meta, false))
     }
 
-    /// Drops the parts of the object that `newest` says was replaced or deleted, if it had any. Not to be called for the newest version of a key that
-    /// stays as a version: its row repeats which parts that has.
+    /// Deletes the parts of the replaced or deleted object `newest`, if it has any. Do not call
+    /// this if the object survives as a noncurrent version, which still references the parts.
     pub(crate) fn retire_replaced(&self, locator: &ObjectLocator, newest: Option<&ObjectMeta>) {
         if let Some(parts) = newest.and_then(|meta| meta.parts.as_ref()) {
             self.retire_parts(locator.pg, locator.bucket, parts);
@@ -163,7 +164,8 @@ impl<E: Env> Engine<E> {
         Self::evaluate(&mut newest, condition).await?;
         self.check_removal(newest.meta.as_ref())?;
         let Some(meta) = newest.meta else {
-            // The answer "no object" must hold after a crash: wait until the deletion before this one is durable.
+            // The result "no object" must still hold after a crash, so wait until the preceding
+            // deletion is durable.
             if let Some(ticket) = newest.pending {
                 ticket.wait().await?;
             }
@@ -209,7 +211,8 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn is_empty(&self, call: IsEmpty) -> Result<bool, EngineError> {
         if call.is_final {
-            // The deletion was given up before this call came, or is not known here yet: the bucket takes writes, so no answer would be final.
+            // The deletion was aborted, or this core has not learned of it yet. The bucket accepts
+            // writes, so the result cannot be final.
             if self.bucket_state(call.bucket) == BucketState::Open {
                 return Err(EngineError::BucketBeingDeleted);
             }
@@ -234,7 +237,8 @@ impl<E: Env> Engine<E> {
         Ok(true)
     }
 
-    /// Drops all rows of a bucket that is gone. What an error or a crash leaves of them, [`Engine::sweep`] drops at the next start.
+    /// Removes all rows of a deleted bucket. After an error or a crash, [`Engine::sweep`] removes
+    /// the remainder at the next startup.
     ///
     /// # Errors
     /// When the log fails or a run cannot be read.
@@ -252,7 +256,7 @@ impl<E: Env> Engine<E> {
             });
             scan.await?;
             match self.drop_rows(pg, &dead, &|| true).await {
-                // The next primary sweeps.
+                // The next primary will sweep the remaining rows.
                 Ok(()) | Err(StoreError::RolledBack) => {}
                 Err(error) => return Err(error),
             }
@@ -260,9 +264,9 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// Drops what an interrupted deletion left: rows of buckets with a tombstone, and part rows that
-    /// belong to neither an upload nor an object. To be called once, before the first request.
-    /// Returns the highest id of a bucket that had rows.
+    /// Removes the leftovers of interrupted deletions: rows of buckets with a tombstone, and part
+    /// rows that belong to no upload or object. Call this once, before the first request. Returns
+    /// the highest id of a bucket that had rows.
     ///
     /// # Errors
     /// When the log fails or a run cannot be read.
@@ -276,8 +280,8 @@ impl<E: Env> Engine<E> {
         Ok(highest)
     }
 
-    /// Does the same as [`Engine::sweep`] for one PG, which takes no requests yet. Nothing is dropped any more when `is_wanted` says so: what looked
-    /// dead may have an owner by then.
+    /// Like [`Engine::sweep`], but for one PG that is not yet serving requests. It stops once
+    /// `is_wanted` returns false, because rows that looked orphaned may then have an owner.
     ///
     /// # Errors
     /// As [`Engine::sweep`].
@@ -334,8 +338,8 @@ impl<E: Env> Engine<E> {
         Ok(found)
     }
 
-    /// Adds the row keys of one bucket's garbage to `dead`. A row that cannot be decoded may own any part: then all parts stay,
-    /// for the release that wrote the row.
+    /// Adds the keys of one bucket's orphaned rows to `dead`. An undecodable row could own any
+    /// part, so in that case all parts are kept for the release that wrote it.
     async fn garbage_of(
         &self,
         pg: PgId,

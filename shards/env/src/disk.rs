@@ -1,5 +1,5 @@
-//! Volumes, read and written in aligned ranges of sectors. Each operation takes the buffer and gives it back,
-//! because the kernel owns it in between (io_uring).
+//! Block I/O on volumes. Each operation takes ownership of its buffer and returns it on completion,
+//! because the kernel uses it in between (io_uring).
 
 use std::{
     future::Future,
@@ -28,8 +28,8 @@ pub trait IoBuf: Deref<Target = [u8]> + DerefMut + Send + 'static {
 pub enum Durability {
     /// The device has the data; a power cut may lose or tear it until a later [`Disk::flush`] completes.
     Cached,
-    /// The data is on stable media when the write completes (FUA or DSYNC). That is true only for the range of *this* write: a
-    /// durable write makes no earlier cached write durable.
+    /// The data is durable when the write completes (FUA or DSYNC). That is true only for the range
+    /// of *this* write: a durable write makes no earlier cached write durable.
     Durable,
 }
 
@@ -79,10 +79,11 @@ pub trait Disk: Clone + 'static {
     /// Current length of the volume in bytes.
     fn len_bytes(&self) -> u64;
     /// Makes the volume at least `bytes` long, the new range reading as zeros. Storage is reserved:
-    /// later writes into it do not fail for want of space, but the first durable one may be slow until [`Disk::prepare`].
+    /// later writes into it do not fail for lack of space, but the first durable one may be slow
+    /// until [`Disk::prepare`].
     ///
     /// # Errors
-    /// `StorageFull` when there is no room, or the volume is a device of fixed size.
+    /// `StorageFull` when there is no space, or the volume is a device of fixed size.
     fn grow(&self, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
     /// Makes durable writes into `offset..offset + bytes` change no metadata from now on, which costs a write of the whole
     /// range where storage was only reserved. The old content of the range may be lost.

@@ -1,11 +1,12 @@
-//! The interface between the engine and its surroundings: everything that a core gets from outside.
+//! The `Env` trait: everything that a core needs from its environment.
 //!
-//! One type parameter `E: Env` carries the clock, randomness, task spawning, aligned buffers, the disks and the network
-//! between nodes. The real adapter sits on `stria-runtime`; the simulator implements the same traits with a
-//! fake clock and with disks and connections that fail, so the engine that is simulated is the engine that runs.
+//! One type parameter `E: Env` provides the clock, randomness, task spawning, aligned buffers,
+//! disks and the network between nodes. The Linux implementation is built on `stria-runtime`. The
+//! simulator implements the same traits with a fake clock and with faulty disks and connections, so
+//! it runs the code that ships.
 //!
-//! Invariant: code below `src/` gets time, randomness, I/O and concurrency only from here.
-//! Deliberately absent: sockets of clients (they never reach the engine), threads, files by name.
+//! Invariant: the library crates get time, randomness, I/O and concurrency only through this crate.
+//! Client sockets, threads and file paths are deliberately not part of it.
 
 pub mod disk;
 pub mod net;
@@ -19,8 +20,8 @@ pub use net::Net;
 pub use port::Port;
 use stria_base::CoreId;
 
-/// The surroundings of one core: its clocks, random bits, tasks, buffers and volumes. Cheap to clone; never leaves its
-/// core.
+/// The environment of one core: clocks, randomness, tasks, buffers and volumes. It is cheap to
+/// clone and never leaves its core.
 pub trait Env: Clone + 'static {
     /// The type of this core's aligned I/O buffers.
     type Buf: IoBuf;
@@ -43,11 +44,11 @@ pub trait Env: Clone + 'static {
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
     /// Completes after at least `ns` nanoseconds.
     fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static;
-    /// An aligned buffer with room for `bytes`, its length set to `bytes`, its contents unspecified but initialised. `None`
-    /// when this core's share of the memory budget is in use: then answer 503 SlowDown, or wait until a buffer is free again;
-    /// never allocate elsewhere.
+    /// Allocates an aligned buffer of length `bytes`, with initialized but unspecified contents.
+    /// Returns `None` if this core's buffer budget is exhausted. The caller must then respond with
+    /// 503 SlowDown or wait for a buffer, and must not allocate elsewhere.
     fn buf(&self, bytes: usize) -> Option<Self::Buf>;
-    /// Completes when buffers of this core may have come back since the call: time to ask [`Env::buf`] again. All
-    /// waiting for buffers goes through here, first come, first woken.
+    /// Completes when buffers of this core may have been freed, so that [`Env::buf`] is worth
+    /// retrying. All tasks wait for buffers here, and are woken in FIFO order.
     fn buf_returned(&self) -> impl Future<Output = ()> + 'static;
 }

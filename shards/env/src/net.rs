@@ -1,8 +1,9 @@
-//! The network between nodes, cut at frames. A link joins a core of one node with a core of another.
+//! The framed network between nodes. A link is a connection between one core of a node and one core
+//! of another node.
 //!
-//! Invariant: frames of one link arrive whole and in the order in which they were sent. A link that breaks loses
-//! frames at its end, never one in the middle. Each link has a window: bytes that its receiver has not stored yet are bounded,
-//! and then the sender waits.
+//! Invariant: the frames of a link arrive intact and in order. A broken link loses only its last
+//! frames. Each link has a flow-control window: the sender waits while too many bytes are
+//! unprocessed by the receiver.
 
 use std::{future::Future, io, net::SocketAddr};
 
@@ -18,12 +19,12 @@ pub struct Frame {
     pub kind: u16,
     /// Properties of the message.
     pub flags: u16,
-    /// Number by which an answer names its question.
+    /// The id that matches a response to its request.
     pub number: u32,
-    /// The message. A checksum protects it on its way.
+    /// The message, which the network protects with a checksum.
     pub message: Bytes,
-    /// Bytes that travel behind the message, in order, without being copied when they are large. They carry checksums of their
-    /// own.
+    /// Payload sent after the message, in order. Large payloads are not copied. They must carry
+    /// their own checksums.
     pub attached: Vec<Bytes>,
 }
 
@@ -33,35 +34,36 @@ pub struct Received<B> {
     pub kind: u16,
     /// Properties of the message.
     pub flags: u16,
-    /// Number by which an answer names its question.
+    /// The id that matches a response to its request.
     pub number: u32,
     /// The message, verified.
     pub message: Bytes,
     /// All attached bytes in one buffer of the core, not verified; `None` when nothing was attached.
     pub attached: Option<B>,
-    /// The frame's part of the link's window. The sender gets it back when this is dropped: keep it until the frame is stored.
+    /// The frame's share of the flow-control window. Dropping it returns the credit to the sender,
+    /// so keep it until the frame is stored.
     pub room: Permit,
 }
 
-/// Why a link cannot be used, or not any more.
+/// The reason why a link could not be opened or has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
-    /// The peer takes no link: nobody listens there, or there is no way to it.
+    /// The connection was refused, or the peer is unreachable.
     #[error("cannot connect to the node: {0}")]
     Refused(io::ErrorKind),
-    /// One of the two ends gave the link up, between two frames.
+    /// One end closed the link at a frame boundary.
     #[error("the connection was closed")]
     Closed,
     /// The connection broke. It is unknown which of the last frames arrived.
     #[error("the connection failed: {0}")]
     Broken(io::ErrorKind),
-    /// The peer sent bytes that are no frame, or more than its window.
+    /// The peer sent an invalid frame or exceeded its window.
     #[error("the peer sent an invalid frame: {0}")]
     Malformed(&'static str),
 }
 
 impl LinkError {
-    /// What the caller can do about the error.
+    /// The class of the error, which determines how the caller should react.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
@@ -71,8 +73,8 @@ impl LinkError {
     }
 }
 
-/// The network as one core of this node sees it. A link is two halves, which two tasks of the core use at the same time; it
-/// ends when one of them is dropped.
+/// One core's access to the network between nodes. A link has two halves, which two tasks can use
+/// concurrently. Dropping either half closes the link.
 pub trait Net: Clone + 'static {
     /// The type of the buffers for attached bytes.
     type Buf: IoBuf;
@@ -96,8 +98,8 @@ pub trait Net: Clone + 'static {
 
 /// The half of a link that sends. Several tasks may use it.
 pub trait LinkSender: 'static {
-    /// Hands a frame to the link, once the link's window has room for it. Whether the frame arrived is known from an answer
-    /// only. When the future is dropped before it completes, the frame is not sent.
+    /// Queues a frame once the link's window has space for it. Only a response proves that the
+    /// frame arrived. If the future is dropped before it completes, the frame is not sent.
     ///
     /// # Errors
     /// Why the link ended.
@@ -112,7 +114,7 @@ pub trait LinkReceiver: 'static {
     /// The type of the buffers for attached bytes.
     type Buf: IoBuf;
 
-    /// Number of the node that has proved to be at the other end; `None` when the network cannot tell.
+    /// The authenticated id of the peer node, or `None` if the network does not authenticate peers.
     fn node(&self) -> Option<u16>;
 
     /// The next frame. Frames that arrived before the link ended come first, then the error. Dropping the future loses no frame.

@@ -1,6 +1,7 @@
-//! Waiting between tasks of one core: no atomics, no locks, nothing that leaves the core.
+//! Synchronization between the tasks of one core, without atomics or locks.
 //!
-//! Wake order is the order of waiting, so that simulated runs repeat.
+//! Tasks are woken in the order in which they started waiting, so that simulations are
+//! reproducible.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,7 +12,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-/// The largest number of waiting tasks for which a [`Notify`] keeps room while none waits.
+/// The maximum waiter capacity that an idle [`Notify`] retains.
 const WAITING_KEPT_MAX: usize = 4;
 
 /// Lets tasks wait until something changes. A task re-checks its condition after each wake-up.
@@ -32,7 +33,8 @@ impl Notify {
         }
         let mut woken = self.waiting.take();
         woken.drain(..).for_each(|(_, waker)| waker.wake());
-        // Mostly the same few tasks wait again soon, and need no allocation then.
+        // Keep the capacity: the same few tasks usually wait again soon, and then need no
+        // allocation.
         let mut waiting = self.waiting.borrow_mut();
         if waiting.is_empty() && woken.capacity() <= WAITING_KEPT_MAX {
             *waiting = woken;
@@ -46,7 +48,7 @@ impl Notify {
     }
 }
 
-/// A wait for a [`Notify`]. Holds at most one place among those waiting, and gives it back when dropped.
+/// A future that waits for a [`Notify`]. Dropping it removes it from the wait queue.
 pub struct Notified<'n> {
     notify: &'n Notify,
     seen: u64,
@@ -69,7 +71,7 @@ impl Future for Notified<'_> {
         match self.ticket {
             Some(ticket) => {
                 let at = waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket);
-                let at = at.expect("a place is given up only by a notification or a drop");
+                let at = at.expect("a waiter is removed only by a notification or a drop");
                 if !waiting[at].1.will_wake(context.waker()) {
                     waiting[at].1 = context.waker().clone();
                 }
@@ -218,7 +220,7 @@ impl Semaphore {
 }
 
 impl Permit {
-    /// Makes the units stay taken for good.
+    /// Consumes the permit without ever returning its units.
     pub fn keep(mut self) {
         self.units = 0;
     }

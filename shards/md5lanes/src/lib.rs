@@ -1,10 +1,12 @@
-//! MD5 (RFC 1321) of many bodies at once, for entity tags: S3 wants an MD5 of every body, MD5 cannot be
-//! split, but the bodies of several connections can share the lanes of one vector register.
+//! Computes the MD5 (RFC 1321) of many bodies in parallel. S3 needs an MD5 of every body for its
+//! ETag. A single MD5 cannot be parallelized, but the bodies of several connections can share the
+//! lanes of a vector register.
 //!
-//! Invariant: the digest of a stream depends on its bytes alone, never on the streams that were hashed beside it, nor
-//! on the pieces in which its bytes came. Runs on the accepting core; nothing here is shared between cores.
+//! Invariant: a stream's digest depends only on its bytes, not on other streams or on how the bytes
+//! were split. Runs on the accepting core, and shares nothing between cores.
 //!
-//! Absent on purpose: any use of MD5 for security. An entity tag is a name, a checksum protects the data.
+//! MD5 is never used for security here. An ETag only identifies data, and separate checksums
+//! protect it.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;

@@ -1,9 +1,9 @@
-//! The bodies of one core that wait to be hashed, advanced together.
+//! Batches the bodies of one core that are waiting to be hashed.
 //!
-//! Invariant: while bodies wait, the task of the oldest one is woken or running: it leads, that is, it advances the
-//! waiting bodies by one slice each time it is polled. A dropped future takes its body with it and hands the lead on.
-//! The executor is expected to look for new input between two polls of a task that wakes itself: that is when other
-//! bodies join. Used by one core only.
+//! Invariant: while bodies are waiting, the task of the oldest one is the leader and is either
+//! woken or running. Each time it is polled, it advances all waiting bodies by one slice. Dropping
+//! a future removes its body and passes the leadership on. The executor must poll for I/O between
+//! two polls of a self-waking task, because that is when other bodies join. Used by one core only.
 
 use std::{
     cell::{Cell, RefCell},

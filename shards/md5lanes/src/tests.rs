@@ -134,7 +134,7 @@ fn drive<F: Future>(
         if tasks.iter().all(|(task, _)| task.is_none()) {
             break;
         }
-        assert!(polled || started < tasks.len(), "everybody waits and nobody leads");
+        assert!(polled || started < tasks.len(), "all tasks wait without a leader");
     }
     outputs
 }
@@ -147,14 +147,14 @@ fn bodies_that_wait_together_are_hashed_together() {
         let waiting = bodies.iter().map(|body| lanes.update(Md5::new(), body.clone())).collect();
         let outputs = drive(waiting, |turn| (turn + 1) * step, |_, _| false);
         for (output, body) in outputs.into_iter().zip(&bodies) {
-            let (md5, given) = output.expect("nobody gave up");
+            let (md5, given) = output.expect("no task was dropped");
             assert!(given == *body && md5.finish() == reference(body));
         }
     }
 }
 
 #[test]
-fn whoever_gives_up_hands_the_lead_on() {
+fn a_dropped_leader_passes_the_leadership_on() {
     let bodies: Vec<Vec<u8>> = (0..24).map(|n| pattern(n, 100_000 + n as usize)).collect();
     let lanes = Md5Lanes::default();
     let waiting = bodies.iter().map(|body| lanes.update(Md5::new(), body.clone())).collect();
@@ -169,7 +169,7 @@ fn whoever_gives_up_hands_the_lead_on() {
 }
 
 #[test]
-fn a_body_that_is_given_up_holds_nobody() {
+fn a_dropped_body_blocks_no_other() {
     let lanes = Md5Lanes::default();
     let body = pattern(3, 200_000);
     let mut context = Context::from_waker(Waker::noop());

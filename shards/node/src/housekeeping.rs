@@ -60,44 +60,46 @@ impl<E: Env> Job for HousekeepingJob<E> {
     }
 }
 
-/// Gives space that this core has freed on volumes of other cores back to those.
+/// Returns extents that this core freed on other cores' volumes to their owners.
 pub async fn release_foreign_extents<E: Env>(router: &Router<E>) {
     let mut by_owner = BTreeMap::<_, Vec<_>>::new();
     for extent in router.engine().store().take_foreign_frees() {
         by_owner.entry(extent.volume.owner(router.core_count())).or_default().push(extent);
     }
     for (owner, extents) in by_owner {
-        // A core that has ended finds out at its next start which space is in use.
+        // A stopped core recomputes its free space at the next startup.
         let _ = router.run_on(owner, Release { extents }).await;
     }
 }
 
-/// Tells the operator when writes to the log failed. `reported` is the state that the last call reported.
+/// Logs failures of log writes. `reported` is the state as of the previous call.
 fn log_write_failures<E: Env>(store: &Store<E>, core: u16, reported: &mut (u64, bool)) {
     let now = (store.log_moves(), store.is_failed());
     if now.0 > reported.0 {
         tracing::warn!(
-            "core {core}: a write to the log failed; it goes on in another segment, and the failed one is not used again before a restart. Look after the drive"
+            "core {core}: a write to the log failed; continuing in another segment. The failed segment is not reused until a restart. Check the drive"
         );
     }
     if now.1 && !reported.1 && store.check_present().is_ok() {
         tracing::error!(
-            "core {core}: the log failed; its placement groups are read-only until a restart. Look after the drive first"
+            "core {core}: the log failed; its placement groups are read-only until a restart. Check the drive before restarting"
         );
     }
     *reported = now;
 }
 
-/// Which volumes were reported as full, and when each was full last, monotonic nanoseconds.
+/// The volumes that were reported as full, with the time when each was last full, in monotonic
+/// nanoseconds.
 #[derive(Default)]
 struct FullVolumes(BTreeMap<VolumeId, u64>);
 
 impl FullVolumes {
-    /// A full volume is reported as having room again only when it has had room for this long, nanoseconds: cleaning
-    /// makes room again and again, and writes take it at once.
+    /// A volume is reported as no longer full only after this many nanoseconds. Compaction
+    /// repeatedly frees space that writes then use at once.
     const HYSTERESIS_NS: u64 = 60_000_000_000;
 
-    /// Takes note of the volumes that are full now. Returns those to report as full, and those to report as having room again.
+    /// Records the volumes that are full now. Returns those to report as full and those to report
+    /// as no longer full.
     fn note(&mut self, full: &[VolumeId], now_ns: u64) -> (Vec<VolumeId>, Vec<VolumeId>) {
         let new = full.iter().filter(|volume| self.0.insert(**volume, now_ns).is_none()).copied().collect();
         let has_recovered = |(_, full_ns): &(&VolumeId, &u64)| now_ns - **full_ns >= Self::HYSTERESIS_NS;
@@ -107,18 +109,18 @@ impl FullVolumes {
     }
 }
 
-/// Tells the operator when volumes have no room for new data, and when they have it again.
+/// Logs when a volume becomes full and when it has free space again.
 fn log_full_volumes<E: Env>(store: &Store<E>, now_ns: u64, reported: &mut FullVolumes) {
     if store.is_failed() {
-        // A failed store refuses all writes, whatever room its volumes have.
+        // A failed store rejects all writes, regardless of free space.
         return;
     }
     let (new, again) = reported.note(&store.full_volumes(), now_ns);
     for volume in new {
-        tracing::warn!("{}; reads and deletions go on", StoreError::Full { volume });
+        tracing::warn!("{}; reads and deletions still work", StoreError::Full { volume });
     }
     for volume in again {
-        tracing::info!("volume {} has room for new data again", volume.0);
+        tracing::info!("volume {} has free space again", volume.0);
     }
 }
 

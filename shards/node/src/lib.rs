@@ -1,7 +1,8 @@
-//! What the cores of a node do together: they open the store, clean its log, write checkpoints, and look for damage.
+//! Coordination between the cores of a node: opening the store, and the jobs for compaction,
+//! checkpoints and scrubbing.
 //!
-//! Invariant: the server and the simulator run this same code, so it gets everything from `stria_env::Env`. Deliberately absent:
-//! clients, options, and paths of files.
+//! The server and the simulator both run this code, so it uses only `stria_env::Env` for I/O. It
+//! knows nothing of clients, command-line options or file paths.
 
 mod housekeeping;
 mod maintenance;

@@ -184,7 +184,8 @@ impl<E: Env> Job for CheckpointJob<E> {
     }
 }
 
-/// Tells this core's store how far all cores have come with their checkpoints, as long as rows lie on volumes of other cores.
+/// Passes the migration phase of the slowest core to this core's store. Does nothing once all rows
+/// are local.
 pub async fn sync_migration_phase<E: Env>(router: &Router<E>) {
     let store = router.engine().store();
     if store.rows_are_local() {
@@ -192,14 +193,15 @@ pub async fn sync_migration_phase<E: Env>(router: &Router<E>) {
     }
     let mut least = store.migration_phase();
     for core in router.cores() {
-        // Of a core that has ended nothing more is known.
+        // The phase of a stopped core is unknown.
         let Ok(progress) = router.run_on(core, GetMigrationPhase).await else { return };
         least = least.min(progress);
     }
     store.set_node_migration_phase(least);
 }
 
-/// Frees a log segment of this core, after every core has rewritten its rows out of it.
+/// Compacts a log segment of this core: every core rewrites its live rows, and then the segment is
+/// freed.
 ///
 /// # Errors
 /// When a core cannot rewrite its rows: the segment stays as it is.

@@ -119,8 +119,8 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
         for core in router.cores() {
             match router.run_on(core, GetReferencedSpace { window }).await? {
                 Ok(space) => named.push(space),
-                // This core cannot read all its rows, so it is not known which space is in use: the pass ends without that
-                // check.
+                // That core cannot read all its rows, so the referenced space is unknown. Finish
+                // the pass without the space check.
                 Err(StoreError::VolumeMissing { .. } | StoreError::Corrupt { .. }) => {
                     return Ok(store.end_scrub_shallow().await?);
                 }
@@ -160,7 +160,7 @@ impl<E: Env> Job for ReadBackJob<E> {
     }
 }
 
-/// Logs the damage that was found since the last call.
+/// Logs the corruption found since the last call.
 fn report<E: Env>(store: &Store<E>) {
     for corruption in store.take_new_corruptions() {
         let line = describe(&corruption);
@@ -168,29 +168,29 @@ fn report<E: Env>(store: &Store<E>) {
     }
 }
 
-/// Describes damage in one line: what it is, where it lies, and what to do.
+/// Describes a finding in one line: the kind of corruption, its location, and the remedy.
 #[must_use]
 pub fn describe(corruption: &Corruption) -> String {
     let what = match corruption.kind {
-        CorruptionKind::Superblock => "a copy of the superblock does not verify",
-        CorruptionKind::Map => "a slot of the device map does not verify",
-        CorruptionKind::Manifest => "a copy of the manifest does not verify",
-        CorruptionKind::Log => "a frame of the log does not verify",
-        CorruptionKind::Run => "a block of a run does not verify",
-        CorruptionKind::Body => "a body does not verify",
-        CorruptionKind::ReadBack => "an acknowledged write is not what the device gives back",
-        CorruptionKind::SpaceFree => "a row names space that counts as free",
-        CorruptionKind::SpaceShared => "two rows name the same space",
-        CorruptionKind::SpaceLeaked => "space is in use and no row names it",
+        CorruptionKind::Superblock => "a copy of the superblock is corrupt",
+        CorruptionKind::Map => "a copy of the device map is corrupt",
+        CorruptionKind::Manifest => "a copy of the manifest is corrupt",
+        CorruptionKind::Log => "a WAL frame is corrupt",
+        CorruptionKind::Run => "a block of an index checkpoint is corrupt",
+        CorruptionKind::Body => "object data is corrupt",
+        CorruptionKind::ReadBack => "the device returned wrong data for an acknowledged write",
+        CorruptionKind::SpaceFree => "an index row references free space",
+        CorruptionKind::SpaceShared => "two index rows reference the same space",
+        CorruptionKind::SpaceLeaked => "allocated space is not referenced by any index row",
     };
     let remedy = match (corruption.kind, corruption.is_repaired) {
-        (CorruptionKind::Run, true) => "a checkpoint writes it anew from memory",
-        (_, true) => "written again from what is known to be right",
+        (CorruptionKind::Run, true) => "the next checkpoint rewrites it from memory",
+        (_, true) => "repaired from a good copy",
         (CorruptionKind::Log, _) => {
-            "rows it made are in memory and in the next checkpoint; bodies in it are named apart"
+            "its rows are in memory and the next checkpoint saves them; corrupt objects in it are reported separately"
         }
         (CorruptionKind::Body, _) => {
-            "it is never served: write the object again, or restore it from a backup"
+            "it will not be served: upload the object again, or restore it from a backup"
         }
         (CorruptionKind::ReadBack, _) => {
             "the drive loses writes: replace it; the object can no longer be trusted"
@@ -198,8 +198,8 @@ pub fn describe(corruption: &Corruption) -> String {
         (CorruptionKind::Run, _) => {
             "the placement group is read-only already: stop the server and run `stria fsck`"
         }
-        (CorruptionKind::SpaceLeaked, _) => "nothing is lost; a restart gives the space back",
-        _ => "stop the server and run `stria fsck`, which names the objects",
+        (CorruptionKind::SpaceLeaked, _) => "nothing is lost; a restart reclaims the space",
+        _ => "stop the server and run `stria fsck`, which lists the affected objects",
     };
     let mut line = format!("scrub: {what} (volume {}, offset {}", corruption.volume.0, corruption.offset);
     if let Some(PgId(pg)) = corruption.pg {
@@ -211,7 +211,7 @@ pub fn describe(corruption: &Corruption) -> String {
     line + "); " + remedy
 }
 
-/// Bytes as text, two hex digits for each.
+/// Encodes bytes as lowercase hex.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     const_hex::encode(bytes)

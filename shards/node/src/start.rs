@@ -1,8 +1,8 @@
-//! Opens the volumes of one core before traffic. The cores exchange rows, so that each gets those that it owns, and tell each
-//! other which space is in use.
+//! Opens the store on one core at startup. The cores exchange recovered rows, so that each gets the
+//! PGs that it owns, and tell each other which extents are in use.
 //!
-//! Invariant: no core accepts a write before the space that rows of any core use is taken out of its free space. Reads may be
-//! served before. Runs on each core at the start.
+//! Invariant: no core accepts a write until it has marked as allocated all extents that any core's
+//! rows reference. Reads may be served earlier. Runs on every core.
 
 use std::{collections::BTreeMap, future::Future, io, sync::Arc};
 
@@ -15,32 +15,32 @@ use stria_store::{
     StoreConfig, StoreError, SyncPolicy, VolumeIdentity, VolumeReplay, Volumes, format_volume, replay_logs,
 };
 
-/// A volume of the store, as it is known before the start.
+/// A volume to open or create at startup.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannedVolume {
     /// Number of the volume.
     pub id: VolumeId,
-    /// How the volume is cut into segments if it is still to be made; `None` for an existing volume.
+    /// The geometry with which to format the volume, or `None` if it already exists.
     pub new: Option<Geometry>,
 }
 
 /// Opens the drives of the volumes.
 pub trait Drives<D> {
-    /// Opens the drive of a volume, of an existing one or of one that the caller makes next. A volume is opened by the core that owns
-    /// it first, and by the others when that one has made it.
+    /// Opens the drive of an existing volume, or of one that the caller is about to format. The
+    /// owning core opens a volume first, and the others open it once it is formatted.
     fn open(&self, volume: VolumeId) -> impl Future<Output = io::Result<D>>;
 }
 
-/// How the log of a core reaches stable media.
+/// How a core chooses the method that makes its log durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushChoice {
-    /// Always by this method.
+    /// Always use this method.
     Fixed(FlushMethod),
-    /// By the method that is faster in a few trial writes.
+    /// Use whichever method is faster in a few test writes.
     Fastest,
 }
 
-/// What all cores of a node know of the store before they open it.
+/// The description of the store that all cores receive before opening it.
 pub struct Plan {
     /// Identity of the store.
     pub store_uuid: u128,
@@ -48,12 +48,12 @@ pub struct Plan {
     pub volumes: Vec<PlannedVolume>,
     /// Whether a volume that is missing or unreadable makes only its own part of the store unavailable.
     pub allow_missing_volumes: bool,
-    /// How the log reaches stable media; decides `config.flush_method`.
+    /// How the log is made durable; decides `config.flush_method`.
     pub flush: FlushChoice,
     /// The configuration of each core's store.
     pub config: StoreConfig,
-    /// A core writes checkpoints earlier, so that old log does not fill a small volume: when the log is as long as the size of its
-    /// first volume divided by this number. 0 for no such limit.
+    /// Keeps the log from filling a small volume: a checkpoint is due at the latest when the log
+    /// reaches the size of the core's first volume divided by this number. 0 disables this limit.
     pub checkpoint_share: u64,
 }
 
@@ -95,7 +95,7 @@ impl From<Undelivered> for StartError {
     }
 }
 
-/// One core's opened store: it can be read; [`begin`] lets writes begin.
+/// One core's opened store. It serves reads, and accepts writes after [`begin`].
 pub struct Opened<E: Env> {
     /// The store of this core.
     pub store: Store<E>,
@@ -103,18 +103,19 @@ pub struct Opened<E: Env> {
     pub volumes: Volumes<E>,
     /// How much the replay on this core read, and how long it took.
     pub report: ReplayReport,
-    /// How this core's log reaches stable media.
+    /// How this core's log is made durable.
     pub flush_method: FlushMethod,
     /// Whether every core's rows are on its own volume and nowhere else.
     pub rows_are_local: bool,
-    /// The volume of this core that is missing, and why; `None` when none is. This core's part of the store answers 503 without
-    /// it.
+    /// The missing volume of this core, if any, with the cause. Requests for this core's PGs then
+    /// fail with 503.
     pub missing: Option<(VolumeId, StartError)>,
-    /// Whether runs are still to be read, on any core, and reads are served meanwhile.
+    /// Whether reads are being served while some core is still loading its runs.
     pub is_early: bool,
 }
 
-/// What each core tells the others about its own volumes, so that all cores open the store in the same way.
+/// The state of its volumes that each core sends to the others, so that all cores open the store in
+/// the same way.
 #[derive(Clone, Copy)]
 struct ShardStartState {
     /// Whether all rows on the core's volumes were written with the present number of cores.
@@ -169,8 +170,8 @@ pub async fn open<E: Env>(
     {
         match drives.open(*volume).await.map_err(|error| StartError::Drive { volume: *volume, error }) {
             Ok(disk) => disks.push((*volume, disk)),
-            // The core that owns the missing volume reports the error, and answers requests for the volume's rows
-            // with 503.
+            // The core that owns the missing volume reports the error, and fails requests for its
+            // rows with 503.
             Err(error) if plan.allow_missing_volumes && error.is_missing() => {}
             Err(error) => return Err(error),
         }
@@ -182,18 +183,19 @@ pub async fn open<E: Env>(
     Ok(Opened { store, volumes, report, flush_method, rows_are_local, missing, is_early })
 }
 
-/// How a core joins those of other nodes that store the same placement groups.
+/// The inputs that a core needs to replicate its placement groups with other nodes.
 pub struct ClusterJoin<E: Env> {
     /// The network between the nodes.
     pub net: E::Net,
-    /// What the core knows of its own node.
+    /// The identity and settings of this node.
     pub me: Identity,
-    /// The map of the cluster as this node has it durably.
+    /// The last cluster map that this node has stored durably.
     pub map: Arc<ClusterMap>,
 }
 
-/// Reads the runs that were left unread, learns from the other cores which space is in use, and lets writes begin, in a cluster those
-/// of its primaries. Returns the figures of reading those runs.
+/// Finishes startup: loads any deferred runs, exchanges the extents in use with the other cores,
+/// and starts accepting writes. In a cluster, only the primary of a PG accepts writes. Returns the
+/// statistics of loading the runs.
 ///
 /// # Errors
 /// See [`StartError`].
@@ -209,9 +211,9 @@ pub async fn begin<E: Env>(
         let others_have =
             |pg: &PgId| map.mapping(*pg).is_some_and(|of| of.last_acting.iter().any(|id| *id != node));
         if let Some(pg) = store.corrupt_pgs().find(others_have) {
-            // The others would take what is missing here for deleted.
+            // Other nodes would treat the rows missing here as deleted.
             tracing::error!(
-                "this node lost acknowledged writes to damage, which others have: start a node with another number and an empty data directory in its place, and then stria cluster remove-node {node}"
+                "this node lost acknowledged writes to corruption; other nodes still have them. Replace it with a node that has a new id and an empty data directory, then run `stria cluster remove-node {node}`"
             );
             return Err(StartError::Store(StoreError::ReadOnly { pg }));
         }
@@ -228,14 +230,15 @@ pub async fn begin<E: Env>(
     Ok(report)
 }
 
-/// Takes the rows that are here for all there are. A copy of a node that was copying, or had given placement groups away, knows that rows are missing; but
-/// where it serves alone or founds a cluster, nobody has them.
+/// Marks all incomplete PGs as complete. A backup of a cluster node may contain PGs that were being
+/// backfilled or had been removed. If it is restored as a single node or to bootstrap a cluster, no
+/// other node can supply the missing rows.
 pub async fn accept_incomplete_pgs<E: Env>(store: &Store<E>) {
     for pg in store.pgs().filter(|pg| store.is_incomplete(*pg)) {
         if let Err(error) = store.set_incomplete(pg, Some(store.last_record(pg))).await {
-            tracing::warn!("placement group {} still counts as incomplete: {error}", pg.0);
+            tracing::warn!("placement group {} is still marked as incomplete: {error}", pg.0);
         }
-        // Nobody else says which of the next records count.
+        // Without replication, records commit as soon as they are durable.
         store.advance(pg, u64::MAX);
     }
 }
@@ -264,7 +267,8 @@ async fn open_own_volumes<E: Env>(
     Ok((disks, logs))
 }
 
-/// The configuration of this core's store, whose first volume lies on `disk`; `None` when it is missing.
+/// The configuration of this core's store, whose first volume is on `disk`; `None` when it is
+/// missing.
 async fn configure<E: Env>(env: &E, plan: &Plan, disk: Option<&E::Disk>) -> StoreConfig {
     let mut config = plan.config;
     config.flush_method = match (plan.flush, disk) {
@@ -309,8 +313,8 @@ async fn fastest_flush<E: Env>(env: &E, disk: &E::Disk) -> FlushMethod {
     if ns[1] < ns[0] { FlushMethod::Durable } else { FlushMethod::Flush }
 }
 
-/// Combines what all cores say of their volumes: a flag of the result is true only when it is true for every core. For a core
-/// whose volume is missing all flags count as true.
+/// Combines the states of all cores. A flag of the result is true only if it is true on every core.
+/// A core whose volume is missing reports all flags as true.
 async fn agree<E: Env>(
     router: &Router<E>,
     logs: Option<&mut LogReplay<E>>,

@@ -1,7 +1,7 @@
-//! Tasks that wait for an I/O buffer: woken as buffers come back, in the order in which they began to wait.
+//! A FIFO queue of tasks that wait for an I/O buffer.
 //!
-//! Invariant: each buffer that came back wakes one task; a task that the buffer does not serve (the task needs a larger
-//! one) waits anew, and the next task is woken after [`POLL_INTERVAL_NS`] at the latest. Used by one core only.
+//! Invariant: each freed buffer wakes one task. If that task needs a larger buffer, it waits again,
+//! and the next task is woken within [`POLL_INTERVAL_NS`]. Used by one core only.
 
 use std::{
     cell::{Cell, RefCell},
@@ -77,7 +77,7 @@ mod tests {
         queue.wake(8, 11);
         assert!(second.as_mut().poll(&mut context).is_pending(), "nothing came back");
         queue.wake(8, 10 + POLL_INTERVAL_NS);
-        assert_eq!(second.as_mut().poll(&mut context), Poll::Ready(Some(())), "time for a look");
+        assert_eq!(second.as_mut().poll(&mut context), Poll::Ready(Some(())), "woken by the poll interval");
         queue.wake(20, 10 + POLL_INTERVAL_NS);
         assert_eq!(third.as_mut().poll(&mut context), Poll::Ready(Some(())));
         assert!(queue.is_empty());

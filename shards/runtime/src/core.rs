@@ -349,8 +349,8 @@ impl Core {
         self.0.now_ns.get()
     }
 
-    /// Number of turns of the core's main loop until now. Between two turns the core asks the kernel for news: a task that yields goes on in the
-    /// next one.
+    /// The number of iterations (turns) of the core's main loop so far. The core polls the kernel
+    /// between two turns, and a task that yields resumes in the next one.
     #[must_use]
     pub fn turns(&self) -> u64 {
         self.0.counters.turns.get()
@@ -415,14 +415,15 @@ impl Core {
         .await
     }
 
-    /// An aligned I/O buffer with room for `bytes` bytes (`..= 4 MiB`), its length set to `bytes`, its contents unspecified.
-    /// `None` when the memory budget is used up, or when `bytes` is too large.
+    /// An aligned I/O buffer with space for `bytes` bytes (`..= 4 MiB`), its length set to `bytes`,
+    /// its contents unspecified. `None` when the memory budget is used up, or when `bytes` is too
+    /// large.
     #[must_use]
     pub fn buf(&self, bytes: usize) -> Option<SlabBuf> {
         self.0.slab.borrow().as_ref()?.take(bytes)
     }
 
-    /// Completes when I/O buffers may have come back since the call: time to ask [`Core::buf`] again.
+    /// Completes when I/O buffers may have been freed, so that [`Core::buf`] is worth retrying.
     pub fn buf_returned(&self) -> impl Future<Output = ()> + 'static {
         let slab = self.0.slab.borrow();
         let place = self.0.buffer_queue.wait(slab.as_ref().map_or(0, Slab::returned));
@@ -432,7 +433,7 @@ impl Core {
         }
     }
 
-    /// 64 bits of the kernel's random generator, unpredictable to anybody outside the process.
+    /// 64 unpredictable bits from the kernel's random generator.
     #[must_use]
     pub fn random(&self) -> u64 {
         self.0.random.borrow_mut().next()

@@ -197,7 +197,7 @@ impl Epoll {
     fn wait(&mut self, timeout_ms: i32, out: &mut Vec<Completion>) -> io::Result<()> {
         self.enters += 1;
         let mut events = [const { MaybeUninit::<libc::epoll_event>::uninit() }; EVENTS_PER_WAIT];
-        // SAFETY: the array has room for EVENTS_PER_WAIT events, and the kernel writes no more.
+        // SAFETY: the array has space for EVENTS_PER_WAIT events, and the kernel writes no more.
         let count = unsafe {
             libc::epoll_wait(self.epoll_fd, events.as_mut_ptr().cast(), EVENTS_PER_WAIT as i32, timeout_ms)
         };
@@ -329,7 +329,7 @@ fn begin_connect(user_data: u64, fd: i32, addr: *const crate::sys::SockAddr) -> 
 fn socket_error(fd: i32) -> i32 {
     let mut value = 0i32;
     let mut bytes = size_of::<i32>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most four bytes, for which `value` has room.
+    // SAFETY: the kernel writes at most four bytes, for which `value` has space.
     let rc = unsafe {
         libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, (&raw mut value).cast(), &mut bytes)
     };

@@ -37,7 +37,7 @@ thread_local! {
     static CURRENT: Cell<*const Executor> = const { Cell::new(std::ptr::null()) };
 }
 
-/// Says that an executor runs on this thread, until this value is dropped.
+/// Marks this thread as running an executor, until it is dropped.
 pub(crate) struct Entered;
 
 impl Drop for Entered {

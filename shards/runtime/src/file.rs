@@ -264,7 +264,7 @@ impl File {
             return Ok(stat.st_size as u64);
         }
         let mut bytes = 0u64;
-        // SAFETY: the kernel writes eight bytes, for which `bytes` has room.
+        // SAFETY: the kernel writes eight bytes, for which `bytes` has space.
         let rc = unsafe { libc::ioctl(self.fd.fd, BLKGETSIZE64, &raw mut bytes) };
         if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(bytes) }
     }

@@ -1,8 +1,8 @@
 //! Bounded queues towards a core, by which the control plane reaches it.
 //!
-//! Invariant: a queue is bounded and lock-free, and delivers every message once; a slot's sequence number says whose
-//! turn it is. An [`Inbox`] is read by a task of one core. Any thread and any core may send; an answer goes back
-//! through a channel that the message carries.
+//! Invariant: a queue is bounded and lock-free, and delivers every message once; a slot's sequence
+//! number says whose turn it is. An [`Inbox`] is read by a task of one core. Any thread and any
+//! core may send; a response goes back through a channel that the message carries.
 
 use crate::{core::Core, wake::WaitSlot};
 use std::{
@@ -43,7 +43,7 @@ struct Queue<M> {
 // SAFETY: messages move between threads, so `M` has to be `Send`. Only the thread whose turn it is by the slot's
 // sequence number touches a slot.
 unsafe impl<M: Send> Sync for Queue<M> {}
-// SAFETY: who owns the queue owns its messages, so the queue may move between threads when they may.
+// SAFETY: the queue owns its messages, so it can be sent to another thread if they can.
 unsafe impl<M: Send> Send for Queue<M> {}
 
 impl<M: Send> Queue<M> {
@@ -103,7 +103,8 @@ impl<M> Drop for Queue<M> {
         let (mut head, tail) = (*self.head.0.get_mut(), *self.tail.0.get_mut());
         while head != tail {
             let slot = &mut self.slots[head & (self.slots.len() - 1)];
-            // SAFETY: nobody else has the queue any more, and the positions from head to tail hold messages.
+            // SAFETY: this is the last reference to the queue, and the positions from head to tail
+            // hold messages.
             unsafe { slot.message.get_mut().assume_init_drop() };
             head = head.wrapping_add(1);
         }

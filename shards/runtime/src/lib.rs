@@ -1,12 +1,13 @@
-//! One core: a pinned thread with its executor, its ring (or epoll), its buffers and its queues to the
-//! other cores.
+//! The runtime of one core: a pinned thread with an executor, an io_uring (or epoll) driver, I/O
+//! buffers, and queues to the other cores.
 //!
-//! Invariant: memory an operation uses belongs to the operation slab until the kernel's last completion
-//! for it; dropping a future cancels or detaches, it never frees. Every type here lives on the core that
-//! made it unless its documentation says `Send`.
+//! Invariant: memory used by an operation belongs to the operation slab until the kernel's last
+//! completion for it. Dropping a future cancels or detaches the operation, but never frees that
+//! memory. Every type stays on the core that created it, unless it is documented as `Send`.
 //!
-//! Deliberately absent: HTTP, storage layout, retries, policy. This crate moves bytes and wakes tasks.
-//! It is an island of `unsafe`: each block states why it is sound.
+//! This crate only moves bytes and wakes tasks; it knows nothing of HTTP, storage formats or
+//! retries. It is one of the few crates that may use `unsafe`, and each block states why it is
+//! sound.
 
 mod buffer_queue;
 mod config;

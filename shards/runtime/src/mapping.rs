@@ -45,7 +45,8 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: this is exactly the range that mmap returned, and nobody refers to it once its owner is dropped.
+        // SAFETY: this is exactly the range that mmap returned, and no reference to it outlives its
+        // owner.
         let rc = unsafe { libc::munmap(self.ptr.as_ptr().cast(), self.bytes) };
         assert_eq!(rc, 0, "munmap of our own mapping");
     }

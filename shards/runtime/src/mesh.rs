@@ -18,12 +18,12 @@ use std::{
 use stria_base::CoreId;
 use stria_env::{Port, sync::Notify};
 
-/// The tasks that wait for messages or for room; shared by all ports of a mesh.
+/// The tasks that wait for messages or for space; shared by all ports of a mesh.
 struct Waits {
     cores: usize,
     /// For each core, the task that waits for messages.
     messages: Box<[WaitSlot]>,
-    /// For each ordered pair of cores, a task of the sender that waits for room in the queue.
+    /// For each ordered pair of cores, a task of the sender that waits for space in the queue.
     room: Box<[WaitSlot]>,
 }
 
@@ -126,7 +126,8 @@ impl<M: Send> MeshPort<M> {
         }
     }
 
-    /// Sends a message, or announces that this task waits for room in the queue. True when the message was sent.
+    /// Sends a message, or announces that this task waits for space in the queue. True when the
+    /// message was sent.
     fn try_or_arm(&self, to: CoreId, message: &mut Option<M>, context: &mut Context<'_>) -> bool {
         for armed in [false, true] {
             let Some(unsent) = message.take() else { return true };
@@ -194,8 +195,8 @@ impl<M: Send + 'static> Port<M> for MeshPort<M> {
     }
 }
 
-/// Passes a wake-up on. When a queue has room, only one of the tasks that wait to send is woken; it wakes the others by
-/// dropping this value, when it has sent or was dropped itself.
+/// Passes a wake-up on. When a queue has space, only one of the tasks that wait to send is woken;
+/// it wakes the others by dropping this value, when it has sent or was dropped itself.
 struct PassOn<'a> {
     notify: &'a Notify,
     waited: bool,

@@ -40,7 +40,7 @@ fn own(core: &Rc<Inner>, fd: i32) -> Rc<OwnedFd> {
     Rc::new(OwnedFd { fd, forget })
 }
 
-/// Accepted connections that nobody has taken yet: descriptors, or negated errnos.
+/// Accepted connections that have not been taken yet, as descriptors or negated errnos.
 #[derive(Default)]
 pub(crate) struct AcceptQueue {
     results: RefCell<VecDeque<i32>>,
@@ -167,7 +167,7 @@ impl TcpListener {
     /// # Errors
     /// The error that the kernel returns.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        // SAFETY: the caller passes room for any address, and for its length.
+        // SAFETY: the caller passes space for any address, and for its length.
         SockAddr::from_kernel(|addr, bytes| unsafe { libc::getsockname(self.fd.fd, addr, bytes) })
     }
 }

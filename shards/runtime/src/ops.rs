@@ -100,7 +100,7 @@ struct Entry {
     data: OpData,
 }
 
-/// What the core has to do after a change to an operation, outside any borrow.
+/// The follow-up action after an operation changed state. The core performs it outside any borrow.
 pub(crate) enum After {
     Nothing,
     Wake(Waiter),

@@ -27,8 +27,8 @@ struct Job {
     sys: Sys,
 }
 
-// SAFETY: the pointers inside name memory owned by the core's operation slab, which nobody touches until
-// the result has been read.
+// SAFETY: the pointers refer to memory owned by the core's operation slab, which is not accessed
+// until the result has been read.
 unsafe impl Send for Job {}
 
 #[expect(
@@ -45,7 +45,7 @@ struct Shared {
 
 pub(crate) struct Pool {
     shared: Arc<Shared>,
-    /// Jobs for which the queue has no room, in order.
+    /// Jobs for which the queue has no space, in order.
     held: VecDeque<Job>,
     results: mpsc::Receiver<(u64, i32)>,
     threads: Vec<JoinHandle<()>>,

@@ -17,7 +17,8 @@ pub struct UringFeatures {
     pub defer_taskrun: bool,
     /// Whether the kernel has COOP_TASKRUN (since 5.19).
     pub coop_taskrun: bool,
-    /// Whether the kernel can leave a core's waits out of its figures for I/O pressure (since 6.15).
+    /// Whether the kernel can leave a core's waits out of its statistics for I/O pressure (since
+    /// 6.15).
     pub no_iowait: bool,
     /// Whether the kernel has zero-copy send (since 6.0).
     pub send_zc: bool,
@@ -137,7 +138,7 @@ fn kernel_has_io_uring() -> bool {
 
 fn memlock_limit_bytes() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel writes one `rlimit`, for which `limit` has room.
+    // SAFETY: the kernel writes one `rlimit`, for which `limit` has space.
     let rc = unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) };
     if rc < 0 { 0 } else { limit.rlim_cur }
 }

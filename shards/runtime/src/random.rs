@@ -30,8 +30,8 @@ impl Random {
             if got == bytes as isize {
                 break;
             }
-            // The call was interrupted while the kernel gathers its first entropy at boot. There is no other failure, and going
-            // on without randomness would give out guessable ids.
+            // The call was interrupted while the kernel gathers its first entropy at boot. There is
+            // no other failure, and continuing without randomness would give out guessable ids.
             let error = std::io::Error::last_os_error();
             assert!(got >= 0 || error.kind() == std::io::ErrorKind::Interrupted, "getrandom: {error}");
         }

@@ -33,8 +33,8 @@ enum From {
     Owned(Vec<u8>),
 }
 
-/// Received bytes; empty at the end of the stream. Hold the value briefly: its bytes lie in one of the few buffers that
-/// all connections share, and this buffer goes back when the value is dropped.
+/// Received bytes; empty at the end of the stream. Hold the value briefly: its bytes are in one of
+/// the few buffers that all connections share, and this buffer goes back when the value is dropped.
 pub struct RecvBuf {
     from: From,
     start: usize,
@@ -55,7 +55,7 @@ impl RecvBuf {
         Self { from: From::Slab(buf), start, end }
     }
 
-    /// Wraps bytes that do not lie in a receive buffer, such as bytes decoded from received ones.
+    /// Wraps bytes that do not be in a receive buffer, such as bytes decoded from received ones.
     #[must_use]
     pub fn owned(bytes: Vec<u8>) -> Self {
         let end = bytes.len();
@@ -81,8 +81,8 @@ impl Deref for RecvBuf {
             From::Slab(buf) => buf.ptr().cast_const(),
             From::Owned(bytes) => return &bytes[self.start..self.end],
         };
-        // SAFETY: start..end lies inside the buffer, the kernel has finished writing it, and nobody
-        // writes it until this value is dropped.
+        // SAFETY: start..end is inside the buffer, the kernel has finished writing it, and it is
+        // not written again until this value is dropped.
         unsafe { std::slice::from_raw_parts(base.add(self.start), self.end - self.start) }
     }
 }

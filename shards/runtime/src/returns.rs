@@ -1,9 +1,10 @@
-//! The way back of a core's buffers from other threads: a stack that any thread pushes on and the home core, to which the
-//! buffers belong, takes whole.
+//! Returns buffers from other threads to the core that owns them. Any thread pushes onto a
+//! lock-free stack, and the owner takes the entire stack at once.
 //!
-//! Invariant: a buffer comes back exactly once: on the stack, or, after the home core closed it, in the count of
-//! buffers still out; exactly one side learns that the last one is back. Buffers are never popped one by one, so the
-//! ABA problem cannot arise. `cargo xtask loom` checks this file.
+//! Invariant: each buffer is returned exactly once: through the stack or, after the owner has
+//! closed it, by decrementing the count of outstanding buffers. Exactly one side observes the last
+//! return. Buffers are never popped individually, so there is no ABA problem. `cargo xtask loom`
+//! checks this file.
 
 use crate::sync::{AtomicI64, AtomicU32, Ordering};
 
@@ -71,8 +72,8 @@ impl Returns {
         self.head.swap(NONE, Ordering::Acquire)
     }
 
-    /// Closes the stack of buffers that other cores gave back, when the core to which the buffers belong ends. Answers the top
-    /// of the stack, as [`Returns::take`] does; buffers given back later are only counted.
+    /// Closes the stack when the owner core exits, and returns its contents as [`Returns::take`]
+    /// does. Buffers returned later are only counted.
     pub(crate) fn close(&self) -> u32 {
         self.head.swap(CLOSED, Ordering::AcqRel)
     }

@@ -34,21 +34,22 @@ const STALL_NS: u64 = 100_000;
 const DRAIN_NS_MAX: u64 = 10_000_000_000;
 /// Longest single wait for completions while a core ends.
 const DRAIN_STEP_NS: u64 = 50_000_000;
-/// The largest number of task polls between two looks at the kernel.
+/// The maximum number of task polls before the core polls the kernel again.
 const POLLS_PER_TURN: usize = 256;
-/// Tasks that others wake run in the same turn while it has lasted no longer than this, in nanoseconds: what they ask of the kernel then takes
-/// one system call. A task that yields ends the turn, because it counts on news.
+/// Tasks woken by other tasks run in the same turn until it has lasted this many nanoseconds, so
+/// that their I/O shares one system call. A task that yields ends the turn, because it is waiting
+/// for new events.
 const CHAIN_NS: u64 = 50_000;
 
-/// Runs one core's executor on the calling thread until `main` completes and returns its output.
-/// Tasks that `main` spawned are dropped then.
+/// Runs one core's executor on the calling thread until `main` completes, and returns its output.
+/// Tasks that `main` spawned are then dropped.
 ///
 /// # Errors
-/// `InvalidInput` for a configuration out of range; `Unsupported` with the cause when `Backend::Uring` is
-/// wanted and missing; otherwise what the kernel said.
+/// `InvalidInput` for an invalid configuration, `Unsupported` if `Backend::Uring` is requested but
+/// unavailable, or the kernel's error.
 ///
 /// # Panics
-/// When this thread runs a core already.
+/// If this thread is already running a core.
 pub fn run<T, F: Future<Output = T>>(config: CoreConfig, main: impl FnOnce(Core) -> F) -> io::Result<T> {
     if !config.is_valid() {
         return Err(io::ErrorKind::InvalidInput.into());

@@ -1,10 +1,11 @@
-//! The I/O memory of one core: aligned buffers in size classes, carved from chunks of 4 MiB.
+//! The I/O memory of one core: aligned buffers in size classes, carved from 4 MiB chunks.
 //!
-//! Invariant: a buffer has one owner: a [`SlabBuf`], its chunk's free list, or the return stack. A buffer dropped on
-//! its home core, from which it came, goes to the free list without an atomic operation; dropped elsewhere it is pushed
-//! on a lock-free stack which the home core takes whole (buffers are never popped one by one, so the ABA problem cannot
-//! arise). The memory is unmapped by whoever returns the last buffer after the core has ended. A chunk whose buffers
-//! are all free may serve another class. Only one core takes buffers; any thread may drop them.
+//! Invariant: a buffer has exactly one owner: a [`SlabBuf`], its chunk's free list, or the return
+//! stack. A buffer dropped on the core that allocated it goes to the free list without atomics. A
+//! buffer dropped elsewhere is pushed onto a lock-free stack, which the allocating core drains all
+//! at once, so there is no ABA problem. If the core has exited, the thread that returns the last
+//! buffer unmaps the memory. A completely free chunk can be reused for another size class. Only one
+//! core allocates, but any thread may drop a buffer.
 
 use crate::{
     mapping::Mapping,
@@ -75,7 +76,7 @@ pub(crate) struct Slab(NonNull<Shared>);
 impl Slab {
     /// Reserves address space for `budget_bytes` of I/O buffers, rounded down to chunks, at least one.
     pub(crate) fn new(budget_bytes: usize) -> io::Result<Self> {
-        assert!(OWNER_STATE.get().is_null(), "a thread is home to one slab");
+        assert!(OWNER_STATE.get().is_null(), "a thread owns only one slab");
         let chunk_count = (budget_bytes / CHUNK_BYTES).max(1);
         let map = Mapping::new(chunk_count * CHUNK_BYTES + ALIGN_BYTES)?;
         let pad = map.ptr().align_offset(ALIGN_BYTES);
@@ -123,7 +124,7 @@ impl Slab {
         let shared = self.shared();
         shared.drain_returned();
         let fitting = CLASS_BYTES.iter().position(|&class_bytes| class_bytes >= bytes)?;
-        // SAFETY: this is the home thread and no other reference to `owner_state` is alive.
+        // SAFETY: this is the owner thread and no other reference to `owner_state` is alive.
         let owner_state = unsafe { &mut *shared.owner_state.get() };
         let found = (fitting..CLASS_BYTES.len()).find_map(|class| owner_state.take(shared, class));
         let Some((id, class)) = found else {
@@ -151,7 +152,7 @@ impl Slab {
 
     /// Notes that a chunk is registered with the ring; buffers taken from the chunk from now on carry the note.
     pub(crate) fn set_registered(&self, index: u32) {
-        // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+        // SAFETY: this is the owner thread, and no other reference to `owner_state` is alive.
         let owner_state = unsafe { &mut *self.shared().owner_state.get() };
         owner_state.chunks[index as usize].registered = true;
         if let Some(at) = owner_state.free_chunks.iter().rposition(|&free| free == index) {
@@ -160,10 +161,11 @@ impl Slab {
         }
     }
 
-    /// Number of bytes handed out, and of requests refused. Buffers that other threads returned are taken back first.
+    /// The bytes in use and the number of failed allocations. Buffers returned by other threads are
+    /// reclaimed first.
     pub(crate) fn usage(&self) -> (u64, u64) {
         self.shared().drain_returned();
-        // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+        // SAFETY: this is the owner thread, and no other reference to `owner_state` is alive.
         let owner_state = unsafe { &*self.shared().owner_state.get() };
         (owner_state.used_bytes, owner_state.refused)
     }
@@ -171,7 +173,7 @@ impl Slab {
     /// Number of buffers that came back since the start, also those that other threads returned.
     pub(crate) fn returned(&self) -> u64 {
         self.shared().drain_returned();
-        // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+        // SAFETY: this is the owner thread, and no other reference to `owner_state` is alive.
         unsafe { &*self.shared().owner_state.get() }.returned
     }
 
@@ -187,12 +189,14 @@ impl Drop for Slab {
         }
         let shared = self.shared();
         let head = shared.returns.close();
-        // SAFETY: this is the home thread, and buffers that are dropped from now on do not touch `owner_state`.
+        // SAFETY: this is the owner thread, and buffers that are dropped from now on do not touch
+        // `owner_state`.
         let owner_state = unsafe { &mut *shared.owner_state.get() };
         shared.reclaim_slot(owner_state, head);
         let out = owner_state.out;
         if shared.returns.settle(out) {
-            // SAFETY: no buffer is handed out any more and the home core has ended, so this is the last reference.
+            // SAFETY: no buffer is handed out any more and the owner core has ended, so this is the
+            // last reference.
             drop(unsafe { Box::from_raw(self.0.as_ptr()) });
         }
     }
@@ -206,11 +210,11 @@ impl Shared {
         unsafe { self.base.add(chunk * CHUNK_BYTES + slot * CLASS_BYTES[class]) }
     }
 
-    /// Takes back the buffers that other threads returned. Only for the core to which the buffers belong.
+    /// Reclaims the buffers that other threads returned. Only the owner core may call this.
     fn drain_returned(&self) {
         let head = self.returns.take();
         if head != NONE {
-            // SAFETY: this is the home thread, and no other reference to `owner_state` is alive.
+            // SAFETY: this is the owner thread, and no other reference to `owner_state` is alive.
             self.reclaim_slot(unsafe { &mut *self.owner_state.get() }, head);
         }
     }
@@ -384,11 +388,12 @@ impl Drop for SlabBuf {
         // SAFETY: the slab outlives its buffers: it is freed only when no buffer is handed out.
         let shared = unsafe { self.shared.as_ref() };
         if std::ptr::eq(OWNER_STATE.get(), self.shared.as_ptr()) {
-            // SAFETY: HOME says this is the home thread, and no other reference to `owner_state` is alive,
-            // because nothing in this module drops a buffer while it holds one.
+            // SAFETY: HOME says this is the owner thread, and no other reference to `owner_state`
+            // is alive, because nothing in this module drops a buffer while it holds one.
             unsafe { &mut *shared.owner_state.get() }.release_slot(shared, self.id);
         } else if shared.returns.give(self.id) {
-            // SAFETY: the home core has ended and this was the last buffer, so this is the last reference.
+            // SAFETY: the owner core has ended and this was the last buffer, so this is the last
+            // reference.
             drop(unsafe { Box::from_raw(self.shared.as_ptr()) });
         }
     }

@@ -20,7 +20,7 @@ struct Ring<M> {
 // SAFETY: messages move from one thread to another, so `M` has to be `Send`. By the module's invariant no two threads
 // touch a slot at the same time.
 unsafe impl<M: Send> Sync for Ring<M> {}
-// SAFETY: who owns the ring owns its messages, so the ring may move between threads when they may.
+// SAFETY: the ring owns its messages, so it can be sent to another thread if they can.
 unsafe impl<M: Send> Send for Ring<M> {}
 
 /// The end of a ring on which messages are pushed.
@@ -66,7 +66,8 @@ impl<M: Send> Producer<M> {
                 return Err(message);
             }
         }
-        // SAFETY: no message that is still to be popped lies in this slot, so the slot belongs to the producer.
+        // SAFETY: no message that is still to be popped is in this slot, so the slot belongs to the
+        // producer.
         self.ring.slot(tail, |slot| unsafe {
             (*slot).write(message);
         });

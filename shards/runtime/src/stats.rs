@@ -43,10 +43,10 @@ counters! {
     operations,
     /// Number of completions of I/O operations that the core has processed.
     completions,
-    /// Number of completions of an I/O operation that is gone. Not 0 is a bug.
+    /// The number of completions for operations that no longer exist. A nonzero value is a bug.
     completions_stale,
-    /// Number of times that the kernel had no room in the completion queue. If it is not 0, `CoreConfig::sq_entries` is too
-    /// small.
+    /// Number of times that the kernel had no space in the completion queue. If it is not 0,
+    /// `CoreConfig::sq_entries` is too small.
     cq_overflows,
     /// Number of receives that found every receive buffer in use and had to wait.
     recv_starved,

@@ -42,7 +42,7 @@ pub struct TcpReceiver {
     into_at: usize,
     /// Received bytes that no call of `recv` or `recv_into` has returned yet.
     leftover: Option<RecvBuf>,
-    /// Whether the kernel said at the last receive that the socket had no more bytes.
+    /// Whether the kernel reported at the last receive that the socket was drained.
     expect_empty: bool,
 }
 
@@ -89,7 +89,7 @@ impl TcpStream {
         drop(receiver);
         // An operation in flight would be another owner.
         let fd = Rc::into_inner(sender.fd)?.release();
-        // SAFETY: the descriptor is open, and nobody else owns it any more.
+        // SAFETY: the descriptor is open and has no other owner.
         Some(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) })
     }
 
@@ -149,7 +149,7 @@ impl TcpStream {
         if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Closes the connection with a reset instead of an orderly end.
+    /// Closes the connection with a TCP reset instead of a graceful shutdown.
     pub fn abort(self) {
         reset_at_close(self.fd());
     }
@@ -165,7 +165,7 @@ impl TcpStream {
     /// # Errors
     /// When the connection is gone.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        // SAFETY: the caller passes room for any address, and for its length.
+        // SAFETY: the caller passes space for any address, and for its length.
         SockAddr::from_kernel(|addr, bytes| unsafe { libc::getpeername(self.fd().fd, addr, bytes) })
     }
 
@@ -174,7 +174,7 @@ impl TcpStream {
     /// # Errors
     /// When the connection is gone.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        // SAFETY: the caller passes room for any address, and for its length.
+        // SAFETY: the caller passes space for any address, and for its length.
         SockAddr::from_kernel(|addr, bytes| unsafe { libc::getsockname(self.fd().fd, addr, bytes) })
     }
 }
@@ -265,8 +265,8 @@ impl TcpReceiver {
     fn take_leftover(&mut self, buf: &mut SlabBuf, from: usize, to: usize) -> usize {
         let Some(leftover) = &mut self.leftover else { return 0 };
         let count = leftover.len().min(to - from);
-        // SAFETY: `from + count` is at most `to`, which is within the buffer's capacity, and the leftover bytes lie in
-        // another buffer.
+        // SAFETY: `from + count` is at most `to`, which is within the buffer's capacity, and the
+        // leftover bytes are in another buffer.
         unsafe { std::ptr::copy_nonoverlapping(leftover.as_ptr(), buf.ptr().add(from), count) };
         leftover.advance(count);
         if leftover.is_empty() {
@@ -386,7 +386,8 @@ impl TcpSender {
     }
 }
 
-/// Ends a connection from outside of the task that has the stream. The default value stands for a connection that is gone.
+/// Aborts a connection from outside the task that owns the stream. The default value represents a
+/// closed connection.
 #[derive(Default)]
 pub struct AbortHandle(Weak<OwnedFd>);
 

@@ -41,7 +41,7 @@ pub(crate) enum Sys {
         bytes: u32,
         offset: u64,
         chunk: Option<u16>,
-        /// Whether the file system would let whoever submits the operation wait for it.
+        /// Whether submitting the operation would block on this file system.
         blocks: bool,
     },
     Write {
@@ -96,12 +96,12 @@ pub(crate) fn negated_errno(result: isize) -> i32 {
     -io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// The current time of the monotonic clock in nanoseconds. It goes on while the machine is suspended: what another node promised for some seconds is over
-/// then.
+/// The monotonic time in nanoseconds. The clock keeps running while the machine is suspended, so
+/// leases granted by other nodes expire correctly.
 #[must_use]
 pub fn mono_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel writes one `timespec`, for which `time` has room.
+    // SAFETY: the kernel writes one `timespec`, for which `time` has space.
     let rc = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
     assert_eq!(rc, 0, "the monotonic clock exists");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
@@ -198,18 +198,19 @@ pub(crate) fn set_nonblocking(fd: i32, is_nonblocking: bool) -> io::Result<()> {
 /// Runs a file operation on the calling thread.
 ///
 /// # Safety
-/// The pointers in `sys` are valid for the operation and nobody else uses the memory meanwhile.
+/// The pointers in `sys` must be valid for the operation, and the memory must not be accessed
+/// meanwhile.
 pub(crate) unsafe fn run_file(sys: &Sys) -> i32 {
     let result = match *sys {
         Sys::Read { fd, ptr, bytes, offset, .. } => {
-            // SAFETY: the caller promises that the pointer is valid and that nobody else uses the memory.
+            // SAFETY: the caller guarantees a valid pointer and exclusive access to the memory.
             unsafe { libc::pread(fd, ptr.cast(), bytes as usize, offset as i64) }
         }
         Sys::Write { fd, ptr, bytes, offset, dsync, .. } => {
             let part = libc::iovec { iov_base: ptr.cast_mut().cast(), iov_len: bytes as usize };
             let flags = if dsync { libc::RWF_DSYNC } else { 0 };
-            // SAFETY: the caller promises that the pointer is valid and that nobody else uses the memory; `part` is one
-            // iovec.
+            // SAFETY: the caller guarantees a valid pointer and exclusive access to the memory;
+            // `part` is one iovec.
             unsafe { libc::pwritev2(fd, &part, 1, offset as i64, flags) }
         }
         // SAFETY: the call takes no pointers.

@@ -351,7 +351,7 @@ fn entry(sys: &Sys, recv_bytes: u32) -> squeue::Entry {
             opcode::Fallocate::new(types::Fd(fd), bytes).offset(offset).build()
         }
     };
-    // With this flag a worker of the kernel does the operation, and the core goes on.
+    // With this flag a worker of the kernel does the operation, and the core continues.
     let blocks = matches!(sys, Sys::Read { blocks: true, .. } | Sys::Write { blocks: true, .. });
     if blocks { entry.flags(squeue::Flags::ASYNC) } else { entry }
 }

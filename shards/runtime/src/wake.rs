@@ -136,8 +136,8 @@ impl WaitSlot {
 #[repr(align(128))]
 pub(crate) struct Slot {
     claimed: AtomicBool,
-    /// The descriptor whose event ends the core's sleep. Created by the first core that claims the slot, then kept for ever,
-    /// because a waker of a core that ended may still write to it.
+    /// The descriptor whose event ends the core's sleep. Created by the first core that claims the
+    /// slot, then kept forever, because a waker of a core that ended may still write to it.
     event_fd: AtomicI32,
     sleeping: AtomicBool,
     any: AtomicBool,
@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_while_a_task_announces_itself_is_found() {
+    fn an_event_during_arming_is_not_lost() {
         let slot = WaitSlot::default();
         let mut looks = 0;
         let found = slot.poll(TaskRef::new(0, 1), || {
@@ -283,7 +283,7 @@ mod tests {
             (looks == 2).then_some("message")
         });
         assert_eq!(found, Poll::Ready("message"));
-        assert!(!slot.notify(), "nobody waits any more");
+        assert!(!slot.notify(), "no task is waiting");
         assert!(slot.poll(TaskRef::new(0, 1), || None::<()>).is_pending());
     }
 

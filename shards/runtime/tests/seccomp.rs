@@ -1,7 +1,8 @@
-//! A core under a seccomp filter that answers EPERM to `io_uring_setup`, as container run times do.
+//! A core under a seccomp filter that responds to EPERM to `io_uring_setup`, as container run times
+//! do.
 //!
-//! This is a test binary of its own, because a filter cannot be taken off again. Each test runs in a thread of its own,
-//! and a filter binds only the thread that installs it and its children.
+//! This is a test binary of its own, because a filter cannot be taken off again. Each test runs in
+//! a thread of its own, and a filter binds only the thread that installs it and its children.
 
 use std::io;
 use stria_base::CoreId;
@@ -50,7 +51,7 @@ fn a_filter_that_denies_the_call_exists_is_named() {
 }
 
 #[test]
-fn without_a_filter_the_probe_tells_what_there_is() {
+fn without_a_filter_the_probe_reports_the_features() {
     match probe() {
         Ok(features) => assert!(features.coop_taskrun || !features.defer_taskrun),
         Err(missing) => assert!(!missing.to_string().contains('\n')),

@@ -21,7 +21,7 @@ fn limit_file_length() {
 }
 
 #[test]
-fn a_short_write_is_completed_or_its_error_is_told() {
+fn a_short_write_is_completed_or_reports_its_error() {
     limit_file_length();
     for backend in [Backend::Auto, Backend::Epoll] {
         let path = std::env::temp_dir().join(format!("stria-short-{}", std::process::id()));

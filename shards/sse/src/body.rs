@@ -57,13 +57,13 @@ impl Encryptor {
         Self { cipher: cipher(key), chunk: 0, is_done: false }
     }
 
-    /// Seals the next `plain` bytes of the body in place. They lie at the start of `buf`, which is as long as these bytes are
-    /// once sealed.
+    /// Encrypts the next `plain` bytes of the body in place. They are at the start of `buf`, whose
+    /// length must be their encrypted size.
     ///
     /// # Panics
     /// When `buf` has another length, after the last bytes, or when bytes that are not the last do not fill their chunks.
     pub fn seal(&mut self, buf: &mut [u8], plain: usize, is_last: bool) {
-        assert_eq!(buf.len() as u64, encrypted_bytes(plain as u64), "room for a tag behind each chunk");
+        assert_eq!(buf.len() as u64, encrypted_bytes(plain as u64), "each chunk needs space for its tag");
         assert!(
             !self.is_done && (is_last || plain.is_multiple_of(PLAIN_BYTES)),
             "only the last chunk is short"
@@ -152,7 +152,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn what_was_sealed_opens(bytes in 1usize..5 * CHUNK_BYTES, at_once in 1usize..5) {
+        fn encrypted_bodies_decrypt(bytes in 1usize..5 * CHUNK_BYTES, at_once in 1usize..5) {
             let (key, plain) = (DataKey::random(), text(bytes));
             let stored = sealed(&key, &plain, at_once);
             prop_assert_eq!(stored.len() as u64, encrypted_bytes(bytes as u64));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_changed_cut_or_moved_does_not_open() {
+    fn modified_truncated_or_moved_chunks_fail_to_decrypt() {
         let (key, plain) = (DataKey::random(), text(2 * PLAIN_BYTES));
         let stored = sealed(&key, &plain, 4);
         for at in [0, PLAIN_BYTES, CHUNK_BYTES - 1, CHUNK_BYTES, stored.len() - 1] {

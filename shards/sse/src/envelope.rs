@@ -1,11 +1,11 @@
-//! The field of a row that says how its body is encrypted.
+//! The key envelope: the field of a row that describes how its body is encrypted.
 //!
 //! Invariant: decoding any bytes ends in a value or in `None`. Layout: docs/format/rows.md. Any core may use this
 //! module.
 
 use crate::{KeyId, WRAPPED_BYTES};
 
-/// Who keeps the key that wraps the body's key.
+/// The source of the key that wraps the body's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Method {
     /// This server keeps the wrapping key, and each bucket has its own.
@@ -19,8 +19,8 @@ pub enum Method {
         root: KeyId,
         /// The name of the key, as clients give it.
         name: Box<str>,
-        /// Whether the request, or the bucket's default, asked for an S3 Bucket Key. Answers repeat this to
-        /// clients; it has no other effect.
+        /// Whether the request, or the bucket's default, asked for an S3 Bucket Key. Responses
+        /// repeat this to clients; it has no other effect.
         by_bucket: bool,
     },
     /// The client keeps the wrapping key.
@@ -30,7 +30,7 @@ pub enum Method {
 /// How a body is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyEnvelope {
-    /// Who keeps the key that wraps the body's key.
+    /// The source of the key that wraps the body's key.
     pub method: Method,
     /// The body's key, wrapped by another key.
     pub wrapped: [u8; WRAPPED_BYTES],

@@ -100,7 +100,7 @@ impl Kek {
     #[must_use]
     pub fn wrap(&self, key: &DataKey) -> [u8; WRAPPED_BYTES] {
         let mut out = [0; WRAPPED_BYTES];
-        let wrapped = self.cipher().wrap(key.as_bytes(), &mut out).expect("the room for it is there");
+        let wrapped = self.cipher().wrap(key.as_bytes(), &mut out).expect("the buffer is large enough");
         assert_eq!(wrapped.len(), WRAPPED_BYTES);
         out
     }
@@ -110,7 +110,7 @@ impl Kek {
     /// # Errors
     /// [`WrongKey`] when another key wrapped the body's key, or when the wrapped key was changed.
     pub fn unwrap_key(&self, wrapped: &[u8; WRAPPED_BYTES]) -> Result<DataKey, WrongKey> {
-        // The cipher asks for room for a block more than the unwrapped key has.
+        // The cipher asks for space for a block more than the unwrapped key has.
         let mut out = Zeroizing::new([0; WRAPPED_BYTES]);
         let key = self.cipher().unwrap(wrapped, &mut out[..]).map_err(|_| WrongKey)?;
         let key = key.first_chunk().ok_or(WrongKey)?;
@@ -139,7 +139,8 @@ impl std::fmt::Debug for RootKeys {
 }
 
 impl RootKeys {
-    /// Reads root keys from a text of 64 hex digits a line; empty lines and those that begin with `#` are left out.
+    /// Reads root keys from a text of 64 hex digits a line; empty lines and those that begin with
+    /// `#` are omitted.
     ///
     /// # Errors
     /// The number of the first line, from 1, that is no key.
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn root_keys_are_told_apart_and_the_last_wraps() {
+    fn root_keys_have_distinct_ids_and_the_last_is_current() {
         let (old, new) = ("00".repeat(32), "Ff".repeat(32));
         let both = RootKeys::parse(&format!("# of 2026\n{old}\n\n  {new}\n")).expect("two keys");
         let alone = RootKeys::parse(&old).expect("one key");
@@ -237,7 +238,7 @@ mod tests {
 
     /// Stored bodies depend on these derivations: they must not change.
     #[test]
-    fn derivations_stay_what_they_are() {
+    fn key_derivations_never_change() {
         let root = RootKeys::parse(&"42".repeat(32)).expect("a key");
         let id = root.current().expect("there is one");
         let hex = |kek: &Kek| const_hex::encode(&kek.0[..]);

@@ -1,8 +1,8 @@
-//! Encryption at rest: the keys of stored bodies, and the cutting of a body into authenticated chunks.
+//! Encryption at rest: key management, and the encryption of a body in authenticated chunks.
 //!
-//! Invariant: every stored body has a key of its own, made for it and never used for another; that key leaves memory
-//! only wrapped by another. A body that was cut short, moved or changed does not open. The code does no I/O, and any
-//! core may run it. Deliberately absent: headers of S3, rows, files, and where keys are kept.
+//! Invariant: every stored body has its own key, which is never reused and leaves memory only
+//! wrapped by another key. A truncated, moved or modified body fails to decrypt. This crate does no
+//! I/O and runs on any core. It knows nothing of S3 headers, rows, files or key storage.
 
 mod body;
 mod envelope;

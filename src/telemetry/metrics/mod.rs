@@ -32,7 +32,7 @@ pub use self::{
 };
 use crate::{
     host::phases::{Phase, Timing},
-    server::lifecycle::{Deed, Deeds},
+    server::lifecycle::{ActionCounts, LifecycleAction},
     telemetry::hot_keys::HotKeys,
 };
 
@@ -74,8 +74,8 @@ pub struct Counters {
     pub handshakes_failed: Cell<u64>,
     /// Number of changes of buckets and their configurations that requests asked for.
     pub bucket_changes: Cell<u64>,
-    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`Deed::ALL`].
-    pub lifecycle: [Cell<u64>; Deed::ALL.len()],
+    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`LifecycleAction::ALL`].
+    pub lifecycle: [Cell<u64>; LifecycleAction::ALL.len()],
 }
 
 /// For each phase, in the order of [`Phase::ALL`], how long it took in the requests that had it.
@@ -196,8 +196,8 @@ pub struct CoreReport {
     pub bucket_changes: u64,
     /// How many changes of each kind the core committed, in the order of [`EventKind::ALL`].
     pub events: [u64; EventKind::ALL.len()],
-    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`Deed::ALL`].
-    pub lifecycle: Deeds,
+    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`LifecycleAction::ALL`].
+    pub lifecycle: ActionCounts,
     /// Counters of the core's reactor (its event loop).
     pub runtime: CoreStats,
     /// Counters and sizes of the core's store.

@@ -9,7 +9,7 @@ use stria_engine::{calls::CallKind, events::EventKind};
 use stria_store::CorruptionKind;
 
 use super::{CoreReport, Histogram, OperationCount, Phases, VolumeRoom, rooms};
-use crate::{host::phases::Phase, server::lifecycle::Deed};
+use crate::{host::phases::Phase, server::lifecycle::LifecycleAction};
 
 /// One metric: its name, help text and kind, and the function that takes its value from a core's report.
 type Metric = (&'static str, &'static str, &'static str, fn(&CoreReport) -> f64);
@@ -248,7 +248,7 @@ pub fn prometheus(reports: &[CoreReport]) -> String {
     let events = ("stria_events_total", "Committed changes by kind.");
     by_kind(&mut out, reports, events, EventKind::ALL.map(EventKind::name), |r| r.events);
     let lifecycle = ("stria_lifecycle_total", "What lifecycle rules removed or moved, by kind.");
-    by_kind(&mut out, reports, lifecycle, Deed::ALL.map(Deed::name), |r| r.lifecycle);
+    by_kind(&mut out, reports, lifecycle, LifecycleAction::ALL.map(LifecycleAction::name), |r| r.lifecycle);
     volumes(&mut out, reports);
     outcomes(&mut out, reports);
     requests(&mut out, reports);

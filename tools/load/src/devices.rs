@@ -297,10 +297,10 @@ fn exchanged(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io:
     let start = first.witness()?;
     first.overwrite(0, &second.witness()?)?;
     let said = says(&setup)?;
-    demand(said.contains("in the place of volume 0"), || format!("an exchanged device: {said}"))?;
+    demand(said.contains("expected volume 0"), || format!("an exchanged device: {said}"))?;
     first.overwrite(0, &vec![0; WITNESS_BYTES])?;
     let said = says(&setup)?;
-    demand(said.contains("carries no store"), || format!("an empty device: {said}"))?;
+    demand(said.contains("has no Stria superblock"), || format!("an empty device: {said}"))?;
     first.overwrite(0, &start)?;
     setup.start(2, &home.join("server.log"))?.0.stop()?;
     demand(first.file.exists(), || "the file behind a device is gone".to_owned())

@@ -1,14 +1,14 @@
-//! Blocks of runs that were read and verified lately.
+//! A cache of recently read run blocks.
 //!
-//! Invariant: every block in the cache verified when it was read. When the cache is full, it drops blocks that nobody
-//! asked for again. Owned by one core.
+//! Invariant: every cached block was verified when it was read. A full cache evicts blocks that
+//! were not requested again (CLOCK). Owned by one core.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     rc::Rc,
 };
 
-/// Memory that the cache needs for one block beside the block itself, bytes.
+/// Memory that the cache needs for one block beside the block itself, in bytes.
 const BLOCK_OVERHEAD_BYTES: u64 = 96;
 
 struct Cached {
@@ -20,18 +20,18 @@ struct Cached {
 #[derive(Default)]
 pub(crate) struct BlockCache {
     blocks: BTreeMap<(u64, u32), Cached>,
-    /// Keys of `blocks` (number of the run, number of the block), in the order in which the cache looks for blocks to drop.
+    /// The keys of `blocks` (run id, block number), in eviction order.
     order: VecDeque<(u64, u32)>,
     bytes: u64,
 }
 
 impl BlockCache {
-    /// Memory that the cache takes, bytes.
+    /// The memory used by the cache, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// A cached block of a run; `None` when it is not in the cache. A block that is asked for stays in the cache for longer.
+    /// Returns a cached block of a run and marks it as recently used.
     pub(crate) fn get(&mut self, run: u64, number: u32) -> Option<Rc<Vec<u8>>> {
         let cached = self.blocks.get_mut(&(run, number))?;
         cached.is_referenced = true;
@@ -54,7 +54,7 @@ impl BlockCache {
         while self.bytes > bytes_max
             && let Some(next) = self.order.pop_front()
         {
-            let cached = self.blocks.get_mut(&next).expect("every block is in the order");
+            let cached = self.blocks.get_mut(&next).expect("every queued block is cached");
             if std::mem::take(&mut cached.is_referenced) {
                 self.order.push_back(next);
                 continue;
@@ -70,12 +70,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_again_stays() {
+    fn reused_blocks_stay_cached() {
         let mut cache = BlockCache::default();
         let most = 4 * (4096 + BLOCK_OVERHEAD_BYTES);
         for number in 0..100 {
             cache.put(1, number, Rc::new(vec![number as u8; 4096]), most);
-            assert!(cache.get(1, 0).is_some_and(|bytes| bytes[0] == 0), "asked for after block {number}");
+            assert!(cache.get(1, 0).is_some_and(|bytes| bytes[0] == 0), "still cached after block {number}");
             assert!(cache.bytes() <= most && cache.order.len() == cache.blocks.len());
         }
         assert!(cache.get(1, 50).is_none() && cache.get(2, 0).is_none());

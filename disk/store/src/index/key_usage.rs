@@ -1,13 +1,13 @@
-//! How many rows there are, and how many bytes their bodies have, by the first bytes of the row keys.
+//! Row counts and body bytes, grouped by the first bytes of the row key.
 //!
-//! Invariant: the sums are exact for the visible rows of this core, whether they are in memory or left to runs. What the first
-//! bytes of a key mean is up to the caller of the store. Owned by one core.
+//! Invariant: the sums are exact for the visible rows of this core, whether they are in memory or
+//! paged out. The caller of the store decides what a key prefix means. Owned by one core.
 
 use std::collections::BTreeSet;
 
 use crate::index::packed::RowView;
 
-/// Rows whose keys have this many first bytes in common are counted together. Shorter keys count as if zeros followed.
+/// The length of the key prefix by which rows are grouped. Shorter keys are padded with zeros.
 pub const GROUP_BYTES: usize = 9;
 
 /// The sums over the rows of one group.
@@ -23,10 +23,10 @@ pub struct PrefixUsage {
 #[derive(Default)]
 pub(crate) struct KeyUsage {
     pub(crate) sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>,
-    /// Place of the group that was changed last. Rows are mostly added in the order of their keys, so the next one belongs to
-    /// the same group.
+    /// The index of the group that changed last. Rows are mostly added in key order, so the next
+    /// row is likely to belong to it.
     last: usize,
-    /// The groups that changed since somebody last asked; `None` while nobody wants to know.
+    /// The groups that changed since the last query, or `None` if tracking is off.
     pub(crate) changed: Option<BTreeSet<[u8; GROUP_BYTES]>>,
 }
 
@@ -39,7 +39,6 @@ fn group_of(key: &[u8]) -> [u8; GROUP_BYTES] {
 }
 
 impl KeyUsage {
-    /// The sum of a group, for a change.
     fn sum_of(&mut self, group: [u8; GROUP_BYTES]) -> &mut PrefixUsage {
         if let Some(changed) = &mut self.changed {
             changed.insert(group);
@@ -60,10 +59,10 @@ impl KeyUsage {
         sum.body_bytes += row.body_bytes();
     }
 
-    /// Takes a row off that was replaced or deleted, and had a body of `body_bytes` bytes.
+    /// Subtracts a replaced or deleted row whose body had `body_bytes` bytes.
     pub(crate) fn remove(&mut self, key: &[u8], body_bytes: u64) {
         let sum = self.sum_of(group_of(key));
-        // A wrong sum makes a quota wrong by as much, which is not worth a crash.
+        // A wrong sum only skews a quota, which does not justify a panic.
         sum.rows = sum.rows.saturating_sub(1);
         sum.body_bytes = sum.body_bytes.saturating_sub(body_bytes);
         if sum.rows == 0 {

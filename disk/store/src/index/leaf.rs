@@ -1,10 +1,10 @@
-//! An ordered map from byte strings to byte strings, dense in memory.
+//! A memory-efficient ordered map from byte strings to byte strings.
 //!
-//! Entries lie in leaves of up to 4 KiB, each one allocation of exactly its bytes: no pointer, no allocation
-//! header and no slack per entry, and the part all keys of a leaf start with is kept once. A scan reads memory
-//! in order.
+//! Entries are packed into leaves of up to 4 KiB. Each leaf is a single allocation of exactly the
+//! size it needs, so an entry costs no pointer, allocation header or slack. The prefix that all
+//! keys of a leaf share is stored once. A scan reads memory sequentially.
 //!
-//! Invariant: each leaf is filed under a byte string, its fence. The keys of a leaf are not below its fence, and are
+//! Invariant: each leaf is stored under a fence key. Its keys are at or above its own fence and
 //! below the fence of the next leaf. Owned by one core.
 
 use std::{
@@ -12,22 +12,21 @@ use std::{
     ops::{Bound, ControlFlow},
 };
 
-/// Neighbouring entries of the map lie together in a leaf. A leaf of several entries is split when it would take more bytes
-/// than this.
+/// A leaf with several entries is split when it would exceed this size.
 const LEAF_BYTES_MAX: usize = 4096;
-/// When keys come in ascending order, a leaf (a piece of the map) is closed at this many bytes, with room for rows that
-/// change.
+/// When keys arrive in ascending order, a leaf is closed at this size, which leaves space for later
+/// updates.
 const LEAF_BYTES_FILLED: usize = LEAF_BYTES_MAX * 3 / 4;
-/// A leaf (a piece of the map) of fewer bytes than this is joined with the next leaf when both fit into one.
+/// A leaf below this size is merged with the next leaf if both fit into one.
 const LEAF_BYTES_MIN: usize = LEAF_BYTES_MAX / 4;
-/// Memory that a leaf (a piece of the map) costs beside its bytes and its key in the map of leaves: its entry there and two
+/// The memory overhead of a leaf beyond its bytes and its fence key: one map entry and two
 /// allocation headers.
 const LEAF_OVERHEAD_BYTES: usize = 80;
 const HEADER_BYTES: usize = 4;
 
-const _: () = assert!(LEAF_BYTES_MAX <= u16::MAX as usize, "offsets inside a leaf of several entries");
+const _: () = assert!(LEAF_BYTES_MAX <= u16::MAX as usize, "entry offsets must fit into 16 bits");
 
-/// Appends a number to `out` in as few bytes as it takes, seven bits in each byte.
+/// Appends `number` to `out` as a varint (seven bits per byte).
 pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -36,14 +35,14 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Takes a number that [`put_varint`] wrote off the front of `bytes`.
+/// Removes a varint written by [`put_varint`] from the front of `bytes`.
 ///
 /// # Panics
-/// When `bytes` do not begin with a whole number: only bytes that this process wrote are read.
+/// If `bytes` does not start with a complete varint. The input always comes from this process.
 pub(crate) fn take_varint(bytes: &mut &[u8]) -> u64 {
     let (mut number, mut shift) = (0, 0);
     loop {
-        let (first, rest) = bytes.split_first().expect("a number was put here");
+        let (first, rest) = bytes.split_first().expect("a varint was written here");
         *bytes = rest;
         number |= u64::from(first & 0x7f) << shift;
         if first & 0x80 == 0 {
@@ -61,7 +60,7 @@ pub(crate) fn take_varint(bytes: &mut &[u8]) -> u64 {
 /// ```
 struct Leaf(Box<[u8]>);
 
-/// Where an edit changes a leaf (a piece of the map): the entry that it replaces or removes, or before which it puts a new one.
+/// The position of an edit in a leaf: the entry that it replaces, removes or inserts before.
 #[derive(Clone, Copy)]
 struct EditPosition {
     at: usize,
@@ -140,8 +139,8 @@ impl Leaf {
         if new.is_some() {
             out.extend_from_slice(&(head_end as u16).to_le_bytes());
         }
-        // The offsets of entries fit into 16 bits: a leaf that outgrows `LEAF_BYTES_MAX` is split by `rebuild` and never comes
-        // here.
+        // Entry offsets fit into 16 bits, because `rebuild` splits a leaf before it exceeds
+        // `LEAF_BYTES_MAX`.
         let shifted = head_end + entry.len();
         for offset in &offsets[position.at + usize::from(position.replaces)..] {
             let at = usize::from(u16::from_le_bytes(*offset)) - tail_start + shifted;
@@ -189,7 +188,7 @@ impl Entries {
         &self.values[self.start(at).1..self.ends[at].1]
     }
 
-    /// Bytes that a leaf (a piece of the map) takes with the entries of this range.
+    /// The size of a leaf holding the entries in `range`, in bytes.
     fn leaf_bytes(&self, range: std::ops::Range<usize>) -> usize {
         let (from, to) = (self.start(range.start), self.ends[range.end - 1]);
         let shared = shared_bytes(self.key(range.start), self.key(range.end - 1));
@@ -217,7 +216,7 @@ impl Entries {
         Leaf(out.into_boxed_slice())
     }
 
-    /// Cuts a range of entries that is too large for one leaf of the map into halves, until every piece fits into a leaf.
+    /// Halves a range of entries recursively until every piece fits into a leaf.
     fn split_range(&self, range: std::ops::Range<usize>, pieces: &mut Vec<std::ops::Range<usize>>) {
         if range.len() == 1 || self.leaf_bytes(range.clone()) <= LEAF_BYTES_MAX {
             pieces.push(range);
@@ -237,7 +236,7 @@ pub(crate) fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }
 
-/// An ordered map from byte strings to byte strings, whose entries lie densely in leaves.
+/// An ordered map from byte strings to byte strings, whose entries are densely in leaves.
 #[derive(Default)]
 pub(crate) struct LeafMap {
     leaves: BTreeMap<Box<[u8]>, Leaf>,
@@ -251,7 +250,7 @@ impl LeafMap {
         self.entries
     }
 
-    /// Memory that the map takes, bytes.
+    /// The memory used by the map, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes as u64
     }
@@ -286,7 +285,7 @@ impl LeafMap {
         *there = leaf;
     }
 
-    /// Puts the value of `key`. If the key had a value before, `old` gets that value, and what `old` returns is returned.
+    /// Sets the value of `key`. If the key had a value, passes it to `old` and returns the result.
     pub(crate) fn put<R>(&mut self, key: &[u8], value: &[u8], old: impl FnOnce(&[u8]) -> R) -> Option<R> {
         let Some((fence, leaf)) = self.leaf_of(key) else {
             let mut entries = Entries::default();
@@ -313,8 +312,8 @@ impl LeafMap {
         before
     }
 
-    /// Writes a leaf of the map anew with one more entry, for which it has no room, or whose key does not start as the other
-    /// keys do. The result may be several leaves.
+    /// Rebuilds a leaf with one more entry that does not fit or does not share the leaf's prefix.
+    /// This may produce several leaves.
     fn rebuild(&mut self, fence: Box<[u8]>, position: EditPosition, (key, value): (&[u8], &[u8])) {
         let leaf = self.remove_leaf(&fence).expect("the leaf was found under this fence");
         let mut entries = Entries::default();
@@ -346,7 +345,7 @@ impl LeafMap {
         }
     }
 
-    /// Removes the entry of `key`. If there was one, `old` gets its value, and what `old` returns is returned.
+    /// Removes `key`. If the key had a value, passes it to `old` and returns the result.
     pub(crate) fn remove<R>(&mut self, key: &[u8], old: impl FnOnce(&[u8]) -> R) -> Option<R> {
         let (fence, leaf) = self.leaf_of(key)?;
         let fence: Box<[u8]> = fence.into();
@@ -366,8 +365,7 @@ impl LeafMap {
         Some(before)
     }
 
-    /// Joins the leaf that is filed under `fence` with the next leaf of the map, when the entries of both fit into one with
-    /// room to spare.
+    /// Merges the leaf at `fence` with the next leaf if both fit into one with space to spare.
     fn merge_with_next(&mut self, fence: &[u8]) {
         let behind = (Bound::Excluded(fence), Bound::Unbounded);
         let Some((next, other)) = self.leaves.range::<[u8], _>(behind).next() else { return };
@@ -435,12 +433,12 @@ impl LeafMapBuilder {
     pub(crate) fn push_with(&mut self, key: &[u8], put: impl FnOnce(&mut Vec<u8>)) {
         let count = self.entries.ends.len();
         let start = self.entries.ends.last().copied().unwrap_or((0, 0));
-        assert!(count == 0 || self.entries.key(count - 1) < key, "entries come in order");
+        assert!(count == 0 || self.entries.key(count - 1) < key, "entries must be added in key order");
         self.entries.keys.extend_from_slice(key);
         put(&mut self.entries.values);
         self.entries.ends.push((self.entries.keys.len(), self.entries.values.len()));
-        // It takes long to find the bytes that all keys of a leaf start with. This is left out while all entries would
-        // fit into the leaf even with their whole keys.
+        // Computing the common prefix is slow, so skip it while the entries would fit even with
+        // their full keys.
         let most = HEADER_BYTES + self.entries.keys.len() + self.entries.values.len() + 4 * (count + 1);
         let is_full = || self.entries.leaf_bytes(0..count + 1) > LEAF_BYTES_FILLED;
         if count > 0 && most > LEAF_BYTES_FILLED && is_full() {

@@ -1,7 +1,8 @@
-//! Manifests: which runs make up the PGs of a volume. Encoding and decoding only. Layout: docs/format/runs.md.
+//! Manifests: which runs make up the PGs of a volume. Encoding and decoding only. Layout:
+//! docs/format/runs.md.
 //!
-//! Invariant: a manifest is decoded only when it has the hash that the superblock names; decoding never panics, whatever the
-//! bytes. Runs on any core.
+//! Invariant: a manifest is decoded only when it has the hash that the superblock references;
+//! decoding never panics, whatever the bytes. Runs on any core.
 
 use stria_base::{Hlc, PgId, VolumeId, hash::hash64, limits::EXTENT_BYTES_MAX, units::align_up};
 use stria_env::disk::BLOCK_BYTES;
@@ -15,18 +16,19 @@ const ENTRY_BYTES: usize = 24;
 const RUN_BYTES: usize = 40;
 const EXTENT_BYTES: usize = 16;
 
-/// Bytes of the largest manifest: a copy lies in one piece, so small segments lower this limit to half a segment.
+/// Bytes of the largest manifest: a copy is in one piece, so small segments lower this limit to
+/// half a segment.
 pub const MANIFEST_BYTES_MAX: u64 = EXTENT_BYTES_MAX;
 
-/// What a manifest says of one PG.
+/// The manifest entry of one PG.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The number of the PG.
+    /// The id of the PG.
     pub pg: PgId,
     /// Whether the PG is read-only, because it needs repair.
     pub needs_repair: bool,
-    /// The version of the entry, which grows with each change: of two entries for one PG the one with the higher version
-    /// counts.
+    /// The version of the entry, incremented on every change. If a PG has two entries, the higher
+    /// version wins.
     pub version: u64,
     /// The highest number of a visible change in the PG when the checkpoint was written.
     pub pg_seq: u64,
@@ -35,21 +37,21 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Bytes that the entry takes in a manifest.
+    /// The size of the entry in a manifest.
     pub fn stored_bytes(&self) -> u64 {
         ENTRY_BYTES as u64 + stored_bytes(&self.runs)
     }
 }
 
-/// Bytes that these runs take in a manifest.
+/// The size of these runs in a manifest.
 pub fn stored_bytes(runs: &[Run]) -> u64 {
     runs.iter().map(|run| (RUN_BYTES + run.extents.len() * EXTENT_BYTES) as u64).sum()
 }
 
-/// A manifest: the runs that count on one volume, by PG.
+/// The list of the live runs on one volume, by PG.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// The part of the log that replay leaves out has no stamp above this one.
+    /// An upper bound on the timestamps in the part of the log that replay skips.
     pub hlc_high: Hlc,
     /// One entry per PG.
     pub entries: Vec<Entry>,
@@ -61,17 +63,17 @@ pub fn hash(uuid: u128, bytes: &[u8]) -> u64 {
 }
 
 impl Manifest {
-    /// What the manifest says of the PG `pg`; `None` when it does not name the PG.
+    /// The entry of `pg`, if the manifest has one.
     pub fn entry(&self, pg: PgId) -> Option<&Entry> {
         self.entries.iter().find(|entry| entry.pg == pg)
     }
 
-    /// All runs that the manifest names.
+    /// All runs that the manifest references.
     pub fn runs(&self) -> impl Iterator<Item = &Run> {
         self.entries.iter().flat_map(|entry| &entry.runs)
     }
 
-    /// Bytes of all runs that the manifest names.
+    /// Bytes of all runs that the manifest references.
     pub fn run_bytes(&self) -> u64 {
         self.runs().map(|run| run.bytes).sum()
     }

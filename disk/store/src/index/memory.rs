@@ -26,7 +26,7 @@ pub trait MetaIndex {
     fn scan(&self, from: Bound<&[u8]>, each: &mut dyn FnMut(&[u8], RowView<'_>) -> ControlFlow<()>);
     /// The number of rows in the index.
     fn rows(&self) -> u64;
-    /// Memory that the index takes, bytes.
+    /// The memory used by the index, in bytes.
     fn bytes(&self) -> u64;
 }
 
@@ -90,7 +90,7 @@ impl MetaIndex for MemoryIndex {
     }
 }
 
-/// A set of row keys that changed, each with number and stamp of the key's last change.
+/// A set of changed row keys, each with the sequence number and timestamp of its last change.
 #[derive(Default)]
 pub(crate) struct Changed(LeafMap);
 
@@ -110,7 +110,7 @@ impl Changed {
         self.0.remove(key, |_| ());
     }
 
-    /// Number and stamp of a key's last change; `None` when the key is not in the set.
+    /// Sequence number and timestamp of a key's last change; `None` when the key is not in the set.
     pub(crate) fn get(&self, key: &[u8]) -> Option<(u64, Hlc)> {
         self.0.get(key).map(number_of)
     }
@@ -123,12 +123,13 @@ impl Changed {
         self.0.len() == 0
     }
 
-    /// Memory that the set of changed keys takes, bytes.
+    /// The memory used by the set of changed keys, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.bytes()
     }
 
-    /// Up to `most` changed keys in byte order, from the bound `from` on, each with number and stamp of its last change.
+    /// Up to `most` changed keys in byte order, from the bound `from` on, each with sequence number
+    /// and timestamp of its last change.
     pub(crate) fn some(&self, from: Bound<&[u8]>, most: usize) -> Vec<(Box<[u8]>, u64, Hlc)> {
         let mut found = Vec::with_capacity(most.min(self.0.len() as usize));
         self.0.scan(from, &mut |key, value| {
@@ -142,7 +143,7 @@ impl Changed {
         found
     }
 
-    /// Shows all changed keys to `each`, in byte order.
+    /// Passes all changed keys to `each`, in byte order.
     pub(crate) fn for_each(&self, mut each: impl FnMut(&[u8])) {
         self.0.scan(Bound::Unbounded, &mut |key, _| {
             each(key);
@@ -150,7 +151,8 @@ impl Changed {
         });
     }
 
-    /// Adds the keys of `later`, which changed later: their numbers and stamps replace those that this set has.
+    /// Adds the keys of `later`, which changed later: their numbers and timestamps replace those
+    /// that this set has.
     pub(crate) fn extend(&mut self, later: &Self) {
         later.0.scan(Bound::Unbounded, &mut |key, value| {
             self.0.put(key, value, |_| ());
@@ -214,7 +216,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn does_what_the_model_does(steps in prop::collection::vec((0u8..200, 0u64..1 << 40, any::<bool>()), 0..400)) {
+        fn matches_the_model(steps in prop::collection::vec((0u8..200, 0u64..1 << 40, any::<bool>()), 0..400)) {
             let (mut index, mut model) = (MemoryIndex::default(), Model::default());
             for (key, seq, removes) in steps {
                 let key = format!("some/folder/{key}");

@@ -1,6 +1,7 @@
-//! The rows of PGs, in memory and in runs on the volumes.
+//! The index: the rows of PGs, in memory and in runs on the volumes.
 //!
-//! Invariant: everything here belongs to one PG or one run; what a core does with all of its PGs is the store's.
+//! Everything in this module concerns a single PG or run. Operations across the PGs of a core
+//! belong to the store.
 
 pub(crate) mod block_cache;
 pub(crate) mod key_usage;

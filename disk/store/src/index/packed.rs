@@ -1,6 +1,7 @@
-//! A row as the index keeps it in memory: one string of bytes, in which small numbers take few bytes.
+//! The in-memory encoding of a row: one byte string with varint fields.
 //!
-//! Invariant: [`RowView::of`] reads back what [`pack`] wrote; these bytes never leave the process. Owned by one core.
+//! Invariant: [`RowView::of`] decodes what [`pack`] wrote. These bytes never leave the process.
+//! Owned by one core.
 
 use std::sync::Arc;
 
@@ -18,13 +19,13 @@ const EXTENTS: u8 = 2;
 /// A borrowed view of a row in the index.
 #[derive(Clone, Copy, Debug)]
 pub struct RowView<'a> {
-    /// The number in the PG of the change that made the row.
+    /// The PG sequence number of the change that wrote the row.
     pub seq: u64,
-    /// The stamp of the change that made the row.
+    /// The timestamp of the change that wrote the row.
     pub hlc: Hlc,
     /// The metadata of the row, opaque bytes for the store.
     pub meta: &'a [u8],
-    /// Where the row's record lies in the log.
+    /// Where the row's record is in the log.
     pub location: LogLocation,
     body: BodyView<'a>,
 }
@@ -34,15 +35,15 @@ enum BodyView<'a> {
     None,
     Inline(InlineRef),
     Extents(&'a Arc<ExtentBody>),
-    /// The body lies in extents, which are described by the same bytes as in a log record.
+    /// The body is in extents, which are described by the same bytes as in a log record.
     Described(&'a [u8]),
 }
 
 impl RowView<'_> {
-    /// Where the row's body is. Cheap but for a body in extents, whose description is decoded.
+    /// The location of the row's body. This is cheap, except that an extent list has to be decoded.
     ///
     /// # Panics
-    /// Never: descriptions of extents are decoded once before they come here.
+    /// Never: every extent list was decoded once before it entered the index.
     #[must_use]
     pub fn body(&self) -> BodyRef {
         match self.body {
@@ -55,13 +56,13 @@ impl RowView<'_> {
         }
     }
 
-    /// Whether the row's body lies in extents.
+    /// Whether the row's body is in extents.
     #[must_use]
     pub fn has_extents(&self) -> bool {
         matches!(self.body, BodyView::Extents(_) | BodyView::Described(_))
     }
 
-    /// Length of the row's body as it is stored, bytes; 0 without a body.
+    /// Length of the row's body as it is stored, in bytes; 0 without a body.
     #[must_use]
     pub fn body_bytes(&self) -> u64 {
         match self.body {
@@ -81,7 +82,7 @@ impl RowView<'_> {
 }
 
 impl Row {
-    /// A borrowed view of the row, as the index shows its rows.
+    /// A borrowed view of the row, in the form that the index returns.
     #[must_use]
     pub fn view(&self) -> RowView<'_> {
         let body = match &self.body {
@@ -96,7 +97,7 @@ impl Row {
 /// Appends the packed bytes of a row to `out`.
 ///
 /// # Panics
-/// When an inline body lies on another volume than its record.
+/// When an inline body is on another volume than its record.
 pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
     out.push(match row.body {
         BodyView::None => NONE,
@@ -112,7 +113,7 @@ pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
     match row.body {
         BodyView::None => {}
         BodyView::Inline(inline) => {
-            assert_eq!(inline.volume, volume, "an inline body lies in its record");
+            assert_eq!(inline.volume, volume, "an inline body is on the volume of its record");
             out.extend_from_slice(&inline.id.0.to_le_bytes());
             out.extend_from_slice(&inline.crc.to_le_bytes());
             put_varint(out, inline.bytes.into());
@@ -174,7 +175,7 @@ mod tests {
     use crate::row::Extent;
 
     #[test]
-    fn a_row_comes_back_as_it_was() {
+    fn a_row_survives_a_round_trip() {
         let location = LogLocation { volume: VolumeId(300), segment: 70_000, bytes: 1130 };
         let inline = InlineRef {
             id: DataId(u128::MAX - 5),

@@ -1,25 +1,26 @@
-//! The rows of one PG: those in memory, those that are not durable yet, and what is known of those in runs.
+//! The rows of one PG: those in memory, those that are not yet durable, and the indexes of its
+//! runs.
 //!
-//! Invariant: a row that no run has yet is in memory. Of a PG that is not paged all rows are in memory; of a paged one
-//! those changed since its last checkpoint, and those that a call asked for and still holds ([`crate::store::paged`]). Owned by
-//! one core.
+//! Invariant: a row that is not yet in a run is in memory. A resident PG has all its rows in
+//! memory. A paged PG has only the rows changed since its last checkpoint and the rows that an
+//! operation holds (see [`crate::store::paged`]). Owned by one core.
 //!
-//! Where a row is, by the fields of [`Pg`]:
+//! A row moves through the fields of [`Pg`] as follows:
 //!
 //! ```text
-//! commit      pending            sequenced, not durable: nobody reads it
+//! commit      pending            sequenced, not durable; invisible to readers
 //!    │ frame durable
-//! written     pending + written  on stable media, not committed: nobody reads it
-//!    │ watermark
-//! publish     index + changed    visible; a deletion is in `changed` and `tombstones` alone
+//! written     pending + written  durable, not committed; invisible to readers
+//!    │ commit watermark advances
+//! publish     index + changed    visible; a deletion is only in `changed` and `tombstones`
 //!    │ checkpoint begins
 //! taken       index + taken      being written into a run
-//!    │ checkpoint counts
-//! at rest     index              also in a run, so the log may let go of its record
+//!    │ checkpoint is installed
+//! at rest     index              also in a run, so replay no longer needs its record
 //!    │ memory runs short         `pages.is_paged` from here on
-//! paged       pages.views        only in runs; `index` keeps what is in `changed` or `taken`
-//!    │ a call resolves its key
-//! held        pages.held         in memory for as long as the call holds it
+//! paged       pages.views        only in runs; `index` keeps keys in `changed` or `taken`
+//!    │ an operation resolves its key
+//! held        pages.held         in memory for as long as the operation holds it
 //! ```
 
 use std::{
@@ -49,23 +50,24 @@ pub(crate) struct PendingRow {
     pub(crate) completion: Rc<FrameCompletion>,
 }
 
-/// A row of a run that calls hold in memory.
+/// A row of a paged PG that operations have pinned in memory.
 #[derive(Default)]
 pub(crate) struct HeldRow {
-    /// How many calls hold the row. When no call holds it, the row stays for as long as a change of it is pending.
+    /// The number of operations that hold the row. At zero, the row stays only while a change to it
+    /// is pending.
     pub(crate) holders: u32,
     /// `None` before the key was looked up in the runs; then the row, or `Some(None)` when the runs have no row.
     pub(crate) row: Option<Option<Row>>,
 }
 
-/// What a PG knows of its runs, and which of their rows calls hold in memory.
+/// The run indexes of a PG, and the rows from its runs that are pinned in memory.
 #[derive(Default)]
 pub(crate) struct PagingState {
-    /// Whether the rows of the PG are left to its runs.
+    /// Whether the PG is paged: its rows are read from its runs on demand.
     pub(crate) is_paged: bool,
-    /// Views, with which the PG's runs are read, the newest first; empty when one of the runs is damaged.
+    /// The block indexes of the PG's runs, newest first. Empty if any run is corrupt.
     pub(crate) views: Rc<Vec<Rc<RunView>>>,
-    /// A number that grows whenever the PG gets other runs.
+    /// Incremented whenever the PG's set of runs changes.
     pub(crate) version: u64,
     pub(crate) held: BTreeMap<Box<[u8]>, HeldRow>,
     /// How many calls rely on all rows of the PG being in memory.
@@ -77,50 +79,53 @@ pub(crate) struct Pg {
     pub(crate) rows: u64,
     pub(crate) index: MemoryIndex,
     pub(crate) pending: BTreeMap<Box<[u8]>, PendingRow>,
-    /// The last number that was given to a change of the PG.
+    /// The last sequence number assigned in this PG.
     pub(crate) seq: u64,
-    /// How far the records of the PG are committed. Rows of later ones are not visible.
+    /// The commit watermark. Rows from records above it are not visible.
     pub(crate) watermark: Rc<Watermark>,
-    /// Records on stable media that are not committed, in the order of their numbers.
+    /// Records that are durable but not committed, in sequence order.
     pub(crate) written: VecDeque<WrittenRecord>,
-    /// Up to which number records may commit once they are on stable media: `u64::MAX` where nobody else has to have them.
+    /// Records up to this sequence number commit as soon as they are durable. `u64::MAX` if the PG
+    /// is not replicated.
     pub(crate) may_commit: u64,
-    /// Whether the PG takes and commits no changes, because some of its records are being taken back.
+    /// Whether the PG accepts and commits no changes, because a rollback is in progress.
     pub(crate) is_closed: bool,
-    /// Whether another node sequences the changes of the PG.
+    /// Whether another node is the primary and sequences the PG's changes.
     pub(crate) is_replica: bool,
-    /// While the PG lacks rows that other nodes have: number of the last record that it had acknowledged before.
+    /// Set while the PG is incomplete (being backfilled): the last sequence number that it
+    /// acknowledged before the backfill began.
     pub(crate) incomplete_since: Option<u64>,
     pub(crate) state: PgState,
     /// Keys changed since the PG's last checkpoint; `None` when the PG has no run on this core's volume to build on.
     pub(crate) changed: Option<Changed>,
-    /// Keys whose changes the running checkpoint writes; `None` while no checkpoint has taken any.
+    /// The keys that the running checkpoint is writing, or `None` if no checkpoint is running.
     pub(crate) taken: Option<Changed>,
     /// The version of the PG's entry in the manifest.
     pub(crate) version: u64,
     /// Deleted keys that some log may still have older records of; `None` once no log has such records.
     pub(crate) tombstones: Option<Changed>,
-    /// Whether the PG's runs are damaged: a checkpoint must not replace what is left of them.
+    /// Whether the PG's runs are corrupt. A checkpoint must then preserve their readable remainder.
     pub(crate) keeps_runs: bool,
     pub(crate) pages: PagingState,
-    /// The extents that rows named at the start, until `Store::extents_in_use` takes them.
+    /// The extents that rows referenced at startup, until `Store::extents_in_use` takes them.
     pub(crate) start_extents: Option<Vec<Extent>>,
-    /// What the log says of the PG while its runs are still to be read; `None` once they are read.
+    /// The PG's replayed log while its runs are still loading; `None` afterwards.
     pub(crate) unread: Option<Rc<Unread>>,
 }
 
-/// What the log says of a PG before its runs are read.
+/// The replayed log of a PG whose runs have not been loaded yet.
 pub(crate) struct Unread {
     pub(crate) log: PgRows,
-    /// The highest number of a change in the runs: changes of the log with higher numbers are newer than the runs.
+    /// The highest sequence number in the runs. Log changes above it are newer than the runs.
     pub(crate) pg_seq: u64,
 }
 
 impl Unread {
-    /// The current row of a key, when `found` is what the runs say of it.
+    /// The current row of a key, given its entry `found` in the runs.
     pub(crate) fn newest_of(&self, key: &[u8], found: Option<(u64, Option<Row>)>) -> Option<Row> {
         match (self.log.rows.get(key), found) {
-            // A change with an equal number means that the row was moved: the log has the row's new place.
+            // An equal sequence number means that the row was relocated, and the log has its new
+            // location.
             (Some(slot), Some((seq, _))) if seq <= slot.seq => slot.row.clone(),
             (Some(slot), None) => slot.row.clone(),
             (_, found) => found.and_then(|(_, row)| row),
@@ -129,15 +134,16 @@ impl Unread {
 }
 
 impl Pg {
-    /// Memory that the PG takes, bytes: its rows, the marks for changed and deleted keys, and the views of its runs.
+    /// The memory used by the PG, in bytes: its rows, the marks for changed and deleted keys, and
+    /// the views of its runs.
     pub(crate) fn bytes(&self) -> u64 {
         let marks = [&self.changed, &self.taken, &self.tombstones].into_iter().flatten().map(Changed::bytes);
         let views = self.pages.views.iter().map(|view| view.bytes());
         self.index.bytes() + marks.sum::<u64>() + views.sum::<u64>()
     }
 
-    /// Drops all records above the number `kept`, which are on stable media and not committed. Returns the bodies that no row names
-    /// any more.
+    /// Discards the durable but uncommitted records above sequence number `kept`. Returns the
+    /// bodies that are no longer referenced.
     pub(crate) fn discard_above(&mut self, kept: u64) -> Vec<(DataId, Vec<Extent>)> {
         let stay = self.written.partition_point(|record| record.pg_seq <= kept);
         let dropped = self.written.split_off(stay);
@@ -145,7 +151,7 @@ impl Pg {
         let gone: Vec<Box<[u8]>> = gone.map(|(key, _)| key.clone()).collect();
         self.pending.retain(|_, row| row.seq <= kept);
         for record in &self.written {
-            // The newest of the records that stay makes the row that is pending now.
+            // The newest remaining record determines the pending row.
             for change in record.changes.iter().filter(|change| gone.contains(&change.key)) {
                 let completion = FrameCompletion::durable(record.frame);
                 let row = PendingRow { row: change.row.clone(), seq: change.seq, completion };
@@ -157,8 +163,9 @@ impl Pg {
         released_extents
     }
 
-    /// The bodies in extents that only the dropped records name: a record may also give a new row the body that a row has already. Who
-    /// made a record here frees its body himself.
+    /// The extent bodies that only the discarded records reference. A record may also reference the
+    /// body of an existing row, which must stay. Bodies of records that originated on this node are
+    /// freed by the operation that wrote them.
     fn bodies_released_by(&self, dropped: &VecDeque<WrittenRecord>) -> Vec<(DataId, Vec<Extent>)> {
         let extents = |body: &BodyRef| match body {
             BodyRef::Extents(body) => Some((body.id, body.extents.clone())),
@@ -178,7 +185,8 @@ impl Pg {
         released_extents.into_iter().collect()
     }
 
-    /// Takes note of changes that are on their way with the fate of their frame: rows by their keys, which get the number `seq`.
+    /// Registers `rows` as pending under sequence number `seq`, with the completion of the frame
+    /// that carries them.
     pub(crate) fn add_pending(
         &mut self,
         seq: u64,
@@ -193,7 +201,7 @@ impl Pg {
         }
     }
 
-    /// What a caller waits with until a pending row is visible.
+    /// Returns a ticket for waiting until a pending row is visible.
     pub(crate) fn ticket(&self, row: &PendingRow) -> Ticket {
         Ticket { completion: row.completion.clone(), watermark: self.watermark.clone(), pg_seq: row.seq }
     }
@@ -212,13 +220,15 @@ impl Pg {
         }
     }
 
-    /// Number and stamp of a key's last change; `None` when a run has that change already.
+    /// The sequence number and timestamp of a key's last change, or `None` if that change is
+    /// already in a run.
     pub(crate) fn change_of(&self, key: &[u8]) -> Option<(u64, Hlc)> {
         let of = |changed: &Option<Changed>| changed.as_ref()?.get(key);
         of(&self.changed).or_else(|| of(&self.taken))
     }
 
-    /// The visible row of a key, or `Some(None)` when there is none; `None` when only the runs can tell.
+    /// The visible row of a key, or `Some(None)` if it has none. Returns `None` if the runs would
+    /// have to be read.
     pub(crate) fn known(&self, key: &[u8]) -> Option<Option<RowView<'_>>> {
         if let Some(row) = self.index.get(key) {
             return Some(Some(row));
@@ -230,15 +240,17 @@ impl Pg {
         Some(held.as_ref().map(Row::view))
     }
 
-    /// The visible row of a key; `None` when there is none.
+    /// The visible row of a key, if any.
     ///
     /// # Panics
-    /// When only the runs can tell: the caller has to hold every key of a paged PG that it asks for.
+    /// If the runs would have to be read. In a paged PG, the caller must hold every key that it
+    /// looks up.
     pub(crate) fn visible(&self, key: &[u8]) -> Option<RowView<'_>> {
-        self.known(key).expect("a key of a paged PG is brought into memory before it is asked for")
+        self.known(key).expect("a key of a paged PG must be resolved before it is read")
     }
 
-    /// The next changes of a paged PG that no run has yet, in key order from the bound `from` on: at most `most`.
+    /// Returns up to `most` changes of a paged PG that are not yet in a run, in key order starting
+    /// at `from`.
     pub(crate) fn changes(&self, from: Bound<&[u8]>, most: usize) -> Vec<RunRow> {
         if let Some(unread) = &self.unread {
             let newer = unread.log.rows.range::<[u8], _>((from, Bound::Unbounded));
@@ -265,7 +277,7 @@ impl Pg {
         keys.into_iter().take(most).map(row).collect()
     }
 
-    /// Leaves the PG to its runs: rows that runs have leave memory, but for those that a call holds.
+    /// Pages the PG out: evicts all rows that are in runs, except those that an operation holds.
     pub(crate) fn page_out(&mut self) {
         self.pages.is_paged = true;
         let Some(changed) = &self.changed else { return };
@@ -281,8 +293,8 @@ impl Pg {
         self.index = kept.finish();
     }
 
-    /// Makes the PG have all rows in memory again: those of `index`, which were read since the last checkpoint, and over them
-    /// the keys that changed since then. No checkpoint is being written.
+    /// Makes the PG resident again. `index` has the rows of the last checkpoint, and the keys
+    /// changed since then are applied on top. No checkpoint may be running.
     pub(crate) fn page_in(&mut self, index: MemoryIndex) {
         let newer = std::mem::replace(&mut self.index, index);
         if let Some(changed) = &self.changed {
@@ -294,7 +306,7 @@ impl Pg {
         self.pages.is_paged = false;
     }
 
-    /// Drops a held row from memory when no call holds it any more and no change of it is pending.
+    /// Evicts a held row if it has no holders and no pending change.
     pub(crate) fn release_if_unused(&mut self, key: &[u8]) {
         let is_unheld = self.pages.held.get(key).is_some_and(|held| held.holders == 0);
         if is_unheld && !self.pending.contains_key(key) {

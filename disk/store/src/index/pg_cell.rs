@@ -1,8 +1,8 @@
-//! A PG with a count of the memory that it takes, and the sum of these counts over all PGs of a core.
+//! Memory accounting for each PG and for all PGs of a core.
 //!
-//! Invariant: the sum is right whenever no PG is borrowed to be changed, because every change ends with the guard that
-//! counts the PG's memory anew. So each write can be checked against the memory budget, however many PGs there are.
-//! Owned by one core.
+//! Invariant: the total is exact whenever no PG is mutably borrowed, because the borrow guard
+//! recounts the PG when it is dropped. A write can therefore be checked against the memory budget
+//! in constant time. Owned by one core.
 
 use std::{
     cell::{Cell, Ref, RefCell, RefMut},
@@ -15,9 +15,9 @@ use crate::index::pg::Pg;
 /// One PG of a core, with the memory that it takes.
 pub(crate) struct PgCell {
     pg: RefCell<Pg>,
-    /// Memory of the PG when it was last changed, bytes.
+    /// Memory of the PG when it was last changed, in bytes.
     bytes: Cell<u64>,
-    /// Memory of all PGs of the core, bytes.
+    /// Memory of all PGs of the core, in bytes.
     sum: Rc<Cell<u64>>,
 }
 
@@ -38,7 +38,7 @@ impl PgCell {
     }
 }
 
-/// A PG that is borrowed to be changed. Its memory is counted anew when this value is dropped.
+/// A mutably borrowed PG. Dropping it updates the memory accounting.
 pub(crate) struct PgMut<'a> {
     pg: RefMut<'a, Pg>,
     cell: &'a PgCell,

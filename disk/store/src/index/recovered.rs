@@ -1,6 +1,7 @@
-//! What runs and logs say of a PG when a store starts.
+//! The state of a PG as recovered from its runs and the logs at startup.
 //!
-//! Invariant: of two changes of a row the higher number wins, in whatever order they are read.
+//! Invariant: of two changes to a row, the one with the higher sequence number wins, whichever is
+//! read first.
 
 use std::collections::BTreeMap;
 
@@ -33,12 +34,12 @@ pub(crate) type ReplayedChanges = BTreeMap<Box<[u8]>, ReplayedChange>;
 /// At most this many gaps in the record numbers of a PG are remembered.
 const GAPS_MAX: usize = 16;
 
-/// What runs and logs say of one PG.
+/// The state of one PG as recovered from runs and logs.
 #[derive(Debug)]
 pub struct PgRows {
-    /// The number of the PG.
+    /// The id of the PG.
     pub pg: PgId,
-    /// What the runs of the PG's last checkpoint say; `None` when there is none.
+    /// The contents of the PG's last checkpoint, if it has one.
     pub(crate) base: Option<CheckpointRows>,
     /// The newest change of each key in the logs.
     pub(crate) rows: BTreeMap<Box<[u8]>, ReplayedChange>,
@@ -46,19 +47,23 @@ pub struct PgRows {
     pub(crate) version_high: u64,
     pub(crate) seq_high: u64,
     pub(crate) hlc_high: Hlc,
-    /// Whether an acknowledged write to the PG may be missing in what was read.
+    /// Whether an acknowledged write to the PG may be missing from the recovered state.
     pub(crate) suspect: bool,
     /// Whether a discarded and still unconfirmed log tail may have had records of the PG.
     pub(crate) has_discarded_tail: bool,
-    /// If the PG lacks rows that other nodes have: number of the last record that it had acknowledged before.
+    /// Set if the PG is incomplete (its backfill has not finished): the last sequence number that
+    /// it acknowledged before the backfill began.
     pub(crate) incomplete_since: Option<u64>,
-    /// Changes that an epoch may have taken back, until the whole log is read; whether each lies before the position.
+    /// Changes that a later epoch record may roll back, kept aside until the whole log is read. The
+    /// flag is set if the change precedes the replay position.
     uncommitted: Vec<(Box<[u8]>, ReplayedChange, bool)>,
-    /// Epochs that begin in the log: the last number that each kept, and its first one.
+    /// The epoch records in the log, each as the last sequence number it keeps and its own sequence
+    /// number.
     epochs: Vec<(u64, u64)>,
-    /// First and last number of the PG's records that were found in the log after the position.
+    /// The first and last sequence number of the PG's records after the replay position.
     numbers: Option<(u64, u64)>,
-    /// First and last number of each range of records missing between those that were found, up to `GAPS_MAX` ranges.
+    /// The ranges of sequence numbers (first, last) that are missing between the records found.
+    /// Holds at most `GAPS_MAX` ranges.
     gaps: Vec<(u64, u64)>,
 }
 
@@ -81,14 +86,14 @@ impl PgRows {
         }
     }
 
-    /// What runs say of a PG before its log is read. The highest version, number and stamp are those of all manifests that name
-    /// the PG.
+    /// Creates the state of a PG from its checkpoint, before the log is read. The highest version,
+    /// sequence number and timestamp are taken over all manifests that list the PG.
     pub(crate) fn of_base(base: CheckpointRows, version_high: u64, seq_high: u64, hlc_high: Hlc) -> Self {
         let pg = base.pg;
         Self { version_high, seq_high, hlc_high, base: Some(base), ..Self::new(pg) }
     }
 
-    /// Adds what runs and logs of another volume say of the same PG.
+    /// Merges in the state of the same PG as recovered from another volume.
     pub(crate) fn merge(&mut self, other: Self) {
         assert_eq!(self.pg, other.pg);
         self.version_high = self.version_high.max(other.version_high);
@@ -99,8 +104,8 @@ impl PgRows {
         self.incomplete_since = self.incomplete_since.max(other.incomplete_since);
         self.numbers = self.numbers.or(other.numbers);
         self.gaps.extend_from_slice(&other.gaps);
-        // Only the runs of the newer checkpoint count: the older one may have rows that were deleted since, without a tombstone
-        // in the newer.
+        // Only the newer checkpoint is used. The older one may contain rows that have since been
+        // deleted and have no tombstone in the newer one.
         let version = |base: &Option<CheckpointRows>| base.as_ref().map(|base| base.version);
         if version(&other.base) > version(&self.base) {
             self.base = other.base;
@@ -114,30 +119,31 @@ impl PgRows {
         }
     }
 
-    /// Whether the rows of the PG come from the log alone, because its runs are damaged or lost.
+    /// Whether the rows of the PG come from the log alone, because its runs are corrupt or lost.
     pub(crate) fn is_rebuilt_from_log(&self) -> bool {
         self.base.as_ref().is_some_and(|base| base.is_replaced)
     }
 
-    /// Whether no acknowledged write to the PG is lost, as far as log and runs tell.
+    /// Whether the log and the runs show no loss of an acknowledged write to the PG.
     pub(crate) fn is_healthy(&self) -> bool {
         !self.suspect && self.base.as_ref().is_none_or(|base| !base.needs_repair && !base.is_corrupt)
     }
 
-    /// Notes a change that counts only if no epoch has taken it back.
+    /// Records a change that is valid only if no later epoch rolls it back.
     pub(crate) fn add_uncommitted(&mut self, key: Box<[u8]>, slot: ReplayedChange, is_before: bool) {
         self.uncommitted.push((key, slot, is_before));
     }
 
-    /// Notes that the records between the numbers `kept` and `begin` were taken back.
+    /// Records that the sequence numbers between `kept` and `begin` were rolled back.
     pub(crate) fn add_epoch(&mut self, kept: u64, begin: u64) {
         self.epochs.push((kept, begin));
     }
 
-    /// Decides which uncommitted changes count, once the whole log is read. Changes before the position go to `before`.
+    /// Applies the uncommitted changes that were not rolled back, once the whole log is read.
+    /// Changes that precede the replay position go to `before`.
     pub(crate) fn settle(&mut self, before: Option<&mut ReplayedChanges>) {
         let all = std::mem::take(&mut self.epochs);
-        // The beginning of an epoch says nothing if it was taken back itself.
+        // An epoch record has no effect if it was itself rolled back.
         let is_rolled_back = |begin: u64| all.iter().any(|epoch| rolls_back(*epoch, begin));
         let epochs: Vec<(u64, u64)> =
             all.iter().copied().filter(|(_, begin)| !is_rolled_back(*begin)).collect();
@@ -147,14 +153,14 @@ impl PgRows {
                 put(if is_before { &mut earlier } else { &mut after }, key, slot);
             }
         }
-        // A row that was moved since has its new place in `rows` already.
+        // If a row has been relocated since, `rows` already has its new location.
         add_older(&mut self.rows, after);
         if let Some(before) = before {
             add_older(before, earlier);
         }
     }
 
-    /// Notes that the PG's record with this number was found in the log. Records are noted in the order of the log.
+    /// Records that the log contains this sequence number of the PG. Must be called in log order.
     pub(crate) fn found_number(&mut self, number: u64) {
         let last = self.numbers.map_or(number, |(_, last)| last);
         if number > last + 1 && !begins_epoch(number) && self.gaps.len() < GAPS_MAX {
@@ -163,8 +169,9 @@ impl PgRows {
         self.numbers = Some((self.numbers.map_or(number, |(first, _)| first), last.max(number)));
     }
 
-    /// Notes a mark in the log: the PG had come to the record with this number, whose rows it got from other nodes where the log lacks
-    /// it. Or it was partial, and forgot the records above that number.
+    /// Handles a backfill mark in the log. Either the PG was complete up to `reached`, having
+    /// backfilled the rows that the log lacks, or it became incomplete and discarded its records
+    /// above `reached`.
     pub(crate) fn found_mark(&mut self, reached: u64, incomplete_since: Option<u64>) {
         self.incomplete_since = incomplete_since;
         if incomplete_since.is_some() {
@@ -175,10 +182,11 @@ impl PgRows {
         }
     }
 
-    /// First and last number of each range of the PG's records that were not found in the log.
+    /// The ranges of sequence numbers (first, last) that are missing from the log.
     pub(crate) fn lost(&self) -> Vec<(u64, u64)> {
         let mut lost = self.gaps.clone();
-        // Without a checkpoint nothing was ever cleaned away: the records of the PG begin with number 1.
+        // Without a checkpoint the log was never compacted, so the PG's records start at sequence
+        // number 1.
         let before = self.base.as_ref().map_or(0, |base| base.pg_seq);
         if let Some((first, _)) = self.numbers
             && first > before + 1
@@ -189,8 +197,8 @@ impl PgRows {
         lost
     }
 
-    /// Adds changes of older log frames to those of the PG. Of two changes with equal numbers the one that is there already
-    /// stays: it was written later.
+    /// Adds changes from older log frames. If sequence numbers are equal, the existing change wins,
+    /// because it was written later.
     pub(crate) fn add_older(&mut self, older: ReplayedChanges) {
         add_older(&mut self.rows, older);
     }
@@ -204,8 +212,8 @@ fn add_older(rows: &mut ReplayedChanges, older: ReplayedChanges) {
     }
 }
 
-/// Puts a change that was read later than those in `rows`. It replaces a change of the key with the same number,
-/// because that is the same row, written earlier.
+/// Inserts a change that was read after those in `rows`. It replaces a change with the same
+/// sequence number, because it is a relocated copy of that row.
 pub(crate) fn put(rows: &mut BTreeMap<Box<[u8]>, ReplayedChange>, key: Box<[u8]>, slot: ReplayedChange) {
     match rows.get_mut(&key) {
         Some(there) if there.seq > slot.seq => {}
@@ -216,33 +224,33 @@ pub(crate) fn put(rows: &mut BTreeMap<Box<[u8]>, ReplayedChange>, key: Box<[u8]>
     }
 }
 
-/// What the runs of one PG say.
+/// The contents of one PG's checkpoint (its runs).
 pub(crate) struct CheckpointRows {
     pub(crate) pg: PgId,
     pub(crate) version: u64,
-    /// The volume whose manifest names the PG's runs.
+    /// The volume whose manifest references the PG's runs.
     pub(crate) volume: VolumeId,
     pub(crate) pg_seq: u64,
     pub(crate) needs_repair: bool,
-    /// Whether rows are missing because a block of a run does not verify.
+    /// Whether rows are missing because a block of a run fails verification.
     pub(crate) is_corrupt: bool,
-    /// Whether the rows of the PG come from the log instead, and no run counts.
+    /// Whether the runs are ignored, because the PG was rebuilt from the log.
     pub(crate) is_replaced: bool,
-    /// The rows of the PG; empty when they stay in the runs.
+    /// The rows of the PG. Empty if the PG is paged.
     pub(crate) index: MemoryIndex,
-    /// Keys that are deleted, as the runs say; empty when the rows stay in the runs.
+    /// The keys that have a tombstone in the runs. Empty if the PG is paged.
     pub(crate) tombstones: Changed,
-    /// Whether the rows of the PG stay in its runs, on the medium.
+    /// Whether the PG is paged: its rows stay on disk, in its runs.
     pub(crate) is_paged: bool,
-    /// The number of the PG's rows, their extents and their bytes in the log, also when the rows stay in the runs.
+    /// Row counts, extents and log usage of the PG. These are computed for paged PGs too.
     pub(crate) counts: Counts,
-    /// Whether the runs of the PG are still to be read: only [`CheckpointRows::views`] is known of them.
+    /// Whether the runs have not been loaded yet, so that only [`CheckpointRows::views`] is known.
     pub(crate) is_unread: bool,
-    /// Views, with which the PG's runs are read, the newest first, without runs whose index does not verify.
+    /// The block indexes of the PG's runs, newest first. Runs with a corrupt index are omitted.
     pub(crate) views: Vec<RunView>,
-    /// Keys of which the log has an older change than the runs, when the rows stay in the runs.
+    /// For a paged PG, the keys whose change in the log is older than the row in the runs.
     pub(crate) outdated: Vec<Box<[u8]>>,
-    /// The changes that log frames before the position have, when the runs of the PG are damaged.
+    /// If the PG's runs are corrupt, the changes found in the log before the replay position.
     pub(crate) rescued: BTreeMap<Box<[u8]>, ReplayedChange>,
 }
 
@@ -253,7 +261,7 @@ impl std::fmt::Debug for CheckpointRows {
 }
 
 impl CheckpointRows {
-    /// What runs say of a PG before any row was read.
+    /// Creates the checkpoint state of a PG, with no rows loaded.
     pub(crate) fn new(pg: PgId, version: u64, volume: VolumeId) -> Self {
         Self {
             pg,
@@ -274,7 +282,7 @@ impl CheckpointRows {
         }
     }
 
-    /// What an entry in the manifest of `volume` says of a PG, without the PG's rows.
+    /// Creates the checkpoint state from a manifest entry of `volume`, with no rows loaded.
     pub(crate) fn of(entry: &Entry, volume: VolumeId) -> Self {
         let Entry { pg, version, pg_seq, needs_repair, .. } = *entry;
         Self { pg_seq, needs_repair, ..Self::new(pg, version, volume) }
@@ -284,9 +292,9 @@ impl CheckpointRows {
 /// Sums over the rows of one PG that were read and verified.
 #[derive(Default)]
 pub(crate) struct Counts {
-    /// How many rows there are, by their keys.
+    /// Row counts by key prefix.
     pub(crate) key_usage: KeyUsage,
-    /// Bytes that the rows take in each log segment.
+    /// The size of the rows in each log segment.
     pub(crate) log_usage: LogUsage,
     pub(crate) extents: Vec<Extent>,
     /// Extents of rows that newer changes replaced.
@@ -298,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_partial_pg_forgot_does_not_return() {
+    fn records_discarded_by_a_backfill_are_not_replayed() {
         let mut rows = PgRows::new(PgId(1));
         for seq in [8, 9] {
             rows.add_uncommitted([seq as u8].into(), ReplayedChange { seq, hlc: Hlc(seq), row: None }, false);

@@ -1,8 +1,8 @@
-//! Runs: sorted rows of one PG as blocks and an index, bytes only. Layout: docs/format/runs.md.
+//! The run format. A run is a sorted checkpoint file of one PG: blocks of rows followed by a block
+//! index. This module does no I/O. Layout: docs/format/runs.md.
 //!
-//! Invariant: a row is decoded only out of a block that verifies against the run's index, and the index only when it verifies
-//! against the manifest. Decoding never panics, whatever the bytes. Runs on any core: the PG's owner builds runs, a start
-//! decodes them.
+//! Invariant: a row is decoded only from a block that matches its checksum in the index, and the
+//! index only if it matches its hash in the manifest. Decoding never panics. Runs on any core.
 
 use stria_base::{Hlc, PgId, VolumeId, checksum::crc32c_seeded, hash::hash64, units::align_up};
 use stria_env::disk::BLOCK_BYTES;
@@ -21,8 +21,7 @@ pub(crate) const MAGIC: [u8; 8] = *b"STRIARUN";
 const FORMAT: u32 = 2;
 /// The format versions of runs that can be read; runs of version 1 have no Bloom filter for their keys.
 pub(crate) const FORMATS: std::ops::RangeInclusive<u32> = 1..=FORMAT;
-/// The value of the field `filter` in the index of a run with a Bloom filter, which rules out most keys that the run does not
-/// have.
+/// The value of the index's `filter` field if the run has a Bloom filter.
 const FILTER_BLOOM: u32 = 1;
 pub(crate) const INDEX_HEADER_BYTES: usize = 64;
 pub(crate) const ENTRY_HEADER_BYTES: usize = 16;
@@ -34,30 +33,31 @@ pub(crate) const TOMBSTONE: u8 = 4;
 
 const _: () = assert!(ROW_HEADER_BYTES + INLINE_BYTES < BLOCK_BYTES as usize);
 
-/// A row as a run keeps it.
+/// A row or tombstone in a run.
 #[derive(Debug)]
 pub struct RunRow {
     /// The key of the row.
     pub key: Box<[u8]>,
-    /// The number of the change that made or deleted the row.
+    /// The sequence number of the change that made or deleted the row.
     pub seq: u64,
-    /// The stamp of the change that made or deleted the row; 0 for a tombstone whose stamp is not known.
+    /// The timestamp of the change that made or deleted the row; 0 for a tombstone whose timestamp
+    /// is not known.
     pub hlc: Hlc,
     /// The row; `None` for a tombstone.
     pub row: Option<Row>,
 }
 
 impl RunRow {
-    /// A borrowed view of the row, as a run shows its rows.
+    /// A borrowed view of the row.
     pub(crate) fn view(&self) -> RunRowView<'_> {
         RunRowView { seq: self.seq, hlc: self.hlc, row: self.row.as_ref().map(Row::view) }
     }
 }
 
-/// A run as a manifest names it.
+/// The manifest's description of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The number of the run.
+    /// The id of the run.
     pub id: u64,
     /// The number of rows in the run, tombstones included.
     pub rows: u64,
@@ -140,7 +140,7 @@ impl RunBuilder {
     /// # Panics
     /// When `key` is not above the key of the row before.
     pub fn push(&mut self, key: &[u8], seq: u64, hlc: Hlc, row: Option<RowView<'_>>) {
-        assert!(self.rows == 0 || key > &self.last_key[..], "the rows of a run ascend");
+        assert!(self.rows == 0 || key > &self.last_key[..], "the rows of a run must be in key order");
         let described = row.map(|row| encode_body(&row)).unwrap_or_default();
         let meta = row.map_or(&[][..], |row| row.meta);
         let most = ROW_HEADER_BYTES + key.len() + meta.len() + described.len();
@@ -255,16 +255,15 @@ mod tests {
     use proptest::prelude::*;
     use stria_base::DataId;
 
-    /// What decoding a run gave.
     #[derive(Debug, Default)]
     struct DecodedRun {
         /// Rows of the blocks that verify, in order.
         rows: Vec<RunRow>,
-        /// Whether the index or a block does not verify.
+        /// Whether the index or a block fails verification.
         is_corrupt: bool,
     }
 
-    /// Decodes a whole run: `bytes` are its blocks and index as they lie in its extents.
+    /// Decodes a whole run: `bytes` are its blocks and index as they are in its extents.
     fn decode(uuid: u128, pg: PgId, run: &Run, bytes: &[u8]) -> DecodedRun {
         let blocks_bytes = run.index_at();
         let split = blocks_bytes.and_then(|blocks| bytes.split_at_checked(blocks as usize));
@@ -281,7 +280,7 @@ mod tests {
                 continue;
             }
             let Some(key) = cursor.key() else { break };
-            let found = cursor.row().expect("behind its checksum is what was encoded");
+            let found = cursor.row().expect("a verified block decodes");
             let (seq, hlc) = (found.seq, found.hlc);
             decoded.rows.push(RunRow { key: key.into(), seq, hlc, row: found.row.map(|row| row.to_row()) });
         }
@@ -290,7 +289,7 @@ mod tests {
     }
 
     proptest! {
-        /// Damaged bytes are decoded as if their checksum were right, too.
+        /// Corrupt bytes are decoded as if their checksum were right, too.
         #[test]
         fn decoding_never_panics(bytes: Vec<u8>, at in 0usize..200, byte: u8, rows in 0u32..9) {
             let (run, mut whole) = sample(9);

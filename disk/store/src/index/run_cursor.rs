@@ -1,7 +1,8 @@
-//! A cursor that reads a run in key order. A row is decoded only when the caller asks for it, because a block has more
-//! rows than a page of a listing needs.
+//! A cursor that reads a run in key order. Rows are decoded lazily, because a block has more rows
+//! than a listing page needs.
 //!
-//! Invariant: no row comes out of a block that does not verify. A cursor is plain memory: its caller reads the blocks.
+//! Invariant: the cursor returns no row from a block that fails verification. It does no I/O: the
+//! caller reads the blocks.
 
 use std::{ops::Range, rc::Rc};
 
@@ -12,7 +13,7 @@ use crate::{
     index::view::{BlockCursor, RunRowView, RunView},
 };
 
-/// A place among the rows of a run, and the neighbouring blocks that were read.
+/// A position in a run, with the blocks that were read ahead.
 pub(crate) struct RunCursor {
     pub(crate) view: Rc<RunView>,
     bytes: Rc<Vec<u8>>,
@@ -21,7 +22,7 @@ pub(crate) struct RunCursor {
     /// The range of `bytes` that the cursor's current block takes.
     block: Range<usize>,
     rows: BlockCursor,
-    /// Whether the cursor stands at a row; if not, it has passed all rows that were read.
+    /// Whether the cursor is positioned at a row. If not, it has consumed all blocks read so far.
     has_row: bool,
 }
 
@@ -32,12 +33,12 @@ impl RunCursor {
         Self { view, bytes, ahead: first..first, block: 0..0, rows: BlockCursor::default(), has_row: false }
     }
 
-    /// The key of the row at which the cursor stands; `None` when it stands at none.
+    /// The key of the current row, if the cursor is at one.
     pub(crate) fn key(&self) -> Option<&[u8]> {
         self.has_row.then(|| self.rows.key())
     }
 
-    /// The row at which the cursor stands.
+    /// The current row.
     pub(crate) fn row(&self) -> Result<RunRowView<'_>, StoreError> {
         let row = self.rows.row(&self.bytes[self.block.clone()]).and_then(|row| row.view());
         row.map_err(|_| self.corrupt())
@@ -56,17 +57,17 @@ impl RunCursor {
         is_referenced.then(|| first..self.view.blocks().min(first + most))
     }
 
-    /// Gives the cursor the bytes of the run's next blocks, which end before block `end`. To be called when the cursor
-    /// has passed all rows that were read. Returns the bytes that the cursor had before.
+    /// Supplies the run's next blocks, up to but excluding block `end`. The cursor must have
+    /// consumed all earlier blocks. Returns the previous buffer.
     pub(crate) fn push_blocks(&mut self, end: usize, bytes: Rc<Vec<u8>>) -> Rc<Vec<u8>> {
-        assert!(!self.has_row && self.ahead.is_empty(), "what was read is behind it");
+        assert!(!self.has_row && self.ahead.is_empty(), "the cursor must consume its blocks first");
         self.ahead.end = end;
         self.block = 0..0;
         std::mem::replace(&mut self.bytes, bytes)
     }
 
-    /// Moves the cursor to the next row that was read, if there is one. A damaged block is an error once; the next call passes
-    /// over it.
+    /// Moves the cursor to the next row that was read, if there is one. A corrupt block is an error
+    /// once; the next call skips it.
     pub(crate) fn advance(&mut self) -> Result<(), StoreError> {
         loop {
             let block = self.bytes.get(self.block.clone()).unwrap_or_default();
@@ -75,7 +76,7 @@ impl RunCursor {
             if self.has_row {
                 return Ok(());
             }
-            // A new block begins with its own first row and whole key, so nothing of the place in the old block is kept.
+            // Each block starts with a full key, so no state carries over from the previous block.
             self.rows = BlockCursor::default();
             row.map_err(|_| self.corrupt())?;
             let Some(number) = self.ahead.next() else { return Ok(()) };
@@ -89,7 +90,7 @@ impl RunCursor {
         }
     }
 
-    /// The error for damage in the cursor's current block.
+    /// The error for corruption in the cursor's current block.
     fn corrupt(&self) -> StoreError {
         corrupt(&self.view, self.ahead.start - 1)
     }

@@ -1,8 +1,9 @@
-//! Runs read from end to end at a start, several reads ahead, and merged.
+//! Reads the runs of a PG sequentially at startup, with read-ahead, and merges them.
 //!
-//! Invariant: memory is bounded by some reads of each run of one PG. An I/O buffer is held only while the device fills it, so
-//! that every task that waits for a buffer gets one. Bytes that three reads fail to give count as zeros, which do not verify.
-//! Runs on the core that owns the volume.
+//! Invariant: memory use is bounded by a few reads per run of one PG. An I/O buffer is held only
+//! while the device fills it, so every task that waits for a buffer eventually gets one. A range
+//! that fails to read three times is treated as zeros, which fail verification. Runs on the core
+//! that owns the volume.
 
 use std::{collections::VecDeque, rc::Rc};
 
@@ -56,21 +57,22 @@ fn read_part<E: Env>(
 
 /// Begins to read the index of a run.
 pub(crate) fn read_index<E: Env>(medium: Medium<'_, E>, run: &Run) -> Receiver<Vec<u8>> {
-    // An index that claims more bytes than its run has is read as empty, and does not verify.
+    // An index that claims more bytes than its run has is read as empty, and fails verification.
     let at = run.index_at().unwrap_or(run.bytes);
     read_part(medium, run, (at, run.bytes - at), Vec::new())
 }
 
-/// The runs of one PG, merged: for each key, in key order, what the newest run that has the key says.
+/// A merge of the runs of one PG. It yields each key in order, with its entry from the newest run
+/// that has it.
 pub(crate) struct MergedRuns<'a, E: Env> {
-    /// Readers of the PG's runs, the newest run first, without runs whose index does not verify.
+    /// Readers of the PG's runs, the newest run first, without runs whose index fails verification.
     runs: Vec<RunReader<'a, E>>,
     /// Whether an index or a block of these runs did not verify.
     pub(crate) is_corrupt: bool,
 }
 
 impl<'a, E: Env> MergedRuns<'a, E> {
-    /// Opens the runs that an entry of a manifest names, and stands before their first row.
+    /// Opens the runs of a manifest entry, positioned before their first row.
     pub(crate) async fn open(medium: Medium<'a, E>, uuid: u128, entry: &Entry) -> Result<Self, StoreError> {
         let indexes: Vec<_> = entry.runs.iter().map(|run| read_index(medium, run)).collect();
         let mut merged = Self { runs: Vec::new(), is_corrupt: false };
@@ -84,7 +86,7 @@ impl<'a, E: Env> MergedRuns<'a, E> {
         Ok(merged)
     }
 
-    /// Reads on in the runs until the next row is known. Returns whether there is another row.
+    /// Reads until the next row is available. Returns false at the end of the runs.
     pub(crate) async fn read_more(&mut self) -> Result<bool, StoreError> {
         let mut has_row = false;
         for run in &mut self.runs {
@@ -101,7 +103,7 @@ impl<'a, E: Env> MergedRuns<'a, E> {
                 return;
             }
             let keys = self.runs.iter().enumerate().filter_map(|(nth, run)| Some((run.cursor.key()?, nth)));
-            // Of equal keys the first run, which is the newest, counts.
+            // For equal keys the first run wins, because it is the newest.
             let Some((_, nth)) = keys.min() else { return };
             let [newest, older @ ..] = &mut self.runs[nth..] else { return };
             for run in older.iter_mut().filter(|run| run.cursor.key() == newest.cursor.key()) {
@@ -117,12 +119,14 @@ impl<'a, E: Env> MergedRuns<'a, E> {
 
     /// The views with which the PG's runs are read, the newest run first.
     pub(crate) fn into_views(self) -> Vec<RunView> {
-        let own = |run: RunReader<'_, E>| Rc::into_inner(run.cursor.view).expect("nobody else reads them");
+        let own =
+            |run: RunReader<'_, E>| Rc::into_inner(run.cursor.view).expect("the views are not shared yet");
         self.runs.into_iter().map(own).collect()
     }
 }
 
-/// Moves a cursor to the next row that was read and verifies. Returns false when the cursor passed over a damaged block.
+/// Moves a cursor to the next row that was read and verifies. Returns false when the cursor skipped
+/// a corrupt block.
 fn pass(cursor: &mut RunCursor) -> bool {
     let mut is_intact = true;
     while cursor.advance().is_err() {
@@ -149,8 +153,8 @@ impl<'a, E: Env> RunReader<'a, E> {
         run
     }
 
-    /// Begins to read the next blocks, if there are any, into `into`: a buffer is used again, because fresh memory costs
-    /// more than the work on it.
+    /// Starts reading the next blocks, if any, into `into`. Buffers are reused, because faulting in
+    /// fresh memory costs more than decoding it.
     fn begin_read(&mut self, into: Vec<u8>) {
         let (view, first) = (&self.cursor.view, self.next_block);
         if first == view.blocks() {
@@ -167,7 +171,8 @@ impl<'a, E: Env> RunReader<'a, E> {
         self.in_flight.push_back((self.next_block, read));
     }
 
-    /// Moves the cursor of the run to the next row, or to the end. Returns false when it passed over a damaged block.
+    /// Moves the cursor of the run to the next row, or to the end. Returns false when it skipped a
+    /// corrupt block.
     async fn read_more(&mut self) -> Result<bool, StoreError> {
         let mut is_intact = true;
         while self.cursor.unread(1).is_some()

@@ -1,9 +1,9 @@
-//! A run as it is read: which block may hold a key, and the rows of a block that verifies, bytes only.
-//! Layout: docs/format/runs.md.
+//! Lookups in a run: finds the block that may hold a key, and decodes the rows of a verified block.
+//! This module does no I/O. Layout: docs/format/runs.md.
 //!
-//! Invariant: rows come only out of a block that verifies against the run's index, and the index only when it verifies
-//! against the manifest; a filter never denies a key the run has. Nothing here panics, whatever the bytes. Any core may
-//! run this code; a view belongs to the core that owns the PG.
+//! Invariant: rows come only from a block that matches its checksum in the index, and the index is
+//! used only if it matches its hash in the manifest. The Bloom filter has no false negatives.
+//! Nothing here panics on malformed input. A view belongs to the core that owns the PG.
 
 use stria_base::{DataId, Hlc, PgId, VolumeId, checksum::crc32c_seeded, hash::hash64};
 
@@ -57,7 +57,7 @@ pub(crate) fn build_filter(hashes: &[u64]) -> Vec<u8> {
     filter
 }
 
-/// Where a block of a run lies: offset, bytes and rows, with its checksum.
+/// The location of a block of a run: offset, bytes and rows, with its checksum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockAt {
     /// Byte offset of the block in the run.
@@ -69,7 +69,7 @@ pub(crate) struct BlockAt {
     key_end: u32,
 }
 
-/// What memory keeps of a run: the places and first keys of its blocks, and its filter.
+/// The in-memory index of a run: the location and first key of each block, and the Bloom filter.
 #[derive(Debug)]
 pub(crate) struct RunView {
     pub(crate) run: Run,
@@ -81,7 +81,7 @@ pub(crate) struct RunView {
 }
 
 impl RunView {
-    /// The view that the index of `run` gives; `None` when the index does not verify.
+    /// Parses the index of `run`. Returns `None` if it fails verification.
     pub(crate) fn parse(uuid: u128, pg: PgId, run: &Run, index: &[u8]) -> Option<Self> {
         if index.len() != run.index_bytes as usize || hash64(run.id, index) != run.index_hash {
             return None;
@@ -117,7 +117,7 @@ impl RunView {
         Some(Self { run: run.clone(), uuid, blocks, first_keys, filter })
     }
 
-    /// Memory that the view of the run takes, bytes.
+    /// The memory used by the view of the run, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (size_of_val(&*self.blocks) + self.first_keys.len() + self.filter.len()) as u64
     }
@@ -127,7 +127,7 @@ impl RunView {
         self.blocks.len()
     }
 
-    /// Where block `number` of the run lies.
+    /// The location of block `number` of the run.
     pub(crate) fn block(&self, number: usize) -> BlockAt {
         self.blocks[number]
     }
@@ -194,7 +194,7 @@ pub(crate) fn fuzz_decode(bytes: &[u8]) {
     }
 }
 
-/// The error for bytes that have the right checksum and cannot be decoded all the same.
+/// The bytes have a valid checksum but cannot be decoded.
 #[derive(Debug)]
 pub(crate) struct Malformed;
 
@@ -254,7 +254,7 @@ impl<'a> RowBytes<'a> {
     }
 }
 
-/// A place among the rows of a block that verified. The caller passes the block to each call.
+/// A position in a verified block. The caller passes the block to each method.
 #[derive(Debug, Default)]
 pub(crate) struct BlockCursor {
     /// Byte offset of the current row in the block; `next` is that of the row after it.
@@ -265,12 +265,12 @@ pub(crate) struct BlockCursor {
 }
 
 impl BlockCursor {
-    /// The place before the first row of a block that has `rows` rows.
+    /// The position before the first row of a block with `rows` rows.
     pub(crate) fn before(rows: u32) -> Self {
         Self { left: rows, ..Self::default() }
     }
 
-    /// The key of the row at this place.
+    /// The key of the current row.
     pub(crate) fn key(&self) -> &[u8] {
         &self.key
     }
@@ -293,13 +293,14 @@ impl BlockCursor {
         Ok(Some(row))
     }
 
-    /// The row at this place, out of the bytes of its block.
+    /// The current row, borrowed from `block`.
     pub(crate) fn row<'a>(&self, block: &'a [u8]) -> Result<RowBytes<'a>, Malformed> {
         block.get(self.at..).and_then(RowBytes::split).ok_or(Malformed)
     }
 }
 
-/// Decodes where an inline body lies; `None` when its volume is not that of the row's record, which holds the body.
+/// Decodes where an inline body is; `None` when its volume is not that of the row's record, which
+/// holds the body.
 fn inline_of(body: &[u8], location: LogLocation) -> Option<InlineRef> {
     let body = body.first_chunk::<INLINE_BYTES>()?;
     let inline = InlineRef {

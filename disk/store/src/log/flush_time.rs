@@ -1,31 +1,32 @@
-//! How long a core's log takes to bring a frame onto stable media.
+//! Measures the latency of making a log frame durable.
 //!
-//! Invariant: a frame counts as much as the time that has passed since the one before, so the figure is what a write meets on average,
-//! whether many frames are written or few. Owned by one core.
+//! The moving average weights each frame by the time since the previous one. It therefore reflects
+//! the latency that a write sees on average, whether the log is busy or nearly idle. Owned by one
+//! core.
 
-/// The figure follows a drive that becomes slower or faster within about this time, nanoseconds.
+/// The time constant of the moving average, in nanoseconds.
 const AVERAGING_WINDOW_NS: u64 = 2_000_000_000;
-/// After this time without a frame the figure says nothing of the drive any more, nanoseconds. One slow frame must not make a cluster call its node slow, which
-/// takes five seconds.
+/// The average expires after this many nanoseconds without a frame. This is below the five seconds
+/// that slow-node detection needs, so a single slow frame cannot trigger it.
 const STALE_NS: u64 = 4_000_000_000;
 
-/// The times that frames took.
+/// A moving average of frame write latency.
 #[derive(Default)]
 pub(crate) struct FlushTime {
     mean_ns: u64,
-    /// When the frame under way was begun, monotonic nanoseconds.
+    /// When the frame in flight was started, in monotonic nanoseconds.
     begun_ns: Option<u64>,
-    /// When the last frame was on stable media, monotonic nanoseconds.
+    /// When the last frame became durable, in monotonic nanoseconds.
     ended_ns: Option<u64>,
 }
 
 impl FlushTime {
-    /// Takes note that a frame is begun.
+    /// Records the start of a frame write.
     pub(crate) fn begin(&mut self, now_ns: u64) {
         self.begun_ns = Some(now_ns);
     }
 
-    /// Takes note that the frame is on stable media, or has failed.
+    /// Records that the frame became durable or failed.
     pub(crate) fn end(&mut self, now_ns: u64) {
         let took_ns = now_ns - self.begun_ns.take().unwrap_or(now_ns);
         let passed_ns = self.ended_ns.replace(now_ns).map_or(u64::MAX, |ended_ns| now_ns - ended_ns);
@@ -33,8 +34,8 @@ impl FlushTime {
         self.mean_ns = (self.mean_ns as f64 * (1.0 - weight) + took_ns as f64 * weight).round() as u64;
     }
 
-    /// The figure now, nanoseconds: at least as long as the frame under way takes already, because a drive that hangs ends none. `None` when no frame
-    /// was written for a while.
+    /// The current latency estimate in nanoseconds, or `None` if no frame was written recently. It
+    /// is at least the age of the frame in flight, because a hung drive never completes one.
     pub(crate) fn now(&self, now_ns: u64) -> Option<u64> {
         let in_flight_ns = self.begun_ns.map(|begun_ns| now_ns - begun_ns);
         let is_fresh = self.ended_ns.is_some_and(|ended_ns| now_ns - ended_ns < STALE_NS);
@@ -59,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_figure_follows_the_drive_and_not_one_slow_frame() {
+    fn the_average_tracks_the_drive_and_ignores_one_slow_frame() {
         let (mut times, mut now_ms) = (FlushTime::default(), 7);
         assert_eq!(times.now(0), None);
         write(&mut times, &mut now_ms, (1, 1, 5_000));

@@ -1,8 +1,12 @@
-//! The log of one core: the frames that are filling, their fates (durable or failed), for which commits wait, and where
-//! the log ends.
+//! The in-memory state of one core's log: the frames being filled, their completions, and the end
+//! of the log.
 //!
-//! Invariant: frames reach the device in the order of their numbers, one at a time, and are acknowledged in that order.
-//! Owned by one core; `log_writer` writes the frames.
+//! Commits append records to the open frame and wait for that frame's completion. The writer task
+//! in `log_writer` takes one frame at a time, so all records that arrive during a write share the
+//! next frame (group commit).
+//!
+//! Invariant: frames are written one at a time and are acknowledged in sequence order. Owned by one
+//! core.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,13 +29,13 @@ use crate::{
     },
 };
 
-/// A log frame takes no more records when those that it has reach this many bytes, or half a segment.
+/// A frame is closed once its records reach this size, or half a segment.
 pub(crate) const FRAME_BYTES_TARGET: u64 = 1 << 20;
 /// Bytes of the largest log record. The records of one log frame take no more than this together.
 pub(crate) const RECORD_BYTES_MAX: u64 = 16 << 20;
 
-/// A log frame takes no more records than fit into the rest of the segment. When that rest is smaller than this many
-/// bytes, the frame goes to the next segment instead.
+/// A frame is limited to the remainder of the current segment. If the remainder is smaller than
+/// this, the frame goes to the next segment instead.
 pub(crate) const TAIL_BYTES_MIN: u64 = 64 << 10;
 
 /// Bytes that a frame needs at most beyond its records: header and padding.
@@ -43,7 +47,7 @@ const _: () =
 /// When a commit completes, and when the device is flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncPolicy {
-    /// A commit completes when it is on stable media.
+    /// A commit completes when it is durable.
     Always,
     /// A commit completes when it is written; the device is flushed each time that `bytes` bytes of log were written.
     Threshold {
@@ -59,7 +63,7 @@ pub enum SyncPolicy {
     None,
 }
 
-/// How a log frame reaches stable media.
+/// How a log frame is made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushMethod {
     /// A frame is written, then the device is flushed.
@@ -68,10 +72,10 @@ pub enum FlushMethod {
     Durable,
 }
 
-/// The two numbers of a durable commit: that of its record in the PG, and that of its frame in the log.
+/// The position of a durable commit in its PG and in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitInfo {
-    /// The number of the commit's record in its PG.
+    /// The sequence number of the commit's record in its PG.
     pub pg_seq: u64,
     /// The number of the frame with this record in the core's log.
     pub frame: u64,
@@ -84,7 +88,7 @@ pub(crate) enum FrameState {
     Failed,
 }
 
-/// Whether one log frame became durable or failed: shared by every commit that waits for the frame.
+/// The outcome of writing one log frame, shared by every commit that waits for it.
 pub(crate) struct FrameCompletion {
     state: Cell<FrameState>,
     decided: Notify,
@@ -95,7 +99,7 @@ impl FrameCompletion {
         Rc::new(Self { state: Cell::new(FrameState::Pending), decided: Notify::default() })
     }
 
-    /// The fate of a frame that is on stable media already.
+    /// The completion of a frame that is already durable.
     pub(crate) fn durable(frame: u64) -> Rc<Self> {
         Rc::new(Self { state: Cell::new(FrameState::Durable(frame)), decided: Notify::default() })
     }
@@ -117,13 +121,13 @@ impl FrameCompletion {
     }
 }
 
-/// How far the records of one PG are committed. Rows of later records are not visible, and their clients are not answered, even
-/// where these records are on stable media.
+/// The commit watermark of one PG. Records above it are neither visible nor acknowledged, even if
+/// they are durable on this node.
 #[derive(Default)]
 pub(crate) struct Watermark {
     committed: Cell<u64>,
     is_failed: Cell<bool>,
-    /// Records that were taken back: those between the two numbers of each pair.
+    /// The ranges of sequence numbers that were rolled back. Both bounds are exclusive.
     rolled_back: RefCell<Vec<(u64, u64)>>,
     moved: Notify,
 }
@@ -141,18 +145,18 @@ impl Watermark {
 
     /// Moves the watermark to a record whose rows became visible.
     pub(crate) fn advance(&self, committed: u64) {
-        assert!(committed > self.committed.get(), "records are committed in the order of their numbers");
+        assert!(committed > self.committed.get(), "records must commit in sequence order");
         self.committed.set(committed);
         self.moved.notify_all();
     }
 
-    /// Tells everybody who waits that no further record will be committed.
+    /// Fails all waiters: no further record will commit.
     pub(crate) fn fail(&self) {
         self.is_failed.set(true);
         self.moved.notify_all();
     }
 
-    /// Tells everybody who waits for a record between `kept` and `begin` that it does not count any more.
+    /// Notifies the waiters of records between `kept` and `begin` that these were rolled back.
     pub(crate) fn truncate_log(&self, kept: u64, begin: u64) {
         self.rolled_back.borrow_mut().push((kept, begin));
         self.moved.notify_all();
@@ -176,7 +180,7 @@ impl Watermark {
     }
 }
 
-/// A ticket for a row that a caller saw while the row was pending: with it the caller waits until the row is visible.
+/// Lets a caller that has seen a pending row wait until that row is visible.
 #[derive(Clone)]
 pub struct Ticket {
     pub(crate) completion: Rc<FrameCompletion>,
@@ -203,7 +207,7 @@ pub struct Commit {
 }
 
 impl Commit {
-    /// The number of the record in its PG.
+    /// The sequence number of the record in its PG.
     #[must_use]
     pub fn pg_seq(&self) -> u64 {
         self.pg_seq
@@ -212,7 +216,8 @@ impl Commit {
     /// Completes when the record is committed: durable at the promised level, and its rows visible.
     ///
     /// # Errors
-    /// `Failed` when the log failed: the record may or may not be there after a restart. `RolledBack` when the record was taken back.
+    /// `Failed` when the log failed: the record may or may not be there after a restart.
+    /// `RolledBack` when the record was rolled back.
     pub async fn wait(self) -> Result<CommitInfo, StoreError> {
         let frame = self.completion.wait().await?;
         self.watermark.reach(self.pg_seq).await?;
@@ -223,8 +228,8 @@ impl Commit {
 /// A change of one row that becomes visible in the index when its record is committed.
 pub(crate) struct PendingChange {
     pub(crate) key: Box<[u8]>,
-    /// The new row; `None` for a deletion. Until the frame has a place on the volume, the offset of the row's inline
-    /// body counts from the start of the record.
+    /// The new row, or `None` for a deletion. Until the frame is written, the offset of an inline
+    /// body is relative to the start of the record.
     pub(crate) row: Option<Row>,
     pub(crate) seq: u64,
     pub(crate) hlc: Hlc,
@@ -233,13 +238,13 @@ pub(crate) struct PendingChange {
 /// Where the rows of a log record come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The record changes rows, and has a number in its PG.
+    /// A new write, with a sequence number in its PG.
     New,
-    /// As [`Origin::New`], but another node made the record.
+    /// Like [`Origin::New`], but received from the PG's primary.
     Replicated,
-    /// Cleaning or emptying moves the rows: they keep their numbers.
+    /// Rows relocated by compaction or defragmentation. They keep their sequence numbers.
     Moved,
-    /// The rows are those of another node, and replace whatever is there.
+    /// Rows backfilled from another node. They replace the local rows unconditionally.
     Backfilled,
 }
 
@@ -253,7 +258,7 @@ impl Origin {
 /// A record that waits to be written to the log with its frame.
 pub(crate) struct PendingRecord {
     pub(crate) pg: PgId,
-    /// The number of the record in its PG; 0 when it moves rows.
+    /// The record's sequence number in its PG, or 0 if it relocates rows.
     pub(crate) pg_seq: u64,
     pub(crate) changes: Vec<PendingChange>,
     /// Where the rows of the record come from.
@@ -274,7 +279,7 @@ impl PendingRecord {
     }
 }
 
-/// A record on stable media whose rows are not visible yet.
+/// A durable record whose rows are not yet visible.
 pub(crate) struct WrittenRecord {
     pub(crate) pg_seq: u64,
     pub(crate) origin: Origin,
@@ -283,7 +288,7 @@ pub(crate) struct WrittenRecord {
     pub(crate) segment: u32,
     /// Byte offset of the record's frame in the volume.
     pub(crate) frame_at: u64,
-    /// The number of the record's frame.
+    /// The sequence number of the record's frame.
     pub(crate) frame: u64,
 }
 
@@ -305,7 +310,7 @@ impl OpenFrame {
 pub(crate) struct LogEnd {
     /// Log segments that were open, with the bytes of log in each.
     pub(crate) unsealed: Vec<(u32, u32)>,
-    /// The segment in which the log may go on; `None` when a part of the log was lost.
+    /// The segment in which the log can resume, or `None` if part of the log was lost.
     pub(crate) resume_at: Option<OpenSegment>,
     /// Number of the next frame.
     pub(crate) next_seq: u64,
@@ -319,30 +324,32 @@ pub(crate) struct LogEnd {
 pub(crate) struct Log {
     closed: VecDeque<OpenFrame>,
     open: OpenFrame,
-    /// The fate (durable or failed) of the frame that is being written, or of the last one written.
+    /// The completion of the frame in flight, or of the last frame written.
     pub(crate) current: Rc<FrameCompletion>,
     /// Bytes of the frame that is being written, after the end of `open_segment`.
     pub(crate) writing_bytes: u64,
-    /// The segment that the log is filling; `None` before the first frame after a start, because opening the store takes no
-    /// space.
+    /// The segment being filled. `None` until the first frame after startup, because opening a
+    /// store must not allocate space.
     pub(crate) open_segment: Option<OpenSegment>,
-    /// Where the log ended when the store was opened. On a volume that is nearly full the log goes on there, or every start
-    /// would take one of the last segments. `None` after the first frame, and when a frame of the old log is damaged.
+    /// The end of the log when the store was opened. On a nearly full volume the log resumes there,
+    /// or every restart would use up one of the last segments. `None` after the first frame, and if
+    /// the old log has a corrupt frame.
     pub(crate) resume_at: Option<OpenSegment>,
-    /// Log segments that were open at the start, with the bytes of log in each. They are sealed when the log begins its next
-    /// segment.
+    /// Log segments that were open at startup, with the bytes of log in each. They are sealed when
+    /// the log begins its next segment.
     pub(crate) unsealed: Vec<(u32, u32)>,
     pub(crate) next_seq: u64,
     pub(crate) prev_hash: u64,
     /// Number of the last frame that was written to the device.
     pub(crate) written_seq: u64,
-    /// Number of the last frame that is on stable media.
+    /// Number of the last frame that is durable.
     pub(crate) flushed_seq: u64,
-    /// The number of the last frame that other frames on the device prove durable: up to this frame replay can tell rot from a
-    /// torn tail.
+    /// The last frame that a later frame on disk proves to have been durable. Up to this frame,
+    /// replay can distinguish corruption from a torn tail.
     pub(crate) proven_seq: u64,
     pub(crate) unflushed_bytes: u64,
-    /// The frames that had uncommitted records when they were written, with the places where they begin, the oldest first.
+    /// The number and start position of each frame that had uncommitted records when it was
+    /// written, oldest first.
     pub(crate) uncommitted: VecDeque<(u64, Position)>,
     segment_bytes: u64,
     pub(crate) failed: bool,
@@ -351,16 +358,16 @@ pub(crate) struct Log {
     pub(crate) frames: u64,
     pub(crate) bytes_written: u64,
     pub(crate) flush_time: FlushTime,
-    /// How many segments the log has left because a write to them failed.
+    /// The number of segments abandoned because a write to them failed.
     pub(crate) moves: u64,
 }
 
 impl Log {
-    /// The state of the log at a start. The log goes on where it ended, as soon as there is a frame to write.
+    /// Creates the log state at startup. The log resumes with the first frame that is written.
     pub(crate) fn new(end: LogEnd) -> Self {
         let LogEnd { unsealed, resume_at, next_seq, prev_hash, segment_bytes } = end;
-        // After a crash no frame proves that the last one was durable: a marker (a frame without records) in the new segment
-        // will.
+        // After a crash, nothing proves that the last frame was durable. A marker (an empty frame)
+        // in the new segment will.
         let proven_seq = if unsealed.iter().any(|(_, end)| *end > 0) { 0 } else { next_seq - 1 };
         let current = FrameCompletion::pending();
         current.decide(FrameState::Durable(next_seq - 1));
@@ -390,7 +397,8 @@ impl Log {
         }
     }
 
-    /// The log segments to seal when the log goes on in another one, with the bytes of log in each.
+    /// The segments to seal when the log moves to a new segment, with the length of the log in
+    /// each.
     pub(crate) fn ends(&self) -> Vec<(u32, u32)> {
         match self.open_segment {
             Some(open_segment) => vec![(open_segment.segment, open_segment.end as u32)],
@@ -398,7 +406,7 @@ impl Log {
         }
     }
 
-    /// Bytes that still fit into the log's present segment, after its last frame.
+    /// The space left in the current segment, in bytes.
     pub(crate) fn segment_bytes_left(&self) -> u64 {
         self.open_segment.or(self.resume_at).map_or(0, |open_segment| self.segment_bytes - open_segment.end)
     }
@@ -408,7 +416,7 @@ impl Log {
         self.writing_bytes + self.open.bytes + self.closed.iter().map(|frame| frame.bytes).sum::<u64>()
     }
 
-    /// The most bytes of records that the log frame that is filling takes.
+    /// The maximum size of the records in the open frame, in bytes.
     fn frame_bytes_max(&self) -> u64 {
         let target = FRAME_BYTES_TARGET.min(self.segment_bytes / 2);
         let closed = self.closed.iter().map(|frame| frame.bytes + FRAME_OVERHEAD_BYTES).sum::<u64>();
@@ -417,8 +425,8 @@ impl Log {
         if room < TAIL_BYTES_MIN { target } else { target.min(room) }
     }
 
-    /// Appends a record to the log frame that is filling. When the log failed or its writer has ended, the record fails at
-    /// once, or cleaning would wait for it for ever.
+    /// Appends a record to the open frame. If the log has failed or its writer has exited, the
+    /// record fails immediately; otherwise compaction would wait for it forever.
     pub(crate) fn append(
         &mut self,
         mut record: PendingRecord,
@@ -452,7 +460,7 @@ impl Log {
         Some(frame)
     }
 
-    /// The fate (durable or failed) of the log's newest frame, whether it is filling, waiting or written.
+    /// The completion of the newest frame, whether it is open, queued or written.
     pub(crate) fn last_completion(&self) -> Rc<FrameCompletion> {
         if self.open.bytes > 0 {
             return self.open.completion.clone();

@@ -1,6 +1,7 @@
-//! The log of one core: frames that fill, frames that are read again, and which segments hold rows that count.
+//! The write-ahead log of one core: filling frames, reading segments, and tracking live bytes per
+//! segment.
 //!
-//! Invariant: this layer knows no index.
+//! This layer does not depend on the index.
 
 pub(crate) mod flush_time;
 pub(crate) mod frames;

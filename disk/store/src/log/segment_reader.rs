@@ -1,7 +1,7 @@
-//! A log segment read from start to end, several reads ahead, frame by frame.
+//! Reads a log segment sequentially, frame by frame, with read-ahead.
 //!
-//! Invariant: a block that three reads fail to give counts as zeros and is reported; frames around it that verify are kept.
-//! Runs on any core, at start and while cleaning.
+//! Invariant: a block that fails to read three times is reported and treated as zeros. Valid frames
+//! around it are kept. Runs on any core, at startup and during compaction.
 
 use std::collections::VecDeque;
 
@@ -20,15 +20,15 @@ use crate::{
 
 /// At most this many bytes of log are read at once.
 const READ_BYTES: u64 = 1 << 20;
-/// A block is read this many times before it counts as unreadable.
+/// The number of attempts to read a block before it is considered unreadable.
 pub(crate) const BLOCK_READS_MAX: u32 = 3;
 /// This many reads of a log segment are in flight at once.
 const READS_IN_FLIGHT: usize = 4;
-/// After an unreadable frame the next one is searched for in this many bytes, because the unreadable one may be as
-/// large as a frame can be.
+/// How far to search for the next frame after an unreadable one, which may have had the maximum
+/// size.
 const SCAN_BYTES: u64 = RECORD_BYTES_MAX + 2 * FRAME_ALIGN;
 
-/// A log segment in one of its uses as log, which the generation tells apart.
+/// Identifies one use of a segment as log. The generation distinguishes it from earlier uses.
 #[derive(Clone, Copy)]
 pub(crate) struct SegmentId {
     pub(crate) uuid: u128,
@@ -67,14 +67,14 @@ pub(crate) struct SegmentReader<'a, E: Env> {
     pub(crate) segment_id: SegmentId,
     /// Bytes of the log segment that may hold frames.
     end: u64,
-    /// Byte offset in the log segment of the place that was reached: the next frame begins there.
+    /// The offset of the next frame in the segment.
     pub(crate) at: u64,
     bytes: Vec<u8>,
     start: usize,
     next_read: u64,
     in_flight: VecDeque<Read<E>>,
     in_flight_max: usize,
-    /// Whether a block of the log segment could not be read, also when asked again.
+    /// Whether any block of the segment stayed unreadable after retries.
     pub(crate) unreadable: bool,
     /// Whether the remains of a frame follow the last valid one. Set by [`SegmentReader::frames_after_end`].
     pub(crate) tail_was_written: bool,
@@ -121,7 +121,8 @@ impl<'a, E: Env> SegmentReader<'a, E> {
         Seed::new(self.segment_id.uuid, self.segment_id.volume.0, self.segment_id.offset() + self.at)
     }
 
-    /// Reads the next log frame and returns its header, without passing the frame; `None` when no valid frame is there.
+    /// Returns the header of the next frame without advancing, or `None` if there is no valid
+    /// frame.
     pub(crate) async fn frame(&mut self) -> Result<Option<FrameHeader>, StoreError> {
         if !self.have(FRAME_ALIGN).await? {
             return Ok(None);
@@ -137,15 +138,16 @@ impl<'a, E: Env> SegmentReader<'a, E> {
     pub(crate) fn advance(&mut self, bytes: u64) {
         self.start += bytes as usize;
         self.at += bytes;
-        // Bytes that were passed are dropped in large steps, so that each byte is moved about once.
+        // Consumed bytes are discarded in large batches, so that each byte is moved about once.
         if self.start as u64 >= 4 * READ_BYTES || self.start == self.bytes.len() {
             self.bytes.drain(..self.start);
             self.start = 0;
         }
     }
 
-    /// Offsets and headers of the valid frames after the end of the log. The search goes on for as many bytes as an
-    /// unreadable frame may take. `next` describes the frame that would have continued the log.
+    /// Offsets and headers of the valid frames after the end of the log. The search continues for
+    /// as many bytes as an unreadable frame may take. `next` describes the frame that would have
+    /// continued the log.
     ///
     /// Segments are reused without being erased, so not every byte after the end is a discarded
     /// tail. The tail counts as written if the expected header is recognizable, if valid frames
@@ -182,8 +184,8 @@ impl<'a, E: Env> SegmentReader<'a, E> {
         Ok(found)
     }
 
-    /// Reads on until `bytes` of the log segment are in memory, counted from the place that was reached. Returns false
-    /// when the segment ends before.
+    /// Reads until `bytes` bytes past the current offset are in memory. Returns false if the
+    /// segment ends first.
     async fn have(&mut self, bytes: u64) -> Result<bool, StoreError> {
         if self.at + bytes > self.end {
             return Ok(false);
@@ -194,7 +196,8 @@ impl<'a, E: Env> SegmentReader<'a, E> {
             let Some((offset, result, buf)) = read.await else { return Err(StoreError::Failed) };
             match result {
                 Ok(()) => self.bytes.extend_from_slice(&buf),
-                // An unreadable range counts like one that does not verify: frames around it that verify are kept.
+                // An unreadable range is treated like a corrupt one: valid frames around it are
+                // kept.
                 Err(_) => {
                     drop(buf);
                     self.read_blocks(offset).await;

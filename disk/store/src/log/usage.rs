@@ -1,16 +1,18 @@
-//! How many bytes of current rows and deletions each segment of the log has, and which segment is cleaned next.
+//! Tracks the bytes of live rows and of deletions in each log segment, for choosing what to
+//! compact.
 //!
-//! Invariant: bytes of rows are exact for the rows of this core. Bytes of deletions are those written since the start:
-//! an estimate that is too low costs one rewriting, after which it is right. Owned by one core.
+//! Invariant: the row bytes are exact for this core's rows. The deletion bytes cover only deletions
+//! written since startup. An underestimate costs one extra compaction, which corrects it. Owned by
+//! one core.
 
 use stria_base::VolumeId;
 
 use crate::row::LogLocation;
 
-/// How many bytes of changes lie in each log segment.
+/// How many bytes of changes are in each log segment.
 #[derive(Default)]
 pub(crate) struct LogUsage {
-    /// Bytes of changes that make visible rows, by number of the volume and of the segment.
+    /// The bytes of the changes that wrote currently visible rows, by volume and segment.
     live: Vec<Vec<u64>>,
     /// Bytes of deletions, by number of the volume and of the segment.
     deletions: Vec<Vec<u64>>,
@@ -22,10 +24,10 @@ impl LogUsage {
         *entry(&mut self.live, location.volume, location.segment) += u64::from(location.bytes);
     }
 
-    /// Takes the bytes of a row that was replaced or deleted off the log segment that holds its record.
+    /// Subtracts a replaced or deleted row from the segment that holds its record.
     pub(crate) fn remove(&mut self, location: &LogLocation) {
         let live = entry(&mut self.live, location.volume, location.segment);
-        // These sums only choose which segment is cleaned: a wrong sum is not worth a crash.
+        // These sums only guide compaction, so a wrong sum does not justify a panic.
         *live = live.saturating_sub(u64::from(location.bytes));
     }
 
@@ -48,12 +50,12 @@ impl LogUsage {
         }
     }
 
-    /// Bytes of all changes in the log that make visible rows.
+    /// The total bytes in the log of the changes that wrote currently visible rows.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.live.iter().flatten().sum()
     }
 
-    /// Bytes of changes in a log segment that cleaning writes again, without the frames around them.
+    /// The bytes that compacting a segment would rewrite, excluding frame overhead.
     pub(crate) fn rewrite_bytes(&self, segment: &LogSegment) -> u64 {
         let of = |all: &Vec<Vec<u64>>| {
             let segments = all.get(usize::from(segment.volume.0))?;
@@ -76,24 +78,25 @@ fn entry(all: &mut Vec<Vec<u64>>, volume: VolumeId, segment: u32) -> &mut u64 {
     &mut segments[segment]
 }
 
-/// A sealed log segment, as the core that owns its volume names it to other cores.
+/// Identifies a sealed log segment in messages between cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogSegment {
-    /// The volume that the segment lies on.
+    /// The volume that holds the segment.
     pub volume: VolumeId,
     /// The number of the segment on its volume.
     pub segment: u32,
-    /// The generation that the segment has in its present use as log.
+    /// The generation of the segment, which distinguishes this use as a log segment from earlier
+    /// ones.
     pub generation: u64,
     /// Bytes of log in the segment.
     pub end: u32,
-    /// Whether this is the oldest segment of its log: then no older record is left that the deletions in it have to
-    /// hide.
+    /// Whether this is the oldest segment of its log. If so, its deletions have no older records
+    /// left to hide.
     pub is_oldest: bool,
 }
 
 impl LogSegment {
-    /// Whether the row's record, which lies at `location`, is in this log segment.
+    /// Whether the row's record, which is at `location`, is in this log segment.
     pub(crate) fn holds(&self, location: &LogLocation) -> bool {
         (location.volume, location.segment) == (self.volume, self.segment)
     }

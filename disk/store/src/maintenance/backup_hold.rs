@@ -1,4 +1,4 @@
-//! Quarantines of all volumes of a core: they begin, are renewed and end together.
+//! Takes, renews and releases the backup holds of all volumes of a core together.
 //!
 //! Runs on the core that owns the volumes.
 
@@ -14,15 +14,17 @@ use crate::{
 };
 
 impl<E: Env> Store<E> {
-    /// From now on space that comes free on this core's volumes goes to quarantine, for the backup `id`. A backup begins this on
-    /// every core before it takes the first image, because rows may name bodies on volumes of other cores.
+    /// Takes a hold for backup `id`: space freed on this core's volumes is not reused from now on.
+    /// A backup must do this on every core before it takes the first image, because rows may
+    /// reference bodies on other cores' volumes.
     ///
     /// # Errors
     /// See [`BackupHoldError`].
     pub async fn begin_backup_hold(&self, id: u64) -> Result<(), BackupHoldError> {
         self.check_present().map_err(|_| BackupHoldError::VolumeMissing)?;
         if !self.is_started() || !self.rows_are_local() {
-            // While rows move between cores, no two images of different instants fit together.
+            // While rows migrate between cores, images taken at different times would be
+            // inconsistent.
             return Err(BackupHoldError::Starting);
         }
         if self.has_backup_hold() {
@@ -34,22 +36,23 @@ impl<E: Env> Store<E> {
                 Some(BackupHold { id, until_ns, extents: Vec::new(), bytes: 0 });
         }
         for volume in &self.0.own_volumes {
-            // A write of the device map that began before may free a segment, which must not be in the image then.
+            // Wait for a device map write in progress. It may free a segment, which must then not
+            // be in the image.
             drop(volume.take_map_writer().await);
         }
         Ok(())
     }
 
-    /// Whether a backup copies this core's volumes.
+    /// Whether a backup is copying this core's volumes.
     #[must_use]
     pub fn has_backup_hold(&self) -> bool {
         self.0.own_volumes.iter().any(Volume::has_backup_hold)
     }
 
-    /// Lets the quarantine for the backup `id` last another `BACKUP_HOLD_TTL_NS`.
+    /// Extends the hold of backup `id` by `BACKUP_HOLD_TTL_NS`.
     ///
     /// # Errors
-    /// `Ended` when the quarantine has ended.
+    /// `Ended` if the hold has expired.
     pub fn renew_backup_hold(&self, id: u64) -> Result<(), BackupHoldError> {
         let until_ns = self.0.env.mono_ns() + BACKUP_HOLD_TTL_NS;
         for volume in &self.0.own_volumes {
@@ -61,10 +64,10 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Ends the quarantine of the backup `id` and frees what was in it.
+    /// Releases the hold of backup `id` and frees the withheld space.
     ///
     /// # Errors
-    /// `Ended` when it had ended before: what was copied since may be torn.
+    /// `Ended` if the hold had already expired. The data copied since then may be inconsistent.
     pub fn end_backup_hold(&self, id: u64) -> Result<(), BackupHoldError> {
         self.renew_backup_hold(id)?;
         self.free_held_extents();
@@ -78,8 +81,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Ends a quarantine whose backup is gone, or that keeps a nearly full volume from having room again. Returns the
-    /// reason in words; `None` when no quarantine was ended.
+    /// Ends a backup hold that was not renewed in time, or that withholds space from a nearly full
+    /// volume. Returns the reason if it ended one.
     pub fn expire_backup_hold(&self) -> Option<&'static str> {
         let now_ns = self.0.env.mono_ns();
         let why = self.0.own_volumes.iter().find_map(|volume| {
@@ -91,7 +94,7 @@ impl<E: Env> Store<E> {
                 volume.is_low() && gains
             };
             match () {
-                () if now_ns >= until_ns => Some("its command is gone"),
+                () if now_ns >= until_ns => Some("the backup command stopped renewing its hold"),
                 () if is_in_the_way() => Some("the volume is nearly full and needs the space"),
                 () => None,
             }
@@ -100,7 +103,8 @@ impl<E: Env> Store<E> {
         Some(why)
     }
 
-    /// The images of this core's volumes as they are now. They can be copied while every core has a quarantine.
+    /// The current images of this core's volumes. They stay valid for as long as every core keeps
+    /// its backup hold.
     #[must_use]
     pub fn images(&self) -> Vec<VolumeImage> {
         let ends = self.0.log.borrow().ends();
@@ -110,7 +114,8 @@ impl<E: Env> Store<E> {
                 seal(&mut map, &ends);
             }
             for segment in &mut map.segments {
-                // A log segment that is still open here is the one in which the log goes on next: it has no frame yet.
+                // A segment that is still open here is the next one that the log will use, and has
+                // no frames yet.
                 if let Segment::Log { end: end @ None, .. } = segment {
                     *end = Some(0);
                 }

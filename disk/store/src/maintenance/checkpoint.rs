@@ -1,9 +1,14 @@
-//! Checkpoints: writing the rows of this core's PGs as runs on its own volume, while writes go on.
+//! Checkpoints: writes the rows of this core's PGs as runs on its own volume, while writes
+//! continue.
 //!
-//! Invariant: the manifest and the runs that the superblock names are durable; together with the log after the position
-//! that the superblock names, they hold every visible row. The space of the previous checkpoint is reused only when the
-//! superblock names the new one. Runs on the PGs' owner core, one checkpoint at a time; between two steps of bounded
-//! length other tasks run.
+//! A checkpoint notes the current end of the log, writes one new run for each changed PG, and
+//! writes a manifest that lists all live runs. A single superblock write then installs the manifest
+//! and advances the replay position.
+//!
+//! Invariant: the manifest and runs that the superblock references are durable. Together with the
+//! log after the replay position, they hold every visible row. The space of the previous checkpoint
+//! is reused only after the new one is installed. Runs on the PGs' owner core, one checkpoint at a
+//! time, and yields between bounded steps.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,30 +42,31 @@ use crate::{
 /// Nanoseconds between a failed checkpoint and the next attempt.
 const RETRY_NS: u64 = 5_000_000_000;
 
-/// What is decided for a checkpoint before it copies its first row.
+/// The decisions made for a checkpoint before it copies its first row.
 #[derive(Clone, Copy)]
 struct CheckpointPlan {
-    /// Whether all PGs of all cores are in runs, so that this checkpoint may move the position.
+    /// Whether all PGs of all cores are in runs, so that this checkpoint may move the replay
+    /// position.
     moves: bool,
-    /// Where replay begins after this checkpoint. Every frame before this position is published, so the rows that the
-    /// checkpoint copies are at least as new as these frames.
+    /// The replay position after this checkpoint. Every earlier frame is published, so the rows
+    /// that the checkpoint copies are at least as new as those frames.
     position: Option<Position>,
     log_bytes: u64,
     at_ns: u64,
 }
 
-/// What a checkpoint that is being written has done so far.
+/// The work done so far by a checkpoint in progress.
 #[derive(Default)]
 struct Draft {
     entries: Vec<Entry>,
     /// Space that the checkpoint has taken so far, for runs and the manifest.
     extents: Vec<Extent>,
-    /// PGs whose set of changed keys the checkpoint took, and whether each had runs to which a run with only these
-    /// changes could be added. A failed checkpoint gives the sets back.
+    /// The PGs whose changed keys the checkpoint took, and whether each had runs that an
+    /// incremental run could build on. A failed checkpoint restores these keys.
     taken: Vec<(PgId, bool)>,
-    /// Views, with which the runs of this checkpoint are read, by the number of the run.
+    /// The block indexes of this checkpoint's runs, by run id.
     views: BTreeMap<u64, Rc<RunView>>,
-    /// How many of its newest runs each PG replaces by one new run.
+    /// For each PG, the number of newest runs to merge into one.
     merges: BTreeMap<PgId, usize>,
 }
 
@@ -93,19 +99,20 @@ impl<E: Env> Store<E> {
         self.0.checkpoints.turn.free() == 0
     }
 
-    /// How far this core's checkpoints have come since the store was opened.
+    /// The migration phase that this core has reached since the store was opened.
     #[must_use]
     pub fn migration_phase(&self) -> MigrationPhase {
         self.0.checkpoints.progress.get()
     }
 
-    /// Whether every core has reached [`MigrationPhase::Moved`]: all rows lie on the volumes of the cores that own them.
+    /// Whether every core has reached [`MigrationPhase::Moved`]: all rows are on the volumes of the
+    /// cores that own them.
     #[must_use]
     pub fn rows_are_local(&self) -> bool {
         self.0.checkpoints.reached.get() == MigrationPhase::Moved
     }
 
-    /// Notes that every core of the node has reached `progress`.
+    /// Records that every core of the node has reached `progress`.
     pub fn set_node_migration_phase(&self, progress: MigrationPhase) {
         let state = &self.0.checkpoints;
         state.reached.set(state.reached.get().max(progress));
@@ -119,8 +126,8 @@ impl<E: Env> Store<E> {
     /// Writes a checkpoint of all PGs of this core. Returns whether there was anything to write.
     ///
     /// # Errors
-    /// `Full` when the volume has no room: the store goes on without a checkpoint, and the log grows; `Failed` or errors of the
-    /// device.
+    /// `Full` if the volume has no space, in which case the store continues and its log grows. Also
+    /// `Failed` or device errors.
     pub async fn checkpoint(&self) -> Result<bool, StoreError> {
         let _turn = self.0.checkpoints.turn.take(1).await;
         if self.is_stopping() {
@@ -128,22 +135,25 @@ impl<E: Env> Store<E> {
         }
         let was_low_on_space = self.0.checkpoints.is_low_on_space.get();
         match self.write_checkpoint().await {
-            // There was no room to merge runs, so only changed rows are written: they take little, and once a run has them the
-            // log can be cleaned.
+            // There was no space to merge runs, so write only the changed rows. They are small, and
+            // once they are in a run the log can be compacted.
             Err(StoreError::Full { .. }) if !was_low_on_space => self.write_checkpoint().await,
             done => done,
         }
     }
 
-    /// Lets a shutdown end at once: no checkpoint is written, and one that is being written is given up.
+    /// Makes a shutdown finish quickly: no final checkpoint is written, and a running one is
+    /// aborted.
     pub fn skip_shutdown_checkpoint(&self) {
         self.0.checkpoints.is_expedited.set(true);
     }
 
-    /// Writes the last checkpoint of an orderly shutdown and marks the volumes as clean. The log takes no writes any more.
+    /// Writes the last checkpoint of a clean shutdown and marks the volumes as clean. The log
+    /// accepts no writes any more.
     pub(crate) async fn close_volumes(&self) -> Result<(), StoreError> {
         let _turn = self.0.checkpoints.turn.take(1).await;
-        // An error is no reason to stop: without this checkpoint the next start only replays more of the log.
+        // An error is no reason to stop: without this checkpoint the next startup only replays more
+        // of the log.
         if let Err(error) = self.write_checkpoint().await
             && self.is_failed()
         {
@@ -162,7 +172,8 @@ impl<E: Env> Store<E> {
             return Err(StoreError::Failed);
         }
         let state = &self.0.checkpoints;
-        // The marks of partial PGs can be said again only as long as the log takes records. Later on the position stays before them.
+        // The marks of incomplete PGs can be rewritten only while the log accepts records. After
+        // that, the replay position must stay before them.
         let may_move = !self.0.log.borrow().writer_gone || !self.pgs().any(|pg| self.is_incomplete(pg));
         let moves = state.reached.get() >= MigrationPhase::Covered && may_move;
         let begin = CheckpointPlan {
@@ -174,8 +185,8 @@ impl<E: Env> Store<E> {
         state.wanted.set(false);
         state.wanted_for_memory.set(false);
         if !self.has_changes(&begin) {
-            // The last start may have replayed more of the log than follows the position. These bytes are forgotten
-            // now, or a checkpoint would be due for ever.
+            // The last startup may have replayed more than the log after the replay position. Reset
+            // that count, or a checkpoint would be due forever.
             state.replayed_bytes.set(0);
             return Ok(false);
         }
@@ -183,8 +194,8 @@ impl<E: Env> Store<E> {
         let mut draft = Draft { merges, ..Draft::default() };
         match self.write_parts(&begin, &mut draft).await {
             Ok((manifest, named)) => {
-                // After an error it is unknown whether the superblock names the old or the new checkpoint, so the space of
-                // neither may be reused.
+                // After an error it is unknown whether the superblock references the old or the new
+                // checkpoint, so the space of neither may be reused.
                 if let Err(error) = self.install_checkpoint(&begin, (manifest, named), &draft.views).await {
                     self.fail_log();
                     return Err(error);
@@ -237,7 +248,8 @@ impl<E: Env> Store<E> {
         begin: &CheckpointPlan,
         draft: &mut Draft,
     ) -> Result<(Manifest, ManifestRef), StoreError> {
-        // The next start does not read the log before the position, so what marks say there is said again, and how high the numbers of copied rows are.
+        // The next startup skips the log before the replay position, so rewrite the backfill marks,
+        // including the highest sequence number of the backfilled rows.
         for pg in self.pgs().filter(|pg| self.is_incomplete(*pg)) {
             let (last, incomplete_since) = {
                 let pg = self.pg(pg).borrow();
@@ -245,7 +257,8 @@ impl<E: Env> Store<E> {
             };
             drop(self.mark(pg, last, incomplete_since));
         }
-        // All of them fit into few frames. The mark of a PG that has all rows since a moment ago may be on its way too.
+        // The marks fit into a few frames. The end mark of a backfill that just finished may also
+        // be in flight.
         self.drain_log().await?;
         for pg in self.pgs() {
             if self.0.checkpoints.is_expedited.get() {
@@ -265,7 +278,7 @@ impl<E: Env> Store<E> {
         let manifest = Manifest { hlc_high: self.next_hlc(), entries };
         let volume = &self.0.own_volumes[0];
         let bytes = manifest.encode(volume.id);
-        // Each copy of the manifest lies in one piece, and so in one segment.
+        // Each copy of the manifest is in one piece, and so in one segment.
         if bytes.len() as u64 > MANIFEST_BYTES_MAX.min(volume.geometry.segment_bytes() / 2) {
             return Err(StoreError::TooLarge { bytes: bytes.len() as u64 });
         }
@@ -285,8 +298,8 @@ impl<E: Env> Store<E> {
         let (mut entry, all) = {
             let mut pg = self.pg(id).borrow_mut();
             let needs_repair = pg.state == PgState::NeedsRepair;
-            // When it is not known which rows of the PG changed, the new run cannot be added to the runs in the
-            // manifest: either another volume has newer runs of the PG, or the runs in the manifest are damaged.
+            // If the PG's changed rows are unknown, the new run cannot build on the runs in the
+            // manifest. Either another volume has newer runs, or these runs are corrupt.
             let kept = held.filter(|_| pg.changed.is_some());
             let is_kept = kept.is_some();
             let runs = kept.map(|entry| entry.runs).unwrap_or_default();
@@ -339,8 +352,9 @@ impl<E: Env> Store<E> {
                 manifest: Some(named),
                 writers,
                 hlc_high,
-                // `lost` says whose rows a lost manifest may have named. It stays until all PGs are in runs: other cores may
-                // still have to write the manifests that say which PGs need repair.
+                // `lost` identifies the PGs that a lost manifest may have listed. Keep it until all
+                // PGs are in runs, because other cores may still have to record which PGs need
+                // repair.
                 lost: if begin.moves { Writers::None } else { info.lost },
                 ..info
             }))
@@ -359,8 +373,9 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// All volumes of this core but the first were written by cores that the node does not have any more. Makes starts
-    /// read neither their manifests nor their logs, because all their rows are in runs on other volumes by now.
+    /// Retires the manifests and logs of all volumes but the first, so that startup no longer reads
+    /// them. They were written by cores that no longer exist, and all their rows are now in runs on
+    /// other volumes.
     async fn retire_other_volumes(&self) -> Result<(), StoreError> {
         for (nth, volume) in self.0.own_volumes.iter().enumerate().skip(1) {
             let (info, position) = (volume.info(), self.0.checkpoints.ends[nth]);
@@ -401,7 +416,8 @@ impl<E: Env> Store<E> {
         gone
     }
 
-    /// Lets PGs read the runs of the new checkpoint. Paged PGs drop the rows from memory that these runs have.
+    /// Switches the PGs to the runs of the new checkpoint. Paged PGs evict the rows that these runs
+    /// contain.
     fn replace_views(&self, new: &BTreeMap<u64, Rc<RunView>>) {
         let held = self.0.checkpoints.held.borrow();
         for entry in &held[0].manifest.entries {
@@ -413,7 +429,10 @@ impl<E: Env> Store<E> {
                 let known =
                     |id: u64| new.get(&id).or_else(|| old.iter().find(|view| view.run.id == id)).cloned();
                 let views: Option<Vec<_>> = entry.runs.iter().map(|run| known(run.id)).collect();
-                assert!(views.is_some() || !pg.pages.is_paged, "every run of a paged PG is known");
+                assert!(
+                    views.is_some() || !pg.pages.is_paged,
+                    "every run of a paged PG has an index in memory"
+                );
                 pg.pages.views = Rc::new(views.unwrap_or_default());
                 pg.pages.version += 1;
             }
@@ -439,7 +458,7 @@ impl<E: Env> Store<E> {
         state.stats.set(stats);
     }
 
-    /// Undoes a failed checkpoint: frees its space, and gives PGs the changes back that were taken for it.
+    /// Undoes a failed checkpoint: frees its space and marks its keys as changed again.
     fn abort_checkpoint(&self, draft: Draft, error: &StoreError) {
         self.0.own_volumes[0].free(&draft.extents);
         for (pg, had_runs) in draft.taken {
@@ -458,8 +477,8 @@ impl<E: Env> Store<E> {
         state.stats.set(stats);
     }
 
-    /// Where the last checkpoint on each volume of this core lies: the copies of its manifest, and the runs of
-    /// each PG. For checks of the medium.
+    /// The extents of the last checkpoint on each volume of this core: the manifest copies and the
+    /// runs of each PG. For tests that inspect the disk.
     #[must_use]
     pub fn checkpoint_extents(&self) -> (Vec<Extent>, Vec<(PgId, Extent)>) {
         let held = self.0.checkpoints.held.borrow();
@@ -485,8 +504,8 @@ impl<E: Env> Store<E> {
         self.0.checkpoints.held.borrow()[0].manifest.clone()
     }
 
-    /// Where the manifest of the nth volume lies, as the superblock says, and its encoded bytes; `None` when there is none to
-    /// compare.
+    /// The location and encoded bytes of the nth volume's manifest, or `None` if there is none to
+    /// compare against.
     pub(crate) fn held_manifest(&self, nth: usize) -> Option<(ManifestRef, Vec<u8>)> {
         let held = self.0.checkpoints.held.borrow();
         let named = held[nth].named?;
@@ -497,7 +516,8 @@ impl<E: Env> Store<E> {
         (manifest::hash(volume.uuid, &bytes) == named.hash).then_some((named, bytes))
     }
 
-    /// The first PG, from `from` on, that any manifest of this core names, with all its runs; `None` when there is no such PG.
+    /// The first PG, from `from` on, that any manifest of this core references, with all its runs;
+    /// `None` when there is no such PG.
     pub(crate) fn held_runs(&self, from: PgId) -> Option<(PgId, Vec<Run>)> {
         let held = self.0.checkpoints.held.borrow();
         let entries = || held.iter().flat_map(|held| &held.manifest.entries);
@@ -506,13 +526,13 @@ impl<E: Env> Store<E> {
         Some((pg, of.flat_map(|entry| entry.runs.iter().cloned()).collect()))
     }
 
-    /// Whether a manifest of this core names a run.
+    /// Whether a manifest of this core references a run.
     pub(crate) fn holds_run(&self, id: u64) -> bool {
         self.0.checkpoints.held.borrow().iter().any(|held| held.manifest.runs().any(|run| run.id == id))
     }
 
-    /// Asks for a checkpoint that writes all rows of a PG anew, because its runs are damaged. Returns false when memory does
-    /// not have all rows of the PG either.
+    /// Requests a checkpoint that rewrites a PG whose runs are corrupt. Returns false if the PG is
+    /// not fully in memory either.
     pub(crate) fn replace_runs(&self, pg: PgId) -> bool {
         let Some(Some(state)) = self.0.pgs.get(usize::from(pg.0)) else { return false };
         let mut state = state.borrow_mut();
@@ -524,7 +544,7 @@ impl<E: Env> Store<E> {
         true
     }
 
-    /// Figures of this core's checkpoints, counted now.
+    /// Computes the statistics of this core's checkpoints.
     pub(crate) fn checkpoint_stats(&self) -> CheckpointStats {
         let state = &self.0.checkpoints;
         let mut stats = state.stats.get();

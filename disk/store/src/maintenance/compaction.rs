@@ -1,11 +1,17 @@
-//! Cleaning the log: current rows in a segment are written again at the end of the log, then the segment is free.
+//! Log compaction: rewrites the live rows of a segment at the end of the log, so that the segment
+//! can be freed.
 //!
-//! Invariant: a segment is freed only when every current row in it is durable elsewhere and replay begins after it. So
-//! each tombstone in it is in a run, or no older record of the deleted row is left, and the manifest has the highest
-//! change number of each PG and the highest stamp. Tombstones are rewritten while older segments are left, in case all
-//! runs are lost and the log alone has to tell what was deleted; tombstones of PGs that need repair are always
-//! rewritten. Rows whose frame does not verify any more are found by the index ([`crate::maintenance::clean_hole`]). Runs on the
-//! owner core of the rows; the core that owns the volume frees the segment when all cores have moved their rows.
+//! Invariant: a segment is freed only when all its live rows are durable elsewhere and the replay
+//! position is past it. Each of its tombstones is then either in a run or has no older record left
+//! to hide, and the manifest holds the highest sequence number of each PG and the highest
+//! timestamp.
+//!
+//! Tombstones are still rewritten while older segments exist, so that the log alone can rebuild the
+//! index if all runs are lost. Tombstones of PGs that need repair are always rewritten. Rows in
+//! corrupt frames are found through the index (see [`crate::maintenance::compaction_salvage`]).
+//!
+//! Each core rewrites its own rows. The core that owns the volume frees the segment once all cores
+//! have finished.
 
 use std::collections::BTreeMap;
 
@@ -30,24 +36,23 @@ use crate::{
     store::{Store, paged::Resolved},
 };
 
-/// Cleaning a log segment leaves room in the log for deletions that are written meanwhile: one in this many bytes of a
-/// segment. This share can be small, because deletions are refused before the last free segment is touched.
+/// Compaction leaves one in this many bytes of a segment for concurrent deletions. The share can be
+/// small, because deletions are rejected before the last free segment is used.
 const SLACK_SHARE: u64 = 16;
 
-/// Cleaning packs the rows that it writes again into log frames of this many bytes: rows that were written one at a
-/// time took a frame each.
+/// Compaction packs rewritten rows into frames of this size. Rows that were written one at a time
+/// originally took a frame each.
 const BATCH_BYTES: u64 = 256 << 10;
-/// Cleaning packs the rows that it writes again into records of this many bytes, so that the records fill a log segment
-/// to its end.
+/// Compaction packs rewritten rows into records of this size, so that they fill a segment up to its
+/// end.
 const RECORD_BYTES: usize = 32 << 10;
-/// At most this many bytes at the end of a log segment stay empty when cleaning fills it with rows that it writes
-/// again.
+/// The maximum space that compaction leaves unused at the end of a segment, in bytes.
 pub(crate) const WASTE_BYTES: u64 = TAIL_BYTES_MIN + 2 * RECORD_BYTES as u64;
 
-/// Rows that cleaning has appended to the log and that are not durable yet.
+/// Rows that compaction has appended to the log and that are not durable yet.
 struct Batch<E: Env> {
     bytes: u64,
-    /// Tells when the log frame with the last row of the batch is durable; `None` before the first row.
+    /// The completion of the frame with the batch's last row, or `None` if the batch is empty.
     completion: Option<std::rc::Rc<FrameCompletion>>,
     held: Vec<Resolved<E>>,
 }
@@ -59,21 +64,23 @@ impl<E: Env> Default for Batch<E> {
 }
 
 impl<E: Env> Store<E> {
-    /// Writes the current rows of this core that lie in `segment`, on any core's volume, to the log again. When this function
-    /// returns, all of them are durable elsewhere.
+    /// Rewrites this core's live rows in `segment`, which may be on any core's volume. On return,
+    /// all of them are durable elsewhere.
     ///
     /// # Errors
-    /// `Full` when the log has no room for these rows; errors of the device; `Failed` when the log fails; `Corrupt` when a
-    /// frame of the segment cannot be read and may hold rows that a PG in need of repair lacks.
+    /// `Full` when the log has no space for these rows; device errors; `Failed` when the log fails;
+    /// `Corrupt` when a frame of the segment cannot be read and may hold rows that a PG in need of
+    /// repair lacks.
     pub async fn relocate(&self, segment: LogSegment) -> Result<(), StoreError> {
         if self.0.absent.is_some() {
-            // All rows of this core lie on its missing volume: none lies in `segment`.
+            // All rows of this core are on its missing volume: none is in `segment`.
             return Ok(());
         }
         loop {
             let rollback_count = self.0.rollback_count.get();
             self.relocate_current(segment).await?;
-            // A row that a change had replaced is current again when the change was taken back, and may still lie in the segment.
+            // A rollback revives the rows that the discarded changes had replaced, and those may
+            // still be in the segment.
             if rollback_count == self.0.rollback_count.get() {
                 return Ok(());
             }
@@ -93,13 +100,14 @@ impl<E: Env> Store<E> {
             (CorruptRange::default(), self.step_timer(), Batch::default());
         while let Some(header) = next_frame(&mut window, segment, &mut corrupt_range).await? {
             let payload = window.payload(&header);
-            // Rows stay in memory until their new place is published: a row that was paged out before would keep the old place.
+            // Hold the rows until their new location is published. A row paged out earlier would
+            // keep the old location.
             let held = self.hold_rows(payload, segment).await?;
-            // Marks of partial PGs may have taken room that was there before.
+            // Backfill marks may have used space that was free before.
             let need = || {
                 let carried = self.rewrite_bytes(payload, segment) + 2 * FRAME_OVERHEAD_BYTES;
                 let log = self.0.log.borrow();
-                // At the end of a log segment some room is wasted.
+                // At the end of a log segment some space is wasted.
                 carried
                     + if log.segment_bytes_left() >= log.waiting_bytes() + carried { 0 } else { WASTE_BYTES }
             };
@@ -120,13 +128,13 @@ impl<E: Env> Store<E> {
         if corrupt_range.bytes > 0 {
             self.relocate_corrupt_range(segment, corrupt_range).await?;
         }
-        // A row that was replaced is not written again, but the change that replaced it may not be committed yet, and until then the
-        // row is read where it is.
+        // A replaced row is not rewritten. But the change that replaces it may not be committed
+        // yet, and until then the row is still read from this segment.
         self.drain_log().await?;
         self.all_committed().await?;
         self.flush_log().await?;
-        // Waits for readers of this core that may still read the segment: the core that owns the volume knows only its own
-        // readers.
+        // Wait for this core's reads of the segment, because the core that owns the volume tracks
+        // only its own reads.
         self.0.pins.log.wait_for_readers().await;
         Ok(())
     }
@@ -156,13 +164,14 @@ impl<E: Env> Store<E> {
         Ok(held)
     }
 
-    /// Bytes of log that rewriting the rows of a segment takes at most. They are counted beforehand, because a log that finds
-    /// no room fails for good.
+    /// An upper bound on the log space needed to rewrite a segment's rows. It is computed in
+    /// advance, because a log that runs out of space fails permanently.
     async fn rewrite_bytes_needed(&self, segment: LogSegment) -> Result<u64, StoreError> {
         let mut bytes = 0;
         let disk = self.0.volumes.disk(segment.volume)?.clone();
         let mut window = self.reader_for(segment, &disk);
-        // Frames that do not verify are not counted here: `relocate_corrupt_range` checks that the log has room for their rows.
+        // Frames that fail verification are not counted here: `relocate_corrupt_range` checks that
+        // the log has space for their rows.
         while let Some(header) = next_frame(&mut window, segment, &mut CorruptRange::default()).await? {
             let payload = window.payload(&header);
             let _held = self.hold_rows(payload, segment).await?;
@@ -188,8 +197,8 @@ impl<E: Env> Store<E> {
         bytes as u64
     }
 
-    /// Waits until a batch of rewritten rows is durable. Cleaning writes one batch at a time, so that the log has room
-    /// for other writes between two batches.
+    /// Waits until a batch of rewritten rows is durable. Compaction writes one batch at a time, so
+    /// that the log has space for other writes between two batches.
     async fn write_batch(&self, batch: &mut Batch<E>) -> Result<(), StoreError> {
         let Batch { completion, held, .. } = std::mem::take(batch);
         self.0.log_work.notify_all();
@@ -234,8 +243,8 @@ impl<E: Env> Store<E> {
         !by_pg.is_empty()
     }
 
-    /// Appends the beginning of an epoch to the log again. While older segments are left, the log alone has to tell which of their
-    /// records were taken back, should all runs be lost.
+    /// Rewrites an epoch record. While older segments exist, a rebuild from the log alone needs it
+    /// to know which of their records were rolled back.
     fn repeat_epoch(&self, record: &Record<'_>) -> std::rc::Rc<FrameCompletion> {
         let builder = RecordBuilder::epoch(record.pg, record.kept, record.pg_seq, record.hlc);
         let bytes = builder.bytes() as u64;
@@ -278,10 +287,11 @@ impl<E: Env> Store<E> {
         self.0.log.borrow_mut().append(record, builder.finish(), bytes)
     }
 
-    /// Frees a log segment on a volume of this core, after every core has moved its own rows out of the segment.
+    /// Frees a log segment on a volume of this core, after every core has moved its own rows out of
+    /// the segment.
     ///
     /// # Errors
-    /// Errors of the device.
+    /// Device errors.
     pub async fn free_log_segment(&self, segment: LogSegment) -> Result<(), StoreError> {
         let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == segment.volume) else {
             return Err(StoreError::NotAVolume { volume: segment.volume });
@@ -294,14 +304,15 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Notes whether a log segment is being cleaned. Meanwhile [`Store::compaction_candidate`] names no other.
+    /// Records whether a compaction is running. [`Store::compaction_candidate`] returns `None`
+    /// meanwhile.
     pub fn set_compacting(&self, is_compacting: bool) {
         self.0.is_compacting.set(is_compacting);
     }
 }
 
-/// The header of the segment's next frame that verifies; `None` at the end of the segment. Blocks before the frame that do not
-/// verify are added to `corrupt_range`.
+/// The header of the segment's next frame that verifies; `None` at the end of the segment. Blocks
+/// before the frame that fail verification are added to `corrupt_range`.
 async fn next_frame<E: Env>(
     window: &mut SegmentReader<'_, E>,
     segment: LogSegment,
@@ -317,16 +328,18 @@ async fn next_frame<E: Env>(
     Ok(None)
 }
 
-/// Whether a change that lies in the log segment `segment` has to be written again before the segment is freed.
+/// Whether a change that is in the log segment `segment` has to be written again before the segment
+/// is freed.
 fn must_rewrite(pg: &Pg, change: &Change<'_>, segment: LogSegment) -> bool {
-    // A newer change of this key is already in the log. If the old row were written again after that change, it would
-    // outlive the change (which may be a deletion) once the change itself is cleaned away.
+    // A newer change to this key is already in the log. If the old row were rewritten after it, the
+    // row would outlive that change (possibly a deletion) once the change is compacted away.
     if pg.pending.contains_key(change.key) {
         return false;
     }
     if change.delete {
-        // A damaged run may lack the tombstone: without this deletion the next start would find the deleted row. While older
-        // segments are left, the log alone has to tell that the row was deleted, should all runs be lost.
+        // A corrupt run may lack the tombstone, so the next startup would resurrect the row without
+        // this deletion. While older segments exist, a rebuild from the log alone needs the
+        // deletion too.
         let may_hide = !segment.is_oldest || pg.state == PgState::NeedsRepair;
         return may_hide && pg.known(change.key).is_some_and(|row| row.is_none());
     }
@@ -337,8 +350,8 @@ fn must_rewrite(pg: &Pg, change: &Change<'_>, segment: LogSegment) -> bool {
     })
 }
 
-/// Whether a change names the place where its row's body is now. When a body was moved, one segment may have both the
-/// record from before the move and the record from after it.
+/// Whether a change references the current location of its row's body. After a body was moved, one
+/// segment may hold the records from both before and after the move.
 fn references_current_body(change: &Change<'_>, body: &BodyRef) -> bool {
     let BodyRef::Extents(body) = body else { return false };
     ExtentBody::decode(change.body).is_some_and(|described| described.extents == body.extents)

@@ -1,7 +1,7 @@
-//! Which log segment is cleaned next.
+//! Chooses the next log segment to compact.
 //!
-//! Invariant: a segment that replay still reads is not cleaned before a checkpoint has moved the position. Runs on the core that
-//! owns the volume.
+//! Invariant: a segment is compacted only after a checkpoint has advanced the replay position past
+//! it. Runs on the core that owns the volume.
 
 use stria_env::Env;
 
@@ -9,29 +9,30 @@ use crate::{
     log::usage::LogSegment, maintenance::compaction::WASTE_BYTES, space::volume::Volume, store::Store,
 };
 
-/// Log frames add at most one byte of headers and padding to this many bytes of packed rows.
+/// Frame headers and padding add at most one byte per this many bytes of packed rows.
 const FRAMES_SHARE: u64 = 16;
 
-/// While there is space, a log of up to this many segments is not cleaned, nor a log that is too short to make a
-/// checkpoint due.
+/// Unless space is short, a log of up to this many segments is not compacted. Neither is a log too
+/// short to trigger a checkpoint.
 const SEGMENTS_UNCOMPACTED_MAX: usize = 4;
 
-/// When space is short, a log segment is cleaned only if at least one in this many of its bytes comes free.
+/// When space is short, a log segment is compacted only if at least one in this many of its bytes
+/// is freed.
 const GAIN_SHARE: u64 = 16;
 
-/// While space is so short that deletions are refused, a log segment is cleaned if at least one in this many of its
-/// bytes comes free: a little more than what packing wastes is enough then.
+/// When space is so short that deletions are rejected, a segment is compacted if that frees at
+/// least one in this many of its bytes. This is just above the packing overhead.
 const GAIN_SHARE_URGENT: u64 = 64;
 
-/// When cleaning would free too little in every log segment, the oldest one is cleaned if at least one in this many
-/// bytes of the log is outdated. Those bytes are deletions then, which can go only when no older record is left for
-/// them to hide.
+/// If no segment would free enough, the oldest is compacted provided that one in this many bytes of
+/// the log is dead. The dead bytes are then deletions, which can be dropped only once no older
+/// record is left for them to hide.
 const DEAD_SHARE: u64 = 8;
 
 impl<E: Env> Store<E> {
-    /// The log segment to be cleaned next: the oldest one when more than half of the log is outdated or, when space is
-    /// short, the emptiest one. `None` when no segment is worth it, while one is being cleaned or a backup runs, or
-    /// when a checkpoint has to come first.
+    /// The next log segment to compact: the oldest if more than half of the log is dead or, when
+    /// space is short, the emptiest. Returns `None` if no segment is worth it, if a compaction or a
+    /// backup is running, or if a checkpoint is needed first.
     #[must_use]
     pub fn compaction_candidate(&self) -> Option<LogSegment> {
         if self.0.is_compacting.get() || self.is_failed() || self.has_backup_hold() {
@@ -47,7 +48,7 @@ impl<E: Env> Store<E> {
         None
     }
 
-    /// The log segment of a volume that is worth cleaning, if there is one.
+    /// The log segment of a volume that is worth compaction, if there is one.
     pub(crate) fn segment_worth_compacting(&self, volume: &Volume<E>) -> Option<LogSegment> {
         let (sealed, log_usage) = (self.sealed_log_segments(volume), self.0.log_usage.borrow());
         let live_bytes = log_usage.live_bytes();
@@ -56,9 +57,9 @@ impl<E: Env> Store<E> {
         let count = volume.log_segments().len();
         let oldest = sealed.first().copied().filter(|segment| segment.is_oldest);
         if !volume.is_low() || count < 2 {
-            // The log of a volume taken over from a core that is gone is emptied as soon as half of it is outdated. Its
-            // size is counted in whole segments, because each start may leave a segment that has little log and takes
-            // as much room as a full one.
+            // The log of a volume inherited from a removed core is compacted as soon as half of it
+            // is dead. Its size is measured in whole segments, because each restart may leave a
+            // nearly empty segment that takes as much space as a full one.
             let worth_bytes = self.0.config.checkpoint_log_bytes.max(2 * live_bytes);
             let taken_bytes = sealed.len() as u64 * segment_bytes;
             return oldest.filter(|_| count > SEGMENTS_UNCOMPACTED_MAX && taken_bytes > worth_bytes);
@@ -78,7 +79,8 @@ impl<E: Env> Store<E> {
         emptiest.copied().or(oldest.filter(|_| is_awaited || dead_bytes > sealed_bytes / DEAD_SHARE))
     }
 
-    /// Sealed log segments of a volume, the oldest first, without the one in which the log may go on.
+    /// Sealed log segments of a volume, the oldest first, without the one in which the log may
+    /// continue.
     fn sealed_log_segments(&self, volume: &Volume<E>) -> Vec<LogSegment> {
         let resume_at = self.0.log.borrow().resume_at.filter(|_| volume.id == self.0.own_volumes[0].id);
         let sealed = |(nth, (segment, generation, end)): (usize, (u32, u64, Option<u32>))| {
@@ -90,8 +92,9 @@ impl<E: Env> Store<E> {
         volume.log_segments().into_iter().enumerate().filter_map(sealed).collect()
     }
 
-    /// The oldest log segment on each volume of this core, worth cleaning or not, when replay does not read it any more: for
-    /// emptying a whole volume. The list is empty while a segment is being cleaned.
+    /// The oldest log segment of each volume of this core if it is before the replay position,
+    /// whether or not it is worth compacting. This serves to drain an entire volume. Empty while a
+    /// compaction is running.
     #[must_use]
     pub fn oldest_log_segments(&self) -> Vec<LogSegment> {
         if self.0.is_compacting.get() || self.is_failed() {

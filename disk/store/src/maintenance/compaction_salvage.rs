@@ -1,8 +1,9 @@
-//! Rows whose frame in the log does not verify any more, rewritten from what the index says of them.
+//! Salvages rows from corrupt log frames during compaction, by rewriting them from the index.
 //!
-//! Invariant: inline bodies are copied as the medium gives them, with the checksum that was computed when they were received.
-//! So a good body stays good although the frame around it is damaged, and a damaged one stays damaged and known at its new
-//! place. This is done only below the position of a checkpoint, where runs have every row. Runs on the owner core of the rows.
+//! Invariant: inline bodies are copied as read from disk, together with their original checksum. An
+//! intact body in a corrupt frame therefore stays valid, and a corrupt body stays detectably
+//! corrupt. This happens only before the replay position, where the runs have every row. Runs on
+//! the owner core of the rows.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -23,18 +24,19 @@ use crate::{
     },
 };
 
-/// This many rows of a damaged log segment are written again before cleaning waits until they are durable.
+/// This many rows of a corrupt log segment are written again before compaction waits until they are
+/// durable.
 const ROWS_PER_STEP: usize = 64;
 /// This many rows of the index are looked at in one step; then other tasks run.
 const ROWS_SCANNED_PER_STEP: usize = 1024;
-/// Rows of a damaged part of the log take at most this many times the bytes of that part when they are written again,
-/// because small rows then get records and frames of their own.
+/// The maximum factor by which rows from a corrupt range grow when rewritten, because small rows
+/// then get their own records and frames.
 const GROWTH_MAX: u64 = 4;
 
-/// The blocks of a log segment that do not verify: `bytes` in all.
+/// The corrupt blocks of a log segment, `bytes` in total.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct CorruptRange {
-    /// Byte offset in the segment of the first block that does not verify.
+    /// Byte offset in the segment of the first block that fails verification.
     pub(crate) at: u64,
     pub(crate) bytes: u64,
 }
@@ -49,8 +51,8 @@ impl CorruptRange {
 }
 
 impl<E: Env> Store<E> {
-    /// Writes those rows to the log again that, by the index, still lie in `segment` after all its frames that verify were
-    /// cleaned.
+    /// Rewrites the rows that the index still locates in `segment` after all its valid frames were
+    /// compacted.
     pub(crate) async fn relocate_corrupt_range(
         &self,
         segment: LogSegment,
@@ -59,8 +61,8 @@ impl<E: Env> Store<E> {
         let at = self.0.own_volumes[0].geometry.offset(segment.segment) + corrupt_range.at;
         let mut corruption = self.corruption_at(CorruptionKind::Log, segment.volume, at);
         if self.pgs().any(|pg| self.pg_state(pg) == PgState::NeedsRepair) {
-            // The damaged frames may have had a row that a damaged run lacks, or the tombstone of a row that such a run brings
-            // back.
+            // The corrupt frames may have held a row that a corrupt run lacks, or the tombstone of
+            // a row that such a run would resurrect.
             return Err(StoreError::Corrupt {
                 id: DataId(0),
                 block: corrupt_range.at,
@@ -83,7 +85,8 @@ impl<E: Env> Store<E> {
                 yield_now().await;
             }
         }
-        // Every core comes here; only the core that owns the volume reports the damage, so that the damage is reported once.
+        // Every core gets here. Only the core that owns the volume reports the corruption, so that
+        // it is reported once.
         if self.0.own_volumes.iter().any(|volume| volume.id == segment.volume) {
             corruption.is_repaired = true;
             self.record_corruption(corruption);
@@ -122,7 +125,8 @@ impl<E: Env> Store<E> {
         segment: LogSegment,
         keys: &[Box<[u8]>],
     ) -> Result<(), StoreError> {
-        // The rows are held until their new place is published: a row that left memory before would keep the old place.
+        // Hold the rows until their new location is published. A row evicted earlier would keep the
+        // old location.
         let _held = self.resolve(pg, keys).await?;
         let mut completion = None;
         for key in keys {
@@ -144,7 +148,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The current row of a key, when the row's record lies in `segment`.
+    /// The current row of a key, when the row's record is in `segment`.
     fn row_in(&self, pg: PgId, key: &[u8], segment: LogSegment) -> Option<Row> {
         let pg = self.pg(pg).borrow();
         // A newer change of this key is in the log already. If the old row were written again after that change, it
@@ -155,7 +159,8 @@ impl<E: Env> Store<E> {
         pg.visible(key).filter(|row| segment.holds(&row.location)).map(|row| row.to_row())
     }
 
-    /// Header and bytes of an inline body as the medium has them; the body is zeros when it cannot be read.
+    /// Reads the header and bytes of an inline body without verifying them. An unreadable body is
+    /// returned as zeros.
     async fn read_inline_unverified(
         &self,
         pg: PgId,
@@ -189,7 +194,7 @@ impl<E: Env> Store<E> {
     }
 }
 
-/// The log change that writes an existing row again, with the same number and stamp.
+/// The log change that writes an existing row again, with the same sequence number and timestamp.
 pub(crate) fn change_of<'a>(key: &'a [u8], row: &'a Row, body: &'a [u8]) -> Change<'a> {
     let body_kind = match row.body {
         BodyRef::None => BodyKind::None,

@@ -1,9 +1,10 @@
-//! Emptying extent segments, so that the log finds whole free segments on a volume whose free space lies in pieces.
+//! Defragmentation: moves bodies out of sparsely used extent segments, because the log can use only
+//! completely free segments.
 //!
-//! Invariant: a body is written and flushed at its new place before a row names it there, and its old place is free only
-//! when that row is on stable media and nobody reads the old place any more. The body keeps its identity and checksums, its
-//! row keeps its number. Free space in a segment that is being emptied is not given out. Runs on the owner core of volume
-//! and rows.
+//! Invariant: a body is written and flushed at its new location before a row references it there.
+//! Its old extents are freed only once that row is durable and no read is in progress. The body
+//! keeps its id and checksums, and the row keeps its sequence number. Nothing is allocated in a
+//! segment that is being defragmented. Runs on the core that owns the volume and the rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,13 +28,13 @@ use crate::{
     store::{Store, paged::Resolved},
 };
 
-/// At most this many segments are emptied at once: all rows are walked once for them together.
+/// The maximum number of segments defragmented together, in one scan of all rows.
 const SEGMENTS_MAX: usize = 4;
-/// A segment is emptied only when at least one in this many of its bytes is free: this bounds what is written to gain a
-/// segment.
+/// A segment is defragmented only if at least one in this many of its bytes is free. This bounds
+/// the write amplification.
 const GAIN_SHARE: u64 = 8;
-/// When emptying freed no segment, the next attempt waits this many nanoseconds, and twice as long each time, up to
-/// `RETRY_NS_MAX`.
+/// When defragmentation freed no segment, the next attempt waits this many nanoseconds, and twice
+/// as long each time, up to `RETRY_NS_MAX`.
 const RETRY_NS: u64 = 30_000_000_000;
 const RETRY_NS_MAX: u64 = 3_600_000_000_000;
 /// At most this many bytes of a body are read at once while the body is moved.
@@ -44,13 +45,13 @@ struct Moved {
     key: Box<[u8]>,
     from: Arc<ExtentBody>,
     to: ExtentBody,
-    /// Space taken for the copy, to be released if the row does not come to name it.
+    /// The extents allocated for the copy. They are released if the row is not updated.
     taken: Vec<Extent>,
 }
 
 impl<E: Env> Volume<E> {
-    /// Numbers of the extent segments worth emptying: the emptiest ones whose bodies find room in free pieces of other
-    /// segments.
+    /// The extent segments worth defragmenting: the emptiest ones whose bodies fit into the free
+    /// space of other segments.
     pub(crate) fn defrag_candidates(&self) -> BTreeSet<u32> {
         let (segment_bytes, mut free) = (self.geometry.segment_bytes(), BTreeMap::<u32, u64>::new());
         self.alloc.borrow().each_free(|start, bytes| {
@@ -78,16 +79,18 @@ impl<E: Env> Volume<E> {
 }
 
 impl<E: Env> Store<E> {
-    /// Whether extent segments of this core's volume are being emptied.
+    /// Whether extent segments of this core's volume are being defragmented.
     #[must_use]
     pub fn is_defragmenting(&self) -> bool {
         self.0.own_volumes[0].has_defrag_in_progress()
     }
 
-    /// Empties the emptiest extent segments when wholly free segments run short. Returns whether any segment came free.
+    /// Defragments the emptiest extent segments if free segments are running short. Returns whether
+    /// any segment was freed.
     ///
     /// # Errors
-    /// `Full` when other segments have no room for the bodies after all; errors of the device; `Failed` when the log fails.
+    /// `Full` when other segments have no space for the bodies after all; device errors; `Failed`
+    /// when the log fails.
     pub async fn defragment(&self) -> Result<bool, StoreError> {
         let (volume, now_ns) = (&self.0.own_volumes[0], self.0.env.mono_ns());
         let (at_ns, waits_ns) = self.0.retry_defrag.get();
@@ -107,8 +110,8 @@ impl<E: Env> Store<E> {
         Ok(is_gained)
     }
 
-    /// Empties one extent segment, whether that is worth it or not: the one at index `pick` modulo the number of extent
-    /// segments. Returns whether it came free.
+    /// Defragments the extent segment at index `pick` (modulo their number), whether or not that is
+    /// worthwhile. Returns whether it was freed.
     ///
     /// # Errors
     /// The errors of [`Store::defragment`].
@@ -122,9 +125,9 @@ impl<E: Env> Store<E> {
 
     async fn defragment_segments(&self, segments: &BTreeSet<u32>) -> Result<bool, StoreError> {
         let volume = &self.0.own_volumes[0];
-        // Bodies are moved only when two dangers are excluded. A row that needs repair may name the same space as
-        // another row. And after the number of cores changed, another core's log may still have a record of the same
-        // number that names the old place.
+        // Moving bodies is unsafe in two cases. A row in a PG that needs repair may share its
+        // extents with another row. And after a change in the number of cores, another core's log
+        // may still have a record with the same sequence number that references the old location.
         let can_move = self.rows_are_local() && !volume.has_suspects() && self.0.absent.is_none();
         if !can_move || volume.has_defrag_in_progress() {
             return Ok(false);
@@ -137,7 +140,7 @@ impl<E: Env> Store<E> {
         Ok(volume.segments_for_log(u64::MAX) > before)
     }
 
-    /// Moves bodies, then runs, out of the segments that are being emptied.
+    /// Moves bodies, then runs, out of the segments that are being defragmented.
     async fn move_out(&self) -> Result<(), StoreError> {
         let (pgs, mut timer): (Vec<PgId>, _) = (self.pgs().collect(), self.step_timer());
         for pg in pgs {
@@ -151,14 +154,14 @@ impl<E: Env> Store<E> {
                 self.throttle_maintenance(&mut timer).await;
             }
         }
-        // The old places of the bodies are free when the moved rows are on stable media. Runs that lie in the segments
-        // are written anew by the checkpoint.
+        // The old extents are freed once the updated rows are durable. The checkpoint then rewrites
+        // the runs in these segments.
         self.drain_log().await?;
         self.flush_log().await?;
         self.checkpoint().await.map(drop)
     }
 
-    /// Moves those of the bodies that `rows` name which lie in segments being emptied.
+    /// Moves the bodies of `rows` that are in segments being defragmented.
     async fn move_bodies(&self, pg: PgId, rows: Vec<(Box<[u8]>, BodyRef)>) -> Result<(), StoreError> {
         let volume = &self.0.own_volumes[0];
         let mut copies = Vec::new();
@@ -169,16 +172,17 @@ impl<E: Env> Store<E> {
                 continue;
             }
             if !self.log_accepts_deletions() {
-                // A log that finds no room for a row fails for good, so no more bodies are moved when there may be no
-                // room for their rows.
+                // A log that runs out of space fails permanently, so stop moving bodies if their
+                // rows might not fit.
                 result = Err(self.full());
                 break;
             }
-            // If the row is deleted during the copy, the copy fails or finds no row to update. The body's old place is not
-            // given out meanwhile.
+            // If the row is deleted during the copy, the copy fails or finds no row to update. The
+            // old extents are not reallocated meanwhile.
             match self.copy_body(&from).await {
                 Ok((to, taken)) => copies.push(Moved { key, from, to, taken }),
-                // A damaged body stays where it is, and its segment is not freed. Scrubbing reports the damage.
+                // A corrupt body stays where it is, and its segment is not freed. Scrubbing reports
+                // the corruption.
                 Err(StoreError::Corrupt { .. }) => {}
                 Err(error) => {
                     result = Err(error);
@@ -187,7 +191,8 @@ impl<E: Env> Store<E> {
             }
         }
         if !copies.is_empty() {
-            // The copied bodies are flushed whatever the sync policy: they were on stable media at their old places.
+            // Flush regardless of the sync policy, because the bodies were durable at their old
+            // location.
             result = result.and(self.0.volumes.flush(volume.id).await);
         }
         let mut completions = Vec::new();
@@ -210,8 +215,8 @@ impl<E: Env> Store<E> {
         result
     }
 
-    /// Copies the extents of a body that lie in segments being emptied. Returns where the body lies now, and the space taken
-    /// for the copies.
+    /// Copies those extents of a body that are in segments being defragmented. Returns the body's
+    /// new location and the newly allocated extents.
     async fn copy_body(&self, from: &ExtentBody) -> Result<(ExtentBody, Vec<Extent>), StoreError> {
         let volume = &self.0.own_volumes[0];
         let (mut to, mut taken, mut at) = (ExtentBody { extents: Vec::new(), ..from.clone() }, Vec::new(), 0);
@@ -269,8 +274,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Writes the row of a moved body to the log again, with the body's new place. Returns what to wait for; `None` when the
-    /// row has changed since, or when a call is about to write a row that names the old place.
+    /// Logs the row of a moved body with its new location, and returns the completion to wait for.
+    /// Returns `None` if the row has changed or the body has a `MoveGuard`.
     async fn commit_moved_body(
         &self,
         pg: PgId,
@@ -296,7 +301,8 @@ impl<E: Env> Store<E> {
         if state.pages.is_paged {
             state.pages.held.entry(key.into()).or_default();
         }
-        // The move is pending like any change: a call that changes the row next waits for it, and then names the new place.
+        // The move is pending like any other change. The next operation on the row waits for it,
+        // and then sees the new location.
         let pending = PendingRow { seq: row.seq, row: Some(row), completion: completion.clone() };
         state.pending.insert(key.into(), pending);
         Ok(Some((completion, held)))

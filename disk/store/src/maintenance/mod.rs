@@ -1,6 +1,7 @@
-//! What a store does beside calls: checkpoints, cleaning of the log, emptying of extent segments, scrubbing.
+//! Background maintenance of a store: checkpoints, log compaction, defragmentation, scrubbing and
+//! backup holds.
 //!
-//! Invariant: upkeep uses a store as calls do, and yields to them.
+//! Maintenance goes through the same log and index as client operations, and yields to them.
 
 mod backup_hold;
 pub(crate) mod checkpoint;

@@ -1,10 +1,13 @@
-//! Scrubbing: everything that this core stores is read back regularly, and what does not verify is repaired or
-//! reported.
+//! Scrubbing: periodically reads back everything that this core stores, and repairs or reports
+//! corruption.
 //!
-//! Invariant: a mismatch counts as damage only when the row, map or manifest that named the bytes still names them
-//! after the read, so that no reuse of space passes for rot; a repair writes only what memory or another copy proves.
-//! Runs on the owner core, as background tasks that take only their share of the device's time. The steps are in
-//! `scrub_header`, `scrub_deep`, `scrub_space` and `scrub_fresh`.
+//! A shallow pass checks the volume headers (`scrub_header`), the runs, and the space accounting
+//! (`scrub_space`). A deep pass reads the log, the runs and all bodies (`scrub_deep`).
+//! `scrub_read_back` verifies a sample of recent writes.
+//!
+//! Invariant: a mismatch is corruption only if the bytes are still referenced after the read, so
+//! reused space is never misreported. A repair writes only data that is known from memory or from
+//! another copy. Runs on the owner core, throttled to its share of the device's time.
 
 use stria_base::VolumeId;
 use stria_env::{Env, sync::race};
@@ -18,28 +21,30 @@ use crate::{
     },
 };
 
-/// At most this many findings of damage are kept to be listed; further ones are only counted.
+/// At most this many findings of corruption are kept to be listed; further ones are only counted.
 const CORRUPTIONS_KEPT_MAX: usize = 1000;
-/// Nanoseconds after which the scrub mark (how far scrubbing has come) is written to the superblock when no checkpoint does it.
+/// The interval at which scrub progress is saved to the superblock if no checkpoint does so, in
+/// nanoseconds.
 const PROGRESS_SAVE_INTERVAL_NS: u64 = 3_600_000_000_000;
-/// A deep pass, which verifies all that is stored, is paced to end after this many percent of its period: the rest is
-/// for load and restarts.
+/// A deep pass is paced to finish within this percentage of its period, leaving slack for load and
+/// restarts.
 const PASS_SHARE_PERCENT: u128 = 75;
 
 impl<E: Env> Store<E> {
-    /// Sets how scrubbing runs. This takes effect at once, also on a pass that runs.
+    /// Sets the scrub configuration. It applies immediately, also to a running pass.
     pub fn configure_scrub(&self, config: ScrubConfig) {
         assert!((1..=100).contains(&config.share_percent), "a share of {} percent", config.share_percent);
         self.0.scrub.config.set(config);
     }
 
-    /// With `is_expedited` a deep pass runs as fast as its share of the device allows, else at the pace of its period.
+    /// If `is_expedited`, a deep pass runs as fast as its throttle allows. Otherwise it is spread
+    /// over its period.
     pub fn expedite_scrub(&self, is_expedited: bool) {
         self.0.scrub.is_expedited.set(is_expedited);
         self.0.scrub.expedited.notify_all();
     }
 
-    /// Figures of this core's scrubbing.
+    /// Statistics of this core's scrubbing.
     #[must_use]
     pub fn scrub_stats(&self) -> ScrubStats {
         let state = &self.0.scrub;
@@ -47,13 +52,13 @@ impl<E: Env> Store<E> {
         ScrubStats { open, total_bytes: self.bytes_in_use(), mark: state.mark.get(), ..state.stats.get() }
     }
 
-    /// The damage that is known, repaired or not: at most a thousand findings.
+    /// The corruption that is known, repaired or not: at most a thousand findings.
     #[must_use]
     pub fn corruptions(&self) -> Vec<Corruption> {
         self.0.scrub.known.borrow().iter().map(|known| known.corruption.clone()).collect()
     }
 
-    /// The number of PGs with known damage that is not repaired. Damage that belongs to no
+    /// The number of PGs with known corruption that is not repaired. Corruption that belongs to no
     /// particular PG counts as one.
     #[must_use]
     pub fn corrupt_pg_count(&self) -> u64 {
@@ -62,13 +67,13 @@ impl<E: Env> Store<E> {
         open.map(|known| known.corruption.pg).collect::<std::collections::BTreeSet<_>>().len() as u64
     }
 
-    /// Findings of damage since the last call of this function.
+    /// Findings of corruption since the last call of this function.
     #[must_use]
     pub fn take_new_corruptions(&self) -> Vec<Corruption> {
         std::mem::take(&mut *self.0.scrub.new.borrow_mut())
     }
 
-    /// Notes a finding of damage; the same damage counts once.
+    /// Records a finding. Repeated findings of the same corruption are counted once.
     pub(crate) fn record_corruption(&self, corruption: Corruption) {
         let state = &self.0.scrub;
         let stats = state.stats.get();
@@ -79,7 +84,7 @@ impl<E: Env> Store<E> {
             Some(known) => {
                 known.seen = seen;
                 (known.corruption.volume, known.corruption.offset) = (corruption.volume, corruption.offset);
-                // Damage that was repaired and is found again counts as new.
+                // Corruption that was repaired and is found again counts as new.
                 std::mem::replace(&mut known.corruption.is_repaired, corruption.is_repaired)
             }
             None => {
@@ -105,7 +110,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// A new finding of damage at byte `offset` of a volume.
+    /// A new finding of corruption at byte `offset` of a volume.
     pub(crate) fn corruption_at(&self, kind: CorruptionKind, volume: VolumeId, offset: u64) -> Corruption {
         Corruption {
             kind,
@@ -124,8 +129,8 @@ impl<E: Env> Store<E> {
         self.0.own_volumes.iter().map(|volume| volume.total_bytes() - volume.free_bytes()).sum()
     }
 
-    /// Counts the bytes that scrubbing has read, and rests as the pace demands. Under load a read takes longer, and so does the
-    /// rest: scrubbing never takes more than its share of the device's time.
+    /// Accounts for the bytes that a scrub step read, then pauses. The pause enforces the scrub's
+    /// share of the device's time, and spreads a deep pass over its period.
     pub(crate) async fn throttle_scrub(&self, bytes: u64, took_ns: u64, is_deep: bool) {
         let state = &self.0.scrub;
         state.update(|stats| {
@@ -136,7 +141,8 @@ impl<E: Env> Store<E> {
         let share_pause_ns = config.throttle().pause_ns(took_ns);
         let period_pause_ns = if is_deep && !state.is_expedited.get() {
             let pass_ns = u128::from(config.deep_ns) * PASS_SHARE_PERCENT / 100;
-            // Bodies may lie on volumes of other cores, so a pass may read more than this core's volumes have in use.
+            // Bodies may be on volumes of other cores, so a pass may read more than this core's
+            // volumes have in use.
             let total = self.bytes_in_use().max(state.stats.get().pass_bytes).max(1);
             let rest = pass_ns * u128::from(bytes) / u128::from(total);
             u64::try_from(rest).unwrap_or(u64::MAX)
@@ -150,7 +156,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Moves the scrub mark (how far scrubbing has come), and writes it to the superblock when that was not done for
+    /// Updates the scrub progress, and saves it to the superblock if it has not been saved for
     /// `PROGRESS_SAVE_INTERVAL_NS`.
     pub(crate) async fn update_scrub_progress(
         &self,
@@ -173,26 +179,28 @@ impl<E: Env> Store<E> {
         }
         let volume = &self.0.own_volumes[0];
         if let Err(error) = volume.write_superblock(self.with_scrub_progress(volume.info())).await {
-            // It is unknown now which superblock is the current one: the log fails, so that no space is freed by the wrong one.
+            // It is now unknown which superblock is current. Fail the log, so that no space is
+            // freed based on the wrong one.
             self.fail_log();
             return Err(error);
         }
         Ok(())
     }
 
-    /// Adds the scrub mark (how far scrubbing has come) to a superblock that is about to be written to this core's first
+    /// Adds the scrub progress to a superblock that is about to be written to this core's first
     /// volume.
     pub(crate) fn with_scrub_progress(&self, info: VolumeInfo) -> VolumeInfo {
         VolumeInfo { scrub: self.0.scrub.mark.get(), ..info }
     }
 
-    /// Fails when the store is being shut down: upkeep that is running ends then.
+    /// Fails if the store is shutting down, which ends any running maintenance.
     pub(crate) fn check_running(&self) -> Result<(), StoreError> {
         if self.is_stopping() { Err(StoreError::Failed) } else { Ok(()) }
     }
 }
 
-/// Whether two findings are the same damage. A damaged body is the same wherever cleaning moved it.
+/// Whether two findings are the same corruption. A corrupt body stays the same finding if
+/// compaction moves it.
 fn is_same(one: &Corruption, other: &Corruption) -> bool {
     let is_there = (one.volume, one.offset) == (other.volume, other.offset);
     (one.kind, one.pg, &one.key) == (other.kind, other.pg, &other.key)

@@ -1,8 +1,9 @@
-//! A deep pass: sealed log segments frame by frame, runs block by block, the bodies of all rows.
+//! Deep scrub: verifies every frame of the sealed log segments, every block of the runs, and the
+//! body of every row.
 //!
-//! Invariant: one read is in flight; no borrow outlives a step of `ROWS_PER_STEP` rows; a read that fails, and a body that
-//! does not verify, are tried three times before they count as damage. Runs on the owner core of volumes and rows, as one
-//! task.
+//! Only one read is in flight at a time, and no borrow outlives a step of `ROWS_PER_STEP` rows. A
+//! failed read or a mismatching body is tried three times before it is reported. Runs as one task
+//! on the core that owns the volumes and rows.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -26,14 +27,14 @@ use crate::{
 const ROWS_PER_STEP: usize = 64;
 /// At most this many bytes of a body or a run are read at once.
 const READ_BYTES: u64 = 256 << 10;
-/// This many bytes of log are read before scrubbing rests.
+/// The number of log bytes read between two pauses.
 const LOG_STEP_BYTES: u64 = 1 << 20;
 
 impl<E: Env> Store<E> {
-    /// Runs a deep pass of scrubbing, from the scrub mark to the end of the pass.
+    /// Runs a deep scrub from the saved progress to the end of the pass.
     ///
     /// # Errors
-    /// `Failed` when the store is being shut down; errors of the device when it fails as a whole.
+    /// `Failed` when the store is being shut down; device errors when it fails as a whole.
     pub async fn scrub_deep(&self) -> Result<(), StoreError> {
         let state = &self.0.scrub;
         let now_ms = self.0.env.wall_ms();
@@ -80,8 +81,8 @@ impl<E: Env> Store<E> {
         let place = SegmentId { uuid, volume: id, geometry, segment, generation };
         for at in self.scrub_segment(place, u64::from(end)).await? {
             if volume.has_log(segment, generation) {
-                // If this frame lies after the position, the next start would miss its changes: memory has them, so a
-                // checkpoint saves them.
+                // If the frame is after the replay position, the next startup would lose its
+                // changes. They are still in memory, so a checkpoint saves them.
                 let is_replayed = !volume.is_below_position(generation, end);
                 self.0.checkpoints.wanted.set(self.0.checkpoints.wanted.get() || is_replayed);
                 self.record_corruption(self.corruption_at(CorruptionKind::Log, id, place.offset() + at));
@@ -90,7 +91,7 @@ impl<E: Env> Store<E> {
         Ok(Some(ScrubStep::Log { nth, generation: generation + 1 }))
     }
 
-    /// Byte offsets in a sealed log segment at which frames do not verify.
+    /// Byte offsets in a sealed log segment at which frames fail verification.
     async fn scrub_segment(&self, place: SegmentId, end: u64) -> Result<Vec<u64>, StoreError> {
         let disk = self.0.volumes.disk(place.volume)?.clone();
         let mut window = SegmentReader::new(&self.0.env, &disk, place, end).one_read_at_a_time();
@@ -120,7 +121,7 @@ impl<E: Env> Store<E> {
         Ok(bad)
     }
 
-    /// Verifies the runs of the first PG from `from` on that a manifest of this core names.
+    /// Verifies the runs of the first PG from `from` on that a manifest of this core references.
     async fn scrub_runs_of(&self, from: PgId) -> Result<Option<ScrubStep>, StoreError> {
         let Some((pg, runs)) = self.held_runs(from) else {
             return Ok(Some(ScrubStep::Rows(PgId(0))));
@@ -129,7 +130,7 @@ impl<E: Env> Store<E> {
         Ok(Some(ScrubStep::Runs(PgId(pg.0 + 1))))
     }
 
-    /// Verifies all runs that manifests of this core name.
+    /// Verifies all runs that manifests of this core reference.
     pub(crate) async fn scrub_all_runs(&self) -> Result<(), StoreError> {
         let mut from = PgId(0);
         while let Some((pg, runs)) = self.held_runs(from) {
@@ -152,7 +153,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// The volume and offset at which a run does not verify; `None` when all of the run verifies.
+    /// The volume and offset at which a run fails verification; `None` when all of the run
+    /// verifies.
     async fn verify_run(
         &self,
         pg: PgId,
@@ -217,7 +219,7 @@ impl<E: Env> Store<E> {
         let mut last: Option<Box<[u8]>> = None;
         loop {
             let rows = match self.bodies_from(pg, last.as_deref()).await {
-                // The next rows lie in a damaged run, which was reported when the runs were read.
+                // The next rows are in a corrupt run, which was reported when the runs were read.
                 Err(StoreError::Corrupt { .. }) => break,
                 rows => rows?,
             };
@@ -234,8 +236,8 @@ impl<E: Env> Store<E> {
         Ok(Some(ScrubStep::Rows(PgId(pg.0 + 1))))
     }
 
-    /// Keys of the next rows after `last`, and where their bodies lie. Scrubbing walks the index only through this
-    /// function.
+    /// Keys of the next rows after `last`, and where their bodies are. Scrubbing walks the index
+    /// only through this function.
     pub(crate) async fn bodies_from(
         &self,
         pg: PgId,
@@ -251,8 +253,8 @@ impl<E: Env> Store<E> {
         Ok(rows)
     }
 
-    /// The volume and offset at which a body does not verify; `None` when it verifies, or when its row does not name it any
-    /// more.
+    /// The volume and offset at which a body fails verification; `None` when it verifies, or when
+    /// its row does not name it any more.
     pub(crate) async fn verify_body(
         &self,
         pg: PgId,
@@ -281,8 +283,9 @@ impl<E: Env> Store<E> {
         Ok(bad.filter(|_| is_named))
     }
 
-    /// Reads a body in extents up to the first place that does not verify, and returns this place. The body's space may be
-    /// reused meanwhile, for a pass may rest for days: then it does not verify, and no row names it any more.
+    /// Returns the first location in a body that fails verification. A pass may pause for days, so
+    /// the space may have been reused meanwhile; the caller detects that because no row references
+    /// it any more.
     async fn verify_extents(&self, body: &ExtentBody) -> Option<(VolumeId, u64)> {
         let (mut offset, mut bad) = (0, None);
         while offset < body.bytes && bad.is_none() {
@@ -314,8 +317,8 @@ impl<E: Env> Store<E> {
     }
 }
 
-/// The volume and offset of byte `at` of a body or run that fills `extents`; if `at` is past their end, the place of
-/// the last extent.
+/// The volume and offset of byte `at` of the data in `extents`. If `at` is past the end, returns
+/// the location of the last extent.
 fn locate_in_extents(extents: &[Extent], at: u64) -> Option<(VolumeId, u64)> {
     let place = pieces(extents, at, 1, 1).next().map(|(volume, offset, _)| (volume, offset));
     place.or_else(|| extents.last().map(|extent| (extent.volume, extent.offset)))
@@ -326,7 +329,7 @@ fn locate_in_body(body: &ExtentBody, error: &StoreError, offset: u64) -> (Volume
         StoreError::Corrupt { block, .. } => block * body.block_bytes(),
         _ => offset,
     };
-    locate_in_extents(&body.extents, at).expect("the pieces hold the whole body, checked when it was decoded")
+    locate_in_extents(&body.extents, at).expect("decoding checked that the extents cover the body")
 }
 
 fn is_same_location(one: &BodyRef, other: &BodyRef) -> bool {

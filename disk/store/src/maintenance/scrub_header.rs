@@ -1,9 +1,9 @@
-//! The copies of superblock, device map and manifest: each is read, and one that does not verify is written
-//! again from what the others, or memory, prove.
+//! Verifies all copies of the superblock, device map and manifest, and rewrites a corrupt copy from
+//! the other copies or from memory.
 //!
-//! Invariant: no copy is repaired while a new superblock, map or manifest is being written: the caller keeps other
-//! tasks from writing them, or no server runs. A copy is rewritten alone and flushed before the next. Runs on the owner
-//! core of the volume.
+//! Invariant: no copy is repaired while a new version is being written. Either the caller excludes
+//! other writers, or no server is running. Copies are rewritten and flushed one at a time. Runs on
+//! the core that owns the volume.
 
 use stria_base::VolumeId;
 use stria_env::Env;
@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// A copy of superblock, device map or manifest that has not the bytes it should have.
+/// A copy of the superblock, device map or manifest with wrong contents.
 #[derive(Debug)]
 pub(crate) struct BadCopy {
     pub(crate) kind: CorruptionKind,
@@ -31,15 +31,15 @@ pub(crate) struct BadCopy {
     bytes: Vec<u8>,
 }
 
-/// What superblock, device map and manifest of a volume should say.
+/// The expected superblock, device map and manifest of a volume.
 pub(crate) struct Header<'a> {
     pub(crate) info: &'a VolumeInfo,
     pub(crate) map: &'a DeviceMap,
-    /// Where the manifest lies, and its bytes; `None` when no manifest is to be checked.
+    /// The location of the manifest, and its bytes; `None` when no manifest is to be checked.
     pub(crate) manifest: Option<(ManifestRef, Vec<u8>)>,
 }
 
-/// The copies of superblock, device map and manifest that are not what `header` says, and how many bytes were compared.
+/// Returns the copies that differ from `header`, and the number of bytes compared.
 pub(crate) async fn bad_copies<E: Env>(
     volumes: &Volumes<E>,
     header: &Header<'_>,
@@ -82,7 +82,7 @@ async fn read_with_retries<E: Env>(
     }
 }
 
-/// Writes a damaged copy again with the bytes that it should have.
+/// Writes a corrupt copy again with the bytes that it should have.
 pub(crate) async fn rewrite<E: Env>(
     volumes: &Volumes<E>,
     volume: VolumeId,
@@ -111,10 +111,11 @@ impl<E: Env> Store<E> {
             let had_intact_maps = volume.mark_maps_intact();
             let mut found: Vec<Corruption> = Vec::new();
             for copy in &bad {
-                // A device that refuses the write keeps its bad copy of superblock, device map or manifest; the next pass of
-                // scrubbing reports it again.
+                // If the device rejects the write, the copy stays corrupt and the next pass reports
+                // it again.
                 let is_repaired = rewrite(&self.0.volumes, volume.id, copy).await.is_ok();
-                // The first pass after a crash cannot tell rot in a copy of the map from what the crash left of its writing.
+                // The first pass after a crash cannot distinguish a corrupt map copy from a torn
+                // write.
                 if copy.kind == CorruptionKind::Map && is_repaired && !had_intact_maps {
                     continue;
                 }

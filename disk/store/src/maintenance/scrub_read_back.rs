@@ -1,8 +1,9 @@
-//! Fresh writes read back: some of the committed changes are read from the device again, soon enough that a drive which
-//! loses writes is found out while little depends on it.
+//! Reads a sample of recent writes back from the device, to detect a drive that loses writes before
+//! much data depends on it.
 //!
-//! Invariant: bytes that are read back come from the device, not from our memory: `Disk` bypasses the page cache where the
-//! file system lets it. At most `WAITING_MAX` samples wait; others are left out. Runs on the owner core of the rows.
+//! The bytes come from the device rather than from memory, because `Disk` bypasses the page cache
+//! where the file system allows it. At most `WAITING_MAX` samples are queued, and further ones are
+//! dropped. Runs on the owner core of the rows.
 
 use stria_base::PgId;
 use stria_env::Env;
@@ -26,7 +27,7 @@ const AGE_NS: u64 = 5_000_000_000;
 const WAITING_MAX: usize = 256;
 
 impl<E: Env> Store<E> {
-    /// Whether the next change is one of those to be read back. This is asked for every write, so it has to be cheap.
+    /// Whether to sample the next change. This is called for every write, so it must be cheap.
     pub(crate) fn samples_next(&self) -> bool {
         let one_in = self.0.scrub.config.get().read_back_one_in;
         let count = &self.0.scrub.fresh.count;
@@ -57,7 +58,7 @@ impl<E: Env> Store<E> {
     /// Reads back the noted changes that are old enough. To be called about once a second.
     ///
     /// # Errors
-    /// `Failed` when the store is being shut down; errors of the device when it fails as a whole.
+    /// `Failed` when the store is being shut down; device errors when it fails as a whole.
     pub async fn read_back(&self) -> Result<(), StoreError> {
         loop {
             self.check_running()?;

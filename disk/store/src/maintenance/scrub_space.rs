@@ -1,8 +1,10 @@
-//! Compares rows with space: space that rows name is in use, no two rows name the same, and all space in use is named.
+//! Checks the allocator against the rows: referenced space must be allocated, no two rows may share
+//! space, and allocated space must be referenced.
 //!
-//! Invariant: space that was taken, freed or named anew while the check ran is left out of the check, so that writes that go on
-//! never pass for damage. A window of a volume at a time bounds the memory: 16 MiB. Runs on the core that owns the volume;
-//! every core tells which space there its own rows name.
+//! Space that is allocated, freed or newly referenced during the check is excluded, so concurrent
+//! writes are never misreported. The volume is checked one window at a time, which bounds memory
+//! use to 16 MiB. Runs on the core that owns the volume; every core reports which blocks its own
+//! rows reference.
 
 use stria_base::VolumeId;
 use stria_env::Env;
@@ -14,16 +16,15 @@ use crate::{
     store::{Store, scrub_state::CorruptionKind},
 };
 
-/// Scrubbing compares rows and space in this many bytes of a volume at once. This takes four sets with a bit for each 4
-/// KiB.
+/// The size of the range checked at once. A check needs four bitmaps with one bit per 4 KiB.
 const WINDOW_BYTES: u64 = 128 << 30;
 
-const _: () = assert!(WINDOW_BYTES / 4096 / 8 * 4 <= 16 << 20, "the memory the text above promises");
+const _: () = assert!(WINDOW_BYTES / 4096 / 8 * 4 <= 16 << 20, "a space check must fit into 16 MiB");
 
-/// A window: a range of a volume in which scrubbing compares rows and space at once.
+/// A range of a volume that a space check covers at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceWindow {
-    /// The volume that the window lies on.
+    /// The volume that holds the window.
     pub volume: VolumeId,
     /// Byte offset in the volume at which the window begins.
     pub first: u64,
@@ -31,11 +32,11 @@ pub struct SpaceWindow {
     pub bytes: u64,
 }
 
-/// The 4 KiB blocks in a range of a volume that the rows of one core name.
+/// The 4 KiB blocks in a range of a volume that the rows of one core reference.
 #[derive(Clone, Debug)]
 pub struct ReferencedSpace {
     named: Blocks,
-    /// Blocks that two rows of the core name.
+    /// Blocks that two rows of the core reference.
     twice: Blocks,
 }
 
@@ -56,18 +57,20 @@ impl<E: Env> Store<E> {
         windows
     }
 
-    /// Begins to compare rows and space in a window, a range of a volume of this core: from now on changes of the window's
-    /// space are noted. Then every core is asked for [`Store::referenced_space`], and [`Store::end_space_check`] concludes.
+    /// Starts a space check of `window` on a volume of this core, and tracks changes to its space
+    /// from now on. The caller then collects [`Store::referenced_space`] from every core and calls
+    /// [`Store::end_space_check`].
     pub fn begin_space_check(&self, window: SpaceWindow) {
         if let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) {
             volume.alloc.borrow_mut().watch(window.first, window.bytes);
         }
     }
 
-    /// The 4 KiB blocks in a window, a range of any volume, that the rows of this core name.
+    /// The 4 KiB blocks in a window, a range of any volume, that the rows of this core reference.
     ///
     /// # Errors
-    /// `Failed` when the store is being shut down; `Absent` when the volume with this core's rows is missing.
+    /// `Failed` when the store is being shut down; `Absent` when the volume with this core's rows
+    /// is missing.
     pub async fn referenced_space(&self, window: SpaceWindow) -> Result<ReferencedSpace, StoreError> {
         self.check_present()?;
         let mut named = Blocks::new(window.first, window.bytes);
@@ -92,8 +95,8 @@ impl<E: Env> Store<E> {
         Ok(ReferencedSpace { named, twice })
     }
 
-    /// Ends the comparison of rows and space in a window, a range of a volume. `cores` says which blocks the rows of each core
-    /// name there. Notes the damage found.
+    /// Finishes a space check and records the corruption found. `cores` has the blocks that each
+    /// core's rows reference in `window`.
     pub fn end_space_check(&self, window: SpaceWindow, cores: Vec<ReferencedSpace>) {
         let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) else {
             return;
@@ -146,17 +149,17 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Does the part of a light pass of scrubbing that a core can do alone: checks runs, and the copies of superblock, device
-    /// map and manifest.
+    /// Runs the core-local part of a shallow scrub: verifies the runs and all copies of the
+    /// superblock, device map and manifest.
     ///
     /// # Errors
-    /// `Failed` when the store is being shut down; errors of the device when it fails as a whole.
+    /// `Failed` when the store is being shut down; device errors when it fails as a whole.
     pub async fn scrub_shallow(&self) -> Result<(), StoreError> {
         self.scrub_headers().await?;
         self.scrub_all_runs().await
     }
 
-    /// Notes that a light pass of scrubbing ends now.
+    /// Records that a shallow pass of scrubbing ends now.
     ///
     /// # Errors
     /// The errors of [`Store::scrub_shallow`].

@@ -22,7 +22,7 @@ impl<E: Env> Store<E> {
     /// them separately, and is lifted while the work is urgent.
     #[must_use]
     pub fn maintenance_throttle(&self) -> Throttle {
-        Throttle::duty_cycle(self.0.config.maintenance_share_percent).with_pause_ns_max(PAUSE_NS_MAX)
+        Throttle::time_share(self.0.config.maintenance_share_percent).with_pause_ns_max(PAUSE_NS_MAX)
     }
 
     /// Starts timing the first step of a maintenance task.

@@ -1,17 +1,18 @@
 //! Free space in the extent segments of one volume.
 //!
-//! Invariant: free ranges are disjoint, never touch, and lie in extent segments; `by_size` holds the same ranges as
-//! `by_start`. They are computed at every start from the space that rows name, and never read from disk. Owned by the
-//! core that owns the volume.
+//! Invariant: free ranges are disjoint, are never adjacent, and are inside extent segments.
+//! `by_size` holds the same ranges as `by_start`. Free space is not stored on disk: every startup
+//! recomputes it from the extents that rows reference. Owned by the core that owns the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::space::blocks::Blocks;
 
-/// A space check compares the space in use with the rows. From one check to the next, at most this many ranges are
-/// remembered that are in use but named by no row.
+/// The maximum number of suspected leaks (allocated but unreferenced ranges) remembered from one
+/// space check to the next.
 const SUSPECTS_MAX: usize = 1024;
-/// Nanoseconds after which space in use that no row names counts as lost: no request takes that long to send its body.
+/// Allocated space that stays unreferenced for this many nanoseconds is considered leaked. No
+/// upload takes that long.
 const LEAK_AGE_NS: u64 = 12 * 3_600_000_000_000;
 
 /// The free ranges in the extent segments of one volume, each with start and length in bytes.
@@ -20,11 +21,11 @@ pub struct Allocator {
     by_start: BTreeMap<u64, u64>,
     by_size: BTreeSet<(u64, u64)>,
     free_bytes: u64,
-    /// Blocks of 4 KiB that were taken, freed or named by a row since the running check of the volume's space began; `None`
-    /// while no check runs.
+    /// The 4 KiB blocks that were allocated, freed or newly referenced since the running space
+    /// check began. `None` while no check is running.
     touched: Option<Blocks>,
-    /// Ranges of the volume that a space check found in use but named by no row, and that did not change since: start, bytes,
-    /// and the time in nanoseconds at which they were found first.
+    /// Ranges that a space check found allocated but unreferenced, and that have not changed since:
+    /// start, length, and the time first seen in nanoseconds.
     suspects: Vec<(u64, u64, u64)>,
 }
 
@@ -41,7 +42,7 @@ impl Allocator {
         self.touch(start, bytes);
     }
 
-    /// Tells space checks that a range of the volume was taken or freed, or that a row names it now.
+    /// Tells space checks that a range was allocated, freed or newly referenced.
     pub fn touch(&mut self, start: u64, bytes: u64) {
         if let Some(touched) = &mut self.touched {
             touched.add(start, bytes);
@@ -51,14 +52,14 @@ impl Allocator {
         }
     }
 
-    /// Begins to note which 4 KiB blocks of a range of the volume are taken, freed or named by a row: a space check of the
-    /// range begins.
+    /// Starts tracking which blocks in a range are allocated, freed or newly referenced, for a
+    /// space check.
     pub fn watch(&mut self, first: u64, bytes: u64) {
         self.touched = Some(Blocks::new(first, bytes));
     }
 
-    /// Stops noting blocks. Returns the 4 KiB blocks of the volume that were taken, freed or named by a row since the
-    /// call of [`Allocator::watch`]; `None` when there was no such call.
+    /// Stops tracking and returns the blocks touched since [`Allocator::watch`], or `None` if
+    /// tracking was off.
     pub fn unwatch(&mut self) -> Option<Blocks> {
         self.touched.take()
     }
@@ -68,9 +69,9 @@ impl Allocator {
         self.by_start.iter().for_each(|(&start, &bytes)| each(start, bytes));
     }
 
-    /// `unreferenced` are the ranges of the volume that a space check found in use but named by no row. Returns those that are lost:
-    /// a check found them `LEAK_AGE_NS` ago already, and they did not change since. Younger ones may be for bodies that
-    /// clients still send.
+    /// Takes the ranges that a space check found allocated but unreferenced, and returns the leaks
+    /// among them: ranges that have been in that state for `LEAK_AGE_NS`. Younger ranges may belong
+    /// to uploads in progress.
     pub fn find_leaks(
         &mut self,
         first: u64,
@@ -92,7 +93,7 @@ impl Allocator {
 
     fn remove(&mut self, start: u64, bytes: u64) {
         let held = self.by_start.remove(&start);
-        assert_eq!(held, Some(bytes), "both orders hold the same ranges");
+        assert_eq!(held, Some(bytes), "both indexes hold the same ranges");
         self.by_size.remove(&(bytes, start));
         self.free_bytes -= bytes;
         self.touch(start, bytes);
@@ -101,7 +102,8 @@ impl Allocator {
     /// Makes a range of the volume free.
     ///
     /// # Panics
-    /// When part of the range is free already: two rows named it, or one row named it twice.
+    /// When part of the range is free already: two rows referenced it, or one row referenced it
+    /// twice.
     pub fn free(&mut self, start: u64, bytes: u64) {
         let (mut start, mut bytes) = (start, bytes);
         if let Some((&before, &before_bytes)) = self.by_start.range(..=start).next_back() {
@@ -155,9 +157,9 @@ impl Allocator {
         ranges
     }
 
-    /// Takes `bytes` out of the smallest free range that is large enough. If there is none, takes the largest free
-    /// range, rounded down to a multiple of `unit`. Returns start and bytes; `None` when no free range has `unit`
-    /// bytes.
+    /// Allocates `bytes` from the smallest free range that is large enough (best fit). If there is
+    /// none, allocates the largest free range, rounded down to a multiple of `unit`. Returns the
+    /// start and length, or `None` if no free range has `unit` bytes.
     pub fn take(&mut self, bytes: u64, unit: u64) -> Option<(u64, u64)> {
         let (start, have, take) = match self.by_size.range((bytes, 0)..).next() {
             Some(&(have, start)) => (start, have, bytes),
@@ -176,8 +178,8 @@ impl Allocator {
         Some((start, take))
     }
 
-    /// Takes free space as [`Allocator::take`] does, but leaves wholly free segments whole. Each segment has
-    /// `segment_bytes` bytes, and the first one begins at byte `first` of the volume.
+    /// Like [`Allocator::take`], but does not break up completely free segments. Segments have
+    /// `segment_bytes` bytes and start at offset `first`.
     pub fn take_from_partial_segments(
         &mut self,
         bytes: u64,
@@ -234,8 +236,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// The allocator never gives out the same space twice, and when all space was freed, it is one free range
-        /// again.
+        /// The allocator never allocates the same space twice, and freeing everything restores a
+        /// single free range.
         #[test]
         fn equals_a_bitmap(steps in proptest::collection::vec((0u64..12, any::<bool>(), 0usize..8), 1..80)) {
             const UNITS: u64 = 64;
@@ -262,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_segments_are_left_whole() {
+    fn free_segments_are_not_broken_up() {
         let mut allocator = Allocator::default();
         // Segments begin at 50, 150 and 250. Free are the whole segment at 150, 30 bytes before it and 20 bytes after
         // it, and 40 bytes at 310.

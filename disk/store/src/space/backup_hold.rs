@@ -1,8 +1,8 @@
-//! The quarantine of space that comes free while a backup copies the volumes of this core, and what such a copy consists of.
+//! Backup holds: while a backup copies the volumes of this core, freed space is not reused.
 //!
-//! Invariant: from the beginning of a quarantine to its end, no space that was in use is given out again, so what a
-//! [`VolumeImage`] names stays on the volume as it is. A quarantine ends by itself when its backup is gone, and when writes need
-//! the space. Runs on the core that owns the volumes.
+//! Invariant: no space that was allocated when the hold began is reused before the hold ends, so
+//! the ranges in a [`VolumeImage`] do not change. A hold expires if the backup stops renewing it or
+//! if writes need the space. Runs on the core that owns the volumes.
 
 use stria_base::VolumeId;
 use stria_env::Env;
@@ -16,50 +16,52 @@ use crate::{
     },
 };
 
-/// A quarantine that nobody renews for this many nanoseconds ends: its backup is gone.
+/// A backup hold expires if it is not renewed for this many nanoseconds.
 pub const BACKUP_HOLD_TTL_NS: u64 = 20_000_000_000;
 
-/// The space of a volume that came free since a backup began.
+/// The space of a volume that was freed since a backup began.
 pub(crate) struct BackupHold {
-    /// The number of the backup that the space is kept for.
+    /// The id of the backup.
     pub(crate) id: u64,
     pub(crate) until_ns: u64,
     pub(crate) extents: Vec<Extent>,
     pub(crate) bytes: u64,
 }
 
-/// Why a core has no quarantine. The text of each reason says what to do about it.
+/// The reason why a backup hold could not be taken or kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupHoldError {
-    /// The core still reads its index, or rows still move between cores because the number of cores changed.
+    /// The core is still loading its index, or rows are still migrating after a change in the
+    /// number of cores.
     #[error("the server is still loading or migrating its index")]
     Starting,
-    /// The core has a quarantine for another backup.
+    /// Another backup has a hold on this core.
     #[error("another backup is running, or was interrupted a few seconds ago")]
     Busy,
-    /// The volume of the core was missing at the start.
+    /// The volume of the core was missing at startup.
     #[error(
         "a volume is missing: attach its drive and restart the server, or continue without it (`stria replace-volume`)"
     )]
     VolumeMissing,
-    /// The quarantine ended: its backup did not renew it, or writes needed the space.
+    /// The hold expired, because the backup did not renew it or writes needed the space.
     #[error(
         "the server aborted the backup, because it was nearly full or the backup timed out: free some space, or stop the server and copy its files"
     )]
     Ended,
 }
 
-/// What a copy of a volume consists of. Whoever writes `header` and copies `ranges` has the volume as it was when the image was
-/// taken; all other bytes mean nothing.
+/// A point-in-time description of a volume for a backup. Writing `header` and copying `ranges`
+/// reproduces the volume as it was when the image was taken. All other bytes are irrelevant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeImage {
-    /// The number of the volume.
+    /// The id of the volume.
     pub volume: VolumeId,
-    /// Length of the volume, bytes.
+    /// Length of the volume, in bytes.
     pub bytes: u64,
-    /// Superblock and device map with all their copies, each with its offset: on the volume itself they change.
+    /// All copies of the superblock and the device map, with their offsets. They are included here
+    /// because they keep changing on the volume.
     pub header: Vec<(u64, Vec<u8>)>,
-    /// Offset and length of each range that has data, bytes; multiples of 4 KiB.
+    /// Offset and length of each range that has data, in bytes; multiples of 4 KiB.
     pub ranges: Vec<(u64, u64)>,
 }
 
@@ -90,7 +92,7 @@ impl VolumeImage {
 }
 
 impl<E: Env> Volume<E> {
-    /// If a backup copies the volume, keeps extents that no row names any more from being given out, and returns true.
+    /// If a backup is running, withholds the freed `extents` from reuse and returns true.
     pub(crate) fn hold_for_backup(&self, extents: &[Extent]) -> bool {
         let mut backup_hold = self.backup_hold.borrow_mut();
         let Some(backup_hold) = backup_hold.as_mut() else { return false };
@@ -102,12 +104,12 @@ impl<E: Env> Volume<E> {
         true
     }
 
-    /// Whether a backup copies the volume.
+    /// Whether a backup is copying the volume.
     pub(crate) fn has_backup_hold(&self) -> bool {
         self.backup_hold.borrow().is_some()
     }
 
-    /// Calls `each` with start and bytes of every extent in quarantine.
+    /// Calls `each` with the start and length of every extent withheld for the backup.
     pub(crate) fn each_held_extent(&self, mut each: impl FnMut(u64, u64)) {
         let extents = self.backup_hold.borrow();
         let extents = extents.iter().flat_map(|backup_hold| &backup_hold.extents);

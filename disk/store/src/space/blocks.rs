@@ -1,7 +1,7 @@
-//! A set of 4 KiB blocks of a range of a volume, one bit each.
+//! A bitmap of the 4 KiB blocks in a range of a volume.
 //!
-//! Invariant: blocks outside of the range are left out, never wrapped into it. A set is plain memory of one core; cores hand
-//! whole sets to each other.
+//! Blocks outside the range are ignored. A bitmap is plain memory, so cores can send it to each
+//! other.
 
 use stria_env::disk::BLOCK_BYTES;
 
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_before_the_range_is_left_out() {
+    fn blocks_before_the_range_are_ignored() {
         let mut blocks = Blocks::new(8192, 4 * 4096);
         blocks.add(0, 12288);
         assert_eq!(blocks.ranges(), [(8192, 4096)]);

@@ -1,7 +1,7 @@
-//! Bodies in extents and in the log, written and read by the core that talks to the client.
+//! Reads and writes bodies. This runs on the core that serves the client's connection.
 //!
-//! Invariant: no byte leaves `read_extents` or `read_inline` unverified; when `BodyWriter::finish` returns, the body is
-//! on stable media, unless the sync policy leaves that to a later flush. Runs on the accepting core.
+//! Invariant: `read_extents` and `read_inline` return only verified bytes. When
+//! `BodyWriter::finish` returns, the body is durable, unless the sync policy defers the flush.
 
 use std::collections::VecDeque;
 
@@ -41,11 +41,12 @@ pub fn share(buf: impl IoBuf) -> Bytes {
     Bytes::from_owner(Shared(buf))
 }
 
-/// Reads and verifies a part of a body in extents: from byte `offset` of the body on, at least one byte and at most
-/// `bytes_max`, no further than one extent reaches. The caller calls again for the rest.
+/// Reads and verifies a part of a body in extents: from byte `offset` of the body on, at least one
+/// byte and at most `bytes_max`, no further than one extent reaches. The caller calls again for the
+/// rest.
 ///
 /// # Errors
-/// `Corrupt` when a block does not verify; `NoBuffer`; errors of the device.
+/// `Corrupt` when a block fails verification; `NoBuffer`; device errors.
 ///
 /// # Panics
 /// When `offset` is not inside the body or `bytes_max` is 0.
@@ -60,7 +61,7 @@ pub async fn read_extents<E: Env>(
     let from = offset / block * block;
     let wanted = align_up((offset + bytes_max).min(body.bytes), block).min(body.bytes) - from;
     let piece = pieces(&body.extents, from, wanted, wanted).next();
-    let (volume, at, bytes) = piece.expect("the pieces hold the whole body, checked when it was decoded");
+    let (volume, at, bytes) = piece.expect("decoding checked that the extents cover the body");
     let to = from + bytes;
     let buf = volumes.env.buf(align_up(bytes, BLOCK_BYTES) as usize).ok_or(StoreError::NoBuffer)?;
     let buf = volumes.read(volume, at, buf).await?;
@@ -78,7 +79,7 @@ pub async fn read_extents<E: Env>(
 /// Reads an inline body from the log and verifies it.
 ///
 /// # Errors
-/// `Corrupt` when the body does not verify; `NoBuffer`; errors of the device.
+/// `Corrupt` when the body fails verification; `NoBuffer`; device errors.
 pub async fn read_inline<E: Env>(volumes: &Volumes<E>, inline: &InlineRef) -> Result<Bytes, StoreError> {
     let from = inline.offset / BLOCK_BYTES * BLOCK_BYTES;
     let to = align_up(inline.offset + u64::from(inline.bytes), BLOCK_BYTES);
@@ -126,7 +127,7 @@ impl<E: Env> BodyWriter<E> {
         }
     }
 
-    /// Bytes of the space given to the writer that it has not filled yet.
+    /// The space assigned to the writer that it has not filled yet, in bytes.
     #[must_use]
     pub fn remaining_bytes(&self) -> u64 {
         self.given_bytes - self.bytes
@@ -139,7 +140,10 @@ impl<E: Env> BodyWriter<E> {
     /// covers.
     pub fn add_extents(&mut self, extents: Vec<Extent>) {
         for extent in extents {
-            assert!(self.given_bytes.is_multiple_of(1 << self.block_log2), "only the last piece may be odd");
+            assert!(
+                self.given_bytes.is_multiple_of(1 << self.block_log2),
+                "only the last extent may end inside a checksum block"
+            );
             self.given_bytes += u64::from(extent.bytes);
             self.given.push(extent);
         }
@@ -156,11 +160,11 @@ impl<E: Env> BodyWriter<E> {
     pub async fn push(&mut self, mut buf: E::Buf) -> Result<(), StoreError> {
         assert!(
             buf.len() as u64 <= self.remaining_bytes(),
-            "{} bytes for {} of room",
+            "{} bytes do not fit into the remaining {}",
             buf.len(),
             self.remaining_bytes()
         );
-        assert!(self.bytes.is_multiple_of(BLOCK_BYTES), "an odd piece was the last");
+        assert!(self.bytes.is_multiple_of(BLOCK_BYTES), "only the last buffer may be unaligned");
         self.checksum(&buf);
         if buf.is_empty() {
             return Ok(());
@@ -168,7 +172,7 @@ impl<E: Env> BodyWriter<E> {
         loop {
             let len = buf.len() as u64;
             let (volume, offset, here) =
-                pieces(&self.given, self.bytes, len, len).next().expect("room was checked");
+                pieces(&self.given, self.bytes, len, len).next().expect("the space was checked above");
             let here = here as usize;
             let rest = if here < buf.len() {
                 let mut rest = self.volumes.env.buf(buf.len() - here).ok_or(StoreError::NoBuffer)?;
@@ -229,12 +233,12 @@ impl<E: Env> BodyWriter<E> {
         self.open_block_bytes = 0;
     }
 
-    /// Waits for the writes of the body and, unless the sync policy leaves that out, flushes them. Returns the body, and the
-    /// given space that it did not need.
+    /// Waits for all writes of the body and flushes them, unless the sync policy defers that.
+    /// Returns the body and the unused extents.
     ///
     /// # Errors
-    /// Errors of the device: the body does not exist then. With the error comes the body's space, to be released, without
-    /// extents in which a write failed.
+    /// Device errors, in which case the body does not exist. The error comes with the extents to
+    /// release, which exclude those in which a write failed.
     pub async fn finish(mut self) -> Result<(ExtentBody, Vec<Extent>), (StoreError, Vec<Extent>)> {
         while !self.in_flight.is_empty() {
             if let Err(error) = self.reap().await {
@@ -288,11 +292,11 @@ impl<E: Env> BodyWriter<E> {
         unused
     }
 
-    /// Gives the body up: waits for its writes in flight, then returns its space, which can be reused now, without extents in
-    /// which a write failed.
+    /// Aborts the body. Waits for the writes in flight, then returns the extents to release, which
+    /// exclude those in which a write failed.
     pub async fn abort(mut self) -> Vec<Extent> {
         while !self.in_flight.is_empty() {
-            // The body is given up; whether its writes succeeded is of no interest.
+            // The body is aborted, so the result of its writes does not matter.
             let _ = self.reap().await;
         }
         self.given.retain(|extent| self.volumes.is_healthy(extent));

@@ -1,6 +1,7 @@
-//! Extent segments that are being emptied: free space in them is not given out.
+//! Keeps the allocator away from extent segments that are being defragmented.
 //!
-//! Invariant: what comes free in such a segment goes back to the allocator when the emptying ends. Owned by the volume's core.
+//! Invariant: free space in such a segment is held here, and returns to the allocator when
+//! defragmentation ends. Owned by the volume's core.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::{
     },
 };
 
-/// The segments that are being emptied, and the free space in them.
+/// The segments that are being defragmented, and the free space in them.
 #[derive(Default)]
 pub(crate) struct DefragState {
     segments: BTreeSet<u32>,
@@ -23,8 +24,8 @@ pub(crate) struct DefragState {
 }
 
 impl DefragState {
-    /// Frees a range of the volume. Parts of it in segments that are being emptied go to `self.free`, the rest goes to
-    /// `others`.
+    /// Frees a range of the volume. Parts of it in segments that are being defragmented go to
+    /// `self.free`, the rest goes to `others`.
     pub(crate) fn free(&mut self, others: &mut Allocator, geometry: Geometry, start: u64, bytes: u64) {
         for (segment, start, bytes) in geometry.by_segment(start, bytes) {
             let alloc = if self.segments.contains(&segment) { &mut self.free } else { &mut *others };
@@ -34,7 +35,7 @@ impl DefragState {
 }
 
 impl<E: Env> Volume<E> {
-    /// Keeps free space in `segments` from being given out until [`Volume::end_defrag`].
+    /// Withholds the free space in `segments` from allocation until [`Volume::end_defrag`].
     pub(crate) fn begin_defrag(&self, segments: &BTreeSet<u32>) {
         let mut defrag = self.defrag.borrow_mut();
         defrag.segments.clone_from(segments);
@@ -45,18 +46,19 @@ impl<E: Env> Volume<E> {
         }
     }
 
-    /// Gives the free space of the emptied segments back to the allocator: whole segments, if all bodies were moved.
+    /// Returns the withheld space to the allocator. If all bodies were moved, it consists of whole
+    /// segments.
     pub(crate) fn end_defrag(&self) {
         let defrag = self.defrag.take();
         defrag.free.each_free(|start, bytes| self.alloc.borrow_mut().free(start, bytes));
     }
 
-    /// Whether segments of this volume are being emptied.
+    /// Whether segments of this volume are being defragmented.
     pub(crate) fn has_defrag_in_progress(&self) -> bool {
         !self.defrag.borrow().segments.is_empty()
     }
 
-    /// Whether an extent lies in a segment that is being emptied.
+    /// Whether an extent is in a segment that is being defragmented.
     pub(crate) fn is_defragmenting(&self, extent: &Extent) -> bool {
         let last = extent.offset + u64::from(extent.bytes) - 1;
         let segments = self.geometry.segment_of(extent.offset)..=self.geometry.segment_of(last);

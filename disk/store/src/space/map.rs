@@ -1,4 +1,5 @@
-//! The device map: what each segment of a volume is for. Layout: docs/format/volume.md.
+//! The device map, which records the use of each segment of a volume. Layout:
+//! docs/format/volume.md.
 
 use std::ops::RangeInclusive;
 
@@ -8,23 +9,25 @@ use stria_base::{
 
 use crate::space::superblock::HEADER_BYTES;
 
-/// Binary logarithm of the segment size in bytes that is assumed for a volume whose superblock cannot be read.
+/// The base-2 logarithm of the segment size in bytes that is assumed for a volume whose superblock
+/// cannot be read.
 pub const SEGMENT_LOG2_DEFAULT: u32 = 26;
-/// Binary logarithm of the bytes of the smallest segment: a log record of the longest key, metadata and inline body fits into
-/// it.
+/// The base-2 logarithm of the size of the smallest segment: a log record of the longest key,
+/// metadata and inline body fits into it.
 pub const SEGMENT_LOG2_MIN: u32 = 17;
-/// Binary logarithm of the bytes of the largest segment: the device map stores the end of a log segment in 32 bits, one value
-/// of which means "open".
+/// The base-2 logarithm of the size of the largest segment: the device map stores the end of a log
+/// segment in 32 bits, one value of which means "open".
 pub const SEGMENT_LOG2_MAX: u32 = 30;
 /// Byte offsets in the volume of the two slots; each holds a copy of the device map.
 pub const SLOT_OFFSETS: [u64; 2] = [1 << 20, 2 << 20];
 /// The most bytes that one copy of the device map may take.
 pub const SLOT_BYTES_MAX: u64 = 1 << 20;
-/// The most segments that a volume can have: one copy of the device map has no room for more.
+/// The most segments that a volume can have: one copy of the device map has no space for more.
 pub const SEGMENTS_MAX: usize = ((SLOT_BYTES_MAX as usize) - HEAD_BYTES) / ENTRY_BYTES;
 
-/// Binary logarithms of the smallest and largest segments of new volumes that the map can hold with either. Small ones lose less space, because
-/// each volume keeps a few free, and are faster made ready for the log; large ones cost fewer writes of the map, two for each new segment.
+/// The range of segment sizes for new volumes, as base-2 logarithms. Small segments waste less
+/// space, because each volume keeps a few free, and are faster to prepare for the log. Large
+/// segments need fewer map updates, which cost two writes per new segment.
 const SEGMENT_LOG2_NEW: RangeInclusive<u32> = 23..=26;
 
 const MAGIC: [u8; 8] = *b"STRIAMAP";
@@ -35,30 +38,31 @@ const _: () =
     assert!(SLOT_OFFSETS[1] + SLOT_BYTES_MAX <= HEADER_BYTES - 8192, "slots end before the superblocks");
 const _: () = assert!(1 << SEGMENT_LOG2_MIN > 2 * INLINE_BYTES_MAX, "a full record fits into any segment");
 
-/// What a segment is for.
+/// The use of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Segment {
     /// The segment is free.
     Free,
     /// The segment holds log.
     Log {
-        /// The number of this use of the segment as log.
+        /// The generation, which distinguishes this use of the segment as log from earlier ones.
         generation: u64,
-        /// Bytes of log in the segment; `None` while the log may go on in it.
+        /// The length of the log in the segment in bytes, or `None` while the segment is open.
         end: Option<u32>,
     },
     /// The segment holds extents.
     Extents,
 }
 
-/// The device map: what each segment of a volume is for.
+/// The device map, which records the use of each segment of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeviceMap {
-    /// The number of this version of the device map; the higher one counts.
+    /// The version of the map. Of the two copies, the higher version wins.
     pub seq: u64,
-    /// The highest generation that was given out before this version of the map: the segment that had it may be free by now.
+    /// The highest generation assigned before this version of the map. The segment that had it may
+    /// since have been freed.
     pub generation_floor: u64,
-    /// What each segment is for, by the number of the segment.
+    /// The use of each segment, by segment number.
     pub segments: Vec<Segment>,
 }
 
@@ -69,8 +73,9 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// The geometry of a new volume with room for `bytes`: segments so small that the few kept free are no loss, and so
-    /// large that the map could hold a volume of four times the size, or at least this one.
+    /// Chooses the geometry for a new volume that can grow to `bytes`. Segments are small enough
+    /// that the few reserved ones waste little, and large enough that the map can describe four
+    /// times this size if possible.
     #[must_use]
     pub fn for_room(bytes: u64) -> Self {
         let to_hold = |bytes: u64| bytes.div_ceil(SEGMENTS_MAX as u64).next_power_of_two().ilog2();
@@ -85,7 +90,7 @@ impl Geometry {
         (SEGMENT_LOG2_MIN..=SEGMENT_LOG2_MAX).contains(&segment_log2).then_some(Self { segment_log2 })
     }
 
-    /// Binary logarithm of the bytes of a segment, as the superblock stores it.
+    /// The base-2 logarithm of the size of a segment, as the superblock stores it.
     pub fn segment_log2(self) -> u32 {
         self.segment_log2
     }
@@ -102,11 +107,12 @@ impl Geometry {
 
     /// The number of the segment that holds byte `offset` of the volume.
     pub fn segment_of(self, offset: u64) -> u32 {
-        assert!(offset >= HEADER_BYTES, "{offset} lies in the header");
+        assert!(offset >= HEADER_BYTES, "{offset} is inside the volume header");
         ((offset - HEADER_BYTES) >> self.segment_log2) as u32
     }
 
-    /// Cuts a range of the volume into its parts in each segment. Of each part: number of the segment, first byte, bytes.
+    /// Cuts a range of the volume into its parts in each segment. Of each part: number of the
+    /// segment, first byte, in bytes.
     pub fn by_segment(self, start: u64, bytes: u64) -> impl Iterator<Item = (u32, u64, u64)> {
         let (mut start, end) = (start, start + bytes);
         std::iter::from_fn(move || {
@@ -173,13 +179,13 @@ impl DeviceMap {
         out
     }
 
-    /// Bytes that a stored copy of the device map takes according to its first bytes `head`, which nothing has verified yet.
+    /// The size of a stored device map according to its unverified header, in bytes.
     pub fn bytes_claimed(head: &[u8; HEAD_BYTES]) -> usize {
         let count = u32::from_le_bytes([head[16], head[17], head[18], head[19]]) as usize;
         HEAD_BYTES + count.min(SEGMENTS_MAX) * ENTRY_BYTES
     }
 
-    /// Decodes a stored copy of the device map; `None` when it does not verify.
+    /// Decodes a stored copy of the device map; `None` when it fails verification.
     pub fn decode(bytes: &[u8], uuid: u128, volume: VolumeId) -> Option<Self> {
         let head = bytes.first_chunk::<HEAD_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
@@ -224,7 +230,7 @@ pub(crate) struct OpenSegment {
     pub(crate) end: u64,
 }
 
-/// Of the segments that new data must leave free, checkpoints leave this many to the log.
+/// The number of reserved segments that even checkpoints must leave for the log.
 pub(crate) const RESERVED_LOG_SEGMENTS: u64 = 1;
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Who owns which bytes of the volumes: device maps, allocation, superblocks, and bodies in extents.
+//! Space management: superblocks, device maps, allocation, and bodies in extents.
 //!
-//! Invariant: this layer knows neither rows nor the log.
+//! This layer does not depend on the index or the log.
 
 pub(crate) mod alloc;
 pub(crate) mod backup_hold;

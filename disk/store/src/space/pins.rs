@@ -1,8 +1,8 @@
-//! Which bodies, log segments and runs are being read, so that their space is not reused under a reader.
+//! Prevents space from being reused while it is being read.
 //!
-//! Bodies in extents are pinned by identity: one slow reader holds one body. Inline bodies and blocks of runs are
-//! read in one short I/O, so log segments and runs are protected by grace periods: their space is freed when every
-//! read that began before has ended. Owned by one core.
+//! Bodies in extents are pinned by id, so a slow reader holds only one body. Inline bodies and run
+//! blocks are read in one short I/O, so log segments and runs use a cheaper read barrier, as in
+//! RCU: their space is freed once all reads that started earlier have finished. Owned by one core.
 
 use std::{
     cell::{Cell, RefCell},
@@ -18,14 +18,16 @@ use crate::row::Extent;
 #[derive(Default)]
 struct Pinned {
     readers: u32,
-    /// Space of the body that no row names any more, to be freed when the last reader is gone.
+    /// Extents of the body that are no longer referenced. They are freed when the last reader
+    /// finishes.
     dropped: Vec<Extent>,
 }
 
-/// Bodies that must stay where they are, and how many [`MoveGuard`] values keep each there.
+/// The bodies that must not be moved, with the number of [`MoveGuard`]s for each.
 type Kept = Rc<RefCell<BTreeMap<DataId, u32>>>;
 
-/// While this value lives, its body is not moved: a call is about to write a row that names the body's place.
+/// Prevents defragmentation from moving a body, because an operation is about to write a row that
+/// references its current extents.
 pub struct MoveGuard {
     kept: Kept,
     id: DataId,
@@ -43,18 +45,18 @@ impl Drop for MoveGuard {
     }
 }
 
-/// What the readers of one core keep from being moved or reused: bodies, log segments and runs.
+/// The bodies, log segments and runs of one core that must not be moved or reused.
 #[derive(Default)]
 pub struct Pins {
     kept: Kept,
     bodies: RefCell<BTreeMap<DataId, Pinned>>,
-    /// Readers of inline bodies, which lie in log segments.
+    /// Readers of inline bodies, which are in log segments.
     pub log: ReadBarrier,
     /// Readers of blocks of runs.
     pub runs: ReadBarrier,
 }
 
-/// Counts short reads in progress, and lets others wait for the reads that began before.
+/// Counts short reads in progress, so that a task can wait for all reads that started earlier.
 #[derive(Default)]
 pub struct ReadBarrier {
     phase: Cell<usize>,
@@ -75,7 +77,7 @@ impl Pins {
         MoveGuard { kept: self.kept.clone(), id }
     }
 
-    /// Whether a body may move: no call is about to write a row that names its place.
+    /// Whether a body may be moved, which requires that it has no [`MoveGuard`].
     pub fn may_move(&self, id: DataId) -> bool {
         !self.kept.borrow().contains_key(&id)
     }
@@ -85,8 +87,8 @@ impl Pins {
         self.bodies.borrow_mut().entry(id).or_default().readers += 1;
     }
 
-    /// Notes that a reader of the body `id` has finished. Returns the space to free, if this was the last reader and no
-    /// row names the body.
+    /// Records that a reader of the body `id` has finished. Returns the space to free, if this was
+    /// the last reader and no row references the body.
     pub fn unpin(&self, id: DataId) -> Vec<Extent> {
         let mut bodies = self.bodies.borrow_mut();
         let Some(pinned) = bodies.get_mut(&id) else { return Vec::new() };
@@ -97,8 +99,8 @@ impl Pins {
         bodies.remove(&id).map(|pinned| pinned.dropped).unwrap_or_default()
     }
 
-    /// Notes that no row names `extents` of the body `id` any more. Returns the extents that may be freed now: none while it is
-    /// read.
+    /// Records that `extents` of body `id` are no longer referenced. Returns the extents that can
+    /// be freed now, which is none while the body is pinned.
     pub fn drop_body(&self, id: DataId, extents: Vec<Extent>) -> Vec<Extent> {
         match self.bodies.borrow_mut().get_mut(&id) {
             Some(pinned) => {
@@ -120,8 +122,9 @@ impl ReadBarrier {
 
     /// Waits until every read that began before this call has ended.
     pub async fn wait_for_readers(&self) {
-        // A read belongs to the phase, one of two, in which it began. The phase changes twice: to wait for readers of the
-        // current phase, and for those of the other one, which an earlier call may still be waiting for.
+        // Each read belongs to the phase (0 or 1) in which it started. Flip the phase twice: once
+        // to drain the current phase, and once to drain the other, which an earlier call may still
+        // be waiting for.
         for _ in 0..2 {
             let old = self.phase.get();
             self.phase.set(1 - old);

@@ -1,4 +1,5 @@
-//! The superblock: which volume of which store this is. Layout: docs/format/volume.md.
+//! The superblock, which identifies a volume and points to its last checkpoint. Layout:
+//! docs/format/volume.md.
 
 use stria_base::{Hlc, PgId, VolumeId, checksum::crc32c, hash::hash64};
 
@@ -25,45 +26,46 @@ const _: () = assert!(CRC_AT + 4 == SUPERBLOCK_BYTES);
 pub struct VolumeIdentity {
     /// The UUID of the store that the volume belongs to.
     pub store_uuid: u128,
-    /// The number of the volume.
+    /// The id of the volume.
     pub volume: VolumeId,
     /// The number of placement groups of the store.
     pub pg_count: u16,
 }
 
-/// What a superblock says.
+/// The contents of a superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeInfo {
     /// The identity of the volume, which was fixed when the volume was made.
     pub identity: VolumeIdentity,
-    /// The number of this version of the superblock; grows with every write of it.
+    /// The version of the superblock, incremented on every write. It is unrelated to PG epochs.
     pub epoch: u64,
-    /// Whether the last shutdown was orderly.
+    /// Whether the last shutdown was clean.
     pub clean: bool,
-    /// No stamp that was given out before an orderly shutdown is above this one.
+    /// After a clean shutdown, an upper bound on all timestamps issued.
     pub hlc_high: Hlc,
     /// How the volume is divided into segments.
     pub geometry: Geometry,
-    /// How many data cores the node had when it wrote what a start reads: the manifest, and the log from the position on.
+    /// The number of data cores that the node had when it wrote the manifest and the log after the
+    /// replay position.
     pub writers: Writers,
-    /// Where replay of the log begins; `None`: at the log's first segment.
+    /// The replay position: where log replay starts. `None` means the first segment of the log.
     pub position: Option<Position>,
-    /// Where the manifest of the runs on this volume lies; `None` when there is none.
+    /// The location of the manifest of the runs on this volume; `None` when there is none.
     pub manifest: Option<ManifestRef>,
-    /// How many data cores the node had when it wrote a manifest of this volume that is lost: this tells which PGs the
-    /// manifest may have named. `Writers::None` when no manifest is lost, or when all these PGs are in other manifests
-    /// by now.
+    /// The number of data cores at the time when a now lost manifest of this volume was written. It
+    /// determines which PGs that manifest may have listed. `Writers::None` if no manifest is lost,
+    /// or if other manifests now list all those PGs.
     pub lost: Writers,
     /// The writers of a log tail that recovery discarded, which tell the PGs that may have lost
     /// records. `Writers::None` when there was none, or once peers have confirmed all these PGs.
     pub discarded_tail: Writers,
-    /// How far scrubbing of a core has come; only the core's first volume keeps it.
+    /// The scrub progress of a core. Only the core's first volume stores it.
     pub scrub: ScrubProgress,
 }
 
 impl VolumeInfo {
-    /// How many data cores the node had when it wrote the lost manifests of this volume: those that `lost` stands for
-    /// and, if `manifest_is_lost`, the one that this superblock names.
+    /// The core counts of all lost manifests of this volume: `lost`, plus the current manifest if
+    /// `manifest_is_lost`.
     pub(crate) fn lost_with(&self, manifest_is_lost: bool) -> Writers {
         match (manifest_is_lost, self.lost) {
             (false, lost) => lost,
@@ -91,28 +93,29 @@ impl VolumeInfo {
     }
 }
 
-/// A place in a log between two frames.
+/// A position between two frames of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// The generation of the log segment with this position; segments of lower generations lie before the position.
+    /// The generation of the log segment with this position; segments of lower generations are
+    /// before the replay position.
     pub generation: u64,
     /// Byte offset of the position in its segment.
     pub offset: u64,
-    /// The number of the frame after the position.
+    /// The number of the frame after the replay position.
     pub next_seq: u64,
-    /// The hash of the frame before the position.
+    /// The hash of the frame before the replay position.
     pub prev_hash: u64,
 }
 
 impl Position {
-    /// Whether a sealed segment with `end` bytes of log lies wholly before this position.
+    /// Whether a sealed segment with `end` bytes of log is wholly before this position.
     pub fn covers(&self, generation: u64, end: u32) -> bool {
         generation < self.generation || (generation == self.generation && u64::from(end) <= self.offset)
     }
 }
 
-/// How many data cores the node had while the log of a volume was written: from it follows whose rows a
-/// hole in the log, or the loss of the manifest, may have taken.
+/// The number of data cores that the node had while a volume's log was written. PGs map to cores,
+/// so this determines which PGs a corrupt log range or a lost manifest may affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writers {
     /// The volume has no log and no manifest to read.
@@ -142,7 +145,7 @@ impl Writers {
         }
     }
 
-    /// What this value becomes when a node with `cores` data cores goes on with the log.
+    /// The new value after a node with `cores` data cores appends to the log.
     pub fn joined_by(self, cores: u16) -> Self {
         match self {
             Self::None => Self::Cores(cores),
@@ -160,7 +163,7 @@ impl Writers {
         }
     }
 
-    /// Whether records of `pg` may lie in the log of `volume`.
+    /// Whether records of `pg` may be in the log of `volume`.
     pub fn may_have_written(self, pg: PgId, volume: VolumeId) -> bool {
         match self {
             Self::None => false,
@@ -217,19 +220,19 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
     out
 }
 
-/// Why a copy of the superblock does not count.
+/// The reason why a superblock copy is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BadCopy {
-    /// The bytes are no superblock of Stria.
+    /// The bytes are not a Stria superblock.
     NoMagic,
-    /// The copy does not verify.
+    /// The copy fails verification.
     Corrupt,
     /// A newer release wrote the copy, in this format version.
     Newer(u32),
 }
 
-/// How a volume is divided into segments, read from its first 8 KiB. This was fixed when the volume was made, so either
-/// of the two superblock copies there tells; `None` when neither verifies.
+/// Reads the geometry from the first 8 KiB of a volume. It never changes, so either of the two
+/// superblock copies there will do. Returns `None` if neither is valid.
 #[must_use]
 pub fn geometry_of(start: &[u8]) -> Option<Geometry> {
     let mut copies = start.chunks(SUPERBLOCK_BYTES).zip(0..2);
@@ -262,7 +265,7 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
     let next = match u16_at(128) {
         1 => ScrubStep::Runs(PgId(u16_at(130))),
         2 => ScrubStep::Rows(PgId(u16_at(130))),
-        // Kind 0 is a step of the log; a step of a kind that this release does not know is read as one, too.
+        // Kind 0 is the log step. Kinds unknown to this release are also read as the log step.
         _ => ScrubStep::Log { nth: u16_at(130), generation: u64_at(136) },
     };
     let scrub = ScrubProgress {
@@ -290,19 +293,20 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
     })
 }
 
-/// The superblock in force: the one of the highest epoch that two copies carry. `Err` gives the number of copies that verify.
+/// Selects the current superblock: the highest epoch on which two copies agree. On failure, returns
+/// the number of valid copies.
 pub fn elect(copies: &[Result<VolumeInfo, BadCopy>]) -> Result<VolumeInfo, u8> {
     let valid: Vec<VolumeInfo> = copies.iter().filter_map(|copy| copy.as_ref().ok().copied()).collect();
     let agreed = valid.iter().filter(|one| valid.iter().filter(|other| other == one).count() >= 2);
     agreed.max_by_key(|info| info.epoch).copied().ok_or(valid.len() as u8)
 }
 
-/// Where a manifest lies, as the superblock names it.
+/// The location of a manifest, as stored in the superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManifestRef {
     /// Byte offsets of the manifest's two copies in the volume.
     pub offsets: [u64; 2],
-    /// Length of one copy of the manifest, bytes.
+    /// Length of one copy of the manifest, in bytes.
     pub bytes: u32,
     /// The hash of the manifest's bytes.
     pub hash: u64,
@@ -315,8 +319,8 @@ impl ManifestRef {
     }
 }
 
-/// What a deep pass verifies next. A pass goes through these steps in their order and begins again, so what follows the
-/// scrub mark was always verified longest ago.
+/// The next step of a deep scrub. A pass takes these steps in order and then starts over, so the
+/// next step always covers the least recently verified data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScrubStep {
     /// Sealed log segments on one of this core's volumes, from a generation on.
@@ -332,16 +336,17 @@ pub enum ScrubStep {
     Rows(PgId),
 }
 
-/// How far scrubbing of a core has come; kept in the superblock of its first volume.
+/// The scrub progress of a core, stored in the superblock of its first volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// What a deep pass verifies next.
+    /// The next step of the deep scrub.
     pub next: ScrubStep,
-    /// When the deep pass that is running began, milliseconds since 1970; 0 when none is running.
+    /// When the deep pass that is running began, in milliseconds since 1970; 0 when none is
+    /// running.
     pub deep_begun_ms: u64,
-    /// When the last deep pass ended, milliseconds since 1970; 0 when none ever ended.
+    /// When the last deep pass ended, in milliseconds since 1970; 0 when none ever ended.
     pub deep_done_ms: u64,
-    /// When the last light pass ended, milliseconds since 1970; 0 when none ever ended.
+    /// When the last shallow pass ended, in milliseconds since 1970; 0 when none ever ended.
     pub shallow_done_ms: u64,
 }
 
@@ -406,7 +411,7 @@ mod tests {
     fn any_flipped_bit_is_seen() {
         let bytes = encode(&info(9), 1);
         assert_eq!(decode(&bytes, 1), Ok(info(9)));
-        assert_eq!(decode(&bytes, 2), Err(BadCopy::Corrupt), "a copy in another's place");
+        assert_eq!(decode(&bytes, 2), Err(BadCopy::Corrupt), "a copy at the wrong offset");
         for at in 0..SUPERBLOCK_BYTES {
             let mut corrupted = bytes;
             corrupted[at] ^= 4;
@@ -415,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_told_apart_from_rot() {
+    fn a_newer_format_is_distinguished_from_corruption() {
         let mut bytes = encode(&info(9), 0);
         bytes[8..12].copy_from_slice(&(FORMAT + 1).to_le_bytes());
         seal(&mut bytes, 9);

@@ -1,6 +1,7 @@
-//! A volume that this core allocates on: its device map, its free space, its segments.
+//! A volume on which this core allocates: its device map, segments and free space.
 //!
-//! Invariant: the device map on disk says what a segment is for before the segment is used for it. Owned by one core.
+//! Invariant: the device map on disk records a segment's use before the segment is used that way.
+//! Owned by one core.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,12 +28,12 @@ use crate::{
     },
 };
 
-/// A run is stored in pieces of at least this many bytes while such pieces are free, because each piece takes room in
+/// Runs are stored in extents of at least this size if possible, because each extent takes space in
 /// the manifest.
 const PIECE_BYTES_MIN: u64 = 64 << 10;
 
-/// The file system's answer about its free space is used for this many nanoseconds: asking is a system call, too much
-/// for each request.
+/// How long the file system's free space is cached, in nanoseconds. Querying it is a system call,
+/// which is too expensive per request.
 const LEN_MAX_CACHE_NS: u64 = 200_000_000;
 
 /// A volume on which this core allocates space.
@@ -44,12 +45,14 @@ pub struct Volume<E: Env> {
     pub(crate) volumes: Volumes<E>,
     map: RefCell<DeviceMap>,
     pub(crate) alloc: RefCell<Allocator>,
-    /// Which copy of the device map, 0 or 1, verifies and has the newest version; the other one may be older or damaged.
+    /// Which copy of the device map, 0 or 1, verifies and has the newest version; the other one may
+    /// be older or corrupt.
     good_slot: Cell<usize>,
-    /// Whether rows that need repair name space on this volume: other rows may name the same space then.
+    /// Whether rows of PGs that need repair reference space on this volume. Other rows may then
+    /// reference the same space.
     has_suspects: Cell<bool>,
-    /// Whether both copies of the device map have been whole since the volume was opened. Before, one that does not verify may be
-    /// what a crash left of a write.
+    /// Whether both copies of the device map have been seen intact since the volume was opened.
+    /// Until then, an invalid copy may just be a write torn by a crash.
     has_intact_maps: Cell<bool>,
     /// Lets only one task at a time write the device map.
     map_writer: Rc<Semaphore>,
@@ -57,18 +60,21 @@ pub struct Volume<E: Env> {
     free_count: Cell<Option<u64>>,
     /// The numbers of the segments in which a write of the log failed.
     withdrawn: RefCell<BTreeSet<u32>>,
-    /// Segments that are being emptied, with their free space, which is not given out.
+    /// The segments being defragmented, and their free space, which is withheld from allocation.
     pub(crate) defrag: RefCell<DefragState>,
-    /// Space that came free while a backup copies the volume, which is not given out; `None` while none does.
+    /// Space freed during a running backup, which is withheld from allocation. `None` if no backup
+    /// is running.
     pub(crate) backup_hold: RefCell<Option<BackupHold>>,
-    /// Bytes of the runs on this volume that count.
+    /// The total size of the live runs on this volume, in bytes.
     pub(crate) run_bytes: Cell<u64>,
-    /// Whether rows of lost runs come from the log: a start reads all of the log until a manifest names new runs.
+    /// Whether rows of lost runs exist only in the log. Startup then replays the entire log until a
+    /// checkpoint has written new runs.
     pub(crate) needs_full_replay: Cell<bool>,
-    /// Whether the file system refused growth, whatever free space it reports: only the volume's present length counts then.
+    /// Whether the file system refused to grow the volume. If so, its reported free space is
+    /// ignored.
     pub(crate) cannot_grow: Cell<bool>,
-    /// Until when the file system's limit for the length of the volume is used without asking again, in nanoseconds on
-    /// the monotonic clock, and that limit in bytes.
+    /// The cached maximum length of the volume: the expiry time in monotonic nanoseconds, and the
+    /// length in bytes.
     len_max: Cell<(u64, u64)>,
 }
 
@@ -104,10 +110,11 @@ impl<E: Env> Volume<E> {
         }
     }
 
-    /// Takes an extent that a row names out of the free space.
+    /// Marks an extent that a row references as allocated.
     ///
     /// # Errors
-    /// `Corrupt` when two rows name the extent, or when it lies in a segment that is not for extents.
+    /// `Corrupt` when two rows reference the extent, or when it is in a segment that is not for
+    /// extents.
     pub(crate) fn adopt(&self, extent: Extent) -> Result<(), StoreError> {
         if self.alloc.borrow_mut().take_exact(extent.offset, u64::from(extent.bytes)) {
             return Ok(());
@@ -119,8 +126,9 @@ impl<E: Env> Volume<E> {
         Err(StoreError::Corrupt { id: stria_base::DataId(0), block: extent.offset, volume: self.id })
     }
 
-    /// Takes extents of rows that need repair out of the free space, as far as they are free. Such a row is never dropped here,
-    /// so space that it shares with another row is freed once.
+    /// Marks the extents of rows in PGs that need repair as allocated, where they are still free.
+    /// Such rows are never dropped here, so space that they share with another row is not freed
+    /// twice.
     pub(crate) fn adopt_suspect(&self, extents: &[Extent]) {
         for extent in extents {
             self.has_suspects.set(true);
@@ -128,7 +136,7 @@ impl<E: Env> Volume<E> {
         }
     }
 
-    /// What the superblock of the volume says.
+    /// The current superblock of the volume.
     pub(crate) fn info(&self) -> VolumeInfo {
         self.info.get()
     }
@@ -152,7 +160,8 @@ impl<E: Env> Volume<E> {
         self.map_writer.take(1).await
     }
 
-    /// Notes that both copies of the device map are whole. Returns whether that was known before.
+    /// Records that both copies of the device map are intact. Returns whether that was already
+    /// known.
     pub(crate) fn mark_maps_intact(&self) -> bool {
         self.has_intact_maps.replace(true)
     }
@@ -180,8 +189,8 @@ impl<E: Env> Volume<E> {
         self.free_count() + self.growable_segments(count)
     }
 
-    /// How many segments are free and may be used. The count is kept, because every write asks and a large volume has many
-    /// segments.
+    /// The number of usable free segments. It is cached, because every write checks it and a large
+    /// volume has many segments.
     pub(crate) fn free_count(&self) -> u64 {
         let count = || self.free_segments(&self.map.borrow()).count() as u64;
         let known = self.free_count.get().unwrap_or_else(count);
@@ -227,7 +236,7 @@ impl<E: Env> Volume<E> {
         could.min(SEGMENTS_MAX as u64).saturating_sub(have)
     }
 
-    /// How many segments the log could still take, counted no further than needed to tell whether there are `enough`.
+    /// The number of segments still available to the log. Counting may stop at `enough`.
     pub(crate) fn segments_for_log(&self, enough: u64) -> u64 {
         let left = self.segments_left();
         if left >= enough {
@@ -253,8 +262,8 @@ impl<E: Env> Volume<E> {
         self.growable_segments(self.map.borrow().segments.len() as u64) * self.geometry.segment_bytes()
     }
 
-    /// Takes space for a body of `bytes`: pieces of at most `piece_max` bytes, multiples of `unit` but for the last. When
-    /// wholly free segments run short, takes it only from segments that are partly used.
+    /// Allocates `bytes` for a body, in extents of at most `piece_max` bytes. All but the last are
+    /// multiples of `unit`. When free segments run short, allocates only from partly used segments.
     pub(crate) async fn allocate(
         &self,
         bytes: u64,
@@ -285,8 +294,8 @@ impl<E: Env> Volume<E> {
         Ok(pieces)
     }
 
-    /// Takes a piece of free space, at most `bytes`: where it begins, and its bytes. With `is_low`, wholly free segments stay
-    /// whole.
+    /// Allocates one extent of at most `bytes`, and returns its start and length. With `is_low`,
+    /// completely free segments are not broken up.
     fn take(&self, bytes: u64, unit: u64, is_low: bool) -> Option<(u64, u64)> {
         let mut alloc = self.alloc.borrow_mut();
         match is_low {
@@ -297,8 +306,8 @@ impl<E: Env> Volume<E> {
         }
     }
 
-    /// Takes a piece of free space for a checkpoint, at most `bytes`. On a volume that is nearly full, partly used segments
-    /// come first, then a segment that the log can spare.
+    /// Allocates one extent of at most `bytes` for a checkpoint. On a nearly full volume it prefers
+    /// partly used segments, then a segment that the log can spare.
     fn take_reserved(&self, bytes: u64, in_one_piece: bool) -> Option<(u64, u64)> {
         let is_enough = |piece: &(u64, u64)| piece.1 >= bytes || !in_one_piece;
         let give_back = |piece: (u64, u64)| {
@@ -317,7 +326,8 @@ impl<E: Env> Volume<E> {
         if is_enough(&piece) { Some(piece) } else { give_back(piece) }
     }
 
-    /// Takes space for `bytes` of a checkpoint, from the reserve when need be, and in one piece when that is asked for.
+    /// Allocates `bytes` for a checkpoint, using the reserve if necessary, and contiguously if
+    /// requested.
     pub(crate) async fn allocate_reserved(
         &self,
         bytes: u64,
@@ -342,7 +352,7 @@ impl<E: Env> Volume<E> {
         Ok(pieces)
     }
 
-    /// Makes extents free again, but for those in which a write failed.
+    /// Frees extents, except those in which a write failed.
     pub(crate) fn free(&self, extents: &[Extent]) {
         if self.hold_for_backup(extents) {
             return;
@@ -411,8 +421,9 @@ impl<E: Env> Volume<E> {
         let mut next = self.map.borrow().clone();
         seal(&mut next, ends);
         let generation = next.generation_high() + 1;
-        // Open log segments without a frame are freed, or every restart would cost one. This is done only while the
-        // generation is raised, or stale frames after the end of a log that had a torn tail would match again.
+        // Free the open segments that have no frames, or every restart would leak one. This is safe
+        // only while the generation is being raised: otherwise stale frames after a torn tail could
+        // become valid again.
         next.generation_floor = generation;
         for empty in next.segments.iter_mut().filter(|s| matches!(s, Segment::Log { end: Some(0), .. })) {
             *empty = Segment::Free;
@@ -422,8 +433,8 @@ impl<E: Env> Volume<E> {
         Ok((segment, generation))
     }
 
-    /// Writes zeros after the end of a log that goes on in the same segment. Frames of a torn tail may be left there:
-    /// they would match later, because the segment keeps its generation.
+    /// Zeroes the rest of a segment in which the log resumes. The segment keeps its generation, so
+    /// leftover frames of a torn tail would otherwise become valid later.
     pub(crate) async fn zero_tail(&self, open_segment: OpenSegment) -> Result<(), StoreError> {
         const PIECE_BYTES: u64 = 1 << 20;
         let (mut at, end) = (open_segment.end, self.geometry.segment_bytes());
@@ -438,7 +449,8 @@ impl<E: Env> Volume<E> {
         self.volumes.flush(self.id).await
     }
 
-    /// Lets the log go on in the segment `open_segment`, where it ended before the start. Other open segments are sealed at `ends`.
+    /// Reopens the segment in which the log ended before the restart. Other open segments are
+    /// sealed at `ends`.
     pub(crate) async fn reopen_log(
         &self,
         open_segment: OpenSegment,
@@ -460,14 +472,15 @@ impl<E: Env> Volume<E> {
         self.write_map(next).await
     }
 
-    /// Whether the next replay leaves out all of a sealed log segment, which has `end` bytes of log.
+    /// Whether a sealed segment with `end` bytes of log is entirely before the replay position.
     pub(crate) fn is_below_position(&self, generation: u64, end: u32) -> bool {
         let position = self.info.get().position.filter(|_| !self.needs_full_replay.get());
         position.is_some_and(|position| position.covers(generation, end))
     }
 
-    /// Frees a log segment whose rows live elsewhere by now. Returns false while a backup copies the volume, and when the
-    /// segment was gone: one without a frame may have been freed when the log moved on ([`Volume::roll_log`]), and used again.
+    /// Frees a log segment whose live rows have been rewritten. Returns false during a backup, or
+    /// if the segment is already gone: [`Volume::roll_log`] may have freed an empty segment, which
+    /// may then have been reused.
     ///
     /// # Panics
     /// When replay would begin in the segment or before it.
@@ -490,12 +503,13 @@ impl<E: Env> Volume<E> {
         Ok(true)
     }
 
-    /// Writes both copies of the next version of the device map; it counts when both are durable.
+    /// Writes both copies of the next version of the device map. It takes effect when both are
+    /// durable.
     async fn write_map(&self, mut next: DeviceMap) -> Result<(), StoreError> {
         next.seq += 1;
         let bytes = next.encode(self.uuid, self.id);
-        // Both copies of the map are written, so that rot in one cannot bring back an older map. The copy that is good now
-        // comes last, so that one copy is whole at any instant.
+        // Write both copies, so that corruption of one cannot resurrect an older map. The known
+        // good copy is written last, so one copy is intact at all times.
         let good = self.good_slot.get();
         for slot in [1 - good, good] {
             write_padded(&self.volumes, self.id, SLOT_OFFSETS[slot], &bytes).await?;
@@ -517,9 +531,11 @@ pub(crate) fn seal(map: &mut DeviceMap, ends: &[(u32, u32)]) {
     }
 }
 
-/// Writes the four superblock copies: two, flush, the other two, flush. Copies that differ from the current superblock come
-/// first: an interrupted write left them behind, and two copies that agree have to stay. Before the first write the volume is
-/// flushed: what the new copies name, and the present copies, may lie in the drive's cache only, after a process was killed.
+/// Writes the four superblock copies in two pairs, with a flush after each pair.
+///
+/// Copies that an interrupted write left outdated are written first, so that two matching copies
+/// exist at all times. The volume is also flushed beforehand: after a process kill, the current
+/// copies and the data that the new ones reference may exist only in the drive's cache.
 pub(crate) async fn write_superblock<E: Env>(
     volumes: &Volumes<E>,
     info: &VolumeInfo,
@@ -539,7 +555,7 @@ pub(crate) async fn write_superblock<E: Env>(
     Ok(())
 }
 
-/// Reads the four superblock copies. A copy that cannot be read is as bad as one that does not verify.
+/// Reads the four superblock copies. An unreadable copy is treated as corrupt.
 pub(crate) async fn superblock_copies<E: Env>(env: &E, disk: &E::Disk) -> [Result<VolumeInfo, BadCopy>; 4] {
     let mut copies = [Err(BadCopy::Corrupt); 4];
     for (number, offset) in COPY_OFFSETS.into_iter().enumerate() {
@@ -567,8 +583,8 @@ pub(crate) async fn write_padded<E: Env>(
     Ok(())
 }
 
-/// Waits for an I/O buffer. Superblock, map and runs are written rarely and by few tasks; giving up for want of a buffer
-/// would fail the whole log.
+/// Waits for an I/O buffer. Superblocks, maps and runs are written rarely and by few tasks, and
+/// failing such a write would fail the whole log.
 pub(crate) async fn wait_for_buf<E: Env>(env: &E, bytes: usize) -> E::Buf {
     loop {
         if let Some(buf) = env.buf(bytes) {

@@ -1,7 +1,7 @@
-//! Every volume of the node as one core reads and flushes it, through its own queue.
+//! One core's access to all volumes of the node, through its own I/O queue.
 //!
-//! Invariant: a flush that failed is never repeated: the volume counts as failed from then on, because a
-//! later flush that succeeds proves nothing about what was written before. Owned by one core.
+//! Invariant: a failed flush is never retried. The volume is marked as failed, because a later
+//! successful flush proves nothing about earlier writes. Owned by one core.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,9 +17,9 @@ struct VolumeHandle<E: Env> {
     id: VolumeId,
     disk: E::Disk,
     failed: Cell<bool>,
-    /// Ranges of the volume in which writes of this core failed: start and end, bytes.
+    /// Ranges of the volume in which writes of this core failed: start and end, in bytes.
     bad: RefCell<Vec<(u64, u64)>>,
-    /// Bytes of extents that stay taken because a write in them failed.
+    /// The bytes of extents that are never freed because a write to them failed.
     unusable_bytes: Cell<u64>,
     /// How many flushes of the volume were begun.
     begun: Cell<u64>,
@@ -43,8 +43,8 @@ impl<E: Env> Clone for Volumes<E> {
 }
 
 impl<E: Env> Volumes<E> {
-    /// The volumes of the node, over this core's handles of them. `flush_bodies`: whether a body must be on stable media before
-    /// a row may name it (sync = always).
+    /// The volumes of the node, over this core's handles of them. `flush_bodies`: whether a body
+    /// must be durable before a row may reference it (sync = always).
     #[must_use]
     pub fn new(env: E, disks: Vec<(VolumeId, E::Disk)>, flush_bodies: bool) -> Self {
         let slot = |(id, disk)| VolumeHandle {
@@ -64,7 +64,7 @@ impl<E: Env> Volumes<E> {
     /// This core's handle of the volume `id`.
     ///
     /// # Errors
-    /// `NotAVolume` when the node has no such volume: a row named it, so the row is wrong.
+    /// `NotAVolume` when the node has no such volume: a row referenced it, so the row is wrong.
     pub fn disk(&self, id: VolumeId) -> Result<&E::Disk, StoreError> {
         self.slot(id).map(|slot| &slot.disk)
     }
@@ -73,23 +73,24 @@ impl<E: Env> Volumes<E> {
         self.slots.iter().find(|slot| slot.id == id).ok_or(StoreError::NotAVolume { volume: id })
     }
 
-    /// Gives a volume up: nothing written to it from now on would be found again.
+    /// Marks a volume as failed, because data written to it from now on could not be read back.
     pub(crate) fn lose(&self, id: VolumeId) {
         if let Ok(slot) = self.slot(id) {
             slot.failed.set(true);
         }
     }
 
-    /// Whether a flush of the volume failed, or the volume was given up.
+    /// Whether a flush of the volume failed, or the volume was marked as failed.
     #[must_use]
     pub fn is_failed(&self, id: VolumeId) -> bool {
         self.slot(id).map_or(true, |slot| slot.failed.get())
     }
 
-    /// Writes a buffer to byte `offset` of a volume. Space in which a write failed is not given out again before a restart.
+    /// Writes a buffer at `offset` of a volume. A range in which a write failed is not allocated
+    /// again until a restart.
     ///
     /// # Errors
-    /// Errors of the device.
+    /// Device errors.
     pub async fn write(
         &self,
         id: VolumeId,
@@ -110,8 +111,8 @@ impl<E: Env> Volumes<E> {
         Ok(buf)
     }
 
-    /// Whether an extent may be freed: no write of this core failed in it. Otherwise the extent stays taken until a restart,
-    /// because the next body would fail there too.
+    /// Whether an extent may be freed. An extent in which a write of this core failed stays
+    /// allocated until a restart, because the next body would fail there too.
     pub(crate) fn is_healthy(&self, extent: &Extent) -> bool {
         let Ok(slot) = self.slot(extent.volume) else { return false };
         let end = extent.offset + u64::from(extent.bytes);
@@ -122,7 +123,7 @@ impl<E: Env> Volumes<E> {
         !is_bad
     }
 
-    /// Whether a range of a volume stays taken because a write in it failed.
+    /// Whether a range of a volume stays allocated because a write to it failed.
     pub(crate) fn is_unusable(&self, id: VolumeId, start: u64, bytes: u64) -> bool {
         let bad = |slot: &VolumeHandle<E>| {
             slot.bad.borrow().iter().any(|&(from, to)| from < start + bytes && start < to)
@@ -130,7 +131,7 @@ impl<E: Env> Volumes<E> {
         self.slot(id).is_ok_and(bad)
     }
 
-    /// Bytes that this core does not give back because a write in them failed, and the number of writes that failed.
+    /// The bytes that are unusable because of write errors, and the number of failed writes.
     #[must_use]
     pub fn unusable(&self) -> (u64, u64) {
         self.slots.iter().fold((0, 0), |(bytes, writes), slot| {
@@ -141,7 +142,7 @@ impl<E: Env> Volumes<E> {
     /// Fills a buffer with the bytes from `offset` of a volume on.
     ///
     /// # Errors
-    /// Errors of the device.
+    /// Device errors.
     pub async fn read(&self, id: VolumeId, offset: u64, buf: E::Buf) -> Result<E::Buf, StoreError> {
         let (result, buf) = self.disk(id)?.read(offset, buf).await;
         result.map_err(StoreError::io("read from", id))?;
@@ -153,11 +154,11 @@ impl<E: Env> Volumes<E> {
         if self.flushes { self.flush(id).await } else { Ok(()) }
     }
 
-    /// Makes every write to a volume that completed before this call durable. Callers that come while a flush runs share the
-    /// next flush.
+    /// Makes every write to a volume that completed before this call durable. Callers that come
+    /// while a flush runs share the next flush.
     ///
     /// # Errors
-    /// Errors of the device; the volume counts as failed afterwards.
+    /// Device errors; the volume counts as failed afterwards.
     pub async fn flush(&self, id: VolumeId) -> Result<(), StoreError> {
         let slot = self.slot(id)?;
         // A flush that begins after this call covers our writes; one that is already running may have missed them.
@@ -188,7 +189,7 @@ impl<E: Env> Volumes<E> {
     }
 }
 
-/// A flush that is running. It ends when this value is dropped, also half-way: the next waiter takes over.
+/// Marks a flush as running. If the flushing task is dropped, the next waiter takes over.
 struct Running<'s, E: Env>(&'s VolumeHandle<E>);
 
 impl<E: Env> Drop for Running<'_, E> {

@@ -1,7 +1,7 @@
-//! A whole store as its volumes describe it, read-only: for `stria fsck` and other tools that must not write.
+//! Read-only recovery of an entire store, for `stria fsck` and other offline tools.
 //!
-//! Invariant: nothing here writes. The caller holds the store, so that no other process writes to it meanwhile. Runs on any
-//! one core that was given every volume.
+//! The caller must hold the store's lock, so that no other process writes to it. Runs on any single
+//! core that has all volumes.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -17,9 +17,9 @@ use crate::{
     start::{open::into_pg, report::Replayed},
 };
 
-/// All rows that were found of one PG, and what is known to be lost of it.
+/// The recovered rows of one PG, and the records known to be lost.
 pub struct RecoveredPg {
-    /// The number of the PG.
+    /// The id of the PG.
     pub pg: PgId,
     /// Whether an acknowledged write to the PG may be lost.
     pub state: PgState,

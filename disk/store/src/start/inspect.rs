@@ -1,7 +1,7 @@
-//! A volume as it lies on the medium, for tools that look at it or repair it while no server runs.
+//! Inspects and repairs the on-disk structures of a volume while no server is running.
 //!
-//! Invariant: only [`repair_header`] writes, and only copies whose right bytes are known; everything else reads. The caller
-//! of a repair holds the store. Runs on any one core that was given the volumes.
+//! Invariant: only [`repair_header`] writes, and only to copies whose correct contents are known.
+//! Its caller must hold the store's lock. Runs on any single core that has the volumes.
 
 use stria_base::{Hlc, PgId, VolumeId};
 use stria_env::Env;
@@ -21,51 +21,54 @@ use crate::{
     store::scrub_state::CorruptionKind,
 };
 
-/// A copy of the superblock, of the device map or of a manifest: where it lies, and whether it verifies.
+/// A copy of the superblock, of the device map or of a manifest: where it is, and whether it
+/// verifies.
 #[derive(Clone, Copy, Debug)]
 pub struct Copy {
-    /// What this is a copy of: superblock, device map or manifest.
+    /// The structure that this is a copy of: superblock, device map or manifest.
     pub kind: CorruptionKind,
     /// Byte offset of the copy in the volume.
     pub offset: u64,
-    /// Length of the copy, bytes.
+    /// Length of the copy, in bytes.
     pub bytes: u64,
     /// Whether the copy verifies and is current.
     pub state: CopyState,
-    /// Epoch of a superblock, version of a device map, or number of entries of a manifest; 0 when the copy does not verify.
+    /// Epoch of a superblock, version of a device map, or number of entries of a manifest; 0 when
+    /// the copy fails verification.
     pub version: u64,
 }
 
 /// Whether a copy of superblock, device map or manifest verifies and is current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyState {
-    /// The copy equals the version that is in force.
+    /// The copy matches the current version.
     Current,
     /// The copy verifies and is another version, because a write of the copies was interrupted. This is harmless.
     Stale,
-    /// The copy does not verify.
+    /// The copy fails verification.
     Corrupt,
 }
 
-/// What the first part of a volume says: superblock, device map and manifest.
+/// The header structures of a volume: superblock, device map and manifest.
 #[derive(Clone, Debug)]
 pub struct VolumeHead {
-    /// The superblock in force; `None` when no copy verifies.
+    /// The superblock in effect; `None` when no copy is valid.
     pub info: Option<VolumeInfo>,
     /// Whether no two copies of the superblock agree: a server refuses to open such a volume.
     pub lacks_agreement: bool,
-    /// The device map in force; `None` when no copy verifies.
+    /// The device map in effect; `None` when no copy is valid.
     pub map: Option<DeviceMap>,
-    /// The manifest that the superblock names; `None` when it names none, or when no copy verifies.
+    /// The manifest that the superblock references; `None` when it names none, or when no copy is
+    /// valid.
     pub manifest: Option<Manifest>,
-    /// All copies of superblock, device map and manifest, damaged or not.
+    /// All copies of superblock, device map and manifest, corrupt or not.
     pub copies: Vec<Copy>,
 }
 
 /// Reads superblock, device map and manifest of a volume, with all their copies.
 ///
 /// # Errors
-/// Errors of the device when it fails as a whole, `NoBuffer`.
+/// Device errors when it fails as a whole, `NoBuffer`.
 pub async fn read_head<E: Env>(env: &E, disk: &E::Disk) -> Result<VolumeHead, StoreError> {
     let mut head =
         VolumeHead { info: None, lacks_agreement: false, map: None, manifest: None, copies: Vec::new() };
@@ -157,11 +160,11 @@ async fn read_or_nothing<E: Env>(
     }
 }
 
-/// Writes every copy of superblock, device map and manifest again that differs from the one in force, one after the other, each
-/// flushed. Returns how many were written.
+/// Writes every copy of superblock, device map and manifest again that differs from the one in
+/// effect, one after the other, each flushed. Returns how many were written.
 ///
 /// # Errors
-/// `NoSuperblock` or `NoMap` when no copy verifies; errors of the device.
+/// `NoSuperblock` or `NoMap` when no copy is valid; device errors.
 pub async fn repair_header<E: Env>(
     volumes: &Volumes<E>,
     volume: VolumeId,
@@ -172,7 +175,7 @@ pub async fn repair_header<E: Env>(
     let manifest = info.manifest.zip(head.manifest.as_ref().map(|found| found.encode(volume)));
     let manifest =
         manifest.filter(|(named, bytes)| manifest::hash(info.identity.store_uuid, bytes) == named.hash);
-    // What a killed process wrote last may lie in the drive's cache only, so the volume is flushed first.
+    // The last writes of a killed process may exist only in the drive's cache, so flush first.
     volumes.flush(volume).await?;
     let (bad, _) = bad_copies(volumes, &Header { info, map, manifest }).await?;
     for copy in &bad {
@@ -181,43 +184,45 @@ pub async fn repair_header<E: Env>(
     Ok(bad.len() as u64)
 }
 
-/// A frame of the log as it lies on the volume, or a range in which no frame verifies.
+/// A frame of the log as it is on the volume, or a range in which no frame is valid.
 #[derive(Clone, Debug)]
 pub struct LogEntry {
     /// The number of the log segment.
     pub segment: u32,
-    /// The generation that the segment has in its present use as log.
+    /// The generation of the segment, which distinguishes this use as a log segment from earlier
+    /// ones.
     pub generation: u64,
     /// Byte offset in the volume at which the frame or the range begins.
     pub offset: u64,
-    /// The header of the frame; `None` for a range in which no frame verifies.
+    /// The header of the frame; `None` for a range in which no frame is valid.
     pub frame: Option<FrameHeader>,
-    /// Length of the frame, or of the range without a frame, bytes.
+    /// Length of the frame, or of the range without a frame, in bytes.
     pub bytes: u64,
-    /// The records of the frame; empty for a range in which no frame verifies.
+    /// The records of the frame; empty for a range in which no frame is valid.
     pub records: Vec<RecordEntry>,
 }
 
 /// A record of a log frame, without metadata and bodies.
 #[derive(Clone, Debug)]
 pub struct RecordEntry {
-    /// Whether the record repeats rows that cleaning or emptying moved.
+    /// Whether the record relocates rows for compaction or defragmentation.
     pub is_relocated: bool,
     /// The PG whose rows the record changes.
     pub pg: PgId,
-    /// The number of the record in its PG; 0 when it repeats moved rows.
+    /// The record's sequence number in its PG, or 0 if it relocates rows.
     pub pg_seq: u64,
-    /// The stamp that the record got when it was sequenced; 0 when it repeats moved rows.
+    /// The timestamp assigned when the record was sequenced, or 0 if it relocates rows.
     pub hlc: Hlc,
-    /// Of each change: row key, whether the row is deleted, number of the change, and bytes of the body in the record.
+    /// For each change: the row key, whether it is a deletion, its sequence number, and the body
+    /// bytes in the record.
     pub changes: Vec<(Box<[u8]>, bool, u64, u64)>,
 }
 
-/// Reads the log of a volume, oldest segment first, and calls `each` with each frame and each range without a valid
-/// frame. The space after the last frame of the open segment is left out.
+/// Reads the log of a volume, oldest segment first, and calls `each` with each frame and each range
+/// without a valid frame. The space after the last frame of the open segment is omitted.
 ///
 /// # Errors
-/// Errors of the device when it fails as a whole, `NoBuffer`.
+/// Device errors when it fails as a whole, `NoBuffer`.
 pub async fn each_frame<E: Env>(
     env: &E,
     disk: &E::Disk,
@@ -280,7 +285,8 @@ impl VolumeHead {
         self.lacks_agreement || self.copies.iter().any(|copy| copy.state == CopyState::Corrupt)
     }
 
-    /// The number of copies of this kind (superblock, device map or manifest) that equal the version in force.
+    /// The number of copies of this kind (superblock, device map or manifest) that equal the
+    /// version in effect.
     #[must_use]
     pub fn good(&self, kind: CorruptionKind) -> usize {
         let counts = |copy: &&Copy| copy.kind == kind && copy.state == CopyState::Current;

@@ -1,8 +1,8 @@
-//! Reads the runs of a store that serves reads already. This is the second half of a start.
+//! The second phase of startup: loads the runs while the store already serves reads.
 //!
-//! Invariant: once its runs are loaded, a PG is as if they had been read before the store was opened. Until then its reads
-//! are answered from the same runs and log block by block, each verified. Nothing is written meanwhile, so neither changes.
-//! Runs once, on the core that owns the volume.
+//! Until a PG is loaded, its reads go to the verified run blocks on disk and to the replayed log.
+//! No writes are accepted meanwhile, so neither changes. Afterwards the PG is in the same state as
+//! if it had been loaded before the store was opened. Runs once, on the core that owns the volume.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -26,17 +26,17 @@ use crate::{
 };
 
 impl<E: Env> Store<E> {
-    /// Whether runs of this store are still to be read. Until then reads are served, slower, and nothing is written.
+    /// Whether runs remain to be loaded. Until then, reads are slower and writes are not accepted.
     #[must_use]
     pub fn has_unread(&self) -> bool {
         self.0.pgs.iter().flatten().any(|pg| pg.borrow().unread.is_some())
     }
 
-    /// Reads and verifies the runs that [`crate::LogReplay::defer_runs`] left unread, if any, while reads are served. The
-    /// report has the figures of reading runs, not of the log.
+    /// Loads and verifies the runs that [`crate::LogReplay::defer_runs`] skipped, while reads are
+    /// served. The report covers only the runs, not the log.
     ///
     /// # Errors
-    /// When the medium cannot be read. The store still answers reads as before.
+    /// If the disk cannot be read. The store continues to serve reads.
     pub async fn load(&self) -> Result<ReplayReport, StoreError> {
         let (start_ns, mut report) = (self.0.env.mono_ns(), ReplayReport::default());
         if !self.has_unread() {
@@ -70,8 +70,8 @@ impl<E: Env> Store<E> {
         self.pg(entry.pg).borrow().unread.clone().expect("runs are read once")
     }
 
-    /// Reads the log from its beginning again, because it may have the rows that damaged runs lost. Returns 1 when an
-    /// acknowledged frame of the log cannot be read, else 0.
+    /// Replays the log from its start to recover rows lost from corrupt runs. Returns 1 if an
+    /// acknowledged frame is unreadable, otherwise 0.
     async fn rescue(
         &self,
         manifest: &Manifest,
@@ -97,18 +97,18 @@ impl<E: Env> Store<E> {
             });
         }
         if log.volume.is_corrupt {
-            // It is unknown which rows the lost frame had: they may be of any PG of this core.
+            // The lost frame may have had rows of any PG of this core.
             self.0.pgs.iter().flatten().for_each(|pg| pg.borrow_mut().state = PgState::NeedsRepair);
         }
         Ok(u64::from(log.volume.is_corrupt))
     }
 
-    /// Merges what log and runs say of a PG; from now on the PG's reads are answered from memory. Rows that a call holds stay
+    /// Merges a PG's log and runs, and serves its reads from memory from now on. Held rows stay
     /// held.
     fn install_loaded_pg(&self, entry: &Entry, add_runs: impl FnOnce(&mut PgRows)) {
         let mut pg = self.pg(entry.pg).borrow_mut();
         let unread = pg.unread.take().and_then(Rc::into_inner);
-        let mut log = unread.expect("nobody else keeps it between two steps").log;
+        let mut log = unread.expect("the log is not shared between steps").log;
         add_runs(&mut log);
         self.0.hlc.borrow_mut().observe(log.hlc_high);
         let (next, log_usage, key_usage) = into_pg(log, self.0.own_volumes[0].id, true);

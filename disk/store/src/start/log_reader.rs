@@ -1,7 +1,8 @@
-//! Reading the log of one volume back: its frames in order, to where it ends or a frame is missing.
+//! Replays the log of one volume, frame by frame, up to its end or to a missing frame.
 //!
-//! Invariant: a frame counts only when it verifies and follows the one before. Whether a bad frame is a torn tail or
-//! rot is decided by the frames after it. Used at start-up only, by the core that owns the volume.
+//! Invariant: a frame is applied only if it verifies and chains to its predecessor. The frames
+//! after a bad frame determine whether it is a torn tail or corruption. Used only at startup, by
+//! the core that owns the volume.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ use crate::{
     },
 };
 
-/// What was read from the log of one volume.
+/// The result of replaying the log of one volume.
 pub(crate) struct LogRead {
     pub(crate) volume: VolumeReplay,
     pub(crate) rows: BTreeMap<PgId, PgRows>,
@@ -32,7 +33,8 @@ pub(crate) struct LogRead {
     pub(crate) report: ReplayReport,
 }
 
-/// Reads the log of a volume from the position on; for the PGs in `rescue` also what lies before the position.
+/// Replays the log of a volume from the replay position. For the PGs in `rescue`, also replays the
+/// part before it.
 pub(crate) async fn read_log<E: Env>(
     env: &E,
     disk: &E::Disk,
@@ -46,7 +48,7 @@ pub(crate) async fn read_log<E: Env>(
     Ok(LogRead { volume, rows, rescue, report })
 }
 
-/// What log frames before the position say of a PG whose runs are damaged or lost.
+/// The changes before the replay position, for a PG whose runs are corrupt or lost.
 #[derive(Default)]
 pub(crate) struct FullReplayRows {
     pub(crate) rows: BTreeMap<Box<[u8]>, ReplayedChange>,
@@ -74,7 +76,7 @@ struct LogReader<'a, E: Env> {
     info: &'a VolumeInfo,
     rows: &'a mut BTreeMap<PgId, PgRows>,
     report: &'a mut ReplayReport,
-    /// PGs whose records before the position count too, because their runs are damaged or lost.
+    /// The PGs that are replayed from the start of the log, because their runs are corrupt or lost.
     rescue: BTreeMap<PgId, FullReplayRows>,
 }
 
@@ -155,8 +157,9 @@ impl<E: Env> LogReader<'_, E> {
         let end_bytes = end.map_or(geometry.segment_bytes(), u64::from);
         let mut window = SegmentReader::new(self.env, self.disk, segment_id, end_bytes);
         window.skip_to(from.min(end_bytes));
-        // After a position no frame may be missing. Without a position the log begins with the first frame found,
-        // because older segments may have been cleaned; from there on no frame of the segment may be missing.
+        // No frame may be missing after a replay position. Without one, the log starts at the first
+        // frame found, because older segments may have been compacted. From there on, no frame of
+        // the segment may be missing.
         let follows = self.info.position.is_some() && self.rescue.is_empty();
         let mut chain = follows.then_some(Chain { next_seq: volume.next_seq, prev_hash: volume.prev_hash });
         while let Some(header) = window.frame().await? {
@@ -177,8 +180,8 @@ impl<E: Env> LogReader<'_, E> {
         let next = Chain { next_seq: volume.next_seq, prev_hash: volume.prev_hash };
         let behind = window.frames_after_end(next).await?;
         let proven = find_end(volume.next_seq, behind.iter().map(|(_, header)| *header)) == End::Corrupt;
-        // Without a proof of rot the log ends here, perhaps in a torn tail. But a block that cannot be read may hold anything:
-        // it counts as rot.
+        // Without proof of corruption the log ends here, possibly in a torn tail. An unreadable
+        // block could contain anything, so it is treated as corruption.
         if end.is_none() && !proven && !window.unreadable {
             self.report.torn += u64::from(window.tail_was_written);
             volume.is_torn |= window.tail_was_written;
@@ -188,8 +191,8 @@ impl<E: Env> LogReader<'_, E> {
         Ok(SegmentEnd { bytes: end.map_or(kept_end.max(log_bytes), u64::from), is_corrupt: true })
     }
 
-    /// Reads on after an unreadable part of a log segment: adds the changes of the frames that verify there to the rows
-    /// found so far. Returns the byte offset in the segment at which the last of these frames ends.
+    /// Applies the valid frames that follow an unreadable part of a segment. Returns the offset in
+    /// the segment at which the last of them ends.
     async fn apply_frames_after_gap(
         &mut self,
         segment_id: SegmentId,
@@ -201,7 +204,8 @@ impl<E: Env> LogReader<'_, E> {
         for (at, header) in behind {
             let mut window = SegmentReader::new(self.env, self.disk, segment_id, end_bytes);
             window.skip_to(at);
-            // The frame verified a moment ago; if it no longer does, the medium is dying and more of the log is lost.
+            // The frame was valid a moment ago. If it no longer is, the drive is failing and more
+            // of the log is lost.
             if window.frame().await?.is_some_and(|again| again == header) {
                 self.apply(&window, &header);
                 last_end = at + header.frame_bytes();
@@ -214,15 +218,15 @@ impl<E: Env> LogReader<'_, E> {
         Ok(last_end)
     }
 
-    /// Adds the changes of the log frame that `window` stands at to the rows found so far.
+    /// Applies the changes of the reader's current frame.
     fn apply(&mut self, window: &SegmentReader<'_, E>, header: &FrameHeader) {
         let payload = window.payload(header);
         let segment_id = window.segment_id;
         let payload_at = segment_id.offset() + window.at + FRAME_HEADER_BYTES as u64;
         self.report.frames += 1;
         let is_before = self.info.position.is_some_and(|start| header.seq < start.next_seq);
-        // Records that do not decode are left out. There are none: only a newer release could write one into a frame that
-        // verifies, and volumes of newer releases are refused before, by the format version in the superblock.
+        // Skipping undecodable records is safe: only a newer release could put one into a valid
+        // frame, and the superblock's format version rejects such volumes earlier.
         for record in records(payload).flatten() {
             let rescued = self.rescue.get_mut(&record.pg);
             if is_before && rescued.is_none() {
@@ -251,8 +255,8 @@ impl<E: Env> LogReader<'_, E> {
             let mut uncommitted: Vec<(Box<[u8]>, ReplayedChange)> = Vec::new();
             for change in record.changes() {
                 pg.seq_high = pg.seq_high.max(change.seq);
-                // The stamps of single rows count too: a row that cleaning wrote again keeps its stamp, and the record that it
-                // was first written in may be gone.
+                // Row timestamps matter too. A row rewritten by compaction keeps its timestamp, and
+                // its original record may be gone.
                 pg.hlc_high = pg.hlc_high.max(change.hlc);
                 let location = LogLocation {
                     volume: segment_id.volume,

@@ -1,6 +1,7 @@
-//! How a store comes to be: formatting volumes, reading logs and runs, and rebuilding or inspecting what is damaged.
+//! Startup and offline tools: formatting volumes, replaying logs, loading runs, and rebuilding or
+//! inspecting a corrupt store.
 //!
-//! Invariant: nothing here runs once a store serves writes.
+//! Nothing here runs once a store accepts writes.
 
 pub(crate) mod check;
 pub(crate) mod inspect;

@@ -1,7 +1,8 @@
-//! Making and opening volumes and stores.
+//! Formats volumes and opens stores.
 //!
-//! Invariant: a volume is refused when it belongs to another store, has another number or a newer format, or has no two
-//! superblock copies that agree: nothing is guessed. Used at start-up only, on the core that owns the volume.
+//! Invariant: nothing is guessed. A volume is rejected if it belongs to another store, has the
+//! wrong id or a newer format, or has no two matching superblock copies. Used only at startup, on
+//! the core that owns the volume.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -43,13 +44,13 @@ use crate::{
     },
 };
 
-/// Makes an empty volume out of a disk. What was on the disk is lost. All volumes of a store have segments of the same
-/// size. When the new volume replaces one that was lost, rows on other volumes may name space in it up to
-/// `mapped_bytes`: the new volume is made long enough to have that space, and bodies that are read from there do not
-/// verify.
+/// Formats a disk as an empty volume, destroying its contents. All volumes of a store have the same
+/// segment size. If the volume replaces a lost one, rows on other volumes may reference offsets up
+/// to `mapped_bytes`. It is made at least that long, and reads of those bodies fail their
+/// checksums.
 ///
 /// # Errors
-/// Errors of the device.
+/// Device errors.
 pub async fn format_volume<E: Env>(
     env: &E,
     disk: E::Disk,
@@ -64,7 +65,8 @@ pub async fn format_volume<E: Env>(
         disk.grow(end).await.map_err(StoreError::io("grow", volume))?;
     }
     let volumes = Volumes::<E>::new(env.clone(), vec![(volume, disk)], true);
-    // Both copies of the device map are written: one that an earlier store left on the disk must not be newer than ours.
+    // Write both copies of the device map, so that a leftover copy from an earlier store cannot
+    // win.
     for (seq, slot) in SLOT_OFFSETS.into_iter().enumerate() {
         let segments = vec![Segment::Extents; named as usize];
         let map = DeviceMap { seq: seq as u64, segments, ..DeviceMap::default() };
@@ -77,7 +79,7 @@ pub async fn format_volume<E: Env>(
 /// Reads the superblock, which says which volume of which store this disk is.
 ///
 /// # Errors
-/// `NotAVolume`, `NoSuperblock`, `NewerFormat`, or errors of the device.
+/// `NotAVolume`, `NoSuperblock`, `NewerFormat`, or device errors.
 pub async fn probe_volume<E: Env>(
     env: &E,
     disk: &E::Disk,
@@ -126,8 +128,8 @@ pub(crate) async fn read_map<E: Env>(
     newest.ok_or(StoreError::NoMap { volume })
 }
 
-/// Reads the copy of the device map at byte `slot` of a volume, only as far as its head says that the map goes: for most
-/// volumes 4 KiB instead of 1 MiB.
+/// Reads the device map copy at offset `slot`. Reads only the length given in its header, which is
+/// usually 4 KiB rather than 1 MiB.
 async fn read_slot<E: Env>(
     env: &E,
     disk: &E::Disk,
@@ -135,20 +137,20 @@ async fn read_slot<E: Env>(
     slot: u64,
 ) -> Result<Vec<u8>, StoreError> {
     let page = read_padded(env, disk, volume, slot, BLOCK_BYTES as usize).await?;
-    let claimed = DeviceMap::bytes_claimed(page.first_chunk().expect("a page holds a head"));
+    let claimed = DeviceMap::bytes_claimed(page.first_chunk().expect("a page holds the map header"));
     if claimed <= page.len() {
         return Ok(page);
     }
     read_padded(env, disk, volume, slot, claimed).await
 }
 
-/// Space on one volume that rows name.
+/// Space on one volume that rows reference.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExtentsInUse {
-    /// Extents named by rows that are certainly current.
+    /// Extents referenced by rows that are certainly current.
     pub trusted: Vec<Extent>,
-    /// Space named by rows of PGs that need repair. Such a row may be outdated, and its space given to another row since:
-    /// checksums tell whose bytes are there.
+    /// Extents referenced by rows of PGs that need repair. Such a row may be stale and its space
+    /// reused, so only checksums can tell whose data is there.
     pub suspect: Vec<Extent>,
 }
 
@@ -159,19 +161,21 @@ fn rows_by_pg(config: &StoreConfig, core: CoreId, rows: Vec<PgRows>) -> Vec<Opti
         .collect();
     for part in rows {
         let slot = pgs.get_mut(usize::from(part.pg.0)).and_then(Option::as_mut);
-        slot.unwrap_or_else(|| panic!("PG {} is not of core {}", part.pg.0, core.0)).merge(part);
+        slot.unwrap_or_else(|| panic!("PG {} does not belong to core {}", part.pg.0, core.0)).merge(part);
     }
     pgs
 }
 
 impl<E: Env> Store<E> {
-    /// Opens this core's store: `own_volumes` are the volumes it allocates on, in order of their numbers, as
-    /// replayed; `rows` are the rows of its PGs from all volumes; `rows_are_local` is [`crate::Replayed::rows_are_local`] of all
-    /// cores. Call [`Store::load`] when runs were left unread, [`Store::adopt`] with the extents of every core, then
-    /// [`Store::start`]; until then the store can be read.
+    /// Opens this core's store. `own_volumes` are the replayed volumes that it allocates on, in id
+    /// order. `rows` are the rows of its PGs from all volumes. `rows_are_local` must be true only
+    /// if [`crate::Replayed::rows_are_local`] is true on every core.
+    ///
+    /// The store can be read at once. To accept writes, call [`Store::load`] if runs were deferred,
+    /// then [`Store::adopt`] with the extents of every core, then [`Store::start`].
     ///
     /// # Errors
-    /// Errors of the device; `Corrupt` when runs share space.
+    /// Device errors; `Corrupt` when runs share space.
     ///
     /// # Panics
     /// When `own_volumes` is empty or `rows` has a PG of another core.
@@ -189,8 +193,8 @@ impl<E: Env> Store<E> {
         let mut hlc = HlcClock::default();
         own_volumes.iter().for_each(|replayed| hlc.observe(replayed.info.hlc_high));
         let owned = claim_volumes(&volumes, &own_volumes, config.cores, has_discarded_tail).await?;
-        // The log takes its new segment with the first frame, not here: extents in use are not known before they are adopted,
-        // and a full volume has to open.
+        // The log allocates its segment with the first frame, not here. Used extents are unknown
+        // until they are adopted, and a full volume must still open.
         let log = Log::new(own_volumes[0].log_end());
         let (mut log_usage, mut key_usage, pg_bytes) =
             (LogUsage::default(), KeyUsage::default(), Rc::<Cell<u64>>::default());
@@ -242,8 +246,8 @@ impl<E: Env> Store<E> {
         })))
     }
 
-    /// The extents that rows of this core's PGs name, by volume: to be adopted by the cores that own the volumes. Checks also
-    /// ask for these extents later, of a store that takes no writes.
+    /// The extents that this core's rows reference, by volume. At startup, the cores that own the
+    /// volumes adopt them. Consistency checks also call this on a store that accepts no writes.
     ///
     /// # Errors
     /// When rows have to be read from runs, and this fails.
@@ -276,11 +280,11 @@ impl<E: Env> Store<E> {
         Ok(extents)
     }
 
-    /// Takes extents that rows name out of the free space of a volume of this core.
+    /// Marks the extents that rows reference as allocated on a volume of this core.
     ///
     /// # Errors
-    /// `Corrupt` when two rows name the same extent, or when an extent lies in a segment that the map does not have for
-    /// extents.
+    /// `Corrupt` when two rows reference the same extent, or when an extent is in a segment that
+    /// the map does not have for extents.
     pub fn adopt(&self, volume: VolumeId, extents: &ExtentsInUse) -> Result<(), StoreError> {
         let Some(volume) = self.0.own_volumes.iter().find(|own_volumes| own_volumes.id == volume) else {
             return Err(StoreError::NotAVolume { volume });
@@ -292,12 +296,12 @@ impl<E: Env> Store<E> {
     /// Starts the log: from here on writes are accepted.
     ///
     /// # Errors
-    /// `NoBuffer` when the memory budget has no room for the log's buffer.
+    /// `NoBuffer` when the memory budget has no space for the log's buffer.
     ///
     /// # Panics
     /// When runs are still unread: it is not known yet which space is free.
     pub fn start(&self) -> Result<(), StoreError> {
-        assert!(!self.has_unread(), "space is known when all runs were read");
+        assert!(!self.has_unread(), "all runs must be loaded before writes start");
         self.0.is_started.set(true);
         if self.0.absent.is_some() {
             return Ok(());
@@ -331,11 +335,12 @@ async fn claim_volumes<E: Env>(
         if nth == 0 && has_discarded_tail {
             info.discarded_tail = info.discarded_tail.joined_by(cores);
         }
-        // Of a core's volumes only the first one carries a log from now on.
+        // From now on, only the first of a core's volumes has an active log.
         info.writers = if nth == 0 { info.writers.joined_by(cores) } else { info.writers };
         let volume = Volume::new(volumes.clone(), info, replayed.map.clone(), replayed.map_slot);
         volume.needs_full_replay.set(replayed.needs_full_replay);
-        // An orderly shutdown leaves no write half done; the first two copies of a new volume differ.
+        // A clean shutdown leaves no torn writes. The two map copies of a newly formatted volume
+        // differ, though.
         if replayed.info.clean && replayed.map.seq > 1 {
             volume.mark_maps_intact();
         }
@@ -351,7 +356,7 @@ async fn claim_volumes<E: Env>(
     Ok(owned)
 }
 
-/// Takes the space of runs and manifest out of a volume's free space, before any row can claim it.
+/// Marks the space of the runs and the manifest as allocated, before any row can claim it.
 fn adopt_runs<E: Env>(volume: &Volume<E>, replayed: &VolumeReplay) -> Result<(), StoreError> {
     let Some(manifest) = &replayed.manifest else { return Ok(()) };
     let named = replayed.info.manifest.map(|named| named.extents(volume.id)).unwrap_or_default();
@@ -373,8 +378,9 @@ async fn load_all<E: Env>(
     Ok(())
 }
 
-/// Makes a PG of the rows of its runs and, over them, the changes of the log. `location`: the volume of this core's runs. Also
-/// returns how many bytes the PG's rows take in each log segment, and how many there are by their keys.
+/// Builds a PG from the rows of its runs with the log's changes applied on top. `location` is the
+/// volume that holds this core's runs. Also returns the PG's usage by log segment and by key
+/// prefix.
 pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) -> (Pg, LogUsage, KeyUsage) {
     if rows.base.as_ref().is_some_and(|base| base.is_unread) {
         return (unread_pg(rows), LogUsage::default(), KeyUsage::default());
@@ -396,7 +402,7 @@ pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) ->
         ..
     } = base;
     let mut changed = has_runs.then(Changed::default);
-    assert!(!is_paged || (has_runs && rows_are_local), "rows stay in runs of this core's own only");
+    assert!(!is_paged || (has_runs && rows_are_local), "only a PG with local runs can be paged");
     for key in outdated {
         rows.remove(&key);
     }
@@ -406,8 +412,8 @@ pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) ->
     for (key, slot) in rows {
         let number = apply((&mut index, &mut tombstones, &mut counts), &key, slot);
         if let Some(changed) = &mut changed {
-            // What the log changed is in no run yet, so the next checkpoint writes it. A tombstone that it writes needs
-            // the number and stamp of the key's newest change.
+            // Changes from the log are not yet in a run, so the next checkpoint must write them. A
+            // tombstone needs the sequence number and timestamp of the key's newest change.
             changed.insert(&key, number);
         }
     }
@@ -441,7 +447,7 @@ pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) ->
 
 /// A PG that is read from its runs and the log until [`Store::load`] has read the runs.
 fn unread_pg(mut log: PgRows) -> Pg {
-    let Some(base) = log.base.take() else { unreachable!("only a base is unread") };
+    let Some(base) = log.base.take() else { unreachable!("only a PG with a checkpoint can be unloaded") };
     Pg {
         rows: 0,
         index: MemoryIndex::default(),
@@ -469,7 +475,8 @@ fn unread_pg(mut log: PgRows) -> Pg {
     }
 }
 
-/// Applies a change read from a log, unless the PG has a newer one of the key. Returns number and stamp of the newer change.
+/// Applies a change read from a log, unless the PG has a newer one of the key. Returns sequence
+/// number and timestamp of the newer change.
 fn apply(
     (index, tombstones, counts): (&mut MemoryIndex, &mut Changed, &mut Counts),
     key: &[u8],

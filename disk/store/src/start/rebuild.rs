@@ -1,8 +1,10 @@
-//! The index put together from whatever is left: runs where they verify, the whole log where they do not.
+//! Rebuilds the index offline: from runs where they are valid, and from the entire log where they
+//! are not.
 //!
-//! Invariant: a PG whose checkpoint verifies is taken as it is: the log before its position may have rows that were
-//! deleted since. Every row that counts lies in some log, because cleaning moves it before a segment is freed; so
-//! the whole log makes a PG complete unless a frame of it is lost. Nothing is written. Runs on any one core, offline.
+//! Every live row has a record in some log, because compaction rewrites it before freeing a
+//! segment. The entire log therefore yields a complete PG unless a frame is lost. A PG with a valid
+//! checkpoint is used as it is, because the log before its replay position may contain rows that
+//! were deleted later. Nothing is written. Runs on any single core.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,24 +28,24 @@ use crate::{
     store::Store,
 };
 
-/// What a rebuild did with each PG.
+/// The outcome of a rebuild for each PG.
 #[derive(Clone, Debug, Default)]
 pub struct RebuildReport {
     /// PGs whose checkpoint verifies: they are taken as they are.
     pub kept: Vec<PgId>,
     /// PGs that were rebuilt from the log, with every row.
     pub rebuilt: Vec<PgId>,
-    /// PGs that were rebuilt from the log and what verifies of their runs: frames of the log are lost, and rows may be missing.
-    /// These PGs stay read-only.
+    /// PGs rebuilt from the log and the valid parts of their runs. Log frames were lost, so rows
+    /// may be missing, and these PGs stay read-only.
     pub incomplete: Vec<PgId>,
-    /// Rebuilt PGs with rows in the logs of several volumes: the number of cores changed since the PGs were made, so
-    /// objects may be back whose deletion was cleaned away.
+    /// Rebuilt PGs that have rows in the logs of several volumes, because the number of cores has
+    /// changed. Deleted objects may reappear if their deletion was compacted away.
     pub may_have_deleted: Vec<PgId>,
     /// The number of rows in all rebuilt PGs.
     pub rows: u64,
 }
 
-/// Puts the index of a whole store together. When `trust_runs` is false, no checkpoint is used.
+/// Rebuilds the index of an entire store. If `trust_runs` is false, all checkpoints are ignored.
 ///
 /// # Errors
 /// The errors of [`replay`].
@@ -65,8 +67,8 @@ pub async fn rebuild<E: Env>(
         let log = at.map(|at| whole.pgs.swap_remove(at));
         rebuild_pg(pg, log, &mut report);
     }
-    // The PGs left in `whole` may be added too: they are found only in the part of the log before the positions, which replay
-    // leaves out.
+    // The PGs left in `whole` can be added too. They occur only before the replay positions, in the
+    // part of the log that normal replay skips.
     let known: BTreeSet<PgId> = found.pgs.iter().map(|pg| pg.pg).collect();
     for log in whole.pgs.into_iter().filter(|log| !known.contains(&log.pg)) {
         let is_lost = found.volumes.iter().any(|volume| volume.manifest.is_none());
@@ -91,7 +93,7 @@ fn rebuild_pg(pg: &mut PgRows, log: Option<PgRows>, report: &mut RebuildReport) 
         pg.hlc_high = pg.hlc_high.max(log.hlc_high);
         pg.rows = log.rows;
     }
-    // A PG without a row is complete when no change number says that it ever had a row.
+    // A PG without rows is complete if it has never used a sequence number.
     let is_complete = is_intact || (pg.rows.is_empty() && pg.seq_high == 0);
     if !is_complete {
         pg.add_older(before.rows);
@@ -126,8 +128,8 @@ fn finish(pg: &mut PgRows, is_complete: bool, report: &mut RebuildReport) {
 }
 
 impl<E: Env> Store<E> {
-    /// Makes a PG that needs repair writable again, with the rows that are left: lost ones stay lost. The next checkpoint
-    /// writes all of the PG anew, which makes this permanent.
+    /// Accepts the data loss of a PG that needs repair, and makes it writable again with its
+    /// remaining rows. The next checkpoint rewrites the whole PG, which makes this permanent.
     pub fn accept_loss(&self, pg: PgId) {
         let mut state = self.pg(pg).borrow_mut();
         state.state = PgState::Active;

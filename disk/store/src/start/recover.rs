@@ -1,7 +1,7 @@
-//! Reading a checkpoint back: the manifest of a volume and the runs it names.
+//! Loads a checkpoint: the manifest of a volume and its runs.
 //!
-//! Invariant: every block is verified before a row of it counts, and what does not verify is reported, never left out
-//! in silence. Used at start-up only, by the core that owns the volume.
+//! Invariant: every block is verified before its rows are used, and corruption is always reported.
+//! Used only at startup, by the core that owns the volume.
 
 use std::collections::VecDeque;
 
@@ -35,7 +35,7 @@ const INDEXES_IN_FLIGHT: usize = 4;
 pub struct IndexBudget {
     /// The number of data cores of the node.
     pub cores: u16,
-    /// Memory that this core's rows may take, bytes; rows beyond it stay in runs.
+    /// The memory limit for this core's rows, in bytes. PGs beyond it are paged.
     pub index_bytes_max: u64,
 }
 
@@ -56,13 +56,13 @@ impl<'a, E: Env> CheckpointReader<'a, E> {
         Self { medium, info, budget }
     }
 
-    /// What remains of the memory budget after the rows that were read so far.
+    /// The memory budget that remains after the rows loaded so far.
     pub(crate) fn budget(&self) -> IndexBudget {
         self.budget
     }
 
-    /// Reads the runs that an entry of the manifest names. Rows of a PG beyond the memory budget are counted, not kept; `log`
-    /// has the changes of this PG that were read from the log.
+    /// Reads the runs that an entry of the manifest references. Rows of a PG beyond the memory
+    /// budget are counted, not kept; `log` has the changes of this PG that were read from the log.
     pub(crate) async fn read(
         &mut self,
         entry: &Entry,
@@ -79,7 +79,7 @@ impl<'a, E: Env> CheckpointReader<'a, E> {
         let uuid = self.info.identity.store_uuid;
         let mut base = base_of(self.medium, uuid, entry, volume, pages.then_some(log)).await?;
         if base.is_corrupt && base.is_paged {
-            // Of a damaged PG only the rows that still verify are left: they stay in memory.
+            // A corrupt PG cannot be paged, so its valid rows stay in memory.
             base = base_of(self.medium, uuid, entry, volume, None).await?;
         }
         let kept = base.index.bytes() + base.views.iter().map(RunView::bytes).sum::<u64>();
@@ -89,7 +89,8 @@ impl<'a, E: Env> CheckpointReader<'a, E> {
     }
 }
 
-/// The indexes of all runs of a volume, by PG, without rows; `None` when one of them does not verify.
+/// The indexes of all runs of a volume, by PG, without rows; `None` when one of them fails
+/// verification.
 pub(crate) async fn read_views<E: Env>(
     medium: Medium<'_, E>,
     info: &VolumeInfo,
@@ -116,15 +117,17 @@ pub(crate) async fn read_views<E: Env>(
     Ok(Some(bases))
 }
 
-/// This many rows are merged in one step of a start: a step takes about a millisecond, for which reads served meanwhile
-/// may wait.
+/// The number of rows merged per step while loading. A step takes about a millisecond, which
+/// concurrent reads may have to wait.
 const ROWS_PER_STEP: usize = 2048;
 
-/// Reads the runs of one PG, which an entry of the manifest names. `paged` is given when the rows are to stay in the
-/// runs, and has the changes that the log has of this PG: rows are then only counted, without those that the log
-/// changed. The log may also have changes that are older than the runs: after the number of cores changed twice, the
-/// log's position stays, while the runs take in what another core's log said. The keys of such changes are
-/// [`CheckpointRows::outdated`], because no newer row is in memory that would win over them.
+/// Loads the runs of one manifest entry.
+///
+/// If the PG is to stay paged, `paged` holds its changes from the log. Rows are then only counted,
+/// except those that the log changed. The log may also hold changes older than the runs: after two
+/// changes of the core count, the replay position stays put while the runs absorb another core's
+/// log. Such keys are reported as [`CheckpointRows::outdated`], because no newer row in memory
+/// would override them.
 async fn base_of<E: Env>(
     medium: Medium<'_, E>,
     uuid: u128,
@@ -167,15 +170,15 @@ impl Counts {
         self.extents.append(&mut extents_of(row));
     }
 
-    /// Takes a row that was replaced or deleted off the counts of its PG.
+    /// Subtracts a replaced or deleted row from the counts of its PG.
     pub(crate) fn drop_row(&mut self, key: &[u8], row: &RowView<'_>) {
         self.key_usage.remove(key, row.body_bytes());
         self.log_usage.remove(&row.location);
         self.gone.append(&mut extents_of(row));
     }
 
-    /// The extents that the rows of the PG name, without those of replaced rows. An extent of a replaced row is taken off once
-    /// only: a row that was written again names the same extent again.
+    /// The extents that the PG's current rows reference. An extent of a replaced row is subtracted
+    /// only once, because a rewritten row may reference it again.
     pub(crate) fn into_extents(self) -> Vec<Extent> {
         let (mut extents, mut gone) = (self.extents, self.gone);
         if gone.is_empty() {
@@ -185,7 +188,7 @@ impl Counts {
         gone.sort_unstable();
         let mut gone = gone.into_iter().peekable();
         extents.retain(|extent| gone.next_if_eq(extent).is_none());
-        assert!(gone.next().is_none(), "what is gone was there");
+        assert!(gone.next().is_none(), "every removed extent was counted");
         extents
     }
 }
@@ -198,7 +201,7 @@ pub(crate) fn extents_of(row: &RowView<'_>) -> Vec<Extent> {
     }
 }
 
-/// Brings the rows of a paged PG into memory after all, because logs of other cores may have changes of these rows.
+/// Loads all rows of a paged PG, because the logs of other cores may contain changes to them.
 pub(crate) async fn load_whole<E: Env>(
     medium: Medium<'_, E>,
     uuid: u128,
@@ -218,8 +221,8 @@ pub(crate) async fn load_whole<E: Env>(
     Ok(())
 }
 
-/// The manifest that the superblock names: the first copy that verifies. Both copies are read, so that a bad one is reported
-/// while the other still makes up for it. `None` when no copy verifies, or when there is no manifest.
+/// Returns the first valid copy of the current manifest, or `None` if there is none. Both copies
+/// are read, so that a corrupt one is reported while the other is still good.
 pub(crate) async fn read_manifest<E: Env>(
     env: &E,
     disk: &E::Disk,

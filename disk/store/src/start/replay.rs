@@ -1,8 +1,9 @@
-//! Reading this core's volumes back into rows: the runs of the last checkpoint, then the log after its position.
+//! Recovers rows from this core's volumes: the runs of the last checkpoint, then the log after the
+//! replay position.
 //!
-//! Invariant: of two changes of a row the higher number wins, so the order in which logs and segments are
-//! read does not matter, and reading twice changes nothing. All cores replay at the same time, each its
-//! own volumes; the result is `Send`, because PGs may have moved to other cores.
+//! Invariant: of two changes to a row, the higher sequence number wins. Replay is therefore
+//! idempotent, and the order of logs and segments does not matter. All cores replay their own
+//! volumes in parallel. The result is `Send`, because PGs may now belong to other cores.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +25,11 @@ use crate::{
     },
 };
 
-/// Reads the runs of `volumes`, which belong to store `store_uuid`, and replays their logs. All rows are in memory
-/// afterwards.
+/// Reads the runs of `volumes`, which belong to store `store_uuid`, and replays their logs. All
+/// rows are in memory afterwards.
 ///
 /// # Errors
-/// When a volume belongs to another store or has another number, is damaged, or cannot be read.
+/// When a volume belongs to another store or has another number, is corrupt, or cannot be read.
 pub async fn replay<E: Env>(
     env: &E,
     store_uuid: u128,
@@ -37,11 +38,11 @@ pub async fn replay<E: Env>(
     replay_from(env, store_uuid, volumes, IndexBudget::UNLIMITED, true).await
 }
 
-/// Does the same as [`replay`], but keeps no more rows in memory than the budget allows. Every block is still read and
-/// verified.
+/// Does the same as [`replay`], but keeps no more rows in memory than the budget allows. Every
+/// block is still read and verified.
 ///
 /// # Errors
-/// When a volume belongs to another store or has another number, is damaged, or cannot be read.
+/// When a volume belongs to another store or has another number, is corrupt, or cannot be read.
 pub async fn replay_within<E: Env>(
     env: &E,
     store_uuid: u128,
@@ -51,9 +52,9 @@ pub async fn replay_within<E: Env>(
     replay_from(env, store_uuid, volumes, budget, true).await
 }
 
-/// Does the same as [`replay`], but as if no checkpoint had ever been written: it reads all of the log, from its first
-/// segment. Every row that counts lies in the log, because cleaning moves it before a segment is freed; but of a PG
-/// that changed its core, rows may come back whose deletion was cleaned away from another log.
+/// Like [`replay`], but ignores checkpoints and reads the log from its first segment. The log
+/// contains every live row, because compaction rewrites it before freeing a segment. However, if a
+/// PG has changed cores, rows may reappear whose deletion was compacted out of another log.
 ///
 /// # Errors
 /// The errors of [`replay`].
@@ -75,7 +76,7 @@ async fn replay_from<E: Env>(
     read_logs(env, store_uuid, volumes, from_checkpoints).await?.read_runs(env, budget).await
 }
 
-/// What manifests and logs of this core's volumes say, before any run is read.
+/// The manifests and replayed logs of this core's volumes, before any run is loaded.
 pub struct LogReplay<E: Env> {
     logs: Vec<(E::Disk, LogRead)>,
     report: ReplayReport,
@@ -94,8 +95,8 @@ pub async fn replay_logs<E: Env>(
 ) -> Result<LogReplay<E>, StoreError> {
     let replay = read_logs(env, store_uuid, volumes, true).await?;
     for (disk, log) in &replay.logs {
-        // A volume that is too short is refused: its missing end would read as zeros, and a log that lost its last frames looks
-        // like one that ends there.
+        // Reject a truncated volume. Its missing end would read as zeros, and a log that lost its
+        // last frames looks like one that simply ends there.
         let (bytes, expected) = (disk.len_bytes(), log.volume.mapped_bytes());
         if bytes < expected {
             return Err(StoreError::VolumeTruncated { volume: log.volume.volume(), bytes, expected });
@@ -140,11 +141,12 @@ impl<E: Env> LogReplay<E> {
         all_rows_are_local(self.logs.iter().map(|(_, log)| &log.volume), cores)
     }
 
-    /// Reads the indexes of all runs. Returns whether reads can be served with these indexes before the runs are read: when no
-    /// damage is known so far, and every row is on this core's own volume.
+    /// Reads the indexes of all runs. Returns whether reads can be served before the runs are
+    /// loaded. That requires that no corruption is known and that all rows are on this core's own
+    /// volume.
     ///
     /// # Errors
-    /// When the medium cannot be read.
+    /// When the disk cannot be read.
     pub async fn open_runs(&mut self, env: &E, cores: u16) -> Result<bool, StoreError> {
         let is_healthy = |log: &LogRead| !log.volume.is_corrupt && log.volume.lost() == Writers::None;
         if !self.rows_are_local(cores) || !self.logs.iter().all(|(_, log)| is_healthy(log)) {
@@ -184,7 +186,7 @@ impl<E: Env> LogReplay<E> {
     /// Reads and verifies all runs, with no more rows in memory than the budget allows.
     ///
     /// # Errors
-    /// When the medium cannot be read.
+    /// When the disk cannot be read.
     pub async fn read_runs(self, env: &E, mut budget: IndexBudget) -> Result<Replayed, StoreError> {
         let start_ns = env.mono_ns();
         let (mut rows, mut replayed) =
@@ -203,7 +205,7 @@ impl<E: Env> LogReplay<E> {
                 budget = reader.budget();
             }
             if bases.iter().any(|base| base.is_corrupt) {
-                // The whole log is read again: it may have the rows that the damaged runs lost.
+                // The whole log is read again: it may have the rows that the corrupt runs lost.
                 let has_content = log.volume.has_content;
                 log = read_log(env, &disk, &info, rescued(&info, manifest.as_ref(), &bases)).await?;
                 log.volume.has_content |= has_content;
@@ -230,9 +232,9 @@ fn add_parts(rows: &mut BTreeMap<PgId, PgRows>, parts: impl Iterator<Item = PgRo
     }
 }
 
-/// Marks PGs as suspect after a frame or manifest of `volume` was lost. What the frame or manifest said is unknown, so
-/// all PGs are marked that may have had records or runs on the volume, whichever core owns them now. The PGs
-/// of a discarded log tail get a mark of their own.
+/// Marks PGs as suspect after a frame or manifest of `volume` was lost. Its contents are unknown,
+/// so this marks every PG that may have had records or runs on the volume, whichever core owns it
+/// now. PGs affected by a discarded log tail get a separate flag.
 fn mark_suspects(rows: &mut BTreeMap<PgId, PgRows>, volume: &VolumeReplay) {
     let (info, id, lost) = (volume.info, volume.volume(), volume.lost());
     let is_suspect = |pg: &PgId| {
@@ -247,7 +249,8 @@ fn mark_suspects(rows: &mut BTreeMap<PgId, PgRows>, volume: &VolumeReplay) {
     }
 }
 
-/// PGs whose rows are looked for in the whole log of a volume, because their runs are damaged or lost.
+/// The PGs that must be replayed from the start of a volume's log, because their runs are corrupt
+/// or lost.
 pub(crate) fn rescued(
     info: &VolumeInfo,
     manifest: Option<&Manifest>,
@@ -255,7 +258,7 @@ pub(crate) fn rescued(
 ) -> BTreeMap<PgId, FullReplayRows> {
     let corrupt = bases.iter().filter(|base| base.is_corrupt).map(|base| base.pg);
     let writers = info.lost_with(info.manifest.is_some() && manifest.is_none());
-    // A manifest that was written after the loss tells what became of the PGs that it names.
+    // A manifest written after the loss is authoritative for the PGs that it lists.
     let lost = (0..info.identity.pg_count).map(PgId).filter(|pg| {
         writers.may_have_written(*pg, info.identity.volume)
             && manifest.is_none_or(|manifest| manifest.entry(*pg).is_none())
@@ -263,13 +266,13 @@ pub(crate) fn rescued(
     corrupt.chain(lost).map(|pg| (pg, FullReplayRows::default())).collect()
 }
 
-/// What the runs of a PG say, in the form in which replay merges it with the logs.
+/// Converts a PG's checkpoint into the form that replay merges with the logs.
 pub(crate) fn part_of(base: CheckpointRows, hlc_high: Hlc) -> PgRows {
     let (version_high, seq_high) = (base.version, base.pg_seq);
     PgRows::of_base(base, version_high, seq_high, hlc_high)
 }
 
-/// What the runs of a volume say, put right by what was found in the log of the volume.
+/// The checkpoints of a volume's PGs, repaired where possible from a full replay of its log.
 pub(crate) fn bases_of(
     bases: Vec<CheckpointRows>,
     hlc_high: Hlc,
@@ -280,7 +283,8 @@ pub(crate) fn bases_of(
     for mut base in bases {
         if let Some(FullReplayRows { rows, number }) = rescue.remove(&base.pg) {
             if number >= base.pg_seq && !base.needs_repair {
-                // The log has every record of the PG: its runs are not needed, and are written anew.
+                // The log has every record of the PG: its runs are not needed, and are written
+                // again.
                 base = CheckpointRows {
                     is_corrupt: false,
                     is_replaced: true,
@@ -291,7 +295,8 @@ pub(crate) fn bases_of(
         }
         parts.push(part_of(base, hlc_high));
     }
-    // A PG of a lost manifest gets what the log has of it, as version 0: an entry for the PG in another manifest wins.
+    // A PG from a lost manifest is built from the log with version 0, so that its entry in any
+    // other manifest wins.
     for (pg, FullReplayRows { rows, .. }) in rescue {
         let base = CheckpointRows { is_replaced: true, rescued: rows, ..CheckpointRows::new(pg, 0, volume) };
         parts.push(part_of(base, hlc_high));

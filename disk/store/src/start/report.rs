@@ -1,6 +1,6 @@
-//! What a replay found on the volumes of a core, and its figures.
+//! The results and statistics of replaying the volumes of a core.
 //!
-//! Invariant: everything here is `Send`, because PGs may have moved to other cores.
+//! Everything here is `Send`, because PGs may now belong to other cores.
 
 use stria_base::VolumeId;
 
@@ -14,7 +14,7 @@ use crate::{
     store::checkpoints::{Checkpointed, HeldManifest},
 };
 
-/// What replay found on one volume.
+/// The result of replaying one volume.
 #[derive(Debug)]
 pub struct VolumeReplay {
     pub(crate) info: VolumeInfo,
@@ -37,16 +37,17 @@ pub struct VolumeReplay {
     pub(crate) has_content: bool,
     /// Bytes of the volume's log that were replayed.
     pub(crate) replayed_bytes: u64,
-    /// Whether rows of lost runs come from the volume's log: a start reads all of this log until a manifest names new
-    /// runs.
+    /// Whether rows of lost runs exist only in the log. Startup then replays the entire log until a
+    /// checkpoint has written new runs.
     pub(crate) needs_full_replay: bool,
     /// Whether the volume could not be read at all: nothing is known of what it holds.
     pub(crate) is_absent: bool,
 }
 
 impl VolumeReplay {
-    /// What stands for a volume whose drive is missing. Only for a store whose rows are home: the volume then has rows of this
-    /// core's PGs and of no others, and these PGs answer [`crate::StoreError::VolumeMissing`].
+    /// A placeholder for a volume whose drive is missing. It is valid only if all rows are local,
+    /// so that the volume holds exactly this core's PGs. Those PGs then fail with
+    /// [`crate::StoreError::VolumeMissing`].
     #[must_use]
     pub fn absent(identity: VolumeIdentity) -> Self {
         Self {
@@ -67,7 +68,7 @@ impl VolumeReplay {
         }
     }
 
-    /// The number of the volume.
+    /// The id of the volume.
     #[must_use]
     pub fn volume(&self) -> VolumeId {
         self.info.identity.volume
@@ -84,13 +85,12 @@ impl VolumeReplay {
         self.info.discarded_tail.union(if self.is_torn { self.info.writers } else { Writers::None })
     }
 
-    /// Bytes the volume has at least, by its device map.
+    /// The minimum length of the volume according to its device map, in bytes.
     pub(crate) fn mapped_bytes(&self) -> u64 {
         self.info.geometry.offset(self.map.segments.len() as u32)
     }
 
-    /// The segment in which the log of the volume ended, so that the log can go on there; `None` when a part of the log was
-    /// lost.
+    /// The segment in which the log can resume, or `None` if part of the log was lost.
     pub(crate) fn resume_at(&self) -> Option<OpenSegment> {
         let (segment, generation, sealed) = self.map.log_segments().pop()?;
         let open = self.open_ends.iter().find(|(open, _)| *open == segment).map(|(_, end)| *end);
@@ -110,7 +110,7 @@ impl VolumeReplay {
         }
     }
 
-    /// How far checkpoints had come on the volume.
+    /// The checkpoint state of the volume at startup.
     pub(crate) fn checkpointed(&self) -> Checkpointed {
         Checkpointed {
             held: HeldManifest {
@@ -123,14 +123,14 @@ impl VolumeReplay {
         }
     }
 
-    /// How many data cores the node had when it wrote those manifests of this volume that are lost: this tells which
-    /// PGs they may have named.
+    /// The number of data cores at the time when the lost manifests of this volume were written. It
+    /// determines which PGs they may have listed.
     pub(crate) fn lost(&self) -> Writers {
         self.info.lost_with(self.info.manifest.is_some() && self.manifest.is_none())
     }
 }
 
-/// Figures of a replay.
+/// Statistics of a replay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplayReport {
     /// Log frames read.
@@ -139,24 +139,25 @@ pub struct ReplayReport {
     pub records: u64,
     /// Bytes of log read.
     pub bytes: u64,
-    /// How long the replay took, nanoseconds.
+    /// How long the replay took, in nanoseconds.
     pub ns: u64,
-    /// The number of logs that ended in a torn tail, which was left out.
+    /// The number of logs that ended in a torn tail, which was omitted.
     pub torn: u64,
     /// The number of logs in which an acknowledged frame cannot be read.
     pub corrupt_logs: u64,
-    /// The number of volumes that were shut down in order.
+    /// The number of volumes that were shut down cleanly.
     pub clean: u64,
     /// Rows read from runs, tombstones included.
     pub run_rows: u64,
     /// Bytes of runs read.
     pub run_bytes: u64,
-    /// The number of PGs whose runs do not verify, plus the number of manifest copies that do not verify.
+    /// The number of PGs whose runs fail verification, plus the number of manifest copies that fail
+    /// verification.
     pub corrupt_checkpoints: u64,
 }
 
 impl ReplayReport {
-    /// Adds the figures of reading runs, which was done after the logs were read.
+    /// Adds the statistics of reading runs, which was done after the logs were read.
     pub fn add_runs(&mut self, runs: &Self) {
         self.run_rows += runs.run_rows;
         self.run_bytes += runs.run_bytes;
@@ -165,7 +166,7 @@ impl ReplayReport {
         self.ns += runs.ns;
     }
 
-    /// Adds the figures of reading one log.
+    /// Adds the statistics of reading one log.
     pub(crate) fn add_log(&mut self, log: &Self) {
         self.frames += log.frames;
         self.records += log.records;
@@ -175,14 +176,14 @@ impl ReplayReport {
     }
 }
 
-/// What replay found on this core's volumes.
+/// The result of replaying this core's volumes.
 #[derive(Debug, Default)]
 pub struct Replayed {
     /// The volumes that were replayed, in the order given.
     pub volumes: Vec<VolumeReplay>,
     /// The rows found on the volumes, by PG; the PGs may belong to any core.
     pub pgs: Vec<PgRows>,
-    /// Figures of the replay.
+    /// Statistics of the replay.
     pub report: ReplayReport,
 }
 

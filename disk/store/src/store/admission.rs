@@ -1,7 +1,8 @@
-//! Which writes are accepted while space runs short.
+//! Admission control: which writes are accepted as space runs short.
 //!
-//! Invariant: every accepted write leaves room for cleaning, checkpoints and deletions, in this order; refusing new data is
-//! what keeps a full volume from becoming one that cannot be emptied. Runs on the owner core.
+//! Invariant: every accepted write leaves space for compaction, checkpoints and deletions, in that
+//! order of priority. Rejecting new data early ensures that space can still be freed on a full
+//! volume. Runs on the owner core.
 
 use std::io::ErrorKind;
 
@@ -21,21 +22,22 @@ use crate::{
     store::Store,
 };
 
-/// New data must leave this many segments free: for the log, so that deletions and cleaning find room; for checkpoints,
-/// without which cleaning frees nothing; and one for rows whose bodies lie in space that was used before.
+/// The number of segments that new data must leave free. They are for the log, so that deletions
+/// and compaction can proceed; for checkpoints, without which compaction frees nothing; and one for
+/// the rows of bodies that reuse freed space.
 const RESERVED_SEGMENTS: u64 = 4;
-/// Of a large volume new data must also leave one in this many segments free. Before deletions fill these, they must
-/// free more of some log segment than cleaning it wastes, even if the deleted objects are small and lie all over the
-/// log.
+/// On a large volume, new data must also leave one in this many segments free. By the time
+/// deletions have filled this reserve, they must have made some log segment worth compacting, even
+/// if the deleted objects are small and spread over the whole log.
 const RESERVED_SHARE: u64 = 128;
-/// For this many bytes of runs one byte is kept free as well, so that some of the runs can be written anew.
+/// One further byte is reserved per this many bytes of runs, so that some runs can be rewritten.
 const RESERVED_RUNS_SHARE: u64 = 8;
 
 const _: () = assert!(RESERVED_LOG_SEGMENTS < RESERVED_SEGMENTS);
 
 impl<E: Env> Volume<E> {
-    /// Whether new data must be refused so that deletions and cleaning still find room. Free pieces of
-    /// extent segments do not count: the log takes whole segments only.
+    /// Whether new data must be refused so that deletions and compaction still find space. Free
+    /// pieces of extent segments do not count: the log takes whole segments only.
     pub(crate) fn is_low(&self) -> bool {
         let reserved = self.reserved_segments();
         self.segments_for_log(reserved + 1) <= reserved
@@ -46,13 +48,13 @@ impl<E: Env> Volume<E> {
         RESERVED_SEGMENTS + self.total_bytes() / self.geometry.segment_bytes() / RESERVED_SHARE + of_runs
     }
 
-    /// How many segments are missing from those that new data must leave free.
+    /// The number of segments by which the free space falls short of the reserve.
     pub(crate) fn missing_segments(&self) -> u64 {
         let reserved = self.reserved_segments();
         reserved.saturating_sub(self.segments_for_log(reserved))
     }
 
-    /// The error of a write that finds no room on this volume.
+    /// The error of a write that finds no space on this volume.
     pub(crate) fn full(&self) -> StoreError {
         StoreError::Full { volume: self.id }
     }
@@ -64,11 +66,12 @@ impl<E: Env> Volume<E> {
         free_bytes.saturating_sub(RESERVED_LOG_SEGMENTS * segment_bytes)
     }
 
-    /// Reserves storage in the file system until `segments` segments can be taken in any case: space that is free in the file
-    /// system now may be filled by another program within a second.
+    /// Preallocates file system space until `segments` free segments are guaranteed. Unreserved
+    /// free space could be taken by another program at any moment.
     ///
     /// # Errors
-    /// `Full` when the file system has no room for all these segments; those that it has room for are held.
+    /// `Full` if the file system cannot provide all of them. Those that it could provide stay
+    /// allocated.
     pub(crate) async fn preallocate(&self, segments: u64) -> Result<(), StoreError> {
         let whole = self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes());
         let missing = segments.saturating_sub(self.free_count() + whole);
@@ -85,7 +88,7 @@ impl<E: Env> Volume<E> {
     /// Makes the volume `segments` segments long.
     ///
     /// # Errors
-    /// `Full` when the file system has no room, or when a quota is reached.
+    /// `Full` when the file system has no space, or when a quota is reached.
     pub(crate) async fn grow(&self, segments: u32) -> Result<(), StoreError> {
         let disk = self.volumes.disk(self.id)?;
         match disk.grow(self.geometry.offset(segments)).await {
@@ -102,19 +105,19 @@ impl<E: Env> Volume<E> {
     }
 }
 
-/// What a core has room for: each of these, and those before it.
+/// The kinds of write that a core has space for. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SpaceLevel {
-    /// Changes that take rows or bodies away.
+    /// Only changes that remove rows or bodies.
     Deletions,
-    /// Rows without bodies, or with bodies in space that came free.
+    /// Also rows without bodies, or with bodies in previously freed space.
     Rows,
-    /// Everything.
+    /// All writes.
     All,
 }
 
 impl<E: Env> Store<E> {
-    /// What this core has room for now.
+    /// The kinds of write that this core currently has space for.
     #[must_use]
     pub fn space_level(&self) -> SpaceLevel {
         match self.0.own_volumes[0].is_low() {
@@ -124,13 +127,13 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The error of a write that finds no room on the volume with the log.
+    /// The error of a write that finds no space on the volume with the log.
     pub(crate) fn full(&self) -> StoreError {
         self.0.own_volumes[0].full()
     }
 
-    /// Tries again to grow volumes that could not grow: their file system may have got room since. Does nothing for other
-    /// volumes.
+    /// Tries again to grow volumes that could not grow: their file system may have got space since.
+    /// Does nothing for other volumes.
     pub async fn retry_growth(&self) {
         for volume in self.0.own_volumes.iter().filter(|volume| volume.cannot_grow.get()) {
             // An error says that the volume still cannot grow, which is known already.
@@ -138,7 +141,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Volumes of this core that take no new data for want of room; deletions and reads go on.
+    /// The volumes of this core that are too full for new data. They still serve reads and
+    /// deletions.
     #[must_use]
     pub fn full_volumes(&self) -> Vec<VolumeId> {
         self.0.own_volumes.iter().filter(|volume| volume.is_low()).map(|volume| volume.id).collect()
@@ -148,11 +152,12 @@ impl<E: Env> Store<E> {
         if self.is_started() { Ok(()) } else { Err(StoreError::Starting) }
     }
 
-    /// Refuses changes when the store is not started, has failed or has no room, or when the PG needs repair.
+    /// Refuses changes when the store is not started, has failed or has no space, or when the PG
+    /// needs repair.
     pub(crate) fn admit(&self, pg: PgId, changes: &[Change]) -> Result<(), StoreError> {
         self.check_started()?;
         if self.is_stopping() && self.0.replicator.get().is_some() {
-            // Other nodes take over.
+            // The request is retried on the next primary.
             return Err(StoreError::RolledBack);
         }
         if self.is_failed() || self.is_stopping() {
@@ -172,9 +177,9 @@ impl<E: Env> Store<E> {
         if has_space && self.log_accepts_deletions() { Ok(()) } else { Err(self.full()) }
     }
 
-    /// Whether the log has room for rows whose bodies lie in extents. Such bodies may lie in space that came free, so
-    /// their rows are accepted for longer than other new data: until one of the segments that new data must leave free
-    /// is used and half of the log's present segment is full.
+    /// Whether the log has space for rows whose bodies are in extents. Such bodies may reuse freed
+    /// space, so their rows are accepted for longer than other new data: until one reserved segment
+    /// is in use and the current log segment is half full.
     pub(crate) fn log_accepts_rows(&self) -> bool {
         let segment_bytes = self.0.own_volumes[0].geometry.segment_bytes();
         let log = self.0.log.borrow();
@@ -185,13 +190,14 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Whether the log has room for deletions beside what rewriting one segment takes: a log that finds no room fails for good.
+    /// Whether the log has space for deletions in addition to the space needed to compact one
+    /// segment. A log that runs out of space fails permanently.
     pub(crate) fn log_accepts_deletions(&self) -> bool {
         self.log_free_bytes() >= self.0.own_volumes[0].geometry.segment_bytes()
     }
 
-    /// Bytes that the log can still take. Segments whose extents are all free count only while fewer than three others are
-    /// left.
+    /// The bytes that the log can still accept. Empty extent segments are included only while fewer
+    /// than three other segments are left.
     pub(crate) fn log_free_bytes(&self) -> u64 {
         let segment_bytes = self.0.own_volumes[0].geometry.segment_bytes();
         let whole = self.0.own_volumes[0].segments_for_log(3) * segment_bytes;

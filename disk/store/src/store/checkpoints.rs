@@ -1,4 +1,5 @@
-//! What a store knows of its checkpoints: how far they are, which one counts, and whether the next one is wanted.
+//! The checkpoint state of a store: the current manifests, the migration phase, and whether another
+//! checkpoint is needed.
 //!
 //! Owned by one core.
 
@@ -15,12 +16,12 @@ use crate::{
     store::stats::CheckpointStats,
 };
 
-/// How far the checkpoints of a core have come since the store was opened with another number of cores, or other volumes, than
-/// before.
+/// The progress of a core in migrating its rows after the number of cores or the volumes changed.
 ///
-/// A log may then hold records of PGs of other cores. So first every core writes all its PGs as runs, and no position moves;
-/// then positions move. Only when all positions have moved may a run that replaces all others leave tombstones out: until then
-/// some log may hold the rows that the tombstones hide.
+/// After such a change, a log may hold records of PGs that now belong to other cores. First, every
+/// core writes all its PGs as runs, without advancing any replay position. Then the positions
+/// advance. A full merge may drop tombstones only once all positions have advanced, because until
+/// then some log may still hold the rows that they hide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MigrationPhase {
     /// Some PGs of this core are not in runs on its own volume yet.
@@ -31,29 +32,29 @@ pub enum MigrationPhase {
     Moved,
 }
 
-/// The manifest that the superblock of one volume names, and where the manifest lies.
+/// The current manifest of one volume, and its location.
 #[derive(Default)]
 pub(crate) struct HeldManifest {
     pub(crate) manifest: Manifest,
     pub(crate) named: Option<ManifestRef>,
 }
 
-/// How far checkpoints had come on one volume when the store was opened.
+/// The checkpoint state of one volume when the store was opened.
 pub(crate) struct Checkpointed {
     pub(crate) held: HeldManifest,
     /// Where the log of the volume ended; `None` for a volume without a log.
     pub(crate) end: Option<Position>,
     /// Bytes of the volume's log that were replayed.
     pub(crate) replayed_bytes: u64,
-    /// Whether rows of lost runs come from the volume's log, until a checkpoint writes them anew.
+    /// Whether rows of lost runs come from the volume's log, until a checkpoint writes them again.
     pub(crate) needs_full_replay: bool,
 }
 
-/// What one core knows of its checkpoints: how far they are, which one counts, and whether the next one is wanted.
+/// The checkpoint state of one core.
 pub(crate) struct Checkpoints {
     pub(crate) turn: Rc<Semaphore>,
     pub(crate) progress: Cell<MigrationPhase>,
-    /// The progress of the slowest core of the node, as far as this core was told.
+    /// The last known migration phase of the slowest core of the node.
     pub(crate) reached: Cell<MigrationPhase>,
     /// The current manifests, one per volume of this core.
     pub(crate) held: RefCell<Vec<HeldManifest>>,
@@ -61,25 +62,28 @@ pub(crate) struct Checkpoints {
     pub(crate) ends: Vec<Option<Position>>,
     /// Bytes of log that were replayed when the store was opened; 0 after the next checkpoint.
     pub(crate) replayed_bytes: Cell<u64>,
-    /// Bytes of log that this core had written since the start, at the time when the last checkpoint began.
+    /// Bytes of log that this core had written since startup, at the time when the last checkpoint
+    /// began.
     pub(crate) log_bytes_at: Cell<u64>,
-    /// Whether a checkpoint is wanted because cleaning waits for it, or because lost runs have to be written anew.
+    /// Whether a checkpoint is wanted because compaction waits for it, or because lost runs have to
+    /// be written again.
     pub(crate) wanted: Cell<bool>,
-    /// Whether a checkpoint is wanted because the index outgrows its budget: changed rows leave memory only when runs have
-    /// them.
+    /// Whether a checkpoint is needed because the index exceeds its memory budget. Changed rows can
+    /// be evicted only once they are in runs.
     pub(crate) wanted_for_memory: Cell<bool>,
-    /// Whether the last checkpoint found no room: the next one merges no runs and writes changed rows only.
+    /// Whether the last checkpoint ran out of space. If so, the next one writes only changed rows
+    /// and merges no runs.
     pub(crate) is_low_on_space: Cell<bool>,
     pub(crate) retry_at_ns: Cell<u64>,
     pub(crate) begun_ns: Cell<u64>,
     pub(crate) stats: Cell<CheckpointStats>,
-    /// Whether a shutdown has to end at once, without a last checkpoint: the next start replays more of the log
-    /// instead.
+    /// Whether the shutdown skips its final checkpoint. The next startup then replays more of the
+    /// log.
     pub(crate) is_expedited: Cell<bool>,
 }
 
 impl Checkpoints {
-    /// The state at a start, which goes on from the checkpoints that were found on this core's volumes, `own_volumes`.
+    /// Creates the state at startup from the checkpoints found on this core's volumes.
     pub(crate) fn new(
         own_volumes: impl Iterator<Item = Checkpointed>,
         rows_are_local: bool,

@@ -1,7 +1,7 @@
-//! Reading a paged PG in key order: changes in memory, merged with blocks of its runs.
+//! Scans a paged PG in key order by merging its in-memory changes with the blocks of its runs.
 //!
-//! Invariant: each step shows a range of keys as it is at the end of that step; between two steps the PG may change. Memory
-//! is bounded by a few blocks of each run. Runs on the PG's owner core.
+//! Invariant: each step returns a key range as of the end of that step. The PG may change between
+//! steps. Memory use is bounded by a few blocks per run. Runs on the PG's owner core.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -25,7 +25,7 @@ use crate::{
 
 /// At most this many rows are shown in one step of a scan.
 const SCAN_ROWS: usize = 256;
-/// At most this many blocks of a run are read at once, after a scan has gone on for a while.
+/// The maximum read-ahead per run, in blocks. Only a long scan reaches it.
 const BLOCKS_AHEAD_MAX: usize = 16;
 
 /// Which rows of a PG a cursor shows.
@@ -37,7 +37,7 @@ pub(crate) enum CursorMode {
     Newest(usize),
 }
 
-/// A place in the key order of a paged PG, from which a scan goes on.
+/// The position of a scan in a paged PG.
 pub(crate) struct Cursor<E: Env> {
     store: Store<E>,
     pg: PgId,
@@ -113,7 +113,8 @@ impl<E: Env> Cursor<E> {
         }
     }
 
-    /// Goes on in the PG's current runs, at the key reached, when a checkpoint has replaced the runs that the cursor read.
+    /// Repositions the cursor in the PG's current runs if a checkpoint has replaced the ones it was
+    /// reading.
     fn follow_runs(&mut self) {
         let pg = self.store.pg(self.pg).borrow();
         if self.version == Some(pg.pages.version) {
@@ -185,8 +186,8 @@ impl<E: Env> Cursor<E> {
 }
 
 impl<E: Env> Store<E> {
-    /// Reads on in a run, `ahead` blocks at once, until its cursor stands at a row whose key is not below `from`, or the run
-    /// ends.
+    /// Advances a run's cursor to the first key at or above `from`, reading `ahead` blocks at a
+    /// time.
     async fn read_more(&self, run: &mut RunCursor, from: &[u8], ahead: usize) -> Result<(), StoreError> {
         while let Some(numbers) = run.unread(ahead) {
             let end = numbers.end;
@@ -203,11 +204,12 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Shows the visible rows of a PG to `each`, in key order from the bound `from` on, until `each` returns `Break`. A
-    /// PG in memory is read in one step; a paged PG in several steps, each of which shows rows as they are then.
+    /// Shows the visible rows of a PG to `each`, in key order from the bound `from` on, until
+    /// `each` returns `Break`. A PG in memory is read in one step; a paged PG in several steps,
+    /// each of which shows rows as they are then.
     ///
     /// # Errors
-    /// `Corrupt` when a block of a run does not verify; `NoBuffer`; errors of the device.
+    /// `Corrupt` when a block of a run fails verification; `NoBuffer`; device errors.
     pub async fn scan_rows(
         &self,
         pg: PgId,

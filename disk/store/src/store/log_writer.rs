@@ -1,9 +1,10 @@
-//! The writer of one core's log: group commit, rolling over segments, markers, flushes by policy.
+//! The log writer of one core: group commit, segment rollover, markers and flush policies.
 //!
-//! Invariant: one frame is in flight while the next one fills. A segment in which a write failed gets no other
-//! frame: the log goes on in a new one, and only what is written there is acknowledged. A failed flush is not
-//! retried, because a second one that succeeds would prove nothing: like a second failed write it ends
-//! the log, and nothing is acknowledged any more. Runs on the owner core as one task.
+//! One frame is in flight while the next one fills. If a write fails, the writer abandons that
+//! segment and retries the frame in a new one, and only the retry is acknowledged. A failed flush
+//! is never retried, because a later success would prove nothing about earlier writes. A failed
+//! flush or a second failed write fails the log, and nothing is acknowledged after that. Runs as a
+//! single task on the owner core.
 
 use bytes::Bytes;
 use stria_base::VolumeId;
@@ -25,14 +26,14 @@ pub(crate) const FRAME_BUFFER_BYTES: usize = 1 << 20;
 /// An idle log waits this many nanoseconds before it writes a marker, a frame without records.
 const MARKER_DELAY_NS: u64 = 100_000_000;
 
-/// Where a log frame that was written lies.
+/// The location of a frame that has been written.
 pub(crate) struct WrittenFrame {
     /// The number of the frame.
     pub(crate) seq: u64,
     pub(crate) segment: u32,
     /// Byte offset of the frame's payload in the volume.
     pub(crate) payload_at: u64,
-    /// Where the frame begins, for a replay that has to read it.
+    /// The replay position at which the frame starts.
     pub(crate) begin: Position,
 }
 
@@ -40,8 +41,8 @@ impl<E: Env> Store<E> {
     /// The writer task: runs until the store is shut down or the log fails.
     pub(crate) async fn run_log(self, buf: E::Buf) {
         let volume = &self.0.own_volumes[0];
-        // An error is ignored: segments that the file system has no room for do not count as free, so new data is refused in
-        // time.
+        // The error can be ignored. Segments that the file system cannot provide are not counted as
+        // free, so new data is rejected in time.
         let _ = volume.preallocate(volume.reserved_segments()).await;
         self.write_until_stopped(buf).await;
         self.0.log.borrow_mut().writer_gone = true;
@@ -107,9 +108,10 @@ impl<E: Env> Store<E> {
     }
 
     async fn write_marker(&self, buf: E::Buf) -> Option<E::Buf> {
-        // A marker, a frame without records, proves the frame before it durable. It needs no flush of its own: losing it loses
-        // a proof, not data. But where each frame is made durable by its own write, the marker is too: if it were lost, a later
-        // frame would count it as durable, and the hole would pass for rot.
+        // A marker (an empty frame) proves that the previous frame was durable. It needs no flush
+        // of its own, because losing it loses no data. But if frames use durable writes, the marker
+        // must too: a later frame would claim that it was durable, and its loss would then look
+        // like corruption.
         let durable =
             self.0.config.sync == SyncPolicy::Always && self.0.config.flush_method == FlushMethod::Durable;
         match self.write_frame(0, &[], buf, durable).await {
@@ -121,7 +123,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Writes one frame at the end of the log; with `durable`, onto stable media.
+    /// Writes one frame at the end of the log, and makes it durable if `durable` is set.
     async fn write_frame(
         &self,
         count: u32,
@@ -182,8 +184,9 @@ impl<E: Env> Store<E> {
         Ok((header, offset, buf))
     }
 
-    /// Lets the log go on in a new segment after a write to the segment `open_segment` failed. That segment is sealed before the
-    /// failed frame, so that whatever reached the medium of the frame is never read; the frame was not acknowledged.
+    /// Moves the log to a new segment after a write to `open_segment` failed. The old segment is
+    /// sealed before the failed frame, which was never acknowledged, so that no part of it is ever
+    /// replayed.
     async fn leave_segment(&self, open_segment: OpenSegment) -> Result<OpenSegment, StoreError> {
         self.0.own_volumes[0].withdraw_segment(open_segment.segment);
         let next = self.roll().await?;
@@ -264,9 +267,9 @@ impl<E: Env> Store<E> {
         self.0.volumes.write(volume, offset, buf, durability).await
     }
 
-    /// After an orderly shutdown, and on a volume that is nearly full, the first frame goes after the last frame of the
-    /// old log: otherwise every start would take a new segment. Returns that place; `None` when the frame does not fit
-    /// there, or has to go to a new segment.
+    /// Tries to append the first frame after a restart to the old log's last segment, so that a
+    /// restart does not use up a segment. This applies after a clean shutdown and on a nearly full
+    /// volume. Returns `None` if the frame must go to a new segment.
     async fn resume_last_segment(&self, bytes: u64) -> Result<Option<OpenSegment>, StoreError> {
         let volume = &self.0.own_volumes[0];
         let (resume_at, ends) = {
@@ -274,8 +277,9 @@ impl<E: Env> Store<E> {
             (log.resume_at, log.ends())
         };
         let fits = |open_segment: &OpenSegment| open_segment.end + bytes <= volume.geometry.segment_bytes();
-        // Frames of a torn tail may lie after the log's end, and clearing them takes longer than beginning a new
-        // segment. A segment that was sealed at an orderly shutdown has no such frames.
+        // Frames of a torn tail may be after the log's end, and clearing them takes longer than
+        // beginning a new segment. A segment that was sealed at a clean shutdown has no such
+        // frames.
         let was_open =
             |open_segment: &OpenSegment| ends.iter().any(|(segment, _)| *segment == open_segment.segment);
         let mut open_segment =
@@ -287,21 +291,22 @@ impl<E: Env> Store<E> {
             }
         }
         let mut log = self.0.log.borrow_mut();
-        // `resume_at` is cleared only now, because it keeps the segment from being cleaned until the device map says that
-        // the segment is open.
+        // Clear `resume_at` only now, because it protects the segment from compaction until the
+        // device map marks it as open.
         (log.open_segment, log.resume_at) = (open_segment.or(log.open_segment), None);
         Ok(open_segment)
     }
 
-    /// Seals the open log segment and lets the log go on in a new one.
+    /// Seals the open log segment and lets the log continue in a new one.
     async fn roll(&self) -> Result<OpenSegment, StoreError> {
-        // The end of the segment goes into the device map, and a sealed end says that everything before it was flushed.
+        // Flush first, because a sealed end in the device map asserts that everything before it is
+        // durable.
         self.flush_log().await?;
         let ends = self.0.log.borrow().ends();
         let volume = &self.0.own_volumes[0];
         let (segment, generation) = volume.roll_log(&ends).await?;
-        // An error is ignored: segments that the file system has no room for do not count as free, so new data is refused in
-        // time.
+        // The error can be ignored. Segments that the file system cannot provide are not counted as
+        // free, so new data is rejected in time.
         let _ = volume.preallocate(volume.reserved_segments()).await;
         let open_segment = OpenSegment { segment, generation, end: 0 };
         self.0.log.borrow_mut().open_segment = Some(open_segment);
@@ -327,8 +332,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// How long a log frame takes now until it is on stable media, nanoseconds; with a relaxed sync, until it is written. `None` when none was
-    /// written for some seconds.
+    /// The current latency of making a log frame durable, in nanoseconds. With a relaxed sync
+    /// policy this is the write latency. `None` if no frame was written for a few seconds.
     #[must_use]
     pub fn flush_ns(&self) -> Option<u64> {
         self.0.log.borrow().flush_time.now(self.0.env.mono_ns())
@@ -340,11 +345,12 @@ impl<E: Env> Store<E> {
         self.0.log.borrow().written_seq
     }
 
-    /// Waits until the log frame with this number, all frames before it and the bodies that they name are on stable media,
-    /// whatever the sync policy. Flushes, unless the frame was flushed already.
+    /// Waits until the log frame with this number, all frames before it and the bodies that they
+    /// name are durable, whatever the sync policy. Flushes, unless the frame was flushed already.
     ///
     /// # Errors
-    /// `Failed`, or errors of the device: the log has failed then, because a flush that is repeated proves nothing.
+    /// `Failed`, or device errors: the log has failed then, because a flush that is repeated proves
+    /// nothing.
     pub async fn flush_through(&self, frame: u64) -> Result<(), StoreError> {
         if self.is_failed() {
             return Err(StoreError::Failed);
@@ -393,8 +399,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Gives up a volume of this core or another: nothing is written to it any more, and no write to it is acknowledged.
-    /// Reads go on for as long as they succeed.
+    /// Marks a volume of any core as failed. No further write to it is issued or acknowledged.
+    /// Reads continue for as long as they succeed.
     pub fn lose(&self, volume: VolumeId) {
         self.0.volumes.lose(volume);
         if self.0.own_volumes[0].id == volume {

@@ -1,7 +1,8 @@
-//! Which runs of each PG the next checkpoint replaces by one.
+//! The merge policy: which runs of each PG the next checkpoint replaces with a single run.
 //!
-//! Invariant: a new run lies beside the runs it replaces until the superblock names it, so a checkpoint merges no more than
-//! there is room for: on a full volume a few PGs at a time, those with the most runs first. Runs on the owner core.
+//! Old and new runs coexist until the superblock switches over, so a checkpoint merges only as much
+//! as there is free space for. On a full volume it merges a few PGs at a time, starting with those
+//! that have the most runs. Runs on the owner core.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -20,13 +21,14 @@ use crate::{
 const RUNS_MAX: usize = 6;
 
 impl<E: Env> Store<E> {
-    /// How many of its newest runs each PG replaces by one new run. PGs that replace none are left out.
+    /// For each PG that merges runs, the number of newest runs to merge.
     pub(crate) fn merges(&self, manifest: &Manifest) -> BTreeMap<PgId, usize> {
         if self.0.checkpoints.is_low_on_space.get() {
             return BTreeMap::new();
         }
         let volume = &self.0.own_volumes[0];
-        // A manifest that is half full has no room for many more runs: PGs that take more than their share are merged whole.
+        // A half-full manifest cannot hold many more runs, so PGs that use more than their share of
+        // it are merged completely.
         let half = MANIFEST_BYTES_MAX.min(volume.geometry.segment_bytes() / 2) / 2;
         let bytes: u64 = manifest.entries.iter().map(Entry::stored_bytes).sum();
         let share = if bytes > half { half / manifest.entries.len() as u64 } else { u64::MAX };
@@ -34,12 +36,13 @@ impl<E: Env> Store<E> {
         for entry in &manifest.entries {
             let Some(Some(pg)) = self.0.pgs.get(usize::from(entry.pg.0)) else { continue };
             let (is_paged, keeps_runs) = (pg.borrow().pages.is_paged, pg.borrow().keeps_runs);
-            // Nobody should wait long for a shutdown: merging runs can wait for the next start, unless there are very many.
+            // Keep shutdowns fast: merging can wait until after the next startup, unless there are
+            // very many runs.
             let can_wait = self.is_stopping() && entry.runs.len() < 2 * RUNS_MAX;
             let is_in_the_way =
                 entry.runs.iter().flat_map(|run| &run.extents).any(|extent| volume.is_defragmenting(extent));
-            // Merging shortens an entry only by its newer runs: while these are a small part of it, each checkpoint would merge the
-            // PG again for nothing.
+            // Merging shrinks an entry only by the size of its newer runs. If these are a small
+            // part of it, every checkpoint would merge the PG again to no effect.
             let newer_bytes = entry.runs.split_last().map_or(0, |(_, newer)| stored_bytes(newer));
             let is_long = entry.stored_bytes() > share && 4 * newer_bytes > entry.stored_bytes();
             let count = if is_in_the_way || is_long {
@@ -54,7 +57,8 @@ impl<E: Env> Store<E> {
             }
         }
         worn.sort_by_key(|(runs, ..)| Reverse(runs.len()));
-        // Merged runs take at most three quarters of the room; the rest is for runs of changed rows.
+        // Merged runs take at most three quarters of the space; the rest is for runs of changed
+        // rows.
         let mut available_bytes = volume.checkpoint_free_bytes() / 4 * 3;
         let mut merges = BTreeMap::new();
         for (runs, pg, count) in worn {

@@ -1,8 +1,8 @@
-//! The store of one core: it sequences changes, makes rows visible, and gives out and frees space.
+//! The store of one core. It sequences changes, makes rows visible, and allocates and frees space.
 //!
-//! Invariant: `commit` orders changes by the order of its calls; a change is visible only after its frame
-//! is durable at the promised level; an extent is freed only after the record that drops it is on stable
-//! media. Owned by one core.
+//! Invariant: changes are ordered by the order of `commit` calls. A change is visible only once its
+//! frame is as durable as the sync policy promises. An extent is freed only once the record that
+//! releases it is durable. Owned by one core.
 
 pub(crate) mod admission;
 pub(crate) mod checkpoints;
@@ -58,7 +58,7 @@ use crate::{
     },
 };
 
-/// How the store of one core runs.
+/// The configuration of one core's store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
     /// The number of data cores of the node.
@@ -67,13 +67,14 @@ pub struct StoreConfig {
     pub pg_count: u16,
     /// When a commit completes, and when the device is flushed.
     pub sync: SyncPolicy,
-    /// How a log frame reaches stable media.
+    /// How a log frame is made durable.
     pub flush_method: FlushMethod,
     /// A checkpoint is due after this many bytes of log.
     pub checkpoint_log_bytes: u64,
-    /// Memory that this core's index may take, bytes: beyond it rows are left to their runs.
+    /// The memory limit for this core's index, in bytes. Above it, PGs are paged out.
     pub index_bytes_max: u64,
-    /// Percent of the time, 1 to 100, that cleaning and checkpoints take each while no write or shutdown waits for them.
+    /// The share of time, 1 to 100 percent, that compaction and checkpoints may each take while no
+    /// write or shutdown is waiting for them.
     pub maintenance_share_percent: u32,
 }
 
@@ -94,41 +95,45 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) own_volumes: Vec<Volume<E>>,
     /// This core's PGs, by the number of the PG; `None` for PGs of other cores.
     pub(crate) pgs: Vec<Option<PgCell>>,
-    /// Memory that all PGs of this core take, bytes.
+    /// The memory used by all PGs of this core, in bytes.
     pub(crate) pg_bytes: Rc<Cell<u64>>,
     pub(crate) log: RefCell<Log>,
     pub(crate) log_work: Notify,
     pub(crate) writer_gone: Notify,
     pub(crate) pins: Pins,
     pub(crate) hlc: RefCell<HlcClock>,
-    /// Space that changes in a log frame gave up, to be freed when the frame is flushed: number of the frame, body, and
-    /// extents.
+    /// Extents to free once the frame that released them is flushed, as (frame number, body id,
+    /// extents).
     pub(crate) dropped: RefCell<VecDeque<(u64, DataId, Vec<Extent>)>>,
-    /// Extents on volumes of other cores that no row names any more, to be freed by those cores.
+    /// Extents on volumes of other cores that no row references any more, to be freed by those
+    /// cores.
     pub(crate) foreign_frees: RefCell<Vec<Extent>>,
     pub(crate) log_usage: RefCell<LogUsage>,
     pub(crate) key_usage: RefCell<KeyUsage>,
     pub(crate) is_compacting: Cell<bool>,
     pub(crate) compacted_segments: Cell<u64>,
     pub(crate) relocated_bytes: Cell<u64>,
-    /// How many times sequenced records were taken back: rows that they had replaced are current again.
+    /// The number of rollbacks. A rollback makes rows current again that the discarded records had
+    /// replaced.
     pub(crate) rollback_count: Cell<u64>,
     pub(crate) checkpoints: Checkpoints,
-    /// The time that upkeep took of this core since start.
+    /// The time spent on maintenance since startup.
     pub(crate) maintenance: Cell<MaintenanceStats>,
     pub(crate) moved_bytes: Cell<u64>,
-    /// Until when no extent segment is emptied, because the last attempt freed none, and how long that wait is, nanoseconds.
+    /// The backoff after a defragmentation that freed nothing: the time of the next attempt and the
+    /// current delay, in nanoseconds.
     pub(crate) retry_defrag: Cell<(u64, u64)>,
-    /// A volume of this core that was missing when the store was opened: the store then knows no rows and takes none.
+    /// Set if a volume of this core was missing at startup. The store then has no rows and accepts
+    /// no writes.
     pub(crate) absent: Option<VolumeId>,
     pub(crate) scrub: ScrubState,
     pub(crate) block_cache: RefCell<BlockCache>,
     pub(crate) paged_stats: Cell<PagedStats>,
-    /// When a PG was last left to its runs, nanoseconds on the monotonic clock.
+    /// When a PG was last paged out, in nanoseconds on the monotonic clock.
     pub(crate) paged_out_ns: Cell<u64>,
     /// Whether writes are accepted: all runs were read, and it is known which space is free.
     pub(crate) is_started: Cell<bool>,
-    /// Hears of the records of all PGs; unset in a store that no other node shares.
+    /// Notified of the records of all PGs. Unset on a single node.
     pub(crate) replicator: OnceCell<Rc<dyn Replicator>>,
 }
 
@@ -146,7 +151,7 @@ impl<E: Env> Store<E> {
         self.0.pgs.iter().enumerate().filter(|(_, pg)| pg.is_some()).map(|(i, _)| PgId(i as u16))
     }
 
-    /// The surroundings of this core.
+    /// The environment of this core.
     #[must_use]
     pub fn env(&self) -> &E {
         &self.0.env
@@ -158,8 +163,8 @@ impl<E: Env> Store<E> {
         self.pg(pg).borrow().state
     }
 
-    /// Fails when the volume of this core's rows was missing at the start: a row that cannot be looked for must not pass
-    /// for one that does not exist.
+    /// Fails if the volume with this core's rows was missing at startup, so that an unavailable row
+    /// is not reported as nonexistent.
     ///
     /// # Errors
     /// `Absent` when the volume was missing.
@@ -175,7 +180,7 @@ impl<E: Env> Store<E> {
             || self.0.volumes.is_failed(self.0.own_volumes[0].id)
     }
 
-    /// How many times the log left a segment because a write failed.
+    /// The number of log segments abandoned because a write failed.
     #[must_use]
     pub fn log_moves(&self) -> u64 {
         self.0.log.borrow().moves
@@ -193,29 +198,30 @@ impl<E: Env> Store<E> {
         self.0.log.borrow().stopping
     }
 
-    /// The time of the machine's clock, milliseconds since 1970: for dates that people and rules read. It may go back. What
-    /// needs an order uses [`Store::next_hlc`], which never goes back: it stays ahead after a clock that was ahead once.
+    /// The wall clock in milliseconds since 1970, for dates that users and lifecycle rules see. It
+    /// may go backwards. For ordering, use [`Store::next_hlc`], which never does, and therefore
+    /// stays ahead once the clock has been ahead.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.0.env.wall_ms()
     }
 
-    /// The next stamp: never repeated, never below an earlier stamp, also across restarts.
+    /// The next timestamp: never repeated, never below an earlier timestamp, also across restarts.
     #[must_use]
     pub fn next_hlc(&self) -> Hlc {
         self.0.hlc.borrow_mut().now(self.0.env.wall_ms())
     }
 
-    /// Shows the visible row of a key to `f`; `None` when there is none.
+    /// Calls `f` with the visible row of a key, or with `None` if there is none.
     ///
-    /// # Panics When rows of the PG are left to its runs and the caller does not hold the row of this key: see
-    /// [`Store::resolve`].
+    /// # Panics
+    /// If the PG is paged and the caller does not hold the key. See [`Store::resolve`].
     pub fn row<R>(&self, pg: PgId, key: &[u8], f: impl FnOnce(Option<RowView<'_>>) -> R) -> R {
         f(self.pg(pg).borrow().visible(key))
     }
 
-    /// Shows the newest sequenced row of a key to `f`, visible or not, and a ticket to wait with while the row is not visible.
-    /// Of an inline body that is not visible yet only the identity and size are known.
+    /// Calls `f` with the newest sequenced row of a key, even if it is not yet visible. In that
+    /// case `f` also gets a ticket to wait on, and an inline body has only a valid id and size.
     pub fn newest<R>(
         &self,
         pg: PgId,
@@ -229,10 +235,11 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Shows the visible rows of a PG to `each`, in key order from the bound `from` on, until `each` returns `Break`.
+    /// Shows the visible rows of a PG to `each`, in key order from the bound `from` on, until
+    /// `each` returns `Break`.
     ///
     /// # Panics
-    /// When rows of the PG are left to its runs: see [`Store::scan_rows`].
+    /// When rows of the PG are paged out: see [`Store::scan_rows`].
     pub fn scan(
         &self,
         pg: PgId,
@@ -240,16 +247,15 @@ impl<E: Env> Store<E> {
         mut each: impl FnMut(&[u8], RowView<'_>) -> ControlFlow<()>,
     ) {
         let pg = self.pg(pg).borrow();
-        assert!(!pg.pages.is_paged, "rows of a paged PG are read in steps");
+        assert!(!pg.pages.is_paged, "a paged PG must be scanned with scan_rows");
         pg.index.scan(from, &mut each);
     }
 
-    /// Sequences one atomic set of changes. The order of calls is the order of the changes.
+    /// Sequences one atomic set of changes. Changes are ordered by the order of these calls.
     ///
     /// # Errors
-    /// `Failed`, `ReadOnly`, `TooLarge`, `RolledBack` while records of the PG are taken back or another node leads, or `Full` for changes
-    /// that add data.
-    /// Nothing is sequenced then.
+    /// `Failed`, `ReadOnly` or `TooLarge`; `RolledBack` during a rollback or if this node is not
+    /// the primary; `Full` for changes that add data. Nothing is sequenced on error.
     pub fn commit(&self, pg: PgId, changes: Vec<Change>) -> Result<Commit, StoreError> {
         self.admit(pg, &changes)?;
         let pg_seq = {
@@ -275,7 +281,7 @@ impl<E: Env> Store<E> {
         for change in &changes {
             assert!(
                 state.known(change.key()).is_some(),
-                "a key of a paged PG is brought into memory before it is changed"
+                "a key of a paged PG must be resolved before it is changed"
             );
         }
         let kind = if pg_seq > state.may_commit { RecordKind::Replicated } else { RecordKind::Changes };
@@ -341,7 +347,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Frees the space that flushed log frames gave up, unless it is being read.
+    /// Frees the extents released by flushed log frames, unless they are being read.
     pub(crate) fn free_dropped(&self) {
         let flushed = self.0.log.borrow().flushed_seq;
         loop {
@@ -357,10 +363,10 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Takes space for a body of `bytes` on this core's volumes.
+    /// Allocates space for a body of `bytes` on this core's volumes.
     ///
     /// # Errors
-    /// `Full`, `Failed`, or errors of the device while the volume grows.
+    /// `Full`, `Failed`, or device errors while the volume grows.
     pub async fn allocate(&self, bytes: u64) -> Result<Allocation, StoreError> {
         self.check_started()?;
         if self.is_failed() {
@@ -381,7 +387,7 @@ impl<E: Env> Store<E> {
         Err(last)
     }
 
-    /// Gives back extents that no row names.
+    /// Frees extents that no row references.
     pub fn release(&self, extents: Vec<Extent>) {
         for extent in extents {
             match self.0.own_volumes.iter().find(|volume| volume.id == extent.volume) {
@@ -391,24 +397,26 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Takes the extents that no row names any more on volumes of other cores. They are to be released there.
+    /// Takes the extents that no row references any more on volumes of other cores. They are to be
+    /// released there.
     #[must_use]
     pub fn take_foreign_frees(&self) -> Vec<Extent> {
         std::mem::take(&mut *self.0.foreign_frees.borrow_mut())
     }
 
-    /// Keeps a body in extents where it is, for a caller that is about to commit a row that names this place.
+    /// Prevents a body from being moved, for a caller that is about to commit a row that references
+    /// its current extents.
     #[must_use]
     pub fn prevent_move(&self, id: DataId) -> MoveGuard {
         self.0.pins.keep(id)
     }
 
-    /// Counts one more reader of a body in extents: the body's space is not reused while it is read.
+    /// Pins a body in extents, so that its space is not reused while it is being read.
     pub fn pin(&self, id: DataId) {
         self.0.pins.pin(id);
     }
 
-    /// Notes that a reader of a body in extents has finished.
+    /// Releases a pin taken by [`Store::pin`].
     pub fn unpin(&self, id: DataId) {
         let freed = self.0.pins.unpin(id);
         self.release(freed);
@@ -432,19 +440,21 @@ impl<E: Env> Store<E> {
     /// Makes everything sequenced so far durable, whatever the sync policy.
     ///
     /// # Errors
-    /// `Failed` or errors of the device.
+    /// `Failed` or device errors.
     pub async fn flush(&self) -> Result<(), StoreError> {
         self.drain_log().await?;
         self.flush_log().await
     }
 
-    /// Writes what is pending, flushes, seals the log, writes a checkpoint and marks the volumes clean. Nothing
-    /// is accepted afterwards.
+    /// Writes what is pending, flushes, seals the log, writes a checkpoint and marks the volumes
+    /// clean. Nothing is accepted afterwards.
     ///
     /// # Errors
-    /// `Failed` or errors of the device: the volumes stay marked unclean, and the next start replays their log as always.
+    /// `Failed` or device errors: the volumes stay marked unclean, and the next startup replays
+    /// their log as always.
     pub async fn shutdown(&self) -> Result<(), StoreError> {
-        // A store that took no writes yet is as the start found it: nothing has to be written.
+        // A store that has accepted no writes is unchanged since startup, so there is nothing to
+        // write.
         if self.0.absent.is_some() || !self.is_started() {
             return Ok(());
         }

@@ -1,8 +1,10 @@
-//! PGs whose rows are left to their runs: bringing single rows into memory, leaving PGs to their runs when the index
-//! outgrows its budget, and taking them back when there is room for good.
+//! Paging of the index. When the index exceeds its memory budget, whole PGs are paged out: their
+//! rows are then read from their runs on demand. A PG is paged back in once memory has been
+//! available for a while.
 //!
-//! Invariant: a row that a call holds stays in memory, so that the call can check the row and sequence its change in one
-//! step without an await. A row that no run has yet never leaves memory. Runs on the PG's owner core.
+//! Invariant: a row that an operation holds stays in memory, so the operation can check the row and
+//! sequence its change without an await in between. A row that is not yet in a run is never
+//! evicted. Runs on the PG's owner core.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -31,8 +33,8 @@ use crate::{
     },
 };
 
-/// A paged PG comes back into memory only when for this many nanoseconds no PG had to leave memory and none failed to
-/// come back: a load that outgrows the budget again and again would have the same PGs read each time.
+/// A PG is paged in only after this many nanoseconds without a page-out or a failed page-in. This
+/// prevents thrashing when the load repeatedly exceeds the budget.
 const PAGE_IN_DELAY_NS: u64 = 600_000_000_000;
 /// At most this many rows are read in one step when a PG comes back into memory.
 const PAGE_IN_ROWS_PER_STEP: usize = 1024;
@@ -68,17 +70,19 @@ impl<E: Env> Store<E> {
         !self.pg(pg).borrow().pages.is_paged
     }
 
-    /// The highest number of a visible change in a PG: while this number stays the same, so do the visible rows.
+    /// The highest visible sequence number of a PG. The visible rows are unchanged as long as this
+    /// is.
     #[must_use]
     pub fn published_seq(&self, pg: PgId) -> u64 {
         self.pg(pg).borrow().watermark.committed()
     }
 
-    /// Brings the rows of keys, or the knowledge that there are none, into memory and holds them there. Of a paged PG
-    /// [`Store::row`], [`Store::newest`] and [`Store::commit`] look in memory only, so their keys have to be held.
+    /// Loads the rows of `keys` (or their absence) into memory and holds them there.
+    /// [`Store::row`], [`Store::newest`] and [`Store::commit`] do no I/O, so in a paged PG their
+    /// keys must be held first.
     ///
     /// # Errors
-    /// `Corrupt` when a block of a run does not verify; `NoBuffer`; errors of the device.
+    /// `Corrupt` when a block of a run fails verification; `NoBuffer`; device errors.
     pub async fn resolve<K: AsRef<[u8]>>(&self, pg: PgId, keys: &[K]) -> Result<Resolved<E>, StoreError> {
         let resolved = self.hold(pg, keys);
         for key in resolved.keys.iter().flatten() {
@@ -139,7 +143,8 @@ impl<E: Env> Store<E> {
         resolved
     }
 
-    /// What runs say of a key: the number of its last change, and the row, `None` if deleted. `None` when no run has the key.
+    /// Looks a key up in the runs. Returns its last sequence number and its row (`None` for a
+    /// tombstone), or `None` if no run has the key.
     async fn find(
         &self,
         views: &[Rc<RunView>],
@@ -169,7 +174,7 @@ impl<E: Env> Store<E> {
         Ok(None)
     }
 
-    /// Block `number` of a run, verified, from the cache or from the medium.
+    /// Block `number` of a run, verified, from the cache or from the disk.
     pub(crate) async fn read_block(&self, view: &RunView, number: usize) -> Result<Rc<Vec<u8>>, StoreError> {
         if let Some(block) = self.0.block_cache.borrow_mut().get(view.run.id, number as u32) {
             self.note_paged(|stats| stats.cache_hits += 1);
@@ -186,8 +191,8 @@ impl<E: Env> Store<E> {
         Ok(block)
     }
 
-    /// The bytes of neighbouring blocks of a run, not verified yet. The caller sees to it that the run keeps its space
-    /// meanwhile.
+    /// Reads consecutive blocks of a run without verifying them. The caller must keep the run's
+    /// space from being freed.
     pub(crate) async fn read_blocks(
         &self,
         view: &RunView,
@@ -219,13 +224,13 @@ impl<E: Env> Store<E> {
         self.0.paged_stats.set(stats);
     }
 
-    /// Memory that the block cache may take, bytes: a quarter of the index's budget.
+    /// The memory used by the block cache may, in bytes: a quarter of the index's budget.
     fn cache_bytes_max(&self) -> u64 {
         self.0.config.index_bytes_max / 4
     }
 
-    /// Leaves PGs to their runs while the index takes more than its budget. When much of the index is changed rows, a
-    /// checkpoint is wanted: changed rows can leave memory once runs have them.
+    /// Pages PGs out while the index exceeds its budget. Requests a checkpoint if much of the index
+    /// consists of changed rows, which can be evicted only once they are in runs.
     pub(crate) fn trim(&self) {
         let most = self.0.config.index_bytes_max;
         if self.index_bytes() <= most {
@@ -238,7 +243,8 @@ impl<E: Env> Store<E> {
                 self.page_out(pg);
             }
         }
-        // The block cache is evicted to make room: blocks can be read again, but refused writes are lost.
+        // Shrink the block cache first: a block can be read again, whereas a rejected write fails
+        // the client.
         let beyond = self.index_bytes().saturating_sub(most);
         let mut cache = self.0.block_cache.borrow_mut();
         let cached = cache.bytes();
@@ -250,7 +256,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The PG whose rows free the most memory when they are left to its runs.
+    /// The resident PG whose page-out would free the most memory.
     fn largest_resident(&self) -> Option<PgId> {
         let gain = |id: &PgId| {
             let pg = self.pg(*id).borrow();
@@ -258,8 +264,8 @@ impl<E: Env> Store<E> {
             let can_go = !pg.pages.is_paged
                 && pg.taken.is_none()
                 && pg.pages.holders == 0
-                // Rows that calls hold since before the runs were read do not follow changes of a PG in memory: they would be
-                // outdated.
+                // Rows held since before the runs were loaded are not updated while the PG is
+                // resident, so they would be stale.
                 && pg.pages.held.is_empty()
                 && pg.changed.is_some()
                 && !pg.pages.views.is_empty()
@@ -271,8 +277,8 @@ impl<E: Env> Store<E> {
         self.pgs().filter_map(|pg| Some((gain(&pg)?, pg))).max().map(|(_, pg)| pg)
     }
 
-    /// A paged PG that would fit into half of the budget beside all others; `None` when there is none, and for a while after a
-    /// PG had to leave memory.
+    /// A paged PG that would fit, together with the rest of the index, into half of the budget.
+    /// Returns `None` for a while after any page-out.
     #[must_use]
     pub fn page_in_candidate(&self) -> Option<PgId> {
         if self.0.env.mono_ns() - self.0.paged_out_ns.get() < PAGE_IN_DELAY_NS {
@@ -280,17 +286,19 @@ impl<E: Env> Store<E> {
         }
         let (row_bytes, id) =
             self.pgs().filter_map(|id| Some((self.pg(id).borrow().paged_bytes()?, id))).min()?;
-        // The block cache does not count: it is evicted to make room.
+        // Exclude the block cache, because it can be evicted.
         let taken = self.index_bytes() - self.0.block_cache.borrow().bytes();
         (taken.saturating_add(row_bytes) <= self.0.config.index_bytes_max / 2).then_some(id)
     }
 
-    /// Brings all rows of a PG back into memory. Returns whether the PG was left to its runs and is not any more.
+    /// Loads all rows of a paged PG back into memory. Returns whether the PG was paged in.
     ///
     /// # Errors
-    /// `Corrupt` when a block of a run does not verify; `NoBuffer`; errors of the device. The PG stays as it is.
+    /// `Corrupt` when a block of a run fails verification; `NoBuffer`; device errors. The PG stays
+    /// as it is.
     pub async fn page_in(&self, id: PgId) -> Result<bool, StoreError> {
-        // No checkpoint runs meanwhile: rows that change before the PG is in memory are in no run, and are marked as changed.
+        // Block checkpoints meanwhile, so that rows changed during the page-in stay marked as
+        // changed.
         let _turn = self.0.checkpoints.lock_checkpoints().await;
         if self.is_resident(id) || self.has_unread() {
             return Ok(false);
@@ -338,7 +346,7 @@ impl Pg {
     }
 }
 
-/// An estimate of the memory that the changed rows of a PG take, bytes.
+/// An estimate of the memory that the changed rows of a PG take, in bytes.
 fn changed_bytes(pg: &Pg) -> u64 {
     // Of a paged PG only changed rows are in memory. Of a PG without runs to build on, all rows count as changed.
     if pg.pages.is_paged || pg.changed.is_none() {

@@ -1,7 +1,12 @@
-//! Commitment: rows become visible, and clients are answered, when the record that made them is committed.
+//! Commits and rollbacks. When a record commits, its rows become visible and its client is
+//! acknowledged.
 //!
-//! Invariant: records of a PG are committed in the order of their numbers, and only after they are on stable media at the promised
-//! level. Owned by one core.
+//! On a single node, a record commits as soon as it is durable. In a cluster it also waits for the
+//! replication layer to advance the commit limit, and a new epoch can roll back records above that
+//! limit.
+//!
+//! Invariant: the records of a PG commit in sequence order, and only once they are as durable as
+//! the sync policy promises. Owned by one core.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +23,8 @@ use crate::{
 };
 
 impl<E: Env> Store<E> {
-    /// Notes where the records of a written frame lie, and makes their rows visible, but for those of PGs that are held.
+    /// Notes where the records of a written frame are, and makes their rows visible, except for
+    /// those of PGs that are held.
     pub(crate) fn publish(&self, records: Vec<PendingRecord>, written_frame: WrittenFrame) {
         let WrittenFrame { seq: frame, segment, payload_at, begin } = written_frame;
         let (frame_at, mut is_committed) = (payload_at - FRAME_HEADER_BYTES as u64, true);
@@ -52,8 +58,9 @@ impl<E: Env> Store<E> {
         self.trim();
     }
 
-    /// Lets the records of a PG commit up to the number `upto`, as soon as they are on stable media here: then their rows become
-    /// visible, and their clients are answered. With `u64::MAX` stable media here is all that a commit takes.
+    /// Raises the commit limit of a PG to `upto`. Records up to it commit as soon as they are
+    /// durable on this node: their rows become visible and their clients are acknowledged. With
+    /// `u64::MAX`, local durability alone commits a record.
     pub fn advance(&self, pg: PgId, upto: u64) {
         {
             let mut state = self.pg(pg).borrow_mut();
@@ -64,22 +71,24 @@ impl<E: Env> Store<E> {
         self.trim();
     }
 
-    /// Holds the next records of a PG back, until [`Store::advance`] says how far they may commit. Returns the number of the last
-    /// record that is not held.
+    /// Keeps new records of a PG from committing until [`Store::advance`] raises the commit limit.
+    /// Returns that limit.
     pub fn defer_commits(&self, pg: PgId) -> u64 {
         let mut pg = self.pg(pg).borrow_mut();
         pg.may_commit = pg.may_commit.min(pg.seq);
         pg.may_commit
     }
 
-    /// Takes back all records of a PG above the number `kept`, and begins another epoch. Who waits for one of them gets
-    /// [`StoreError::RolledBack`] once no restart can bring it back. Meanwhile the PG takes no changes.
+    /// Rolls back all records of a PG above sequence number `kept`, and starts a new epoch. Their
+    /// waiters get [`StoreError::RolledBack`] once the rollback is durable. The PG accepts no
+    /// changes meanwhile.
     ///
     /// # Errors
-    /// `Full` when the log has no room to say so: then nothing is taken back. `Failed`: what the restart finds then decides.
+    /// `Full` if the log has no space for the epoch record, in which case nothing is rolled back.
+    /// After `Failed`, the next recovery decides the outcome.
     ///
     /// # Panics
-    /// When a record above `kept` may have been committed.
+    /// If a record above `kept` may have been committed.
     pub async fn roll_back(&self, pg: PgId, kept: u64) -> Result<(), StoreError> {
         if !self.log_accepts_rows() {
             return Err(self.full());
@@ -88,25 +97,27 @@ impl<E: Env> Store<E> {
         self.begin_epoch(pg, kept, begin).await
     }
 
-    /// The number with which the next epoch of a PG can begin; another one as soon as that has begun.
+    /// The sequence number at which the next epoch of a PG can start. It changes as soon as that
+    /// epoch has started.
     #[must_use]
     pub fn next_epoch(&self, pg: PgId) -> u64 {
         next_epoch(self.last_record(pg))
     }
 
-    /// Begins an epoch of a PG with the record number `begin`, as [`Store::roll_back`] does, which chooses that number itself.
+    /// Like [`Store::roll_back`], but starts the new epoch at the given sequence number `begin`.
     ///
     /// # Errors
-    /// `Failed`: what the restart finds then decides.
+    /// After `Failed`, the next recovery decides the outcome.
     ///
     /// # Panics
-    /// When a record above `kept` may have been committed, or `begin` is no later than the PG's last record.
+    /// If a record above `kept` may have been committed, or `begin` is not above the PG's last
+    /// record.
     pub async fn begin_epoch(&self, pg: PgId, kept: u64, begin: u64) -> Result<(), StoreError> {
         {
             let mut state = self.pg(pg).borrow_mut();
             assert!(
                 kept >= state.may_commit,
-                "PG {}: {:x} may be committed, and {kept:x} stays",
+                "PG {}: {:x} may be committed, but only {kept:x} is kept",
                 pg.0,
                 state.may_commit
             );
@@ -128,7 +139,7 @@ impl<E: Env> Store<E> {
         let hlc = self.next_hlc();
         let (completion, pieces, released_extents) = {
             let mut pg = self.pg(id).borrow_mut();
-            assert!(begin > pg.seq, "epochs follow one another");
+            assert!(begin > pg.seq, "an epoch must start after the last record");
             let released_extents = pg.discard_above(kept);
             self.0.rollback_count.set(self.0.rollback_count.get() + 1);
             pg.seq = begin;
@@ -152,17 +163,17 @@ impl<E: Env> Store<E> {
     /// Waits until every record that was sequenced before this call is committed.
     ///
     /// # Errors
-    /// `RolledBack` when some were taken back, `Failed` with the log.
+    /// `RolledBack` when some were rolled back, `Failed` with the log.
     pub(crate) async fn all_committed(&self) -> Result<(), StoreError> {
         let waits = |pg: &PgCell| {
             let pg = pg.borrow();
-            // A partial PG has forgotten what was not committed.
+            // An incomplete PG has discarded its uncommitted records.
             let is_waiting = pg.incomplete_since.is_none() && pg.watermark.committed() < pg.seq;
             is_waiting.then(|| (pg.watermark.clone(), pg.seq))
         };
         let waiting: Vec<_> = self.0.pgs.iter().flatten().filter_map(waits).collect();
         for (watermark, number) in waiting {
-            // Those of a PG that copies rows now were taken back too.
+            // If the PG has started a backfill meanwhile, its records were rolled back too.
             let reached = watermark.reach(number).await;
             reached.map_err(|error| if self.is_failed() { error } else { StoreError::RolledBack })?;
         }
@@ -170,7 +181,8 @@ impl<E: Env> Store<E> {
     }
 
     fn publish_written(&self, id: PgId, pg: &mut Pg) {
-        // The beginning of an epoch must not commit before those who wait for an earlier record know whether it counts.
+        // An epoch record must not commit before the waiters of earlier records know whether these
+        // were rolled back.
         if pg.is_closed {
             return;
         }
@@ -209,22 +221,19 @@ impl<E: Env> Store<E> {
         moved: &BTreeSet<Extent>,
     ) {
         let Some(current) = pg.known(&change.key) else {
-            // The row was moved, then left memory: whether the moved copy is current is unknown, so its old place in the log
-            // stays counted.
-            assert!(origin == Origin::Moved, "a row stays in memory while a change of it is on its way");
+            // The row was relocated and then evicted. It is unknown whether the relocated copy is
+            // current, so its old log location stays in the usage counts.
+            assert!(origin == Origin::Moved, "a row with a pending change must stay in memory");
             return;
         };
         let body = |row: &RowView<'_>| row.has_extents().then(|| row.body());
         let old = current.map(|row| (row.seq, row.location, row.body_bytes(), body(&row)));
         let current = old.as_ref().map(|(seq, ..)| *seq);
-        // A row that cleaning or emptying moved is published only while it is still the current one.
+        // A relocated row is published only if it is still the current one.
         if origin == Origin::Moved && current != Some(change.seq) {
             return;
         }
-        assert!(
-            current.is_none_or(|seq| seq <= change.seq),
-            "rows become visible in the order of their numbers"
-        );
+        assert!(current.is_none_or(|seq| seq <= change.seq), "rows must become visible in sequence order");
         pg.note(&change);
         self.mark_referenced(&change);
         let released_extents = match &old {
@@ -252,7 +261,8 @@ impl<E: Env> Store<E> {
         pg.release_if_unused(&change.key);
     }
 
-    /// Tells a running space check that a row names these extents now, so that the check leaves them out.
+    /// Tells a running space check that a row references these extents now, so that the check
+    /// leaves them out.
     fn mark_referenced(&self, change: &PendingChange) {
         let Some(Row { body: BodyRef::Extents(body), .. }) = &change.row else { return };
         for extent in &body.extents {
@@ -262,7 +272,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Forgets changes that were sequenced and will never be durable, so that later conditions are not judged by them.
+    /// Discards pending changes that will never be durable, so that later preconditions are not
+    /// evaluated against them.
     pub(crate) fn forget_pending(&self) {
         for pg in self.0.pgs.iter().flatten() {
             let mut pg = pg.borrow_mut();
@@ -274,7 +285,8 @@ impl<E: Env> Store<E> {
     }
 }
 
-/// The space that rows of this record name. What another row of the record gives up of it only went from row to row, and is still in use.
+/// The extents that this record's rows reference. If another row of the record releases one of
+/// them, it has only moved between rows and stays in use.
 fn moved_extents(changes: &[PendingChange]) -> BTreeSet<Extent> {
     if changes.len() < 2 {
         return BTreeSet::new();
@@ -286,7 +298,7 @@ fn moved_extents(changes: &[PendingChange]) -> BTreeSet<Extent> {
     bodies.flatten().collect()
 }
 
-/// The extents of the body `old` that `new`, the row that replaces the body's own row, does not name any more.
+/// The extents of body `old` that its replacement row `new` no longer references.
 fn released_extents(old: &ExtentBody, new: Option<&Row>, moved: &BTreeSet<Extent>) -> Vec<Extent> {
     match new.map(|row| &row.body) {
         Some(BodyRef::Extents(new)) if new.id == old.id && new.extents == old.extents => Vec::new(),

@@ -1,7 +1,13 @@
-//! PGs that several nodes store: one node leads and sequences changes, the others follow its records.
+//! The store's interface to replication. The primary of a PG sequences its changes, and replicas
+//! append the primary's records.
 //!
-//! Invariant: a follower's rows change by the leader's records alone, in the order of their numbers. Where records are missing it copies
-//! rows, and is partial until it has them all; that is noted in the log before the first copy. Runs on the PG's owner core.
+//! A replica that has missed too many records is backfilled with rows instead, and is incomplete
+//! until the backfill finishes. The start and the end of a backfill are recorded in the log as
+//! marks (records without changes).
+//!
+//! Invariant: apart from backfill, a replica's rows change only through the primary's records, in
+//! sequence order. The start mark is logged before the first backfilled row. Runs on the PG's owner
+//! core.
 
 use std::rc::Rc;
 
@@ -19,24 +25,26 @@ use crate::{
     store::Store,
 };
 
-/// Hears of the records of PGs that several nodes store. Called on the owner core, between two steps of its store.
+/// Receives the records of replicated PGs. It is called on the owner core, between two steps of the
+/// store.
 pub trait Replicator {
     /// A record was sequenced. `pieces` are its bytes: joined, they are what [`ReplicatedRecord::decode`] reads.
     fn sequenced(&self, pg: PgId, pg_seq: u64, pieces: &[Bytes]);
-    /// These records are on stable media here, and those before them: of each the PG and the number, in the order of the log.
+    /// These records, and all earlier ones, are durable on this node. Each is given as its PG and
+    /// sequence number, in log order.
     fn flushed(&self, records: &[(PgId, u64)]);
 }
 
-/// A record of a PG as its leader made it.
+/// A record as sequenced by the primary of its PG.
 #[derive(Clone, Debug)]
 pub struct ReplicatedRecord {
-    /// The number of the record.
+    /// The sequence number of the record.
     pub pg_seq: u64,
-    /// The stamp of the record and its changes.
+    /// The timestamp of the record and its changes.
     pub hlc: Hlc,
-    /// When the record begins an epoch: the number of the last record before it that counts.
+    /// If the record starts an epoch, the sequence number of the last earlier record that is kept.
     pub kept: Option<u64>,
-    /// The changes. Bodies in extents are described by their place on the node that sent the record.
+    /// The changes. Extents refer to the volumes of the node that sent the record.
     pub changes: Vec<Change>,
 }
 
@@ -53,7 +61,8 @@ impl ReplicatedRecord {
         self.changes.iter().any(|change| matches!(change, Change::Put { body: NewBody::Extents(_), .. }))
     }
 
-    /// Decodes a record; `None` when it does not verify, or moves rows. Inline bodies share the memory of `bytes`.
+    /// Decodes a record; `None` when it fails verification, or moves rows. Inline bodies share the
+    /// memory of `bytes`.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let record = records(bytes).next()?.ok()?;
@@ -76,7 +85,8 @@ fn change_of(record: &Bytes, change: &stria_wal::Change<'_>) -> Option<Change> {
         BodyKind::None => NewBody::None,
         BodyKind::Inline => {
             let (header, body) = InlineHeader::split(change.body)?;
-            // The checksum is computed anew when the change is written: a body that was changed on its way would pass for a good one.
+            // Verify here, because the checksum is recomputed when the change is written. A body
+            // corrupted in transit would otherwise get a valid checksum.
             if InlineHeader::new(header.id, body) != header {
                 return None;
             }
@@ -88,25 +98,27 @@ fn change_of(record: &Bytes, change: &stria_wal::Change<'_>) -> Option<Change> {
 }
 
 impl<E: Env> Store<E> {
-    /// Makes the store share its PGs with other nodes: from now on it follows in all of them, and `replicator` says by [`Store::advance`]
-    /// which records count. To be called once, before [`Store::start`].
+    /// Enables replication. The store becomes a replica in all its PGs, and records commit only as
+    /// `replicator` calls [`Store::advance`]. Call this once, before [`Store::start`].
     ///
     /// # Panics
-    /// When the store shares its PGs already.
+    /// If replication is already enabled.
     pub fn enable_replication(&self, replicator: Rc<dyn Replicator>) {
-        assert!(self.0.replicator.set(replicator).is_ok(), "a store is shared once");
+        assert!(self.0.replicator.set(replicator).is_ok(), "replication is already enabled");
         for pg in self.0.pgs.iter().flatten() {
             let mut pg = pg.borrow_mut();
             (pg.is_replica, pg.may_commit) = (true, pg.seq);
         }
     }
 
-    /// Makes this node lead in a PG, or follow: a follower refuses [`Store::commit`] as [`StoreError::RolledBack`].
+    /// Makes this node the primary or a replica of a PG. On a replica, [`Store::commit`] fails with
+    /// [`StoreError::RolledBack`].
     pub fn set_primary(&self, pg: PgId, is_primary: bool) {
         self.pg(pg).borrow_mut().is_replica = !is_primary;
     }
 
-    /// The PGs of this core in which this node leads: all of them where no other node shares the store.
+    /// The PGs of this core for which this node is the primary. On a single node, that is all of
+    /// them.
     pub fn primary_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         self.pgs().filter(|pg| !self.pg(*pg).borrow().is_replica)
     }
@@ -117,13 +129,14 @@ impl<E: Env> Store<E> {
         self.pg(pg).borrow().seq
     }
 
-    /// The number of the last record of a PG that counts, as [`Store::advance`] said: no record up to it can be taken back here.
+    /// The commit limit of a PG, as set by [`Store::advance`]. No record up to it can be rolled
+    /// back on this node.
     #[must_use]
     pub fn commit_limit(&self, pg: PgId) -> u64 {
         self.pg(pg).borrow().may_commit
     }
 
-    /// The PGs that may have lost acknowledged writes to damage.
+    /// The PGs that may have lost acknowledged writes to corruption.
     pub fn corrupt_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         self.pgs().filter(|pg| self.pg(*pg).borrow().state == PgState::NeedsRepair)
     }
@@ -135,10 +148,10 @@ impl<E: Env> Store<E> {
         self.0.own_volumes.iter().any(|volume| volume.info().discarded_tail != Writers::None)
     }
 
-    /// Records durably that no PG of this core misses anything that a discarded tail had.
+    /// Durably records that no PG of this core is missing any record of a discarded tail.
     ///
     /// # Errors
-    /// `Failed`, or errors of the device; the log has failed then.
+    /// `Failed`, or device errors; the log has failed then.
     pub async fn confirm_tail(&self) -> Result<(), StoreError> {
         self.flush().await?;
         let _turn = self.0.checkpoints.lock_checkpoints().await;
@@ -151,26 +164,28 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Whether a PG lacks rows that other nodes have.
+    /// Whether a PG is incomplete: it lacks rows that other nodes have.
     #[must_use]
     pub fn is_incomplete(&self, pg: PgId) -> bool {
         self.pg(pg).borrow().incomplete_since.is_some()
     }
 
-    /// The number of the last record of a PG that this node may have acknowledged to others. Rows that it copied since may have higher ones.
+    /// The last sequence number of a PG that this node may have acknowledged to other nodes. Rows
+    /// backfilled since may have higher numbers.
     #[must_use]
     pub fn acknowledged(&self, pg: PgId) -> u64 {
         let pg = self.pg(pg).borrow();
         pg.incomplete_since.unwrap_or(pg.seq)
     }
 
-    /// Writes the next record of a PG's leader. Its rows become visible when [`Store::advance`] says that it counts.
+    /// Appends the next record from the PG's primary. Its rows become visible once
+    /// [`Store::advance`] covers it.
     ///
     /// # Errors
-    /// `Full` or `Failed`: nothing is written. Errors of [`Store::resolve`].
+    /// `Full` or `Failed`, in which case nothing is written, and the errors of [`Store::resolve`].
     ///
     /// # Panics
-    /// When a later record is there.
+    /// If the PG already has a later record.
     pub async fn append_replicated(&self, pg: PgId, record: ReplicatedRecord) -> Result<(), StoreError> {
         if let Some(kept) = record.kept {
             self.check_mark()?;
@@ -180,12 +195,13 @@ impl<E: Env> Store<E> {
         let keys: Vec<&[u8]> = record.changes.iter().map(Change::key).collect();
         let _held = self.resolve(pg, &keys).await?;
         self.0.hlc.borrow_mut().observe(record.hlc);
-        assert!(record.pg_seq > self.last_record(pg), "records come in the order of their numbers");
+        assert!(record.pg_seq > self.last_record(pg), "records must arrive in sequence order");
         self.sequence(pg, (record.pg_seq, record.hlc), Origin::Replicated, record.changes).map(drop)
     }
 
-    /// Refuses changes that other nodes have made without this one, when they would take the room that is kept for deletions and cleaning. Those that
-    /// wait for this node may use it: their primary hears that it is short, and takes no more.
+    /// Rejects changes from recovery if they would use the space reserved for deletions and
+    /// compaction. Live replication may use that reserve, because the primary then learns that this
+    /// replica is short of space and stops accepting writes.
     ///
     /// # Errors
     /// `Full`.
@@ -206,8 +222,9 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Refuses a mark when the log has no room even for that. It may use the room that is kept for cleaning: what a PG gives up with it keeps the log
-    /// from being cleaned.
+    /// Rejects a backfill mark if the log has no space even for that. A mark may use the space
+    /// reserved for compaction, because the uncommitted records that it discards would block
+    /// compaction.
     fn check_mark(&self) -> Result<(), StoreError> {
         self.check_started()?;
         let least_bytes = self.0.own_volumes[0].geometry.segment_bytes() / 16;
@@ -218,8 +235,10 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Notes that a PG lacks rows, before the first of them is copied from another node (`reached` is `None`); or that it has all rows up
-    /// to the record with the number `reached`, and goes on behind that. Records that were not committed are forgotten, also by the next start.
+    /// Logs the start or the end of a backfill. With `reached` set to `None`, the PG becomes
+    /// incomplete; this must precede the first backfilled row. Otherwise the PG is complete up to
+    /// sequence number `reached` and continues from there. Uncommitted records are discarded, also
+    /// across restarts.
     ///
     /// # Errors
     /// `Full` or `Failed`.
@@ -236,7 +255,7 @@ impl<E: Env> Store<E> {
             self.0.rollback_count.set(self.0.rollback_count.get() + 1);
             let last = state.seq;
             let incomplete_since = *state.incomplete_since.get_or_insert(last);
-            // A checkpoint that begins now says what the mark says.
+            // A checkpoint that starts now records the same state as the mark.
             let watermark = Watermark::at(reached.unwrap_or(committed).max(committed));
             let before = std::mem::replace(&mut state.watermark, watermark);
             (committed, incomplete_since, released_extents, before)
@@ -248,8 +267,9 @@ impl<E: Env> Store<E> {
             (state.incomplete_since, state.seq, state.may_commit) = (None, reached, reached);
         }
         let with_scrub_progress = with_scrub_progress.wait().await;
-        // Whether other nodes kept these records is unknown here. Who waits for one frees its body when he hears that, and until the mark is written a
-        // restart would find the record.
+        // This node does not know whether other nodes kept these records. A waiter frees its body
+        // when it is failed, so fail it only now: until the mark is written, a restart would
+        // recover the record.
         before.fail();
         with_scrub_progress?;
         for (body, extents) in released_extents {
@@ -258,7 +278,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Appends a mark to the log: how far a PG has come, and what it had acknowledged if it is partial.
+    /// Appends a backfill mark to the log: the sequence number that the PG has reached and, if it
+    /// is incomplete, the last one that it acknowledged.
     pub(crate) fn mark(&self, pg: PgId, reached: u64, incomplete_since: Option<u64>) -> Rc<FrameCompletion> {
         let builder = RecordBuilder::mark(pg, reached, incomplete_since);
         let bytes = builder.bytes() as u64;
@@ -268,14 +289,15 @@ impl<E: Env> Store<E> {
         completion
     }
 
-    /// Replaces rows of a partial PG by those of another node, which had come to the record with the number `reached`; each change has
-    /// the stamp of its row there. Returns when they are on stable media.
+    /// Overwrites rows of an incomplete PG with rows from a node that had reached sequence number
+    /// `reached`. Each change carries its row's timestamp on that node. Returns once the rows are
+    /// durable.
     ///
     /// # Errors
-    /// `Full` or `Failed`; errors of [`Store::resolve`].
+    /// `Full` or `Failed`, and the errors of [`Store::resolve`].
     ///
     /// # Panics
-    /// When the PG is not partial.
+    /// If the PG is not incomplete.
     pub async fn backfill_rows(
         &self,
         pg: PgId,
@@ -284,13 +306,13 @@ impl<E: Env> Store<E> {
     ) -> Result<(), StoreError> {
         self.check_replica()?;
         self.check_recovery_space(rows.iter().map(|(change, _)| change))?;
-        assert!(self.is_incomplete(pg), "a PG says that it is partial before rows are copied");
+        assert!(self.is_incomplete(pg), "a PG must be marked incomplete before it is backfilled");
         if rows.is_empty() {
-            // A record without changes is a mark, and would say that nothing is missing.
+            // A record without changes would be read as a mark that declares the PG complete.
             return Ok(());
         }
         {
-            // Another node that rows are copied from later has to have come as far.
+            // Any later backfill source must have reached at least this sequence number.
             let mut state = self.pg(pg).borrow_mut();
             state.seq = state.seq.max(reached);
         }
@@ -306,7 +328,8 @@ impl<E: Env> Store<E> {
         let record = PendingRecord { origin: Origin::Backfilled, ..PendingRecord::moved(pg, copied) };
         let bytes = builder.bytes() as u64;
         let completion = self.0.log.borrow_mut().append(record, builder.finish(), bytes);
-        // Cleaning would write the rows again that these replace, behind them.
+        // Register the rows as pending. Otherwise compaction could rewrite the replaced rows after
+        // them in the log.
         self.pg(pg).borrow_mut().add_pending(reached, pending, &completion);
         self.0.log_work.notify_all();
         completion.wait().await.map(drop)

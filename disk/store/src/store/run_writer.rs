@@ -34,7 +34,7 @@ const WRITE_BYTES: usize = MIB as usize;
 /// Bytes of the buffer that runs are written through.
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
-/// Which rows a run gets.
+/// The rows to write into a run.
 #[derive(Clone, Copy)]
 pub(crate) enum Rows {
     /// The run gets all rows of the PG, and tombstones that some log may still need.
@@ -75,7 +75,8 @@ impl<E: Env> Store<E> {
                         builder.push(key, found.seq, found.hlc, found.row);
                         ControlFlow::Continue(())
                     };
-                    // The cursor remembers its place, so the empty key only says that there are more rows.
+                    // The cursor tracks its own position, so the empty key only signals that more
+                    // rows follow.
                     cursor.next(ROWS_PER_STEP, &mut copy).await?.then(Box::default)
                 }
                 (None, Rows::All) => copy_all(&self.pg(pg).borrow(), from, &mut builder),
@@ -103,8 +104,8 @@ impl<E: Env> Store<E> {
         Ok(Some(Written { view: view.expect("the index of a run was just built"), run }))
     }
 
-    /// Takes space for `bytes` and writes them there. `extents` gets the space before the write, to be freed if the write
-    /// fails.
+    /// Allocates space for `bytes` and writes them. The space is added to `extents` before the
+    /// write, so that the caller can free it on failure.
     pub(crate) async fn write_extents(
         &self,
         mut bytes: &[u8],
@@ -190,7 +191,7 @@ fn join(extents: &mut Vec<Extent>, more: Vec<Extent>) {
     }
 }
 
-/// Lets every other task of this core that can run do so first.
+/// Yields to the other runnable tasks of this core.
 pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     std::future::poll_fn(|context| {

@@ -1,4 +1,4 @@
-//! What a store knows of its scrubbing: its pace, how far it has come, and the damage that it found.
+//! The scrub state of a store: its configuration, its progress, and the corruption found.
 //!
 //! Owned by one core.
 
@@ -16,15 +16,15 @@ use crate::{
     space::superblock::{ScrubProgress, ScrubStep},
 };
 
-/// How scrubbing runs. A pass whose period is 0 is not paced.
+/// The scrub configuration. A pass with a period of 0 is not spread over time.
 #[derive(Clone, Copy, Debug)]
 pub struct ScrubConfig {
-    /// The period of deep passes, nanoseconds: every byte in use is read within this time.
+    /// The period of deep passes, in nanoseconds: every byte in use is read within this time.
     pub deep_ns: u64,
-    /// The period of light passes, nanoseconds: within this time runs, the use of space, and all copies of superblock,
-    /// device map and manifest are checked once.
+    /// The period of shallow passes, in nanoseconds: within this time runs, the use of space, and
+    /// all copies of superblock, device map and manifest are checked once.
     pub shallow_ns: u64,
-    /// Percent of the device's time that scrubbing takes: after a read of `t` it rests `t * (100 - share) / share`.
+    /// The share of the device's time that scrubbing may take, 1 to 100 percent.
     pub share_percent: u32,
     /// One in this many committed changes is read back; 0 for none.
     pub read_back_one_in: u64,
@@ -34,7 +34,7 @@ impl ScrubConfig {
     /// Returns the throttle that limits each scrub pass to `share_percent` of the time.
     #[must_use]
     pub fn throttle(&self) -> Throttle {
-        Throttle::duty_cycle(self.share_percent)
+        Throttle::time_share(self.share_percent)
     }
 }
 
@@ -44,7 +44,7 @@ impl Default for ScrubConfig {
     }
 }
 
-/// The kinds of damage that scrubbing finds.
+/// The kinds of corruption that scrubbing finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CorruptionKind {
     /// A copy of the superblock has wrong bytes.
@@ -53,24 +53,24 @@ pub enum CorruptionKind {
     Map,
     /// A copy of a manifest has wrong bytes.
     Manifest,
-    /// A frame of a sealed log segment does not verify.
+    /// A frame of a sealed log segment fails verification.
     Log,
-    /// A block of a run, or the run's index, does not verify.
+    /// A block of a run, or the run's index, fails verification.
     Run,
-    /// A body does not verify, or cannot be read.
+    /// A body fails verification, or cannot be read.
     Body,
-    /// The device does not give back what an acknowledged write has written.
+    /// The device returned different data than an acknowledged write stored.
     ReadBack,
-    /// A row names space that counts as free.
+    /// A row references space that the allocator considers free.
     SpaceFree,
-    /// Two rows name the same space.
+    /// Two rows reference the same space.
     SpaceShared,
-    /// Space is in use and no row named it for twelve hours.
+    /// Space has been allocated but unreferenced for twelve hours.
     SpaceLeaked,
 }
 
 impl CorruptionKind {
-    /// All kinds of damage.
+    /// All kinds of corruption.
     pub const ALL: [Self; 10] = [
         Self::Superblock,
         Self::Map,
@@ -84,7 +84,7 @@ impl CorruptionKind {
         Self::SpaceLeaked,
     ];
 
-    /// The name of this kind of damage in logs and metrics.
+    /// The name of this kind of corruption in logs and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -101,7 +101,8 @@ impl CorruptionKind {
         }
     }
 
-    /// Whether a light pass finds this kind of damage; other kinds are found by deep passes and by reading back fresh writes.
+    /// Whether a shallow pass finds this kind of corruption; other kinds are found by deep passes
+    /// and by reading back fresh writes.
     pub(crate) fn is_shallow(self) -> bool {
         matches!(
             self,
@@ -116,31 +117,31 @@ impl CorruptionKind {
     }
 }
 
-/// One finding of damage: what does not verify, and where.
+/// One instance of corruption, and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
-    /// The kind of damage.
+    /// The kind of corruption.
     pub kind: CorruptionKind,
-    /// The volume with the damage.
+    /// The volume with the corruption.
     pub volume: VolumeId,
-    /// Byte offset of the damage in the volume.
+    /// Byte offset of the corruption in the volume.
     pub offset: u64,
-    /// The PG that the damaged run or body belongs to; `None` for damage that belongs to no PG.
+    /// The PG that the corrupt run or body belongs to; `None` for corruption that belongs to no PG.
     pub pg: Option<PgId>,
-    /// The row key of the damaged body; empty for other kinds of damage.
+    /// The row key of the corrupt body; empty for other kinds of corruption.
     pub key: Box<[u8]>,
-    /// Whether the damage was repaired, or will be by the checkpoint that was asked for.
+    /// Whether the corruption was repaired, or will be by the checkpoint that was asked for.
     pub is_repaired: bool,
-    /// When the damage was found first, milliseconds since 1970.
+    /// When the corruption was found first, in milliseconds since 1970.
     pub found_ms: u64,
 }
 
-/// Figures of scrubbing since start.
+/// Statistics of scrubbing since startup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScrubStats {
     /// Bytes that scrubbing has read and verified.
     pub bytes: u64,
-    /// The number of findings of damage, by kind in the order of [`CorruptionKind::ALL`].
+    /// The number of findings of corruption, by kind in the order of [`CorruptionKind::ALL`].
     pub found: [u64; CorruptionKind::ALL.len()],
     /// The number of findings that were repaired, by kind in the order of [`CorruptionKind::ALL`].
     pub repaired: [u64; CorruptionKind::ALL.len()],
@@ -150,20 +151,20 @@ pub struct ScrubStats {
     pub read_back: u64,
     /// How many deep passes, which verify all that is stored, have ended.
     pub deep_passes: u64,
-    /// How many light passes, which check runs, the use of space, and the copies of superblock, device map and manifest, have
-    /// ended.
+    /// How many shallow passes, which check runs, the use of space, and the copies of superblock,
+    /// device map and manifest, have ended.
     pub shallow_passes: u64,
     /// Bytes that the deep pass has verified since it began, or since the store was opened.
     pub pass_bytes: u64,
     /// About how many bytes a deep pass has to verify.
     pub total_bytes: u64,
-    /// How far the passes of scrubbing have come.
+    /// The progress of the scrub passes.
     pub mark: ScrubProgress,
 }
 
 impl ScrubStats {
-    /// How far the deep pass of scrubbing has come: 0 at the log, 1 at the runs, 2 to 3 at the bodies. `pg_count` is the number
-    /// of the store's PGs.
+    /// The progress of the deep scrub: 0 for the log, 1 for the runs, and 2 to 3 for the bodies.
+    /// `pg_count` is the number of PGs in the store.
     #[must_use]
     pub fn position(&self, pg_count: u16) -> f64 {
         match self.mark.next {
@@ -174,20 +175,20 @@ impl ScrubStats {
     }
 }
 
-/// A finding of damage, and the number of the last pass that found it.
+/// A finding of corruption, and the number of the last pass that found it.
 pub(crate) struct KnownCorruption {
     pub(crate) corruption: Corruption,
     pub(crate) seen: u64,
 }
 
-/// What scrubbing of one core knows.
+/// The scrub state of one core.
 #[derive(Default)]
 pub(crate) struct ScrubState {
     pub(crate) config: Cell<ScrubConfig>,
     pub(crate) mark: Cell<ScrubProgress>,
     pub(crate) stats: Cell<ScrubStats>,
     pub(crate) known: RefCell<Vec<KnownCorruption>>,
-    /// Damage that was found and not reported yet.
+    /// Corruption that was found and not reported yet.
     pub(crate) new: RefCell<Vec<Corruption>>,
     pub(crate) fresh: ReadBackQueue,
     pub(crate) is_expedited: Cell<bool>,
@@ -196,7 +197,7 @@ pub(crate) struct ScrubState {
 }
 
 impl ScrubState {
-    /// The state at a start: scrubbing goes on at `mark`, which the superblock had.
+    /// Creates the state at startup. Scrubbing resumes at `mark`, which comes from the superblock.
     pub(crate) fn new(mark: ScrubProgress, now_ns: u64) -> Self {
         Self { mark: Cell::new(mark), progress_saved_ns: Cell::new(now_ns), ..Self::default() }
     }
@@ -207,8 +208,8 @@ impl ScrubState {
         self.stats.set(stats);
     }
 
-    /// Forgets damage that the pass of scrubbing that ends now, a light or a deep one, did not find any more: it was deleted,
-    /// rewritten or repaired.
+    /// Forgets corruption that the pass just finished did not find again, because the data was
+    /// deleted, rewritten or repaired.
     pub(crate) fn forget_unseen(&self, shallow: bool) {
         let stats = self.stats.get();
         let pass = if shallow { stats.shallow_passes } else { stats.deep_passes };

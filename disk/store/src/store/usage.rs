@@ -1,4 +1,4 @@
-//! Figures of one core's store. Plain values, counted when asked for.
+//! Statistics of one core's store, computed on demand.
 
 use stria_env::Env;
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl<E: Env> Store<E> {
-    /// Figures of this core's store, counted now.
+    /// Computes the statistics of this core's store.
     #[must_use]
     pub fn stats(&self) -> StoreStats {
         let (unusable_bytes, write_errors) = self.0.volumes.unusable();
@@ -75,14 +75,14 @@ impl<E: Env> Store<E> {
     }
 }
 impl<E: Env> Store<E> {
-    /// For each group of row keys, by their first bytes: how many rows this core has, and how many bytes their bodies have. Rows
-    /// of runs that are still to be read after a start are missing.
+    /// The row count and body bytes on this core for each key prefix. Rows in runs that are still
+    /// loading after startup are not included.
     #[must_use]
     pub fn usage_by_key_prefix(&self) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
         self.0.key_usage.borrow().sums.clone()
     }
 
-    /// Begins to note which groups change, or ends that.
+    /// Turns the tracking of changed key prefixes on or off.
     pub fn track_usage_changes(&self, is_enabled: bool) {
         self.0.key_usage.borrow_mut().changed = is_enabled.then(BTreeSet::new);
     }

@@ -62,7 +62,7 @@ struct Span {
 
 const _: () = assert!(stria_base::limits::HEAD_BYTES_MAX <= u16::MAX as usize);
 
-/// Where the name and the value of one header line lie in the head.
+/// Where the name and the value of one header line are in the head.
 #[derive(Clone, Copy)]
 struct Field {
     name: Span,
@@ -107,7 +107,7 @@ pub struct Head {
 
 impl std::fmt::Debug for Head {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Headers are left out, because they carry signatures and tokens.
+        // Headers are omitted, because they carry signatures and tokens.
         let path = String::from_utf8_lossy(self.path());
         write!(f, "Head({:?} {path}, {:?}, {} headers)", self.method, self.framing, self.header_count())
     }

@@ -132,11 +132,11 @@ fn map_error(error: httparse::Error) -> HeadError {
     }
 }
 
-/// The offsets in `whole` between which its slice `part` lies.
+/// The offsets in `whole` between which its slice `part` is.
 fn span_of(whole: &[u8], part: &[u8]) -> Span {
     let start = part.as_ptr().addr().wrapping_sub(whole.as_ptr().addr());
     if part.is_empty() && start > whole.len() {
-        // An empty `part` may point outside of `whole`; where it lies does not matter.
+        // An empty `part` may point outside of `whole`; where it is does not matter.
         return Span::default();
     }
     assert!(start + part.len() <= whole.len(), "httparse yields slices of its input");

@@ -36,7 +36,7 @@ fn bytes_after_the_head_are_left_alone() {
 }
 
 #[test]
-fn every_prefix_asks_for_more() {
+fn every_prefix_needs_more_input() {
     for cut in 0..OK.len() {
         assert!(matches!(parse(&OK.as_bytes()[..cut]), Ok(None)), "cut at {cut}");
     }
@@ -85,13 +85,13 @@ fn absolute_targets_must_agree_with_host() {
 
 #[test]
 fn hosts() {
-    for good in ["h", "a.b-c_d~e", "127.0.0.1:9000", "[::1]", "[::1]:9000", "[::ffff:1.2.3.4]:1", "h:"] {
-        let text = format!("GET / HTTP/1.1\r\nHost: {good}\r\n\r\n");
-        assert_eq!(check(text.as_bytes()).map(|head| head.host().to_vec()), Ok(good.into()), "{good}");
+    for valid in ["h", "a.b-c_d~e", "127.0.0.1:9000", "[::1]", "[::1]:9000", "[::ffff:1.2.3.4]:1", "h:"] {
+        let text = format!("GET / HTTP/1.1\r\nHost: {valid}\r\n\r\n");
+        assert_eq!(check(text.as_bytes()).map(|head| head.host().to_vec()), Ok(valid.into()), "{valid}");
     }
 }
 
-/// Whole request heads that are refused, and the error for each.
+/// Request heads that are rejected, and the error for each.
 const REFUSED: &[(&str, HeadError)] = &[
     // Wrong line breaks and control characters.
     ("\r\nGET / HTTP/1.1\r\nHost: h\r\n\r\n", E::BadRequestLine),

@@ -39,7 +39,7 @@ fn policy(statements: Value) -> Arc<Policy> {
     Arc::new(Policy::parse_identity(text.as_bytes()).expect("well formed"))
 }
 
-/// Rights that allow everything, with `copies` of a denial that never applies.
+/// Permissions that allow everything, with `copies` of a denial that never applies.
 fn rights_with(denial: Value, copies: usize) -> Permissions {
     let mut granted = vec![policy(json!({ "Effect": "Allow", "Action": "*", "Resource": "*" }))];
     granted.extend(std::iter::repeat_n(policy(denial), copies));

@@ -23,7 +23,7 @@ fn verdicts(statement: Value, action: Action, resource: &str, context: &TestCont
 }
 
 #[test]
-fn actions_and_resources_cover_what_they_cover_on_minio() {
+fn actions_and_resources_match_as_on_minio() {
     for (effect, element, named, pattern, action, resource, expected) in [
         (
             "Deny",
@@ -93,7 +93,7 @@ fn actions_and_resources_cover_what_they_cover_on_minio() {
 }
 
 #[test]
-fn conditions_and_variables_mean_what_they_mean_on_minio() {
+fn conditions_and_variables_evaluate_as_on_minio() {
     let ann = TestContext(vec![(Key::UserName, vec!["ann"]), (Key::UserId, vec!["AIDA1"])]);
     let deny = |resource: &str, condition: Value| {
         let statement =
@@ -147,7 +147,7 @@ fn an_unknown_condition_key_is_stored_only_where_it_fails_closed() {
         ("Allow", "StringEqualsIfExists", false),
         ("Deny", "StringEquals", false),
     ] {
-        let condition = json!({ operator: { "aws:Unheard": "x" } });
+        let condition = json!({ operator: { "aws:Unknown": "x" } });
         let document = json!({ "Statement": { "Effect": effect, "Action": "*", "Resource": "*", "Condition": condition } });
         assert_eq!(parse(&document, Dialect::Aws).is_ok(), is_accepted, "{effect} {operator}");
     }

@@ -145,7 +145,7 @@ fn request() -> impl Strategy<Value = Request> {
 
 proptest! {
     #[test]
-    fn policies_say_what_the_rules_say(
+    fn policy_evaluation_matches_the_model(
         statements in prop::collection::vec(statement(), 1..4),
         requests in prop::collection::vec(request(), 16),
     ) {

@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[test]
-fn a_denial_for_everybody_applies_to_web_identities() {
+fn a_wildcard_denial_applies_to_web_identities() {
     const PROVIDER: &str = "arn:aws:iam::111122223333:oidc-provider/id.example";
     let verdict = |effect: &str, element: &str, principal: Value| {
         let statement = json!({ "Effect": effect, element: principal, "Action": "sts:*" });

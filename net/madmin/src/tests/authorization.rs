@@ -76,7 +76,7 @@ fn calls() -> Vec<(&'static str, (Method, &'static str, Value))> {
 
 #[test]
 fn every_call_needs_its_iam_or_admin_action_and_either_denial_wins() {
-    // `temporary-account-info` has one answer for everybody.
+    // `temporary-account-info` returns the same response to every caller.
     assert_eq!(calls().len() + 1, OPERATIONS.len());
     for (action, call) in calls() {
         let iam_denial = deny(&format!("iam:{action}"), "*");
@@ -145,7 +145,7 @@ fn a_denial_does_not_reveal_what_exists() {
         (Get, "group?group=", "g"),
     ] {
         let mut ask = |name| service.ask_as("ann", method, &format!("{call}{name}"), Value::Null);
-        assert_eq!(ask(known).expect_err(call), ask("nobody").expect_err(call), "{call}");
+        assert_eq!(ask(known).expect_err(call), ask("unknown").expect_err(call), "{call}");
     }
 }
 

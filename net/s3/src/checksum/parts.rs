@@ -5,7 +5,7 @@
 
 use super::{Algorithm, Checksum, Hasher, crc_digest};
 
-/// What the checksum of a multipart object covers.
+/// The data that the checksum of a multipart object covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ChecksumType {
     /// The checksum covers the whole body.

@@ -1,7 +1,8 @@
-//! Reads access control lists from requests, and writes them in answers.
+//! Reads access control lists from requests, and writes them in responses.
 //!
-//! Invariant: an access control list in a request is taken whole or refused, never stored in part. Runs on any core.
-//! `stria_bucket::Acl` is the stored form of the list, and decides what the list permits.
+//! Invariant: an access control list in a request is taken whole or refused, never stored in part.
+//! Runs on any core. `stria_bucket::Acl` is the stored form of the list, and decides what the list
+//! permits.
 
 mod request;
 #[cfg(test)]
@@ -18,8 +19,8 @@ const EXEC_ID: &str = "6aa5a366c34c1cbe25dc49211496e913e0351eb0e8c37aa3477e40942
 /// Most grants that an access control list may have.
 pub const GRANTS_MAX: usize = 100;
 
-/// Writes an access control list as the answer to a request that reads it. `shown` gives the id and the name to show for an
-/// account, from its canonical id.
+/// Writes an access control list as the response to a request that reads it. `shown` gives the id
+/// and the name to show for an account, from its canonical id.
 pub fn write<'a>(acl: &'a Acl, out: &mut Vec<u8>, shown: impl Fn(&'a str) -> Owner<'a>) {
     let mut xml = Writer::document(out);
     xml.open_root("AccessControlPolicy");

@@ -1,7 +1,7 @@
-//! CORS rules of a bucket, from their document.
+//! Compiles the CORS configuration of a bucket.
 //!
-//! Invariant: a document that passed its checks is understood whole. Runs on any core. What the rules permit is in
-//! `stria_bucket::cors`.
+//! Every element of a validated document is compiled. Runs on any core. `stria_bucket::cors`
+//! evaluates the rules.
 
 use stria_bucket::cors::{Cors, Glob, Rule};
 

@@ -42,8 +42,8 @@ pub const PUBLIC_ACCESS_BLOCK: Content = Of(&[
     maybe("RestrictPublicBuckets", Boolean),
 ]);
 
-/// Schema of the XML document `CORSConfiguration`. The schema takes any text as a method. Methods are checked later,
-/// because S3 answers a wrong one with an error of its own.
+/// Schema of the XML document `CORSConfiguration`. The schema takes any text as a method. Methods
+/// are checked later, because S3 responses a wrong one with an error of its own.
 pub const CORS: Content = Of(&[Field {
     name: "CORSRule",
     min: 1,
@@ -90,8 +90,8 @@ pub const OBJECT_LOCK: Content = Of(&[
     ),
 ]);
 
-/// Schema of the XML document `WebsiteConfiguration`. The schema takes any text as a protocol. Protocols are checked
-/// later, because S3 answers a wrong one with an error of its own.
+/// Schema of the XML document `WebsiteConfiguration`. The schema takes any text as a protocol.
+/// Protocols are checked later, because S3 responses a wrong one with an error of its own.
 pub const WEBSITE: Content = Of(&[
     maybe("IndexDocument", Of(&[one("Suffix", Text)])),
     maybe("ErrorDocument", Of(&[one("Key", Text)])),

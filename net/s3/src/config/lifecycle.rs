@@ -1,7 +1,7 @@
-//! Lifecycle rules of a bucket, from their document.
+//! Compiles the lifecycle configuration of a bucket.
 //!
-//! Invariant: a document that passed its checks is understood whole. Runs on any core. What the rules mean is in
-//! `stria_bucket::lifecycle`.
+//! Every element of a validated document is compiled. Runs on any core. `stria_bucket::lifecycle`
+//! evaluates the rules.
 
 use stria_bucket::{
     StorageClass, TagSet,
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_go_one_way() {
+    fn storage_classes_transition_in_one_direction() {
         let to = |days, class| {
             format!("<Transition><Days>{days}</Days><StorageClass>{class}</StorageClass></Transition>")
         };

@@ -1,8 +1,9 @@
-//! Configurations of buckets: documents that are checked, stored, given back, and compiled to `stria_bucket::Settings`.
+//! Configurations of buckets: documents that are checked, stored, given back, and compiled to
+//! `stria_bucket::Settings`.
 //!
-//! Invariant: [`KINDS`] is the one list of configurations; the handler, the stored names and the answers derive from
-//! it. A stored document passed its checks. Runs on any core, without I/O. Deliberately absent: what settings mean
-//! (`stria_bucket`), and the jobs that run some of them.
+//! Invariant: [`KINDS`] is the one list of configurations; the handler, the stored names and the
+//! responses derive from it. A stored document passed its checks. Runs on any core, without I/O.
+//! Deliberately absent: what settings mean (`stria_bucket`), and the jobs that run some of them.
 
 pub mod acl;
 mod checks;
@@ -48,7 +49,7 @@ pub struct Kind {
     pub delete: Option<Op>,
     /// The operation that lists all configurations of this kind; `None` for a kind of which a bucket has at most one.
     pub list: Option<Op>,
-    /// HTTP status of the answer after the configuration was set.
+    /// HTTP status of the response after the configuration was set.
     pub put_status: u16,
 }
 
@@ -245,7 +246,7 @@ pub static KINDS: &[Kind] = &[
     ),
 ];
 
-/// What an operation does with a bucket configuration.
+/// The action that an operation performs on a bucket configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Sets the configuration.
@@ -329,7 +330,7 @@ impl Kind {
         Element::of_stored(format!("<{0}>{stored}</{0}>", self.root).as_bytes()).ok()
     }
 
-    /// Writes a stored configuration as the answer to a request that reads it.
+    /// Writes a stored configuration as the response to a request that reads it.
     pub fn write(&self, out: &mut Vec<u8>, stored: &str) {
         let mut xml = Writer::document(out);
         xml.open_root(self.root);

@@ -24,11 +24,11 @@ pub struct Field {
     pub min: u16,
     /// How often the child element may occur at most.
     pub max: u16,
-    /// What the child element may contain.
+    /// The allowed content of the child element.
     pub content: Content,
 }
 
-/// What an XML element may contain.
+/// The allowed content of an XML element.
 #[derive(Clone, Copy, Debug)]
 pub enum Content {
     /// Child elements: these and no others.

@@ -102,7 +102,7 @@ fn legal(text: &str) -> bool {
         .all(|c| c.is_alphanumeric() || (c.is_whitespace() && !c.is_control()) || "+-=._:/@".contains(c))
 }
 
-/// Writes the answer to GetObjectTagging and GetBucketTagging.
+/// Writes the response to GetObjectTagging and GetBucketTagging.
 pub fn write_tagging(out: &mut Vec<u8>, tags: &TagSet) {
     let mut xml = Writer::document(out);
     xml.open_root("Tagging");

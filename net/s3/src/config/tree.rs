@@ -90,12 +90,12 @@ struct Builder {
     root: Option<Element>,
     /// Name and content that the schema demands of the root element; `None` accepts any document.
     schema: Option<(&'static str, Content)>,
-    /// What each open element may contain by the schema.
+    /// The allowed content of each open element.
     contents: Vec<Content>,
 }
 
 impl Builder {
-    /// What an element that is about to open may contain by the schema; `None` without a schema.
+    /// The allowed content of an element that is about to open, or `None` without a schema.
     fn content_of(&self, name: &str) -> Result<Option<Content>, XmlError> {
         let Some((root, content)) = self.schema else { return Ok(None) };
         let Some((parent, element)) = self.contents.last().zip(self.open.last()) else {

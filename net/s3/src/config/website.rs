@@ -1,7 +1,7 @@
-//! The website of a bucket, from its document.
+//! Compiles the website configuration of a bucket.
 //!
-//! Invariant: a document that passed its checks is understood whole. Runs on any core. What a website does with a visit
-//! is in `stria_bucket::website`.
+//! Every element of a validated document is compiled. Runs on any core. `stria_bucket::website`
+//! applies it to requests.
 
 use stria_bucket::website::{Host, ReplacedKey, RoutingRule, Website};
 

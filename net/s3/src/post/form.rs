@@ -46,7 +46,7 @@ pub struct FormReader {
     delimiter: Vec<u8>,
     prelude: Vec<u8>,
     form: Form,
-    /// What the next bytes of the form are.
+    /// The expected next part of the form.
     next: Next,
     /// Offset in `prelude` of the first byte that belongs to `next`.
     at: usize,
@@ -257,7 +257,7 @@ mod tests {
     use super::FormReader;
 
     #[test]
-    fn what_was_read_is_not_read_again() {
+    fn scanned_bytes_are_not_scanned_again() {
         let head = b"POST /b HTTP/1.1\r\nHost: h\r\nContent-Type: multipart/form-data; boundary=b\r\n\r\n";
         let head = stria_http::head::parse(head).expect("well-formed").expect("complete").0;
         let mut reader = FormReader::new(&head).expect("a boundary");

@@ -8,7 +8,7 @@ use stria_http::date::parse_iso;
 use super::form::Form;
 use crate::{checksum::base64_decode, code::ErrorCode, error::S3Error};
 
-/// The form and the facts against which its policy is checked.
+/// The form and the attributes against which its policy is checked.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyInput<'a> {
     /// The fields of the form.
@@ -81,7 +81,7 @@ pub fn check_policy(policy: &[u8], input: &PolicyInput<'_>) -> Result<Option<(u6
     let extra = input.form.fields.iter().map(|(name, _)| name).find(|name| {
         !FREE.contains(&name.as_str()) && !name.starts_with("x-ignore-") && !named.contains(name)
     });
-    // A policy that names no bucket would be good for all buckets of whoever signed it.
+    // A policy without a bucket would be valid for all buckets of its signer.
     let unnamed =
         extra.map(String::as_str).or_else(|| (!named.contains(&"bucket".to_owned())).then_some("bucket"));
     match unnamed {

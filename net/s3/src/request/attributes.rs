@@ -7,27 +7,27 @@ use stria_http::Head;
 use super::version_id;
 use crate::{code::ErrorCode, encryption::ClientKey, error::S3Error, route::Route};
 
-/// Most parts on one page of the answer; also the page size of a request that names none.
+/// Most parts on one page of the response; also the page size of a request that names none.
 const PARTS_MAX: usize = 1_000;
 
 /// A GetObjectAttributes request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GetObjectAttributes {
-    /// Id of the version asked for; `None` for the current version.
+    /// Id of the version requested; `None` for the current version.
     pub version_id: Option<String>,
-    /// Whether the request asks for the attribute ETag.
+    /// Whether the request has the attribute ETag.
     pub etag: bool,
-    /// Whether the request asks for the attribute Checksum.
+    /// Whether the request has the attribute Checksum.
     pub checksum: bool,
-    /// Whether the request asks for the attribute ObjectParts.
+    /// Whether the request has the attribute ObjectParts.
     pub parts: bool,
-    /// Whether the request asks for the attribute StorageClass.
+    /// Whether the request has the attribute StorageClass.
     pub storage_class: bool,
-    /// Whether the request asks for the attribute ObjectSize.
+    /// Whether the request has the attribute ObjectSize.
     pub size: bool,
-    /// The answer lists the parts after this one, counted from 1; 0 starts with the first part.
+    /// The response lists the parts after this one, counted from 1; 0 starts with the first part.
     pub part_number_marker: u16,
-    /// Most parts that the answer may list, up to 1,000.
+    /// Most parts that the response may list, up to 1,000.
     pub max_parts: usize,
     /// The key that the client keeps, for an object encrypted with it (SSE-C); `None` when the client sends none.
     pub key: Option<ClientKey>,

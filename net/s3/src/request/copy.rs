@@ -55,7 +55,7 @@ pub struct CopyObject {
     pub has_storage_class: bool,
     /// Algorithm of the checksum that the target is to have; `None` when the request names none.
     pub checksum_algorithm: Option<Algorithm>,
-    /// Who keeps the key that encrypts the target; `None` when the bucket decides.
+    /// The encryption of the target, or `None` for the bucket's default.
     pub encryption: Option<Encryption>,
     /// The client's key for the source, if the source is encrypted with one (SSE-C).
     pub source_key: Option<ClientKey>,

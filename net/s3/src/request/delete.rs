@@ -36,7 +36,8 @@ impl DeleteObject {
 /// One object or version that a DeleteObjects request deletes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteEntry {
-    /// The object key. If it is longer than 1,024 bytes, its entry in the answer is `KeyTooLongError`.
+    /// The object key. If it is longer than 1,024 bytes, its entry in the response is
+    /// `KeyTooLongError`.
     pub key: String,
     /// Id of the version to delete; `None` when the request names no version.
     pub version_id: Option<String>,
@@ -57,15 +58,15 @@ impl DeleteEntry {
 /// A DeleteObjects request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteObjects {
-    /// Whether the answer reports only failures.
+    /// Whether the response reports only failures.
     pub quiet: bool,
     /// The objects and versions to delete, in the order given.
     pub entries: Vec<DeleteEntry>,
 }
 
 impl DeleteObjects {
-    /// Largest body, bytes. Each byte of a key may be escaped as `&quot;`, and each entry may have
-    /// a version and conditions.
+    /// Largest body, in bytes. Each byte of a key may be escaped as `&quot;`, and each entry may
+    /// have a version and conditions.
     pub const BODY_BYTES_MAX: usize = DELETE_KEYS_MAX * (6 * stria_base::limits::KEY_BYTES_MAX + 512);
 
     /// Reads the request from its head and its whole body, whose checksum is verified first.

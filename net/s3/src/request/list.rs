@@ -55,7 +55,7 @@ pub struct ListObjects {
     pub marker: Option<String>,
     /// Most keys on the page, 0..=1,000.
     pub max_keys: usize,
-    /// Whether keys are percent-encoded in the answer.
+    /// Whether keys are percent-encoded in the response.
     pub encode_url: bool,
 }
 
@@ -101,9 +101,9 @@ pub struct ListObjectsV2 {
     pub continuation: Option<ContinuationToken>,
     /// Most keys on the page, 0..=1,000.
     pub max_keys: usize,
-    /// Whether keys are percent-encoded in the answer.
+    /// Whether keys are percent-encoded in the response.
     pub encode_url: bool,
-    /// Whether the answer names the owner of each key.
+    /// Whether the response names the owner of each key.
     pub fetch_owner: bool,
 }
 
@@ -157,7 +157,7 @@ pub struct ListMultipartUploads {
     pub upload_id_marker: Option<String>,
     /// Most uploads on the page, 0..=1,000.
     pub max_uploads: usize,
-    /// Whether keys are percent-encoded in the answer.
+    /// Whether keys are percent-encoded in the response.
     pub encode_url: bool,
 }
 
@@ -190,7 +190,7 @@ pub struct ListParts {
     pub part_number_marker: u16,
     /// Most parts on the page, 0..=1,000.
     pub max_parts: usize,
-    /// Whether the key is percent-encoded in the answer.
+    /// Whether the key is percent-encoded in the response.
     pub encode_url: bool,
 }
 

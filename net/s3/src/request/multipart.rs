@@ -24,7 +24,7 @@ pub struct CreateMultipartUpload {
     pub content: Content,
     /// Algorithm of the checksums of parts and object, and what the object's checksum covers; `None` for the server's default.
     pub checksum: Option<(Algorithm, ChecksumType)>,
-    /// Who keeps the key that encrypts the object; `None` when the bucket decides.
+    /// The encryption of the object, or `None` for the bucket's default.
     pub encryption: Option<Encryption>,
 }
 
@@ -135,14 +135,15 @@ pub struct CompleteMultipartUpload {
     pub conditions: Conditions,
     /// Checksum of the whole object, when the client gives it.
     pub checksum: Option<Checksum>,
-    /// What the object's checksum covers (`x-amz-checksum-type`); `None` when the client does not say.
+    /// The checksum type (`x-amz-checksum-type`), if the client sent one.
     pub checksum_type: Option<ChecksumType>,
     /// The object's size in bytes, when the client gives it.
     pub object_bytes: Option<u64>,
 }
 
 impl CompleteMultipartUpload {
-    /// Largest body, bytes. A part with a SHA-512 checksum takes 220; the rest is for indentation.
+    /// Largest body, in bytes. A part with a SHA-512 checksum takes 220; the rest is for
+    /// indentation.
     pub const BODY_BYTES_MAX: usize = PART_COUNT_MAX as usize * 400;
 
     /// Reads the request from its route, its head and its whole body.

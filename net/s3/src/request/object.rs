@@ -1,7 +1,7 @@
 //! Reads PutObject, GetObject and HeadObject requests.
 //!
-//! Invariant: every field of a request that was read lies inside its range. The body of PutObject is not read here.
-//! Runs on any core.
+//! Invariant: every field of a request that was read is inside its range. The body of PutObject is
+//! not read here. Runs on any core.
 
 use stria_http::Head;
 
@@ -24,7 +24,7 @@ pub struct PutObject {
     pub checksums: RequestChecksums,
     /// Preconditions of the write: `If-None-Match: *` or `If-Match`.
     pub conditions: Conditions,
-    /// Who keeps the key that encrypts the object; `None` when the bucket decides.
+    /// The encryption of the object, or `None` for the bucket's default.
     pub encryption: Option<Encryption>,
 }
 
@@ -47,17 +47,18 @@ impl PutObject {
 /// A GetObject or HeadObject request, by default for the whole current version of an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GetObject {
-    /// Id of the version asked for; `null` is the version of an unversioned bucket. `None` for the current version.
+    /// Id of the version requested; `null` is the version of an unversioned bucket. `None` for the
+    /// current version.
     pub version_id: Option<String>,
-    /// Number of the part asked for, 1..=10,000; `None` for the whole object.
+    /// Number of the part requested, 1..=10,000; `None` for the whole object.
     pub part_number: Option<u16>,
-    /// The byte range asked for; `None` when there is none or when S3 does not honour it.
+    /// The byte range requested; `None` when there is none or when S3 does not honour it.
     pub range: Option<Range>,
     /// The preconditions of the read.
     pub conditions: Conditions,
-    /// Whether the answer shows checksums.
+    /// Whether the response shows checksums.
     pub checksum_mode: bool,
-    /// Content headers that the client overrides in the answer (`response-*`).
+    /// Content headers that the client overrides in the response (`response-*`).
     pub overrides: ContentHeaders,
     /// The key that the client keeps, for an object encrypted with it (SSE-C); `None` when the client sends none.
     pub key: Option<ClientKey>,

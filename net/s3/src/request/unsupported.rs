@@ -1,7 +1,7 @@
 //! Headers that ask for something this server does not do yet.
 //!
-//! Invariant: an object is never stored with less protection than its headers asked for; the request is refused
-//! instead. Runs on any core.
+//! Invariant: an object is never stored with less protection than its headers requested; the
+//! request is refused instead. Runs on any core.
 
 use stria_http::Head;
 
@@ -10,7 +10,7 @@ use crate::error::S3Error;
 /// Headers that are refused with 501, whatever their value.
 const NOT_YET: [&str; 1] = ["x-amz-server-side-encryption-context"];
 
-/// Refuses a request whose headers ask for something that is not implemented.
+/// Refuses a request whose headers request something that is not implemented.
 ///
 /// # Errors
 /// `NotImplemented` naming the header.

@@ -18,7 +18,7 @@ pub struct ListObjectVersions {
     pub version_id_marker: Option<String>,
     /// Most versions on the page, 0..=1,000.
     pub max_keys: usize,
-    /// Whether keys are percent-encoded in the answer.
+    /// Whether keys are percent-encoded in the response.
     pub encode_url: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The answer to GetObjectAttributes.
+//! The response to GetObjectAttributes.
 
 use crate::{
     checksum::{Checksum, ChecksumType},
@@ -24,15 +24,15 @@ pub struct PartAttributes {
 pub struct PartsAttributes {
     /// Number of parts that the object has.
     pub count: u16,
-    /// The part after which the page starts, as the client asked.
+    /// The part after which the page starts, as requested.
     pub part_number_marker: u16,
-    /// Most parts on the page, as the client asked.
+    /// Most parts on the page, as requested.
     pub max_parts: usize,
     /// Place of the last part on the page.
     pub next_part_number_marker: u16,
     /// Whether there are more parts, so that the client has to ask for another page.
     pub is_truncated: bool,
-    /// The parts on the page; empty for an object whose upload asked for no checksum.
+    /// The parts on the page; empty for an object whose upload requested no checksum.
     pub parts: Vec<PartAttributes>,
 }
 
@@ -51,14 +51,14 @@ pub struct ObjectAttributes<'a> {
     pub size: Option<u64>,
 }
 
-/// Writes the answer to GetObjectAttributes.
+/// Writes the response to GetObjectAttributes.
 pub fn object_attributes(out: &mut Vec<u8>, attributes: &ObjectAttributes<'_>) {
     let mut xml = Writer::document(out);
     xml.open_root("GetObjectAttributesResponse");
     xml.optional("ETag", attributes.etag);
     if let Some((checksum, kind)) = attributes.checksum {
         xml.open("Checksum");
-        // Unlike other answers, this one does not append the number of parts.
+        // Unlike other responses, this one does not append the number of parts.
         checksum_text(&mut xml, checksum, None);
         xml.text("ChecksumType", kind.name());
         xml.close("Checksum");

@@ -1,6 +1,7 @@
-//! Writes the answers to ListObjects, ListObjectsV2 and ListMultipartUploads.
+//! Writes the responses to ListObjects, ListObjectsV2 and ListMultipartUploads.
 //!
-//! Invariant: the parameters echoed are those the client sent, encoded as the keys are. Runs on any core.
+//! Invariant: the parameters echoed are those the client sent, encoded as the keys are. Runs on any
+//! core.
 
 use super::{Owner, key_characters, key_text};
 use crate::checksum::{Algorithm, ChecksumType, EtagText};
@@ -24,7 +25,7 @@ pub struct Contents<'a> {
     pub storage_class: StorageClass,
     /// Owner of the object; `None` when the listing does not show owners.
     pub owner: Option<Owner<'a>>,
-    /// Metadata and tags, if the client asked for them (a MinIO extension).
+    /// Metadata and tags, if the client requested them (a MinIO extension).
     pub metadata: Option<&'a crate::minio::ListedMetadata>,
 }
 
@@ -72,7 +73,7 @@ pub(super) fn optional_key(xml: &mut Writer<'_>, element: &str, key: Option<&str
     }
 }
 
-/// The answer to ListObjects.
+/// The response to ListObjects.
 #[derive(Clone, Copy, Debug)]
 pub struct ListObjectsResult<'a> {
     /// Name of the bucket.
@@ -83,13 +84,14 @@ pub struct ListObjectsResult<'a> {
     pub marker: &'a str,
     /// The delimiter that the client sent.
     pub delimiter: Option<&'a str>,
-    /// Most keys that the page may have, 0..=1,000: as many as the client asked for, else 1,000.
+    /// Most keys that the page may have, 0..=1,000: as many as the client requested, else 1,000.
     pub max_keys: usize,
     /// Whether there are more keys, so that the client has to ask for another page.
     pub is_truncated: bool,
-    /// The marker with which the client asks for the next page; S3 sends it only when the request has a delimiter.
+    /// The marker with which the client requests the next page; S3 sends it only when the request
+    /// has a delimiter.
     pub next_marker: Option<&'a str>,
-    /// Whether the client asked for percent-encoded keys.
+    /// Whether the client requested percent-encoded keys.
     pub encode_url: bool,
     /// The objects on the page, in UTF-8 binary order of their keys.
     pub contents: &'a [Contents<'a>],
@@ -97,7 +99,7 @@ pub struct ListObjectsResult<'a> {
     pub common_prefixes: &'a [&'a str],
 }
 
-/// Writes the answer to ListObjects.
+/// Writes the response to ListObjects.
 pub fn list_objects(out: &mut Vec<u8>, result: &ListObjectsResult<'_>) {
     let mut xml = Writer::document(out);
     let url = result.encode_url;
@@ -117,7 +119,7 @@ pub fn list_objects(out: &mut Vec<u8>, result: &ListObjectsResult<'_>) {
     xml.close("ListBucketResult");
 }
 
-/// The answer to ListObjectsV2.
+/// The response to ListObjectsV2.
 #[derive(Clone, Copy, Debug)]
 pub struct ListObjectsV2Result<'a> {
     /// Name of the bucket.
@@ -132,9 +134,9 @@ pub struct ListObjectsV2Result<'a> {
     pub continuation_token: Option<&'a str>,
     /// The continuation token of the next page; `None` when this is the last page.
     pub next_continuation_token: Option<&'a str>,
-    /// Most keys that the page may have, 0..=1,000: as many as the client asked for, else 1,000.
+    /// Most keys that the page may have, 0..=1,000: as many as the client requested, else 1,000.
     pub max_keys: usize,
-    /// Whether the client asked for percent-encoded keys.
+    /// Whether the client requested percent-encoded keys.
     pub encode_url: bool,
     /// The objects on the page, in UTF-8 binary order of their keys.
     pub contents: &'a [Contents<'a>],
@@ -142,7 +144,7 @@ pub struct ListObjectsV2Result<'a> {
     pub common_prefixes: &'a [&'a str],
 }
 
-/// Writes the answer to ListObjectsV2. Its `KeyCount` counts keys and common prefixes alike.
+/// Writes the response to ListObjectsV2. Its `KeyCount` counts keys and common prefixes alike.
 pub fn list_objects_v2(out: &mut Vec<u8>, result: &ListObjectsV2Result<'_>) {
     let mut xml = Writer::document(out);
     let url = result.encode_url;
@@ -164,14 +166,14 @@ pub fn list_objects_v2(out: &mut Vec<u8>, result: &ListObjectsV2Result<'_>) {
     xml.close("ListBucketResult");
 }
 
-/// One upload in the answer to ListMultipartUploads.
+/// One upload in the response to ListMultipartUploads.
 #[derive(Clone, Copy, Debug)]
 pub struct UploadEntry<'a> {
     /// Key of the object that the upload will become.
     pub key: &'a str,
     /// Id of the upload.
     pub upload_id: &'a str,
-    /// Who started the upload.
+    /// The initiator of the upload.
     pub initiator: Owner<'a>,
     /// To whom the object will belong.
     pub owner: Owner<'a>,
@@ -179,11 +181,12 @@ pub struct UploadEntry<'a> {
     pub storage_class: StorageClass,
     /// When the upload was started, in milliseconds since 1970.
     pub initiated_unix_ms: u64,
-    /// Algorithm of the upload's checksums, and what the object's checksum will cover; `None` when the upload asked for none.
+    /// Algorithm of the upload's checksums, and what the object's checksum will cover; `None` when
+    /// the upload requested none.
     pub checksum: Option<(Algorithm, ChecksumType)>,
 }
 
-/// The answer to ListMultipartUploads.
+/// The response to ListMultipartUploads.
 #[derive(Clone, Copy, Debug)]
 pub struct ListUploadsResult<'a> {
     /// Name of the bucket.
@@ -198,9 +201,9 @@ pub struct ListUploadsResult<'a> {
     pub upload_id_marker: &'a str,
     /// Key and id of the upload after which the next page starts; `None` when this is the last page.
     pub next: Option<(&'a str, &'a str)>,
-    /// Most uploads that the page may have, 0..=1,000: as many as the client asked for, else 1,000.
+    /// Most uploads that the page may have, 0..=1,000: as many as the client requested, else 1,000.
     pub max_uploads: usize,
-    /// Whether the client asked for percent-encoded keys.
+    /// Whether the client requested percent-encoded keys.
     pub encode_url: bool,
     /// The uploads on the page, by key, then by upload id.
     pub uploads: &'a [UploadEntry<'a>],
@@ -208,7 +211,7 @@ pub struct ListUploadsResult<'a> {
     pub common_prefixes: &'a [&'a str],
 }
 
-/// Writes the answer to ListMultipartUploads.
+/// Writes the response to ListMultipartUploads.
 pub fn list_uploads(out: &mut Vec<u8>, result: &ListUploadsResult<'_>) {
     let mut xml = Writer::document(out);
     let url = result.encode_url;

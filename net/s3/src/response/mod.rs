@@ -1,7 +1,7 @@
 //! Writes the XML bodies of responses from plain borrowed values.
 //!
-//! Invariant: text of users passes the writer's escaping, or percent-encoding where the client asked for it, and
-//! nothing else. Runs on the accepting core.
+//! Invariant: text of users passes the writer's escaping, or percent-encoding where the client
+//! requested it, and nothing else. Runs on the accepting core.
 
 mod attributes;
 mod html;
@@ -26,7 +26,7 @@ pub use list::{
 pub use multipart::{CompleteResult, ListPartsResult, PartEntry, complete_upload, create_upload, list_parts};
 pub use versions::{ListVersionsResult, VersionRow, list_versions};
 
-/// Who owns a bucket, an object or an upload.
+/// The owner of a bucket, object or upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner<'a> {
     /// Canonical id of the owner's account.
@@ -48,8 +48,8 @@ impl Owner<'_> {
     }
 }
 
-/// Writes an element with a key or prefix, percent-encoded if the client asked for it. A space becomes `%20` and not
-/// `+`, because some clients read `+` as a plus sign.
+/// Writes an element with a key or prefix, percent-encoded if the client requested it. A space
+/// becomes `%20` and not `+`, because some clients read `+` as a plus sign.
 fn key_text(xml: &mut Writer<'_>, element: &str, key: &str, encode_url: bool) {
     xml.open(element);
     key_characters(xml, key, encode_url);
@@ -77,7 +77,7 @@ fn checksum_text(xml: &mut Writer<'_>, checksum: Checksum, kind: Option<(Checksu
     }
 }
 
-/// One bucket in the answer to ListBuckets.
+/// One bucket in the response to ListBuckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketEntry<'a> {
     /// Name of the bucket.
@@ -88,7 +88,7 @@ pub struct BucketEntry<'a> {
     pub region: &'a str,
 }
 
-/// Writes the answer to ListBuckets.
+/// Writes the response to ListBuckets.
 pub fn list_buckets<'a>(
     out: &mut Vec<u8>,
     owner: Owner<'_>,
@@ -114,7 +114,8 @@ pub fn list_buckets<'a>(
     xml.close("ListAllMyBucketsResult");
 }
 
-/// Writes the answer to GetBucketLocation; the region `us-east-1` is the empty text, as S3 has it.
+/// Writes the response to GetBucketLocation; the region `us-east-1` is the empty text, as S3 has
+/// it.
 pub fn bucket_location(out: &mut Vec<u8>, region: &str) {
     let mut xml = Writer::document(out);
     xml.open_root("LocationConstraint");
@@ -124,7 +125,7 @@ pub fn bucket_location(out: &mut Vec<u8>, region: &str) {
     xml.close("LocationConstraint");
 }
 
-/// Writes the answer to a browser form (POST Object) that asked for the status 201.
+/// Writes the response to a browser form (POST Object) that asked for the status 201.
 pub fn post_response(out: &mut Vec<u8>, location: &str, bucket: &str, key: &str, etag: &str) {
     let mut xml = Writer::document(out);
     xml.open("PostResponse");
@@ -158,7 +159,7 @@ pub enum DeleteOutcome<'a> {
     },
 }
 
-/// Writes the answer to DeleteObjects; when `quiet`, only failures are listed.
+/// Writes the response to DeleteObjects; when `quiet`, only failures are listed.
 pub fn delete_objects<'a>(
     out: &mut Vec<u8>,
     outcomes: impl IntoIterator<Item = DeleteOutcome<'a>>,
@@ -192,7 +193,7 @@ pub fn delete_objects<'a>(
     xml.close("DeleteResult");
 }
 
-/// What the answer to CopyObject or UploadPartCopy says.
+/// The response to CopyObject or UploadPartCopy.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyResult<'a> {
     /// Entity tag of the target, without quotes.
@@ -201,7 +202,7 @@ pub struct CopyResult<'a> {
     pub last_modified_unix_ms: u64,
     /// Checksum of the target; `None` when it has none.
     pub checksum: Option<Checksum>,
-    /// What the checksum covers; `None` for a part.
+    /// The checksum type, or `None` for a part.
     pub checksum_type: Option<ChecksumType>,
 }
 
@@ -219,7 +220,7 @@ pub fn copy_result(out: &mut Vec<u8>, result: &CopyResult<'_>, of_part: bool) {
     xml.close(root);
 }
 
-/// Writes the answer to GetBucketPolicyStatus.
+/// Writes the response to GetBucketPolicyStatus.
 pub fn policy_status(out: &mut Vec<u8>, is_public: bool) {
     let mut xml = Writer::document(out);
     xml.open_root("PolicyStatus");

@@ -1,4 +1,4 @@
-//! Writes the answers to CreateMultipartUpload, CompleteMultipartUpload and ListParts.
+//! Writes the responses to CreateMultipartUpload, CompleteMultipartUpload and ListParts.
 //!
 //! Invariant: all text that comes from users is escaped. Runs on any core.
 
@@ -7,7 +7,7 @@ use crate::checksum::{Algorithm, Checksum, ChecksumType};
 use crate::content::StorageClass;
 use crate::xml::Writer;
 
-/// Writes the answer to CreateMultipartUpload.
+/// Writes the response to CreateMultipartUpload.
 pub fn create_upload(out: &mut Vec<u8>, bucket: &str, key: &str, upload_id: &str) {
     let mut xml = Writer::document(out);
     xml.open_root("InitiateMultipartUploadResult");
@@ -17,7 +17,7 @@ pub fn create_upload(out: &mut Vec<u8>, bucket: &str, key: &str, upload_id: &str
     xml.close("InitiateMultipartUploadResult");
 }
 
-/// The answer to CompleteMultipartUpload.
+/// The response to CompleteMultipartUpload.
 #[derive(Clone, Copy, Debug)]
 pub struct CompleteResult<'a> {
     /// URL of the completed object.
@@ -32,8 +32,8 @@ pub struct CompleteResult<'a> {
     pub checksum: Option<(Checksum, ChecksumType, usize)>,
 }
 
-/// Writes the answer to CompleteMultipartUpload. `has_declaration` says that the XML declaration was sent before, followed by
-/// white space that kept the connection alive.
+/// Writes the response to CompleteMultipartUpload. `has_declaration` says that the XML declaration
+/// was sent before, followed by white space that kept the connection alive.
 pub fn complete_upload(out: &mut Vec<u8>, result: &CompleteResult<'_>, has_declaration: bool) {
     let mut xml = if has_declaration { Writer::fragment(out) } else { Writer::document(out) };
     xml.open_root("CompleteMultipartUploadResult");
@@ -48,7 +48,7 @@ pub fn complete_upload(out: &mut Vec<u8>, result: &CompleteResult<'_>, has_decla
     xml.close("CompleteMultipartUploadResult");
 }
 
-/// One part in the answer to ListParts.
+/// One part in the response to ListParts.
 #[derive(Clone, Copy, Debug)]
 pub struct PartEntry<'a> {
     /// Number of the part, 1..=10,000.
@@ -63,7 +63,7 @@ pub struct PartEntry<'a> {
     pub checksum: Option<Checksum>,
 }
 
-/// The answer to ListParts.
+/// The response to ListParts.
 #[derive(Clone, Copy, Debug)]
 pub struct ListPartsResult<'a> {
     /// Name of the bucket.
@@ -76,23 +76,24 @@ pub struct ListPartsResult<'a> {
     pub part_number_marker: u16,
     /// Whether there are more parts, so that the client has to ask for another page.
     pub is_truncated: bool,
-    /// Most parts that the page may have, 0..=1,000: as many as the client asked for, else 1,000.
+    /// Most parts that the page may have, 0..=1,000: as many as the client requested, else 1,000.
     pub max_parts: usize,
-    /// Whether the client asked for a percent-encoded key.
+    /// Whether the client requested a percent-encoded key.
     pub encode_url: bool,
-    /// Who started the upload.
+    /// The initiator of the upload.
     pub initiator: Owner<'a>,
     /// To whom the object will belong.
     pub owner: Owner<'a>,
     /// The upload's storage class.
     pub storage_class: StorageClass,
-    /// Algorithm of the upload's checksums, and what the object's checksum will cover; `None` when the upload asked for none.
+    /// Algorithm of the upload's checksums, and what the object's checksum will cover; `None` when
+    /// the upload requested none.
     pub checksum: Option<(Algorithm, ChecksumType)>,
     /// The parts on the page, in ascending order of their numbers.
     pub parts: &'a [PartEntry<'a>],
 }
 
-/// Writes the answer to ListParts.
+/// Writes the response to ListParts.
 pub fn list_parts(out: &mut Vec<u8>, result: &ListPartsResult<'_>) {
     let mut xml = Writer::document(out);
     xml.open_root("ListPartsResult");

@@ -1,4 +1,4 @@
-//! Tests of the XML of answers: each document is compared with the expected text.
+//! Tests of the XML of responses: each document is compared with the expected text.
 
 use super::*;
 use crate::checksum::{Algorithm, EtagText, Hasher};

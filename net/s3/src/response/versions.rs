@@ -1,4 +1,4 @@
-//! Writes the answer to ListObjectVersions.
+//! Writes the response to ListObjectVersions.
 
 use super::{
     Owner, key_text,
@@ -10,7 +10,7 @@ use crate::{
     xml::Writer,
 };
 
-/// One version or delete marker in the answer to ListObjectVersions.
+/// One version or delete marker in the response to ListObjectVersions.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionRow<'a> {
     /// Key of the version.
@@ -33,11 +33,11 @@ pub struct VersionRow<'a> {
     pub storage_class: StorageClass,
     /// Owner of the version.
     pub owner: Owner<'a>,
-    /// Metadata and tags, if the client asked for them (a MinIO extension).
+    /// Metadata and tags, if the client requested them (a MinIO extension).
     pub metadata: Option<&'a crate::minio::ListedMetadata>,
 }
 
-/// The answer to ListObjectVersions.
+/// The response to ListObjectVersions.
 #[derive(Clone, Copy, Debug)]
 pub struct ListVersionsResult<'a> {
     /// Name of the bucket.
@@ -48,15 +48,18 @@ pub struct ListVersionsResult<'a> {
     pub key_marker: &'a str,
     /// The version id marker that the client sent; empty when it sent none.
     pub version_id_marker: &'a str,
-    /// The key marker with which the client asks for the next page; `None` when this is the last page.
+    /// The key marker with which the client requests the next page; `None` when this is the last
+    /// page.
     pub next_key_marker: Option<&'a str>,
-    /// The version id marker with which the client asks for the next page; `None` when this page ends with a common prefix.
+    /// The version id marker with which the client requests the next page; `None` when this page
+    /// ends with a common prefix.
     pub next_version_id_marker: Option<&'a str>,
     /// The delimiter that the client sent.
     pub delimiter: Option<&'a str>,
-    /// Most versions that the page may have, 0..=1,000: as many as the client asked for, else 1,000.
+    /// Most versions that the page may have, 0..=1,000: as many as the client requested, else
+    /// 1,000.
     pub max_keys: usize,
-    /// Whether the client asked for percent-encoded keys.
+    /// Whether the client requested percent-encoded keys.
     pub encode_url: bool,
     /// The versions on the page: keys in UTF-8 binary order, versions of a key newest first.
     pub versions: &'a [VersionRow<'a>],
@@ -64,7 +67,7 @@ pub struct ListVersionsResult<'a> {
     pub common_prefixes: &'a [&'a str],
 }
 
-/// Writes the answer to ListObjectVersions.
+/// Writes the response to ListObjectVersions.
 pub fn list_versions(out: &mut Vec<u8>, result: &ListVersionsResult<'_>) {
     let mut xml = Writer::document(out);
     let url = result.encode_url;

@@ -207,7 +207,7 @@ proptest! {
 }
 
 #[test]
-fn websites_are_told_by_their_host() {
+fn website_requests_are_recognized_by_host() {
     let domain = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let config = |base: &[&str], website: &[&str]| RouteConfig {
         base_domains: domain(base),

@@ -51,7 +51,7 @@ impl<'o> Writer<'o> {
         self.raw("\">");
     }
 
-    /// Writes the start tag of an S3 answer's root element, with the namespace of S3.
+    /// Writes the start tag of an S3 response's root element, with the namespace of S3.
     pub fn open_root(&mut self, name: &str) {
         self.open_with_namespace(name, S3_NAMESPACE);
     }

@@ -68,8 +68,8 @@ fn authorization_headers() {
             AuthError::WrongRegion { expected: "us-east-1".into(), presigned: false },
         ),
         (
-            format!("AWS4-HMAC-SHA256 Credential=NOBODY/20130524/us-east-1/s3/aws4_request, {rest}"),
-            AuthError::UnknownAccessKey("NOBODY".into()),
+            format!("AWS4-HMAC-SHA256 Credential=UNKNOWN/20130524/us-east-1/s3/aws4_request, {rest}"),
+            AuthError::UnknownAccessKey("UNKNOWN".into()),
         ),
         (
             format!("AWS4-HMAC-SHA256 Credential=a/b/20130524/us-east-1/s3/aws4_request, {rest}"),

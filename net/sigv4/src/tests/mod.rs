@@ -1,4 +1,4 @@
-//! What all tests of signatures share: the credentials and the time in the examples of the AWS documentation.
+//! Shared test fixtures: the credentials and the time from the examples in the AWS documentation.
 
 mod matrix;
 mod stream;

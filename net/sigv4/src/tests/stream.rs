@@ -121,7 +121,7 @@ fn signed_body(seed: &crate::sign::Seed, chunks: &[&[u8]]) -> Vec<u8> {
 }
 
 #[test]
-fn lies_about_signed_chunks() {
+fn invalid_signed_chunks_are_rejected() {
     let big = vec![7u8; 9000];
     let (head, seed) = upload(STREAM, 9005, &[]);
     let good = signed_body(&seed, &[&big, b"hello"]);

@@ -45,7 +45,7 @@ impl Rule {
         Document::parse(&text).expect("well formed")
     }
 
-    /// What the rule says of a request: `None` when it is not about it.
+    /// The rule's effect on a request, or `None` if it does not apply.
     fn says(self, (action, bucket): (usize, usize)) -> Option<bool> {
         let is_meant =
             self.action.is_none_or(|own| own == action) && self.bucket.is_none_or(|own| own == bucket);
@@ -70,7 +70,7 @@ struct Credential {
     rule: Option<Rule>,
 }
 
-/// What an account holds, in the plainest form.
+/// A minimal model of an account.
 #[derive(Clone, Debug, Default)]
 struct Model {
     holders: BTreeMap<(Kind, &'static str), Holder>,
@@ -80,7 +80,7 @@ struct Model {
 }
 
 impl Model {
-    /// Whether somebody may do something; `None` when the credentials are refused.
+    /// Whether the credentials permit an action, or `None` if they are rejected.
     fn may(&self, credential: &Credential, wanted: (usize, usize)) -> Option<bool> {
         let own = self.holders.get(&credential.of).filter(|own| credential.is_active && !own.is_disabled)?;
         let groups = self.members.iter().filter(|(_, user)| credential.of == (Kind::User, user));
@@ -224,7 +224,7 @@ fn session(store: &Store, is_of_role: bool, rule: Option<Rule>) -> Option<Identi
 }
 
 #[test]
-fn callers_may_do_what_their_policies_say() {
+fn caller_permissions_match_the_model() {
     let sequences = std::env::var("STRIA_IDENTITY_SEQUENCES").ok().and_then(|text| text.parse().ok());
     let sequences = sequences.unwrap_or(SEQUENCES);
     let mut random = Random::new(20_261_221);

@@ -1,11 +1,11 @@
-//! Stored access control lists read back as they were, and damaged ones are refused.
+//! Stored access control lists read back as they were, and corrupt ones are refused.
 
 use proptest::prelude::*;
 
 use crate::Acl;
 
 #[test]
-fn damaged_lists_are_none() {
+fn corrupt_acls_do_not_decode() {
     for stored in ["", "\nrbob", "alice\n", "alice\nr", "alice\nxbob", "alice\n\nrbob"] {
         assert_eq!(Acl::decode(stored.as_bytes()), None, "{stored:?}");
     }

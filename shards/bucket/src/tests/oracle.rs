@@ -50,7 +50,7 @@ fn principals() -> Vec<Option<Principal>> {
 #[derive(Clone, Copy, Debug)]
 struct Statement {
     allows: bool,
-    /// Canonical id or number of the account to which the statement applies, or `*` for everybody.
+    /// The canonical id or account number to which the statement applies, or `*` for all callers.
     whom: &'static str,
     /// Whether the statement is about GetObject, PutObject and GetBucketPolicy; otherwise it is about GetObject only.
     all: bool,
@@ -331,7 +331,7 @@ fn read_slowly(case: &Case) -> bool {
 }
 
 #[test]
-fn decisions_are_what_the_rules_say() {
+fn decisions_match_the_model() {
     let cases = std::env::var("STRIA_DECIDE_CASES").ok().and_then(|text| text.parse().ok()).unwrap_or(CASES);
     let (mut random, principals) = (Random::new(20_261_220), principals());
     let (mut allowed, mut later) = (0_u64, 0_u64);
@@ -358,8 +358,8 @@ fn decisions_are_what_the_rules_say() {
             decision => {
                 let may = decision == Decision::Allowed;
                 if case.needs.is_about_object() && case.object.is_none() {
-                    // The code under test decided before the object was looked up, so the answer has to be right
-                    // whatever object there is.
+                    // The code under test decided before the object was looked up, so the response
+                    // has to be right whatever object there is.
                     for (object, has_tag) in [(None, false), (None, true), (Some(list(&mut random)), true)] {
                         (case.object, case.has_tag) = (Some(object), has_tag);
                         assert_eq!(may, read_slowly(&case), "case {nth} was decided too early: {case:?}");

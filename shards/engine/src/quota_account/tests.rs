@@ -1,4 +1,4 @@
-//! Several cores with one quota: what they do comes in any order, and the limit holds.
+//! Checks that a quota shared by several cores holds under any interleaving.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn quotas(limit: Amount) -> Arc<Quotas> {
     Arc::new(Quotas { limits, of_bucket: BTreeMap::from([(BUCKET, vec![name])]) })
 }
 
-/// One core: its ledger, its rows, and the writes under way there.
+/// One core with its quota account, its rows and its writes in flight.
 #[derive(Default)]
 struct Core {
     quota_account: QuotaAccount,
@@ -59,12 +59,13 @@ impl Core {
     }
 }
 
-/// The division of the quota anew, which the core that owns it does in steps: others come in between.
+/// A redistribution of the quota. It proceeds in steps that interleave with other work.
 struct Round {
     shortage: QuotaShortage,
     core: usize,
     levels: Vec<Amount>,
-    /// The new ceilings, once all cores have said what they have, and how many cores know theirs.
+    /// The new allotments once all cores have reported their usage, and the number of cores that
+    /// have received theirs.
     allotments: Option<(Vec<Amount>, usize)>,
 }
 
@@ -117,8 +118,8 @@ fn taken(cores: &[Core]) -> Amount {
     cores.iter().fold(Amount::default(), |sum, core| sum.plus(core.taken()))
 }
 
-/// No step takes more than the limit permits, in whatever order the cores do what they do, also while the limit changes: a
-/// change is known to the cores one after the other, and the next one comes when all know it.
+/// No interleaving exceeds the limit, even while the limit changes. A change reaches the cores one
+/// by one, and the next change starts once all have it.
 #[test]
 fn no_order_of_steps_exceeds_the_limit() {
     for seed in 1..=4_000 {
@@ -127,7 +128,7 @@ fn no_order_of_steps_exceeds_the_limit() {
         let mut limit = Amount { bytes: 10_000, objects: 60 };
         cores.iter_mut().for_each(|core| core.quota_account.set_quotas(&quotas(limit)));
         let mut round: Option<Round> = None;
-        // The new quotas, how many cores know them, and the limit before.
+        // The new quotas, the number of cores that have them, and the previous limit.
         let mut pending_limit: Option<(Arc<Quotas>, usize, Amount)> = None;
         for _ in 0..400 {
             let before = taken(&cores);
@@ -172,9 +173,9 @@ fn no_order_of_steps_exceeds_the_limit() {
     }
 }
 
-/// Who writes alone gets all of it: a refusal means that the body does not fit.
+/// A single writer can use the entire quota, so a rejection means that the body does not fit.
 #[test]
-fn what_is_free_can_be_used_to_the_last_byte() {
+fn a_quota_can_be_used_to_the_last_byte() {
     for seed in 1..=200 {
         let mut rng = TestRng::new(seed);
         let mut cores: Vec<Core> = (0..CORES).map(|_| Core::default()).collect();
@@ -210,13 +211,13 @@ fn a_core_that_knows_another_limit_takes_no_part() {
     core.count();
     assert_eq!(core.quota_account.freeze_allotment(QUOTA, old), None);
     core.quota_account.set_allotment(QUOTA, old, old);
-    assert!(core.write(1).is_some(), "the ceiling is where it was");
+    assert!(core.write(1).is_some(), "the allotment is unchanged");
     core.quota_account.set_allotment(QUOTA, limit, limit);
     assert!(core.write(1).is_none());
 }
 
 #[test]
-fn a_key_that_has_an_object_needs_no_room_for_one() {
+fn an_overwrite_reserves_no_object() {
     let limit = Amount { bytes: u64::MAX, objects: 2 };
     let mut core = Core { rows: vec![5; 3], ..Core::default() };
     core.quota_account.set_quotas(&quotas(limit));
@@ -230,7 +231,7 @@ fn a_key_that_has_an_object_needs_no_room_for_one() {
     core.rows.truncate(1);
     core.count();
     assert!(core.quota_account.claim_object(id));
-    assert!(core.write(1).is_some(), "the room is claimed");
+    assert!(core.write(1).is_some(), "the reservation is claimed");
     core.quota_account.end(id);
     assert!(core.write(1).is_none());
 }

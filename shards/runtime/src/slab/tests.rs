@@ -78,7 +78,7 @@ fn a_buffer_may_outlive_the_core() {
 }
 
 #[test]
-fn what_the_ring_knows_is_taken_first() {
+fn registered_chunks_are_allocated_first() {
     let slab = fresh(16 << 20);
     slab.set_registered(2);
     for _ in 0..2 {

@@ -19,7 +19,7 @@ on_each_backend!(
     ping_pong_without_spinning,
     four_cores_all_to_all_through_small_queues,
     a_full_queue_gives_the_message_back,
-    a_sender_that_gives_up_wakes_the_next,
+    a_cancelled_sender_wakes_the_next,
     an_inbox_takes_from_threads,
     a_connection_moves_to_another_core,
 );
@@ -82,7 +82,7 @@ fn four_cores_all_to_all_through_small_queues(config: CoreConfig) {
     on_cores(config, 4, 4, |core, port| async move {
         let port = Rc::new(port);
         let sent = Rc::new(Cell::new(0));
-        // Two tasks send to each core, so that several tasks wait for room in the same queue.
+        // Two tasks send to each core, so that several tasks wait for space in the same queue.
         for task in 0..8u16 {
             let (port, sent) = (port.clone(), sent.clone());
             core.spawn(async move {
@@ -124,7 +124,7 @@ fn a_full_queue_gives_the_message_back(config: CoreConfig) {
     });
 }
 
-fn a_sender_that_gives_up_wakes_the_next(config: CoreConfig) {
+fn a_cancelled_sender_wakes_the_next(config: CoreConfig) {
     let gave_up: &'static AtomicBool = Box::leak(Box::default());
     on_cores(config, 2, 2, move |core, port| async move {
         let other = CoreId(1);

@@ -11,8 +11,8 @@ use std::{
 };
 
 on_each_backend!(
-    what_is_written_is_read,
-    what_is_written_directly_is_read,
+    written_data_is_read_back,
+    direct_writes_are_read_back,
     a_read_past_the_end_is_an_error,
     many_operations_at_once,
     write_and_flush_in_one_go,
@@ -72,11 +72,11 @@ async fn round_trips(core: Core, direct: bool) {
     assert_eq!(file.len_bytes().expect("a file"), offset);
 }
 
-fn what_is_written_is_read(config: CoreConfig) {
+fn written_data_is_read_back(config: CoreConfig) {
     go(config, async |core| round_trips(core, false).await);
 }
 
-fn what_is_written_directly_is_read(config: CoreConfig) {
+fn direct_writes_are_read_back(config: CoreConfig) {
     go(config, async |core| round_trips(core, true).await);
 }
 
@@ -197,7 +197,7 @@ fn a_buffer_of_another_core_is_written(config: CoreConfig) {
         go(config, async move |core| {
             sender.send(filled(&core, 64 << 10, 8)).expect("received");
             returned.recv().expect("the other core is done");
-            assert_eq!(core.stats().slab_used_bytes, 0, "the buffer came home");
+            assert_eq!(core.stats().slab_used_bytes, 0, "the buffer was returned");
         });
     });
     let buf = receiver.recv().expect("a buffer");

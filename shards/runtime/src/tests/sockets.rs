@@ -14,7 +14,7 @@ use std::{
 
 on_each_backend!(
     echo_of_many_sizes,
-    recv_into_takes_exactly_what_is_asked,
+    recv_into_reads_exactly_the_requested_bytes,
     bytes_after_a_timed_out_recv_come_with_the_next,
     bytes_after_a_dropped_recv_into_come_with_the_next,
     a_dropped_future_keeps_its_buffer_until_the_end,
@@ -27,7 +27,7 @@ on_each_backend!(
     a_refused_connection_is_an_error,
     a_large_body_passes_a_slow_reader,
     accepted_connections_are_bounded,
-    a_cut_ends_a_send_that_nobody_takes,
+    an_abort_ends_a_blocked_send,
     bytes_given_back_come_first,
     halves_send_and_receive_at_once,
     a_stream_with_unread_bytes_stays_on_its_core,
@@ -88,7 +88,7 @@ fn echo_of_many_sizes(config: CoreConfig) {
     });
 }
 
-fn recv_into_takes_exactly_what_is_asked(config: CoreConfig) {
+fn recv_into_reads_exactly_the_requested_bytes(config: CoreConfig) {
     go(config, async |core| {
         let (mut client, mut server) = pair(&core).await;
         let body = pattern(1 << 20);
@@ -311,7 +311,7 @@ fn a_refused_connection_is_an_error(config: CoreConfig) {
         core.sleep(MS).await;
         // Another test may be given the port again, but not on this address.
         addr.set_ip(std::net::Ipv4Addr::new(127, 0, 0, 9).into());
-        let error = core.connect(addr).await.err().expect("nobody listens");
+        let error = core.connect(addr).await.err().expect("the port is closed");
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     });
 }
@@ -352,7 +352,7 @@ fn accepted_connections_are_bounded(config: CoreConfig) {
     });
 }
 
-fn a_cut_ends_a_send_that_nobody_takes(config: CoreConfig) {
+fn an_abort_ends_a_blocked_send(config: CoreConfig) {
     go(config, async |core| {
         let (mut client, mut server) = pair(&core).await;
         let breaker = server.abort_handle();
@@ -384,7 +384,8 @@ fn bytes_given_back_come_first(config: CoreConfig) {
     });
 }
 
-/// Both ends send more than the sockets hold before anybody has received all: halves that wait for each other never end.
+/// Both ends send more than the socket buffers hold, so the test deadlocks if sending and receiving
+/// block each other.
 fn halves_send_and_receive_at_once(config: CoreConfig) {
     const BYTES: usize = 32 << 20;
     go(config, async |core| {

@@ -135,7 +135,7 @@ fn a_waker_outlives_its_core(config: CoreConfig) {
         .await;
     });
     let waker = kept.load(std::sync::atomic::Ordering::Acquire);
-    // SAFETY: `into_raw` above made the pointer, and it is taken back only once.
+    // SAFETY: the pointer comes from `into_raw` above and is reclaimed only once.
     let waker = unsafe { Box::from_raw(waker) };
     waker.wake_by_ref();
     go(config, async move |core| core.sleep(MS).await);
