@@ -369,7 +369,7 @@ pub async fn look_up(
     let mut target = Target { key: std::str::from_utf8(&key).ok(), version, ..Target::BUCKET };
     match state.call(pg, lookup).await {
         Ok(found) => {
-            let pin = state.router.guard(pg, &found);
+            let pin = stria_pg::PinGuard::for_lookup(&state.router, pg, &found);
             target.object = Some(&found.meta);
             check(request, bucket, want, &target)?;
             Ok(Ok((found, pin)))

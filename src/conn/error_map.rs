@@ -82,7 +82,6 @@ pub fn store_error(error: &StoreError) -> S3Error {
             ErrorCode::SlowDown,
             "This server is starting and still reads its index; reads are served, try the write again.",
         ),
-        StoreError::NoResponse => ErrorCode::ServiceUnavailable.into(),
         StoreError::Io { .. } => {
             tracing::error!("{error}");
             ErrorCode::ServiceUnavailable.into()

@@ -6,7 +6,7 @@ use std::{num::NonZeroU64, rc::Rc};
 
 use stria_accounts::{Identity, Rate};
 use stria_env::Env;
-use stria_pg::limits::{Ask, Given, Told, Wanted};
+use stria_pg::limits::{LimitRequest, LimitResponse, TokenGrant, TokenRequest};
 use stria_s3::{ErrorCode, S3Error};
 
 use crate::{
@@ -72,7 +72,7 @@ async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> 
         None => {}
     }
     let (limit, most) = (format!("requests/{key}").into(), advance(state, per_second));
-    let given = ask(state, Wanted { limit, per_second, least: 1, most, wait_ns_max: 0 }).await;
+    let given = ask(state, TokenRequest { limit, per_second, least: 1, most, wait_ns_max: 0 }).await;
     state.rates.with(key, |purse| match given.count.checked_sub(1) {
         Some(more) => {
             purse.requests += more;
@@ -90,12 +90,12 @@ fn advance(state: &CoreState, per_second: NonZeroU64) -> u64 {
     (per_second.get() / (ADVANCE * u64::from(state.shared.cores))).max(1)
 }
 
-async fn ask(state: &CoreState, wanted: Wanted) -> Given {
-    match state.router.ask(state.router.keeper(&wanted.limit), Ask::Rate(wanted)).await {
-        Ok(Told::Rate(given)) => given,
+async fn ask(state: &CoreState, wanted: TokenRequest) -> TokenGrant {
+    match state.router.request_limit(LimitRequest::Rate(wanted)).await {
+        Ok(LimitResponse::Rate(given)) => given,
         // The keeper has ended, and this core soon will.
-        Err(_) => Given { count: 0, wait_ns: SECOND_NS },
-        Ok(Told::Room(_)) => unreachable!("the answer is of the question's kind"),
+        Err(_) => TokenGrant { count: 0, wait_ns: SECOND_NS },
+        Ok(LimitResponse::Quota(_)) => unreachable!("the answer is of the question's kind"),
     }
 }
 
@@ -147,7 +147,8 @@ impl Pace {
             return Ok(());
         }
         let limit = format!("bytes/{}", self.key).into();
-        let wanted = Wanted { limit, per_second: self.per_second, least: want, most: want, wait_ns_max };
+        let wanted =
+            TokenRequest { limit, per_second: self.per_second, least: want, most: want, wait_ns_max };
         let given = ask(&self.state, wanted).await;
         if given.count == 0 {
             self.state.rates.with(&self.key, |purse| purse.bytes = purse.bytes.saturating_sub_unsigned(want));

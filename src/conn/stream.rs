@@ -17,7 +17,7 @@ use stria_env::{
     Env,
     sync::{Receiver, oneshot},
 };
-use stria_pg::{BodySource, PIECE_BYTES};
+use stria_pg::{BodySource, READ_CHUNK_BYTES};
 use stria_sse::{CHUNK_BYTES, CorruptChunk, Decryptor, PLAIN_BYTES, TAG_BYTES};
 use stria_store::{ExtentBody, StoreError, share};
 
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Length of one piece of an encrypted body, bytes after decryption: as many whole encrypted chunks as fit.
-const SEALED_PIECE_BYTES: u64 = PIECE_BYTES / CHUNK_BYTES as u64 * PLAIN_BYTES as u64;
+const SEALED_PIECE_BYTES: u64 = READ_CHUNK_BYTES / CHUNK_BYTES as u64 * PLAIN_BYTES as u64;
 /// Longest wait for a buffer in the middle of a body, nanoseconds.
 const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
 
@@ -65,7 +65,7 @@ impl Stored {
 
 /// A piece that is read before the sender asks for it.
 struct Ahead {
-    piece: Receiver<Result<Bytes, StoreError>>,
+    piece: Receiver<Result<Bytes, EngineError>>,
     held: Hold,
 }
 
@@ -173,7 +173,7 @@ impl ObjectStream {
                 let stored = stored.clone();
                 match self.ahead.take() {
                     Some(ahead) => {
-                        let piece = ahead.piece.await.unwrap_or(Err(StoreError::Failed))?;
+                        let piece = ahead.piece.await.unwrap_or(Err(StoreError::Failed.into()))?;
                         self.held = Some(ahead.held);
                         piece
                     }
@@ -245,7 +245,7 @@ impl ObjectStream {
         }
         // The memory of the body counts as held by this client until the cache takes the body.
         let take = || self.state.shares.take_spare(&self.client, Pool::Buffers, body.body().bytes);
-        let Some(room) = body.is_wanted_in_cache().then(take).flatten() else { return Ok(None) };
+        let Some(room) = body.is_worth_caching().then(take).flatten() else { return Ok(None) };
         let (whole, is_kept) = body.read_to_cache().await?;
         self.held = Some(room).filter(|_| !is_kept);
         Ok(Some(whole))
@@ -283,12 +283,12 @@ impl ObjectStream {
 
 /// Length of the buffer that a piece is read into, bytes: a checksum block is verified as a whole, and so read as a whole.
 fn buffer_bytes(stored: &Stored) -> u64 {
-    PIECE_BYTES.max(stored.body.body().block_bytes())
+    READ_CHUNK_BYTES.max(stored.body.body().block_bytes())
 }
 
 /// Reads `bytes` bytes of a body from offset `from` on. Of a body that is not encrypted it may return fewer, up to the end of
 /// an extent.
-async fn read_piece(state: &CoreState, stored: &Stored, from: u64, bytes: u64) -> Result<Bytes, StoreError> {
+async fn read_piece(state: &CoreState, stored: &Stored, from: u64, bytes: u64) -> Result<Bytes, EngineError> {
     let Some(opener) = &stored.opener else {
         return stored.body.read(from, bytes).await;
     };
@@ -315,11 +315,11 @@ async fn read_waiting(
     stored: &Stored,
     from: u64,
     bytes: u64,
-) -> Result<Bytes, StoreError> {
+) -> Result<Bytes, EngineError> {
     let deadline = state.env.mono_ns() + BUFFER_WAIT_NS_MAX;
     loop {
         match read_piece(state, stored, from, bytes).await {
-            Err(StoreError::NoBuffer) if state.env.mono_ns() < deadline => {
+            Err(EngineError::Store(StoreError::NoBuffer)) if state.env.mono_ns() < deadline => {
                 state.shares.buf_returned(&state.env, bytes).await;
             }
             done => return done,

@@ -204,7 +204,7 @@ impl CoreState {
             self.env.spawn(async move { drop(engine.purge(bucket).await) });
         }
         if let Some(cluster) = self.router.cluster() {
-            cluster.learn(snapshot.cluster.clone());
+            cluster.on_map(snapshot.cluster.clone());
         }
         *self.snapshot.borrow_mut() = snapshot;
     }

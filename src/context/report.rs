@@ -35,7 +35,7 @@ impl CoreState {
             gave_way: self.shares.gave_way.get(),
             handshakes_failed: counters.handshakes_failed.get(),
             cache: self.router.engine().cache().borrow().stats(),
-            calls: self.router.calls(),
+            calls: self.router.call_counts(),
             bucket_changes: counters.bucket_changes.get(),
             events: self.events.counts(),
             lifecycle: std::array::from_fn(|deed| counters.lifecycle[deed].get()),

@@ -12,7 +12,7 @@ use stria_engine::{
     quota::{GetBucketUsage, QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
 use stria_env::{Env, sync::join_all};
-use stria_pg::limits::{Ask, Outcome, Shortfall, Told};
+use stria_pg::limits::{LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
 use stria_s3::{ErrorCode, S3Error};
 
 use crate::{
@@ -109,16 +109,18 @@ async fn promised(
             ReserveOutcome::Exhausted(shortage) => shortage,
         };
         let _storage = state.env.stopwatch().during(Phase::Storage);
-        let shortfall = Shortfall { shortage: shortage.clone(), core };
-        match router.ask(router.keeper(&shortage.quota), Ask::Room(shortfall)).await? {
-            Told::Room(Outcome::Divided) => {}
-            Told::Room(Outcome::Full(taken)) if seems_full => return Err(exceeded(&shortage, taken).into()),
-            Told::Room(Outcome::Full(_)) => {
+        let shortfall = QuotaRequest { shortage: shortage.clone(), core };
+        match router.request_limit(LimitRequest::Quota(shortfall)).await? {
+            LimitResponse::Quota(QuotaOutcome::Redistributed) => {}
+            LimitResponse::Quota(QuotaOutcome::Exceeded(taken)) if seems_full => {
+                return Err(exceeded(&shortage, taken).into());
+            }
+            LimitResponse::Quota(QuotaOutcome::Exceeded(_)) => {
                 seems_full = true;
                 state.env.sleep(SECOND_LOOK_NS).await;
             }
-            Told::Room(Outcome::NotYet) => state.env.sleep(NEWS_NS).await,
-            Told::Rate(_) => unreachable!("the answer is of the question's kind"),
+            LimitResponse::Quota(QuotaOutcome::Unavailable) => state.env.sleep(NEWS_NS).await,
+            LimitResponse::Rate(_) => unreachable!("the answer is of the question's kind"),
         }
     }
     Err(ErrorCode::SlowDown.into())

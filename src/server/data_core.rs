@@ -26,7 +26,7 @@ use stria_md5lanes::Md5Lanes;
 use stria_meta::{Command, Snapshot};
 use stria_node::{ClusterJoin, Maintenance};
 use stria_peer::LocalStats;
-use stria_pg::{Identity, Message};
+use stria_pg::{ClusterOptions, RouterMessage};
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
 use stria_store::{FlushMethod, ReplayReport, ScrubConfig, Store};
@@ -61,14 +61,14 @@ pub struct Start {
     pub config: Arc<Config>,
     /// State that all cores share.
     pub shared: Arc<Shared>,
-    /// Identity of the store, and its number of placement groups.
+    /// ClusterOptions of the store, and its number of placement groups.
     pub identity: (u128, u16),
     /// All volumes of the store.
     pub volumes: Vec<VolumePath>,
     /// Whether the store is opened even when a volume is missing.
     pub allow_missing_volumes: bool,
     /// This core's ends of the message rings between the cores.
-    pub port: MeshPort<Message>,
+    pub port: MeshPort<RouterMessage>,
     /// Receives messages of the control thread.
     pub inbox: InboxReceiver<CoreMessage>,
     /// Sends requests to the control thread.
@@ -151,7 +151,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let opened = match open_core(&router, &config, &shared, store, state, shares).await {
         Ok(opened) => opened,
         Err(error) => {
-            router.end().await;
+            router.stop().await;
             // All cores fail together; only the core with the original error reports it.
             if !matches!(error, OpenError::OtherCore) {
                 let _ = ready.send((start.core, Err(error)));
@@ -207,21 +207,22 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     }
 }
 
-/// What the core brings into its cluster. It keeps `record_bytes_max` of the newest records for other nodes.
+/// What the core brings into its cluster. It keeps `log_bytes_max` of the newest records for other nodes.
 fn joining(
     (ShardHandle { identity, incarnation, .. }, links): (ShardHandle, InboxReceiver<OwnedFd>),
     env: &RealEnv,
     config: &Config,
-    record_bytes_max: usize,
+    log_bytes_max: usize,
     snapshot: &Snapshot,
 ) -> ClusterJoin<RealEnv> {
-    let learn_bytes_per_s = config.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.rebalance_bytes_per_s);
-    let me = Identity {
+    let backfill_bytes_per_s =
+        config.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.rebalance_bytes_per_s);
+    let me = ClusterOptions {
         node: identity.node,
         incarnation,
         is_new: incarnation == 1,
-        record_bytes_max,
-        learn_bytes_per_s: (learn_bytes_per_s / u64::from(config.cores)).max(1),
+        log_bytes_max,
+        backfill_bytes_per_s: (backfill_bytes_per_s / u64::from(config.cores)).max(1),
     };
     ClusterJoin { me, net: RealNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
 }
@@ -471,7 +472,7 @@ async fn report_to_map(state: Rc<CoreState>) {
     const REST_NS: u64 = 100_000_000;
     let Some(cluster) = state.router.cluster() else { return };
     loop {
-        let due = cluster.to_report().await;
+        let due = cluster.next_reports().await;
         let _ = state.control.send(ControlRequest::Progress(due)).await;
         state.env.sleep(REST_NS).await;
     }
@@ -534,7 +535,7 @@ async fn end(state: &Rc<CoreState>, drain_ns: u64) -> bool {
         (state.env.mono_ns() + drain_ns, &state.shared, state.router.cluster());
     loop {
         let ended = state.stop.notified();
-        if lender.take_if(|cluster| !cluster.has_bodies_of_clients()).is_some() {
+        if lender.take_if(|cluster| !cluster.has_peer_transfers()).is_some() {
             shared.lending_cores.fetch_sub(1, Ordering::Relaxed);
         }
         // This core goes on until the connections of all cores have ended, because it still has to answer the calls of other

@@ -258,7 +258,7 @@ impl<'a> Pass<'a> {
         let Some(prefix) = self.rules.prefix() else { return u64::MAX };
         let count = self.state.shared.pg_count;
         let pgs = (0..self.bucket.pgs).map(|nth| pg_in_bucket(self.bucket.bucket_id(), nth, count));
-        for pg in pgs.filter(|pg| self.state.router.leads(*pg)) {
+        for pg in pgs.filter(|pg| self.state.router.is_serving(*pg)) {
             self.record_error(self.versions(pg, prefix).await);
             if self.rules.has_uploads() {
                 self.record_error(self.uploads(pg, prefix).await);

@@ -54,9 +54,6 @@ pub enum StoreError {
     /// change did not take effect.
     #[error("the write was rolled back; retry it")]
     RolledBack,
-    /// Another node did not respond, or does not have the requested data.
-    #[error("no response from another node")]
-    NoResponse,
     /// The volume has no Stria superblock.
     #[error("volume {} has no Stria superblock; its drive may be missing or swapped: attach the original drive", .volume.0)]
     NotAVolume {
@@ -172,7 +169,6 @@ impl StoreError {
             | Self::ReadOnly { .. }
             | Self::NoBuffer
             | Self::RolledBack
-            | Self::NoResponse
             | Self::VolumeMissing { .. }
             | Self::Starting => ErrorClass::Retry,
             Self::Full { .. } => ErrorClass::Full,

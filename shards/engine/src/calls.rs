@@ -53,9 +53,26 @@ pub(crate) trait CallOutput: Sized {
     fn volume_missing(_: StoreError) -> Option<Self> {
         None
     }
+
+    /// Returns the output of a call that failed with `error`, or `None` if it cannot fail.
+    fn from_error(_: StoreError) -> Option<Self> {
+        None
+    }
+
+    fn error(&self) -> Option<&EngineError> {
+        None
+    }
 }
 
 impl<T> CallOutput for Result<T, EngineError> {
+    fn from_error(error: StoreError) -> Option<Self> {
+        Some(Err(error.into()))
+    }
+
+    fn error(&self) -> Option<&EngineError> {
+        self.as_ref().err()
+    }
+
     fn volume_missing(error: StoreError) -> Option<Self> {
         Some(Err(error.into()))
     }
@@ -93,7 +110,20 @@ macro_rules! calls {
         /// The result of any call, as it is sent over a ring.
         #[derive(Debug, Serialize, Deserialize)]
         pub enum Reply { $($(#[$attribute])? #[doc = concat!("Answers [`", stringify!($name), "`]")] $name($output),)* }
+        impl Reply {
+            /// Returns the engine's error if the call failed with one.
+            #[must_use]
+            pub fn error(&self) -> Option<&EngineError> {
+                match self { $(Self::$name(output) => CallOutput::error(output),)* }
+            }
+        }
         impl Call {
+            /// Returns the reply that fails this call with `error`, or `None` if it cannot fail.
+            #[must_use]
+            pub fn error_reply(&self, error: StoreError) -> Option<Reply> {
+                match self { $(Self::$name(_) => CallOutput::from_error(error).map(Reply::$name),)* }
+            }
+
             /// Runs the call on the owner core.
             pub async fn run<E: Env>(self, engine: &Engine<E>) -> Reply {
                 match self { $(Self::$name(call) => Reply::$name(call.run(engine).await),)* }

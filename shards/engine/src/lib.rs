@@ -6,6 +6,7 @@
 //! the engine cannot tell whether it came from this core or another.
 
 pub mod cache;
+mod call_properties;
 pub mod calls;
 pub mod codec;
 pub mod error;

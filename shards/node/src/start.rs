@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, future::Future, io, sync::Arc};
 
 use stria_base::{PgId, VolumeId};
 use stria_env::{Disk, Durability, Env};
-use stria_pg::{Cluster, Identity, Router, Undelivered};
+use stria_pg::{Cluster, ClusterOptions, Router, Undelivered};
 use stria_placement::ClusterMap;
 use stria_store::{
     ExtentsInUse, FlushMethod, Geometry, IndexBudget, LogReplay, PgRows, ReplayReport, Replayed, Store,
@@ -42,7 +42,7 @@ pub enum FlushChoice {
 
 /// The description of the store that all cores receive before opening it.
 pub struct Plan {
-    /// Identity of the store.
+    /// ClusterOptions of the store.
     pub store_uuid: u128,
     /// All volumes of the store.
     pub volumes: Vec<PlannedVolume>,
@@ -188,7 +188,7 @@ pub struct ClusterJoin<E: Env> {
     /// The network between the nodes.
     pub net: E::Net,
     /// The identity and settings of this node.
-    pub me: Identity,
+    pub me: ClusterOptions,
     /// The last cluster map that this node has stored durably.
     pub map: Arc<ClusterMap>,
 }

@@ -11,8 +11,8 @@ pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
     let lag = cluster.lag();
     NodeStats {
         flush_us: store.flush_ns().map(|ns| ns / 1_000),
-        pgs_backfilling: lag.copying,
-        lagging_replicas: lag.behind,
+        pgs_backfilling: lag.backfilling_pgs,
+        lagging_replicas: lag.lagging_replicas,
         is_full: store.space_level() != SpaceLevel::All,
         used_bytes: store.bytes_in_use(),
         lag_records: lag.records,

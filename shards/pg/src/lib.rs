@@ -1,17 +1,42 @@
-//! Who answers for what: calls find the core that owns a placement group, questions about a limit the core that keeps it, and bodies
-//! the drives on which they lie.
+//! Routing and replication. Routes each operation to the core that owns its placement group (PG),
+//! and replicates PGs across nodes.
 //!
-//! Invariant: callers name what they ask about, never where it is; only this crate knows the owners. Deliberately absent: clients,
-//! HTTP, and how a core opens its store.
+//! Callers name a PG and never a location: only this crate knows which core and node own it. All
+//! types here belong to one core, and all I/O goes through [`stria_env::Env`], so the simulator runs
+//! this code unchanged.
+//!
+//! The modules, each of which depends only on those listed before it:
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`peering`] | The replication protocol of one PG, as a pure state machine |
+//! | `rpc` | Typed requests and one-way messages between the cores of different nodes |
+//! | `replica` | The in-memory state of one PG on this node |
+//! | `shard` | State shared by a core's components: cluster map, replicas, recent records |
+//! | `backend` | Redundancy of large bodies, which do not travel in records |
+//! | `replication` | Sending and applying records, leases, executing calls as primary |
+//! | `recovery` | Log recovery, backfill and removal of stray replicas |
+//! | `cluster` | [`Cluster`], which connects the components and dispatches requests |
+//! | `router` | [`Router`], which delivers calls to the owning core or node |
+//! | `body` | [`BodySink`] and [`BodySource`], for the core that serves the client |
 
+mod backend;
 mod body;
 mod cluster;
-mod copies;
-pub mod limits;
-pub mod protocol;
+mod error;
+pub mod peering;
+mod recovery;
+mod replica;
+mod replication;
 mod router;
-mod several;
+mod rpc;
+mod shard;
+mod timeouts;
 
-pub use body::{BodyFan, BodySource, PIECE_BYTES, data_id};
-pub use cluster::{Cluster, Identity, Lag, PROTOCOL_VERSION};
-pub use router::{Message, PinGuard, Router, Undelivered};
+pub use body::{BodySink, BodySource, READ_CHUNK_BYTES, new_data_id};
+pub use cluster::{Cluster, ReplicationLag};
+pub use error::Undelivered;
+pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
+pub use router::{PinGuard, Router, RouterMessage, limits};
+pub use rpc::PROTOCOL_VERSION;
+pub use shard::ClusterOptions;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use stria_base::{Amount, KIB, limits::INLINE_BYTES_MAX};
 use stria_engine::calls::ObjectLocator;
 use stria_env::Env;
-use stria_pg::{BodyFan, data_id};
+use stria_pg::{BodySink, new_data_id};
 use stria_runtime::SlabBuf;
 use stria_s3::{
     ErrorCode, S3Error,
@@ -138,7 +138,7 @@ fn small(
         Some(sealing) if !bytes.is_empty() => seal_whole(&mut sealing.sealer(), bytes),
         _ => bytes,
     };
-    let id = data_id(&state.env);
+    let id = new_data_id(&state.env);
     let body = if bytes.is_empty() { NewBody::None } else { NewBody::Inline { id, bytes: bytes.into() } };
     StoredBody { body, digests: shown(digests, sealing), room }
 }
@@ -322,7 +322,7 @@ async fn hash(state: &CoreState, hasher: &mut BodyHasher, buf: SlabBuf) -> SlabB
 struct Sink<'a> {
     state: &'a Rc<CoreState>,
     sealing: Option<&'a Sealing>,
-    fan: BodyFan<RealEnv>,
+    fan: BodySink<RealEnv>,
     /// Encrypts what is written; `None` for a body that is not encrypted.
     sealer: Option<Encryptor>,
     /// Memory reserved for the buffer that is being filled; `None` before the first one.
@@ -332,7 +332,7 @@ struct Sink<'a> {
 impl<'a> Sink<'a> {
     /// Begins a body of `length` bytes before encryption; `None` when that is unknown.
     fn new(state: &'a Rc<CoreState>, to: &Destination<'a>, length: Option<u64>) -> Self {
-        let fan = BodyFan::new(&state.router, to.locator.pg, length.map(|length| to.stored_bytes(length)));
+        let fan = BodySink::new(&state.router, to.locator.pg, length.map(|length| to.stored_bytes(length)));
         Self { state, sealing: to.sealing, fan, sealer: to.sealing.map(Sealing::sealer), held: None }
     }
 

@@ -18,7 +18,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_engine::{BucketUsage, calls::CallKind, events::EventKind};
 use stria_meta::Snapshot;
-use stria_pg::Lag;
+use stria_pg::ReplicationLag;
 use stria_runtime::CoreStats;
 use stria_s3::Op;
 use stria_store::{StoreStats, VolumeUsage};
@@ -203,7 +203,7 @@ pub struct CoreReport {
     /// Counters and sizes of the core's store.
     pub store: StoreStats,
     /// How far nodes of the cluster are behind in the placement groups of the core.
-    pub lag: Lag,
+    pub lag: ReplicationLag,
     /// How full each volume of the core is.
     pub volumes: Vec<VolumeUsage>,
     /// Number of placement groups of the store.

@@ -57,7 +57,7 @@ const METRICS: &[Metric] = &[
         "stria_placement_groups_copying",
         "Placement groups of which this node lacks rows, and copies them from other nodes.",
         "gauge",
-        |r| r.lag.copying as f64,
+        |r| r.lag.backfilling_pgs as f64,
     ),
     (
         "stria_replication_lag_records",
@@ -69,7 +69,7 @@ const METRICS: &[Metric] = &[
         "stria_replication_record_bytes",
         "Memory of records: the newest ones, for nodes that lack them, and those that wait for drives or other nodes.",
         "gauge",
-        |r| r.lag.record_bytes as f64,
+        |r| r.lag.log_bytes as f64,
     ),
     ("stria_rows", "Rows of the index.", "gauge", |r| r.store.rows as f64),
     ("stria_index_bytes", "Memory of the index.", "gauge", |r| r.store.index_bytes as f64),

@@ -28,7 +28,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_pg::{Message, data_id};
+use stria_pg::{RouterMessage, new_data_id};
 use stria_runtime::{CoreConfig, MeshPort, mesh, run};
 use stria_store::NewBody;
 
@@ -75,7 +75,7 @@ fn main() {
         body: Bytes::from((0..number(bytes)).map(|at| (at * 31) as u8).collect::<Vec<u8>>()),
         config,
     };
-    let fill = |port: MeshPort<Message>| {
+    let fill = |port: MeshPort<RouterMessage>| {
         let job = job.clone();
         thread::Builder::new()
             .spawn(move || run(CoreConfig::new(port.core()), move |core| fill(RealEnv::new(core), job, port)))
@@ -86,7 +86,7 @@ fn main() {
     }
 }
 
-async fn fill(env: RealEnv, job: Job, port: MeshPort<Message>) {
+async fn fill(env: RealEnv, job: Job, port: MeshPort<RouterMessage>) {
     let router = Router::start(env.clone(), port);
     let store =
         StoreFiles { identity: job.identity, volumes: job.volumes.clone(), allow_missing_volumes: false };
@@ -133,7 +133,7 @@ fn next_of(env: &RealEnv, job: &Job, next: &Cell<u64>) -> Option<PutObject> {
         return Some(PutObject {
             locator: ObjectLocator { pg, bucket: job.bucket.0, key },
             meta: ObjectMeta::new(job.body.len() as u64, [7; 16]),
-            body: NewBody::Inline { id: data_id(env), bytes: job.body.clone() },
+            body: NewBody::Inline { id: new_data_id(env), bytes: job.body.clone() },
             condition: WriteCondition::Always,
             reservation: None,
         });

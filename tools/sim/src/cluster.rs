@@ -14,7 +14,7 @@ use std::{
 use stria_base::{PgId, VolumeId};
 use stria_env::{Env, sync::Notify};
 use stria_node::{ClusterJoin, Maintenance};
-use stria_pg::{Identity, Router};
+use stria_pg::{ClusterOptions, Router};
 use stria_placement::{
     ClusterMap, MapChange, Node as NodeEntry, NodeId, NodeState, RebalanceLimits, apply_report,
     initial_mappings, plan_changes,
@@ -84,7 +84,7 @@ pub struct Nodes {
     /// Rings when a node is in touch again.
     in_touch: Notify,
     /// Memory of a core for the newest records, bytes, of nodes that start from now on.
-    pub record_bytes_max: Cell<usize>,
+    pub log_bytes_max: Cell<usize>,
     /// Whether nodes that start from now on read all that they store again and again.
     pub scrubs: Cell<bool>,
     /// Longest time until a change of the map is decided, nanoseconds.
@@ -119,7 +119,7 @@ impl Nodes {
         let nodes = Rc::new(Self {
             network: SimNetwork::new(world.clone()),
             config,
-            record_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
+            log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             scrubs: Cell::new(true),
             decision_ns_max: Cell::new(DECISION_NS_MAX),
             watch: Watch::new(machines.len(), config.pg_count),
@@ -209,7 +209,7 @@ impl Nodes {
         self.heard_ns[nth].set(self.world.now_ns());
         self.starts[nth].set(self.starts[nth].get() + 1);
         let (incarnation, network) = (self.starts[nth].get(), self.network.clone());
-        let record_bytes_max = self.record_bytes_max.get();
+        let log_bytes_max = self.log_bytes_max.get();
         let known = self.map.borrow().nodes.get(&NodeId(node)).cloned();
         if incarnation > 1 || known.is_none() {
             let known =
@@ -222,12 +222,12 @@ impl Nodes {
         let map = self.map.borrow().clone();
         let joining = move |env: &SimEnv| ClusterJoin {
             net: network.join(env, address(node)),
-            me: Identity {
+            me: ClusterOptions {
                 node: NodeId(node),
                 incarnation,
                 is_new: incarnation == 1,
-                record_bytes_max,
-                learn_bytes_per_s: 4 << 20,
+                log_bytes_max,
+                backfill_bytes_per_s: 4 << 20,
             },
             map: map.clone(),
         };
@@ -249,7 +249,7 @@ impl Nodes {
         let cluster = router.cluster().expect("it joined");
         loop {
             self.hearing(node).await;
-            let progress = cluster.to_report().await;
+            let progress = cluster.next_reports().await;
             if !self.touch[usize::from(node) - 1].get().hears {
                 continue;
             }
@@ -367,7 +367,7 @@ impl Nodes {
     #[must_use]
     pub fn record_bytes(&self) -> u64 {
         let routers = (1..=self.count()).flat_map(|node| self.routers(node));
-        routers.filter_map(|router| Some(router.cluster()?.lag().record_bytes)).max().unwrap_or(0)
+        routers.filter_map(|router| Some(router.cluster()?.lag().log_bytes)).max().unwrap_or(0)
     }
 
     /// Changes the map.
@@ -399,7 +399,7 @@ impl Nodes {
             }
             let map = nodes.map.borrow().clone();
             for router in nodes.routers(node) {
-                router.cluster().expect("it joined").learn(map.clone());
+                router.cluster().expect("it joined").on_map(map.clone());
             }
         });
     }
@@ -445,7 +445,7 @@ impl Nodes {
     #[must_use]
     pub fn leads(&self, node: u16, pg: PgId) -> bool {
         let up = self.up[usize::from(node) - 1].borrow();
-        up.iter().flat_map(|up| &up.routers).any(|router| router.leads(pg))
+        up.iter().flat_map(|up| &up.routers).any(|router| router.is_serving(pg))
     }
 
     /// Whether nodes learn that are to store a placement group.
@@ -473,7 +473,7 @@ impl Nodes {
         }
         (0..self.config.pg_count).map(PgId).all(|pg| {
             let entry = map.mapping(pg).expect("all have one");
-            let leads = |router: &Router<SimEnv>| router.leads(pg);
+            let leads = |router: &Router<SimEnv>| router.is_serving(pg);
             let reached = |node: &NodeId| {
                 let up = self.up[usize::from(node.0) - 1].borrow();
                 up.as_ref().map(|up| (up.store_of(pg).last_record(pg), up.store_of(pg).is_incomplete(pg)))
@@ -508,7 +508,10 @@ impl Nodes {
                 let routers = self.routers(node);
                 let cores = self.machines[usize::from(node) - 1].cores();
                 let Some(router) = routers.get(usize::from(pg.owner(cores).0)) else { continue };
-                let state = router.cluster().map(|cluster| cluster.describe(pg)).unwrap_or_default();
+                let state = router
+                    .cluster()
+                    .map(|cluster| format!("{:?}", cluster.pg_status(pg)))
+                    .unwrap_or_default();
                 text += &format!("\n  node {node}: {state}");
             }
         }

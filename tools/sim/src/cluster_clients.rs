@@ -21,7 +21,7 @@ use stria_env::{
     Env,
     sync::{Either, Notify, race},
 };
-use stria_pg::{BodyFan, BodySource, Router};
+use stria_pg::{BodySink, BodySource, Router};
 use stria_store::NewBody;
 
 use crate::{
@@ -85,7 +85,7 @@ pub(crate) async fn put(
         0 => NewBody::None,
         1..=32_768 => NewBody::Inline { id, bytes: Bytes::from(content) },
         _ => {
-            let mut fan = BodyFan::new(router, pg_of(key), Some(bytes));
+            let mut fan = BodySink::new(router, pg_of(key), Some(bytes));
             for piece in content.chunks(256 << 10) {
                 let mut buf = router.env().buf(piece.len()).expect("none is refused");
                 buf.copy_from_slice(piece);
@@ -126,7 +126,7 @@ pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, Engine
         Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => return Ok(0),
         Err(error) => return Err(error),
     };
-    let _pin = router.guard(pg_of(key), &found);
+    let _pin = stria_pg::PinGuard::for_lookup(router, pg_of(key), &found);
     let (number, bytes) = (found.meta.size >> 32, found.meta.size & 0xffff_ffff);
     let body = match found.body {
         FoundBody::None => Bytes::new(),

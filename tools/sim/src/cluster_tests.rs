@@ -5,7 +5,7 @@ use std::rc::Rc;
 use stria_base::PgId;
 use stria_engine::EngineError;
 use stria_env::{Env, sync::join_all};
-use stria_pg::BodyFan;
+use stria_pg::BodySink;
 use stria_placement::{MapChange, NodeId, NodeState};
 use stria_store::StoreError;
 
@@ -128,7 +128,7 @@ async fn write_many(nodes: &Rc<Nodes>, writes: u64, bytes: u64) -> u64 {
 #[test]
 fn one_slow_member_slows_no_write_and_fills_no_memory() {
     let nodes = nodes(1, 2, Shape::Three);
-    nodes.record_bytes_max.set(NEWEST_BYTES);
+    nodes.log_bytes_max.set(NEWEST_BYTES);
     on_three(nodes, async |nodes| {
         assert!(nodes.become_whole(10).await);
         let usual = [write_many(&nodes, 600, 3_000).await, write_many(&nodes, 50, 200_000).await];
@@ -261,7 +261,7 @@ fn one_full_node_and_a_dead_one_leave_everything_readable() {
 
 /// Fills the small drive of `full`, writes half as much again while that node is away, and deletes the first objects when it is back.
 fn return_without_room(nodes: Rc<Nodes>, full: u16, bytes: u64) {
-    nodes.record_bytes_max.set(1 << 20);
+    nodes.log_bytes_max.set(1 << 20);
     on_three(nodes, async move |nodes| {
         let (key, router) = (|nth: u64| 12 * nth, nodes.routers(1).remove(0));
         let pause = async |seconds| nodes.world.sleep_until(nodes.world.now_ns() + seconds * SECOND_NS).await;
@@ -277,7 +277,7 @@ fn return_without_room(nodes: Rc<Nodes>, full: u16, bytes: u64) {
         nodes.start(full).await;
         pause(10).await;
         let cluster = nodes.routers(full)[0].cluster().cloned().expect("it joined");
-        assert!(cluster.lag().copying > 0, "it says that it lacks something");
+        assert!(cluster.lag().backfilling_pgs > 0, "it says that it lacks something");
         for nth in 0..count {
             delete(&router, key(nth)).await.expect("deletions go on");
         }
@@ -333,7 +333,7 @@ fn bodies_whose_sender_died_are_given_up() {
     on_three(nodes(4, 1, Shape::Three), async |nodes| {
         let router = nodes.routers(1)[0].clone();
         for pg in (0..PGS).map(PgId) {
-            let mut body = BodyFan::new(&router, pg, Some(1 << 20));
+            let mut body = BodySink::new(&router, pg, Some(1 << 20));
             let piece = router.env().buf(4096).expect("none is refused");
             body.push(piece).await.expect("all nodes are up");
         }

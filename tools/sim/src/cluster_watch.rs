@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 
 use stria_base::PgId;
 use stria_env::sync::Notify;
-use stria_pg::protocol::{Group, epoch_of, number};
+use stria_pg::peering::{PeeringState, Role, epoch_of, seq_of};
 use stria_placement::{ClusterMap, NodeId, PgMapping};
 
 use crate::node::Node;
@@ -87,30 +87,36 @@ impl Watch {
 
 impl History {
     /// Takes note of the state of a node in its `incarnation`th start. Returns whether it is in another phase than before.
-    fn see(&mut self, id: NodeId, incarnation: u64, group: &Group) -> Result<bool, String> {
-        let (node, entry, log) = (id.0, group.entry(), group.log());
+    fn see(&mut self, id: NodeId, incarnation: u64, group: &PeeringState) -> Result<bool, String> {
+        let (node, entry, log) = (id.0, group.mapping(), group.history());
         let epoch = entry.epoch;
-        if group.is_primary() && (entry.primary, entry.incarnation) != (id, incarnation) {
+        if group.role() != Role::Replica && (entry.primary, entry.incarnation) != (id, incarnation) {
             return Err(format!("epoch {epoch} has a second primary, start {incarnation} of node {node}"));
         }
-        if group.may_answer() && epoch < self.served_in {
+        if group.has_lease() && epoch < self.served_in {
             return Err(format!("node {node} answers in epoch {epoch}, although {} serves", self.served_in));
         }
         // A log forgets its oldest epochs only.
-        let lacks =
-            |record| !log.has(record) && (0..=epoch_of(record)).any(|epoch| log.has(number(epoch, 0)));
-        if group.needs_grants() && epoch > epoch_of(self.committed) && lacks(self.committed) {
+        let lacks = |record| {
+            !log.contains(record) && (0..=epoch_of(record)).any(|epoch| log.contains(seq_of(epoch, 0)))
+        };
+        if group.role().is_replicating() && epoch > epoch_of(self.committed) && lacks(self.committed) {
             return Err(format!("node {node} begins epoch {epoch} without record {:x}", self.committed));
         }
         self.committed = self.committed.max(group.committed());
-        let takes_calls = group.takes_calls();
+        let takes_calls = group.role() == Role::Active;
         if takes_calls {
             self.served_in = self.served_in.max(epoch);
         }
-        let phase = Phase { epoch, has_begun: group.needs_grants(), takes_calls, is_whole: group.is_whole() };
+        let phase = Phase {
+            epoch,
+            has_begun: group.role().is_replicating(),
+            takes_calls,
+            is_whole: group.is_complete(),
+        };
         // An unconfirmed node may lack what it had flushed; a confirmed one has to have it back.
         let acknowledged = if group.is_confirmed() { 0 } else { self.nodes[usize::from(node) - 1].flushed };
-        let seen = Seen { phase, flushed: group.held_by(id).max(acknowledged) };
+        let seen = Seen { phase, flushed: group.progress().matched(id).max(acknowledged) };
         Ok(std::mem::replace(&mut self.nodes[usize::from(node) - 1], seen).phase != phase)
     }
 

@@ -10,7 +10,7 @@ use std::{
 
 use stria_base::CoreId;
 use stria_engine::calls::{Call, Reply};
-use stria_pg::Message;
+use stria_pg::RouterMessage;
 
 use crate::world::World;
 
@@ -69,12 +69,14 @@ impl Traffic {
     }
 
     /// Takes note of a message that has arrived.
-    pub fn arrived(&self, from: CoreId, to: CoreId, message: &Message) {
+    pub fn arrived(&self, from: CoreId, to: CoreId, message: &RouterMessage) {
         // The cores move their rows one after the other.
         let (cleans, moved) = match message {
-            Message::Part(_) => return self.parts.set(self.parts.get() + 1),
-            Message::Call { call, .. } if matches!(**call, Call::Relocate(_)) => (from, to.0),
-            Message::Reply { reply, .. } if matches!(**reply, Reply::Relocate(Ok(()))) => (to, from.0 + 1),
+            RouterMessage::ExchangePart(_) => return self.parts.set(self.parts.get() + 1),
+            RouterMessage::Call { call, .. } if matches!(**call, Call::Relocate(_)) => (from, to.0),
+            RouterMessage::Reply { reply, .. } if matches!(**reply, Reply::Relocate(Ok(()))) => {
+                (to, from.0 + 1)
+            }
             _ => return,
         };
         self.moved.borrow_mut().entry(cleans).and_modify(|before| *before = moved);

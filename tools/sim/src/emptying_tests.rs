@@ -13,7 +13,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_pg::{BodyFan, BodySource};
+use stria_pg::{BodySink, BodySource};
 use stria_store::{BodyRef, Change, NewBody, ScrubConfig, StoreError};
 
 use crate::{
@@ -189,7 +189,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
     let (body, pin) = run(&machine, async move {
         let created = CreateUpload { locator: locator.clone(), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
         let upload = UploadLocator { id: router.call(PG, created).await?, locator: locator.clone() };
-        let mut fan = BodyFan::new(&router, PG, Some(500_000));
+        let mut fan = BodySink::new(&router, PG, Some(500_000));
         let mut buf = router.env().buf(500_000).expect("none is refused");
         fill_body(1, 0, &mut buf);
         fan.push(buf).await?;
@@ -205,7 +205,10 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         let found = router.call(PG, Lookup { locator: locator.clone(), version, body: true }).await?;
         let part = router.call(PG, FindPart { locator, id, number: 1 }).await?;
         let FoundBody::Extents(body) = part.body else { panic!("it is large") };
-        Ok::<_, EngineError>((body, router.guard(PG, &found).expect("it has parts")))
+        Ok::<_, EngineError>((
+            body,
+            stria_pg::PinGuard::for_lookup(&router, PG, &found).expect("it has parts"),
+        ))
     })
     .expect("no faults");
     let emptying = node.stores[0].clone();

@@ -14,7 +14,7 @@ use stria_engine::{
     object::VersionSelector,
 };
 use stria_env::Env;
-use stria_pg::{BodyFan, BodySource, PinGuard, Router};
+use stria_pg::{BodySink, BodySource, PinGuard, Router};
 use stria_store::{ExtentBody, NewBody};
 
 use crate::{
@@ -119,7 +119,7 @@ impl EngineLife {
         let _writing = self.node.traffic.writing([router.env().core(), router.owner(pg)]);
         // The length is unknown when a client sends its body in chunks.
         let length = self.rng(|rng| rng.chance(3, 4)).then_some(bytes);
-        let mut fan = BodyFan::new(&router, pg, length);
+        let mut fan = BodySink::new(&router, pg, length);
         self.send(&mut fan, body, bytes, bytes).await;
         fan.finish().await.unwrap_or_else(|error| panic!("writing body {body}: {error}"))
     }
@@ -130,13 +130,13 @@ impl EngineLife {
         let _writing = self.node.traffic.writing([router.env().core(), router.owner(pg)]);
         let (body, bytes) = (self.next_id(), self.rng(|rng| rng.between(5_001, 150_000)));
         let sent = self.rng(|rng| rng.between(1, bytes));
-        let mut fan = BodyFan::new(&router, pg, Some(bytes));
+        let mut fan = BodySink::new(&router, pg, Some(bytes));
         self.send(&mut fan, body, sent, bytes).await;
         fan.abort().await;
     }
 
     /// Sends at least `sent` bytes of a body of `bytes` bytes, in pieces, perhaps slowly.
-    async fn send(&self, fan: &mut BodyFan<SimEnv>, body: u64, sent: u64, bytes: u64) {
+    async fn send(&self, fan: &mut BodySink<SimEnv>, body: u64, sent: u64, bytes: u64) {
         let env = &self.node.envs[0];
         let pause_ns_max = self.rng(|rng| *rng.pick(&[0, 0, 0, 500_000]));
         let mut at = 0;
@@ -164,7 +164,7 @@ impl EngineLife {
         let (router, _connected) = self.connect().await;
         let lookup = Lookup { locator: locator.clone(), version, body: true };
         let found = self.hear(router.call(locator.pg, lookup)).await?;
-        let _pin = router.guard(locator.pg, &found);
+        let _pin = stria_pg::PinGuard::for_lookup(&router, locator.pg, &found);
         Ok(Opened { object: object_of(&found.meta), body: found.body, router, locator, _pin })
     }
 
@@ -212,7 +212,7 @@ impl EngineLife {
             let most = (u64::from(bytes) - at).min(self.rng(|rng| rng.between(1, 100_000)));
             let there = match self.rng(|rng| rng.below(4)) {
                 0 => source.read_range(at, at + most).await,
-                1 if source.is_wanted_in_cache() => {
+                1 if source.is_worth_caching() => {
                     source.read_to_cache().await.map(|(whole, _)| whole.slice(at as usize..))
                 }
                 _ => source.read(at, most).await,

@@ -77,5 +77,5 @@ fn fail(machine: &Machine, router: &Router<SimEnv>) {
     let (core, router) = (router.env().core(), router.clone());
     oplog::record(machine.world.now_ns(), "one core failed", [u64::from(core.0), 0, 0, 0]);
     machine.world.fail(core);
-    machine.world.spawn(async move { router.end().await });
+    machine.world.spawn(async move { router.stop().await });
 }

@@ -360,7 +360,7 @@ fn begin_with(
         env.spawn(async move {
             let up = start(router.clone(), machine, &plan, engine, is_early).await;
             if up.is_err() {
-                router.end().await;
+                router.stop().await;
             }
             sender.send(up);
         });

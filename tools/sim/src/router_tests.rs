@@ -16,7 +16,7 @@ use stria_env::{
     sync::{Either, join_all, race},
 };
 use stria_node::sync_migration_phase;
-use stria_pg::{Message, Router, Undelivered};
+use stria_pg::{Router, RouterMessage, Undelivered};
 use stria_store::{NewBody, StoreError};
 
 use crate::{
@@ -30,8 +30,8 @@ const RING_MESSAGES: u32 = 4;
 const IS_EMPTY: IsEmpty = IsEmpty { bucket: BucketId(7), is_final: false };
 
 /// The routers of the cores from `first` on, and the ports of those before, which the test serves.
-fn cores(world: &Rc<World>, first: u16, count: u16) -> (Vec<SimPort<Message>>, Vec<Router<SimEnv>>) {
-    let mut ports = mesh(world, count, DELAY_NS_MAX, |_, _, _: &Message| ());
+fn cores(world: &Rc<World>, first: u16, count: u16) -> (Vec<SimPort<RouterMessage>>, Vec<Router<SimEnv>>) {
+    let mut ports = mesh(world, count, DELAY_NS_MAX, |_, _, _: &RouterMessage| ());
     let served = ports.split_off(usize::from(first));
     let start = |(core, port)| Router::start(SimEnv::new(world.clone(), core), port);
     (ports, (first..).zip(served).map(start).collect())
@@ -45,13 +45,15 @@ fn calls_for_placement_groups_of_others_come_back() {
     assert_eq!(router.owner(mine), CoreId(0));
     run(&machine, async move {
         let call = Box::new(GetMigrationPhase.into());
-        port.send(CoreId(1), Message::Call { number: 7, pg: Some(mine), call }).await;
+        port.send(CoreId(1), RouterMessage::Call { id: 7, pg: Some(mine), call }).await;
         let (_, answer) = port.recv().await;
-        assert!(matches!(answer, Message::Elsewhere(7)), "{answer:?}");
+        assert!(matches!(answer, RouterMessage::Undelivered(7, Undelivered::WrongShard)), "{answer:?}");
         // The other way round: the answer reaches the caller.
         router.env().clone().spawn(async move {
-            let (from, Message::Call { number, .. }) = port.recv().await else { panic!("a call was sent") };
-            port.send(from, Message::Elsewhere(number)).await;
+            let (from, RouterMessage::Call { id: number, .. }) = port.recv().await else {
+                panic!("a call was sent")
+            };
+            port.send(from, RouterMessage::Undelivered(number, Undelivered::WrongShard)).await;
         });
         assert!(matches!(router.call(mine, IS_EMPTY).await, Err(EngineError::WrongShard)));
     });
@@ -67,9 +69,9 @@ fn who_waits_for_a_core_that_ends_is_told() {
             for _ in 0..3 {
                 port.recv().await;
             }
-            port.send(CoreId(1), Message::Ended).await;
+            port.send(CoreId(1), RouterMessage::Stopped).await;
             // An answer that comes after the end is not taken: its number may belong to another call by now.
-            port.send(CoreId(1), Message::Elsewhere(0)).await;
+            port.send(CoreId(1), RouterMessage::Undelivered(0, Undelivered::WrongShard)).await;
             loop {
                 port.recv().await;
             }
@@ -90,7 +92,7 @@ fn who_waits_for_room_at_a_core_that_ends_is_told() {
     let (port, router) = (ports.remove(0), routers[0].clone());
     run(&machine, async move {
         router.env().clone().spawn(async move {
-            port.send(CoreId(1), Message::Ended).await;
+            port.send(CoreId(1), RouterMessage::Stopped).await;
             // The core receives nothing any more.
             std::future::pending::<()>().await;
         });
@@ -108,7 +110,7 @@ fn a_core_that_has_ended_gets_no_answers() {
         let ending = router.clone();
         router.env().clone().spawn(async move {
             ending.env().sleep(1_000_000).await;
-            ending.end().await;
+            ending.stop().await;
         });
         assert_eq!(
             router.run_on(CoreId(0), GetMigrationPhase).await,
@@ -147,7 +149,9 @@ fn a_call_that_is_dropped_before_it_is_sent_gives_its_number_back() {
             port.recv().await;
         }
         let _last = begun(&router, CoreId(0)).await;
-        let (_, Message::Call { number, .. }) = port.recv().await else { panic!("a call was sent") };
+        let (_, RouterMessage::Call { id: number, .. }) = port.recv().await else {
+            panic!("a call was sent")
+        };
         assert_eq!(number, RING_MESSAGES);
     });
 }
@@ -162,24 +166,26 @@ fn a_number_that_was_given_back_is_that_of_its_new_call() {
         for _ in 0..=RING_MESSAGES {
             waiting.push(begun(&router, CoreId(1)).await);
         }
-        ending.send(CoreId(2), Message::Ended).await;
+        ending.send(CoreId(2), RouterMessage::Stopped).await;
         router.env().sleep(1_000_000).await;
         // All numbers are free. The new calls take them before the old ones are dropped.
         let calls = join_all((0..=RING_MESSAGES).map(|_| router.run_on(CoreId(0), GetMigrationPhase)));
         let answering = async {
             let mut numbers = Vec::new();
             for _ in 0..=RING_MESSAGES {
-                let (_, Message::Call { number, .. }) = other.recv().await else { panic!("a call was sent") };
+                let (_, RouterMessage::Call { id: number, .. }) = other.recv().await else {
+                    panic!("a call was sent")
+                };
                 numbers.push(number);
             }
             waiting.clear();
             for number in numbers {
-                other.send(CoreId(2), Message::Elsewhere(number)).await;
+                other.send(CoreId(2), RouterMessage::Undelivered(number, Undelivered::WrongShard)).await;
             }
             std::future::pending::<()>().await;
         };
         let Either::First(answers) = race(calls, answering).await else { panic!("all are answered") };
-        assert!(answers.iter().all(|answer| *answer == Err(Undelivered::Elsewhere)), "{answers:?}");
+        assert!(answers.iter().all(|answer| *answer == Err(Undelivered::WrongShard)), "{answers:?}");
     });
 }
 
@@ -196,7 +202,7 @@ fn an_exchange_fails_on_all_cores_when_one_has_ended() {
         for (me, parts) in (0..).zip(first) {
             assert_eq!(parts, Ok((0..3).map(|from| (1, from, me)).collect()));
         }
-        routers[2].end().await;
+        routers[2].stop().await;
         let second = join_all(routers[..2].iter().map(|router| exchange(router, 2))).await;
         assert_eq!(second, [Err(Undelivered::Unreachable), Err(Undelivered::Unreachable)]);
     });
@@ -209,7 +215,7 @@ fn rows_are_not_home_while_a_core_that_has_ended_may_have_some_elsewhere() {
     cut(&machine);
     let node = up(&machine, 2);
     run(&machine, async move {
-        node.routers[1].end().await;
+        node.routers[1].stop().await;
         for _ in 0..3 {
             node.stores[0].checkpoint().await?;
             sync_migration_phase(&node.routers[0]).await;

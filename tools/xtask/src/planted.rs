@@ -263,7 +263,7 @@ impl Place {
 
     /// Explores the states of the protocol between nodes, or one kind of them: some need an order of messages that few seeds have.
     fn protocol(&self, only: Option<&str>) -> Option<Caught> {
-        let mut cargo = cargo(&["test", "--quiet", "--package", "stria-pg", "--test", "protocol"]);
+        let mut cargo = cargo(&["test", "--quiet", "--package", "stria-pg", "--test", "model"]);
         cargo.env("RUSTFLAGS", "-Awarnings").env("CARGO_TARGET_DIR", &self.target).current_dir(&self.copy);
         failed_test("protocol", cargo.args(only))
     }

@@ -1,426 +1,306 @@
-//! One core's part in a cluster: it stores placement groups (PGs) together with the cores of other nodes that own them there.
-//!
-//! Invariant: [`crate::protocol`] decides who leads a PG and which records count; here are the drives, links and clocks that it needs. The
-//! metadata of the cluster says who the members are ([`Cluster::learn`]). Runs on the owner core of the PGs.
+//! Connects the components of one core's data plane, and feeds them the cluster map and timer ticks.
 
-mod bodies;
-mod calls;
-mod copying;
-mod damaged;
-mod forgetting;
-mod grants;
-mod group;
-mod incoming;
-mod lessons;
-mod links;
-mod loans;
-mod message;
-mod notes;
-mod records;
-mod relay;
-mod retry_log;
-mod tail;
+mod server;
 
 use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    net::SocketAddr,
     rc::{Rc, Weak},
     sync::Arc,
 };
 
 use bytes::Bytes;
-use stria_base::{CoreId, PgId};
+use stria_base::PgId;
 use stria_engine::Engine;
-use stria_env::{
-    Env,
-    sync::{Notify, race},
+use stria_env::{Env, sync::race};
+use stria_placement::{ClusterMap, NodeId, PgReport};
+use stria_store::Replicator;
+
+use crate::{
+    backend::{
+        Backend,
+        replicated::{BodyStaging, RemotePins, ReplicaReads},
+    },
+    peering::{Epoch, PeeringState, PgSeq, Role},
+    recovery::{Recovery, RecoverySource, StrayRemover, TailConfirmer},
+    replica::PgStatus,
+    replication::{Applier, CallExecutor, LeaseRenewer, Outbox, SpaceTracker},
+    rpc,
+    shard::{ClusterOptions, Shard},
+    timeouts::{self, Clock},
 };
-use stria_placement::{ClusterMap, Node, NodeId, NodeState, PgReport, should_store};
-use stria_store::{Replicator, SpaceLevel, Store, StoreError};
 
-pub use self::links::PROTOCOL_VERSION;
-use self::{
-    bodies::Bodies,
-    group::Member,
-    incoming::Incoming,
-    links::{Links, Place, Serve},
-    message::{Answer, GroupNote, Question},
-    notes::Outbox,
-    records::Records,
-    retry_log::{Retried, RetryLog},
-};
-pub(crate) use self::{
-    bodies::Remote,
-    calls::{PATIENCE_NS, RETRY_NS},
-    relay::Relay,
-};
-use crate::protocol::Group;
+/// Number of ticks between probes of replicas that have unacknowledged records.
+const TICKS_PER_PROBE: u32 = 5;
+/// Number of ticks between renewals of the pins held on other nodes.
+const TICKS_PER_PIN_RENEWAL: u32 = 600;
 
-/// Longest pause between two looks for what the map has to hear, nanoseconds.
-const REPORT_NS: u64 = 200_000_000;
-
-/// How many times as much memory as for the newest records a core has for records of other nodes that wait for its drives: a node that turns some
-/// away copies rows if their primary has them no more.
-const INCOMING_TIMES: usize = 4;
-
-/// What a core knows of its node's place in the cluster.
-#[derive(Clone, Copy, Debug)]
-pub struct Identity {
-    /// The node.
-    pub node: NodeId,
-    /// Number of this start of its process, higher than at any start before.
-    pub incarnation: u64,
-    /// Whether the node was never part of a cluster before: then no primary counts on a grant of an earlier process.
-    pub is_new: bool,
-    /// Memory for the newest records of the core's PGs, bytes: a node that was away for longer copies rows instead.
-    pub record_bytes_max: usize,
-    /// Pace at which the core copies PGs that it is to store in future, bytes a second, above 0.
-    pub learn_bytes_per_s: u64,
-}
-
-/// How far nodes are behind in the PGs of a core.
+/// How far the replicas of one core's PGs are behind.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Lag {
-    /// Number of PGs whose rows this node copies from others, because it lacks some, or whose log is unconfirmed.
-    pub copying: u64,
-    /// Number of copies at other nodes that are up and lack more than the newest records of PGs in which this node leads.
-    pub behind: u64,
-    /// Number of records that other members lack of the PGs in which this node leads; of each PG the most that one of them lacks.
+pub struct ReplicationLag {
+    /// Number of local replicas that are recovering, need a backfill, or are unconfirmed.
+    pub backfilling_pgs: u64,
+    /// Number of live replicas on other nodes that have not caught up with this core's primaries.
+    pub lagging_replicas: u64,
+    /// Number of records that the slowest replica lacks, summed over this core's primaries.
     pub records: u64,
-    /// Memory of records, bytes: of the newest ones, for nodes that lack them, and of those that wait for the drives here or for other nodes.
-    pub record_bytes: u64,
+    /// Memory of the in-memory PG logs, in bytes.
+    pub log_bytes: u64,
 }
 
-/// One core's part in a cluster. Cheap to clone; never leaves its core.
-pub struct Cluster<E: Env>(Rc<Inner<E>>);
-
-impl<E: Env> Clone for Cluster<E> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
+/// The components of one core's data plane. Each owns its state, and holds those that it calls.
+pub(crate) struct DataPlane<E: Env> {
+    pub(crate) shard: Rc<Shard<E>>,
+    pub(crate) staging: Rc<BodyStaging<E>>,
+    pub(crate) backend: Rc<Backend<E>>,
+    pub(crate) pins: Rc<RemotePins<E>>,
+    pub(crate) reads: Rc<ReplicaReads<E>>,
+    pub(crate) executor: Rc<CallExecutor<E>>,
+    outbox: Rc<Outbox<E>>,
+    space: Rc<SpaceTracker<E>>,
+    leases: Rc<LeaseRenewer<E>>,
+    applier: Rc<Applier<E>>,
+    recovery: Rc<Recovery<E>>,
+    source: RecoverySource<E>,
+    strays: Rc<StrayRemover<E>>,
+    tails: Rc<TailConfirmer<E>>,
 }
 
-struct Inner<E: Env> {
-    env: E,
-    engine: Engine<E>,
-    me: Identity,
-    links: Links<E>,
-    map: RefCell<Arc<ClusterMap>>,
-    /// Address and number of cores of each node, as the map says.
-    nodes: RefCell<BTreeMap<NodeId, (SocketAddr, u16)>>,
-    members: BTreeMap<PgId, RefCell<Member>>,
-    records: RefCell<Records>,
-    /// What cores of other nodes have room for, as they last said.
-    room: RefCell<BTreeMap<Place, SpaceLevel>>,
-    /// What this core has room for, as each of them was told last.
-    told_room: RefCell<BTreeMap<Place, SpaceLevel>>,
-    incoming: RefCell<Incoming>,
-    /// PGs about which there is something to say to a core of another node.
-    to_tell: RefCell<BTreeMap<Place, Outbox>>,
-    bodies: Bodies<E>,
-    /// When what was copied by now is over at the pace of learners, monotonic nanoseconds.
-    learnt_until_ns: Cell<u64>,
-    /// How many PGs copy rows now, and those that are to do so: from which primary, and how far its records count.
-    copying: Cell<usize>,
-    to_copy: RefCell<BTreeMap<PgId, (NodeId, u64)>>,
-    /// When each node last read a body here, monotonic nanoseconds: it may belong to rows that the node copies.
-    read_ns: RefCell<BTreeMap<NodeId, u64>>,
-    /// Whether rows are being deleted that only other nodes store now.
-    is_forgetting: Cell<bool>,
-    retry_log: RefCell<RetryLog>,
-    /// Whether a call has found no room for its record since the last one ended.
-    lacked_record_room: Cell<bool>,
-    /// Rings when the map changes, when a PG begins or ceases to take calls, when a grant comes, and when a call ends that others wait for.
-    news: Notify,
-    /// Rings when the writes of some PG are done.
-    idle: Notify,
-    /// Rings when the map has to hear of a PG at once.
-    to_report: Notify,
-    /// Rings when this node begins an epoch, so that it asks for grants at once.
-    needs_grants: Notify,
-}
-
-/// Hears of the records of this core's store.
-struct Listener<E: Env>(Weak<Inner<E>>);
-
-impl<E: Env> Replicator for Listener<E> {
-    fn sequenced(&self, pg: PgId, pg_seq: u64, pieces: &[Bytes]) {
-        if let Some(inner) = self.0.upgrade() {
-            inner.sequenced(pg, pg_seq, pieces);
+impl<E: Env> DataPlane<E> {
+    fn new(shard: Rc<Shard<E>>) -> Self {
+        let staging = Rc::new(BodyStaging::new(shard.clone()));
+        let backend = Rc::new(Backend::new(shard.clone(), staging.clone()));
+        let pins = Rc::new(RemotePins::new(shard.clone()));
+        let reads = Rc::new(ReplicaReads::new(shard.clone()));
+        let outbox = Rc::new(Outbox::new(shard.clone()));
+        let space = Rc::new(SpaceTracker::new(shard.clone(), outbox.clone()));
+        let leases = Rc::new(LeaseRenewer::new(shard.clone(), space.clone()));
+        let applier = Rc::new(Applier::new(shard.clone(), outbox.clone(), backend.clone()));
+        let executor = Rc::new(CallExecutor::new(
+            shard.clone(),
+            space.clone(),
+            backend.clone(),
+            reads.clone(),
+            pins.clone(),
+        ));
+        let recovery =
+            Rc::new(Recovery::new(shard.clone(), outbox.clone(), applier.clone(), backend.clone()));
+        let source = RecoverySource::new(shard.clone());
+        let strays = Rc::new(StrayRemover::new(shard.clone(), recovery.clone()));
+        let tails = Rc::new(TailConfirmer::new(shard.clone(), outbox.clone(), applier.clone()));
+        Self {
+            shard,
+            staging,
+            backend,
+            pins,
+            reads,
+            executor,
+            outbox,
+            space,
+            leases,
+            applier,
+            recovery,
+            source,
+            strays,
+            tails,
         }
     }
 
-    fn flushed(&self, records: &[(PgId, u64)]) {
-        if let Some(inner) = self.0.upgrade() {
-            inner.flushed(records);
+    /// Runs the periodic work: expiry, retransmission and stray removal. Never returns.
+    async fn run_ticks(self: Rc<Self>) {
+        for tick in 1_u32.. {
+            self.shard.env.sleep_for(timeouts::TICK).await;
+            let (now, should_probe) = (self.shard.env.now(), tick % TICKS_PER_PROBE == 0);
+            self.pins.expire(now);
+            self.staging.expire(now);
+            if tick % TICKS_PER_PIN_RENEWAL == 0 {
+                self.pins.renew_held();
+            }
+            self.strays.start_next(now);
+            if should_probe {
+                self.tails.check_blocked_peering();
+            }
+            self.outbox.resend_after_reconnects();
+            for (pg, cell) in self.shard.replicas() {
+                let mut guard = cell.borrow_mut();
+                let replica = &mut *guard;
+                if replica.mapping().includes(self.shard.node()) {
+                    replica.last_mapped = Some(now);
+                }
+                let retransmits = replica.sent.retransmit(&replica.peering, should_probe);
+                let writes = replica.expire_granted_lease(now);
+                drop(guard);
+                if retransmits || writes.is_some() {
+                    self.applier.apply(pg, writes.unwrap_or_default());
+                }
+                let replica = cell.borrow();
+                for node in replica.sent.with_stale_commit_point(&replica.peering) {
+                    self.outbox.update(pg, node);
+                }
+            }
+        }
+    }
+
+    /// Stops waiting for the nodes that went down or restarted between two maps.
+    fn handle_node_failures(&self, before: &ClusterMap, map: &ClusterMap) {
+        for (id, node) in map.nodes.iter().filter(|(id, _)| **id != self.shard.node()) {
+            let Some(old) = before.nodes.get(id) else { continue };
+            let has_restarted = old.incarnation != node.incarnation;
+            let went_down = !node.is_up && (old.is_up || old.is_stopping && !node.is_stopping);
+            if !has_restarted && !went_down {
+                continue;
+            }
+            // A node that is shutting down gracefully still responds to the requests in flight.
+            if has_restarted || !node.is_stopping {
+                self.shard.peers.disconnect(*id);
+                self.staging.on_node_down(*id);
+            }
+            for (pg, replica) in self.shard.replicas() {
+                let writes = replica.borrow_mut().on_node_down(*id);
+                self.applier.apply(pg, writes);
+            }
         }
     }
 }
+
+/// Passes the store's events to the applier. The reference is weak because the applier owns the store.
+struct StoreListener<E: Env>(Weak<Applier<E>>);
+
+impl<E: Env> Replicator for StoreListener<E> {
+    fn sequenced(&self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
+        if let Some(applier) = self.0.upgrade() {
+            applier.on_sequenced(pg, seq, buffers);
+        }
+    }
+
+    fn flushed(&self, records: &[(PgId, PgSeq)]) {
+        if let Some(applier) = self.0.upgrade() {
+            applier.on_flushed(records);
+        }
+    }
+}
+
+/// Replicates one core's PGs with the cores that own them on other nodes.
+///
+/// It is cheap to clone and never leaves its core.
+#[derive(Clone)]
+pub struct Cluster<E: Env>(pub(crate) Rc<DataPlane<E>>);
 
 impl<E: Env> Cluster<E> {
-    /// Makes the PGs of `engine` shared with the nodes that `map` names, and takes links through `net`. The store is not started yet.
+    /// Starts to replicate the PGs of `engine` as `map` places them, and accepts peer connections
+    /// from `net`. Call it before the engine's store is started.
     #[must_use]
-    pub fn start(engine: &Engine<E>, net: E::Net, me: Identity, map: Arc<ClusterMap>) -> Self {
-        let (env, store) = (engine.env().clone(), engine.store());
-        let mut records = Records::new(me.record_bytes_max);
-        let members = store.pgs().map(|pg| {
-            records.begin(pg, store.last_record(pg));
-            let mut member = Member::new(me, store.acknowledged(pg), !store.is_incomplete(pg), env.mono_ns());
-            if store.has_discarded_tail() {
-                member.group.discarded_tail();
-            }
-            (pg, RefCell::new(member))
-        });
-        let members = members.collect();
-        let inner = Rc::new(Inner {
-            links: Links::new(env.clone(), net.clone(), me.node),
-            engine: engine.clone(),
-            me,
-            map: RefCell::default(),
-            nodes: RefCell::default(),
-            members,
-            records: RefCell::new(records),
-            room: RefCell::default(),
-            told_room: RefCell::default(),
-            incoming: RefCell::new(Incoming::new(INCOMING_TIMES * me.record_bytes_max)),
-            to_tell: RefCell::default(),
-            bodies: Bodies::default(),
-            learnt_until_ns: Cell::new(0),
-            copying: Cell::new(0),
-            to_copy: RefCell::default(),
-            read_ns: RefCell::default(),
-            is_forgetting: Cell::new(false),
-            retry_log: RefCell::default(),
-            lacked_record_room: Cell::new(false),
-            news: Notify::default(),
-            idle: Notify::default(),
-            to_report: Notify::default(),
-            needs_grants: Notify::default(),
-            env: env.clone(),
-        });
-        store.enable_replication(Rc::new(Listener(Rc::downgrade(&inner))));
-        env.spawn(links::accept(env.clone(), net, inner.clone()));
-        env.spawn(inner.clone().ask_for_grants());
-        env.spawn(inner.clone().look_after());
+    pub fn start(engine: &Engine<E>, net: E::Net, options: ClusterOptions, map: Arc<ClusterMap>) -> Self {
+        let (env, store) = (engine.env(), engine.store());
+        let plane = Rc::new(DataPlane::new(Rc::new(Shard::new(engine, net.clone(), options))));
+        store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
+        env.spawn(rpc::serve_connections(env.clone(), net, plane.clone()));
+        env.spawn(plane.leases.clone().run());
+        env.spawn(plane.recovery.clone().run());
+        env.spawn(plane.clone().run_ticks());
         if store.has_discarded_tail() {
-            env.spawn(inner.clone().confirm_tail());
+            env.spawn(plane.tails.clone().run());
         }
-        let cluster = Self(inner);
-        cluster.learn(map);
+        let cluster = Self(plane);
+        cluster.on_map(map);
         cluster
     }
 
-    /// Takes a new map of the cluster. It has to be durable on this node: a promise that the node gives rests on it after a restart.
-    pub fn learn(&self, map: Arc<ClusterMap>) {
-        let inner = &self.0;
-        let before = inner.map.replace(map.clone());
-        let reached = |(id, node): (&NodeId, &Node)| Some((*id, (node.address.parse().ok()?, node.cores)));
-        inner.nodes.replace(map.nodes.iter().filter_map(reached).collect());
-        for (id, node) in &map.nodes {
-            // Who waits for an answer of a node that died would wait for long.
-            let has_gone = |known: &Node| {
-                (known.is_up || known.is_stopping && !node.is_stopping) && !node.is_up
-                    || known.incarnation != node.incarnation
-            };
-            if *id != inner.me.node && before.nodes.get(id).is_some_and(has_gone) {
-                // One that ends in order still answers what it was asked.
-                let answers = |known: &Node| node.is_stopping && known.incarnation == node.incarnation;
-                if !before.nodes.get(id).is_some_and(answers) {
-                    inner.links.drop_node(*id);
-                    inner.lose_passed(*id);
-                }
-                for (pg, member) in &inner.members {
-                    let writes = member.borrow_mut().lose(*id);
-                    inner.write(*pg, writes, &[]);
-                }
+    /// Applies a new cluster map.
+    ///
+    /// The map must already be durable on this node. Promises to reject older epochs are not written
+    /// to the WAL: after a restart they follow from the epochs in the map.
+    pub fn on_map(&self, map: Arc<ClusterMap>) {
+        let shard = &self.0.shard;
+        let before = shard.set_map(map.clone());
+        self.0.handle_node_failures(&before, &map);
+        for (pg, replica) in shard.replicas() {
+            let Some(mapping) = map.mapping(pg) else { continue };
+            if before.mapping(pg).is_none_or(|old| !Arc::ptr_eq(old, mapping) && old != mapping) {
+                let writes = replica.borrow_mut().on_mapping((**mapping).clone());
+                self.0.applier.apply(pg, writes);
             }
         }
-        for (pg, member) in &inner.members {
-            let Some(entry) = map.mapping(*pg) else { continue };
-            if before.mapping(*pg).is_some_and(|known| Arc::ptr_eq(known, entry) || known == entry) {
-                continue;
-            }
-            let writes = member.borrow_mut().learn(Arc::unwrap_or_clone(entry.clone()));
-            inner.write(*pg, writes, &[]);
-        }
-        inner.news.notify_all();
+        shard.signals.changed.notify_all();
     }
 
-    /// Waits until the map of the cluster has to hear how far PGs of this core have come in their epochs ([`stria_placement::after`]). They are
-    /// named again until the map says so.
-    pub async fn to_report(&self) -> Vec<(PgId, u32, PgReport)> {
+    /// Waits until primaries on this core have reports for [`stria_placement::apply_report`], and
+    /// returns each with its PG and epoch. A report is repeated until the map reflects it.
+    pub async fn next_reports(&self) -> Vec<(PgId, Epoch, PgReport)> {
+        let shard = &self.0.shard;
         loop {
-            let due_now = self.0.to_report.notified();
-            let due = self.0.members.iter().filter_map(|(pg, member)| {
-                let mut member = member.borrow_mut();
-                Some((*pg, member.group.entry().epoch, member.progress()?))
+            let report_due = shard.signals.report_due.notified();
+            let reports = shard.replicas().filter_map(|(pg, replica)| {
+                let mut replica = replica.borrow_mut();
+                Some((pg, replica.epoch(), replica.report()?))
             });
-            let due: Vec<_> = due.collect();
-            if !due.is_empty() {
-                return due;
+            let reports: Vec<_> = reports.collect();
+            if !reports.is_empty() {
+                return reports;
             }
-            race(due_now, self.0.env.sleep(REPORT_NS)).await;
+            race(report_due, shard.env.sleep_for(timeouts::REPORT_INTERVAL)).await;
         }
     }
 
-    /// The state of a PG of this core, for people who look for a mistake.
+    /// Returns this node's view of a PG, or `None` if another core owns it.
     #[must_use]
-    pub fn describe(&self, pg: PgId) -> String {
-        let Some(member) = self.0.members.get(&pg) else { return String::new() };
-        let store = self.0.store();
-        format!(
-            "{} visible {:x} last {:x}",
-            member.borrow().describe(),
-            store.published_seq(pg),
-            store.last_record(pg)
-        )
+    pub fn pg_status(&self, pg: PgId) -> Option<PgStatus> {
+        let mut replica = self.0.shard.find_replica(pg).ok()?.borrow_mut();
+        replica.may_serve(self.0.shard.env.now());
+        Some(PgStatus::of(&replica))
     }
 
-    /// Shows the protocol's state of a PG to a check of its invariants, without the grants that are over by now.
+    /// Passes a PG's protocol state, without expired leases, to an invariant check.
     ///
     /// # Panics
-    /// When this core does not own the PG.
-    pub fn inspect<T>(&self, pg: PgId, check: impl FnOnce(&Group) -> T) -> T {
-        self.0.may_answer(pg);
-        check(&self.0.members[&pg].borrow().group)
+    /// If another core owns the PG.
+    pub fn inspect<T>(&self, pg: PgId, check: impl FnOnce(&PeeringState) -> T) -> T {
+        self.0.shard.may_serve(pg);
+        check(&self.0.shard.replica(pg).peering)
     }
 
-    /// How far this node and the others are behind in the PGs of this core.
+    /// Returns how far the replicas of this core's PGs are behind.
     #[must_use]
-    pub fn lag(&self) -> Lag {
-        let mut lag = Lag { record_bytes: self.0.records.borrow().bytes() as u64, ..Lag::default() };
-        for (pg, member) in &self.0.members {
-            let member = member.borrow();
-            let copies =
-                !member.group.is_whole() || member.is_catching_up || self.0.to_copy.borrow().contains_key(pg);
-            let copies = copies || !member.group.is_confirmed();
-            lag.copying += u64::from(copies && member.group.entry().includes(self.0.me.node));
-            lag.records += member.group.lag();
-            let is_behind =
-                |id: &NodeId| *id != self.0.me.node && self.0.is_up(*id) && !member.group.keeps_up(*id);
-            if member.group.takes_calls() {
-                lag.behind += member.group.entry().acting.iter().filter(|id| is_behind(id)).count() as u64;
+    pub fn lag(&self) -> ReplicationLag {
+        let (shard, own) = (&self.0.shard, self.node());
+        let mut lag =
+            ReplicationLag { log_bytes: shard.log.borrow().bytes() as u64, ..ReplicationLag::default() };
+        for (pg, replica) in shard.replicas() {
+            let replica = replica.borrow();
+            let (peering, progress) = (&replica.peering, replica.peering.progress());
+            let is_recovering = replica.is_recovering() || self.0.recovery.is_backfill_queued(pg);
+            let is_unusable = is_recovering || !peering.is_complete() || !peering.is_confirmed();
+            lag.backfilling_pgs += u64::from(is_unusable && replica.mapping().includes(own));
+            lag.records += progress.max_lag();
+            if peering.role() == Role::Active {
+                let is_lagging =
+                    |id: &&NodeId| **id != own && shard.is_reachable(**id) && !progress.is_caught_up(**id);
+                lag.lagging_replicas += replica.mapping().acting.iter().filter(is_lagging).count() as u64;
             }
         }
         lag
     }
 
-    /// The ID of this node.
+    /// Returns this node's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
-        self.0.me.node
+        self.0.shard.node()
     }
 
     /// Whether this node was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        self.0.has_removed(self.0.me.node)
+        self.0.shard.is_removed(self.node())
     }
 
-    /// Whether this node leads in a PG of this core, and takes its calls.
+    /// Whether this core is the serving primary of `pg`.
     #[must_use]
-    pub fn leads(&self, pg: PgId) -> bool {
-        self.0.members.get(&pg).is_some_and(|member| member.borrow().leads())
-    }
-}
-
-impl<E: Env> Inner<E> {
-    fn store(&self) -> &Store<E> {
-        self.engine.store()
+    pub fn is_serving(&self, pg: PgId) -> bool {
+        self.0.shard.is_serving(pg)
     }
 
-    /// The core of `node` that owns a PG there; `None` while the node is not in the map.
-    fn place(&self, node: NodeId, pg: PgId) -> Option<Place> {
-        let (address, cores) = *self.nodes.borrow().get(&node)?;
-        Some(Place { node, address, core: pg.owner(cores) })
-    }
-
-    /// Counts a failure of an operation that is retried, see [`RetryLog::failed`].
-    fn failures_to_log(&self, operation: Retried, peer: NodeId) -> Option<u64> {
-        self.retry_log.borrow_mut().failed(operation, peer, self.env.mono_ns())
-    }
-
-    fn has_removed(&self, id: NodeId) -> bool {
-        self.map.borrow().nodes.get(&id).is_some_and(|node| node.state == NodeState::Removed)
-    }
-
-    /// Whether a node can answer.
-    fn is_up(&self, node: NodeId) -> bool {
-        self.map.borrow().is_participating(node)
-    }
-
-    /// Whether a node is up and its drives are not slow, as the map says.
-    fn is_well(&self, node: NodeId) -> bool {
-        self.map.borrow().nodes.get(&node).is_some_and(|node| node.is_up && !node.is_slow)
-    }
-
-    /// Whether this node should store a PG that others store now: then it is about to get it back.
-    fn gets_back(&self, pg: PgId) -> bool {
-        let map = self.map.borrow();
-        map.mapping(pg).is_some_and(|entry| should_store(&map, pg, &entry.acting, self.me.node))
-    }
-
-    /// Whether the primary of a PG is worth asking. Who asked one that has just been given up would wait for long, because its links break only once;
-    /// but while no other member lives, it may be heard here alone.
-    fn is_worth_asking(&self, primary: NodeId, pg: PgId) -> bool {
-        let map = self.map.borrow();
-        let others_live =
-            || map.mapping(pg).is_some_and(|entry| entry.acting.iter().any(|id| self.is_up(*id)));
-        self.is_up(primary) || !others_live()
-    }
-
-    /// The core of `node` with this number, or another one when the node has fewer.
-    fn core_of(&self, node: NodeId, core: CoreId) -> Option<Place> {
-        self.place(node, PgId(core.0))
-    }
-}
-
-impl<E: Env> Serve for Inner<E> {
-    fn take(self: &Rc<Self>, from: NodeId, notes: Vec<(PgId, GroupNote)>) {
-        let answered = notes.iter().find(|(_, note)| note.answers_records()).map(|(pg, _)| *pg);
-        for (pg, note) in notes {
-            if self.members.contains_key(&pg) {
-                self.hear(pg, from, note);
-            }
-        }
-        if let Some(pg) = answered {
-            self.has_answered(from, pg);
-        }
-    }
-
-    async fn answer(self: Rc<Self>, from: NodeId, question: Question) -> Answer {
-        match question {
-            _ if self.has_removed(from) => Answer::Elsewhere,
-            Question::Call(..) if !self.is_up(from) => Answer::Elsewhere,
-            Question::Call(pgs, call) => self.run_for_another(&pgs, *call).await,
-            Question::Beat(epochs) => {
-                let room = self.store().space_level();
-                if let Some(place) = epochs.first().and_then(|(pg, _)| self.place(from, *pg)) {
-                    // Should the answer be lost, the next record brings a note.
-                    self.told_room.borrow_mut().remove(&place);
-                }
-                Answer::Granted(self.grant(from, &epochs), room)
-            }
-            Question::Fetch(pg, epoch, after) => self.records_after(pg, epoch, after),
-            Question::Keys(pg, epoch, after, last) => self.key_page((from, last), (pg, epoch), after).await,
-            Question::Unpin(pin) => self.end_loan(pin).await,
-            Question::KeepPins(pins) => self.renew_loans(&pins),
-            Question::Take(body) => self.take_body(from, &body).await,
-            Question::Rows(pg, keys) => self.rows(from, pg, keys).await,
-            Question::Read(body, at, bytes) => {
-                self.read_ns.borrow_mut().insert(from, self.env.mono_ns());
-                self.note_wanted();
-                self.read_here(&body, at, bytes).await
-            }
-            Question::BeginBody(..) if !self.is_up(from) => Answer::Failed(StoreError::RolledBack),
-            Question::BeginBody(pg, id, bytes) => self.begin_body(from, (pg, id), bytes),
-            Question::PassBody(pg, id, bytes) => self.begin_passed(from, (pg, id), bytes),
-            Question::Piece(id, bytes) => self.add_piece(id, &bytes).await,
-            Question::EndBody(id) => self.end_body(id).await,
-            Question::GiveUpBody(id) => self.give_up_body(id).await,
-            Question::LogEnds(pgs) => self.log_ends(&pgs),
-            Question::IsClean(pg, epoch) => self.answer_is_clean(from, pg, epoch),
-        }
+    /// Whether clients of other nodes are uploading bodies to this core or reading bodies from it. A
+    /// graceful shutdown waits for them.
+    #[must_use]
+    pub fn has_peer_transfers(&self) -> bool {
+        self.0.staging.is_in_use_by_peers()
     }
 }

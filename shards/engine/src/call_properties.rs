@@ -1,0 +1,114 @@
+//! Properties of calls and replies that replication needs, without knowing each kind of call.
+
+use stria_store::{ExtentBody, NewBody, SpaceLevel};
+
+use crate::{
+    Call, Reply,
+    calls::Pin,
+    expire::VersionState,
+    object::{VersionSelector, Versioning},
+    quota::ReservationId,
+};
+
+impl Call {
+    /// Returns the free space that each replica needs for this call, or `None` if it only reads.
+    /// The match is exhaustive, so that every new call has to be classified.
+    fn write_class(&self) -> Option<SpaceLevel> {
+        match self {
+            Self::Lookup(_)
+            | Self::FindPart(_)
+            | Self::ListVersions(_)
+            | Self::FindUpload(_)
+            | Self::ListParts(_)
+            | Self::List(_)
+            | Self::ListUploads(_)
+            | Self::IsEmpty(_) => None,
+            Self::PutObject(_) | Self::PutVersion(_) | Self::PutPart(_) => Some(SpaceLevel::All),
+            Self::CreateUpload(_) | Self::UpdateMetadata(_) => Some(SpaceLevel::Rows),
+            // These two add a delete marker.
+            Self::DeleteVersion(call) if call.version == VersionSelector::Current => Some(SpaceLevel::Rows),
+            Self::Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {
+                Some(SpaceLevel::Rows)
+            }
+            Self::DeleteObject(_)
+            | Self::DeleteVersion(_)
+            | Self::Expire(_)
+            | Self::CompleteUpload(_)
+            | Self::AbortUpload(_) => Some(SpaceLevel::Deletions),
+            // These are never replicated.
+            Self::Unpin(_)
+            | Self::FindCopy(_)
+            | Self::Allocate(_)
+            | Self::Release(_)
+            | Self::Relocate(_)
+            | Self::GetMigrationPhase(_)
+            | Self::GetReferencedSpace(_)
+            | Self::ReserveQuota(_)
+            | Self::ReleaseQuota(_)
+            | Self::FreezeAllotment(_)
+            | Self::SetAllotment(_)
+            | Self::GetBucketUsage(_) => Some(SpaceLevel::Deletions),
+        }
+    }
+
+    /// Whether the call changes nothing, and so may be cancelled or repeated at any point.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.write_class().is_none()
+    }
+
+    /// Returns the free space that each replica needs for this call.
+    #[must_use]
+    pub fn required_space(&self) -> SpaceLevel {
+        self.write_class().unwrap_or(SpaceLevel::Deletions)
+    }
+
+    /// Returns the large body that the call attaches to a row, if it has one.
+    pub fn extent_body_mut(&mut self) -> Option<&mut ExtentBody> {
+        let body = match self {
+            Self::PutObject(call) => &mut call.body,
+            Self::PutVersion(call) => &mut call.body,
+            Self::PutPart(call) => &mut call.body,
+            _ => return None,
+        };
+        if let NewBody::Extents(body) = body { Some(body) } else { None }
+    }
+
+    /// Removes the call's quota reservation and returns it, if it has one.
+    pub fn take_reservation(&mut self) -> Option<ReservationId> {
+        match self {
+            Self::PutObject(call) => call.reservation.take(),
+            Self::PutVersion(call) => call.reservation.take(),
+            Self::PutPart(call) => call.reservation.take(),
+            Self::CompleteUpload(call) => call.reservation.take(),
+            _ => None,
+        }
+    }
+}
+
+impl Reply {
+    /// Returns the pin that the reply hands over to its receiver, if there is one.
+    #[must_use]
+    pub fn pin(&self) -> Option<Pin> {
+        if let Self::Lookup(Ok(found)) = self { found.pin } else { None }
+    }
+
+    /// Whether the reply reports that the call has changed rows.
+    #[must_use]
+    pub fn reports_change(&self) -> bool {
+        match self {
+            Self::DeleteObject(Ok(deleted)) | Self::DeleteVersion(Ok(deleted)) => {
+                deleted.existed || deleted.is_delete_marker
+            }
+            Self::PutObject(Ok(_))
+            | Self::PutVersion(Ok(_))
+            | Self::Expire(Ok(true))
+            | Self::UpdateMetadata(Ok(_))
+            | Self::CreateUpload(Ok(_))
+            | Self::PutPart(Ok(_))
+            | Self::CompleteUpload(Ok(_))
+            | Self::AbortUpload(Ok(())) => true,
+            _ => false,
+        }
+    }
+}

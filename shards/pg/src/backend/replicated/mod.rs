@@ -1,0 +1,386 @@
+//! The body back end that keeps a full copy on every replica.
+//!
+//! A replica writes a row only after it has the row's body. The body gets there in the first of
+//! three ways that works:
+//!
+//! 1. **Relay.** The primary forwards the chunks of a body of 1 MiB or more while the client sends
+//!    them ([`BodyRelay`]). A replica that cannot keep up is dropped from the relay.
+//! 2. **Pull.** Before it creates the record, the primary asks each replica to pull the body, and
+//!    waits for a quorum. For a relayed body this only waits for the relay to finish.
+//! 3. **Fetch.** A replica that applies a record without having its body fetches the body then.
+//!    This stalls the later records of the PG, which is why the other two ways exist.
+//!
+//! The sending node verifies block checksums when it reads, and each RPC frame has a checksum of
+//! its own. A body that waits for its record is *staged* ([`BodyStaging`]), and is freed if no record
+//! comes.
+
+mod pins;
+mod relay;
+mod replica_reads;
+mod staging;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use stria_base::{DataId, MIB, PgId, VolumeId};
+use stria_env::{
+    Env,
+    sync::{Notify, Semaphore},
+};
+use stria_placement::quorum;
+use stria_store::{BodyWriter, ExtentBody, NewBody, StoreError, read_extents};
+
+pub(crate) use self::{
+    pins::RemotePins,
+    relay::{BodyRelay, RelayBudget},
+    replica_reads::{ReplicaReads, export_row},
+    staging::BodyStaging,
+};
+use super::{BodyBackend, BodyLocation, SourceRow};
+use crate::{
+    error::{PgError, ReplicationError, RpcError},
+    peering::NodeId,
+    replica::Attempts,
+    rpc::{AbortBody, FetchRows, PullBody, ReadBody, RemoteBody},
+    shard::Shard,
+    timeouts,
+};
+
+/// Largest part of a body in one request or response, in bytes.
+pub(crate) const CHUNK_BYTES: u64 = MIB;
+/// Memory for the chunks of each [`CopyLane`], in bytes.
+const LANE_BYTES: u64 = 4 * CHUNK_BYTES;
+/// Number of attempts to read a body before it counts as lost on that node.
+const READ_ATTEMPTS_MAX: u32 = 5;
+
+/// Limits the memory of concurrent body copies, so that a slow drive exerts backpressure.
+struct CopyLane {
+    /// Held while waiting for `memory`, which makes the waiters take turns.
+    queue: Rc<Semaphore>,
+    memory: Rc<Semaphore>,
+}
+
+/// The outcome of the pull requests for one body.
+#[derive(Default)]
+struct PullTally {
+    pending: Cell<usize>,
+    /// Number of other replicas that have the body and follow the log.
+    stored: Cell<usize>,
+    /// The reason why a replica cannot store the body.
+    error: Cell<Option<StoreError>>,
+    changed: Notify,
+}
+
+/// Copies large bodies between the replicas of one core's PGs.
+pub(crate) struct ReplicatedBackend<E: Env> {
+    shard: Rc<Shard<E>>,
+    staging: Rc<BodyStaging<E>>,
+    /// One lane for bodies below [`CHUNK_BYTES`] and one for the rest, so that small bodies do not
+    /// wait behind long copies.
+    lanes: [CopyLane; 2],
+    /// Failures to read the body of each PG's next record on its source.
+    unreadable: RefCell<BTreeMap<PgId, Attempts>>,
+}
+
+fn first_volume(body: &ExtentBody) -> VolumeId {
+    body.extents.first().map_or(VolumeId(0), |extent| extent.volume)
+}
+
+fn corrupt(id: DataId, volume: VolumeId) -> ReplicationError {
+    StoreError::Corrupt { id, block: 0, volume }.into()
+}
+
+fn in_extents(body: ExtentBody) -> NewBody {
+    NewBody::Extents(Box::new(body))
+}
+
+impl<E: Env> BodyBackend for ReplicatedBackend<E> {
+    async fn write(&self, pg: PgId, body: &ExtentBody) -> Result<(), StoreError> {
+        let Ok(replica) = self.shard.find_replica(pg) else { return Ok(()) };
+        let tally = Rc::new(PullTally::default());
+        let needed = {
+            let (replica, own) = (replica.borrow(), self.shard.node());
+            let mapping = replica.mapping();
+            if mapping.primary != own {
+                return Ok(());
+            }
+            // A lagging replica would stage the body for a long time before its record arrives.
+            let is_target = |node: &&NodeId| **node != own && replica.peering.progress().is_caught_up(**node);
+            for node in mapping.acting.iter().filter(is_target) {
+                tally.pending.set(tally.pending.get() + 1);
+                self.shard.env.spawn(request_pull(
+                    self.shard.clone(),
+                    *node,
+                    pg,
+                    body.clone(),
+                    tally.clone(),
+                ));
+            }
+            quorum::write(mapping.acting.len()) - 1
+        };
+        loop {
+            let changed = tally.changed.notified();
+            if tally.stored.get() >= needed {
+                return Ok(());
+            }
+            if tally.pending.get() == 0 {
+                return tally.error.take().map_or(Ok(()), Err);
+            }
+            changed.await;
+        }
+    }
+
+    fn abort(&self, pg: PgId, id: DataId) {
+        let acting = self.shard.replica(pg).mapping().acting.clone();
+        for node in acting.into_iter().filter(|node| *node != self.shard.node()) {
+            let shard = self.shard.clone();
+            // If the request is lost, the staged body expires.
+            self.shard.env.spawn(async move { drop(shard.call(node, pg, AbortBody { id }).await) });
+        }
+    }
+
+    async fn import(&self, from: NodeId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
+        self.copy(from, body).await
+    }
+
+    async fn receive(
+        &self,
+        row: SourceRow<'_>,
+        body: &ExtentBody,
+    ) -> Result<Option<NewBody>, ReplicationError> {
+        if let Some(staged) = self.staging.wait_and_claim(body).await {
+            return Ok(Some(in_extents(staged)));
+        }
+        let fetched = self.fetch(row, body).await;
+        let is_lost = fetched.as_ref().is_err_and(ReplicationError::is_corrupt)
+            && self.unreadable.borrow_mut().entry(row.pg).or_default().fail(row.seq) >= READ_ATTEMPTS_MAX;
+        if is_lost { self.rescue(row, body.clone()).await.map(Some) } else { fetched }
+    }
+
+    async fn recover(
+        &self,
+        row: SourceRow<'_>,
+        body: ExtentBody,
+    ) -> Result<Option<NewBody>, ReplicationError> {
+        match self.fetch(row, &body).await {
+            Err(error) if error.is_corrupt() => self.rescue(row, body).await.map(Some),
+            fetched => fetched,
+        }
+    }
+
+    async fn rescue(&self, row: SourceRow<'_>, lost: ExtentBody) -> Result<NewBody, ReplicationError> {
+        if let Some(body) = self.copy_from_own_row(row, lost.id).await? {
+            return Ok(body);
+        }
+        let SourceRow { pg, key, .. } = row;
+        let mut others: BTreeSet<NodeId> = {
+            let replica = self.shard.replica(pg);
+            replica.mapping().acting.iter().chain(&replica.mapping().last_acting).copied().collect()
+        };
+        others.retain(|node| *node != row.node && *node != self.shard.node());
+        for node in others {
+            let Ok(fetched) = self.shard.call(node, pg, FetchRows { pg, keys: vec![key.into()] }).await
+            else {
+                continue;
+            };
+            match fetched.rows.into_iter().next().map(|row| row.body) {
+                Some(RemoteBody::Inline(id, bytes)) if id == lost.id => {
+                    return Ok(NewBody::Inline { id, bytes });
+                }
+                Some(RemoteBody::Extents(body)) if body.id == lost.id => match self.copy(node, &body).await {
+                    Ok(body) => return Ok(in_extents(body)),
+                    Err(error @ ReplicationError::Store(StoreError::Full { .. } | StoreError::NoBuffer)) => {
+                        return Err(error);
+                    }
+                    Err(_) => {}
+                },
+                _ => {}
+            }
+        }
+        let key = String::from_utf8_lossy(key);
+        tracing::warn!(
+            pg = pg.0,
+            ?key,
+            "no replica can read this body; storing the row with a corrupt placeholder"
+        );
+        let extents = self.shard.store().allocate(lost.bytes).await?.extents;
+        Ok(in_extents(BodyLocation::Local.applied_to(ExtentBody { extents, ..lost })))
+    }
+
+    async fn read(
+        &self,
+        node: NodeId,
+        body: &ExtentBody,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<Bytes, ReplicationError> {
+        let read = if node == self.shard.node() {
+            // The copy frees the I/O buffer. A caller that writes the bytes needs another one, and
+            // could deadlock if it waited while holding this one.
+            let read = self.read_local(body, offset, bytes).await;
+            read.map(|bytes| Bytes::copy_from_slice(&bytes)).map_err(RpcError::Rejected)
+        } else {
+            // Any core can read any volume. Choosing by volume spreads the load.
+            let route = PgId(first_volume(body).0);
+            let request =
+                ReadBody { body: Box::new(BodyLocation::Local.applied_to(body.clone())), offset, bytes };
+            self.shard.call_within(node, route, request, timeouts::BODY_READ_RPC).await
+        };
+        match read {
+            Ok(bytes) if bytes.is_empty() => Err(RpcError::NoResponse.into()),
+            // For the reader, a failing drive is the same as a checksum mismatch.
+            Err(RpcError::Rejected(PgError::Store(StoreError::Io { volume, .. }))) => {
+                Err(corrupt(body.id, volume))
+            }
+            read => Ok(read?),
+        }
+    }
+}
+
+async fn request_pull<E: Env>(
+    shard: Rc<Shard<E>>,
+    node: NodeId,
+    pg: PgId,
+    body: ExtentBody,
+    tally: Rc<PullTally>,
+) {
+    let timeout = timeouts::call(body.bytes);
+    match shard.call_within(node, pg, PullBody { body: Box::new(body) }, timeout).await {
+        Ok(()) if shard.replica(pg).peering.progress().is_following(node) => {
+            tally.stored.set(tally.stored.get() + 1);
+        }
+        Err(RpcError::Rejected(PgError::Store(
+            error @ (StoreError::Corrupt { .. } | StoreError::Io { .. } | StoreError::Full { .. }),
+        ))) => tally.error.set(Some(error)),
+        _ => {}
+    }
+    tally.pending.set(tally.pending.get() - 1);
+    tally.changed.notify_all();
+}
+
+impl<E: Env> ReplicatedBackend<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>, staging: Rc<BodyStaging<E>>) -> Self {
+        let lane = |_| CopyLane { queue: Semaphore::new(1), memory: Semaphore::new(LANE_BYTES) };
+        Self { shard, staging, lanes: std::array::from_fn(lane), unreadable: RefCell::default() }
+    }
+
+    /// Handles [`PullBody`] from the primary `from`.
+    pub(crate) async fn on_pull(&self, from: NodeId, body: &ExtentBody) -> Result<(), PgError> {
+        if !self.staging.begin_pull(body).await? {
+            return Ok(());
+        }
+        let copied = self.copy(from, body).await;
+        self.staging.end_pull(body.id, copied.as_ref().ok().cloned());
+        Ok(copied.map(drop)?)
+    }
+
+    /// Reads up to one chunk of a body from the local drives. Handles [`ReadBody`].
+    pub(crate) async fn read_local(
+        &self,
+        body: &ExtentBody,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<Bytes, PgError> {
+        if offset >= body.bytes || bytes == 0 {
+            return Err(PgError::UnknownBody);
+        }
+        loop {
+            let buffer_freed = self.shard.env.buf_returned();
+            match read_extents(self.shard.engine.volumes(), body, offset, bytes.min(CHUNK_BYTES)).await {
+                Err(StoreError::NoBuffer) => buffer_freed.await,
+                read => return Ok(read?),
+            }
+        }
+    }
+
+    /// Copies the body of a row from its source, and follows the body if it was moved there.
+    ///
+    /// The source does not pin the body, so its extents may have been reused. That shows as a
+    /// checksum mismatch, and the current row then tells whether the body was moved, replaced, or is
+    /// really corrupt.
+    async fn fetch(
+        &self,
+        row: SourceRow<'_>,
+        body: &ExtentBody,
+    ) -> Result<Option<NewBody>, ReplicationError> {
+        let mut location = body.clone();
+        loop {
+            match self.copy(row.node, &location).await {
+                Err(error) if error.is_corrupt() => {}
+                copied => return Ok(Some(in_extents(copied?))),
+            }
+            let request = FetchRows { pg: row.pg, keys: vec![row.key.into()] };
+            let fetched = self.shard.call(row.node, row.pg, request).await?;
+            if fetched.as_of.ok_or(ReplicationError::UncommittedRows)? < row.seq {
+                // The row is not visible on the source yet, so nothing can have moved its body.
+                return Err(corrupt(body.id, first_volume(&location)));
+            }
+            match fetched.rows.into_iter().next().map(|row| row.body) {
+                Some(RemoteBody::Extents(current)) if current.id == body.id => {
+                    if current.extents == location.extents {
+                        return Err(corrupt(body.id, first_volume(&current)));
+                    }
+                    location = *current;
+                }
+                _ => return Ok(None),
+            }
+        }
+    }
+
+    /// Copies a body from `from`, which may be this node, into newly allocated extents.
+    async fn copy(&self, from: NodeId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
+        let lane = &self.lanes[usize::from(body.bytes >= CHUNK_BYTES)];
+        let turn = lane.queue.take(1).await;
+        let _memory = lane.memory.take(body.bytes.min(CHUNK_BYTES)).await;
+        drop(turn);
+        let mut writer = BodyWriter::new(self.shard.engine.volumes().clone(), body.id, Some(body.bytes));
+        let written: Result<(), ReplicationError> = async {
+            let mut offset = 0;
+            while offset < body.bytes {
+                let chunk = self.read(from, body, offset, CHUNK_BYTES).await?;
+                offset += chunk.len() as u64;
+                staging::write_chunk(&self.shard, &mut writer, &chunk).await?;
+            }
+            Ok(())
+        }
+        .await;
+        if let Err(error) = written {
+            self.shard.store().release(writer.abort().await);
+            return Err(error);
+        }
+        Ok(staging::finish_writer(&self.shard, writer).await?)
+    }
+
+    /// Copies the body `id` if the local row of the same key still references it and can be read.
+    async fn copy_from_own_row(
+        &self,
+        row: SourceRow<'_>,
+        id: DataId,
+    ) -> Result<Option<NewBody>, ReplicationError> {
+        let store = self.shard.store();
+        let local = match export_row(store, row.pg, row.key.into()).await?.map(|row| row.body) {
+            Some(RemoteBody::Inline(own, bytes)) if own == id => {
+                return Ok(Some(NewBody::Inline { id, bytes }));
+            }
+            Some(RemoteBody::Extents(local)) if local.id == id => local,
+            _ => return Ok(None),
+        };
+        // The pin keeps the extents from being reused if defragmentation moves the body.
+        store.pin(id);
+        let mut copied = Ok(None);
+        // A drive may succeed at a read that failed before.
+        for _ in 0..READ_ATTEMPTS_MAX {
+            copied = match self.copy(self.shard.node(), &local).await {
+                Err(error) if error.is_corrupt() => continue,
+                copied => copied.map(|body| Some(in_extents(body))),
+            };
+            break;
+        }
+        store.unpin(id);
+        copied
+    }
+}

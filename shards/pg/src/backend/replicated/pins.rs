@@ -1,0 +1,102 @@
+//! Pins that keep a body's extents allocated while a client of another node reads it.
+//!
+//! The reading node may crash and never release its pin, so a remote pin expires unless the reader
+//! renews it.
+
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
+
+use stria_engine::calls::{Operation, Pin, Unpin};
+use stria_env::Env;
+
+use crate::{
+    peering::NodeId,
+    rpc::{PeerShard, ReleasePin, RenewPins},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+struct GrantedPin {
+    pin: Pin,
+    expires_at: Duration,
+}
+
+/// Both sides of one core's remote pins.
+pub(crate) struct RemotePins<E: Env> {
+    shard: Rc<Shard<E>>,
+    /// Local pins on behalf of readers on other nodes.
+    granted: RefCell<Vec<GrantedPin>>,
+    /// Pins that this core's readers hold on other nodes.
+    held: RefCell<Vec<(PeerShard, Pin)>>,
+}
+
+impl<E: Env> RemotePins<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
+        Self { shard, granted: RefCell::default(), held: RefCell::default() }
+    }
+
+    /// Registers a local pin that is sent to another node in a reply.
+    pub(crate) fn grant(&self, pin: Pin) {
+        self.granted
+            .borrow_mut()
+            .push(GrantedPin { pin, expires_at: self.shard.env.now() + timeouts::PEER_HOLD });
+    }
+
+    /// Handles [`ReleasePin`]. A pin that has already expired is ignored.
+    pub(crate) async fn on_release(&self, pin: Pin) {
+        let at = self.granted.borrow().iter().position(|granted| granted.pin == pin);
+        if let Some(at) = at {
+            self.granted.borrow_mut().remove(at);
+            Unpin { pin }.run(&self.shard.engine).await;
+        }
+    }
+
+    /// Handles [`RenewPins`].
+    pub(crate) fn on_renew(&self, pins: &[Pin]) {
+        let expires_at = self.shard.env.now() + timeouts::PEER_HOLD;
+        for granted in self.granted.borrow_mut().iter_mut().filter(|granted| pins.contains(&granted.pin)) {
+            granted.expires_at = expires_at;
+        }
+    }
+
+    /// Releases the granted pins that were not renewed in time.
+    pub(crate) fn expire(&self, now: Duration) {
+        for GrantedPin { pin, .. } in
+            self.granted.borrow_mut().extract_if(.., |granted| granted.expires_at <= now)
+        {
+            self.unpin_in_background(pin);
+        }
+    }
+
+    /// Releases a local pin without waiting.
+    pub(crate) fn unpin_in_background(&self, pin: Pin) {
+        let shard = self.shard.clone();
+        self.shard.env.spawn(async move { Unpin { pin }.run(&shard.engine).await });
+    }
+
+    /// Registers a pin that came with a reply from `peer`.
+    pub(crate) fn hold(&self, peer: PeerShard, pin: Pin) {
+        self.held.borrow_mut().push((peer, pin));
+    }
+
+    /// Releases a pin held on `node`. If the request is lost, the pin expires.
+    pub(crate) async fn release(&self, node: NodeId, pin: Pin) {
+        let at = self.held.borrow().iter().position(|(peer, held)| peer.node == node && *held == pin);
+        let Some(at) = at else { return };
+        let (peer, _) = self.held.borrow_mut().swap_remove(at);
+        drop(self.shard.peers.call(peer, ReleasePin { pin }, timeouts::BODY_READ_RPC).await);
+    }
+
+    /// Renews all held pins in the background. Pins outlive several lost renewals.
+    pub(crate) fn renew_held(&self) {
+        let mut by_peer: BTreeMap<PeerShard, Vec<Pin>> = BTreeMap::new();
+        for (peer, pin) in &*self.held.borrow() {
+            by_peer.entry(*peer).or_default().push(*pin);
+        }
+        for (peer, pins) in by_peer {
+            let shard = self.shard.clone();
+            self.shard.env.spawn(async move {
+                drop(shard.peers.call(peer, RenewPins { pins }, timeouts::BODY_READ_RPC).await);
+            });
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Forwards a large body from the primary to its replicas while the client is still sending it.
+//!
+//! The client is slowed down only to the pace of the fastest replica. A replica that falls further
+//! behind is dropped from the relay and pulls the body afterwards. Runs on the core that receives
+//! the body.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::VecDeque,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use stria_base::MIB;
+use stria_env::{
+    Env,
+    sync::{Notify, race},
+};
+
+use crate::{
+    error::RpcError,
+    peering::NodeId,
+    rpc::{AbortBody, BeginRelay, BodyHeader, FinishBody, WriteChunk},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Smaller bodies are not relayed, because a pull takes fewer requests.
+const BODY_BYTES_MIN: u64 = MIB;
+/// The upload waits while even the fastest replica has this many chunks queued.
+const FASTEST_QUEUE_MAX: usize = 2;
+/// A replica with this many chunks queued is dropped when the next chunk arrives.
+const QUEUE_MAX: usize = 8;
+/// Bounds of a core's memory for queued chunks, in bytes.
+const BUDGET_BYTES_MIN: usize = 4 << 20;
+const BUDGET_BYTES_MAX: usize = 16 << 20;
+
+/// The memory that all relays of a core share for their queued chunks.
+#[derive(Clone)]
+pub(crate) struct RelayBudget {
+    used_bytes: Rc<Cell<usize>>,
+    bytes_max: usize,
+}
+
+impl RelayBudget {
+    /// Creates a budget of `bytes`, within fixed bounds.
+    pub(super) fn new(bytes: usize) -> Self {
+        Self { used_bytes: Rc::default(), bytes_max: bytes.clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX) }
+    }
+
+    fn charge(&self, bytes: Bytes) -> QueuedChunk {
+        self.used_bytes.set(self.used_bytes.get() + bytes.len());
+        QueuedChunk { bytes, used_bytes: self.used_bytes.clone() }
+    }
+}
+
+/// A chunk that counts against the [`RelayBudget`] until it is dropped.
+struct QueuedChunk {
+    bytes: Bytes,
+    used_bytes: Rc<Cell<usize>>,
+}
+
+impl Drop for QueuedChunk {
+    fn drop(&mut self) {
+        self.used_bytes.set(self.used_bytes.get() - self.bytes.len());
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamState {
+    Open,
+    /// All chunks have been queued.
+    Finished,
+    Aborted,
+}
+
+/// The stream of chunks to one replica.
+struct PeerStream {
+    /// Unacknowledged chunks, oldest first, including the one being sent.
+    queue: RefCell<VecDeque<Rc<QueuedChunk>>>,
+    state: Cell<StreamState>,
+    /// Shared by all streams of a relay. Notified when a queue or a state changes.
+    changed: Rc<Notify>,
+}
+
+impl PeerStream {
+    /// Closes the stream. Only the first call has an effect.
+    fn close(&self, state: StreamState) {
+        if self.state.get() == StreamState::Open {
+            self.state.set(state);
+            if state == StreamState::Aborted {
+                self.queue.borrow_mut().clear();
+            }
+            self.changed.notify_all();
+        }
+    }
+
+    /// Sends the queued chunks to the replica `to` until the stream is closed.
+    async fn send<E: Env>(self: Rc<Self>, shard: Rc<Shard<E>>, to: NodeId, header: BodyHeader) {
+        let BodyHeader { pg, id, .. } = header;
+        let begun = shard.call(to, pg, BeginRelay(header)).await;
+        if let Err(RpcError::Rejected(_)) = begun {
+            return self.close(StreamState::Aborted);
+        }
+        let mut is_healthy = begun.is_ok();
+        while is_healthy && self.state.get() != StreamState::Aborted {
+            let changed = self.changed.notified();
+            let next = self.queue.borrow().front().cloned();
+            match next {
+                Some(chunk) => {
+                    is_healthy =
+                        shard.call(to, pg, WriteChunk { id, bytes: chunk.bytes.clone() }).await.is_ok();
+                    self.queue.borrow_mut().pop_front();
+                    self.changed.notify_all();
+                }
+                None if self.state.get() == StreamState::Finished => {
+                    // If this request is lost, the replica pulls the body.
+                    return drop(shard.call(to, pg, FinishBody { id }).await);
+                }
+                None => changed.await,
+            }
+        }
+        self.close(StreamState::Aborted);
+        self.queue.borrow_mut().clear();
+        drop(shard.call(to, pg, AbortBody { id }).await);
+    }
+}
+
+/// Relays one body to the replicas. Dropping it before [`Self::finish`] aborts the body there.
+pub(crate) struct BodyRelay<E: Env> {
+    env: E,
+    streams: Vec<Rc<PeerStream>>,
+    changed: Rc<Notify>,
+    budget: RelayBudget,
+}
+
+impl<E: Env> BodyRelay<E> {
+    /// Starts to relay a body. Returns `None` if this node is not the PG's primary, the body is
+    /// small, half of the budget is in use, or no other replica is healthy.
+    pub(super) fn start(shard: &Rc<Shard<E>>, budget: &RelayBudget, header: BodyHeader) -> Option<Self> {
+        let is_small = header.length.is_some_and(|bytes| bytes < BODY_BYTES_MIN);
+        if is_small || budget.used_bytes.get() > budget.bytes_max / 2 {
+            return None;
+        }
+        let (map, changed) = (shard.map(), Rc::new(Notify::default()));
+        let mapping = map.mapping(header.pg).filter(|mapping| mapping.primary == shard.node())?;
+        let targets = mapping.acting.iter().filter(|node| **node != shard.node() && shard.is_healthy(**node));
+        let open = |node: &NodeId| {
+            let (queue, state) = (RefCell::default(), Cell::new(StreamState::Open));
+            let stream = Rc::new(PeerStream { queue, state, changed: changed.clone() });
+            shard.env.spawn(stream.clone().send(shard.clone(), *node, header));
+            stream
+        };
+        let streams: Vec<_> = targets.map(open).collect();
+        (!streams.is_empty()).then(|| Self {
+            env: shard.env.clone(),
+            streams,
+            changed,
+            budget: budget.clone(),
+        })
+    }
+
+    /// Queues the next chunk for all replicas. Waits while even the fastest one is behind.
+    pub(crate) async fn push(&self, bytes: &[u8]) {
+        let deadline = self.env.now() + timeouts::RELAY_STALL;
+        let open = || self.streams.iter().filter(|stream| stream.state.get() == StreamState::Open);
+        loop {
+            let changed = self.changed.notified();
+            let Some(shortest) = open().map(|stream| stream.queue.borrow().len()).min() else { return };
+            if shortest < FASTEST_QUEUE_MAX {
+                break;
+            }
+            if self.env.now() >= deadline {
+                return open().for_each(|stream| stream.close(StreamState::Aborted));
+            }
+            race(changed, self.env.sleep_for(deadline.saturating_sub(self.env.now()))).await;
+        }
+        let fits = self.budget.used_bytes.get() + bytes.len() <= self.budget.bytes_max;
+        let chunk = Rc::new(self.budget.charge(Bytes::copy_from_slice(bytes)));
+        for stream in open() {
+            if fits && stream.queue.borrow().len() < QUEUE_MAX {
+                stream.queue.borrow_mut().push_back(chunk.clone());
+                self.changed.notify_all();
+            } else {
+                stream.close(StreamState::Aborted);
+            }
+        }
+    }
+
+    /// Ends the body. The queued chunks are sent in the background.
+    pub(crate) fn finish(self) {
+        self.streams.iter().for_each(|stream| stream.close(StreamState::Finished));
+    }
+}
+
+impl<E: Env> Drop for BodyRelay<E> {
+    fn drop(&mut self) {
+        self.streams.iter().for_each(|stream| stream.close(StreamState::Aborted));
+    }
+}

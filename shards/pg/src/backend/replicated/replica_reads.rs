@@ -1,0 +1,182 @@
+//! Serves a client's read from another replica when the local copy is corrupt or slow.
+//!
+//! A body never changes and its checksums include its id, so any replica's copy will do. Only the
+//! primary decides which body an object has.
+
+use std::{cell::Cell, collections::BTreeSet, rc::Rc};
+
+use bytes::Bytes;
+use stria_base::{DataId, PgId};
+use stria_engine::{Call, EngineError, Operation, Reply, calls::Lookup, keys};
+use stria_env::{
+    Env,
+    sync::{Either, oneshot, race},
+};
+use stria_store::{BodyRef, ExtentBody, InlineRef, Store, StoreError, block_log2};
+
+use crate::{
+    backend::BodyLocation,
+    peering::NodeId,
+    rpc::{FetchRows, RemoteBody, RemoteRow},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Finds other copies of a body for one core's clients.
+pub(crate) struct ReplicaReads<E: Env> {
+    shard: Rc<Shard<E>>,
+    /// Number of local reads that have timed out and are still running.
+    overdue: Rc<Cell<usize>>,
+}
+
+impl<E: Env> ReplicaReads<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
+        Self { shard, overdue: Rc::default() }
+    }
+
+    /// Whether the local drives are marked slow or have an overdue read.
+    pub(crate) fn are_local_drives_slow(&self) -> bool {
+        !self.shard.is_healthy(self.shard.node()) || self.overdue.get() > 0
+    }
+
+    /// Runs a read of the local drives, and returns `None` if it times out. The read then continues
+    /// in the background, and the drives count as slow until it ends.
+    pub(crate) async fn with_timeout<T: 'static>(
+        &self,
+        read: impl Future<Output = T> + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = oneshot();
+        let is_overdue = Rc::new(Cell::new(false));
+        let (was_overdue, overdue) = (is_overdue.clone(), self.overdue.clone());
+        self.shard.env.spawn(async move {
+            sender.send(read.await);
+            overdue.set(overdue.get() - usize::from(was_overdue.get()));
+        });
+        match race(receiver, self.shard.env.sleep_for(timeouts::REPLICA_READ)).await {
+            Either::First(result) => result,
+            Either::Second(()) => {
+                is_overdue.set(true);
+                self.overdue.set(self.overdue.get() + 1);
+                None
+            }
+        }
+    }
+
+    /// Returns the other reachable nodes that may have the bodies of `pg`.
+    pub(crate) fn other_replicas(&self, pg: PgId) -> BTreeSet<NodeId> {
+        let map = self.shard.map();
+        let nodes =
+            map.mapping(pg).into_iter().flat_map(|mapping| mapping.acting.iter().chain(&mapping.last_acting));
+        nodes.copied().filter(|node| *node != self.shard.node() && self.shard.is_reachable(*node)).collect()
+    }
+
+    /// Returns the location of the large body `id` on `node`, if one of the rows `keys` references
+    /// it there and the node responds in time.
+    pub(crate) async fn locate(
+        &self,
+        node: NodeId,
+        pg: PgId,
+        keys: &[Box<[u8]>],
+        id: DataId,
+    ) -> Option<ExtentBody> {
+        self.fetch_rows(node, pg, keys).await.into_iter().find_map(|row| match row.body {
+            RemoteBody::Extents(body) if body.id == id => Some(BodyLocation::Remote(node).applied_to(*body)),
+            _ => None,
+        })
+    }
+
+    /// Executes a call on the local engine. If that fails to read a small body, the body is fetched
+    /// from another replica and the call is repeated.
+    pub(crate) async fn execute_with_fallback(&self, pg: PgId, call: Call) -> Reply {
+        let reads_body = matches!(&call, Call::Lookup(Lookup { body: true, .. }) | Call::FindPart(_));
+        let retry = reads_body.then(|| call.clone());
+        let reply = call.run(&self.shard.engine).await;
+        let is_unreadable = matches!(
+            reply.error(),
+            Some(EngineError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. }))
+        );
+        match retry {
+            // Boxed, so that this rare path does not enlarge the future of every call.
+            Some(call) if is_unreadable && Box::pin(self.cache_small_body(pg, &call)).await => {
+                Box::pin(call.run(&self.shard.engine)).await
+            }
+            _ => reply,
+        }
+    }
+
+    /// Fetches the small body that `call` reads into the engine's cache. Returns whether it found one.
+    async fn cache_small_body(&self, pg: PgId, call: &Call) -> bool {
+        let (engine, store) = (&self.shard.engine, self.shard.store());
+        let keys = match call {
+            Call::Lookup(lookup) => {
+                let found = Lookup { body: false, ..lookup.clone() }.run(engine).await;
+                let Ok(found) = found else { return false };
+                lookup.locator.rows(found.meta.version.map(|version| version.id))
+            }
+            Call::FindPart(part) => vec![keys::part(part.locator.bucket, part.id, part.number)],
+            _ => return false,
+        };
+        for key in keys {
+            let Ok(_resident) = store.resolve(pg, &[&key]).await else { return false };
+            let unreadable = store.row(pg, &key, |row| match row.map(|row| row.body()) {
+                Some(BodyRef::Inline(inline)) => Some(inline.id),
+                _ => None,
+            });
+            let Some(unreadable) = unreadable else { continue };
+            for node in self.other_replicas(pg) {
+                let rows = self.fetch_rows(node, pg, std::slice::from_ref(&key)).await;
+                if let Some(RemoteBody::Inline(id, bytes)) = rows.into_iter().next().map(|row| row.body)
+                    && id == unreadable
+                {
+                    let body = format_args!("{:032x}", id.0);
+                    tracing::warn!(pg = pg.0, body, replica = %node, "cannot read a body; using another replica");
+                    engine.cache().borrow_mut().keep_fetched(id, bytes);
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Fetches rows with a short timeout, because a client is waiting. Returns none on any error.
+    async fn fetch_rows(&self, node: NodeId, pg: PgId, keys: &[Box<[u8]>]) -> Vec<RemoteRow> {
+        let request = FetchRows { pg, keys: keys.to_vec() };
+        let fetched = self.shard.call_within(node, pg, request, timeouts::REPLICA_READ).await;
+        fetched.map(|fetched| fetched.rows).unwrap_or_default()
+    }
+}
+
+/// Reads a local row in the form in which it is sent to other nodes, with its body if that is small.
+pub(crate) async fn export_row<E: Env>(
+    store: &Store<E>,
+    pg: PgId,
+    key: Box<[u8]>,
+) -> Result<Option<RemoteRow>, StoreError> {
+    let _resident = store.resolve(pg, &[&key]).await?;
+    let Some(row) = store.row(pg, &key, |row| row.map(|row| row.to_row())) else { return Ok(None) };
+    let body = match &row.body {
+        BodyRef::None => RemoteBody::None,
+        BodyRef::Inline(inline) => match store.read_inline(inline).await {
+            Ok(bytes) => RemoteBody::Inline(inline.id, Bytes::copy_from_slice(&bytes)),
+            Err(StoreError::Corrupt { .. } | StoreError::Io { .. }) => {
+                RemoteBody::Unreadable(describe(inline))
+            }
+            Err(error) => return Err(error),
+        },
+        BodyRef::Extents(body) => RemoteBody::Extents(Box::new((**body).clone())),
+    };
+    Ok(Some(RemoteRow { key, hlc: row.hlc, meta: row.meta, body }))
+}
+
+/// Describes an inline body as an extent body without extents.
+fn describe(inline: &InlineRef) -> Box<ExtentBody> {
+    let (bytes, crcs) = (u64::from(inline.bytes), vec![inline.crc]);
+    Box::new(ExtentBody {
+        node: 0,
+        id: inline.id,
+        bytes,
+        block_log2: block_log2(bytes),
+        extents: Vec::new(),
+        crcs,
+    })
+}

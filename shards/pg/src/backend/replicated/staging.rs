@@ -1,0 +1,338 @@
+//! Receives bodies from other nodes and holds them until a record references them.
+//!
+//! A body is *streaming* while its chunks arrive, and *staged* once it is durable. A record claims
+//! the staged body. The sender may crash at any point, so everything held here expires.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+
+use stria_base::DataId;
+use stria_env::{
+    Env, IoBuf,
+    sync::{Notify, race},
+};
+use stria_store::{BodyWriter, ExtentBody, StoreError};
+
+use super::{BodyRelay, CHUNK_BYTES, RelayBudget};
+use crate::{
+    error::PgError,
+    peering::NodeId,
+    rpc::BodyHeader,
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Maximum number of concurrent pulls. Further bodies are fetched when their records arrive.
+const PULLS_MAX: usize = 256;
+/// A new relay is rejected while this many bodies are streaming. The body is pulled later, within
+/// the memory limit of pulls.
+const STREAMS_MAX: usize = 32;
+
+/// A body whose chunks are arriving.
+struct InboundStream<E: Env> {
+    writer: BodyWriter<E>,
+    /// On the primary: forwards the chunks to the replicas.
+    relay: Option<BodyRelay<E>>,
+    /// The node that serves the uploading client. `None` if the primary relays the body.
+    gateway: Option<NodeId>,
+}
+
+struct StreamSlot<E: Env> {
+    last_chunk_at: Duration,
+    /// `None` while a chunk is being written.
+    stream: Option<InboundStream<E>>,
+}
+
+struct StagedBody {
+    body: ExtentBody,
+    expires_at: Duration,
+}
+
+/// A body that the primary is relaying to this replica.
+struct InboundRelay {
+    primary: NodeId,
+    /// When the relay counts as abandoned unless another chunk arrives.
+    idle_at: Duration,
+}
+
+/// The bodies that one core holds on behalf of other nodes.
+pub(crate) struct BodyStaging<E: Env> {
+    shard: Rc<Shard<E>>,
+    relay_budget: RelayBudget,
+    streams: RefCell<BTreeMap<DataId, StreamSlot<E>>>,
+    relays: RefCell<BTreeMap<DataId, InboundRelay>>,
+    pulls: RefCell<BTreeSet<DataId>>,
+    staged: RefCell<BTreeMap<DataId, StagedBody>>,
+    /// Notified when a relay or a pull ends, successfully or not.
+    transfer_ended: Notify,
+    /// A graceful shutdown waits until this time, because a peer may still need a local body.
+    in_use_until: Cell<Duration>,
+}
+
+impl<E: Env> BodyStaging<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
+        Self {
+            relay_budget: RelayBudget::new(shard.options.log_bytes_max),
+            shard,
+            streams: RefCell::default(),
+            relays: RefCell::default(),
+            pulls: RefCell::default(),
+            staged: RefCell::default(),
+            transfer_ended: Notify::default(),
+            in_use_until: Cell::default(),
+        }
+    }
+
+    /// On the primary: starts to relay a body to the replicas. See [`BodyRelay::start`].
+    pub(crate) fn start_relay(&self, header: BodyHeader) -> Option<BodyRelay<E>> {
+        BodyRelay::start(&self.shard, &self.relay_budget, header)
+    }
+
+    /// On the primary: starts to receive a body that a client sends to the node `gateway`.
+    pub(crate) fn begin_upload(&self, gateway: NodeId, header: BodyHeader) -> Result<(), PgError> {
+        if !self.shard.is_serving(header.pg) {
+            return Err(PgError::NotPrimary);
+        }
+        self.open_stream(header, self.start_relay(header), Some(gateway));
+        Ok(())
+    }
+
+    /// On a replica: starts to receive a body that `primary` relays. A replica that is being
+    /// backfilled rejects it, because the backfill copies the body.
+    pub(crate) fn begin_relay(&self, primary: NodeId, header: BodyHeader) -> Result<(), PgError> {
+        let replica = self.shard.find_replica(header.pg)?.borrow();
+        if replica.mapping().primary != primary {
+            return Err(PgError::EpochMismatch);
+        }
+        if !replica.peering.is_complete() || replica.is_recovering() {
+            return Err(PgError::Incomplete);
+        }
+        if self.streams.borrow().len() >= STREAMS_MAX {
+            return Err(PgError::Busy);
+        }
+        let idle_at = self.shard.env.now() + timeouts::RELAY_IDLE;
+        self.relays.borrow_mut().insert(header.id, InboundRelay { primary, idle_at });
+        self.open_stream(header, None, None);
+        Ok(())
+    }
+
+    /// Appends a chunk to a streaming body. After an error the body is discarded.
+    pub(crate) async fn write_chunk(&self, id: DataId, chunk: &[u8]) -> Result<(), PgError> {
+        let stream = self.streams.borrow_mut().get_mut(&id).and_then(|slot| slot.stream.take());
+        let mut stream = stream.ok_or(PgError::UnknownBody)?;
+        if let Some(relay) = self.relays.borrow_mut().get_mut(&id) {
+            relay.idle_at = self.shard.env.now() + timeouts::RELAY_IDLE;
+        }
+        if let Some(relay) = &stream.relay {
+            relay.push(chunk).await;
+        }
+        let written = write_chunk(&self.shard, &mut stream.writer, chunk).await;
+        let mut streams = self.streams.borrow_mut();
+        // The slot is gone if the body was aborted meanwhile, and occupied if it was begun again.
+        if let Some(slot) = streams.get_mut(&id).filter(|slot| slot.stream.is_none()) {
+            if written.is_ok() {
+                *slot = StreamSlot { last_chunk_at: self.shard.env.now(), stream: Some(stream) };
+                return Ok(());
+            }
+            streams.remove(&id);
+        }
+        drop(streams);
+        self.discard(Some(stream));
+        Err(written.err().map_or(PgError::UnknownBody, PgError::Store))
+    }
+
+    /// Makes a streamed body durable and stages it.
+    pub(crate) async fn finish(&self, id: DataId) -> Result<Box<ExtentBody>, PgError> {
+        let stream = self.streams.borrow_mut().remove(&id).and_then(|slot| slot.stream);
+        if !self.relays.borrow().contains_key(&id) {
+            self.note_peer_use();
+        }
+        let finished = match stream {
+            Some(InboundStream { writer, relay, .. }) => {
+                relay.into_iter().for_each(BodyRelay::finish);
+                finish_writer(&self.shard, writer).await.map_err(PgError::Store)
+            }
+            None => Err(PgError::UnknownBody),
+        };
+        if let Ok(body) = &finished {
+            self.stage(body.clone());
+        }
+        self.end_relay(id);
+        finished.map(Box::new)
+    }
+
+    /// Frees a streaming or staged body that no record will reference.
+    pub(crate) async fn abort(&self, id: DataId) {
+        let stream = self.streams.borrow_mut().remove(&id).and_then(|slot| slot.stream);
+        let extents = match stream {
+            Some(stream) => stream.writer.abort().await,
+            None => {
+                self.staged.borrow_mut().remove(&id).map(|staged| staged.body.extents).unwrap_or_default()
+            }
+        };
+        self.shard.store().release(extents);
+        self.end_relay(id);
+    }
+
+    /// Holds a durable body until a record claims it or it expires.
+    pub(crate) fn stage(&self, body: ExtentBody) {
+        let expires_at = self.shard.env.now() + timeouts::PEER_HOLD;
+        let duplicate = self.staged.borrow_mut().insert(body.id, StagedBody { body, expires_at });
+        self.shard.store().release(duplicate.map(|staged| staged.body.extents).unwrap_or_default());
+    }
+
+    /// Takes ownership of the staged copy of `body`, if there is one.
+    pub(crate) fn claim(&self, body: &ExtentBody) -> Option<ExtentBody> {
+        self.is_staged(body)
+            .then(|| self.staged.borrow_mut().remove(&body.id))
+            .flatten()
+            .map(|staged| staged.body)
+    }
+
+    /// Like [`Self::claim`], but first waits for a relay or pull of the body that is in flight.
+    pub(super) async fn wait_and_claim(&self, body: &ExtentBody) -> Option<ExtentBody> {
+        loop {
+            let transfer_ended = self.transfer_ended.notified();
+            let (claimed, relay_time) = (self.claim(body), self.relay_time_left(body.id));
+            if claimed.is_some() || relay_time.is_none() && !self.pulls.borrow().contains(&body.id) {
+                return claimed;
+            }
+            race(transfer_ended, self.shard.env.sleep_for(relay_time.unwrap_or(timeouts::RELAY_IDLE))).await;
+        }
+    }
+
+    /// Waits for a relay of the body to end, and returns whether the caller must pull it. If so,
+    /// the caller must call [`Self::end_pull`].
+    pub(super) async fn begin_pull(&self, body: &ExtentBody) -> Result<bool, PgError> {
+        loop {
+            let transfer_ended = self.transfer_ended.notified();
+            let Some(relay_time) = self.relay_time_left(body.id) else { break };
+            race(transfer_ended, self.shard.env.sleep_for(relay_time)).await;
+        }
+        if self.is_staged(body) {
+            return Ok(false);
+        }
+        let mut pulls = self.pulls.borrow_mut();
+        if pulls.len() >= PULLS_MAX { Err(PgError::Busy) } else { Ok(pulls.insert(body.id)) }
+    }
+
+    /// Ends a pull, and stages its copy if it succeeded.
+    pub(super) fn end_pull(&self, id: DataId, copy: Option<ExtentBody>) {
+        self.pulls.borrow_mut().remove(&id);
+        copy.into_iter().for_each(|body| self.stage(body));
+        self.transfer_ended.notify_all();
+    }
+
+    /// Stops waiting for the relays of a node that went down.
+    pub(crate) fn on_node_down(&self, node: NodeId) {
+        self.relays.borrow_mut().retain(|_, relay| relay.primary != node);
+        self.transfer_ended.notify_all();
+    }
+
+    /// Notes that a peer has just used a local body, and may request more of it.
+    pub(crate) fn note_peer_use(&self) {
+        self.in_use_until.set(self.shard.env.now() + timeouts::SHUTDOWN_READ_GRACE);
+    }
+
+    /// Whether a client of another node is uploading to this core or reading from it.
+    pub(crate) fn is_in_use_by_peers(&self) -> bool {
+        let now = self.shard.env.now();
+        let is_upload =
+            |stream: &InboundStream<E>| stream.gateway.is_some_and(|node| self.shard.is_reachable(node));
+        let is_active = |slot: &StreamSlot<E>| {
+            slot.stream.as_ref().is_none_or(is_upload)
+                && now < slot.last_chunk_at + timeouts::SHUTDOWN_UPLOAD_IDLE
+        };
+        now < self.in_use_until.get() || self.streams.borrow().values().any(is_active)
+    }
+
+    /// Frees the bodies whose senders have abandoned them.
+    pub(crate) fn expire(&self, now: Duration) {
+        self.streams.borrow_mut().retain(|_, slot| {
+            let is_live = now < slot.last_chunk_at + timeouts::PEER_HOLD;
+            self.discard(slot.stream.take_if(|_| !is_live));
+            is_live
+        });
+        // A late chunk revives an idle relay, and may arrive for as long as its stream is held.
+        self.relays.borrow_mut().retain(|_, relay| now < relay.idle_at + timeouts::PEER_HOLD);
+        self.staged.borrow_mut().retain(|_, staged| {
+            let is_live = now < staged.expires_at;
+            if !is_live {
+                self.shard.store().release(std::mem::take(&mut staged.body.extents));
+            }
+            is_live
+        });
+    }
+
+    fn open_stream(&self, header: BodyHeader, relay: Option<BodyRelay<E>>, gateway: Option<NodeId>) {
+        let writer = BodyWriter::new(self.shard.engine.volumes().clone(), header.id, header.length);
+        let stream = Some(InboundStream { writer, relay, gateway });
+        let slot = StreamSlot { last_chunk_at: self.shard.env.now(), stream };
+        let duplicate = self.streams.borrow_mut().insert(header.id, slot);
+        self.discard(duplicate.and_then(|slot| slot.stream));
+    }
+
+    /// Frees the extents of an unfinished body in the background.
+    fn discard(&self, stream: Option<InboundStream<E>>) {
+        let Some(stream) = stream else { return };
+        let shard = self.shard.clone();
+        self.shard.env.spawn(async move { shard.store().release(stream.writer.abort().await) });
+    }
+
+    /// Whether a body with the same id, length and (where comparable) checksums is staged.
+    fn is_staged(&self, body: &ExtentBody) -> bool {
+        self.staged.borrow().get(&body.id).is_some_and(|StagedBody { body: staged, .. }| {
+            staged.bytes == body.bytes && (staged.block_log2 != body.block_log2 || staged.crcs == body.crcs)
+        })
+    }
+
+    /// Returns the time until a relay of the body counts as abandoned, or `None` if none is active.
+    fn relay_time_left(&self, id: DataId) -> Option<Duration> {
+        let idle_at = self.relays.borrow().get(&id)?.idle_at;
+        idle_at.checked_sub(self.shard.env.now()).filter(|left| !left.is_zero())
+    }
+
+    fn end_relay(&self, id: DataId) {
+        if self.relays.borrow_mut().remove(&id).is_some() {
+            self.transfer_ended.notify_all();
+        }
+    }
+}
+
+/// Appends a chunk to a body, allocating extents as needed.
+pub(super) async fn write_chunk<E: Env>(
+    shard: &Shard<E>,
+    writer: &mut BodyWriter<E>,
+    chunk: &[u8],
+) -> Result<(), StoreError> {
+    if writer.remaining_bytes() < chunk.len() as u64 {
+        writer.add_extents(shard.store().allocate(CHUNK_BYTES.max(chunk.len() as u64)).await?.extents);
+    }
+    let mut buffer = loop {
+        let buffer_freed = shard.env.buf_returned();
+        match shard.env.buf(chunk.len()) {
+            Some(buffer) => break buffer,
+            None => buffer_freed.await,
+        }
+    };
+    buffer.set_len(chunk.len());
+    buffer.copy_from_slice(chunk);
+    writer.push(buffer).await
+}
+
+/// Makes a body durable and releases the extents that it does not use.
+pub(super) async fn finish_writer<E: Env>(
+    shard: &Shard<E>,
+    writer: BodyWriter<E>,
+) -> Result<ExtentBody, StoreError> {
+    let (finished, unused) = match writer.finish().await {
+        Ok((body, unused)) => (Ok(body), unused),
+        Err((error, extents)) => (Err(error), extents),
+    };
+    shard.store().release(unused);
+    finished
+}

@@ -1,0 +1,187 @@
+//! Writes a client's large body to the drives of its PG's primary.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use stria_base::{MIB, PgId};
+use stria_engine::{
+    EngineError,
+    calls::{Allocate, Release},
+};
+use stria_env::Env;
+use stria_store::{BodyWriter, Extent, ExtentBody};
+
+use super::new_data_id;
+use crate::{
+    Router,
+    backend::{
+        BodyLocation,
+        replicated::{BodyRelay, CHUNK_BYTES},
+    },
+    error::{ReplicationError, RpcError},
+    peering::NodeId,
+    rpc::{AbortBody, BeginUpload, BodyHeader, FinishBody, Rpc, WriteChunk},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Size of a body's first allocation in bytes. It is a multiple of the largest checksum block.
+const ALLOCATION_BYTES_MIN: u64 = MIB;
+/// Largest allocation for a body of known length, in bytes.
+const ALLOCATION_BYTES_MAX: u64 = 64 * MIB;
+/// Largest allocation for a body of unknown length, in bytes. Most of the last one is released again.
+const OPEN_ENDED_ALLOCATION_BYTES_MAX: u64 = 4 * MIB;
+/// Each allocation is this multiple of all earlier ones together, so that a slow client cannot
+/// reserve much more space than it has filled.
+const ALLOCATION_GROWTH: u64 = 3;
+
+/// A large body that is being written.
+///
+/// It must be ended with [`BodySink::finish`] or [`BodySink::abort`]. If it is dropped, its extents
+/// stay allocated until the next restart.
+pub struct BodySink<E: Env> {
+    router: Router<E>,
+    header: BodyHeader,
+    target: Target<E>,
+}
+
+enum Target<E: Env> {
+    /// This node is standalone, or the PG's primary.
+    Local {
+        writer: Box<BodyWriter<E>>,
+        relay: Option<BodyRelay<E>>,
+        allocated_bytes: u64,
+    },
+    Remote(RemoteUpload<E>),
+}
+
+/// The stream of a body to the primary on another node.
+struct RemoteUpload<E: Env> {
+    shard: Rc<Shard<E>>,
+    primary: NodeId,
+    has_begun: bool,
+}
+
+impl<E: Env> RemoteUpload<E> {
+    async fn call<R: Rpc>(&self, pg: PgId, request: R) -> Result<R::Response, ReplicationError> {
+        if !self.shard.should_contact(self.primary, pg) {
+            return Err(RpcError::NotSent.into());
+        }
+        Ok(self.shard.call(self.primary, pg, request).await?)
+    }
+}
+
+impl<E: Env> BodySink<E> {
+    /// Starts a body in `pg`. `length` is its size in bytes, if that is known.
+    #[must_use]
+    pub fn new(router: &Router<E>, pg: PgId, length: Option<u64>) -> Self {
+        let header = BodyHeader { pg, id: new_data_id(router.env()), length };
+        let plane = router.cluster().map(|cluster| &cluster.0);
+        let remote = plane.and_then(|plane| {
+            let primary = plane.shard.map().mapping(pg)?.primary;
+            (primary != plane.shard.node()).then(|| RemoteUpload {
+                shard: plane.shard.clone(),
+                primary,
+                has_begun: false,
+            })
+        });
+        let target = remote.map(Target::Remote).unwrap_or_else(|| Target::Local {
+            writer: Box::new(BodyWriter::new(router.engine().volumes().clone(), header.id, length)),
+            relay: plane.and_then(|plane| plane.staging.start_relay(header)),
+            allocated_bytes: 0,
+        });
+        Self { router: router.clone(), header, target }
+    }
+
+    /// Writes the next chunk. Returns as soon as few enough writes are in flight, which may be before
+    /// this one completes.
+    ///
+    /// # Errors
+    /// If there is no space, a drive fails, or the primary is unreachable.
+    pub async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
+        self.begin_remote_upload().await?;
+        let BodyHeader { pg, id, length } = self.header;
+        match &mut self.target {
+            Target::Remote(upload) => {
+                for chunk in buffer.chunks(CHUNK_BYTES as usize) {
+                    upload.call(pg, WriteChunk { id, bytes: Bytes::copy_from_slice(chunk) }).await?;
+                }
+                Ok(())
+            }
+            Target::Local { writer, relay, allocated_bytes } => {
+                if let Some(relay) = relay {
+                    relay.push(&buffer).await;
+                }
+                let bytes_max =
+                    if length.is_some() { ALLOCATION_BYTES_MAX } else { OPEN_ENDED_ALLOCATION_BYTES_MAX };
+                while writer.remaining_bytes() < buffer.len() as u64 {
+                    let bytes = (*allocated_bytes * ALLOCATION_GROWTH).clamp(ALLOCATION_BYTES_MIN, bytes_max);
+                    let bytes = bytes.min(length.unwrap_or(u64::MAX) - *allocated_bytes);
+                    let allocation = self.router.call_core(self.router.owner(pg), Allocate { bytes }).await?;
+                    *allocated_bytes += bytes;
+                    writer.add_extents(allocation.extents);
+                }
+                Ok(writer.push(buffer).await?)
+            }
+        }
+    }
+
+    /// Opens the stream to a remote primary if that is still to do, retrying during a failover.
+    async fn begin_remote_upload(&mut self) -> Result<(), ReplicationError> {
+        let deadline = self.router.env().now() + timeouts::PRIMARY_WAIT;
+        while let Target::Remote(upload @ RemoteUpload { has_begun: false, .. }) = &mut self.target {
+            match upload.call(self.header.pg, BeginUpload(self.header)).await {
+                Ok(()) => upload.has_begun = true,
+                Err(ReplicationError::Rpc(_)) if self.router.env().now() < deadline => {
+                    self.router.env().sleep_for(timeouts::CALL_RETRY).await;
+                    // The retry uses a new id, because the failed request may still arrive.
+                    *self = Self::new(&self.router, self.header.pg, self.header.length);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the body durable, so that a row may reference it.
+    ///
+    /// # Errors
+    /// If a drive fails or the primary is unreachable. The body's space is then released.
+    pub async fn finish(self) -> Result<ExtentBody, EngineError> {
+        let BodyHeader { pg, id, .. } = self.header;
+        match self.target {
+            Target::Remote(upload) => {
+                let body = upload.call(pg, FinishBody { id }).await?;
+                Ok(BodyLocation::Remote(upload.primary).applied_to(*body))
+            }
+            Target::Local { writer, relay, .. } => {
+                // If the local write fails, the replicas' staged copies expire.
+                relay.into_iter().for_each(BodyRelay::finish);
+                let (finished, unused) = match writer.finish().await {
+                    Ok((body, unused)) => (Ok(body), unused),
+                    Err((error, extents)) => (Err(error.into()), extents),
+                };
+                release(&self.router, pg, unused).await;
+                finished
+            }
+        }
+    }
+
+    /// Discards the body and releases its space.
+    pub async fn abort(self) {
+        let BodyHeader { pg, id, .. } = self.header;
+        match self.target {
+            // If the request is lost, the upload expires on the primary.
+            Target::Remote(upload) if upload.has_begun => drop(upload.call(pg, AbortBody { id }).await),
+            Target::Remote(_) => {}
+            Target::Local { writer, .. } => release(&self.router, pg, writer.abort().await).await,
+        }
+    }
+}
+
+async fn release<E: Env>(router: &Router<E>, pg: PgId, extents: Vec<Extent>) {
+    if !extents.is_empty() {
+        // If the core has stopped, its next start recomputes which space is in use.
+        let _ = router.run_on(router.owner(pg), Release { extents }).await;
+    }
+}

@@ -1,0 +1,114 @@
+//! Reads a large body for a client, from the cache, the local drives or another replica.
+
+use std::{rc::Rc, sync::Arc};
+
+use bytes::Bytes;
+use stria_base::PgId;
+use stria_engine::EngineError;
+use stria_env::Env;
+use stria_store::{ExtentBody, read_extents};
+
+use super::replica_selector::ReplicaSelector;
+use crate::Router;
+
+/// Largest body that the reading core may cache, in bytes.
+const CACHED_BYTES_MAX: u64 = 1 << 20;
+/// Preferred size of one read, in bytes. A read covers whole checksum blocks, so it is larger for a
+/// body with larger blocks.
+pub const READ_CHUNK_BYTES: u64 = 256 << 10;
+
+/// Reads a large body. The caller must keep the body pinned. It is cheap to clone.
+#[derive(Clone)]
+pub struct BodySource<E: Env> {
+    router: Router<E>,
+    body: Arc<ExtentBody>,
+    /// `None` on a standalone node.
+    replicas: Option<Rc<ReplicaSelector<E>>>,
+}
+
+impl<E: Env> BodySource<E> {
+    /// Creates a reader of `body`, which a row of `pg` references. `keys` returns the keys that this
+    /// row may have; a cluster uses them to find the body on other replicas.
+    #[must_use]
+    pub fn new(
+        router: &Router<E>,
+        body: Arc<ExtentBody>,
+        pg: PgId,
+        keys: impl FnOnce() -> Vec<Box<[u8]>>,
+    ) -> Self {
+        let replicas = router
+            .cluster()
+            .map(|cluster| Rc::new(ReplicaSelector::new(cluster.0.clone(), pg, keys(), body.clone())));
+        Self { router: router.clone(), body, replicas }
+    }
+
+    /// Returns the body's description from its row.
+    #[must_use]
+    pub fn body(&self) -> &ExtentBody {
+        &self.body
+    }
+
+    /// Returns the entire body if it is in this core's cache.
+    #[must_use]
+    pub fn cached(&self) -> Option<Bytes> {
+        let is_small = self.body.bytes <= CACHED_BYTES_MAX;
+        is_small.then(|| self.router.engine().cache().borrow_mut().get(self.body.id)).flatten()
+    }
+
+    /// Whether the body is small and popular enough for [`BodySource::read_to_cache`].
+    #[must_use]
+    pub fn is_worth_caching(&self) -> bool {
+        let bytes = self.body.bytes;
+        let cache = self.router.engine().cache();
+        bytes <= CACHED_BYTES_MAX && cache.borrow_mut().admits(self.body.id, bytes as usize)
+    }
+
+    /// Reads the entire body and offers it to this core's cache. Returns the body, and whether the
+    /// cache has kept it.
+    ///
+    /// # Errors
+    /// As [`BodySource::read`].
+    pub async fn read_to_cache(&self) -> Result<(Bytes, bool), EngineError> {
+        let mut body = Vec::with_capacity(self.body.bytes as usize);
+        while (body.len() as u64) < self.body.bytes {
+            let offset = body.len() as u64;
+            body.extend_from_slice(&self.read(offset, READ_CHUNK_BYTES.min(self.body.bytes - offset)).await?);
+        }
+        let body = Bytes::from(body);
+        let is_kept = self.router.engine().cache().borrow_mut().put(self.body.id, body.clone());
+        Ok((body, is_kept))
+    }
+
+    /// Reads up to `bytes` bytes at `offset`. A read stops at the end of an extent.
+    ///
+    /// # Errors
+    /// If no I/O buffer is free, a block fails its checksum, or a drive fails. In a cluster, the last
+    /// two are errors only if no other replica can be read either.
+    pub async fn read(&self, offset: u64, bytes: u64) -> Result<Bytes, EngineError> {
+        match &self.replicas {
+            Some(replicas) => Ok(replicas.read(&self.router, offset, bytes).await?),
+            None => Ok(read_extents(self.router.engine().volumes(), &self.body, offset, bytes).await?),
+        }
+    }
+
+    /// Reads exactly the bytes `start..end`, from the cache if possible.
+    ///
+    /// # Errors
+    /// As [`BodySource::read`].
+    pub async fn read_range(&self, start: u64, end: u64) -> Result<Bytes, EngineError> {
+        if let Some(body) = self.cached() {
+            return Ok(body.slice(start as usize..end as usize));
+        }
+        let first = self.read(start, end - start).await?;
+        if first.len() as u64 == end - start {
+            return Ok(first);
+        }
+        let mut range = Vec::with_capacity((end - start) as usize);
+        range.extend_from_slice(&first);
+        while (range.len() as u64) < end - start {
+            let offset = start + range.len() as u64;
+            range.extend_from_slice(&self.read(offset, end - offset).await?);
+        }
+        Ok(range.into())
+    }
+}

@@ -1,0 +1,119 @@
+//! Errors of routing, RPC and replication.
+
+use serde::{Deserialize, Serialize};
+use stria_engine::EngineError;
+use stria_store::StoreError;
+
+/// The reason why a routed call has no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Undelivered {
+    /// The receiver does not own the PG, or is not its primary. The call had no effect and may be
+    /// retried.
+    #[error("the call did not reach the owner of its placement group")]
+    WrongShard,
+    /// The owner stopped or did not respond. The call may or may not have taken effect.
+    #[error("the owner of the placement group did not respond")]
+    Unreachable,
+}
+
+impl From<Undelivered> for EngineError {
+    fn from(undelivered: Undelivered) -> Self {
+        match undelivered {
+            Undelivered::WrongShard => Self::WrongShard,
+            Undelivered::Unreachable => Self::Unreachable,
+        }
+    }
+}
+
+/// The reason why a node rejected a request. It is sent in place of the response.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum PgError {
+    #[error("the peer considers this node down or removed")]
+    SenderExcluded,
+    #[error("the peer is not the serving primary")]
+    NotPrimary,
+    #[error("the peer's core does not own the placement group")]
+    WrongShard,
+    #[error("the peer is in another epoch")]
+    EpochMismatch,
+    #[error("the peer's replica is incomplete")]
+    Incomplete,
+    #[error("the peer cannot handle the request yet")]
+    Busy,
+    #[error("the peer no longer has the requested records")]
+    LogTrimmed,
+    #[error("the peer does not have the body or range")]
+    UnknownBody,
+    /// The only rejection after which the request may have taken effect.
+    #[error("the peer could not determine the outcome")]
+    OutcomeUnknown,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// The reason why a request to another node failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RpcError {
+    /// There is no connection. The peer has not seen the request.
+    #[error("cannot connect to the peer")]
+    NotSent,
+    /// The connection broke or the request timed out. The peer may have executed it.
+    #[error("the peer did not respond")]
+    NoResponse,
+    #[error(transparent)]
+    Rejected(PgError),
+}
+
+/// A failure while applying records, backfilling, or transferring a body.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReplicationError {
+    /// An error of the local store, or of the peer's.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Rpc(RpcError),
+    #[error("a newer epoch has begun")]
+    EpochChanged,
+    #[error("the source's log is behind the local one")]
+    SourceBehind,
+    #[error("the source's rows may include uncommitted changes")]
+    UncommittedRows,
+    #[error("a replicated record is malformed")]
+    MalformedRecord,
+}
+
+impl ReplicationError {
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, Self::Store(StoreError::Full { .. }))
+    }
+
+    pub(crate) fn is_corrupt(&self) -> bool {
+        matches!(self, Self::Store(StoreError::Corrupt { .. }))
+    }
+
+    /// Whether the WAL failed, so that a restart may still find the record that was being written.
+    pub(crate) fn is_wal_failure(&self) -> bool {
+        matches!(self, Self::Store(StoreError::Failed))
+    }
+}
+
+impl From<RpcError> for ReplicationError {
+    fn from(error: RpcError) -> Self {
+        match error {
+            RpcError::Rejected(PgError::Store(error)) => Self::Store(error),
+            error => Self::Rpc(error),
+        }
+    }
+}
+
+impl From<ReplicationError> for PgError {
+    fn from(error: ReplicationError) -> Self {
+        if let ReplicationError::Store(error) = error { Self::Store(error) } else { Self::OutcomeUnknown }
+    }
+}
+
+impl From<ReplicationError> for EngineError {
+    fn from(error: ReplicationError) -> Self {
+        if let ReplicationError::Store(error) = error { Self::Store(error) } else { Self::Unreachable }
+    }
+}

@@ -1,0 +1,114 @@
+//! Evaluates the replies to a new primary's `Fence`: the peering quorum and the authoritative log.
+
+use stria_placement::quorum;
+
+use super::{EpochHistory, NodeId, PeeringState, Role};
+
+/// The contents of one `Fenced` message.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct FenceResponse {
+    pub(super) node: NodeId,
+    pub(super) history: EpochHistory,
+    pub(super) is_complete: bool,
+    pub(super) is_confirmed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum PeeringQuorum {
+    TooFew,
+    /// The replies would suffice if all were confirmed. These replicas have not replied.
+    Unconfirmed(Vec<NodeId>),
+    Reached,
+}
+
+/// The replies that a new primary has collected. It is empty unless the node is peering.
+#[derive(Clone, Copy)]
+pub struct FenceResponses<'a>(pub(super) &'a PeeringState);
+
+impl<'a> FenceResponses<'a> {
+    /// Returns the replica with the authoritative log, and its history, if this node lacks some of
+    /// its records or rows.
+    #[must_use]
+    pub fn log_to_fetch(self) -> Option<(NodeId, &'a EpochHistory)> {
+        let (node, authoritative) = self.authoritative_log()?;
+        let lacks_records = self.0.history.last_common(authoritative) != authoritative.last();
+        (!self.0.is_complete || lacks_records).then_some((node, authoritative))
+    }
+
+    /// If this node is incomplete, returns a complete replica that could serve without a backfill.
+    #[must_use]
+    pub fn better_primary(self) -> Option<NodeId> {
+        let (node, _) = self.authoritative_log()?;
+        (!self.0.is_complete && node != self.0.node).then_some(node)
+    }
+
+    /// Returns the replicas that peering waits for only because others are unconfirmed.
+    #[must_use]
+    pub fn awaited_replicas(self) -> Vec<NodeId> {
+        match self.quorum() {
+            PeeringQuorum::Unconfirmed(awaited) => awaited,
+            PeeringQuorum::TooFew | PeeringQuorum::Reached => Vec::new(),
+        }
+    }
+
+    /// Returns the other replicas of the last acting set that have not replied.
+    pub fn missing(self) -> impl Iterator<Item = NodeId> {
+        let state = self.0;
+        let is_missing = move |node: &NodeId| {
+            *node != state.node && state.responses.iter().all(|response| response.node != *node)
+        };
+        state.mapping.last_acting.iter().copied().filter(is_missing)
+    }
+
+    /// Whether a quorum has replied and peering still cannot continue. Either replicas are
+    /// unconfirmed, or the longest log belongs to an incomplete replica.
+    #[must_use]
+    pub fn is_blocked(self) -> bool {
+        self.quorum() != PeeringQuorum::TooFew && self.authoritative_log().is_none()
+    }
+
+    /// Returns the longest log of a complete replica, once a peering quorum has replied.
+    ///
+    /// That log contains every committed record if it is at least as long as every log in the
+    /// quorum, including those of incomplete replicas. This is the up-to-date check of a Raft
+    /// election. The local log is a candidate even while it does not count towards the quorum.
+    pub(super) fn authoritative_log(self) -> Option<(NodeId, &'a EpochHistory)> {
+        let state = self.0;
+        if self.quorum() != PeeringQuorum::Reached {
+            return None;
+        }
+        let own = (state.node, &state.history, state.is_complete);
+        let own = (state.is_complete || self.includes_own()).then_some(own);
+        let logs = state.responses.iter().map(|other| (other.node, &other.history, other.is_complete));
+        let logs = logs.chain(own);
+        let longest = logs.clone().map(|(_, history, _)| history.last()).max()?;
+        let complete = logs.filter(|(.., is_complete)| *is_complete);
+        let (node, history, _) = complete.max_by_key(|(_, history, _)| history.last())?;
+        (history.last() >= longest).then_some((node, history))
+    }
+
+    /// Whether the local replica counts as having replied to its own `Fence`.
+    fn includes_own(self) -> bool {
+        self.0.mapping.last_acting.contains(&self.0.node) && self.0.is_fenced()
+    }
+
+    fn quorum(self) -> PeeringQuorum {
+        let state = self.0;
+        if state.role != Role::Peering {
+            return PeeringQuorum::TooFew;
+        }
+        let own = self.includes_own().then_some((state.node, state.is_confirmed()));
+        let replies = state.responses.iter().map(|other| (other.node, other.is_confirmed)).chain(own);
+        let needed = quorum::peering(state.mapping.last_acting.len());
+        if replies.clone().count() < needed {
+            return PeeringQuorum::TooFew;
+        }
+        if replies.clone().filter(|(_, is_confirmed)| *is_confirmed).count() >= needed {
+            return PeeringQuorum::Reached;
+        }
+        let is_awaited =
+            |id: &NodeId| !state.lost.contains(id) && replies.clone().all(|(node, _)| node != *id);
+        let awaited: Vec<NodeId> = state.mapping.last_acting.iter().copied().filter(is_awaited).collect();
+        if awaited.is_empty() { PeeringQuorum::Reached } else { PeeringQuorum::Unconfirmed(awaited) }
+    }
+}

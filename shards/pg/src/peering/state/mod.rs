@@ -1,0 +1,531 @@
+//! The protocol state of one replica, and its transitions.
+
+mod fence_responses;
+mod progress;
+
+use stria_placement::quorum;
+
+use self::fence_responses::FenceResponse;
+pub use self::{fence_responses::FenceResponses, progress::ReplicaProgress};
+use super::{
+    Epoch, EpochHistory, Flushed, NodeId, PeeringMessage, PgMapping, PgSeq, WalWrite, epoch_of, seq_of,
+};
+
+/// The part that a node plays in the current epoch of a PG.
+///
+/// Every epoch starts in `Replica` or `Peering`. Within an epoch a primary only moves forward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Role {
+    /// Not the primary: accepts the records that the primary sends.
+    Replica,
+    /// A new primary that fences the last acting set and fetches the authoritative log.
+    Peering,
+    /// A new primary that waits until a quorum has its epoch record.
+    Activating,
+    /// The primary, which accepts writes.
+    Active,
+}
+
+impl Role {
+    /// Whether the node has written its epoch record, and so sends records and requests leases.
+    ///
+    /// A primary that is still peering must not request leases: a replica that granted one could
+    /// not reply to the `Fence` until it expired.
+    #[must_use]
+    pub fn is_replicating(self) -> bool {
+        matches!(self, Self::Activating | Self::Active)
+    }
+}
+
+/// Whether a replica's log is known to contain every record that the replica has acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum WalTail {
+    Confirmed,
+    /// Crash recovery discarded a tail, and no primary has reported where its own log ends.
+    Unconfirmed,
+    /// The log is confirmed once it is durable up to this record.
+    ConfirmedAt(PgSeq),
+}
+
+/// The protocol state of one PG on one node. See the [module documentation](super).
+///
+/// Methods that return [`WalWrite`]s leave it to the caller to perform them, in order.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct PeeringState {
+    node: NodeId,
+    incarnation: u64,
+    /// The newest mapping that this node has seen.
+    mapping: PgMapping,
+    role: Role,
+    /// Highest promised epoch. Messages from older epochs are rejected.
+    promised: Epoch,
+    /// Highest promise that is durable.
+    promised_durably: Epoch,
+    /// The history of all accepted records, including those that are not durable yet.
+    history: EpochHistory,
+    /// False from the start of a backfill to its end.
+    is_complete: bool,
+    tail: WalTail,
+    /// The last durable record of `history`.
+    flushed: PgSeq,
+    /// The last record known to be committed.
+    committed: PgSeq,
+    /// Whether a lease that this replica granted may still be valid.
+    may_have_granted_lease: bool,
+    /// The last epoch in which this process was the active primary, or 0.
+    last_active_epoch: Epoch,
+    /// Whether the primary of the previous epoch is known to have stopped serving.
+    previous_primary_stopped: bool,
+    /// While peering: the replies to our `Fence`, ordered by node.
+    responses: Vec<FenceResponse>,
+    /// While peering: the replicas that the operator has declared lost.
+    lost: Vec<NodeId>,
+    /// On the primary: the last durable record that each replica has acknowledged in this epoch.
+    matched: Vec<(NodeId, PgSeq)>,
+    /// On the primary: the replicas whose leases are valid.
+    leases: Vec<NodeId>,
+}
+
+impl PeeringState {
+    /// Creates the state after a restart from the promise and the log that crash recovery found.
+    /// `incarnation` must be higher than at any earlier start.
+    #[must_use]
+    pub fn start(node: NodeId, incarnation: u64, promised: Epoch, history: EpochHistory) -> Self {
+        Self {
+            node,
+            incarnation,
+            mapping: PgMapping::default(),
+            role: Role::Replica,
+            promised,
+            promised_durably: promised,
+            flushed: history.last(),
+            history,
+            is_complete: true,
+            tail: WalTail::Confirmed,
+            committed: 0,
+            // The previous process may have granted a lease just before it stopped.
+            may_have_granted_lease: true,
+            last_active_epoch: 0,
+            previous_primary_stopped: false,
+            responses: Vec::new(),
+            lost: Vec::new(),
+            matched: Vec::new(),
+            leases: Vec::new(),
+        }
+    }
+
+    /// Returns the state that a restart would produce if the log ended with `history`, but with the
+    /// same incarnation.
+    #[must_use]
+    pub fn restarted(&self, history: EpochHistory) -> Self {
+        let tail = if self.is_confirmed() { WalTail::Confirmed } else { WalTail::Unconfirmed };
+        Self { is_complete: self.is_complete, tail, ..Self::start(self.node, self.incarnation, 0, history) }
+    }
+
+    /// Returns the newest mapping that this node has seen.
+    #[must_use]
+    pub fn mapping(&self) -> &PgMapping {
+        &self.mapping
+    }
+
+    /// Returns this node's role in the newest epoch.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        self.role
+    }
+
+    /// Returns the history of the local log, including records that are not durable yet.
+    #[must_use]
+    pub fn history(&self) -> &EpochHistory {
+        &self.history
+    }
+
+    /// Returns the last record known to be committed.
+    #[must_use]
+    pub fn committed(&self) -> PgSeq {
+        self.committed
+    }
+
+    /// Returns the last record that readers may see: it is committed and durable on this node.
+    #[must_use]
+    pub fn visible(&self) -> PgSeq {
+        self.committed.min(self.flushed)
+    }
+
+    /// Whether all accepted records are durable.
+    #[must_use]
+    pub fn is_flushed(&self) -> bool {
+        self.flushed == self.history.last()
+    }
+
+    /// Whether this replica has the rows of all records in its log. False during a backfill.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Returns the primary's view of how far the replicas are.
+    #[must_use]
+    pub fn progress(&self) -> ReplicaProgress<'_> {
+        ReplicaProgress(self)
+    }
+
+    /// Returns a new primary's view of the replies to its `Fence`.
+    #[must_use]
+    pub fn fence_responses(&self) -> FenceResponses<'_> {
+        FenceResponses(self)
+    }
+
+    /// Takes the PG's mapping from a new cluster map. A mapping of an older epoch is ignored.
+    #[must_use]
+    pub fn on_mapping(&mut self, mapping: PgMapping) -> Vec<WalWrite> {
+        if mapping.epoch < self.mapping.epoch {
+            return Vec::new();
+        }
+        let is_new_epoch = mapping.epoch > self.mapping.epoch;
+        if is_new_epoch && self.role == Role::Active {
+            self.last_active_epoch = self.mapping.epoch;
+        }
+        self.mapping = mapping;
+        if !is_new_epoch {
+            return self.advance();
+        }
+        let epoch = self.mapping.epoch;
+        self.role = Role::Replica;
+        self.previous_primary_stopped = self.last_active_epoch + 1 == epoch;
+        self.responses.clear();
+        self.lost.clear();
+        self.matched.clear();
+        self.leases.clear();
+        self.check_tail();
+        let is_primary = self.mapping.primary == self.node && self.mapping.incarnation == self.incarnation;
+        if !is_primary || self.promised >= epoch {
+            return Vec::new();
+        }
+        (self.role, self.promised) = (Role::Peering, epoch);
+        vec![WalWrite::Promise(epoch)]
+    }
+
+    /// Handles a message from the node `from`. A message of another epoch is ignored, and its
+    /// sender repeats it. A returned [`WalWrite::Records`] refers to the records sent with it.
+    #[must_use]
+    pub fn on_message(&mut self, from: NodeId, message: &PeeringMessage) -> Vec<WalWrite> {
+        let epoch = self.mapping.epoch;
+        if message.epoch() != epoch {
+            return Vec::new();
+        }
+        match message {
+            PeeringMessage::Fence { previous_primary_stopped, .. }
+                if from == self.mapping.primary && self.promised <= epoch =>
+            {
+                self.may_have_granted_lease &= !previous_primary_stopped;
+                let is_first = self.promised < epoch;
+                self.promised = epoch;
+                if is_first { vec![WalWrite::Promise(epoch)] } else { Vec::new() }
+            }
+            PeeringMessage::Append { history, committed, .. }
+                if from == self.mapping.primary
+                    && self.promised <= epoch
+                    && self.role == Role::Replica
+                    && self.is_complete =>
+            {
+                self.promised = epoch;
+                let writes = self.adopt_history(history);
+                self.committed = self.committed.max((*committed).min(self.history.last()));
+                writes
+            }
+            PeeringMessage::Fenced { history, is_complete, is_confirmed, last_active_epoch, .. } => {
+                self.previous_primary_stopped |= last_active_epoch + 1 == epoch;
+                if self.role == Role::Peering && self.mapping.last_acting.contains(&from) {
+                    // A newer reply replaces the old one: the replica may have finished a backfill.
+                    self.responses.retain(|response| response.node != from);
+                    let (history, is_complete, is_confirmed) = (history.clone(), *is_complete, *is_confirmed);
+                    self.responses.push(FenceResponse { node: from, history, is_complete, is_confirmed });
+                    self.responses.sort_unstable_by_key(|response| response.node);
+                }
+                self.advance()
+            }
+            PeeringMessage::Appended { flushed, .. } => {
+                self.matched.retain(|(node, _)| *node != from);
+                self.matched.push((from, *flushed));
+                self.matched.sort_unstable();
+                self.advance()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the message that this node currently owes `to`, if any.
+    #[must_use]
+    pub fn message_for(&self, to: NodeId) -> Option<PeeringMessage> {
+        let epoch = self.mapping.epoch;
+        match self.role {
+            _ if to == self.node => None,
+            Role::Peering => {
+                let is_awaited = self.mapping.last_acting.contains(&to)
+                    && self.responses.iter().all(|response| response.node != to);
+                let previous_primary_stopped = self.previous_primary_stopped;
+                is_awaited.then_some(PeeringMessage::Fence { epoch, previous_primary_stopped })
+            }
+            Role::Activating | Role::Active => self.replicates_to(to).then(|| PeeringMessage::Append {
+                epoch,
+                history: self.history.clone(),
+                committed: self.committed,
+            }),
+            Role::Replica if to != self.mapping.primary || self.promised != epoch => None,
+            Role::Replica if self.is_complete && epoch_of(self.flushed) == epoch => {
+                Some(PeeringMessage::Appended { epoch, flushed: self.flushed })
+            }
+            Role::Replica => self.is_fenced().then(|| PeeringMessage::Fenced {
+                epoch,
+                history: self.history.clone(),
+                is_complete: self.is_complete,
+                is_confirmed: self.is_confirmed(),
+                last_active_epoch: self.last_active_epoch,
+            }),
+        }
+    }
+
+    /// Whether this node is the primary and sends its records to `to`.
+    #[must_use]
+    pub fn replicates_to(&self, to: NodeId) -> bool {
+        let PgMapping { acting, learners, .. } = &self.mapping;
+        self.role.is_replicating() && to != self.node && (acting.contains(&to) || learners.contains(&to))
+    }
+
+    /// Records that a write has become durable. Flushes must be reported in the order of the writes.
+    #[must_use]
+    pub fn on_flushed(&mut self, flushed: Flushed) -> Vec<WalWrite> {
+        match flushed {
+            Flushed::Promise(epoch) => self.promised_durably = self.promised_durably.max(epoch),
+            Flushed::Record(seq) => {
+                self.promised_durably = self.promised_durably.max(epoch_of(seq));
+                if self.history.contains(seq) {
+                    self.flushed = seq;
+                }
+            }
+        }
+        self.advance()
+    }
+
+    /// Assigns the sequence number of a new record. Returns `None` unless this node is the active
+    /// primary.
+    pub fn next_seq(&mut self) -> Option<PgSeq> {
+        (self.role == Role::Active).then(|| {
+            let seq = self.history.last() + 1;
+            self.history.push(seq);
+            seq
+        })
+    }
+
+    /// Takes the records that [`FenceResponses::log_to_fetch`] asked for.
+    #[must_use]
+    pub fn on_log_fetched(&mut self, history: &EpochHistory) -> Vec<WalWrite> {
+        if self.role != Role::Peering {
+            // Peering has finished without that replica's log.
+            return Vec::new();
+        }
+        let mut writes = self.adopt_history(history);
+        writes.extend(self.advance());
+        writes
+    }
+
+    /// Discards the `Fenced` reply of a replica that failed before its log could be fetched.
+    #[must_use]
+    pub fn forget_response(&mut self, node: NodeId) -> Vec<WalWrite> {
+        if self.role != Role::Peering {
+            return Vec::new();
+        }
+        self.responses.retain(|response| response.node != node);
+        self.advance()
+    }
+
+    /// Stops waiting for replicas that the operator has declared lost. Peering still needs an
+    /// ordinary quorum.
+    #[must_use]
+    pub fn declare_lost(&mut self, lost: Vec<NodeId>) -> Vec<WalWrite> {
+        self.lost = lost;
+        self.advance()
+    }
+
+    /// Whether the cluster map must now record this epoch's acting set as `last_acting`.
+    #[must_use]
+    pub fn needs_activation_report(&self) -> bool {
+        self.role == Role::Activating
+            && self.progress().quorum_has_epoch_record()
+            && self.mapping.last_acting != self.mapping.acting
+    }
+
+    /// Whether this replica has replied to the `Fence` of `primary` and waits for the epoch record.
+    /// Its log does not change in that state.
+    #[must_use]
+    pub fn is_fenced_by(&self, primary: NodeId) -> bool {
+        let epoch = self.mapping.epoch;
+        let has_promised =
+            self.role == Role::Replica && self.mapping.primary == primary && self.promised == epoch;
+        has_promised && self.is_complete && self.is_fenced() && epoch_of(self.flushed) < epoch
+    }
+
+    /// Marks the replica incomplete, before a backfill or stray removal changes its rows.
+    pub fn mark_incomplete(&mut self) {
+        self.is_complete = false;
+    }
+
+    /// Reverts [`Self::mark_incomplete`] after a backfill that failed before it changed any row.
+    #[must_use]
+    pub fn on_backfill_cancelled(&mut self) -> Vec<WalWrite> {
+        self.is_complete = true;
+        self.advance()
+    }
+
+    /// Records that this replica durably has all rows that the source's log `history` produced.
+    #[must_use]
+    pub fn on_backfill_done(&mut self, history: EpochHistory) -> Vec<WalWrite> {
+        let epoch = self.mapping.epoch;
+        self.promised = self.promised.max(epoch);
+        (self.is_complete, self.flushed, self.history) = (true, history.last(), history);
+        let mut writes = self.advance();
+        if self.promised_durably < epoch {
+            writes.insert(0, WalWrite::Promise(epoch));
+        }
+        writes
+    }
+
+    /// Whether this node is the active primary and holds leases from a quorum, so that it may serve.
+    #[must_use]
+    pub fn has_lease(&self) -> bool {
+        let acting = &self.mapping.acting;
+        let leases = self.leases.iter().filter(|node| acting.contains(node)).count();
+        self.role == Role::Active && leases + 1 >= quorum::write(acting.len())
+    }
+
+    /// Grants a lease to `to` if it is the primary of `epoch` and that epoch is current. Returns
+    /// whether the lease was granted.
+    pub fn grant_lease(&mut self, to: NodeId, epoch: Epoch) -> bool {
+        let is_granted = self.mapping.epoch == epoch && self.mapping.primary == to && self.promised <= epoch;
+        self.may_have_granted_lease |= is_granted;
+        is_granted
+    }
+
+    /// Records that every lease which this replica has granted, also before a restart, has expired.
+    #[must_use]
+    pub fn on_granted_leases_expired(&mut self) -> Vec<WalWrite> {
+        self.may_have_granted_lease = false;
+        self.advance()
+    }
+
+    /// On the primary: records a lease that `from` granted for `epoch`.
+    pub fn on_lease_granted(&mut self, from: NodeId, epoch: Epoch) {
+        if self.mapping.epoch == epoch && !self.leases.contains(&from) {
+            self.leases.push(from);
+            self.leases.sort_unstable();
+        }
+    }
+
+    /// On the primary: records that the lease granted by `from` has expired.
+    pub fn on_lease_expired(&mut self, from: NodeId) {
+        self.leases.retain(|node| *node != from);
+    }
+
+    /// Records that crash recovery discarded a tail of the WAL. Call it right after
+    /// [`Self::start`], and after every later start until [`Self::is_confirmed`] has been true.
+    pub fn mark_unconfirmed(&mut self) {
+        self.tail = WalTail::Unconfirmed;
+    }
+
+    /// Whether this replica counts towards a peering quorum.
+    #[must_use]
+    pub fn is_confirmed(&self) -> bool {
+        self.tail == WalTail::Confirmed
+    }
+
+    /// Whether this replica is unconfirmed and must ask its primary for [`Self::log_end`].
+    #[must_use]
+    pub fn needs_log_end(&self) -> bool {
+        self.tail == WalTail::Unconfirmed && self.role == Role::Replica && self.mapping.primary != self.node
+    }
+
+    /// Returns the last record of the log if this node is a primary that has finished peering.
+    #[must_use]
+    pub fn log_end(&self) -> Option<PgSeq> {
+        self.role.is_replicating().then(|| self.history.last())
+    }
+
+    /// Takes the [`Self::log_end`] that a primary reported after this process started.
+    ///
+    /// A primary of an older epoch is ignored: it may lack records that this node acknowledged.
+    pub fn confirm_at(&mut self, log_end: PgSeq) {
+        if self.tail == WalTail::Unconfirmed && epoch_of(log_end) >= self.mapping.epoch.max(self.promised) {
+            self.tail = WalTail::ConfirmedAt(log_end);
+            self.check_tail();
+        }
+    }
+
+    /// Confirms the log once it has caught up, or once no primary relies on its earlier votes.
+    fn check_tail(&mut self) {
+        let has_caught_up = match self.tail {
+            WalTail::Confirmed => return,
+            WalTail::Unconfirmed => false,
+            WalTail::ConfirmedAt(log_end) => self.is_complete && self.flushed >= log_end,
+        };
+        let PgMapping { epoch, acting, last_acting, .. } = &self.mapping;
+        let is_voter = acting.contains(&self.node) || last_acting.contains(&self.node);
+        if has_caught_up || *epoch >= self.promised.max(1) && !is_voter {
+            self.tail = WalTail::Confirmed;
+        }
+    }
+
+    /// Whether this replica may reply to the current epoch's `Fence`: its promise is durable, and no
+    /// older primary can rely on its lease.
+    fn is_fenced(&self) -> bool {
+        self.promised_durably >= self.mapping.epoch
+            && (!self.may_have_granted_lease || self.previous_primary_stopped)
+    }
+
+    /// Replaces the history with `other` if that contains records which the local log lacks.
+    fn adopt_history(&mut self, other: &EpochHistory) -> Vec<WalWrite> {
+        let after = self.history.last_common(other);
+        if after == other.last() {
+            return Vec::new();
+        }
+        if !other.contains(self.flushed) {
+            // The common prefix may itself not be durable yet.
+            self.flushed = self.flushed.min(after);
+        }
+        self.history = other.clone();
+        vec![WalWrite::Records { after }]
+    }
+
+    /// Takes the next step of peering if it is possible, and advances the commit point.
+    fn advance(&mut self) -> Vec<WalWrite> {
+        let epoch = self.mapping.epoch;
+        let mut writes = Vec::new();
+        if let Some((_, authoritative)) = self.fence_responses().authoritative_log()
+            && self.is_complete
+            && self.history.last_common(authoritative) == authoritative.last()
+        {
+            let kept = authoritative.last();
+            self.history.truncate(kept);
+            self.flushed = self.flushed.min(kept);
+            self.history.push(seq_of(epoch, 0));
+            self.role = Role::Activating;
+            writes.push(WalWrite::Epoch { epoch, kept });
+            self.responses.clear();
+            self.lost.clear();
+            self.confirm_at(seq_of(epoch, 0));
+        }
+        self.check_tail();
+        // Until the map has recorded the acting set, the next primary would not peer with it.
+        let is_recorded = self.mapping.last_acting == self.mapping.acting;
+        if self.role.is_replicating() {
+            let quorum_seq = self.progress().quorum_seq();
+            if epoch_of(quorum_seq) == epoch && is_recorded {
+                self.committed = self.committed.max(quorum_seq);
+            }
+        }
+        if self.role == Role::Activating && self.progress().quorum_has_epoch_record() && is_recorded {
+            self.role = Role::Active;
+        }
+        writes
+    }
+}

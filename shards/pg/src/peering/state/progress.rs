@@ -1,0 +1,68 @@
+//! The primary's view of how far each replica has acknowledged the log.
+
+use stria_placement::quorum;
+
+use super::{NodeId, PeeringState, PgMapping, PgSeq, Role, epoch_of, seq_of};
+
+/// Number of records by which a replica may trail the primary and still count as caught up.
+const CAUGHT_UP_LAG_MAX: u64 = 256;
+
+/// The replication progress of a PG's replicas. It is meaningful only on the primary.
+#[derive(Clone, Copy)]
+pub struct ReplicaProgress<'a>(pub(super) &'a PeeringState);
+
+impl ReplicaProgress<'_> {
+    /// Returns the last record known to be durable on `node`, like Raft's `matchIndex`. It is 0
+    /// until the node has sent an acknowledgement in this epoch.
+    #[must_use]
+    pub fn matched(self, node: NodeId) -> PgSeq {
+        if node == self.0.node {
+            return self.0.flushed;
+        }
+        self.0.matched.iter().find(|(of, _)| *of == node).map_or(0, |(_, seq)| *seq)
+    }
+
+    /// Whether `node` has acknowledged a record of the current epoch.
+    #[must_use]
+    pub fn is_following(self, node: NodeId) -> bool {
+        epoch_of(self.matched(node)) == self.0.mapping.epoch
+    }
+
+    /// Whether `node` lacks at most the newest few records.
+    #[must_use]
+    pub fn is_caught_up(self, node: NodeId) -> bool {
+        let lag = self.0.history.last().saturating_sub(self.matched(node));
+        self.is_following(node) && lag <= CAUGHT_UP_LAG_MAX
+    }
+
+    /// Returns those of the learners and the transfer target that have caught up.
+    #[must_use]
+    pub fn promotable_nodes(self) -> Vec<NodeId> {
+        if self.0.role != Role::Active {
+            return Vec::new();
+        }
+        let PgMapping { learners, transfer_target, .. } = &self.0.mapping;
+        learners.iter().chain(transfer_target).copied().filter(|node| self.is_caught_up(*node)).collect()
+    }
+
+    /// Returns how many records of this epoch the slowest replica of the acting set lacks. It is 0
+    /// unless this node is the active primary.
+    #[must_use]
+    pub fn max_lag(self) -> u64 {
+        let (first, last) = (seq_of(self.0.mapping.epoch, 0), self.0.history.last());
+        let slowest = self.0.mapping.acting.iter().map(|node| self.matched(*node).max(first)).min();
+        if self.0.role == Role::Active { last.saturating_sub(slowest.unwrap_or(last)) } else { 0 }
+    }
+
+    /// Returns the last record that is durable on a write quorum of the acting set.
+    pub(super) fn quorum_seq(self) -> PgSeq {
+        let acting = &self.0.mapping.acting;
+        let mut matched: Vec<PgSeq> = acting.iter().map(|node| self.matched(*node)).collect();
+        matched.sort_unstable_by(|a, b| b.cmp(a));
+        matched[quorum::write(acting.len()) - 1]
+    }
+
+    pub(super) fn quorum_has_epoch_record(self) -> bool {
+        epoch_of(self.quorum_seq()) == self.0.mapping.epoch
+    }
+}

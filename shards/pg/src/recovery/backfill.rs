@@ -1,0 +1,231 @@
+//! The receiving side of a backfill: makes the local rows of a PG equal to those of a source.
+//!
+//! The backfill lists the source's keys page by page, deletes local rows that the source lacks, and
+//! copies the rows whose fingerprints differ. The source keeps serving meanwhile, so the result is
+//! not a snapshot. It does reflect all records up to the *base*, the source's position at the first
+//! page. Log replication resumes from there, and replaying a change that was already copied is
+//! harmless.
+//!
+//! The replica is durably marked incomplete before its first row changes, so after a crash it
+//! starts another backfill instead of presenting a mix of old and new rows as a valid log.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    num::NonZeroU64,
+    ops::{Bound, ControlFlow},
+    rc::Rc,
+};
+
+use stria_base::{ByteThrottle, PgId};
+use stria_env::Env;
+use stria_store::{Change, NewBody};
+
+use super::{KEYS_PER_PAGE, fingerprint};
+use crate::{
+    backend::{Backend, BodyBackend, SourceRow},
+    error::ReplicationError,
+    peering::{Epoch, NodeId, PgSeq},
+    replication::Applier,
+    rpc::{FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
+    shard::Shard,
+};
+
+/// Rows and their bodies are written in batches of about this many bytes.
+const BATCH_BYTES: u64 = 16 << 20;
+/// Minimum size charged per row, in bytes. Each row costs the source a read, so small rows must not
+/// pass the throttle almost for free.
+const ROW_BYTES_MIN: u64 = 16 << 10;
+
+/// The parameters of one backfill.
+#[derive(Clone, Copy)]
+struct BackfillRun {
+    pg: PgId,
+    epoch: Epoch,
+    source: NodeId,
+    /// The record after which log replication resumes.
+    base: PgSeq,
+}
+
+/// Performs the backfills of one core.
+pub(super) struct Backfiller<E: Env> {
+    shard: Rc<Shard<E>>,
+    applier: Rc<Applier<E>>,
+    backend: Rc<Backend<E>>,
+    /// Shared by all PGs for which this node is a learner.
+    throttle: ByteThrottle,
+}
+
+impl<E: Env> Backfiller<E> {
+    pub(super) fn new(shard: Rc<Shard<E>>, applier: Rc<Applier<E>>, backend: Rc<Backend<E>>) -> Self {
+        let rate =
+            NonZeroU64::new(shard.options.backfill_bytes_per_s).expect("the backfill rate is positive");
+        Self { throttle: ByteThrottle::new(rate), shard, applier, backend }
+    }
+
+    /// Backfills `pg` from `source`. The caller must have started a recovery task on the replica.
+    pub(super) async fn run(&self, pg: PgId, source: NodeId) -> Result<(), ReplicationError> {
+        let (store, epoch) = (self.shard.store(), self.shard.replica(pg).epoch());
+        let mut run = BackfillRun { pg, epoch, source, base: 0 };
+        let first_page = self.list_keys(run, None).await?;
+        let history = first_page.history.clone();
+        run.base = history.last();
+        self.applier.pause(pg).await;
+        // A quorum may rely on the local records above the base, so the source must pass them first.
+        if run.base < store.last_record(pg) {
+            self.applier.resume(pg);
+            return Err(ReplicationError::SourceBehind);
+        }
+        self.shard.replica_mut(pg).peering.mark_incomplete();
+        let copied = self.copy_all(run, first_page).await;
+        let writes = match &copied {
+            Ok(()) => {
+                self.shard.log.borrow_mut().reset(pg, run.base);
+                self.shard.replica_mut(pg).peering.on_backfill_done(history)
+            }
+            Err(_) if !store.is_incomplete(pg) => self.shard.replica_mut(pg).peering.on_backfill_cancelled(),
+            Err(_) => Vec::new(),
+        };
+        self.applier.resume(pg);
+        self.applier.apply(pg, writes);
+        copied
+    }
+
+    async fn copy_all(&self, run: BackfillRun, mut page: KeyPage) -> Result<(), ReplicationError> {
+        self.shard.store().set_incomplete(run.pg, None).await?;
+        let mut after: Option<Box<[u8]>> = None;
+        // After running out of space the comparison continues, because its deletions free space
+        // for the next attempt.
+        let mut space = Ok(());
+        loop {
+            let differing = self.compare_page(run, after.as_deref(), &page).await?;
+            if space.is_ok() {
+                match self.copy_keys(run, differing).await {
+                    Err(error) if error.is_full() => space = Err(error),
+                    copied => copied?,
+                }
+            }
+            if !page.has_more {
+                break;
+            }
+            after = page.keys.last().map(|(key, _)| key.clone());
+            page = self.list_keys(run, after.clone()).await?;
+        }
+        space?;
+        Ok(self.shard.store().set_incomplete(run.pg, Some(run.base)).await?)
+    }
+
+    async fn list_keys(
+        &self,
+        run: BackfillRun,
+        after: Option<Box<[u8]>>,
+    ) -> Result<KeyPage, ReplicationError> {
+        let BackfillRun { pg, epoch, source, .. } = run;
+        let last_seq = {
+            let peering = &self.shard.replica(pg).peering;
+            peering.is_complete().then(|| peering.history().last())
+        };
+        let page = self.shard.call(source, pg, ListKeys { pg, epoch, after, last_seq }).await?;
+        if self.shard.is_current(pg, epoch) { Ok(page) } else { Err(ReplicationError::EpochChanged) }
+    }
+
+    /// Deletes the local rows in the page's key range that the page lacks. Returns the keys whose
+    /// rows are missing or different here.
+    async fn compare_page(
+        &self,
+        run: BackfillRun,
+        after: Option<&[u8]>,
+        page: &KeyPage,
+    ) -> Result<BTreeSet<Box<[u8]>>, ReplicationError> {
+        let store = self.shard.store();
+        let range_end = page.keys.last().filter(|_| page.has_more).map(|(key, _)| key);
+        let mut local: BTreeMap<Box<[u8]>, u64> = BTreeMap::new();
+        let scan = store.scan_rows(run.pg, after.map_or(Bound::Unbounded, Bound::Excluded), |key, row| {
+            if range_end.is_some_and(|end| key > &end[..]) {
+                return ControlFlow::Break(());
+            }
+            local.insert(key.into(), fingerprint(&row));
+            ControlFlow::Continue(())
+        });
+        scan.await?;
+        let differs = |(key, remote): &&(Box<[u8]>, u64)| local.remove(key) != Some(*remote);
+        let differing = page.keys.iter().filter(differs).map(|(key, _)| key.clone()).collect();
+        let hlc = store.next_hlc();
+        let mut deletions = local.into_keys().map(|key| (Change::Delete { key }, hlc)).peekable();
+        while deletions.peek().is_some() {
+            store.backfill_rows(run.pg, run.base, deletions.by_ref().take(KEYS_PER_PAGE).collect()).await?;
+        }
+        Ok(differing)
+    }
+
+    /// Fetches the rows of `keys` from the source and writes them.
+    async fn copy_keys(
+        &self,
+        run: BackfillRun,
+        mut keys: BTreeSet<Box<[u8]>>,
+    ) -> Result<(), ReplicationError> {
+        let BackfillRun { pg, epoch, source, .. } = run;
+        while !keys.is_empty() {
+            let fetched =
+                self.shard.call(source, pg, FetchRows { pg, keys: keys.iter().cloned().collect() }).await?;
+            fetched.as_of.ok_or(ReplicationError::UncommittedRows)?;
+            let mut rows = fetched.rows;
+            let Some(last_key) = rows.last().map(|row| row.key.clone()) else { break };
+            while !rows.is_empty() {
+                if !self.shard.is_current(pg, epoch) {
+                    return Err(ReplicationError::EpochChanged);
+                }
+                let mut bytes = 0;
+                let fills_batch = |row: &RemoteRow| {
+                    bytes += row.bytes().max(ROW_BYTES_MIN);
+                    bytes >= BATCH_BYTES
+                };
+                let len = rows.iter().position(fills_batch).map_or(rows.len(), |at| at + 1);
+                self.write_rows(run, rows.drain(..len)).await?;
+                self.throttle(pg, bytes).await;
+            }
+            keys.retain(|key| *key > last_key);
+        }
+        Ok(())
+    }
+
+    /// Copies the bodies of `rows` and writes the rows as one record. An error frees the bodies.
+    async fn write_rows(
+        &self,
+        run: BackfillRun,
+        rows: impl Iterator<Item = RemoteRow>,
+    ) -> Result<(), ReplicationError> {
+        let (mut changes, mut allocated) = (Vec::new(), Vec::new());
+        let written: Result<(), ReplicationError> = async {
+            for RemoteRow { key, hlc, meta, body } in rows {
+                let row = SourceRow { node: run.source, pg: run.pg, seq: run.base, key: &key };
+                let body = match body {
+                    RemoteBody::None => Some(NewBody::None),
+                    RemoteBody::Inline(id, bytes) => Some(NewBody::Inline { id, bytes }),
+                    RemoteBody::Extents(body) => self.backend.recover(row, *body).await?,
+                    RemoteBody::Unreadable(body) => Some(self.backend.rescue(row, *body).await?),
+                };
+                // A row that was replaced in the meantime is skipped. Its change follows in the log.
+                let Some(body) = body else { continue };
+                if let NewBody::Extents(body) = &body {
+                    allocated.extend(body.extents.iter().copied());
+                }
+                changes.push((Change::Put { key, meta, body }, hlc));
+            }
+            Ok(self.shard.store().backfill_rows(run.pg, run.base, changes).await?)
+        }
+        .await;
+        if written.as_ref().is_err_and(|error| !error.is_wal_failure()) {
+            self.shard.store().release(allocated);
+        }
+        written
+    }
+
+    /// Throttles a learner's backfill to `--rebalance-rate`. A replica of the acting set is not
+    /// throttled, because its PG is degraded until it finishes.
+    async fn throttle(&self, pg: PgId, bytes: u64) {
+        let env = &self.shard.env;
+        if self.shard.replica(pg).mapping().learners.contains(&self.shard.node()) {
+            env.sleep(self.throttle.pause_ns(env.mono_ns(), bytes)).await;
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Brings a replica up to date when the steady stream of appends cannot.
+//!
+//! *Log recovery* replays missing records from another replica's in-memory log. An ordinary replica
+//! gets them by rejecting an append; a new primary fetches them from the replica with the
+//! authoritative log.
+//!
+//! *Backfill* ([`backfill`]) compares and copies rows instead. It is needed when the records have
+//! been trimmed, or when the local rows reflect records that were rolled back. [`Recovery`] decides
+//! between the two and limits concurrent backfills. [`RecoverySource`] serves the other end.
+//!
+//! [`StrayRemover`] deletes the rows of PGs that have moved away, and [`TailConfirmer`] confirms the
+//! logs after crash recovery has discarded the tail of the WAL.
+
+mod backfill;
+mod source;
+mod stray;
+mod tail;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use stria_base::{PgId, hash::hash64};
+use stria_env::Env;
+use stria_placement::quorum;
+use stria_store::{ReplicatedRecord, RowView};
+
+use self::backfill::Backfiller;
+pub(crate) use self::{source::RecoverySource, stray::StrayRemover, tail::TailConfirmer};
+use crate::{
+    backend::Backend,
+    error::{PgError, RpcError},
+    peering::{Epoch, EpochHistory, NodeId, PgMapping, PgSeq, epoch_of},
+    replica::RecoveryTask,
+    replication::{Applier, Outbox},
+    rpc::FetchLog,
+    shard::{Retried, Shard},
+    timeouts::{self, Clock},
+};
+
+/// Maximum number of concurrent backfills on a core.
+const BACKFILLS_MAX: usize = 4;
+/// The same limit for backfills without which a PG cannot commit writes.
+const URGENT_BACKFILLS_MAX: usize = 16;
+/// Number of keys that are compared or deleted at a time. A record with as many fits into a WAL frame.
+const KEYS_PER_PAGE: usize = 1_000;
+
+/// Identifies the version of a row. The timestamp alone does not: two primaries may have assigned
+/// the same one to different writes, of which one was rolled back.
+fn fingerprint(row: &RowView<'_>) -> u64 {
+    hash64(row.hlc.0, row.meta)
+}
+
+/// Whether `records` cannot be appended to a log that diverges after `common` and ends with `last`.
+///
+/// Sequence numbers in the WAL must increase. If the first new record is not above the local log's
+/// end, only a backfill can replace the divergent records.
+pub(crate) fn would_regress(last: PgSeq, common: PgSeq, records: &[Bytes]) -> bool {
+    let first =
+        records.iter().filter_map(|record| ReplicatedRecord::number(record)).find(|seq| *seq > common);
+    first.is_some_and(|first| first <= last)
+}
+
+/// A backfill that waits for a free slot.
+#[derive(Clone, Copy)]
+struct QueuedBackfill {
+    primary: NodeId,
+    /// The primary's commit point when the backfill was requested.
+    committed: PgSeq,
+}
+
+/// Runs log recovery and backfill for the replicas of one core.
+pub(crate) struct Recovery<E: Env> {
+    shard: Rc<Shard<E>>,
+    outbox: Rc<Outbox<E>>,
+    applier: Rc<Applier<E>>,
+    backfiller: Backfiller<E>,
+    queued: RefCell<BTreeMap<PgId, QueuedBackfill>>,
+    running: Cell<usize>,
+}
+
+impl<E: Env> Recovery<E> {
+    pub(crate) fn new(
+        shard: Rc<Shard<E>>,
+        outbox: Rc<Outbox<E>>,
+        applier: Rc<Applier<E>>,
+        backend: Rc<Backend<E>>,
+    ) -> Self {
+        let backfiller = Backfiller::new(shard.clone(), applier.clone(), backend);
+        Self { shard, outbox, applier, backfiller, queued: RefCell::default(), running: Cell::new(0) }
+    }
+
+    /// Fetches the authoritative log whenever a new primary on this core needs it. Never returns.
+    pub(crate) async fn run(self: Rc<Self>) {
+        loop {
+            let log_fetch_due = self.shard.signals.log_fetch_due.notified();
+            for (pg, replica) in self.shard.replicas() {
+                let mut replica = replica.borrow_mut();
+                let wanted =
+                    replica.peering.fence_responses().log_to_fetch().filter(|_| !replica.is_recovering());
+                let Some((source, history)) = wanted.map(|(node, history)| (node, history.clone())) else {
+                    continue;
+                };
+                replica.start_recovery(RecoveryTask::FetchLog);
+                replica.log_transition(pg);
+                let recovery = self.clone();
+                self.shard.env.spawn(async move {
+                    if !recovery.fetch_log(pg, source, &history).await {
+                        recovery.shard.env.sleep_for(timeouts::RECOVERY_RETRY).await;
+                    }
+                    recovery.finish_task(pg);
+                });
+            }
+            log_fetch_due.await;
+        }
+    }
+
+    /// Queues a backfill from `primary`, whose commit point is `committed`.
+    pub(crate) fn request_backfill(self: &Rc<Self>, pg: PgId, primary: NodeId, committed: PgSeq) {
+        if !self.shard.replica(pg).is_recovering() {
+            self.queued.borrow_mut().insert(pg, QueuedBackfill { primary, committed });
+            self.start_backfills();
+        }
+    }
+
+    pub(crate) fn is_backfill_queued(&self, pg: PgId) -> bool {
+        self.queued.borrow().contains_key(&pg)
+    }
+
+    /// Ends a PG's recovery task, and asks the primary for the appends that were ignored during it.
+    fn finish_task(&self, pg: PgId) {
+        self.shard.replica_mut(pg).finish_recovery();
+        self.outbox.request_resend(pg);
+        self.applier.apply(pg, Vec::new());
+    }
+
+    /// On a new primary: takes one step towards the authoritative log `target` on `source`. Returns
+    /// whether it made progress.
+    async fn fetch_log(&self, pg: PgId, source: NodeId, target: &EpochHistory) -> bool {
+        let (epoch, common, last, is_complete) = {
+            let replica = self.shard.replica(pg);
+            let history = replica.peering.history();
+            (replica.epoch(), history.last_common(target), history.last(), replica.peering.is_complete())
+        };
+        let has_divergent_rows = common != last && common < self.shard.store().commit_limit(pg);
+        if has_divergent_rows || !is_complete {
+            return self.backfill_primary(pg, epoch, source).await;
+        }
+        match self.shard.call(source, pg, FetchLog { pg, epoch, after: common }).await {
+            Ok(log) if would_regress(last, common, &log.records) => {
+                self.backfill_primary(pg, epoch, source).await
+            }
+            Err(RpcError::Rejected(PgError::LogTrimmed)) => self.backfill_primary(pg, epoch, source).await,
+            Err(RpcError::Rejected(_)) => false,
+            Ok(_) if !self.shard.is_current(pg, epoch) => false,
+            Ok(log) if !log.records.is_empty() => {
+                let writes = self.shard.replica_mut(pg).peering.on_log_fetched(&log.history);
+                self.applier.apply_with_records(pg, writes, source, &log.records);
+                true
+            }
+            Ok(_) | Err(_) => {
+                // The source is unreachable, or has discarded a WAL tail since it replied. It is
+                // fenced again, and peering may also finish without it.
+                let writes = self.shard.replica_mut(pg).peering.forget_response(source);
+                self.applier.apply(pg, writes);
+                false
+            }
+        }
+    }
+
+    /// Backfills a new primary from `source`. If `source` is in the acting set, this node steps down
+    /// in its favor instead, which is faster and keeps the local replica complete.
+    async fn backfill_primary(&self, pg: PgId, epoch: Epoch, source: NodeId) -> bool {
+        if self.shard.is_current(pg, epoch) && self.shard.replica(pg).mapping().acting.contains(&source) {
+            self.shard.replica_mut(pg).step_down(Some(source));
+            self.shard.signals.report_due.notify_all();
+            return false;
+        }
+        self.backfiller.run(pg, source).await.is_ok()
+    }
+
+    /// Starts queued backfills while there are free slots, the urgent ones first.
+    fn start_backfills(self: &Rc<Self>) {
+        while let Some((pg, primary)) = self.dequeue_backfill() {
+            let mut replica = self.shard.replica_mut(pg);
+            // After a failover, the new primary requests the backfill again if it is still needed.
+            if replica.is_recovering() || replica.mapping().primary != primary {
+                continue;
+            }
+            replica.start_recovery(RecoveryTask::Backfill);
+            replica.log_transition(pg);
+            self.running.set(self.running.get() + 1);
+            self.shard.env.spawn(self.clone().backfill_replica(pg, primary));
+        }
+    }
+
+    fn dequeue_backfill(&self) -> Option<(PgId, NodeId)> {
+        let mut queued = self.queued.borrow_mut();
+        let urgent = queued.iter().find(|(pg, backfill)| self.is_urgent(**pg, backfill.committed));
+        let limit = if urgent.is_some() { URGENT_BACKFILLS_MAX } else { BACKFILLS_MAX };
+        let (&pg, _) = urgent.or_else(|| queued.first_key_value()).filter(|_| self.running.get() < limit)?;
+        queued.remove(&pg).map(|backfill| (pg, backfill.primary))
+    }
+
+    /// Whether the PG may be unable to commit without this replica: the primary has committed
+    /// nothing in its epoch yet, or the live replicas are no more than a quorum.
+    fn is_urgent(&self, pg: PgId, committed: PgSeq) -> bool {
+        let replica = self.shard.replica(pg);
+        let PgMapping { epoch, acting, .. } = replica.mapping();
+        let has_no_spare = self.shard.map().count_up(acting) <= quorum::write(acting.len());
+        acting.contains(&self.shard.node()) && (epoch_of(committed) < *epoch || has_no_spare)
+    }
+
+    async fn backfill_replica(self: Rc<Self>, pg: PgId, primary: NodeId) {
+        let (env, started) = (&self.shard.env, self.shard.env.now());
+        if let Err(error) = self.backfiller.run(pg, primary).await {
+            if let Some(failures) = self.shard.failures_to_log(Retried::Backfill, primary) {
+                tracing::info!(pg = pg.0, peer = %primary, failures, %error, "backfill failed; retrying");
+            }
+            // Without a long delay, a node that stays full would keep the primary scanning keys.
+            let full_delay = (env.now() - started)
+                .clamp(timeouts::FULL_BACKFILL_RETRY_MIN, timeouts::FULL_BACKFILL_RETRY_MAX);
+            env.sleep_for(if error.is_full() { full_delay } else { timeouts::RECOVERY_RETRY }).await;
+        }
+        self.running.set(self.running.get() - 1);
+        self.finish_task(pg);
+        self.start_backfills();
+    }
+}

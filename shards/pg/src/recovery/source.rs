@@ -1,0 +1,160 @@
+//! The sending side of log recovery and backfill.
+//!
+//! A source normally shares only committed rows. There is one exception: during peering, a quorum
+//! may be reachable only if another node copies rows that are not committed yet. The source then
+//! *exposes* all its records by making their rows visible. If they are rolled back after all, it
+//! needs a backfill itself, as it does after a restart with uncommitted records.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    ops::{Bound, ControlFlow},
+    rc::Rc,
+    time::Duration,
+};
+
+use stria_base::PgId;
+use stria_env::Env;
+
+use super::{KEYS_PER_PAGE, fingerprint};
+use crate::{
+    backend::replicated::export_row,
+    error::PgError,
+    peering::{Epoch, EpochHistory, NodeId, PgSeq, Role, epoch_of, seq_of},
+    replica::BackfillRequest,
+    rpc::{FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, ListKeys, RemoteBody},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// No more rows are added to a response once it has this many bytes.
+const ROW_BATCH_BYTES: usize = 512 << 10;
+
+/// Serves records, keys and rows of one core's PGs to recovering replicas.
+pub(crate) struct RecoverySource<E: Env> {
+    shard: Rc<Shard<E>>,
+    /// When each node last read a body here, which shows that its backfill is making progress.
+    last_body_read: RefCell<BTreeMap<NodeId, Duration>>,
+}
+
+impl<E: Env> RecoverySource<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
+        Self { shard, last_body_read: RefCell::default() }
+    }
+
+    pub(crate) fn note_body_read(&self, node: NodeId) {
+        self.last_body_read.borrow_mut().insert(node, self.shard.env.now());
+    }
+
+    /// Handles [`FetchLog`].
+    pub(crate) fn fetch_log(&self, FetchLog { pg, epoch, after }: FetchLog) -> Result<FetchedLog, PgError> {
+        // A later epoch may have rolled back the records that the requester builds on.
+        self.check_epoch(pg, epoch)?;
+        let records = self.shard.log.borrow().records_after(pg, after).ok_or(PgError::LogTrimmed)?;
+        let last = records.last().map_or(after, |(seq, _)| *seq);
+        let history = self.history_up_to(pg, last).ok_or(PgError::LogTrimmed)?;
+        Ok(FetchedLog { history, records: records.into_iter().map(|(_, record)| record).collect() })
+    }
+
+    /// Handles [`ListKeys`].
+    pub(crate) async fn list_keys(&self, from: NodeId, request: ListKeys) -> Result<KeyPage, PgError> {
+        let pg = request.pg;
+        self.check_epoch(pg, request.epoch)?;
+        self.admit_backfill(from, &request)?;
+        if self.shard.replica(pg).must_share_uncommitted(from) {
+            let last = self.shard.replica_mut(pg).expose_uncommitted();
+            self.shard.log.borrow_mut().commit(pg, last);
+            self.shard.store().advance(pg, last);
+        }
+        self.check_complete(pg)?;
+        let history = self.history_up_to(pg, self.last_visible(pg)).ok_or(PgError::Busy)?;
+        let start = request.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let (mut keys, mut has_more) = (Vec::new(), false);
+        let scan = self.shard.store().scan_rows(pg, start, |key, row| {
+            if keys.len() == KEYS_PER_PAGE {
+                has_more = true;
+                return ControlFlow::Break(());
+            }
+            keys.push((key.into(), fingerprint(&row)));
+            ControlFlow::Continue(())
+        });
+        scan.await?;
+        // A stray removal may have started during the scan.
+        self.check_complete(pg)?;
+        Ok(KeyPage { history, keys, has_more })
+    }
+
+    /// Handles [`FetchRows`]. The response is limited in size and in time.
+    pub(crate) async fn fetch_rows(
+        &self,
+        from: NodeId,
+        FetchRows { pg, keys }: FetchRows,
+    ) -> Result<FetchedRows, PgError> {
+        let (replica, env) = (self.shard.find_replica(pg)?, &self.shard.env);
+        replica.borrow_mut().reservation.renew(from, env.now());
+        self.check_complete(pg)?;
+        let is_valid = || replica.borrow().is_valid_source_for(from);
+        let as_of = is_valid().then(|| self.last_visible(pg)).filter(|seq| *seq > 0);
+        let deadline = env.now() + timeouts::ROW_BATCH;
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        for key in keys {
+            if let Some(row) = export_row(self.shard.store(), pg, key).await? {
+                bytes += row.key.len() + row.meta.len();
+                bytes += if let RemoteBody::Inline(_, body) = &row.body { body.len() } else { 0 };
+                rows.push(row);
+            }
+            if bytes >= ROW_BATCH_BYTES || (!rows.is_empty() && env.now() >= deadline) {
+                break;
+            }
+        }
+        self.check_complete(pg)?;
+        Ok(FetchedRows { as_of: as_of.filter(|_| is_valid()), rows })
+    }
+
+    fn check_epoch(&self, pg: PgId, epoch: Epoch) -> Result<(), PgError> {
+        if self.shard.is_current(pg, epoch) { Ok(()) } else { Err(PgError::EpochMismatch) }
+    }
+
+    /// Rejects a request to an incomplete replica, whose missing rows would be taken for deleted.
+    fn check_complete(&self, pg: PgId) -> Result<(), PgError> {
+        if self.shard.replica(pg).peering.is_complete() { Ok(()) } else { Err(PgError::Incomplete) }
+    }
+
+    /// Checks that `from` may backfill from this replica right now.
+    fn admit_backfill(&self, from: NodeId, request: &ListKeys) -> Result<(), PgError> {
+        let mut replica = self.shard.replica_mut(request.pg);
+        // A queued epoch record may still roll back records that would be exposed.
+        let may_roll_back = replica.must_share_uncommitted(from) && !replica.peering.is_flushed();
+        // Once a quorum has the epoch record, the backfill can wait until the rows are committed.
+        let is_about_to_commit = replica.peering.needs_activation_report();
+        if may_roll_back || is_about_to_commit || !replica.is_valid_source_for(from) {
+            return Err(PgError::Busy);
+        }
+        if replica.peering.role() != Role::Activating {
+            return Ok(());
+        }
+        let (last_seq, is_first_page) = (request.last_seq, request.after.is_none());
+        let request = BackfillRequest { node: from, last_seq, is_first_page, now: self.shard.env.now() };
+        let is_admitted = replica.mapping().acting.contains(&from)
+            && replica.reservation.admit(request, &self.last_body_read.borrow());
+        if is_admitted { Ok(()) } else { Err(PgError::Busy) }
+    }
+
+    /// Returns the history of the local log up to `last`, if it contains that record.
+    fn history_up_to(&self, pg: PgId, last: PgSeq) -> Option<EpochHistory> {
+        let mut history = self.shard.replica(pg).peering.history().clone();
+        history.contains(last).then(|| {
+            history.truncate(last);
+            history
+        })
+    }
+
+    /// Returns the last record that the visible rows reflect. Epoch records change no rows, so those
+    /// that directly follow the last published record are included.
+    fn last_visible(&self, pg: PgId) -> PgSeq {
+        let published = self.shard.store().published_seq(pg);
+        let unpublished = self.shard.log.borrow().records_after(pg, published).unwrap_or_default();
+        let is_epoch_record = |seq: &PgSeq| *seq == seq_of(epoch_of(*seq), 0);
+        unpublished.iter().map(|(seq, _)| *seq).take_while(is_epoch_record).last().unwrap_or(published)
+    }
+}

@@ -1,0 +1,128 @@
+//! Backfill admission while a primary activates.
+//!
+//! Backfill overwrites a replica's rows, so replicas are admitted one at a time, the most stale
+//! first. If the primary fails in the meantime, the others are still complete.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    peering::{NodeId, PgSeq},
+    timeouts,
+};
+
+/// Number of times that the admitted replica may restart its backfill before another is admitted.
+const RESTARTS_MAX: u32 = 5;
+
+/// A replica's request for a page of keys.
+#[derive(Clone, Copy)]
+pub(crate) struct BackfillRequest {
+    pub(crate) node: NodeId,
+    /// The replica's last record, or `None` if it is already incomplete.
+    pub(crate) last_seq: Option<PgSeq>,
+    pub(crate) is_first_page: bool,
+    pub(crate) now: Duration,
+}
+
+/// Decides which replica of a PG may be backfilled in one epoch.
+#[derive(Default)]
+pub(crate) struct BackfillReservation {
+    first_request_at: Option<Duration>,
+    /// The last record of each complete replica that has requested a backfill.
+    candidates: BTreeMap<NodeId, PgSeq>,
+    admitted: Option<AdmittedReplica>,
+}
+
+struct AdmittedReplica {
+    node: NodeId,
+    last_request_at: Duration,
+    restarts: u32,
+}
+
+impl BackfillReservation {
+    /// Returns whether the request may proceed. `last_body_read` has the time at which each node
+    /// last read a body from this core, which also counts as progress of its backfill.
+    pub(crate) fn admit(
+        &mut self,
+        request: BackfillRequest,
+        last_body_read: &BTreeMap<NodeId, Duration>,
+    ) -> bool {
+        let BackfillRequest { node, last_seq, is_first_page, now } = request;
+        self.renew(node, now);
+        if let Some(admitted) =
+            self.admitted.as_mut().filter(|admitted| admitted.node == node && is_first_page)
+        {
+            admitted.restarts += 1;
+        }
+        let new = AdmittedReplica { node, last_request_at: now, restarts: 0 };
+        let Some(last_seq) = last_seq else {
+            // An incomplete replica has nothing to lose.
+            self.admitted.get_or_insert(new);
+            return true;
+        };
+        let first_request_at = *self.first_request_at.get_or_insert(now);
+        self.candidates.insert(node, last_seq);
+        let is_admitted = match &self.admitted {
+            None => {
+                now >= first_request_at + timeouts::RESERVATION_WINDOW
+                    && self.candidates.values().all(|other| last_seq <= *other)
+            }
+            Some(admitted) => {
+                let last_read = last_body_read.get(&admitted.node).copied().unwrap_or_default();
+                let is_idle = now >= last_read.max(admitted.last_request_at) + timeouts::RESERVATION_IDLE;
+                admitted.node == node || admitted.restarts >= RESTARTS_MAX || is_idle
+            }
+        };
+        if is_admitted && self.admitted.as_ref().is_none_or(|admitted| admitted.node != node) {
+            self.admitted = Some(new);
+        }
+        is_admitted
+    }
+
+    /// Records that `node` is making progress, if it holds the reservation.
+    pub(crate) fn renew(&mut self, node: NodeId, now: Duration) {
+        if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.node == node) {
+            admitted.last_request_at = now;
+        }
+    }
+
+    /// Forgets a node that went down.
+    pub(crate) fn remove(&mut self, node: NodeId) {
+        self.admitted.take_if(|admitted| admitted.node == node);
+        self.candidates.remove(&node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(node: u16, last_seq: Option<PgSeq>, is_first_page: bool, seconds: u64) -> BackfillRequest {
+        BackfillRequest { node: NodeId(node), last_seq, is_first_page, now: Duration::from_secs(seconds) }
+    }
+
+    #[test]
+    fn replicas_are_admitted_one_at_a_time_most_stale_first() {
+        let (mut reservation, mut reads) = (BackfillReservation::default(), BTreeMap::new());
+        assert!(!reservation.admit(request(2, Some(7), true, 0), &reads), "another may be more stale");
+        assert!(!reservation.admit(request(3, Some(5), true, 0), &reads));
+        assert!(!reservation.admit(request(2, Some(7), true, 1), &reads));
+        assert!(reservation.admit(request(3, Some(5), true, 1), &reads));
+        assert!(!reservation.admit(request(2, Some(7), true, 30), &reads));
+        assert!(reservation.admit(request(3, None, false, 31), &reads), "node 3 continues");
+        reads.insert(NodeId(3), Duration::from_secs(60));
+        assert!(!reservation.admit(request(2, Some(7), true, 89), &reads), "node 3 reads large bodies");
+        assert!(reservation.admit(request(2, Some(7), true, 90), &reads), "node 3 is idle");
+    }
+
+    #[test]
+    fn replica_that_keeps_restarting_loses_the_reservation() {
+        let (mut reservation, reads) = (BackfillReservation::default(), BTreeMap::new());
+        let mut admit = |node, last_seq| reservation.admit(request(node, last_seq, true, 1), &reads);
+        assert!(admit(3, None), "an incomplete replica is always admitted");
+        for _ in 0..RESTARTS_MAX {
+            assert!(!admit(2, Some(7)));
+            assert!(admit(3, None));
+        }
+        assert!(admit(2, Some(7)));
+    }
+}

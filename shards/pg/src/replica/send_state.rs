@@ -1,0 +1,90 @@
+//! Tracks what a replica has sent to each peer in the current epoch, to avoid sending it twice.
+
+use std::collections::BTreeMap;
+
+use crate::peering::{NodeId, PeeringMessage, PeeringState, PgSeq};
+
+/// The position that the last append to a replica announced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SentAppend {
+    /// The last record that was sent.
+    pub(crate) last: PgSeq,
+    pub(crate) committed: PgSeq,
+    /// Whether to send an append even without new records. A replica that has missed earlier ones
+    /// rejects it, and names the position from which to resume.
+    pub(crate) needs_probe: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct SendState {
+    appends: BTreeMap<NodeId, SentAppend>,
+    /// The last message other than an append.
+    messages: BTreeMap<NodeId, PeeringMessage>,
+}
+
+impl SendState {
+    pub(crate) fn last_append(&self, to: NodeId) -> Option<SentAppend> {
+        self.appends.get(&to).copied()
+    }
+
+    pub(crate) fn record_append(&mut self, to: NodeId, append: SentAppend) {
+        self.appends.insert(to, append);
+    }
+
+    /// Records that `message` is being sent. Returns false if it was the last one sent already.
+    pub(crate) fn record_message(&mut self, to: NodeId, message: &PeeringMessage) -> bool {
+        let is_new = self.messages.get(&to) != Some(message);
+        if is_new {
+            self.messages.insert(to, message.clone());
+        }
+        is_new
+    }
+
+    /// Causes the last reply to `to` to be sent again.
+    pub(crate) fn repeat_reply(&mut self, to: NodeId) {
+        self.messages.remove(&to);
+    }
+
+    /// Forgets everything sent to `to`, because some of it may have been lost.
+    pub(crate) fn forget(&mut self, to: NodeId) {
+        self.appends.remove(&to);
+        self.messages.remove(&to);
+    }
+
+    /// Returns `None` if there is nothing to send to `to`, and otherwise whether it is urgent.
+    ///
+    /// New records are not urgent and may be batched. A new commit point alone is no reason to send:
+    /// it travels with the next records, or with the next tick.
+    pub(crate) fn pending_for(&self, peering: &PeeringState, to: NodeId) -> Option<bool> {
+        if peering.replicates_to(to) {
+            let sent = self.appends.get(&to);
+            let is_urgent = sent.is_none_or(|sent| sent.needs_probe);
+            let has_records = sent.is_some_and(|sent| sent.last != peering.history().last());
+            return (is_urgent || has_records).then_some(is_urgent);
+        }
+        let message = peering.message_for(to)?;
+        (self.messages.get(&to) != Some(&message)).then_some(true)
+    }
+
+    /// Returns the replicas that have not been sent the current commit point.
+    pub(crate) fn with_stale_commit_point(&self, peering: &PeeringState) -> Vec<NodeId> {
+        let is_stale = |(to, sent): &(&NodeId, &SentAppend)| {
+            peering.replicates_to(**to) && sent.committed != peering.committed()
+        };
+        self.appends.iter().filter(is_stale).map(|(to, _)| *to).collect()
+    }
+
+    /// Schedules each `Fence` for retransmission and, if `probe` is set, a probe of every replica
+    /// that has not acknowledged all records. Returns whether anything was scheduled.
+    pub(crate) fn retransmit(&mut self, peering: &PeeringState, probe: bool) -> bool {
+        let before = self.messages.len();
+        self.messages.retain(|_, message| !matches!(message, PeeringMessage::Fence { .. }));
+        let mut is_scheduled = self.messages.len() < before;
+        for (to, sent) in &mut self.appends {
+            if probe && peering.progress().matched(*to) != peering.history().last() {
+                (sent.needs_probe, is_scheduled) = (true, true);
+            }
+        }
+        is_scheduled
+    }
+}

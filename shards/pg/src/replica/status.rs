@@ -1,0 +1,276 @@
+//! The state of a PG as logs and `stria cluster pg` show it.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{PgReplica, RecoveryTask};
+use crate::peering::{Epoch, NodeId, PgSeq, Role};
+
+/// The state of one node's replica of a PG.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PgState {
+    /// The map does not place the PG on this node.
+    Unmapped,
+    /// The node deletes the rows of a PG that has moved away.
+    RemovingStray,
+    /// The node lacks rows and copies them from the primary.
+    Backfilling,
+    /// The node receives records, but does not count towards a quorum yet.
+    Learner,
+    /// The node applies the primary's records.
+    Replica,
+    /// A new primary fences the last acting set.
+    Peering,
+    /// A new primary fetches missing records or rows from the authoritative replica.
+    Recovering,
+    /// A new primary waits for a quorum to store its epoch record, and cleans up after its
+    /// predecessor.
+    Activating,
+    /// The primary serves requests.
+    Active,
+    /// The node was named primary but cannot serve, and waits for the map to name another.
+    SteppedDown,
+}
+
+impl PgState {
+    pub(super) fn of(replica: &PgReplica) -> Self {
+        let mapping = replica.mapping();
+        match replica.peering.role() {
+            _ if replica.current_step_down().is_some() => Self::SteppedDown,
+            Role::Active if replica.is_serving => Self::Active,
+            Role::Active | Role::Activating => Self::Activating,
+            Role::Peering if replica.recovery == Some(RecoveryTask::FetchLog) => Self::Recovering,
+            Role::Peering => Self::Peering,
+            Role::Replica => match replica.recovery {
+                Some(RecoveryTask::RemoveStray) => Self::RemovingStray,
+                _ if !mapping.includes(replica.node) => Self::Unmapped,
+                Some(RecoveryTask::Backfill) => Self::Backfilling,
+                _ if !replica.peering.is_complete() => Self::Backfilling,
+                _ if mapping.learners.contains(&replica.node) => Self::Learner,
+                _ => Self::Replica,
+            },
+        }
+    }
+
+    /// Whether the transition to `next` is possible within one epoch. A primary only moves forward,
+    /// and a replica becomes primary only in a new epoch.
+    pub(super) fn may_become(self, next: Self) -> bool {
+        match next {
+            Self::SteppedDown => true,
+            Self::Peering | Self::Recovering => matches!(self, Self::Peering | Self::Recovering),
+            Self::Activating => matches!(self, Self::Peering | Self::Recovering),
+            Self::Active => self == Self::Activating,
+            Self::Unmapped | Self::RemovingStray | Self::Backfilling | Self::Learner | Self::Replica => {
+                matches!(
+                    self,
+                    Self::Unmapped | Self::RemovingStray | Self::Backfilling | Self::Learner | Self::Replica
+                )
+            }
+        }
+    }
+}
+
+impl fmt::Display for PgState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Unmapped => "unmapped",
+            Self::RemovingStray => "removing stray",
+            Self::Backfilling => "backfilling",
+            Self::Learner => "learner",
+            Self::Replica => "replica",
+            Self::Peering => "peering",
+            Self::Recovering => "recovering",
+            Self::Activating => "activating",
+            Self::Active => "active",
+            Self::SteppedDown => "stepped down",
+        })
+    }
+}
+
+/// The reason why a primary does not serve its PG. `Display` gives a phrase for operators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case", tag = "kind", content = "nodes")]
+pub enum PgBlocker {
+    /// Too few replicas have replied to the `Fence`. These have not.
+    #[error("waiting for a peering quorum; no reply from {}", nodes(.0))]
+    PeeringQuorum(Vec<NodeId>),
+    /// All other replicas have replied, and the primary waits for a lease that it granted earlier.
+    #[error("waiting for the previous primary's lease to expire")]
+    OldLease,
+    /// A replica discarded the tail of its WAL, so these replicas must reply too.
+    #[error("a replica discarded the tail of its WAL; waiting for {}", nodes(.0))]
+    UnconfirmedReplicas(Vec<NodeId>),
+    /// The longest log belongs to a replica that was being backfilled.
+    #[error("no complete replica with the newest log is reachable")]
+    NoCompleteReplica,
+    /// The primary fetches records or rows from this replica.
+    #[error("recovering the log from node {0}")]
+    LogRecovery(NodeId),
+    /// Too few replicas have stored the epoch record. These have not.
+    #[error("waiting for a write quorum; {} must catch up", nodes(.0))]
+    WriteQuorum(Vec<NodeId>),
+    /// The control plane has yet to record the activation, or to name another primary.
+    #[error("waiting for the cluster map to be updated")]
+    MapUpdate,
+    /// The primary cleans up after the calls of earlier epochs.
+    #[error("cleaning up after the previous primary")]
+    Sweep,
+    /// The primary lacks a quorum of leases. These replicas have not granted one.
+    #[error("waiting for leases from {}", nodes(.0))]
+    Leases(Vec<NodeId>),
+}
+
+fn nodes(ids: &[NodeId]) -> String {
+    ids.iter().map(|id| format!("node {id}")).collect::<Vec<_>>().join(", ")
+}
+
+impl PgBlocker {
+    fn of(replica: &PgReplica) -> Option<Self> {
+        let peering = &replica.peering;
+        let (responses, progress) = (peering.fence_responses(), peering.progress());
+        let acting_without = |has: &dyn Fn(NodeId) -> bool| {
+            replica.mapping().acting.iter().copied().filter(|node| !has(*node)).collect()
+        };
+        Some(match peering.role() {
+            _ if replica.current_step_down().is_some() => Self::MapUpdate,
+            Role::Replica => return None,
+            Role::Peering => match (responses.log_to_fetch(), responses.awaited_replicas()) {
+                (Some((source, _)), _) => Self::LogRecovery(source),
+                (None, awaited) if !awaited.is_empty() => Self::UnconfirmedReplicas(awaited),
+                _ if responses.is_blocked() => Self::NoCompleteReplica,
+                _ if responses.missing().next().is_none() => Self::OldLease,
+                _ => Self::PeeringQuorum(responses.missing().collect()),
+            },
+            Role::Activating if peering.needs_activation_report() => Self::MapUpdate,
+            Role::Activating => Self::WriteQuorum(acting_without(&|node| progress.is_following(node))),
+            Role::Active if !replica.is_serving => Self::Sweep,
+            Role::Active if peering.has_lease() => return None,
+            Role::Active => Self::Leases(acting_without(&|node| {
+                node == replica.node || replica.lease_expiry.contains_key(&node)
+            })),
+        })
+    }
+}
+
+/// One node's view of a PG.
+///
+/// A sequence number has the epoch in its upper 24 bits and the record's index in the lower 40.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PgStatus {
+    /// The state of the local replica.
+    pub state: PgState,
+    /// The newest epoch that the node has seen.
+    pub epoch: Epoch,
+    /// The primary of that epoch.
+    pub primary: NodeId,
+    /// Sequence number of the last record in the local log.
+    pub last_seq: PgSeq,
+    /// Sequence number of the last record that the node knows to be committed.
+    pub committed_seq: PgSeq,
+    /// False if the replica lacks rows and needs a backfill.
+    pub is_complete: bool,
+    /// False if the replica discarded the tail of its WAL and has not caught up since.
+    pub is_confirmed: bool,
+    /// Number of writes that wait for the WAL.
+    pub queued_writes: usize,
+    /// Number of client calls that are executing.
+    pub calls_in_flight: u32,
+    /// On the primary: the progress of the acting set and the learners. Empty on other nodes.
+    pub replicas: Vec<ReplicaStatus>,
+    /// On a primary that cannot serve: the reason.
+    pub blocker: Option<PgBlocker>,
+}
+
+/// The primary's view of one replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaStatus {
+    /// The node that stores the replica.
+    pub node: NodeId,
+    /// Sequence number of the last record that it has acknowledged in this epoch, or 0.
+    pub matched_seq: PgSeq,
+    /// Whether it lacks at most the newest few records.
+    pub is_caught_up: bool,
+}
+
+impl PgStatus {
+    pub(crate) fn of(replica: &PgReplica) -> Self {
+        let (peering, mapping) = (&replica.peering, replica.mapping());
+        let progress = peering.progress();
+        let learners = mapping.learners.iter().filter(|node| !mapping.acting.contains(node));
+        let replicas = mapping.acting.iter().chain(learners).filter(|_| peering.role().is_replicating());
+        let replicas = replicas.map(|&node| ReplicaStatus {
+            node,
+            matched_seq: progress.matched(node),
+            is_caught_up: progress.is_caught_up(node),
+        });
+        Self {
+            state: PgState::of(replica),
+            epoch: mapping.epoch,
+            primary: mapping.primary,
+            last_seq: peering.history().last(),
+            committed_seq: peering.committed(),
+            is_complete: peering.is_complete(),
+            is_confirmed: peering.is_confirmed(),
+            queued_writes: replica.queue.len(),
+            calls_in_flight: replica.calls_in_flight,
+            replicas: replicas.collect(),
+            blocker: PgBlocker::of(replica),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{
+        peering::{EpochHistory, Flushed, PeeringMessage, PeeringState, PgMapping, seq_of},
+        replica::Writer,
+    };
+
+    #[test]
+    fn status_names_the_blocker_at_each_step_of_a_failover() {
+        let [own, second, third] = [1, 2, 3].map(NodeId);
+        let (history, now) = (EpochHistory::ending_with(seq_of(1, 5)), Duration::ZERO);
+        let mut replica = PgReplica::new(own, PeeringState::start(own, 1, 0, history.clone()), now);
+        let summary = |replica: &PgReplica| (PgStatus::of(replica).state, PgStatus::of(replica).blocker);
+        replica.assume_no_granted_lease();
+        let (acting, last_acting) = (vec![own, second, third], vec![own, second, third]);
+        let mapping =
+            PgMapping { epoch: 2, primary: own, incarnation: 1, acting, last_acting, ..PgMapping::default() };
+        replica.on_mapping(mapping);
+        drop(replica.peering.on_flushed(Flushed::Promise(2)));
+        assert_eq!(
+            summary(&replica),
+            (PgState::Peering, Some(PgBlocker::PeeringQuorum(vec![second, third])))
+        );
+
+        let fenced = PeeringMessage::Fenced {
+            epoch: 2,
+            history,
+            is_complete: true,
+            is_confirmed: true,
+            last_active_epoch: 0,
+        };
+        drop(replica.peering.on_message(second, &fenced));
+        drop(replica.peering.on_flushed(Flushed::Record(seq_of(2, 0))));
+        assert_eq!(
+            summary(&replica),
+            (PgState::Activating, Some(PgBlocker::WriteQuorum(vec![second, third])))
+        );
+
+        drop(
+            replica.peering.on_message(second, &PeeringMessage::Appended { epoch: 2, flushed: seq_of(2, 0) }),
+        );
+        assert_eq!(summary(&replica), (PgState::Activating, Some(PgBlocker::Sweep)));
+
+        replica.set_writer(Writer::Sweeping);
+        replica.set_serving(true);
+        assert_eq!(summary(&replica), (PgState::Active, Some(PgBlocker::Leases(vec![second, third]))));
+        replica.on_lease_granted(third, 2, Duration::from_secs(2));
+        assert_eq!(summary(&replica), (PgState::Active, None));
+    }
+}

@@ -1,0 +1,225 @@
+//! Executes client calls on the primary.
+//!
+//! A reply that depends on reading rows is valid only if the primary still held its leases *after*
+//! the read. A committed write is acknowledged even if the leases have expired since. A call is
+//! reported as [`Undelivered::WrongShard`], and so retried, only if it had no effect; otherwise its
+//! outcome is unknown.
+
+use std::{cell::Cell, rc::Rc};
+
+use stria_base::{PgId, VolumeId};
+use stria_engine::{Call, EngineError, Operation, Reply, quota::ReleaseQuota};
+use stria_env::{
+    Env,
+    sync::{Either, oneshot, race},
+};
+use stria_store::StoreError;
+
+use super::SpaceTracker;
+use crate::{
+    backend::{
+        Backend, BodyBackend, BodyLocation,
+        replicated::{RemotePins, ReplicaReads},
+    },
+    error::{ReplicationError, Undelivered},
+    peering::Epoch,
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Executes calls for the PGs whose primary is this core.
+pub(crate) struct CallExecutor<E: Env> {
+    shard: Rc<Shard<E>>,
+    space: Rc<SpaceTracker<E>>,
+    backend: Rc<Backend<E>>,
+    reads: Rc<ReplicaReads<E>>,
+    pins: Rc<RemotePins<E>>,
+    /// Whether a call has had to wait for memory in the PG log since the last call ended.
+    has_log_waiter: Cell<bool>,
+}
+
+/// Counts a call as in flight in its PGs until it is dropped.
+struct InFlightCall<'a, E: Env> {
+    executor: &'a CallExecutor<E>,
+    pgs: &'a [PgId],
+    /// The epoch of each PG when the call was admitted.
+    epochs: Vec<Epoch>,
+}
+
+impl<E: Env> Drop for InFlightCall<'_, E> {
+    fn drop(&mut self) {
+        // The signal wakes every waiting call, so it is raised only if one waits for this event.
+        let mut is_awaited = self.executor.has_log_waiter.take();
+        for pg in self.pgs {
+            let mut replica = self.executor.shard.replica_mut(*pg);
+            replica.end_call();
+            is_awaited |= !replica.is_serving();
+        }
+        if is_awaited {
+            self.executor.shard.signals.changed.notify_all();
+        }
+    }
+}
+
+impl<E: Env> CallExecutor<E> {
+    pub(crate) fn new(
+        shard: Rc<Shard<E>>,
+        space: Rc<SpaceTracker<E>>,
+        backend: Rc<Backend<E>>,
+        reads: Rc<ReplicaReads<E>>,
+        pins: Rc<RemotePins<E>>,
+    ) -> Self {
+        Self { shard, space, backend, reads, pins, has_log_waiter: Cell::new(false) }
+    }
+
+    /// Executes a call if this core is the primary of all `pgs`.
+    ///
+    /// # Errors
+    /// After `WrongShard` the caller still owns the call's large body. After `Unreachable` it does not.
+    pub(crate) async fn execute(self: &Rc<Self>, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+        let timeout =
+            self.shard.env.sleep_for(timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes)));
+        if call.is_read_only() {
+            return match race(Box::pin(self.execute_local(pgs, call)), timeout).await {
+                Either::First(outcome) => outcome,
+                Either::Second(()) => Err(Undelivered::Unreachable),
+            };
+        }
+        // A write runs in its own task. It must not be cancelled between its record and the cleanup
+        // that follows, even if the caller goes away.
+        let (sender, receiver) = oneshot();
+        let body =
+            call.extent_body_mut().filter(|body| BodyLocation::of(body) == BodyLocation::Local).cloned();
+        let (executor, pgs) = (self.clone(), pgs.to_vec());
+        self.shard.env.spawn(async move {
+            let outcome = executor.import_body_and_execute(&pgs, call).await;
+            match (&outcome, body) {
+                _ if sender.is_awaited() => {}
+                // No caller is left to retry with this body.
+                (Err(Undelivered::WrongShard), Some(body)) => executor.shard.store().release(body.extents),
+                (Ok(reply), _) => executor.discard(reply),
+                _ => {}
+            }
+            sender.send(outcome);
+        });
+        match race(receiver, timeout).await {
+            Either::First(Some(outcome)) => outcome,
+            Either::First(None) | Either::Second(()) => Err(Undelivered::Unreachable),
+        }
+    }
+
+    /// Executes a write. If its body was uploaded to an earlier primary, a local copy is made first.
+    async fn import_body_and_execute(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+        let body = call.extent_body_mut().map(|body| (BodyLocation::of(body), body));
+        let Some((BodyLocation::Remote(source), body)) = body else {
+            return self.execute_local(pgs, call).await;
+        };
+        if !self.is_named_primary(pgs) {
+            return Err(Undelivered::WrongShard);
+        }
+        if !self.shard.is_reachable(source) {
+            return Err(Undelivered::Unreachable);
+        }
+        let copy = match self.backend.import(source, body).await {
+            Ok(copy) => copy,
+            Err(ReplicationError::Store(error @ StoreError::Full { .. })) => {
+                return self.reject(call, error).await;
+            }
+            Err(_) => return Err(Undelivered::Unreachable),
+        };
+        body.clone_from(&copy);
+        let outcome = self.execute_local(pgs, call).await;
+        if let Err(Undelivered::WrongShard) = outcome {
+            self.shard.store().release(copy.extents);
+        }
+        outcome
+    }
+
+    /// Executes a call whose large body, if it has one, is on the local drives.
+    async fn execute_local(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+        let (shard, body) = (&self.shard, call.extent_body_mut().cloned());
+        let stored = match &body {
+            _ if self.space.is_any_replica_full(pgs[0], call.required_space()) => {
+                Err(StoreError::Full { volume: VolumeId(0) })
+            }
+            Some(body) => self.backend.write(pgs[0], body).await,
+            None => Ok(()),
+        };
+        if let Err(error) = stored {
+            shard.store().release(body.map(|body| body.extents).unwrap_or_default());
+            return self.reject(call, error).await;
+        }
+        let in_flight = self.admit(pgs, call.is_read_only()).await?;
+        let reply = self.reads.execute_with_fallback(pgs[0], call).await;
+        if let (Some(body), Some(error)) = (&body, reply.error())
+            && !matches!(error, EngineError::Store(_))
+        {
+            // The engine rejected the call before it created a record.
+            self.backend.abort(pgs[0], body.id);
+        }
+        let still_serves =
+            |(pg, epoch): (&PgId, &Epoch)| shard.is_current(*pg, *epoch) && shard.may_serve(*pg);
+        let has_lease = pgs.iter().zip(&in_flight.epochs).all(still_serves);
+        // After the epoch has ended, a write may have returned only because its record was exposed
+        // for a backfill. That record can still be rolled back.
+        let is_committed = has_lease || pgs.iter().all(|pg| !shard.replica(*pg).may_expose_uncommitted());
+        drop(in_flight);
+        match reply.error() {
+            Some(EngineError::Store(StoreError::RolledBack)) => {}
+            Some(EngineError::Store(_)) => return Ok(reply),
+            None if reply.reports_change() && is_committed => return Ok(reply),
+            None if reply.reports_change() => return Err(Undelivered::Unreachable),
+            _ if has_lease => return Ok(reply),
+            _ => {}
+        }
+        self.discard(&reply);
+        // The call had no effect, but the engine has freed its body, so it cannot be retried.
+        Err(if body.is_some() { Undelivered::Unreachable } else { Undelivered::WrongShard })
+    }
+
+    /// Fails a write before it has reached the engine, and releases its quota reservation.
+    async fn reject(&self, mut call: Call, error: StoreError) -> Result<Reply, Undelivered> {
+        if let Some(reservation) = call.take_reservation() {
+            ReleaseQuota { reservation }.run(&self.shard.engine).await;
+        }
+        call.error_reply(error).ok_or(Undelivered::Unreachable)
+    }
+
+    /// Releases the pin of a reply that is not delivered.
+    fn discard(&self, reply: &Reply) {
+        reply.pin().into_iter().for_each(|pin| self.pins.unpin_in_background(pin));
+    }
+
+    /// Whether the map names this node as primary of all `pgs`. It may still be peering.
+    fn is_named_primary(&self, pgs: &[PgId]) -> bool {
+        let primary = |pg: &PgId| Some(self.shard.find_replica(*pg).ok()?.borrow().mapping().primary);
+        pgs.iter().all(|pg| primary(pg) == Some(self.shard.node()))
+    }
+
+    /// Waits until all `pgs` may be served and, for a write, have memory for another record.
+    async fn admit<'a>(
+        &'a self,
+        pgs: &'a [PgId],
+        is_read_only: bool,
+    ) -> Result<InFlightCall<'a, E>, Undelivered> {
+        let shard = &self.shard;
+        let deadline = shard.env.now() + timeouts::PRIMARY_WAIT;
+        loop {
+            let changed = shard.signals.changed.notified();
+            if !self.is_named_primary(pgs) || shard.env.now() >= deadline {
+                return Err(Undelivered::WrongShard);
+            }
+            let has_log_space = is_read_only || pgs.iter().all(|pg| shard.log.borrow().can_append(*pg));
+            if has_log_space && pgs.iter().all(|pg| shard.may_serve(*pg)) {
+                let begin = |pg: &PgId| {
+                    let mut replica = shard.replica_mut(*pg);
+                    replica.begin_call();
+                    replica.epoch()
+                };
+                return Ok(InFlightCall { executor: self, pgs, epochs: pgs.iter().map(begin).collect() });
+            }
+            self.has_log_waiter.set(self.has_log_waiter.get() || !has_log_space);
+            race(changed, shard.env.sleep_for(timeouts::CALL_RETRY)).await;
+        }
+    }
+}

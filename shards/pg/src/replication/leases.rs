@@ -1,0 +1,100 @@
+//! Renews the leases of one core's primaries, and grants leases to the primaries on other nodes.
+//!
+//! A primary relies on a lease for [`timeouts::LEASE`] from when it *sent* the request. The replica
+//! does not help a successor for [`timeouts::LEASE_WAIT`] from when it *replied*. Network delay thus
+//! only shortens the time in which the primary may serve.
+//!
+//! One request covers all PGs that two cores share, and also serves as their heartbeat: without a
+//! response, the connections to the node are closed.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
+
+use stria_base::PgId;
+use stria_env::{Env, sync::race};
+
+use super::SpaceTracker;
+use crate::{
+    peering::{Epoch, NodeId},
+    rpc::{LeasesGranted, PeerShard, RenewLeases},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Both sides of the lease protocol for one core.
+pub(crate) struct LeaseRenewer<E: Env> {
+    shard: Rc<Shard<E>>,
+    space: Rc<SpaceTracker<E>>,
+    /// The peers with a request in flight. Each peer is renewed independently, so that an
+    /// unresponsive one does not let the leases of the others expire.
+    in_flight: RefCell<BTreeSet<PeerShard>>,
+}
+
+impl<E: Env> LeaseRenewer<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>, space: Rc<SpaceTracker<E>>) -> Self {
+        Self { shard, space, in_flight: RefCell::default() }
+    }
+
+    /// Handles [`RenewLeases`] from `primary`.
+    pub(crate) fn on_renew(&self, primary: NodeId, request: &RenewLeases) -> LeasesGranted {
+        let now = self.shard.env.now();
+        let grant = |(pg, epoch): &&(PgId, Epoch)| {
+            self.shard
+                .find_replica(*pg)
+                .is_ok_and(|replica| replica.borrow_mut().grant_lease(primary, *epoch, now))
+        };
+        let peer = request.epochs.first().and_then(|(pg, _)| self.shard.peer(primary, *pg));
+        let pgs = request.epochs.iter().filter(grant).map(|(pg, _)| *pg).collect();
+        LeasesGranted { pgs, space: self.space.level_for_lease(peer) }
+    }
+
+    /// Renews the leases of all PGs whose primary is this core. Never returns.
+    pub(crate) async fn run(self: Rc<Self>) {
+        let shard = &self.shard;
+        loop {
+            let leases_due = shard.signals.leases_due.notified();
+            for (peer, epochs) in self.leases_by_peer() {
+                if self.in_flight.borrow_mut().insert(peer) {
+                    shard.env.spawn(self.clone().renew(peer, epochs));
+                }
+            }
+            let is_urgent = shard.replicas().any(|(pg, _)| shard.is_serving(pg) && !shard.may_serve(pg));
+            let interval = if is_urgent { timeouts::URGENT_LEASE_RENEWAL } else { timeouts::LEASE_RENEWAL };
+            race(leases_due, shard.env.sleep_for(interval)).await;
+        }
+    }
+
+    fn leases_by_peer(&self) -> BTreeMap<PeerShard, Vec<(PgId, Epoch)>> {
+        let mut leases: BTreeMap<PeerShard, Vec<(PgId, Epoch)>> = BTreeMap::new();
+        for (pg, replica) in self.shard.replicas() {
+            let replica = replica.borrow();
+            if !replica.peering.role().is_replicating() {
+                continue;
+            }
+            let others = replica.mapping().acting.iter().filter(|node| **node != self.shard.node());
+            for peer in others.filter_map(|node| self.shard.peer(*node, pg)) {
+                leases.entry(peer).or_default().push((pg, replica.epoch()));
+            }
+        }
+        leases
+    }
+
+    async fn renew(self: Rc<Self>, peer: PeerShard, epochs: Vec<(PgId, Epoch)>) {
+        let (shard, sent_at) = (&self.shard, self.shard.env.now());
+        match shard.peers.call(peer, RenewLeases { epochs: epochs.clone() }, timeouts::FAST_RPC).await {
+            Ok(granted) => {
+                self.space.on_peer_level(peer, granted.space);
+                for (pg, epoch) in epochs.into_iter().filter(|(pg, _)| granted.pgs.binary_search(pg).is_ok())
+                {
+                    shard.replica_mut(pg).on_lease_granted(peer.node, epoch, sent_at + timeouts::LEASE);
+                }
+            }
+            Err(_) => shard.peers.disconnect_unresponsive(peer.node, sent_at),
+        }
+        self.in_flight.borrow_mut().remove(&peer);
+        shard.signals.changed.notify_all();
+    }
+}

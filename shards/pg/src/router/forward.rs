@@ -1,0 +1,129 @@
+//! Forwards a call to the primary of its PGs, on this node or another, and retries across failovers.
+
+use std::sync::Arc;
+
+use stria_base::{CoreId, PgId};
+use stria_engine::{
+    Call, Reply,
+    calls::{FoundBody, Release},
+    quota::ReleaseQuota,
+};
+use stria_env::{Env, sync::race};
+
+use super::Router;
+use crate::{
+    backend::BodyLocation,
+    cluster::DataPlane,
+    error::{PgError, RpcError, Undelivered},
+    peering::NodeId,
+    rpc::{ExecuteCall, PeerShard},
+    timeouts::{self, Clock},
+};
+
+/// The core on which a PG's primary runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PrimaryLocation {
+    Local(CoreId),
+    Remote(PeerShard),
+}
+
+/// Routes one core's calls within a cluster.
+pub(super) struct CallForwarder<'a, E: Env> {
+    pub(super) router: &'a Router<E>,
+    pub(super) plane: &'a DataPlane<E>,
+}
+
+impl<E: Env> CallForwarder<'_, E> {
+    /// Locates the primary of `pg` by the current map. Returns `None` if it is unknown or down.
+    pub(super) fn locate(&self, pg: PgId) -> Option<PrimaryLocation> {
+        let shard = &self.plane.shard;
+        let primary = shard.map().mapping(pg)?.primary;
+        if primary == shard.node() {
+            return Some(PrimaryLocation::Local(self.router.owner(pg)));
+        }
+        shard.peer(primary, pg).filter(|_| shard.should_contact(primary, pg)).map(PrimaryLocation::Remote)
+    }
+
+    /// Executes a call on the core that is the primary of all `pgs`.
+    ///
+    /// # Errors
+    /// `WrongShard` if no primary accepted the call within [`timeouts::PRIMARY_WAIT`], or at once if
+    /// the PGs no longer share a primary. `Unreachable` if the outcome is unknown.
+    pub(super) async fn call(self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+        let (router, shard) = (self.router, &self.plane.shard);
+        let deadline = shard.env.now() + timeouts::PRIMARY_WAIT;
+        let owns_body =
+            call.extent_body_mut().is_some_and(|body| BodyLocation::of(body) == BodyLocation::Local);
+        loop {
+            let changed = shard.signals.changed.notified();
+            let primary = self.locate(pgs[0]);
+            if pgs[1..].iter().any(|pg| self.locate(*pg) != primary) {
+                return Err(Undelivered::WrongShard);
+            }
+            let is_remote = matches!(primary, Some(PrimaryLocation::Remote(_)));
+            if let Some(body) = call.extent_body_mut().filter(|_| owns_body) {
+                // This node was the primary during the upload. A new primary copies the body from here.
+                let location =
+                    if is_remote { BodyLocation::Remote(shard.node()) } else { BodyLocation::Local };
+                location.assign_to(body);
+            }
+            let outcome = match primary {
+                Some(PrimaryLocation::Local(core)) => router.call_primary(core, pgs, call.clone()).await,
+                Some(PrimaryLocation::Remote(peer)) => self.call_remote(peer, pgs, &call).await,
+                None => Err(Undelivered::WrongShard),
+            };
+            let is_undelivered = matches!(outcome, Err(Undelivered::WrongShard));
+            if is_undelivered && shard.env.now() < deadline {
+                shard.env.sleep_for(timeouts::CALL_RETRY_MIN).await;
+                race(changed, shard.env.sleep_for(timeouts::CALL_RETRY)).await;
+                continue;
+            }
+            // The local engine has not seen this call, so it has not freed what the call holds.
+            // These releases fail only if the core has stopped, and then they are unnecessary.
+            if let Some(reservation) = call.take_reservation().filter(|_| is_remote && outcome.is_ok()) {
+                let _ = router.run_on(router.owner(pgs[0]), ReleaseQuota { reservation }).await;
+            }
+            if let Some(body) = call.extent_body_mut().filter(|_| owns_body && (is_remote || is_undelivered))
+            {
+                let extents = std::mem::take(&mut body.extents);
+                let _ = router.run_on(router.owner(pgs[0]), Release { extents }).await;
+            }
+            return outcome;
+        }
+    }
+
+    async fn call_remote(&self, peer: PeerShard, pgs: &[PgId], call: &Call) -> Result<Reply, Undelivered> {
+        let mut call = Box::new(call.clone());
+        // A quota reservation is meaningful only on the node that made it.
+        call.take_reservation();
+        let timeout = timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes));
+        let is_read_only = call.is_read_only();
+        match self.plane.shard.peers.call(peer, ExecuteCall { pgs: pgs.to_vec(), call }, timeout).await {
+            Ok(reply) => {
+                reply.pin().into_iter().for_each(|pin| self.plane.pins.hold(peer, pin));
+                Ok(located_on(peer.node, *reply))
+            }
+            Err(RpcError::NotSent | RpcError::Rejected(PgError::NotPrimary | PgError::SenderExcluded)) => {
+                Err(Undelivered::WrongShard)
+            }
+            Err(RpcError::NoResponse) if is_read_only => Err(Undelivered::WrongShard),
+            Err(RpcError::NoResponse | RpcError::Rejected(_)) => Err(Undelivered::Unreachable),
+        }
+    }
+}
+
+/// Marks the body and the pin in a reply as belonging to `node`.
+fn located_on(node: NodeId, mut reply: Reply) -> Reply {
+    let body = match &mut reply {
+        Reply::Lookup(Ok(found)) => {
+            found.pin_node = node.0;
+            &mut found.body
+        }
+        Reply::FindPart(Ok(found)) => &mut found.body,
+        _ => return reply,
+    };
+    if let FoundBody::Extents(body) = body {
+        BodyLocation::Remote(node).assign_to(Arc::make_mut(body));
+    }
+    reply
+}

@@ -1,0 +1,65 @@
+//! Limits that the cores of a node share: quotas of buckets, users and accounts, and rate limits of
+//! access keys.
+//!
+//! Each limit has one coordinator core, chosen by a hash of the limit's name. The coordinator hands
+//! out parts of the limit, and a core uses its part without further messages.
+
+mod quotas;
+mod rates;
+
+use stria_env::Env;
+
+pub use self::{
+    quotas::{QuotaOutcome, QuotaRequest},
+    rates::{KEYS_MAX, TokenGrant, TokenRequest},
+};
+use crate::Router;
+
+/// A request to the coordinator of a limit.
+#[derive(Debug)]
+pub enum LimitRequest {
+    /// Requests a larger allotment of a quota.
+    Quota(QuotaRequest),
+    /// Requests tokens from an access key's rate limit.
+    Rate(TokenRequest),
+}
+
+impl LimitRequest {
+    /// Returns the name of the limit, which determines its coordinator.
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Quota(request) => &request.shortage.quota,
+            Self::Rate(request) => &request.limit,
+        }
+    }
+}
+
+/// The response to the [`LimitRequest`] of the same kind.
+#[derive(Clone, Copy, Debug)]
+pub enum LimitResponse {
+    /// The outcome of redistributing the quota.
+    Quota(QuotaOutcome),
+    /// The tokens that the core may spend.
+    Rate(TokenGrant),
+}
+
+/// The state of the limits that one core coordinates.
+#[derive(Default)]
+pub(crate) struct LimitCoordinator {
+    quotas: quotas::QuotaDistributor,
+    rates: rates::TokenBuckets,
+}
+
+impl LimitCoordinator {
+    /// Handles a request for a limit that this core coordinates.
+    pub async fn handle<E: Env>(&self, router: &Router<E>, request: LimitRequest) -> LimitResponse {
+        match request {
+            LimitRequest::Quota(request) => {
+                LimitResponse::Quota(self.quotas.redistribute(router, request).await)
+            }
+            LimitRequest::Rate(request) => {
+                LimitResponse::Rate(self.rates.take(router.env().mono_ns(), &request))
+            }
+        }
+    }
+}

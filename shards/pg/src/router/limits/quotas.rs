@@ -1,0 +1,103 @@
+//! Redistributes a quota among the cores when one of them has used up its allotment.
+//!
+//! Only the quota's coordinator does this, one redistribution at a time. The usage itself is
+//! counted in `stria_engine::quota`.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    sync::Arc,
+};
+
+use stria_base::{Amount, CoreId};
+use stria_engine::quota::{FreezeAllotment, QuotaShortage, SetAllotment};
+use stria_env::{
+    Env,
+    sync::{Semaphore, join_all},
+};
+
+use crate::Router;
+
+/// A core's request for a larger allotment of a quota.
+#[derive(Debug)]
+pub struct QuotaRequest {
+    /// The quota, and the amount that the core needs.
+    pub shortage: QuotaShortage,
+    /// The requesting core.
+    pub core: CoreId,
+}
+
+/// The outcome of a [`QuotaRequest`].
+#[derive(Clone, Copy, Debug)]
+pub enum QuotaOutcome {
+    /// The quota was redistributed. The core should try again, but another write may use the
+    /// allotment first.
+    Redistributed,
+    /// The write would exceed the quota. The value is the current usage.
+    Exceeded(Amount),
+    /// The cores currently disagree about the limit, or one of them has stopped.
+    Unavailable,
+}
+
+/// Serializes the redistributions of each quota.
+#[derive(Default)]
+pub struct QuotaDistributor(RefCell<BTreeMap<Arc<str>, Rc<QuotaState>>>);
+
+struct QuotaState {
+    lock: Rc<Semaphore>,
+    /// Number of completed redistributions.
+    rounds: Cell<u64>,
+    /// If the last redistribution failed: the amount that was requested, and the usage.
+    refused: Cell<Option<(Amount, Amount)>>,
+}
+
+impl QuotaDistributor {
+    /// Redistributes a quota so that the requesting core gets the amount that it needs.
+    pub async fn redistribute<E: Env>(&self, router: &Router<E>, request: QuotaRequest) -> QuotaOutcome {
+        let new = || {
+            Rc::new(QuotaState { lock: Semaphore::new(1), rounds: Cell::new(0), refused: Cell::new(None) })
+        };
+        let state = self.0.borrow_mut().entry(request.shortage.quota.clone()).or_insert_with(new).clone();
+        let (before, needed) = (state.rounds.get(), request.shortage.needed);
+        let _permit = state.lock.take(1).await;
+        if state.rounds.get() != before {
+            // Another request has redistributed the quota while this one waited. That may be
+            // enough, unless it failed for a smaller amount.
+            return match state.refused.get() {
+                Some((other, used)) if other.bytes <= needed.bytes && other.objects <= needed.objects => {
+                    QuotaOutcome::Exceeded(used)
+                }
+                _ => QuotaOutcome::Redistributed,
+            };
+        }
+        let outcome = redistribute(router, request).await;
+        if !matches!(outcome, QuotaOutcome::Unavailable) {
+            state.rounds.set(before + 1);
+        }
+        state.refused.set(match outcome {
+            QuotaOutcome::Exceeded(used) => Some((needed, used)),
+            _ => None,
+        });
+        outcome
+    }
+}
+
+async fn redistribute<E: Env>(
+    router: &Router<E>,
+    QuotaRequest { shortage, core: requester }: QuotaRequest,
+) -> QuotaOutcome {
+    let QuotaShortage { quota, limit, needed } = shortage;
+    let level = |core| router.run_on(core, FreezeAllotment { quota: quota.clone(), limit });
+    let levels = join_all(router.cores().map(level)).await;
+    let used: Option<Vec<Amount>> = levels.into_iter().map(|level| level.ok().flatten()).collect();
+    let Some(used) = used else { return QuotaOutcome::Unavailable };
+    let (allotments, is_enough) = stria_engine::divide_quota(limit, &used, needed, usize::from(requester.0));
+    let raise =
+        |(core, allotment)| router.run_on(core, SetAllotment { quota: quota.clone(), limit, allotment });
+    join_all(router.cores().zip(allotments).map(raise)).await;
+    if is_enough {
+        return QuotaOutcome::Redistributed;
+    }
+    QuotaOutcome::Exceeded(used.iter().fold(Amount::default(), |sum, one| sum.plus(*one)))
+}

@@ -1,0 +1,66 @@
+//! Matches replies from other cores to the tasks that wait for them.
+
+use std::cell::RefCell;
+
+use stria_base::CoreId;
+use stria_env::sync::{Receiver, Sender};
+
+use crate::error::Undelivered;
+
+type ReplySender<T> = Sender<Result<T, Undelivered>>;
+
+/// The requests that await a reply, indexed by request id. An id is reused only after its reply has
+/// arrived or its target core has stopped.
+pub(super) struct PendingReplies<T> {
+    slots: Vec<Option<(CoreId, ReplySender<T>)>>,
+    free: Vec<u32>,
+}
+
+impl<T> Default for PendingReplies<T> {
+    fn default() -> Self {
+        Self { slots: Vec::new(), free: Vec::new() }
+    }
+}
+
+impl<T> PendingReplies<T> {
+    /// Registers a request to `core` and returns its id.
+    pub(super) fn insert(&mut self, core: CoreId, sender: ReplySender<T>) -> u32 {
+        if let Some(id) = self.free.pop() {
+            self.slots[id as usize] = Some((core, sender));
+            return id;
+        }
+        self.slots.push(Some((core, sender)));
+        u32::try_from(self.slots.len() - 1).expect("calls in flight are bounded by the connections")
+    }
+
+    pub(super) fn remove(&mut self, id: u32) -> ReplySender<T> {
+        let (_, sender) = self.slots[id as usize].take().expect("each request gets one reply");
+        self.free.push(id);
+        sender
+    }
+
+    /// Fails the requests to the cores for which `has_stopped` is true, by dropping their senders.
+    pub(super) fn fail(&mut self, has_stopped: impl Fn(CoreId) -> bool) {
+        for (id, slot) in self.slots.iter_mut().enumerate() {
+            if slot.take_if(|(core, _)| has_stopped(*core)).is_some() {
+                self.free.push(id as u32);
+            }
+        }
+    }
+}
+
+/// Frees a request's id if its task is cancelled before the request was sent.
+pub(super) struct UnsentGuard<'a, T> {
+    pub(super) pending: &'a RefCell<PendingReplies<T>>,
+    pub(super) id: u32,
+    pub(super) receiver: &'a Receiver<Result<T, Undelivered>>,
+}
+
+impl<T> Drop for UnsentGuard<'_, T> {
+    fn drop(&mut self) {
+        // If the target core has stopped, the id is already free and may belong to another request.
+        if self.receiver.is_expected() {
+            drop(self.pending.borrow_mut().remove(self.id));
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Golden test of the wire encoding. If it fails, increment [`PROTOCOL_VERSION`] and update it.
+
+use std::fmt::Write;
+
+use bytes::Bytes;
+use expect_test::expect_file;
+use stria_base::{DataId, Hlc, PgId};
+use stria_engine::{Call, Reply, calls::Pin, calls::Unpin};
+use stria_store::{ExtentBody, SpaceLevel, StoreError};
+
+use super::*;
+use crate::peering::{EpochHistory, PeeringMessage};
+
+const PG: PgId = PgId(7);
+const ID: DataId = DataId(9);
+
+fn body() -> Box<ExtentBody> {
+    Box::new(ExtentBody { node: 1, id: ID, bytes: 2, block_log2: 12, extents: Vec::new(), crcs: vec![3] })
+}
+
+fn key() -> Box<[u8]> {
+    [b'k'].into()
+}
+
+fn history() -> EpochHistory {
+    EpochHistory::ending_with(5)
+}
+
+fn line(text: &mut String, bytes: &[u8]) {
+    bytes.iter().for_each(|byte| write!(text, "{byte:02x}").expect("writes to a string"));
+    text.push('\n');
+}
+
+fn rpc<R: Rpc>(text: &mut String, request: R, response: R::Response) {
+    line(text, &encode(&request.into()));
+    line(text, &respond::<R>(Ok(response)));
+}
+
+fn requests(text: &mut String) {
+    let (pin, data) = (Pin::Data(ID), Bytes::from_static(b"data"));
+    let call = Box::new(Call::Unpin(Unpin { pin }));
+    rpc(text, ExecuteCall { pgs: vec![PG], call }, Box::new(Reply::IsEmpty(Ok(true))));
+    let granted = LeasesGranted { pgs: vec![PG], space: SpaceLevel::All };
+    rpc(text, RenewLeases { epochs: vec![(PG, 1)] }, granted);
+    let log = FetchedLog { history: history(), records: vec![data.clone()] };
+    rpc(text, FetchLog { pg: PG, epoch: 1, after: 2 }, log);
+    let page = KeyPage { history: history(), keys: vec![(key(), 3)], has_more: true };
+    rpc(text, ListKeys { pg: PG, epoch: 1, after: Some(key()), last_seq: Some(2) }, page);
+    let inline = RemoteBody::Inline(ID, data.clone());
+    let bodies = [RemoteBody::None, inline, RemoteBody::Extents(body()), RemoteBody::Unreadable(body())];
+    let rows = bodies.map(|body| RemoteRow { key: key(), hlc: Hlc(4), meta: [6].into(), body }).into();
+    rpc(text, FetchRows { pg: PG, keys: vec![key()] }, FetchedRows { as_of: Some(2), rows });
+    rpc(text, GetLogEnds { pgs: vec![PG] }, vec![(PG, 2)]);
+    rpc(text, IsClean { pg: PG, epoch: 1 }, true);
+    rpc(text, ReadBody { body: body(), offset: 1, bytes: 2 }, data.clone());
+    rpc(text, ReleasePin { pin }, ());
+    rpc(text, RenewPins { pins: vec![pin] }, ());
+    rpc(text, PullBody { body: body() }, ());
+    let header = BodyHeader { pg: PG, id: ID, length: Some(2) };
+    rpc(text, BeginUpload(header), ());
+    rpc(text, BeginRelay(header), ());
+    rpc(text, WriteChunk { id: ID, bytes: data }, ());
+    rpc(text, FinishBody { id: ID }, body());
+    rpc(text, AbortBody { id: ID }, ());
+}
+
+fn messages(text: &mut String) {
+    let fenced = PeeringMessage::Fenced {
+        epoch: 2,
+        history: history(),
+        is_complete: true,
+        is_confirmed: false,
+        last_active_epoch: 1,
+    };
+    let records = vec![Bytes::from_static(b"record")];
+    for message in [
+        PgMessage::Peering(PeeringMessage::Fence { epoch: 2, previous_primary_stopped: true }),
+        PgMessage::Peering(fenced),
+        PgMessage::Peering(PeeringMessage::Appended { epoch: 2, flushed: 3 }),
+        PgMessage::Append(Append { epoch: 2, history: history(), committed: 3, after: 4, records }),
+        PgMessage::AppendReject { epoch: 2, after: 4 },
+        PgMessage::SpaceLevel(SpaceLevel::Deletions),
+        PgMessage::LogTrimmed { epoch: 2, committed: 3 },
+    ] {
+        line(text, &encode(&vec![(PG, message)]));
+    }
+}
+
+#[test]
+fn wire_encoding_matches_the_protocol_version() {
+    use PgError::*;
+    let mut text = format!("protocol version {PROTOCOL_VERSION}\n");
+    requests(&mut text);
+    messages(&mut text);
+    let errors = [SenderExcluded, NotPrimary, WrongShard, EpochMismatch, Incomplete, Busy, LogTrimmed];
+    for error in errors.into_iter().chain([UnknownBody, OutcomeUnknown, Store(StoreError::Failed)]) {
+        line(&mut text, &reject(error));
+    }
+    expect_file!["golden.txt"].assert_eq(&text);
+}

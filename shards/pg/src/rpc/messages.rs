@@ -1,0 +1,262 @@
+//! The messages, requests and responses of the data plane.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use stria_base::{DataId, Hlc, PgId};
+use stria_engine::{Call, Reply, calls::Pin};
+use stria_store::{ExtentBody, SpaceLevel};
+
+use super::Rpc;
+use crate::peering::{Epoch, EpochHistory, PeeringMessage, PgSeq};
+
+/// A one-way message about a PG. Messages of many PGs travel in one batch.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum PgMessage {
+    /// A protocol message that carries no records.
+    Peering(PeeringMessage),
+    Append(Append),
+    /// Sent by a replica: the primary should resume sending after the record `after`.
+    AppendReject {
+        epoch: Epoch,
+        after: PgSeq,
+    },
+    /// Sent by a replica when the free space of its core has changed.
+    SpaceLevel(SpaceLevel),
+    /// Sent by the primary when it no longer has the records that the replica needs. The replica
+    /// starts a backfill.
+    LogTrimmed {
+        epoch: Epoch,
+        committed: PgSeq,
+    },
+}
+
+/// Records from the primary, like Raft's `AppendEntries`. Without records it is a probe, or
+/// announces a new commit point.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Append {
+    pub(crate) epoch: Epoch,
+    /// The history of the primary's log, up to the last of `records`.
+    pub(crate) history: EpochHistory,
+    pub(crate) committed: PgSeq,
+    /// The record that precedes `records`.
+    pub(crate) after: PgSeq,
+    pub(crate) records: Vec<Bytes>,
+}
+
+/// Defines [`Request`] and implements [`Rpc`] for each request type.
+macro_rules! rpcs {
+    ($($request:ident => $response:ty,)*) => {
+        /// Any request, as it is sent on a connection.
+        #[derive(Debug, Serialize, Deserialize)]
+        pub(crate) enum Request { $($request($request),)* }
+        $(
+            impl From<$request> for Request {
+                fn from(request: $request) -> Self { Self::$request(request) }
+            }
+            impl Rpc for $request { type Response = $response; }
+        )*
+    };
+}
+
+rpcs! {
+    ExecuteCall => Box<Reply>,
+    RenewLeases => LeasesGranted,
+    FetchLog => FetchedLog,
+    ListKeys => KeyPage,
+    FetchRows => FetchedRows,
+    GetLogEnds => Vec<(PgId, PgSeq)>,
+    IsClean => bool,
+    ReadBody => Bytes,
+    ReleasePin => (),
+    RenewPins => (),
+    PullBody => (),
+    BeginUpload => (),
+    BeginRelay => (),
+    WriteChunk => (),
+    FinishBody => Box<ExtentBody>,
+    AbortBody => (),
+}
+
+/// Executes a client's call on the primary of `pgs`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ExecuteCall {
+    pub(crate) pgs: Vec<PgId>,
+    pub(crate) call: Box<Call>,
+}
+
+/// Requests leases for all PGs whose primary is the sender and that have a replica on this core.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RenewLeases {
+    /// The sender's epoch of each PG, ordered by PG.
+    pub(crate) epochs: Vec<(PgId, Epoch)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LeasesGranted {
+    /// The PGs whose lease was granted, in order.
+    pub(crate) pgs: Vec<PgId>,
+    /// The free space of the replica's core.
+    pub(crate) space: SpaceLevel,
+}
+
+/// Requests the records that follow `after`, for a new primary that is peering in `epoch`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FetchLog {
+    pub(crate) pg: PgId,
+    pub(crate) epoch: Epoch,
+    pub(crate) after: PgSeq,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FetchedLog {
+    /// The history of the source's log, up to the last of `records`.
+    pub(crate) history: EpochHistory,
+    pub(crate) records: Vec<Bytes>,
+}
+
+/// Requests the next page of a PG's keys during a backfill.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListKeys {
+    pub(crate) pg: PgId,
+    pub(crate) epoch: Epoch,
+    /// The last key of the previous page.
+    pub(crate) after: Option<Box<[u8]>>,
+    /// The sender's last record, or `None` if its replica is already incomplete.
+    pub(crate) last_seq: Option<PgSeq>,
+}
+
+/// A page of a PG's keys, in ascending order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct KeyPage {
+    /// The history of the source's log, up to the last record that the page reflects.
+    pub(crate) history: EpochHistory,
+    /// Each key with the fingerprint of its row.
+    pub(crate) keys: Vec<(Box<[u8]>, u64)>,
+    pub(crate) has_more: bool,
+}
+
+/// Requests the current rows of `keys`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FetchRows {
+    pub(crate) pg: PgId,
+    pub(crate) keys: Vec<Box<[u8]>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FetchedRows {
+    /// The rows reflect at least this record. `None` if they may include uncommitted changes; then
+    /// only their immutable bodies may be used.
+    pub(crate) as_of: Option<PgSeq>,
+    /// The rows of a prefix of the keys. Keys without a row are omitted.
+    pub(crate) rows: Vec<RemoteRow>,
+}
+
+/// A row as one replica sends it to another.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RemoteRow {
+    pub(crate) key: Box<[u8]>,
+    pub(crate) hlc: Hlc,
+    pub(crate) meta: Box<[u8]>,
+    pub(crate) body: RemoteBody,
+}
+
+impl RemoteRow {
+    /// Returns the size of the row and its body in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        let body = match &self.body {
+            RemoteBody::None => 0,
+            RemoteBody::Inline(_, bytes) => bytes.len() as u64,
+            RemoteBody::Extents(body) | RemoteBody::Unreadable(body) => body.bytes,
+        };
+        (self.key.len() + self.meta.len()) as u64 + body
+    }
+}
+
+/// The body of a [`RemoteRow`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum RemoteBody {
+    None,
+    /// A small body, with its bytes.
+    Inline(DataId, Bytes),
+    /// The location of a large body on the sender's drives.
+    Extents(Box<ExtentBody>),
+    /// The id, length and checksum of a small body that the sender failed to read.
+    Unreadable(Box<ExtentBody>),
+}
+
+/// Requests the last record of each PG that the receiver is the primary of. An unconfirmed replica
+/// must catch up to that record.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetLogEnds {
+    pub(crate) pgs: Vec<PgId>,
+}
+
+/// Asks the primary of `epoch` whether the PG is clean, so that the sender can remove its stray
+/// replica.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct IsClean {
+    pub(crate) pg: PgId,
+    pub(crate) epoch: Epoch,
+}
+
+/// Reads up to `bytes` bytes of a body on the receiver's drives, starting at `offset`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReadBody {
+    pub(crate) body: Box<ExtentBody>,
+    pub(crate) offset: u64,
+    pub(crate) bytes: u64,
+}
+
+/// Releases the pin that came with the reply to an [`ExecuteCall`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReleasePin {
+    pub(crate) pin: Pin,
+}
+
+/// Extends the lifetime of pins whose bodies the sender is still reading.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RenewPins {
+    pub(crate) pins: Vec<Pin>,
+}
+
+/// Makes a replica copy a body from the sender, and stage it for the record that will reference it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PullBody {
+    pub(crate) body: Box<ExtentBody>,
+}
+
+/// Identifies a body that is about to be streamed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct BodyHeader {
+    pub(crate) pg: PgId,
+    pub(crate) id: DataId,
+    /// The length in bytes, if it is known in advance.
+    pub(crate) length: Option<u64>,
+}
+
+/// Starts to stream a client's body from the node that received it to the primary.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct BeginUpload(pub(crate) BodyHeader);
+
+/// Starts to stream a body from the primary to a replica while the client is still sending it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct BeginRelay(pub(crate) BodyHeader);
+
+/// Appends to a streamed body.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct WriteChunk {
+    pub(crate) id: DataId,
+    pub(crate) bytes: Bytes,
+}
+
+/// Makes a streamed body durable, and stages it for the record that will reference it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FinishBody {
+    pub(crate) id: DataId,
+}
+
+/// Frees a streamed or staged body that no record will reference.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AbortBody {
+    pub(crate) id: DataId,
+}

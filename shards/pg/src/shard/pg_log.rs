@@ -1,0 +1,168 @@
+//! The recent records of a core's PGs, kept in memory to be sent to replicas that lack them.
+//!
+//! All PGs share one memory limit, and the oldest committed records are trimmed first. Uncommitted
+//! records are never trimmed: no row reflects them yet, so a backfill could not replace them.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+use stria_base::PgId;
+
+use crate::peering::PgSeq;
+
+/// Memory charged per record in addition to its length, for bookkeeping and buffer slack.
+const RECORD_OVERHEAD_BYTES: usize = 512;
+/// [`PgLog::records_after`] stops adding records to a batch at this size.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// The retained suffix of one PG's log.
+#[derive(Default)]
+struct LogSuffix {
+    /// All records after this one are retained.
+    trimmed: PgSeq,
+    committed: PgSeq,
+    /// Each record's sequence number and the buffers that hold its bytes, in log order.
+    records: VecDeque<(PgSeq, Vec<Bytes>)>,
+}
+
+/// The recent records of all PGs of one core.
+pub(crate) struct PgLog {
+    pgs: BTreeMap<PgId, LogSuffix>,
+    /// All retained records, oldest first.
+    arrival_order: VecDeque<(PgId, PgSeq)>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+fn cost(buffers: &[Bytes]) -> usize {
+    buffers.iter().map(Bytes::len).sum::<usize>() + RECORD_OVERHEAD_BYTES
+}
+
+impl PgLog {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self { pgs: BTreeMap::new(), arrival_order: VecDeque::new(), bytes: 0, bytes_max }
+    }
+
+    /// Returns the memory charged for all records, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Drops all records of a PG whose log now ends with `last`.
+    pub(crate) fn reset(&mut self, pg: PgId, last: PgSeq) {
+        self.truncate(pg, 0);
+        self.pgs.insert(pg, LogSuffix { trimmed: last, committed: last, records: VecDeque::new() });
+    }
+
+    /// Appends a record, and trims old ones if the limit is exceeded.
+    pub(crate) fn push(&mut self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
+        self.bytes += cost(buffers);
+        self.pgs.entry(pg).or_default().records.push_back((seq, buffers.to_vec()));
+        self.arrival_order.push_back((pg, seq));
+        self.trim();
+    }
+
+    /// Allows the records up to `committed` to be trimmed.
+    pub(crate) fn commit(&mut self, pg: PgId, committed: PgSeq) {
+        self.pgs.entry(pg).or_default().committed = committed;
+        self.trim();
+    }
+
+    /// Whether the primary may create another record of `pg`. At twice the memory limit, a PG with
+    /// uncommitted records has to wait, because those cannot be trimmed.
+    pub(crate) fn can_append(&self, pg: PgId) -> bool {
+        let has_uncommitted =
+            |log: &LogSuffix| log.records.back().is_some_and(|(seq, _)| *seq > log.committed);
+        self.bytes <= 2 * self.bytes_max || !self.pgs.get(&pg).is_some_and(has_uncommitted)
+    }
+
+    fn trim(&mut self) {
+        while self.bytes > self.bytes_max {
+            let is_committed =
+                |(pg, seq): &(PgId, PgSeq)| self.pgs.get(pg).is_some_and(|log| *seq <= log.committed);
+            let oldest = self.arrival_order.iter().position(is_committed);
+            let Some((pg, seq)) = oldest.and_then(|at| self.arrival_order.remove(at)) else { return };
+            let log = self.pgs.entry(pg).or_default();
+            log.trimmed = seq;
+            self.bytes -= log.records.pop_front().map_or(0, |(_, buffers)| cost(&buffers));
+        }
+    }
+
+    /// Drops the records after `kept`, which have been rolled back.
+    pub(crate) fn truncate(&mut self, pg: PgId, kept: PgSeq) {
+        let Some(log) = self.pgs.get_mut(&pg) else { return };
+        let len = log.records.partition_point(|(seq, _)| *seq <= kept);
+        self.bytes -= log.records.drain(len..).map(|(_, buffers)| cost(&buffers)).sum::<usize>();
+        log.trimmed = log.trimmed.min(kept);
+        self.arrival_order.retain(|(of, seq)| *of != pg || *seq <= kept);
+    }
+
+    /// Returns the memory charged for the retained records in `(after, last]`, in bytes.
+    pub(crate) fn bytes_between(&self, pg: PgId, after: PgSeq, last: PgSeq) -> usize {
+        let Some(log) = self.pgs.get(&pg) else { return 0 };
+        let first = log.records.partition_point(|(seq, _)| *seq <= after);
+        log.records.range(first..).take_while(|(seq, _)| *seq <= last).map(|(_, buffers)| cost(buffers)).sum()
+    }
+
+    /// Returns the next batch of records after `after`, or `None` if some have been trimmed.
+    pub(crate) fn records_after(&self, pg: PgId, after: PgSeq) -> Option<Vec<(PgSeq, Bytes)>> {
+        let log = self.pgs.get(&pg).filter(|log| log.trimmed <= after)?;
+        let first = log.records.partition_point(|(seq, _)| *seq <= after);
+        let mut bytes = 0;
+        let batch = log.records.range(first..).take_while(|(_, buffers)| {
+            let fits = bytes < BATCH_BYTES;
+            bytes += cost(buffers);
+            fits
+        });
+        Some(batch.map(|(seq, buffers)| (*seq, concatenate(buffers))).collect())
+    }
+}
+
+fn concatenate(buffers: &[Bytes]) -> Bytes {
+    if let [only] = buffers {
+        return only.clone();
+    }
+    let mut record = BytesMut::with_capacity(buffers.iter().map(Bytes::len).sum());
+    buffers.iter().for_each(|buffer| record.extend_from_slice(buffer));
+    record.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PG: PgId = PgId(3);
+
+    fn seqs_after(log: &PgLog, after: PgSeq) -> Option<Vec<PgSeq>> {
+        Some(log.records_after(PG, after)?.into_iter().map(|(seq, _)| seq).collect())
+    }
+
+    #[test]
+    fn records_are_available_until_they_are_trimmed() {
+        let mut log = PgLog::new(3 * (RECORD_OVERHEAD_BYTES + 100));
+        log.reset(PG, 4);
+        log.commit(PG, 5);
+        (5..=8).for_each(|seq| log.push(PG, seq, &[Bytes::from(vec![0; 60]), Bytes::from(vec![0; 40])]));
+        assert_eq!((seqs_after(&log, 4), seqs_after(&log, 5)), (None, Some(vec![6, 7, 8])));
+        assert_eq!(log.records_after(PG, 7).expect("retained")[0].1.len(), 100);
+        log.truncate(PG, 6);
+        log.push(PG, 1 << 40, &[Bytes::new()]);
+        assert_eq!(seqs_after(&log, 6), Some(vec![1 << 40]));
+        log.reset(PG, 1 << 41);
+        assert_eq!((log.bytes, log.arrival_order.len(), seqs_after(&log, 1 << 40)), (0, 0, None));
+    }
+
+    #[test]
+    fn uncommitted_records_of_one_pg_do_not_block_others() {
+        let mut log = PgLog::new(3 * RECORD_OVERHEAD_BYTES);
+        log.push(PgId(9), 1, &[Bytes::new()]);
+        for seq in 1..=20 {
+            log.push(PG, seq, &[Bytes::new()]);
+            log.commit(PG, seq);
+        }
+        assert_eq!((seqs_after(&log, 18), seqs_after(&log, 17)), (Some(vec![19, 20]), None));
+        assert_eq!(log.records_after(PgId(9), 0).expect("uncommitted records stay").len(), 1);
+        (2..=20).for_each(|seq| log.push(PgId(9), seq, &[Bytes::new()]));
+        assert_eq!((log.can_append(PgId(9)), log.can_append(PG)), (false, true));
+    }
+}

@@ -1,0 +1,114 @@
+//! All timeouts and intervals of the data plane, and `Duration` helpers for [`Env`]'s clock.
+//!
+//! A point in time is the `Duration` since the arbitrary start of the monotonic clock.
+
+use std::time::Duration;
+
+use stria_env::Env;
+
+const fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// Period of the maintenance tick, which retransmits messages and expires leases and pins.
+pub(crate) const TICK: Duration = ms(100);
+/// Longest delay before a PG's progress is reported to the control plane.
+pub(crate) const REPORT_INTERVAL: Duration = ms(200);
+/// Shortest time between two log messages about the same retried operation and peer.
+pub(crate) const RETRY_LOG_INTERVAL: Duration = secs(30);
+
+// Peer connections.
+
+pub(crate) const CONNECT: Duration = secs(1);
+/// A client reconnects instead of reusing a connection that has been idle for this long.
+pub(crate) const CLIENT_IDLE: Duration = secs(30);
+/// A server closes a connection that has been idle for this long. It exceeds [`CLIENT_IDLE`], so
+/// that no request is sent on a connection that is about to be closed.
+pub(crate) const SERVER_IDLE: Duration = secs(60);
+/// Timeout of requests that the peer serves from memory, such as lease renewals.
+pub(crate) const FAST_RPC: Duration = ms(1_500);
+/// Timeout of requests that make the peer read or write a bounded amount of data.
+pub(crate) const DATA_RPC: Duration = secs(10);
+/// Timeout of remote body reads and of requests about pins.
+pub(crate) const BODY_READ_RPC: Duration = secs(30);
+
+// Leases.
+
+/// How long a primary relies on a lease, measured from when it sent the request.
+pub(crate) const LEASE: Duration = secs(2);
+/// How long a replica waits after granting a lease before it replies to a `Fence`. It is twice
+/// [`LEASE`], so clock rates may differ by a factor of two (as in PacificA).
+pub(crate) const LEASE_WAIT: Duration = secs(4);
+pub(crate) const LEASE_RENEWAL: Duration = ms(500);
+/// Renewal interval while a serving PG lacks a quorum of leases.
+pub(crate) const URGENT_LEASE_RENEWAL: Duration = ms(20);
+
+// Client calls.
+
+/// How long a call waits for its PG to have a serving primary. A failover takes less.
+pub(crate) const PRIMARY_WAIT: Duration = secs(10);
+/// Delay before a call is retried if nothing has changed in the meantime.
+pub(crate) const CALL_RETRY: Duration = ms(50);
+/// Shortest delay before a call is retried. Without it, changes in other PGs would cause a busy loop.
+pub(crate) const CALL_RETRY_MIN: Duration = ms(5);
+/// How long a client's read waits for one replica before it tries another.
+pub(crate) const REPLICA_READ: Duration = secs(3);
+
+/// Returns the timeout of a call that has to replicate a body of `body_bytes`, at 8 MiB/s or more.
+pub(crate) fn call(body_bytes: u64) -> Duration {
+    secs(30) + ms(body_bytes * 1_000 / (8 << 20))
+}
+
+// Replication and recovery.
+
+/// Longest time that new records are batched while the previous batch is unacknowledged.
+pub(crate) const APPEND_BATCHING: Duration = ms(10);
+/// Delay before messages are sent again after a connection failed.
+pub(crate) const SEND_RETRY: Duration = ms(200);
+/// Delay before a replica accepts records again after it failed to apply one.
+pub(crate) const APPLY_RETRY: Duration = secs(1);
+/// Delay before a failed log fetch, backfill or tail confirmation is retried.
+pub(crate) const RECOVERY_RETRY: Duration = ms(100);
+/// Bounds of the delay before a backfill that ran out of space is retried.
+pub(crate) const FULL_BACKFILL_RETRY_MIN: Duration = secs(2);
+pub(crate) const FULL_BACKFILL_RETRY_MAX: Duration = secs(30);
+/// A backfill source stops adding rows to a response after this long, well before [`DATA_RPC`].
+pub(crate) const ROW_BATCH: Duration = secs(1);
+/// How long an activating primary collects backfill requests before it admits the first one.
+pub(crate) const RESERVATION_WINDOW: Duration = secs(1);
+/// A replica loses its backfill reservation after this long without a request.
+pub(crate) const RESERVATION_IDLE: Duration = secs(30);
+/// How long a stray replica is kept, and the delay after a failed removal. A newer map, which the
+/// primary may have seen already, could place the PG here again.
+pub(crate) const STRAY_GRACE: Duration = secs(10);
+
+// Large bodies.
+
+/// Lifetime of what a node holds for a peer that may crash: a remote pin, an unfinished upload, or
+/// a staged body that no row references yet.
+pub(crate) const PEER_HOLD: Duration = secs(300);
+/// A relayed body counts as abandoned this long after its last chunk, and is then pulled instead.
+pub(crate) const RELAY_IDLE: Duration = secs(5);
+/// Longest time that an upload waits for the fastest replica before it stops relaying.
+pub(crate) const RELAY_STALL: Duration = secs(2);
+/// A graceful shutdown waits this long after a peer's last use of a body, because more may follow.
+pub(crate) const SHUTDOWN_READ_GRACE: Duration = secs(1);
+/// A graceful shutdown does not wait for a forwarded upload that has been idle for this long.
+pub(crate) const SHUTDOWN_UPLOAD_IDLE: Duration = secs(30);
+
+/// The monotonic clock of an [`Env`], in `Duration`s.
+pub(crate) trait Clock: Env {
+    fn now(&self) -> Duration {
+        Duration::from_nanos(self.mono_ns())
+    }
+
+    fn sleep_for(&self, duration: Duration) -> impl Future<Output = ()> + 'static {
+        self.sleep(duration.as_nanos() as u64)
+    }
+}
+
+impl<E: Env> Clock for E {}

@@ -1,0 +1,297 @@
+//! Computes all states that are reachable from a set of states while the
+//! [`World`](crate::model::World) stays the same.
+//!
+//! These are exactly the steps of [`Model::steps`] that do not change the world; a test compares
+//! the state counts of both. The algorithm is saturation (Ciardo et al., 2001): the later nodes of
+//! a state tuple reach their fixed point before an earlier node takes its next step.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use stria_base::FixedMap;
+use stria_pg::peering::{PgMapping, epoch_of};
+
+use crate::{
+    interner::Interner,
+    model::{Model, NONE, NodeSummary, State},
+    node::Fault,
+    sets::{Branch, EMPTY, END, Set, Sets},
+    step::EventId,
+};
+
+/// The part of the world and of the earlier nodes in a tuple that the later nodes can observe.
+#[derive(PartialEq, Eq, Hash)]
+struct Context {
+    /// The events that are enabled, each with the node to which it applies.
+    offers: Vec<(usize, EventId)>,
+    /// Number of writes that clients have observed.
+    seen: u32,
+    /// Bit `n` is set if the expiry of node `n`'s leases involves an earlier node.
+    grants: u8,
+}
+
+/// A step that changes several nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum JointStep {
+    GrantLease { by: usize, to: usize, epoch: u32 },
+    LeasesExpire(usize),
+}
+
+/// The decision diagrams, and the caches of operations on them.
+pub struct Closure {
+    pub sets: Sets,
+    contexts: Interner<Context>,
+    /// The context of the later nodes, given one node and its own context.
+    behind: FixedMap<(u32, u32), u32>,
+    /// The node states that [`Closure::close_last`] has visited.
+    marks: Vec<bool>,
+    closed: FixedMap<(Set, u32), Set>,
+    joined: FixedMap<JointStep, FixedMap<Set, Set>>,
+    offered: FixedMap<(Set, usize), Rc<[(EventId, Set)]>>,
+}
+
+impl Closure {
+    pub fn new() -> Self {
+        Self {
+            sets: Sets::new(),
+            contexts: Interner::new(),
+            behind: FixedMap::default(),
+            marks: Vec::new(),
+            closed: FixedMap::default(),
+            joined: FixedMap::default(),
+            offered: FixedMap::default(),
+        }
+    }
+
+    /// Returns the approximate memory use in bytes.
+    pub fn bytes(&self) -> usize {
+        let joined: usize = self.joined.values().map(FixedMap::len).sum();
+        self.sets.bytes() + 100 * self.offered.len() + 24 * (self.closed.len() + self.behind.len() + joined)
+    }
+
+    /// Returns all states reachable from `set` in the world of `state`. A primary that has
+    /// committed writes which clients have not observed takes no further step, because their
+    /// acknowledgement changes the world.
+    pub fn of(&mut self, model: &mut Model, state: &State, set: Set) -> Set {
+        let world = model.world(state);
+        let learns = |at| world.entries.iter().map(move |entry| (at, *entry));
+        let learns = (0..model.bounds.nodes).flat_map(learns);
+        let offers =
+            learns.map(|(at, entry)| (at, EventId::NewMapping(model.mapping_for(at, entry)))).collect();
+        let (context, _) = self.contexts.intern(Context { offers, seen: world.seen.len(), grants: 0 });
+        self.close(model, 0, set, context)
+    }
+
+    /// Returns the closure of a set of tuples that start at node `at`, with the earlier nodes
+    /// fixed.
+    fn close(&mut self, model: &mut Model, at: usize, set: Set, context: u32) -> Set {
+        if set <= END {
+            return set;
+        }
+        if let Some(closed) = self.closed.get(&(set, context)) {
+            return *closed;
+        }
+        let closed = if at + 1 == model.bounds.nodes {
+            self.close_last(model, at, set, context)
+        } else {
+            self.close_first(model, at, set, context)
+        };
+        self.closed.insert((set, context), closed);
+        self.closed.insert((closed, context), closed);
+        closed
+    }
+
+    fn close_last(&mut self, model: &mut Model, at: usize, set: Set, context: u32) -> Set {
+        let context = self.contexts.get(context);
+        let (mut all, mut nth): (Vec<Branch>, _) = (Vec::new(), 0);
+        let mut next: Vec<u32> = self.sets.branches(set).iter().map(|(node, _)| *node).collect();
+        loop {
+            self.marks.resize(model.nodes_count(), false);
+            let is_new = |node: &u32| !std::mem::replace(&mut self.marks[*node as usize], true);
+            all.extend(next.drain(..).filter(is_new).map(|node| (node, END)));
+            let Some(&(node, _)) = all.get(nth) else { break };
+            if !has_unobserved_writes(model, node, context) {
+                alone(model, at, node, context, &mut next);
+                next.extend(joints(model, at, node, context).map(|joint| join(model, at, node, joint)));
+            }
+            nth += 1;
+        }
+        all.iter().for_each(|(node, _)| self.marks[*node as usize] = false);
+        self.sets.of(all)
+    }
+
+    fn close_first(&mut self, model: &mut Model, at: usize, set: Set, context: u32) -> Set {
+        let mut done: FixedMap<u32, Set> = FixedMap::default();
+        // Less advanced states go first, so that few are processed twice.
+        let key = |model: &Model, node: u32| (model.summary_of(node).progress, node);
+        let mut due: BTreeMap<(u64, u32), Set> =
+            self.sets.branches(set).iter().map(|(node, rest)| (key(model, *node), *rest)).collect();
+        while let Some(((_, node), rest)) = due.pop_first() {
+            let behind = self.behind(model, at, node, context);
+            let rest = self.close(model, at + 1, rest, behind);
+            let before = done.get(&node).copied().unwrap_or(EMPTY);
+            let all = self.sets.union(before, rest);
+            if all == before {
+                continue;
+            }
+            done.insert(node, all);
+            for (next, rest) in self.steps(model, at, (node, rest), context) {
+                let before = done.get(&next).copied().unwrap_or(EMPTY);
+                if rest != EMPTY && rest != before {
+                    let due = due.entry(key(model, next)).or_insert(EMPTY);
+                    *due = self.sets.union(*due, rest);
+                }
+            }
+        }
+        self.sets.of(done.into_iter().collect())
+    }
+
+    /// Returns the successors of a branch after one step of its first node.
+    fn steps(&mut self, model: &mut Model, at: usize, (node, rest): Branch, context: u32) -> Vec<Branch> {
+        let (context, mut nodes) = (self.contexts.get(context), Vec::new());
+        if has_unobserved_writes(model, node, context) {
+            return Vec::new();
+        }
+        alone(model, at, node, context, &mut nodes);
+        let mut next: Vec<Branch> = nodes.into_iter().map(|node| (node, rest)).collect();
+        for joint in joints(model, at, node, context) {
+            let after = join(model, at, node, joint);
+            if after != NONE {
+                let (change, done) = (&mut |at, node| join(model, at, node, joint), self.joined.entry(joint));
+                next.push((after, self.sets.map_from(at + 1, rest, change, done.or_default())));
+            }
+        }
+        for &(event_id, rest) in self.offered(model, rest, at).iter() {
+            next.extend(take(model, node, event_id).map(|after| (after, rest)));
+        }
+        next
+    }
+
+    /// Returns the events that the nodes of a set enable on the earlier node `to`, each with the
+    /// tuples that enable it.
+    fn offered(&mut self, model: &Model, set: Set, to: usize) -> Rc<[(EventId, Set)]> {
+        if let Some(offered) = self.offered.get(&(set, to)) {
+            return offered.clone();
+        }
+        let mut parts: BTreeMap<EventId, Vec<Branch>> = BTreeMap::new();
+        for &(node, rest) in self.sets.branches(set).iter() {
+            for event_id in offers(model, node, to) {
+                parts.entry(event_id).or_default().push((node, rest));
+            }
+            if rest != END {
+                for &(event_id, rest) in self.offered(model, rest, to).iter() {
+                    parts.entry(event_id).or_default().push((node, rest));
+                }
+            }
+        }
+        let offered: Rc<[_]> =
+            parts.into_iter().map(|(event_id, part)| (event_id, self.sets.of(part))).collect();
+        self.offered.insert((set, to), offered.clone());
+        offered
+    }
+
+    /// Returns the context of the nodes after `at`.
+    fn behind(&mut self, model: &Model, at: usize, node: u32, number: u32) -> u32 {
+        if let Some(behind) = self.behind.get(&(node, number)) {
+            return *behind;
+        }
+        let context = self.contexts.get(number);
+        let is_primary = |to: usize, epoch: u32| {
+            let names = |entry: &PgMapping| entry.epoch == epoch && usize::from(entry.primary.0) == to;
+            context
+                .offers
+                .iter()
+                .any(|(_, offer)| matches!(offer, EventId::NewMapping(entry) if names(model.entry(*entry))))
+        };
+        let mut all: Vec<_> = context.offers.iter().copied().filter(|(to, _)| *to > at).collect();
+        for to in at + 1..model.bounds.nodes {
+            // Events that no node can accept would make equal contexts look different.
+            let is_of_use = |offer: &EventId| match offer {
+                EventId::Fetch(source_log) => is_primary(to, model.source_log(*source_log).epoch),
+                _ => true,
+            };
+            all.extend(offers(model, node, to).filter(is_of_use).map(|offer| (to, offer)));
+        }
+        let grants = context.grants | 1 << at | leases(model, node);
+        let (behind, _) = self.contexts.intern(Context { offers: all, seen: context.seen, grants });
+        self.behind.insert((node, number), behind);
+        behind
+    }
+}
+
+/// Adds the successors of node `at` that do not involve later nodes.
+fn alone(model: &mut Model, at: usize, node: u32, context: &Context, next: &mut Vec<u32>) {
+    let NodeSummary { is_writing, is_backfilling, is_peering, .. } = *model.summary_of(node);
+    let forgets =
+        (0..model.bounds.nodes).filter(|of| is_peering && *of != at).map(|of| EventId::Forget(of as u8));
+    let own = forgets
+        .chain(is_writing.then_some(EventId::Flush))
+        .chain(is_backfilling.then_some(EventId::FinishBackfill));
+    let offered = context.offers.iter().filter(|(to, _)| *to == at).map(|(_, event_id)| *event_id);
+    own.chain(offered).for_each(|event_id| next.extend(take(model, node, event_id)));
+}
+
+/// Returns the joint steps in which `at` may be the first participant of the tuple.
+fn joints(model: &Model, at: usize, node: u32, context: &Context) -> impl Iterator<Item = JointStep> + use<> {
+    let (epoch, nodes) = (model.summary_of(node).epoch, model.bounds.nodes);
+    let ending = (1 << at | leases(model, node)) & !context.grants;
+    let ends = (0..nodes).filter(move |of| ending >> of & 1 == 1).map(JointStep::LeasesExpire);
+    let others = if epoch < model.bounds.epochs { at + 1..nodes } else { 0..0 };
+    let pairs = others.flat_map(move |other| [(at, other), (other, at)]);
+    pairs.map(move |(by, to)| JointStep::GrantLease { by, to, epoch }).chain(ends)
+}
+
+/// Whether a node has committed writes that clients have not observed yet.
+fn has_unobserved_writes(model: &Model, node: u32, context: &Context) -> bool {
+    model.view(node).acknowledged.is_some_and(|writes| writes.len() > context.seen)
+}
+
+/// Bit `n` is set if this node is affected when the leases of node `n` expire.
+fn leases(model: &Model, node: u32) -> u8 {
+    if model.bounds.fault == Fault::LeasesExpireEarly { 0 } else { model.summary_of(node).leases }
+}
+
+/// Returns the events that this node enables on the node `to`.
+fn offers(model: &Model, node: u32, to: usize) -> impl Iterator<Item = EventId> + use<> {
+    let NodeSummary { envelopes, records, rows, log_end, .. } = model.summary_of(node);
+    let receives = (envelopes[to] != NONE).then_some(EventId::Receive(envelopes[to]));
+    let fetches = (records[to] != NONE).then_some(EventId::Fetch(records[to]));
+    let copies = (rows[to] != NONE && model.bounds.copies).then_some(EventId::StartBackfill(rows[to]));
+    let confirms = log_end.filter(|_| model.bounds.discards_tails).map(EventId::LogEnd);
+    [receives, fetches, copies, confirms].into_iter().flatten()
+}
+
+/// Applies an event to a node. Returns `None` if it is not enabled or changes nothing.
+fn take(model: &mut Model, node: u32, event_id: EventId) -> Option<u32> {
+    let summary = model.summary_of(node);
+    let can = match event_id {
+        EventId::NewMapping(entry) => model.entry(entry).epoch >= summary.epoch,
+        EventId::Receive(envelope) => model.envelope(envelope).message.epoch() == summary.epoch,
+        EventId::Fetch(_) => summary.wants != u8::MAX,
+        EventId::LogEnd(end) => summary.needs_log_end && epoch_of(end) == summary.epoch,
+        EventId::StartBackfill(rows) => {
+            !summary.is_backfilling && !summary.is_writing && model.source_log(rows).epoch == summary.epoch
+        }
+        _ => true,
+    };
+    can.then(|| model.after(node, event_id)).filter(|after| *after != NONE && *after != node)
+}
+
+/// Applies a joint step to the node `at`. Returns `NONE` if the step is not enabled there.
+fn join(model: &mut Model, at: usize, node: u32, joint: JointStep) -> u32 {
+    let summary = model.summary_of(node);
+    let (can, event_id) = match joint {
+        JointStep::GrantLease { by, to, epoch } if at == by => {
+            (summary.epoch == epoch && usize::from(summary.grants_to) == to, EventId::GrantLease)
+        }
+        JointStep::GrantLease { by, to, epoch } if at == to => {
+            let needs = summary.is_replicating && summary.leases >> by & 1 == 0;
+            (summary.epoch == epoch && needs, EventId::LeaseGranted(by as u8))
+        }
+        JointStep::LeasesExpire(of) if at == of => (true, EventId::GrantedLeasesExpired),
+        JointStep::LeasesExpire(of) if leases(model, node) >> of & 1 == 1 => {
+            (true, EventId::LeaseExpired(of as u8))
+        }
+        _ => return node,
+    };
+    if can { model.after(node, event_id) } else { NONE }
+}

@@ -1,0 +1,274 @@
+//! The liveness check: a PG serves again once failures stop, also if one node stays dead.
+//!
+//! From the checked state on, all other nodes are up, messages arrive, leases expire, and the map
+//! follows `stria_placement`. The PG has recovered when a new write commits, the primary holds its
+//! leases, and the target number of replicas is complete.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use stria_base::{FixedSet, PgId};
+use stria_pg::peering::{NodeId, PgMapping};
+use stria_placement::{
+    ClusterMap, Node, PgReport, RebalanceLimits, apply_report, plan_changes, target_replicas,
+};
+
+use crate::{
+    model::{Model, NODES_MAX, NONE, State},
+    step::{EventId, Step, WorldChange},
+};
+
+/// Upper bound on the epochs that a PG needs to converge.
+const EPOCHS_MAX: usize = 20;
+/// Upper bound on the rounds of message delivery that a failover needs.
+const PASSES_MAX: usize = 50;
+/// The id of the write that tests whether the PG has recovered.
+const LAST_WRITE: u8 = 15;
+/// The cache of live states is cleared at this size, to bound memory.
+const KNOWN_MAX: usize = 20_000_000;
+
+/// The quiescent states from which the PG is known to recover, per dead node. The last entry is for
+/// no dead node.
+#[derive(Default)]
+pub struct Liveness([FixedSet<State>; NODES_MAX + 1]);
+
+impl Liveness {
+    /// Checks that the PG recovers from `state`, with all nodes and without each node that it can
+    /// afford to lose. The error lists the steps and the final violation.
+    pub fn serves(&mut self, model: &mut Model, state: &State) -> Result<(), Vec<String>> {
+        (0..=model.bounds.nodes).rev().try_for_each(|dead| self.serves_without(model, state, dead))
+    }
+
+    /// Checks that the PG recovers without the node `dead`. The number of nodes stands for none.
+    pub fn serves_without(
+        &mut self,
+        model: &mut Model,
+        state: &State,
+        dead: usize,
+    ) -> Result<(), Vec<String>> {
+        if !can_lose(model, state, dead) {
+            return Ok(());
+        }
+        let mut rest = FailureFreeRun { model, dead, steps: Vec::new() };
+        let Err(error) = rest.begin(&mut self.0[dead], state) else { return Ok(()) };
+        let steps = rest.steps;
+        let loss =
+            if dead == model.bounds.nodes { String::new() } else { format!(", and node {dead} is dead") };
+        let start = std::iter::once(format!("nothing fails from here on{loss}"));
+        Err(start.chain(steps.iter().map(|step| model.describe(step))).chain([error]).collect())
+    }
+}
+
+/// Returns the part of node `at` on which [`Liveness::serves_without`] depends: its quiescent
+/// state, and the inputs of `can_lose`.
+pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [bool; 2], u64) {
+    if at == dead {
+        return (NONE, [false; 2], 0);
+    }
+    let newest = *model.world(state).entries.last().expect("there is one");
+    let forgets = (dead < model.bounds.nodes).then_some(EventId::Forget(dead as u8));
+    let step = |state, event_id| model.at(&state, at, event_id).unwrap_or(state);
+    let rested = forgets.into_iter().chain([EventId::Quiesce(newest)]).fold(*state, step);
+    let peering = &model.node(state, at).peering;
+    (rested.nodes[at], [peering.is_complete(), peering.is_confirmed()], peering.history().last())
+}
+
+/// Whether the PG should recover without the node `dead`: a peering quorum of the last acting set
+/// is alive, and a complete replica has the longest log. Unconfirmed replicas count only if all are
+/// alive.
+fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
+    let last_acting = &model.newest(state).last_acting;
+    let lives = |id: &&NodeId| usize::from(id.0) != dead;
+    let peering = |id: &NodeId| &model.node(state, usize::from(id.0)).peering;
+    let live_nodes: Vec<&NodeId> = last_acting.iter().filter(lives).collect();
+    let best = live_nodes.iter().map(|id| peering(id).history().last()).max();
+    let has_all = |id: &&NodeId| peering(id).is_complete() && Some(peering(id).history().last()) == best;
+    let confirmed = live_nodes.iter().filter(|id| peering(id).is_confirmed()).count();
+    let has_quorum =
+        confirmed >= last_acting.len() - last_acting.len() / 2 || live_nodes.len() == last_acting.len();
+    has_quorum && live_nodes.into_iter().any(|id| has_all(&id))
+}
+
+/// A run of the model without failures.
+struct FailureFreeRun<'a> {
+    model: &'a mut Model,
+    /// The node that stays dead, or the number of nodes for none.
+    dead: usize,
+    steps: Vec<Step>,
+}
+
+impl FailureFreeRun<'_> {
+    /// Runs the PG with all its learners, with each learner alone, and with none.
+    fn begin(&mut self, known: &mut FixedSet<State>, state: &State) -> Result<(), String> {
+        let newest = self.newest(state);
+        let mut state = *state;
+        if self.dead < self.model.bounds.nodes {
+            state = self.model.without(&state, self.dead);
+            for at in self.live_nodes() {
+                state = self.model.at(&state, at, EventId::Forget(self.dead as u8)).unwrap_or(state);
+            }
+        }
+        let state = self.rest(&state, newest);
+        self.follow(known, state)?;
+        let entry = self.model.newest(&state).clone();
+        let alone = entry.learners.iter().filter(|_| entry.learners.len() > 1).map(|id| vec![*id]);
+        for learners in alone.chain((!entry.learners.is_empty()).then(Vec::new)) {
+            let fewer = self.model.intern_mapping(PgMapping { learners, ..PgMapping::clone(&entry) });
+            self.steps = vec![Step::World(WorldChange::Named(fewer))];
+            let state = self.rest(&state, fewer);
+            self.follow(known, state)?;
+        }
+        Ok(())
+    }
+
+    fn follow(&mut self, known: &mut FixedSet<State>, mut state: State) -> Result<(), String> {
+        let mut passed = Vec::new();
+        while !known.contains(&state) {
+            if passed.len() > EPOCHS_MAX {
+                return Err(format!("no convergence after {EPOCHS_MAX} epochs"));
+            }
+            passed.push(state);
+            state = self.settle(state)?;
+            let Some(entry) = self.next_entry(&state) else {
+                self.try_write(state)?;
+                break;
+            };
+            let named = WorldChange::Named(self.model.intern_mapping(entry));
+            self.steps.push(Step::World(named));
+            state = self.model.turn(&state, named);
+        }
+        if known.len() > KNOWN_MAX {
+            *known = FixedSet::default();
+        }
+        known.extend(passed);
+        Ok(())
+    }
+
+    fn newest(&self, state: &State) -> u32 {
+        *self.model.world(state).entries.last().expect("there is one")
+    }
+
+    fn live_nodes(&self) -> impl Iterator<Item = usize> + use<> {
+        let dead = self.dead;
+        (0..self.model.bounds.nodes).filter(move |at| *at != dead)
+    }
+
+    /// Returns the state after all leases have expired, all writes are durable, and every node has
+    /// the newest mapping.
+    fn rest(&mut self, state: &State, newest: u32) -> State {
+        let mut state = self.model.turn(state, WorldChange::Named(newest));
+        for at in self.live_nodes() {
+            state = self.model.at(&state, at, EventId::Quiesce(newest)).unwrap_or(state);
+        }
+        state
+    }
+
+    /// Delivers messages until no node has any left to send.
+    fn settle(&mut self, mut state: State) -> Result<State, String> {
+        for _ in 0..PASSES_MAX {
+            let before = state;
+            let newest = self.newest(&state);
+            state = self.rest(&state, newest);
+            for at in self.live_nodes() {
+                for to in self.live_nodes().filter(|to| *to != at) {
+                    for event_id in due_between(self.model, &state, at, to) {
+                        let Some(next) = self.model.at(&state, at, event_id) else { continue };
+                        self.steps.push(Step::Node(at, event_id));
+                        state = self.model.check_safety(&next)?;
+                        state = self.model.at(&state, at, EventId::Quiesce(newest)).unwrap_or(state);
+                        state = self.model.check_safety(&state)?;
+                    }
+                }
+            }
+            if state == before {
+                return Ok(state);
+            }
+        }
+        Err(format!("no convergence after {PASSES_MAX} rounds of messages"))
+    }
+
+    /// Returns the next mapping that the control plane would commit, if any.
+    fn next_entry(&self, state: &State) -> Option<PgMapping> {
+        let newest = self.model.newest(state);
+        let peering = &self.model.node(state, usize::from(newest.primary.0)).peering;
+        let map = self.map(state);
+        let progress = if usize::from(newest.primary.0) == self.dead {
+            None
+        } else if let Some(best) = peering.fence_responses().better_primary() {
+            Some(PgReport::SteppedDown(Some(best)))
+        } else if peering.needs_activation_report() {
+            Some(PgReport::Activated)
+        } else {
+            Some(peering.progress().promotable_nodes())
+                .filter(|nodes| !nodes.is_empty())
+                .map(PgReport::CaughtUp)
+        };
+        let reported = progress.and_then(|progress| apply_report(&map, (PgId(0), newest.epoch, progress)));
+        let pace = RebalanceLimits { primaries: 1, backfills: 1 };
+        reported.or_else(|| plan_changes(&map, pace, &Default::default()).pop()).map(|(_, entry)| entry)
+    }
+
+    fn map(&self, state: &State) -> ClusterMap {
+        let node = |at: usize| {
+            let incarnation = self.model.node(state, at).incarnation;
+            let (store, is_up) = (at.to_string(), at != self.dead);
+            (NodeId(at as u16), Node { cores: 1, store, incarnation, is_up, ..Node::default() })
+        };
+        let nodes: BTreeMap<NodeId, Node> = (0..self.model.bounds.nodes).map(node).collect();
+        let pgs = vec![Arc::new(PgMapping::clone(self.model.newest(state)))];
+        ClusterMap { nodes, pgs, ..ClusterMap::default() }
+    }
+
+    /// Writes to a converged PG, and checks that the write commits and reaches all replicas.
+    fn try_write(&mut self, state: State) -> Result<(), String> {
+        let entry = PgMapping::clone(self.model.newest(&state));
+        let primary = usize::from(entry.primary.0);
+        let taken = self.model.at(&state, primary, EventId::TakeWrite(LAST_WRITE));
+        let Some(next) = taken.filter(|_| primary != self.dead) else {
+            return Err(format!("{primary} takes no write in {entry:?}"));
+        };
+        self.steps.push(Step::Node(primary, EventId::TakeWrite(LAST_WRITE)));
+        let mut state = self.settle(next)?;
+        for member in entry.acting.iter().map(|id| usize::from(id.0)).filter(|at| *at != self.dead) {
+            state = self.model.grant(&state, member, primary).unwrap_or(state);
+        }
+        let state = self.model.check_safety(&state)?;
+        let summary = self.model.summary(&state, primary);
+        if !summary.has_lease || !summary.committed.ends_with(LAST_WRITE) {
+            return Err(format!(
+                "{primary} has no lease, or the write is not committed: {:?}",
+                summary.committed
+            ));
+        }
+        let last = self.model.node(&state, primary).peering.history().last();
+        let has_all = |id: &&NodeId| {
+            let node = self.model.node(&state, usize::from(id.0));
+            node.peering.is_complete() && node.peering.is_confirmed() && node.peering.history().last() == last
+        };
+        // A node that has just died is not replaced yet.
+        let is_one_dead = self.dead < self.model.bounds.nodes;
+        let wanted = target_replicas(&self.map(&state)) - usize::from(is_one_dead);
+        let copies = entry.acting.iter().filter(has_all).count();
+        if copies < wanted {
+            return Err(format!("{copies} of {wanted} replicas are complete in {entry:?}"));
+        }
+        Ok(())
+    }
+}
+
+/// Runs a healthy cluster until it is quiescent.
+pub fn settle(model: &mut Model, state: State) -> State {
+    let dead = model.bounds.nodes;
+    FailureFreeRun { model, dead, steps: Vec::new() }.settle(state).expect("nothing is amiss yet")
+}
+
+/// Returns the events that the node `from` can cause on the node `at`.
+fn due_between(model: &Model, state: &State, at: usize, from: usize) -> Vec<EventId> {
+    let (summary, other) = (model.summary(state, at), model.summary(state, from));
+    let envelope = other.envelopes[at];
+    let receives = (envelope != NONE && other.epoch == summary.epoch).then_some(EventId::Receive(envelope));
+    let (records, rows) = (other.records[at], other.rows[at]);
+    let fetches = (usize::from(summary.wants) == from && records != NONE).then_some(EventId::Fetch(records));
+    let copies = (summary.is_incomplete && rows != NONE).then_some(EventId::StartBackfill(rows));
+    let log_end = other.log_end.filter(|_| summary.needs_log_end && other.epoch == summary.epoch);
+    receives.into_iter().chain(fetches).chain(copies).chain(log_end.map(EventId::LogEnd)).collect()
+}

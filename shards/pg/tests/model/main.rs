@@ -1,0 +1,158 @@
+//! Model checker for the PG protocol. It explores every order of events within bounds on nodes,
+//! epochs, writes and restarts.
+//!
+//! The model runs the shipped [`PeeringState`](stria_pg::peering::PeeringState); only drives,
+//! connections, clocks and the control plane are simulated. It checks that acknowledged writes are
+//! never lost, that no primary serves a stale read, and that the PG recovers from every state once
+//! failures stop.
+
+mod closure;
+mod explore;
+mod interner;
+mod liveness;
+mod model;
+mod next;
+mod node;
+mod sets;
+mod step;
+mod symbolic;
+
+use explore::{Explored, explore, random_walks};
+use model::Bounds;
+use node::Fault;
+
+/// Number of states per setting that the explicit search visits. `STRIA_PROTOCOL_STATES` overrides
+/// it.
+const STATES: usize = 400_000;
+/// Number of random walks per test.
+const WALKS: u64 = 100;
+
+fn states_max() -> usize {
+    std::env::var("STRIA_PROTOCOL_STATES").ok().and_then(|text| text.parse().ok()).unwrap_or(STATES)
+}
+
+/// Three nodes, a failover to any of them, and one write.
+const FAILOVER: Bounds = Bounds {
+    nodes: 3,
+    epochs: 2,
+    writes: 1,
+    restarts: 0,
+    any_acting_set: false,
+    copies: false,
+    has_messages_in_flight: false,
+    discards_tails: false,
+    fault: Fault::None,
+};
+
+/// Two failovers, consecutive or concurrent.
+const TWO: Bounds = Bounds { epochs: 3, ..FAILOVER };
+
+/// A failover and a restart that may discard the tail of the WAL.
+const TAIL: Bounds = Bounds { restarts: 1, discards_tails: true, ..FAILOVER };
+
+/// Each setting's name, whether it is explored exhaustively by default, and its bounds.
+/// `STRIA_PROTOCOL_SETTING` selects one setting and explores it exhaustively, unless it has
+/// messages in flight.
+const SETTINGS: [(&str, bool, Bounds); 25] = [
+    ("takeover", true, FAILOVER),
+    ("two-takeovers", true, TWO),
+    ("restart", true, Bounds { restarts: 1, ..FAILOVER }),
+    ("members", true, Bounds { any_acting_set: true, ..FAILOVER }),
+    ("learners", true, Bounds { writes: 0, any_acting_set: true, copies: true, ..FAILOVER }),
+    ("copies", true, Bounds { any_acting_set: true, copies: true, ..FAILOVER }),
+    ("a-copy", true, Bounds { writes: 0, restarts: 1, any_acting_set: true, copies: true, ..FAILOVER }),
+    ("tail", true, TAIL),
+    ("two-tails", true, Bounds { restarts: 2, ..TAIL }),
+    ("tail-members", true, Bounds { any_acting_set: true, ..TAIL }),
+    ("tail-copies", false, Bounds { any_acting_set: true, copies: true, ..TAIL }),
+    ("tail-takeovers", false, Bounds { epochs: 3, ..TAIL }),
+    ("tail-links", false, Bounds { has_messages_in_flight: true, ..TAIL }),
+    ("four-nodes", false, Bounds { nodes: 4, writes: 0, any_acting_set: true, copies: true, ..FAILOVER }),
+    ("links", false, Bounds { has_messages_in_flight: true, ..FAILOVER }),
+    ("A", false, Bounds { any_acting_set: true, ..TWO }),
+    ("B", false, Bounds { restarts: 1, ..TWO }),
+    ("C", false, Bounds { writes: 2, ..TWO }),
+    ("D", false, Bounds { nodes: 4, restarts: 1, any_acting_set: true, ..FAILOVER }),
+    ("E", false, Bounds { writes: 3, restarts: 1, any_acting_set: true, ..FAILOVER }),
+    ("A-copies", false, Bounds { any_acting_set: true, copies: true, ..TWO }),
+    ("B-copies", false, Bounds { restarts: 1, copies: true, ..TWO }),
+    ("C-copies", false, Bounds { writes: 2, copies: true, ..TWO }),
+    ("D-copies", false, Bounds { nodes: 4, restarts: 1, any_acting_set: true, copies: true, ..FAILOVER }),
+    ("E-copies", false, Bounds { writes: 3, restarts: 1, any_acting_set: true, copies: true, ..FAILOVER }),
+];
+
+#[test]
+fn no_order_of_events_violates_safety_or_liveness() {
+    let wanted = std::env::var("STRIA_PROTOCOL_SETTING").ok();
+    let settings =
+        || SETTINGS.into_iter().filter(|(name, ..)| wanted.as_ref().is_none_or(|wanted| wanted == name));
+    // The explicit search runs first, because it finds the shortest trace to a violation.
+    let mut counted = Vec::new();
+    for (name, _, bounds) in settings() {
+        let Explored { states, is_all, violation } = explore(bounds, states_max(), 1);
+        assert!(violation.is_none(), "{name}: {:#?}", violation.unwrap_or_default());
+        println!("{name}: {states} states by explicit search{}", if is_all { ", exhaustive" } else { "" });
+        counted.push(is_all.then_some(states as u64));
+    }
+    assert!(!counted.is_empty(), "no setting is called {wanted:?}");
+    for ((name, is_exhaustive, bounds), counted) in settings().zip(counted) {
+        if (is_exhaustive || wanted.is_some()) && !bounds.has_messages_in_flight {
+            let states = symbolic::explore(bounds).unwrap_or_else(|violation| {
+                panic!("{name} (raise STRIA_PROTOCOL_STATES to get a trace): {violation:#?}")
+            });
+            println!("{name}: {states} states by symbolic search, exhaustive");
+            assert!(
+                counted.is_none_or(|counted| counted == states),
+                "{name}: both searches find the same states"
+            );
+        }
+    }
+}
+
+/// Bounds for random walks with several epochs, writes and restarts.
+fn long_run(any_acting_set: bool, fault: Fault) -> Bounds {
+    let (nodes, epochs, writes, restarts) = (3, 6, 5, 3);
+    let has_messages_in_flight = fault == Fault::None;
+    Bounds {
+        nodes,
+        epochs,
+        writes,
+        restarts,
+        any_acting_set,
+        copies: any_acting_set,
+        has_messages_in_flight,
+        discards_tails: false,
+        fault,
+    }
+}
+
+#[test]
+fn random_walks_find_no_violation() {
+    for (any_acting_set, discards_tails) in [(false, false), (true, false), (false, true), (true, true)] {
+        let violation =
+            random_walks(Bounds { discards_tails, ..long_run(any_acting_set, Fault::None) }, WALKS, 400);
+        assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
+    }
+}
+
+/// Shows that the checks can fail, by breaking each assumption about the environment.
+#[test]
+fn broken_assumptions_are_detected() {
+    let failover = Bounds { fault: Fault::LeasesExpireEarly, ..FAILOVER };
+    assert!(explore(failover, STATES, usize::MAX).violation.is_some(), "two primaries serve");
+    assert!(symbolic::explore(failover).is_err(), "two primaries serve");
+    for fault in [Fault::LastActingEarly, Fault::EpochFirst, Fault::IncompleteForgotten] {
+        let found = random_walks(long_run(true, fault), 10 * WALKS, 400);
+        assert!(found.is_some(), "{fault:?}");
+        let all = Bounds { restarts: 1, any_acting_set: true, copies: true, fault, ..FAILOVER };
+        assert!(symbolic::explore(all).is_err(), "{fault:?}, in sets");
+    }
+}
+
+#[test]
+fn each_rule_for_discarded_tails_is_needed() {
+    for (fault, restarts) in [(Fault::TailIgnored, 1), (Fault::ConfirmedEarly, 1), (Fault::TailForgotten, 2)]
+    {
+        assert!(symbolic::explore(Bounds { restarts, fault, ..TAIL }).is_err(), "{fault:?}");
+    }
+}

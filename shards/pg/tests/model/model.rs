@@ -1,0 +1,535 @@
+//! The model: nodes, the connections between them and the control plane, with the transitions of
+//! each.
+//!
+//! A [`State`] is a tuple of interned ids, so equal states are equal tuples and millions fit into
+//! memory. A connection holds at most one message, and a lease is a token that may expire at any
+//! moment.
+//!
+//! These reductions remove differences that cannot affect the checks:
+//!
+//! - An epoch that no node has seen has no effect, so it is created when the first node receives
+//!   it.
+//! - An epoch that every node has passed is dropped, unless a node may still restart.
+//! - A primary holds a lease until its granter considers it expired. With fewer leases it could
+//!   only do less.
+//! - No leases are granted in the last epoch, where no successor waits for them. Its primary is
+//!   checked as if it held all leases.
+//! - Only the primary reads more of a mapping than the primary's id, so only it receives the rest.
+//!   The exception is discarded tails: an unconfirmed node checks whether it is still in the acting
+//!   set.
+//! - Replicas receive the commit point only in settings with backfill.
+//! - With backfill, every node outside the acting set is a learner from the start of the epoch. A
+//!   learner that receives nothing behaves like a non-learner. Liveness is also checked with each
+//!   learner alone, and with none.
+//! - `previous_primary_stopped` matters only during peering, so it is set on every primary that has
+//!   finished peering.
+//! - The base of a backfill is dropped once the backfill completes, because the log then imposes
+//!   the same bound.
+
+use std::rc::Rc;
+
+use stria_base::FixedMap;
+use stria_pg::peering::{NodeId, PgMapping, Role};
+
+use crate::{
+    interner::Interner,
+    liveness,
+    node::{Envelope, Event, Fault, Node, Recovery, SourceLog, Writes},
+    step::{EventId, Step, WorldChange},
+};
+
+pub const NODES_MAX: usize = 4;
+/// The id of an absent value.
+pub const NONE: u32 = u32::MAX;
+/// Upper bound on the number of writes in flight on one drive.
+const ITEMS_MAX: usize = 32;
+
+#[derive(Clone, Copy)]
+pub struct Bounds {
+    pub nodes: usize,
+    pub epochs: u32,
+    pub writes: u8,
+    pub restarts: u8,
+    /// Whether each epoch may have any acting set. Otherwise it consists of all nodes.
+    pub any_acting_set: bool,
+    /// Whether the model includes learners and backfill.
+    pub copies: bool,
+    /// Whether messages stay in flight while other events happen. Otherwise delivery is instant,
+    /// which gives fewer states.
+    pub has_messages_in_flight: bool,
+    /// Whether a restart may discard the tail of the WAL. Any number of tails may be torn, and one
+    /// may have been flushed and corrupted. Every epoch then has two members or more, because no
+    /// protocol survives the corruption of the only copy.
+    pub discards_tails: bool,
+    pub fault: Fault,
+}
+
+impl Bounds {
+    /// Returns the possible acting sets, as bit masks, each with its possible primaries.
+    pub fn choices(self) -> impl Iterator<Item = (u8, u8)> {
+        let (count, all) = (self.nodes as u8, (1_u8 << self.nodes) - 1);
+        let primaries =
+            move |acting: u8| (0..count).filter(move |at| acting >> at & 1 == 1).map(move |at| (acting, at));
+        (if self.any_acting_set { 1 } else { all }..=all)
+            .filter(move |acting| !self.discards_tails || acting.count_ones() > 1)
+            .flat_map(primaries)
+    }
+
+    /// The ways in which a node can restart in `world`.
+    pub fn recoveries(self, world: &World) -> &'static [Recovery] {
+        const ALL: [Recovery; 4] =
+            [Recovery::Clean, Recovery::Torn, Recovery::Corrupt(1), Recovery::Corrupt(2)];
+        match () {
+            () if world.restarts >= self.restarts => &[],
+            () if !self.discards_tails => &ALL[..1],
+            () if world.was_corrupted => &ALL[..2],
+            () => &ALL,
+        }
+    }
+}
+
+/// The interned ids of each node's state and of the world.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct State {
+    pub nodes: [u32; NODES_MAX],
+    pub world: u32,
+}
+
+impl State {
+    pub fn hash(&self) -> u64 {
+        let mix = |hash: u64, part: &u32| {
+            (hash ^ u64::from(*part)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+        };
+        self.nodes.iter().chain([&self.world]).fold(1, mix)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct World {
+    /// The mappings of the epochs that nodes have or may still receive, oldest first.
+    pub entries: Vec<u32>,
+    /// The writes that clients have observed.
+    pub seen: Writes,
+    pub writes: u8,
+    pub restarts: u8,
+    pub was_corrupted: bool,
+    /// The message from node `a` to node `b`, at `a * nodes + b`.
+    pub links: Vec<u32>,
+}
+
+/// Cached properties of a node state.
+#[derive(Clone, Copy)]
+pub struct NodeSummary {
+    /// The newest epoch that the node has seen.
+    pub epoch: u32,
+    /// The node's current message for each other node.
+    pub envelopes: [u32; NODES_MAX],
+    /// The records that each node can fetch from this one, and the rows that each can backfill.
+    pub records: [u32; NODES_MAX],
+    pub rows: [u32; NODES_MAX],
+    pub incarnation: u8,
+    /// On the primary: the last record of its log.
+    pub log_end: Option<u64>,
+    pub needs_log_end: bool,
+    /// A rank that most steps increase.
+    pub progress: u64,
+    pub committed: Writes,
+    pub leases: u8,
+    /// The node whose log it must fetch, or `u8::MAX`.
+    pub wants: u8,
+    /// The node to which it would grant a lease, or `u8::MAX`.
+    pub grants_to: u8,
+    pub is_active: bool,
+    pub is_activating: bool,
+    pub is_replicating: bool,
+    pub has_lease: bool,
+    pub needs_activation_report: bool,
+    pub is_incomplete: bool,
+    pub is_peering: bool,
+    pub is_writing: bool,
+    pub is_backfilling: bool,
+}
+
+/// The properties of a node that [`Model::check_safety`] reads.
+#[derive(PartialEq, Eq, Hash)]
+pub struct View {
+    epoch: u32,
+    /// The writes that the node would acknowledge to clients, if it is a primary.
+    pub acknowledged: Option<Writes>,
+    lacks_rows: bool,
+    has_lease: bool,
+}
+
+pub struct Model {
+    pub bounds: Bounds,
+    nodes: Interner<Node>,
+    summary: Vec<NodeSummary>,
+    entries: Interner<PgMapping>,
+    /// For each mapping, the reduced form that non-primaries receive.
+    outlines: Vec<u32>,
+    envelopes: Interner<Envelope>,
+    source_log: Interner<SourceLog>,
+    worlds: Interner<World>,
+    /// Cache of each node state's successor per event. `NONE` if the event is not enabled.
+    changed: Vec<FixedMap<EventId, u32>>,
+    turned: FixedMap<(u32, WorldChange), u32>,
+}
+
+impl Model {
+    /// Returns the model and its initial state, in which the first epoch is active and quiescent.
+    pub fn new(bounds: Bounds) -> (Self, State) {
+        let mut model = Self {
+            bounds: Bounds { fault: Fault::None, ..bounds },
+            nodes: Interner::new(),
+            summary: Vec::new(),
+            entries: Interner::new(),
+            outlines: Vec::new(),
+            envelopes: Interner::new(),
+            source_log: Interner::new(),
+            worlds: Interner::new(),
+            changed: Vec::new(),
+            turned: FixedMap::default(),
+        };
+        let all: Vec<NodeId> = (0..bounds.nodes as u16).map(NodeId).collect();
+        let entry = PgMapping {
+            epoch: 1,
+            incarnation: 1,
+            acting: all.clone(),
+            last_acting: all.clone(),
+            ..PgMapping::default()
+        };
+        let entry = model.intern_mapping(entry);
+        let links = vec![NONE; if bounds.has_messages_in_flight { bounds.nodes * bounds.nodes } else { 0 }];
+        let world = World {
+            entries: vec![entry],
+            seen: Writes::default(),
+            writes: 0,
+            restarts: 0,
+            was_corrupted: false,
+            links,
+        };
+        let mut first = State { world: model.worlds.intern(world).0, ..State::default() };
+        for id in all {
+            first.nodes[usize::from(id.0)] = model.intern(Node::new(id));
+        }
+        let first = liveness::settle(&mut model, first);
+        assert!(model.summary(&first, 0).is_active, "the first epoch begins");
+        model.changed.iter_mut().for_each(FixedMap::clear);
+        model.bounds.fault = bounds.fault;
+        (model, first)
+    }
+
+    pub fn summary(&self, state: &State, at: usize) -> NodeSummary {
+        self.summary[state.nodes[at] as usize]
+    }
+
+    pub fn summary_of(&self, node: u32) -> &NodeSummary {
+        &self.summary[node as usize]
+    }
+
+    pub fn entry(&self, entry: u32) -> &PgMapping {
+        self.entries.get(entry)
+    }
+
+    pub fn envelope(&self, envelope: u32) -> &Envelope {
+        self.envelopes.get(envelope)
+    }
+
+    pub fn source_log(&self, source_log: u32) -> &SourceLog {
+        self.source_log.get(source_log)
+    }
+
+    pub fn node(&self, state: &State, at: usize) -> &Rc<Node> {
+        self.nodes.get(state.nodes[at])
+    }
+
+    pub fn world(&self, state: &State) -> &Rc<World> {
+        self.worlds.get(state.world)
+    }
+
+    pub fn newest(&self, state: &State) -> &Rc<PgMapping> {
+        self.entries
+            .get(*self.world(state).entries.last().expect("the first epoch is there from the beginning"))
+    }
+
+    pub fn intern_mapping(&mut self, entry: PgMapping) -> u32 {
+        let outline = PgMapping { epoch: entry.epoch, primary: entry.primary, ..PgMapping::default() };
+        let (number, is_new) = self.entries.intern(entry);
+        if is_new {
+            self.outlines.push(number);
+            self.outlines[number as usize] = self.intern_mapping(outline);
+        }
+        number
+    }
+
+    /// Returns the form of a mapping that node `at` receives.
+    pub fn mapping_for(&self, at: usize, entry: u32) -> u32 {
+        let is_primary = usize::from(self.entries.get(entry).primary.0) == at;
+        if is_primary || self.bounds.discards_tails { entry } else { self.outlines[entry as usize] }
+    }
+
+    /// Returns the number of distinct node states.
+    pub fn nodes_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    fn intern(&mut self, node: Node) -> u32 {
+        let (number, is_new) = self.nodes.intern(node);
+        if is_new {
+            let node = self.nodes.get(number).clone();
+            let peering = &node.peering;
+            let [mut envelopes, mut records, mut rows] = [[NONE; NODES_MAX]; 3];
+            for to in (0..self.bounds.nodes).filter(|to| *to != usize::from(node.me.0)) {
+                let id = NodeId(to as u16);
+                let message = node.envelope_for(id, self.bounds.copies);
+                envelopes[to] = message.map_or(NONE, |message| self.envelopes.intern(message).0);
+                records[to] =
+                    node.records_for(id).map_or(NONE, |source_log| self.source_log.intern(source_log).0);
+                rows[to] = node.rows_for(id).map_or(NONE, |source_log| self.source_log.intern(source_log).0);
+            }
+            let PgMapping { epoch, primary, .. } = *peering.mapping();
+            let grants = peering.clone().grant_lease(primary, epoch) && primary != node.me;
+            self.changed.push(FixedMap::default());
+            self.summary.push(NodeSummary {
+                epoch,
+                envelopes,
+                records,
+                rows,
+                incarnation: node.incarnation as u8,
+                log_end: peering.log_end(),
+                needs_log_end: peering.needs_log_end(),
+                progress: node.progress(),
+                committed: node.committed(),
+                leases: node.leases,
+                wants: peering.fence_responses().log_to_fetch().map_or(u8::MAX, |(from, _)| from.0 as u8),
+                grants_to: if grants { primary.0 as u8 } else { u8::MAX },
+                is_active: peering.role() == Role::Active,
+                is_activating: peering.role() == Role::Activating,
+                is_replicating: peering.role().is_replicating(),
+                has_lease: peering.has_lease(),
+                needs_activation_report: peering.needs_activation_report(),
+                is_incomplete: node.is_incomplete,
+                is_peering: primary == node.me && !peering.role().is_replicating(),
+                is_writing: !node.in_flight.is_empty(),
+                is_backfilling: node.backfill.is_some(),
+            });
+        }
+        number
+    }
+
+    /// Returns the state after a node has died, by replacing it with a blank node.
+    pub fn without(&mut self, state: &State, dead: usize) -> State {
+        let mut without = *state;
+        without.nodes[dead] = self.intern(Node::new(NodeId(dead as u16)));
+        without
+    }
+
+    /// Applies an event to one node. Returns `None` if it is not enabled or changes nothing.
+    pub fn at(&mut self, state: &State, at: usize, event_id: EventId) -> Option<State> {
+        let before = state.nodes[at];
+        let after = self.after(before, event_id);
+        let mut next = *state;
+        next.nodes[at] = after;
+        (after != NONE && after != before).then_some(next)
+    }
+
+    /// Returns a node state's successor, or `NONE` if the event is not enabled.
+    pub fn after(&mut self, before: u32, event_id: EventId) -> u32 {
+        if let Some(after) = self.changed[before as usize].get(&event_id) {
+            return *after;
+        }
+        let after = match event_id {
+            EventId::Quiesce(entry) => self.rest(before, entry),
+            _ => self.change(before, event_id),
+        };
+        self.changed[before as usize].insert(event_id, after);
+        after
+    }
+
+    fn rest(&mut self, mut node: u32, entry: u32) -> u32 {
+        let entry = self.mapping_for(usize::from(self.nodes.get(node).me.0), entry);
+        let flushes = [EventId::Flush; ITEMS_MAX];
+        let lose = (0..self.bounds.nodes as u8).map(EventId::LeaseExpired);
+        let begin =
+            lose.chain([EventId::GrantedLeasesExpired]).chain(flushes).chain([EventId::FinishBackfill]);
+        for event_id in begin.chain(flushes).chain([EventId::NewMapping(entry)]).chain(flushes) {
+            let after = self.after(node, event_id);
+            node = if after == NONE { node } else { after };
+        }
+        assert!(!self.summary[node as usize].is_writing, "more to write than expected");
+        node
+    }
+
+    fn change(&mut self, before: u32, event_id: EventId) -> u32 {
+        let mut node = Node::clone(self.nodes.get(before));
+        let id = |of: u8| NodeId(of.into());
+        let event = match event_id {
+            EventId::NewMapping(entry) => Event::NewMapping(self.entries.get(entry)),
+            EventId::Flush => Event::Flush,
+            EventId::GrantedLeasesExpired => Event::GrantedLeasesExpired,
+            EventId::Receive(envelope) => Event::Receive(self.envelopes.get(envelope)),
+            EventId::Forget(of) => Event::Forget(id(of)),
+            EventId::Fetch(from) => Event::Fetch(self.source_log.get(from)),
+            EventId::StartBackfill(from) => Event::StartBackfill(self.source_log.get(from)),
+            EventId::FinishBackfill => Event::FinishBackfill,
+            EventId::TakeWrite(write) => Event::TakeWrite(write),
+            EventId::Restart(recovery) => Event::Restart(recovery),
+            EventId::LogEnd(end) => Event::LogEnd(end),
+            EventId::GrantLease => Event::GrantLease,
+            EventId::LeaseGranted(from) => Event::LeaseGranted(id(from)),
+            EventId::LeaseExpired(from) => Event::LeaseExpired(id(from)),
+            EventId::Quiesce(_) => unreachable!("several events"),
+        };
+        if !node.change(&event, self.bounds.fault) {
+            return NONE;
+        }
+        if let Event::Receive(Envelope { message, .. }) = event {
+            // Messages must be idempotent, or the state space would be infinite.
+            let mut again = node.clone();
+            again.change(&event, self.bounds.fault);
+            assert!(again == node, "{message:?} changes {:?} when it comes once more", node.peering);
+        }
+        self.intern(node)
+    }
+
+    /// Returns the state after a change of the world.
+    pub fn turn(&mut self, state: &State, turn: WorldChange) -> State {
+        let world = match self.turned.get(&(state.world, turn)) {
+            Some(world) => *world,
+            None => {
+                let mut world = World::clone(self.world(state));
+                self.change_world(&mut world, turn);
+                let (world, _) = self.worlds.intern(world);
+                self.turned.insert((state.world, turn), world);
+                world
+            }
+        };
+        State { world, ..*state }
+    }
+
+    fn change_world(&mut self, world: &mut World, turn: WorldChange) {
+        let newest = world.entries.len() - 1;
+        let mut entry = PgMapping::clone(self.entries.get(world.entries[newest]));
+        match turn {
+            WorldChange::Epoch { epoch, primary, acting, incarnation } => {
+                let is_later = |entry: &u32| self.entries.get(*entry).epoch > epoch.into();
+                let place = world.entries.iter().position(is_later).unwrap_or(newest + 1);
+                let before = self.entries.get(world.entries[place - 1]);
+                let is_member = |at: &u16| acting >> at & 1 == 1;
+                let acting: Vec<NodeId> = (0..NODES_MAX as u16).filter(is_member).map(NodeId).collect();
+                let is_early = self.bounds.fault == Fault::LastActingEarly;
+                let last_acting = if is_early { &acting } else { &before.last_acting }.clone();
+                let (epoch, primary, incarnation) =
+                    (epoch.into(), NodeId(primary.into()), incarnation.into());
+                let learns = |id: &NodeId| self.bounds.copies && !acting.contains(id);
+                let learners = (0..self.bounds.nodes as u16).map(NodeId).filter(learns).collect();
+                let entry = PgMapping {
+                    epoch,
+                    primary,
+                    incarnation,
+                    acting,
+                    last_acting,
+                    learners,
+                    ..PgMapping::default()
+                };
+                world.entries.insert(place, self.intern_mapping(entry));
+            }
+            WorldChange::Activated => {
+                entry.last_acting.clone_from(&entry.acting);
+                world.entries[newest] = self.intern_mapping(entry);
+            }
+            WorldChange::Wrote => world.writes += 1,
+            WorldChange::Restarted(recovery) => {
+                world.restarts += 1;
+                world.was_corrupted |= matches!(recovery, Recovery::Corrupt(_));
+            }
+            WorldChange::Saw(writes) => world.seen = writes,
+            WorldChange::Sent { link, envelope } => world.links[usize::from(link)] = envelope,
+            WorldChange::Received(link) => world.links[usize::from(link)] = NONE,
+            WorldChange::Passed(epoch) => {
+                world.entries.retain(|entry| self.entries.get(*entry).epoch >= epoch.into());
+            }
+            WorldChange::Named(entry) => {
+                (world.entries, world.writes, world.restarts) = (vec![entry], 0, 0);
+                world.was_corrupted = false;
+                world.links.fill(NONE);
+            }
+        }
+    }
+
+    /// Returns the properties of a node on which the safety checks depend.
+    pub fn view(&self, node: u32) -> View {
+        let NodeSummary { epoch, is_active, is_activating, is_incomplete, committed, has_lease, .. } =
+            *self.summary_of(node);
+        let has_lease = has_lease || is_active && epoch == self.bounds.epochs;
+        // A new primary also acknowledges the writes that were waiting in the previous epoch.
+        let acknowledged = (is_active || is_activating || has_lease).then_some(committed);
+        View { epoch, acknowledged, lacks_rows: acknowledged.is_some() && is_incomplete, has_lease }
+    }
+
+    /// Lets clients observe all committed writes, and checks the safety properties.
+    pub fn check_safety(&mut self, state: &State) -> Result<State, String> {
+        let known = self.world(state).seen;
+        let mut seen = known;
+        for at in 0..self.bounds.nodes {
+            let View { acknowledged: Some(committed), lacks_rows, .. } = self.view(state.nodes[at]) else {
+                continue;
+            };
+            if lacks_rows {
+                return Err(format!("{at} serves although it is incomplete"));
+            }
+            if !committed.agrees(seen) {
+                return Err(format!("{at} has committed writes {committed:?}, clients know {seen:?}"));
+            }
+            if committed.len() > seen.len() {
+                seen = committed;
+            }
+        }
+        let lacks = |at: &usize| {
+            let View { has_lease, acknowledged, .. } = self.view(state.nodes[*at]);
+            has_lease && acknowledged.is_some_and(|committed| committed.len() < seen.len())
+        };
+        match (0..self.bounds.nodes).find(lacks) {
+            Some(at) => Err(format!("{at} serves reads without some of the writes {seen:?}")),
+            None if seen == known => Ok(self.forget(state)),
+            None => {
+                let state = self.turn(state, WorldChange::Saw(seen));
+                Ok(self.forget(&state))
+            }
+        }
+    }
+
+    /// Drops the epochs that no node can receive any more.
+    fn forget(&mut self, state: &State) -> State {
+        let world = self.world(state);
+        let passed = (0..self.bounds.nodes).map(|at| self.summary(state, at).epoch).min().unwrap_or(0);
+        let is_open =
+            world.restarts < self.bounds.restarts || self.entries.get(world.entries[0]).epoch >= passed;
+        if is_open { *state } else { self.turn(state, WorldChange::Passed(passed as u8)) }
+    }
+
+    /// Describes a step for a trace.
+    pub fn describe(&self, step: &Step) -> String {
+        match step {
+            Step::Node(at, EventId::NewMapping(entry)) => {
+                format!("{at} learns {:?}", self.entries.get(*entry))
+            }
+            Step::Node(at, EventId::Receive(envelope)) => {
+                let Envelope { from, message, .. } = &**self.envelopes.get(*envelope);
+                format!("{at} receives from {}: {message:?}", from.0)
+            }
+            Step::Node(at, EventId::Fetch(from)) => {
+                format!("{at} fetches the log of {}", self.source_log.get(*from).from.0)
+            }
+            Step::Node(at, EventId::StartBackfill(from)) => {
+                format!("{at} starts a backfill from {}", self.source_log.get(*from).from.0)
+            }
+            Step::Node(at, event_id) => format!("{at}: {event_id:?}"),
+            Step::World(WorldChange::Named(entry)) => {
+                format!("the control plane commits {:?}", self.entries.get(*entry))
+            }
+            Step::World(turn) => format!("{turn:?}"),
+            Step::GrantLease { by, to } => format!("{by} grants to {to}"),
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The steps of the model. Their values are ids interned by the [`Model`](crate::model::Model).
+
+use crate::node::{Recovery, Writes};
+
+/// An [`Event`](crate::node::Event) at one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum EventId {
+    NewMapping(u32),
+    Flush,
+    GrantedLeasesExpired,
+    Receive(u32),
+    Forget(u8),
+    Fetch(u32),
+    StartBackfill(u32),
+    FinishBackfill,
+    TakeWrite(u8),
+    Restart(Recovery),
+    LogEnd(u64),
+    GrantLease,
+    LeaseGranted(u8),
+    LeaseExpired(u8),
+    /// All leases expire, all writes become durable, and the node receives this mapping.
+    Quiesce(u32),
+}
+
+/// A change of the world, that is, of everything but the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum WorldChange {
+    /// A new epoch, with its acting set as a bit mask.
+    Epoch {
+        epoch: u8,
+        primary: u8,
+        acting: u8,
+        incarnation: u8,
+    },
+    Activated,
+    Wrote,
+    Restarted(Recovery),
+    Saw(Writes),
+    Sent {
+        link: u8,
+        envelope: u32,
+    },
+    Received(u8),
+    /// No node can receive epochs before this one any more.
+    Passed(u8),
+    /// The control plane commits this mapping, and the earlier ones are dropped.
+    Named(u32),
+}
+
+/// A step from one state to another.
+#[derive(Clone, Copy, Debug)]
+pub enum Step {
+    Node(usize, EventId),
+    World(WorldChange),
+    GrantLease { by: usize, to: usize },
+}
