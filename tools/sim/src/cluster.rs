@@ -6,14 +6,20 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     net::SocketAddr,
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
 
 use stria_base::{PgId, VolumeId};
+use stria_control::{
+    HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, NodeStats, Observations, Peer, Peers, RaftStatus, Supervisor,
+    SupervisorCommand, SupervisorConfig,
+};
 use stria_env::{Env, sync::Notify};
-use stria_node::{ClusterJoin, Maintenance};
+use stria_node::{ClusterJoin, Maintenance, core_stats};
 use stria_pg::{ClusterOptions, Router};
 use stria_placement::{
     ClusterMap, MapChange, Node as NodeEntry, NodeId, NodeState, RebalanceLimits, apply_report,
@@ -27,8 +33,8 @@ use crate::{
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
 
-/// How long a node is silent before it counts as dead, nanoseconds.
-const SILENCE_NS: u64 = 1_500_000_000;
+/// The node id of the Raft leader, which runs the supervisor and stores no PGs.
+const RAFT_LEADER: NodeId = NodeId(0);
 /// Pause between two looks at which nodes are silent, nanoseconds.
 const LOOK_NS: u64 = 100_000_000;
 /// Longest time until a node knows a new map, nanoseconds.
@@ -313,25 +319,77 @@ impl Nodes {
         }
     }
 
-    /// Judges again and again which nodes are up, and plans what follows from that.
+    /// Runs the server's supervisor. It runs on a Raft leader that is not one of the simulated nodes.
     async fn supervise(self: Rc<Self>) {
+        let now = || MonoTime::from_nanos(self.world.now_ns());
+        // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small steps.
+        let config = SupervisorConfig {
+            rebalance_delay: Duration::ZERO,
+            rebalance_limits: PACE,
+            ..SupervisorConfig::new(RAFT_LEADER, 0, self.config.pg_count)
+        };
+        let raft =
+            RaftStatus { voters: [RAFT_LEADER].into(), leader: Some(RAFT_LEADER), ..RaftStatus::default() };
+        let (mut supervisor, mut peers, mut connected_at) =
+            (Supervisor::new(config, now()), Peers::new(), BTreeMap::new());
         loop {
             self.world.sleep_until(self.world.now_ns() + LOOK_NS).await;
-            let (map, now_ns) = (self.map.borrow().clone(), self.world.now_ns());
-            for (id, node) in map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed) {
-                let nth = usize::from(id.0) - 1;
-                let is_heard = self.up[nth].borrow().is_some() && self.touch[nth].get().is_heard;
-                if is_heard {
-                    self.heard_ns[nth].set(now_ns);
-                }
-                let is_silent = now_ns >= self.heard_ns[nth].get() + SILENCE_NS;
-                if if node.is_up { is_silent } else { is_heard } {
-                    let incarnation = node.incarnation;
-                    self.change(&MapChange::SetLiveness { node: *id, incarnation, is_up: !node.is_up });
+            self.receive_heartbeats(&mut peers, &mut connected_at);
+            let map = self.map.borrow().clone();
+            let observed = Observations {
+                map: &map,
+                locks: &Default::default(),
+                buckets: &Default::default(),
+                raft: &raft,
+                peers: &peers,
+                clock_skew_ms: &BTreeMap::new(),
+                local_stats: NodeStats::default(),
+                is_serving: true,
+                has_quorum: true,
+                external_address: None,
+            };
+            // Raft is not simulated, so only changes of the map are executed.
+            for command in supervisor.tick(now(), &observed) {
+                let SupervisorCommand::ChangeMap(change) = command else { continue };
+                let late_ns = self.world.rng(|rng| rng.below(self.decision_ns_max.get()));
+                self.world.sleep_until(self.world.now_ns() + late_ns).await;
+                // The change is rejected if its node has restarted in the meantime.
+                if self.map.borrow().apply(&change).is_ok() {
+                    self.change(&change);
                 }
             }
-            let entries = plan_changes(&self.map.borrow(), PACE, &Default::default());
-            self.propose(entries).await;
+        }
+    }
+
+    /// Updates `peers` with the heartbeats that reach the leader now. `connected_at` holds the time at
+    /// which each pair of nodes could last exchange a heartbeat.
+    fn receive_heartbeats(&self, peers: &mut Peers, connected_at: &mut BTreeMap<(u16, u16), MonoTime>) {
+        let now = MonoTime::from_nanos(self.world.now_ns());
+        let is_cut = |from, to| self.network.is_cut(address(from), address(to));
+        for (nth, node) in (1..=self.count()).enumerate() {
+            let reaches = |other: &u16| {
+                let at = connected_at.entry((node, *other)).or_insert(now);
+                if !is_cut(node, *other) && !is_cut(*other, node) {
+                    *at = now;
+                }
+                now.duration_since(*at) < HEARTBEAT_TIMEOUT
+            };
+            let reachable = (1..=self.count()).filter(reaches).map(NodeId).collect();
+            let peer = peers.entry(NodeId(node)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
+            peer.heartbeat.incarnation = self.starts[nth].get();
+            peer.heartbeat.is_serving = self.up[nth].borrow().is_some() && self.touch[nth].get().is_heard;
+            if peer.heartbeat.is_serving {
+                self.heard_ns[nth].set(self.world.now_ns());
+                let of_core =
+                    |router: &Router<SimEnv>| Some(core_stats(router.engine().store(), router.cluster()?));
+                peer.heartbeat.stats = self
+                    .routers(node)
+                    .iter()
+                    .filter_map(of_core)
+                    .fold(NodeStats::default(), NodeStats::merge);
+            }
+            peer.heartbeat.reachable = reachable;
+            peer.last_seen = MonoTime::from_nanos(self.heard_ns[nth].get());
         }
     }
 

@@ -127,7 +127,7 @@ impl SimNetwork {
         &self.world
     }
 
-    pub(super) fn is_cut(&self, from: SocketAddr, to: SocketAddr) -> bool {
+    pub(crate) fn is_cut(&self, from: SocketAddr, to: SocketAddr) -> bool {
         self.cuts.borrow().contains(&(from, to))
     }
 
