@@ -76,6 +76,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn derived_keys_never_change() {
+        let secret = Secret("ours".repeat(8));
+        let root = root_credentials(&secret);
+        assert_eq!(root.access_key, "STRIA61378B590D28EB1");
+        assert_eq!(root.secret_key.0, "484d09d88da17c05817afb79958e6a238fd73985");
+        assert_eq!(
+            *encryption_key(&secret),
+            "267120c743cbb226681cb7a9fd99bf9fc1e7dfeba924eb1a56cb73bbf11ee6eb"
+        );
+        assert_eq!(*session_key(&secret), "b08769f3ff4a8ec7ae0c90b5c7df766d3001f3ae2bd3532fcb0f7f49948a4268");
+    }
+
+    #[test]
     fn passphrases_repetition_and_counting_are_weak() {
         let patterns = ["a", "ab", "deadbeef", "0123456789abcdef", "Password1"].map(|part| part.repeat(64));
         let others = [

@@ -155,6 +155,15 @@ mod tests {
     }
 
     #[test]
+    fn tokens_keep_their_encoding() {
+        let expected = concat!(
+            "stria1-QufMoxDgSWsAAAAAaqwGAJHkLzW-aSbF_vTAuupxpm1mKxnHErf9YW1ZV4y9Ohokxtfa",
+            "N0EjyKOtrPKUhJAl4iEm_PMMNZTyu9hi9DEwLjAuMC4xOjcwMDAsMTAuMC4wLjI6NzAwMA"
+        );
+        assert_eq!(*token().to_text(), expected);
+    }
+
+    #[test]
     fn a_truncated_or_modified_token_does_not_parse() {
         let (token, text) = (token(), token().to_text());
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)), "{}", *text);
