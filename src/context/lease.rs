@@ -1,7 +1,9 @@
-//! The metadata lease, without which a node of a cluster serves no request.
+//! The metadata lease, which a cluster node must hold in order to serve requests.
 //!
-//! `stria_meta::raft::LEASE` explains the protocol. The control thread renews the lease. Cores compare
-//! its end with their own clock for each request, so a paused process cannot serve stale state.
+//! The lease guarantees that the node has every acknowledged metadata change;
+//! `stria_meta::raft::LEASE` describes the protocol. The control thread renews it. Cores compare
+//! its expiry with their own clock on each request, so a process that was paused cannot serve stale
+//! state.
 
 use std::{
     sync::{

@@ -39,7 +39,7 @@ use crate::{
     server::{
         banner::Banner,
         cluster::{ShardHandle, node_record::NodeRecord},
-        control::{Control, Moment},
+        control::{Control, ServerEvent},
         data_core::{Ready, Start},
         memory::MemoryShares,
         ports::bind,
@@ -144,13 +144,13 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     Ok(())
 }
 
-fn announce(moment: Moment, banner: &Banner<'_>, print: &mut dyn FnMut(&str)) {
+fn announce(moment: ServerEvent, banner: &Banner<'_>, print: &mut dyn FnMut(&str)) {
     match moment {
-        Moment::Ready => banner.print(print),
-        Moment::Stopping(count) => {
+        ServerEvent::Ready => banner.print(print),
+        ServerEvent::Stopping(count) => {
             print(&format!("stopping: {count} requests under way; Ctrl-C again stops now"));
         }
-        Moment::StoppingNow => print("stopping now"),
+        ServerEvent::StoppingNow => print("stopping now"),
     }
 }
 

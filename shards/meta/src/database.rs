@@ -70,7 +70,7 @@ impl Table {
 
 /// One change within a transaction.
 #[derive(Debug)]
-pub(crate) enum Write {
+pub(crate) enum TableWrite {
     /// Stores a value under a key, or deletes the key if the value is `None`.
     Record(Table, Vec<u8>, Option<Vec<u8>>),
     /// Deletes a range of keys.
@@ -137,7 +137,7 @@ impl Database {
     /// # Errors
     /// [`MetaStoreError::Full`] if the file system and the reserve are exhausted. After any error
     /// nothing has changed.
-    pub fn write<'w>(&self, writes: impl IntoIterator<Item = &'w Write>) -> Result<(), MetaStoreError> {
+    pub fn write<'w>(&self, writes: impl IntoIterator<Item = &'w TableWrite>) -> Result<(), MetaStoreError> {
         let written = self.commit(writes);
         let has_space = self.reserve.replenish();
         match written {
@@ -152,7 +152,7 @@ impl Database {
         self.reserve.replenish()
     }
 
-    fn commit<'w>(&self, writes: impl IntoIterator<Item = &'w Write>) -> Result<(), MetaStoreError> {
+    fn commit<'w>(&self, writes: impl IntoIterator<Item = &'w TableWrite>) -> Result<(), MetaStoreError> {
         let mut txn = self.env.write_txn()?;
         let mut sums = match self.stored_checksums(&txn)? {
             Some(sums) => sums,
@@ -165,11 +165,17 @@ impl Database {
         Ok(txn.commit()?)
     }
 
-    fn apply(&self, txn: &mut RwTxn<'_>, write: &Write, sums: &mut Checksums) -> Result<(), MetaStoreError> {
-        let (Write::Record(table, ..) | Write::DeleteRange(table, ..) | Write::Clear(table)) = *write;
+    fn apply(
+        &self,
+        txn: &mut RwTxn<'_>,
+        write: &TableWrite,
+        sums: &mut Checksums,
+    ) -> Result<(), MetaStoreError> {
+        let (TableWrite::Record(table, ..) | TableWrite::DeleteRange(table, ..) | TableWrite::Clear(table)) =
+            *write;
         let (records, sum) = (self.table(table), &mut sums[table as usize]);
         match write {
-            Write::Record(_, key, value) => {
+            TableWrite::Record(_, key, value) => {
                 *sum = sum.wrapping_sub(records.get(txn, key)?.map_or(0, |old| record_hash(key, old)));
                 match value {
                     Some(value) => {
@@ -179,7 +185,7 @@ impl Database {
                     None => drop(records.delete(txn, key)?),
                 }
             }
-            Write::DeleteRange(_, from, to) => {
+            TableWrite::DeleteRange(_, from, to) => {
                 let range = (from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice));
                 for record in records.range(txn, &range)? {
                     let (key, value) = record?;
@@ -187,7 +193,7 @@ impl Database {
                 }
                 records.delete_range(txn, &range)?;
             }
-            Write::Clear(_) => {
+            TableWrite::Clear(_) => {
                 *sum = 0;
                 records.clear(txn)?;
             }
@@ -258,7 +264,7 @@ impl Database {
     #[cfg(test)]
     pub fn corrupt(&self, table: Table, key: &str, value: Option<&[u8]>) {
         let mut txn = self.env.write_txn().expect("a transaction");
-        let write = Write::Record(table, key.into(), value.map(Vec::from));
+        let write = TableWrite::Record(table, key.into(), value.map(Vec::from));
         self.apply(&mut txn, &write, &mut Checksums::default()).expect("written");
         txn.commit().expect("committed");
     }

@@ -29,7 +29,7 @@ impl Snapshot {
         if known.is_deleting {
             return Err(MetaError::BeingDeleted);
         }
-        self.put(known.with_record(BucketRecord { is_deleting: true, ..known.record().clone() }));
+        self.put_bucket(known.with_record(BucketRecord { is_deleting: true, ..known.record().clone() }));
         Ok(())
     }
 
@@ -40,13 +40,13 @@ impl Snapshot {
             return Err(MetaError::NotBeingDeleted);
         }
         if is_empty {
-            self.remove(name);
+            self.remove_bucket(name);
             Arc::make_mut(&mut self.states).set(id, BucketState::Gone);
             if self.quotas.of_bucket.contains_key(&id) {
                 self.compile_quotas();
             }
         } else {
-            self.put(known.with_record(BucketRecord { is_deleting: false, ..known.record().clone() }));
+            self.put_bucket(known.with_record(BucketRecord { is_deleting: false, ..known.record().clone() }));
         }
         Ok(())
     }

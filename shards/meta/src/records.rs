@@ -20,7 +20,7 @@ use stria_placement::{ClusterMap, NodeId};
 
 use crate::{
     MetaStoreError,
-    database::{Table, Write},
+    database::{Table, TableWrite},
     state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, Snapshot},
 };
 
@@ -36,36 +36,36 @@ pub(crate) type StateRecords<'r> = [Vec<(&'r str, &'r [u8])>; Table::STATE.len()
 
 /// The record that holds the store's format version and counters.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Header {
+pub(crate) struct StoreHeader {
     pub format: u16,
     pub epoch: u64,
     pub next_bucket_id: u64,
 }
 
 /// Stores `value` as JSON under `key`, or deletes the key if there is no value.
-pub(crate) fn json(table: Table, key: impl Into<String>, value: Option<&impl Serialize>) -> Write {
+pub(crate) fn json(table: Table, key: impl Into<String>, value: Option<&impl Serialize>) -> TableWrite {
     let value = value.map(|value| serde_json::to_vec(value).expect("records have string or integer keys"));
-    Write::Record(table, key.into().into_bytes(), value)
+    TableWrite::Record(table, key.into().into_bytes(), value)
 }
 
 /// The header record of `state`.
-pub(crate) fn header(state: &Snapshot) -> Write {
-    let header = Header { format: FORMAT, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
+pub(crate) fn header(state: &Snapshot) -> TableWrite {
+    let header = StoreHeader { format: FORMAT, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
     json(Table::Header, HEADER_KEY, Some(&header))
 }
 
 /// The record of the bucket `name`, or its deletion if `state` has no such bucket.
-pub(crate) fn bucket(state: &Snapshot, name: &str) -> Write {
+pub(crate) fn bucket(state: &Snapshot, name: &str) -> TableWrite {
     json(Table::Buckets, name, state.buckets.get(name).map(|bucket| bucket.record()))
 }
 
-fn lock(state: &Snapshot, name: &str) -> Write {
+fn lock(state: &Snapshot, name: &str) -> TableWrite {
     json(Table::Cluster, format!("{LOCK}{name}"), state.locks.get(name))
 }
 
 /// Returns the writes for the records that `command` changed from `before` to `next`, excluding the
 /// header.
-pub(crate) fn changed(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<Write> {
+pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<TableWrite> {
     match command {
         Command::Account(_) => accounts(&before.accounts, &next.accounts),
         Command::Cluster(_) => cluster_map(&before.cluster, &next.cluster),
@@ -84,7 +84,7 @@ pub(crate) fn changed(command: &Command, before: &Snapshot, next: &Snapshot) -> 
 }
 
 /// All records of `state`.
-pub(crate) fn all(state: &Snapshot) -> Vec<Write> {
+pub(crate) fn all(state: &Snapshot) -> Vec<TableWrite> {
     let empty = Snapshot::default();
     let mut writes = vec![header(state)];
     writes.extend(tombstones(&empty.states, &state.states));
@@ -95,12 +95,12 @@ pub(crate) fn all(state: &Snapshot) -> Vec<Write> {
     writes
 }
 
-fn accounts(before: &Accounts, next: &Accounts) -> Vec<Write> {
+fn accounts(before: &Accounts, next: &Accounts) -> Vec<TableWrite> {
     let changed = next.changed_since(before).into_iter();
-    changed.map(|(key, value)| Write::Record(Table::Accounts, key.into_bytes(), value)).collect()
+    changed.map(|(key, value)| TableWrite::Record(Table::Accounts, key.into_bytes(), value)).collect()
 }
 
-fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<Write> {
+fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<TableWrite> {
     let (before, next) = (before.tombstones(), next.tombstones());
     let merged = before.keys().filter(|first| !next.contains_key(first));
     let changed = next.keys().filter(|first| before.get(first) != next.get(first));
@@ -110,7 +110,7 @@ fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<Write> {
 
 /// Returns the writes for the records that differ between two maps. Nodes and PGs are never deleted
 /// from a map.
-fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<Write> {
+fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     let nodes = next.nodes.iter().filter(|(id, node)| before.nodes.get(id) != Some(node));
     let pgs = next.pgs.iter().enumerate().filter(|(pg, entry)| before.pgs.get(*pg) != Some(entry));
     let mut writes = Vec::new();
@@ -126,7 +126,7 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<Write> {
 }
 
 /// Finds the header among the records; an empty store has the default one.
-pub(crate) fn read_header(records: &StateRecords<'_>) -> Result<Header, MetaStoreError> {
+pub(crate) fn read_header(records: &StateRecords<'_>) -> Result<StoreHeader, MetaStoreError> {
     let header = records[Table::Header as usize].iter().find(|(key, _)| *key == HEADER_KEY);
     Ok(header.map(|(_, value)| serde_json::from_slice(value)).transpose()?.unwrap_or_default())
 }
@@ -166,7 +166,7 @@ pub(crate) fn load(
         }
         let mut record = record.upgraded();
         record.owner = owner_of(&record.owner).unwrap_or(record.owner);
-        state.put(Bucket::new(record, compile));
+        state.put_bucket(Bucket::new(record, compile));
     }
     state.compile_quotas();
     Ok(state)

@@ -6,7 +6,7 @@ use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 use stria_accounts::{AccountError, Accounts, Change, Quota};
 use stria_base::{
-    BucketId, BucketState, BucketStates, ErrorClass, Quotas,
+    BucketId, BucketState, BucketStates, Quotas,
     limits::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX},
 };
 use stria_bucket::{BucketView, Settings, settings::Conflict};
@@ -278,14 +278,6 @@ pub enum MetaError {
     Invalid(&'static str),
 }
 
-impl MetaError {
-    /// Classifies the error. A rejected command is always the client's fault.
-    #[must_use]
-    pub fn class(&self) -> ErrorClass {
-        ErrorClass::Client
-    }
-}
-
 /// All buckets by name. A change copies only the path to one entry, however many buckets exist.
 pub type Buckets = RedBlackTreeMapSync<String, Arc<Bucket>>;
 
@@ -356,7 +348,7 @@ impl Snapshot {
                 };
                 self.check_config_limits(&record)?;
                 next.next_bucket_id = id_after(record.bucket_id())?;
-                next.put(Bucket::new(record, compile));
+                next.put_bucket(Bucket::new(record, compile));
                 // Skip the pass over all buckets if no quota exists.
                 if !next.quotas.limits.is_empty() {
                     next.compile_quotas();
@@ -378,7 +370,9 @@ impl Snapshot {
             Command::EndDeletion { name, id, is_empty } => next.end_deletion(name, *id, *is_empty)?,
             Command::SetQuota { bucket, id, quota } => {
                 let existing = self.bucket(bucket, *id)?;
-                next.put(existing.with_record(BucketRecord { quota: *quota, ..existing.record.clone() }));
+                next.put_bucket(
+                    existing.with_record(BucketRecord { quota: *quota, ..existing.record.clone() }),
+                );
                 next.compile_quotas();
             }
             Command::SetConfig { bucket, id, config, value } => {
@@ -409,7 +403,7 @@ impl Snapshot {
         if let Some(conflict) = existing.settings.conflict_with(&settings) {
             return Err(MetaError::Conflict(conflict));
         }
-        self.put(Bucket { record, settings });
+        self.put_bucket(Bucket { record, settings });
         Ok(())
     }
 
@@ -438,8 +432,8 @@ impl Snapshot {
     }
 
     /// Adds or replaces a bucket, and updates all derived state except the quotas.
-    pub(crate) fn put(&mut self, bucket: Bucket) {
-        self.remove(&bucket.name);
+    pub(crate) fn put_bucket(&mut self, bucket: Bucket) {
+        self.remove_bucket(&bucket.name);
         let mut usage = self.usage_of(&bucket.owner);
         usage.buckets += 1;
         usage.config_bytes += bucket.config_bytes();
@@ -455,7 +449,7 @@ impl Snapshot {
     }
 
     /// Removes a bucket, if it exists, without a tombstone.
-    pub(crate) fn remove(&mut self, name: &str) {
+    pub(crate) fn remove_bucket(&mut self, name: &str) {
         let Some(bucket) = self.buckets.get(name).cloned() else { return };
         self.buckets.remove_mut(name);
         let mut usage = self.usage_of(&bucket.owner);

@@ -12,13 +12,13 @@ use stria_accounts::SecretDecryptor;
 
 use crate::{
     MetaStoreError,
-    database::{self, DATA_FILE, Database, KEY_BYTES_MAX, Table, Write},
+    database::{self, DATA_FILE, Database, KEY_BYTES_MAX, Table, TableWrite},
     records::{self, StateRecords},
     state::{Command, Compile, MetaError, Snapshot},
 };
 
 /// The state after a command, or the reason why the command was rejected.
-pub(crate) type Outcome = Result<Arc<Snapshot>, MetaError>;
+pub(crate) type CommandOutcome = Result<Arc<Snapshot>, MetaError>;
 
 /// Key of the [`StoreOwner`] in the table of Raft's records, which is not replicated.
 const OWNER_KEY: &str = "owner";
@@ -36,7 +36,7 @@ pub struct StoreOwner {
 /// A change of the state that is evaluated, but not yet durable.
 pub(crate) struct Transaction {
     /// The writes that store `state`. Raft adds its own before the commit.
-    pub writes: Vec<Write>,
+    pub writes: Vec<TableWrite>,
     state: Arc<Snapshot>,
 }
 
@@ -123,11 +123,11 @@ impl MetaStore {
         Ok((Self { database, current, compile, opener, owner }, has_checksums))
     }
 
-    fn without_unchanged(&self, writes: Vec<Write>) -> Result<Vec<Write>, MetaStoreError> {
+    fn without_unchanged(&self, writes: Vec<TableWrite>) -> Result<Vec<TableWrite>, MetaStoreError> {
         let (txn, mut changed) = (self.database.read()?, Vec::new());
         for write in writes {
             match &write {
-                Write::Record(table, key, value)
+                TableWrite::Record(table, key, value)
                     if self.database.table(*table).get(&txn, key)? == value.as_deref() => {}
                 _ => changed.push(write),
             }
@@ -206,7 +206,7 @@ impl MetaStore {
 
     /// The transaction that clears `tables` and writes all records of `state`.
     pub(crate) fn replacement(tables: &[Table], state: Arc<Snapshot>) -> Transaction {
-        let writes = tables.iter().copied().map(Write::Clear).chain(records::all(&state)).collect();
+        let writes = tables.iter().copied().map(TableWrite::Clear).chain(records::all(&state)).collect();
         Transaction { writes, state }
     }
 
@@ -227,11 +227,11 @@ impl MetaStore {
     pub(crate) fn evaluate<'c>(
         &self,
         commands: impl IntoIterator<Item = &'c Command>,
-    ) -> (Transaction, Vec<Outcome>) {
+    ) -> (Transaction, Vec<CommandOutcome>) {
         let (mut state, mut writes) = (self.current.clone(), Vec::new());
         let evaluate = |command| {
             let next = state.apply(command, self.compile)?;
-            let changed = records::changed(command, &state, &next);
+            let changed = records::changed_records(command, &state, &next);
             changed.iter().try_for_each(check_key)?;
             writes.extend(changed);
             state = Arc::new(next);
@@ -276,19 +276,19 @@ impl MetaStore {
             .each_ref()
             .map(|table| table.iter().map(|(key, value)| (&**key, value.as_bytes())).collect());
         let state = Arc::new(records::load(&records, self.compile, self.opener.clone(), &|_| None)?);
-        let mut writes = Vec::from(Table::STATE.map(Write::Clear));
+        let mut writes = Vec::from(Table::STATE.map(TableWrite::Clear));
         for (table, records) in Table::STATE.into_iter().zip(tables) {
             let record =
-                |(key, value): (String, String)| Write::Record(table, key.into(), Some(value.into()));
+                |(key, value): (String, String)| TableWrite::Record(table, key.into(), Some(value.into()));
             writes.extend(records.into_iter().map(record));
         }
         Ok(Transaction { writes, state })
     }
 }
 
-fn check_key(write: &Write) -> Result<(), MetaError> {
+fn check_key(write: &TableWrite) -> Result<(), MetaError> {
     match write {
-        Write::Record(_, key, _) if key.is_empty() || key.len() > KEY_BYTES_MAX => {
+        TableWrite::Record(_, key, _) if key.is_empty() || key.len() > KEY_BYTES_MAX => {
             Err(MetaError::Invalid("a name is empty or too long"))
         }
         _ => Ok(()),

@@ -1,7 +1,8 @@
-//! Changes of buckets and accounts, from a request of a core to its answer.
+//! Executes the cores' metadata changes, and publishes each new snapshot to them.
 //!
-//! Invariant: an answer comes when every core has the state on which it rests. That holds for refusals too: who hears that a bucket
-//! exists finds it on whichever core he looks. Runs on the control thread.
+//! A response is sent only after every core has the state on which it is based. This includes
+//! rejections: a client that gets "bucket exists" must find the bucket on any core. Runs on the
+//! control thread.
 
 use std::{
     cell::Cell,
@@ -27,19 +28,19 @@ use crate::context::{cores::Cores, lease::MetadataLease};
 /// Longest time between two verifications of the stored state.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Proposes changes, and knows which states the cores have.
-pub(super) struct Changes<C> {
+/// Proposes metadata changes and tracks which snapshot the cores have installed.
+pub(super) struct MetadataWriter<C> {
     consensus: Rc<C>,
     cores: Cores,
-    /// Epoch of the newest state that every core has.
+    /// The latest epoch that all cores have installed.
     published: watch::Receiver<u64>,
     /// The newest epoch for which [`Self::propagate`] has returned.
     propagated: Cell<u64>,
 }
 
-impl<C: Consensus + 'static> Changes<C> {
-    /// Begins to give every new state to the cores, and the one that `consensus` has now: other nodes may have changed it since the cores
-    /// started.
+impl<C: Consensus + 'static> MetadataWriter<C> {
+    /// Starts publishing snapshots to the cores, beginning with the current one. Other nodes may
+    /// have changed the metadata since the cores started.
     pub fn start(consensus: C, cores: Cores, lease: MetadataLease) -> Rc<Self> {
         let reached = consensus.published();
         reached.send_replace(0);
@@ -55,7 +56,7 @@ impl<C: Consensus + 'static> Changes<C> {
 
     /// Verifies the stored state every hour, and whenever `requested` is notified. Sets `is_lost` if
     /// it is corrupt beyond repair.
-    pub async fn keep_scrubbing(self: Rc<Self>, requested: Arc<Notify>, is_lost: Arc<AtomicBool>) {
+    pub async fn scrub_periodically(self: Rc<Self>, requested: Arc<Notify>, is_lost: Arc<AtomicBool>) {
         loop {
             let _ = timeout(SCRUB_INTERVAL, requested.notified()).await;
             if let Err(ControlError::Store(error)) = self.consensus.scrub().await {
@@ -70,7 +71,7 @@ impl<C: Consensus + 'static> Changes<C> {
         self.consensus.release_lease().await;
     }
 
-    /// Prepares the cluster for the end of this process.
+    /// Hands this node's primaries and Raft leadership to other nodes before a shutdown.
     pub async fn step_down(&self) {
         self.consensus.step_down().await;
     }
@@ -80,11 +81,11 @@ impl<C: Consensus + 'static> Changes<C> {
         &self.cores
     }
 
-    /// Makes a change, durable and known to every core. Returns the state that it left.
+    /// Commits a change, waits until all cores have seen it, and returns the resulting state.
     ///
     /// # Errors
-    /// See [`ControlError`]: nothing changed.
-    pub async fn make(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
+    /// See [`ControlError`].
+    pub async fn commit(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         let outcome = self.consensus.propose(command).await;
         if let Err(ControlError::Store(error)) = &outcome
             && !matches!(error, MetaStoreError::Full)
@@ -95,7 +96,7 @@ impl<C: Consensus + 'static> Changes<C> {
             Ok(snapshot) => snapshot.epoch,
             Err(_) => self.consensus.snapshots().borrow().epoch,
         };
-        // The wait fails only when the server ends, and then nobody hears the answer.
+        // The wait fails only during shutdown, when the response is no longer needed.
         let _ = self.published.clone().wait_for(|reached| *reached >= epoch).await;
         outcome
     }
@@ -110,18 +111,18 @@ impl<C: Consensus + 'static> Changes<C> {
         }
     }
 
-    /// Notes in the map of the cluster how far PGs have come in their epochs. An epoch that is over by now is left out; when the cluster does
-    /// not decide, the core that asked sees it in the map and asks again.
-    pub async fn sync_migration_phase(&self, pgs: Vec<(PgId, u32, PgReport)>) {
+    /// Applies the primaries' PG reports to the cluster map. Reports from an outdated epoch are
+    /// dropped. If the proposal fails, the core sees the unchanged map and reports again.
+    pub async fn apply_pg_reports(&self, pgs: Vec<(PgId, u32, PgReport)>) {
         let map = self.consensus.snapshots().borrow().cluster.clone();
         let entries: Vec<_> = pgs.into_iter().filter_map(|report| apply_report(&map, report)).collect();
         if !entries.is_empty() {
-            let _ = self.make(Command::Cluster(MapChange::SetMappings(entries))).await;
+            let _ = self.commit(Command::Cluster(MapChange::SetMappings(entries))).await;
         }
     }
 }
 
-/// Gives the cores each new state. States that come while the cores take one are skipped, but for the last.
+/// Sends each new snapshot to the cores. If several arrive meanwhile, only the latest is sent.
 async fn publish(mut snapshots: watch::Receiver<Arc<Snapshot>>, cores: Cores, reached: watch::Sender<u64>) {
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
@@ -141,18 +142,18 @@ mod tests {
     use crate::{context::cores::CoreMessage, datadir::open_meta};
 
     #[tokio::test]
-    async fn answers_wait_for_the_cores_refusals_too() {
-        tokio::task::LocalSet::new().run_until(answers_wait()).await;
+    async fn responses_and_rejections_wait_for_the_cores() {
+        tokio::task::LocalSet::new().run_until(check_responses_wait()).await;
     }
 
-    async fn answers_wait() {
+    async fn check_responses_wait() {
         let folder = tempfile::tempdir().expect("a folder");
         let node = SingleNode::start(open_meta(folder.path()).expect("opens")).expect("a thread");
         let (core, messages) = stria_runtime::inbox(4);
-        let changes = Changes::start(node, Cores::new(vec![core]), MetadataLease::new(None));
+        let changes = MetadataWriter::start(node, Cores::new(vec![core]), MetadataLease::new(None));
         tokio::task::yield_now().await;
         let Some(CoreMessage::Snapshot(_, taken)) = messages.try_recv() else {
-            panic!("the core gets the state of now")
+            panic!("the core must get the current snapshot")
         };
         taken.send(()).expect("the snapshot is waited for");
         let create = Command::CreateBucket {
@@ -164,8 +165,8 @@ mod tests {
             creator: None,
             now_ms: 5,
         };
-        let mut made = Box::pin(changes.make(create.clone()));
-        let mut refused = Box::pin(changes.make(create));
+        let mut made = Box::pin(changes.commit(create.clone()));
+        let mut refused = Box::pin(changes.commit(create));
         let soon = async {
             tokio::select! { biased; _ = &mut made => {}, _ = &mut refused => {} }
         };

@@ -1,8 +1,9 @@
-//! The control thread: changes of buckets and accounts, snapshots to the cores, the admin port, signals.
+//! The control thread, which applies metadata changes, publishes snapshots to the cores, serves the
+//! admin port and handles signals.
 //!
-//! Invariant: a change of buckets is durable before any core sees it, and answered only when every core
-//! has seen it, so that a client's next request finds it on whichever core it lands. Runs on its own
-//! thread with tokio, which never waits for a drive; talks to data cores through bounded queues.
+//! A metadata change is durable before any core sees it. It is acknowledged only after every core
+//! has seen it, so a client's next request observes it on any core. The thread runs tokio, never
+//! waits for a drive, and talks to the data cores through bounded queues.
 
 use std::{
     net::TcpListener as StdListener,
@@ -17,7 +18,7 @@ use tokio::{
     task::{JoinSet, LocalSet, spawn_local},
 };
 
-use self::changes::Changes;
+use self::changes::MetadataWriter;
 use crate::{
     admin::{
         cluster::ClusterHandle,
@@ -36,61 +37,64 @@ use crate::{
 
 mod changes;
 
-/// Largest number of changes that are under way. While there are so many, the control thread takes no further requests.
+/// Maximum number of metadata changes in flight. At this limit, the control thread stops reading
+/// requests from the cores.
 const CHANGES_MAX: usize = 64;
 
-/// Whose turn it is to run aside.
-static ASIDE: Semaphore = Semaphore::const_new(1);
+/// Ensures that only one blocking task from the data cores runs at a time.
+static BLOCKING_TASK_LOCK: Semaphore = Semaphore::const_new(1);
 
-/// Longest pause between two health checks of a load balancer. When the last one is older, nobody asks any more.
-const HEALTH_CHECK_PAUSE_MAX: Duration = Duration::from_secs(15);
-/// Time in which a load balancer makes some health checks, and turns to other nodes when they fail.
-const NOTICE: Duration = Duration::from_secs(8);
+/// A load balancer is assumed to be present if a health check arrived within this time.
+const HEALTH_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(15);
+/// The time that a load balancer needs to see failing health checks and route around this node.
+const LOAD_BALANCER_GRACE: Duration = Duration::from_secs(8);
 
-/// An event of which the operator is told while the server starts or stops.
+/// A start-up or shutdown event that is reported to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
-    /// The server answers requests, and a signal can stop it.
+pub enum ServerEvent {
+    /// The server is serving requests and handling signals.
     Ready,
-    /// The first signal came, and the server waits for requests under way; this is their number.
+    /// The first stop signal arrived. The server is waiting for this many in-flight requests.
     Stopping(u64),
-    /// A second signal came: requests under way are cut off.
+    /// A second stop signal arrived. In-flight requests are being aborted.
     StoppingNow,
 }
 
-/// Everything that the control thread needs to run.
+/// The resources that the control thread takes over.
 pub struct Control<C> {
-    /// Decides on changes of buckets and accounts.
+    /// Orders and commits metadata changes.
     pub consensus: C,
     /// The data cores.
     pub cores: Cores,
     /// Receives the requests that data cores send.
     pub requests: mpsc::Receiver<ControlRequest>,
-    /// Files of the S3 port's certificate, read again when they change; `None` for plain HTTP.
+    /// The S3 port's certificate files, which are reloaded when they change; `None` for plain HTTP.
     pub certificate: Option<CertificateFiles>,
-    /// The listener of the admin port, bound already.
+    /// The bound admin port.
     pub admin: StdListener,
-    /// What `/health` and `/metrics` say beside the cores' counters.
+    /// The server-wide state that the admin port reports in addition to the cores' counters.
     pub about: crate::admin::About,
-    /// Files and devices that must stay in place while the server runs.
+    /// The volume files and devices that are watched for removal.
     pub watched: Arc<Vec<Watched>>,
-    /// What all cores share.
+    /// The state shared by all cores.
     pub shared: Arc<Shared>,
 }
 
 impl<C: Consensus + 'static> Control<C> {
-    /// Serves the requests of the cores until all cores have ended; a signal to the process tells them to end, another one to
-    /// end at once. Calls `tell` for each [`Moment`]; `Ready` comes once signals are handled, because a server that reports
-    /// itself ready may be stopped at once.
+    /// Serves the cores' requests until all cores have exited. The first stop signal begins a
+    /// graceful shutdown, and a second one aborts in-flight requests.
+    ///
+    /// Calls `notify` for each [`ServerEvent`]. `Ready` is reported only after the signal handlers
+    /// are installed, because a ready server may be stopped at once.
     ///
     /// # Errors
-    /// When tokio cannot start or the admin port cannot be served.
-    pub fn run(self, tell: &mut dyn FnMut(Moment)) -> std::io::Result<()> {
+    /// If tokio cannot start or the admin port cannot be served.
+    pub fn run(self, notify: &mut dyn FnMut(ServerEvent)) -> std::io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(LocalSet::new().run_until(self.serve(tell)))
+        runtime.block_on(LocalSet::new().run_until(self.serve(notify)))
     }
 
-    async fn serve(mut self, tell: &mut dyn FnMut(Moment)) -> std::io::Result<()> {
+    async fn serve(mut self, notify: &mut dyn FnMut(ServerEvent)) -> std::io::Result<()> {
         use tokio::signal::unix::{SignalKind, signal};
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -102,20 +106,21 @@ impl<C: Consensus + 'static> Control<C> {
         let (is_lost, is_stopping) = (self.about.is_database_lost.clone(), self.shared.is_stopping.clone());
         let cluster = self.about.cluster.clone();
         let is_in_cluster = cluster.is_some();
-        let changes = Changes::start(self.consensus, self.cores.clone(), self.shared.lease.clone());
-        spawn_local(changes.clone().keep_scrubbing(self.about.scrub_metadata.clone(), is_lost.clone()));
+        let changes = MetadataWriter::start(self.consensus, self.cores.clone(), self.shared.lease.clone());
+        spawn_local(changes.clone().scrub_periodically(self.about.scrub_metadata.clone(), is_lost.clone()));
         // A node that reports itself ready should not fail its first health check.
         self.shared.lease.wait(tokio::time::sleep).await;
         tokio::spawn(crate::admin::serve(listener, self.cores.clone(), self.about));
         if let Some(files) = self.certificate {
-            tokio::spawn(renew(files, self.cores.clone()));
+            tokio::spawn(reload_certificate(files, self.cores.clone()));
         }
         tokio::spawn(volume_watch::run(self.watched, self.cores.clone(), is_lost.clone()));
-        let (verifier, mut under_way, mut ending) = (Verifier::default(), JoinSet::new(), JoinSet::new());
-        tell(Moment::Ready);
+        let (verifier, mut in_flight, mut shutdown) = (Verifier::default(), JoinSet::new(), JoinSet::new());
+        notify(ServerEvent::Ready);
         loop {
             let signal = async {
-                // SIGHUP says that the terminal is gone, or else that an operator has moved the logs away.
+                // SIGHUP means either that the terminal was closed or that the log files were
+                // rotated.
                 let closed = async {
                     while hangup.recv().await.is_some() && (!ends_with_terminal || process::has_terminal()) {
                         logs.all().for_each(logs::Writer::reopen);
@@ -124,24 +129,24 @@ impl<C: Consensus + 'static> Control<C> {
                 tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {}, _ = closed => {} }
             };
             tokio::select! {
-                request = self.requests.recv(), if under_way.len() < CHANGES_MAX => match request {
-                    // The database of buckets is lost: a request to change it is dropped, and so answered with 503, because the
-                    // change would be gone after a restart.
+                request = self.requests.recv(), if in_flight.len() < CHANGES_MAX => match request {
+                    // The metadata store is lost, so a change would not survive a restart. Dropping
+                    // the request yields a 503.
                     Some(ControlRequest::Change { .. }) if is_lost.load(Ordering::Relaxed) => {}
-                    Some(request) => answer(&changes, &mut under_way, &verifier, cluster.as_ref(), request)?,
-                    // Every core has ended.
+                    Some(request) => dispatch(&changes, &mut in_flight, &verifier, cluster.as_ref(), request)?,
+                    // All cores have exited.
                     None => {
                         changes.release_lease().await;
                         return Ok(());
                     }
                 },
-                Some(_) = under_way.join_next() => {}
-                Some(Ok(count)) = ending.join_next() => tell(Moment::Stopping(count)),
+                Some(_) = in_flight.join_next() => {}
+                Some(Ok(count)) = shutdown.join_next() => notify(ServerEvent::Stopping(count)),
                 () = signal => match is_stopping.swap(true, Ordering::Relaxed) {
                     false => {
                         let (changes, shared) = (changes.clone(), self.shared.clone());
-                        ending.spawn_local(async move {
-                            let until = Instant::now() + notice(&shared, is_in_cluster);
+                        shutdown.spawn_local(async move {
+                            let until = Instant::now() + shutdown_grace(&shared, is_in_cluster);
                             changes.step_down().await;
                             tokio::time::sleep_until(until.into()).await;
                             // This node may have become the primary of a PG again meanwhile.
@@ -150,8 +155,8 @@ impl<C: Consensus + 'static> Control<C> {
                         });
                     }
                     true => {
-                        tell(Moment::StoppingNow);
-                        ending.abort_all();
+                        notify(ServerEvent::StoppingNow);
+                        shutdown.abort_all();
                         self.cores.stop().await;
                         self.cores.stop_now().await;
                     }
@@ -161,15 +166,21 @@ impl<C: Consensus + 'static> Control<C> {
     }
 }
 
-/// How long this server still takes requests after the signal to stop. Its health checks fail from the signal on, and a load balancer needs this time to
-/// turn to other nodes; zero without a load balancer, or outside a cluster.
-fn notice(shared: &Shared, is_in_cluster: bool) -> Duration {
-    let asked_at = Duration::from_millis(shared.health_asked_ms.load(Ordering::Relaxed));
+/// Returns how long the server keeps accepting requests after the stop signal. Health checks fail
+/// during this time, so that a load balancer can route around the node. Zero for a standalone
+/// server or without a load balancer.
+fn shutdown_grace(shared: &Shared, is_in_cluster: bool) -> Duration {
+    let checked_at = Duration::from_millis(shared.health_asked_ms.load(Ordering::Relaxed));
     let now = Duration::from_millis(stria_peer::clock::now_ms());
-    if is_in_cluster && now < asked_at + HEALTH_CHECK_PAUSE_MAX { NOTICE } else { Duration::ZERO }
+    if is_in_cluster && now < checked_at + HEALTH_CHECK_INTERVAL_MAX {
+        LOAD_BALANCER_GRACE
+    } else {
+        Duration::ZERO
+    }
 }
 
-/// Whether the process was started with SIGHUP ignored, as `nohup` does: it outlives its terminal then.
+/// Whether the process was started with SIGHUP ignored, as by `nohup`, so that it should outlive
+/// its terminal.
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -177,25 +188,27 @@ fn ignores_hangup() -> bool {
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
-/// Gives the cores a new certificate whenever its files change.
-async fn renew(mut files: CertificateFiles, cores: Cores) {
+/// Reloads the TLS certificate on all cores whenever its files change.
+async fn reload_certificate(mut files: CertificateFiles, cores: Cores) {
     loop {
         tokio::time::sleep(tls::LOOK_INTERVAL).await;
         match files.reload() {
             None => {}
             Some(Ok(settings)) => {
                 cores.renew_tls(&settings).await;
-                tracing::info!("the certificate of the S3 port was renewed");
+                tracing::info!("reloaded the TLS certificate of the S3 port");
             }
-            Some(Err(error)) => tracing::error!("{error}; the certificate from before stays in use"),
+            Some(Err(error)) => {
+                tracing::error!(%error, "cannot reload the TLS certificate; keeping the previous one")
+            }
         }
     }
 }
 
-/// Begins to answer a request of a core. Fails when the request says that the server cannot go on.
-fn answer<C: Consensus + 'static>(
-    changes: &Rc<Changes<C>>,
-    under_way: &mut JoinSet<()>,
+/// Starts handling a request from a core. Fails if the core reports a fatal error.
+fn dispatch<C: Consensus + 'static>(
+    changes: &Rc<MetadataWriter<C>>,
+    in_flight: &mut JoinSet<()>,
     verifier: &Verifier,
     cluster: Option<&ClusterHandle>,
     request: ControlRequest,
@@ -204,20 +217,20 @@ fn answer<C: Consensus + 'static>(
         ControlRequest::GiveUp(why) => return Err(std::io::Error::other(why)),
         ControlRequest::Change { command, reply } => {
             let changes = changes.clone();
-            under_way.spawn_local(async move {
-                let _ = reply.send(changes.make(command).await);
+            in_flight.spawn_local(async move {
+                let _ = reply.send(changes.commit(command).await);
             });
         }
         ControlRequest::Propagate(reply) => {
             let changes = changes.clone();
-            under_way.spawn_local(async move {
+            in_flight.spawn_local(async move {
                 changes.propagate().await;
                 let _ = reply.send(Ok(()));
             });
         }
         ControlRequest::Progress(pgs) => {
             let changes = changes.clone();
-            under_way.spawn_local(async move { changes.sync_migration_phase(pgs).await });
+            in_flight.spawn_local(async move { changes.apply_pg_reports(pgs).await });
         }
         ControlRequest::Verify { provider, reachable, token, reply } => {
             let verifier = verifier.clone();
@@ -227,8 +240,8 @@ fn answer<C: Consensus + 'static>(
         }
         ControlRequest::Aside(work) => {
             tokio::spawn(async {
-                let _turn = ASIDE.acquire().await;
-                // Who asked for the work notices when it ends without a result.
+                let _permit = BLOCKING_TASK_LOCK.acquire().await;
+                // If the task panics, the requester sees its reply channel close.
                 let _ = tokio::task::spawn_blocking(work).await;
             });
         }

@@ -40,9 +40,9 @@ const NODE_OVERFLOW: u64 = 0x01;
 const NODE_TREE: u64 = 0x02;
 const TREE_INTEGER_KEYS: u64 = 0x08;
 
-type Checked<T = ()> = Result<T, MetaStoreError>;
+type VerifyResult<T = ()> = Result<T, MetaStoreError>;
 
-fn ensure(holds: bool, page: u64, otherwise: &str) -> Checked {
+fn ensure(holds: bool, page: u64, otherwise: &str) -> VerifyResult {
     if holds { Ok(()) } else { Err(MetaStoreError::Corrupt(format!("LMDB page {page}: {otherwise}"))) }
 }
 
@@ -51,7 +51,7 @@ fn integer(bytes: &[u8], offset: usize, width: usize) -> u64 {
     bytes.iter().skip(offset).take(width).rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
 }
 
-fn read(file: &File, page: u64, offset: u64, length: usize) -> Checked<Vec<u8>> {
+fn read(file: &File, page: u64, offset: u64, length: usize) -> VerifyResult<Vec<u8>> {
     let mut bytes = vec![0; length];
     match file.read_exact_at(&mut bytes, offset) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -66,7 +66,7 @@ fn read(file: &File, page: u64, offset: u64, length: usize) -> Checked<Vec<u8>> 
 ///
 /// # Errors
 /// [`MetaStoreError::Corrupt`] names the first inconsistent page.
-pub(crate) fn verify(path: &Path) -> Checked {
+pub(crate) fn verify(path: &Path) -> VerifyResult {
     let file = File::options().read(true).open(path)?;
     let first = MetaPage::read(&file, 0, 0)?;
     let second = MetaPage::read(&file, 1, first.page_bytes)?;
@@ -75,7 +75,7 @@ pub(crate) fn verify(path: &Path) -> Checked {
     let are_consecutive = newest.txn % META_PAGES == newest.number && newest.txn - previous.txn == 1;
     ensure(are_consecutive || newest.txn == 0, newest.number, "the transaction ids are not consecutive")?;
 
-    let mut walk = Walk::new(&file, &newest);
+    let mut walk = TreeWalk::new(&file, &newest);
     walk.tree(&newest.free_tree, TreeKind::Free, newest.number)?;
     walk.tree(&newest.main_tree, TreeKind::Main, newest.number)?;
     let is_complete = newest.last_page.checked_sub(walk.seen.len() as u64) == Some(META_PAGES - 1);
@@ -84,7 +84,7 @@ pub(crate) fn verify(path: &Path) -> Checked {
     // Each transaction records the pages that it frees under its own id. If the previous state has
     // the later entry, the ids in the meta pages are wrong. Other corruption of the previous state
     // is harmless.
-    let mut earlier = Walk::new(&file, &previous);
+    let mut earlier = TreeWalk::new(&file, &previous);
     let is_readable = earlier.tree(&previous.free_tree, TreeKind::Free, previous.number).is_ok();
     let is_newest = walk.last_txn <= newest.txn && (!is_readable || earlier.last_txn <= walk.last_txn);
     ensure(is_newest, newest.number, "the transaction id contradicts the free list")
@@ -101,7 +101,7 @@ struct MetaPage {
 }
 
 impl MetaPage {
-    fn read(file: &File, number: u64, offset: u64) -> Checked<Self> {
+    fn read(file: &File, number: u64, offset: u64) -> VerifyResult<Self> {
         let bytes = read(file, number, offset, META_BYTES)?;
         let is_meta = integer(&bytes, 10, 2) == PAGE_META && integer(&bytes, 16, 8) == MAGIC_AND_VERSION;
         let page_bytes = integer(&bytes, 40, 4);
@@ -147,7 +147,7 @@ struct TreeCursor {
 }
 
 impl TreeCursor {
-    fn pass(&mut self, key: &[u8], is_separator: bool, page: u64) -> Checked {
+    fn pass(&mut self, key: &[u8], is_separator: bool, page: u64) -> VerifyResult {
         let is_ordered = self.last_key.as_ref().is_none_or(|(last, was_separator)| {
             let order = self.kind.compare(last, key);
             order.is_lt() || (order.is_eq() && *was_separator)
@@ -166,7 +166,7 @@ struct PageNode<'p> {
 }
 
 /// Returns the nodes of a page, after checking that they lie within it and do not overlap.
-fn nodes(page: &[u8], number: u64, is_leaf: bool) -> Checked<Vec<PageNode<'_>>> {
+fn nodes(page: &[u8], number: u64, is_leaf: bool) -> VerifyResult<Vec<PageNode<'_>>> {
     let (lower, upper) = (integer(page, 12, 2) as usize, integer(page, 14, 2) as usize);
     let is_valid = PAGE_HEADER_BYTES < lower && lower <= upper && (lower | upper).is_multiple_of(2);
     ensure(is_valid && upper <= page.len(), number, "has invalid bounds")?;
@@ -196,7 +196,7 @@ fn nodes(page: &[u8], number: u64, is_leaf: bool) -> Checked<Vec<PageNode<'_>>> 
 }
 
 /// A walk over the trees of one meta page.
-struct Walk<'w> {
+struct TreeWalk<'w> {
     file: &'w File,
     meta: &'w MetaPage,
     /// The pages that were found in a tree or in the free list.
@@ -205,17 +205,17 @@ struct Walk<'w> {
     last_txn: u64,
 }
 
-impl<'w> Walk<'w> {
+impl<'w> TreeWalk<'w> {
     fn new(file: &'w File, meta: &'w MetaPage) -> Self {
         Self { file, meta, seen: BTreeSet::new(), last_txn: 0 }
     }
 
-    fn claim(&mut self, page: u64) -> Checked {
+    fn claim(&mut self, page: u64) -> VerifyResult {
         let is_valid = (META_PAGES..=self.meta.last_page).contains(&page);
         ensure(is_valid && self.seen.insert(page), page, "is out of range or referenced twice")
     }
 
-    fn read_page(&mut self, number: u64, flags: u64) -> Checked<Vec<u8>> {
+    fn read_page(&mut self, number: u64, flags: u64) -> VerifyResult<Vec<u8>> {
         self.claim(number)?;
         let offset = number.saturating_mul(self.meta.page_bytes).min(i64::MAX as u64 / 2);
         let page = read(self.file, number, offset, self.meta.page_bytes as usize)?;
@@ -228,7 +228,7 @@ impl<'w> Walk<'w> {
     }
 
     /// Checks the tree with this descriptor, which is stored in the page `parent`.
-    fn tree(&mut self, descriptor: &[u8], kind: TreeKind, parent: u64) -> Checked {
+    fn tree(&mut self, descriptor: &[u8], kind: TreeKind, parent: u64) -> VerifyResult {
         let flags = if kind == TreeKind::Free { TREE_INTEGER_KEYS } else { 0 };
         let (depth, root) = (integer(descriptor, 6, 2), integer(descriptor, 40, 8));
         let is_valid = descriptor.len() == TREE_BYTES && integer(descriptor, 4, 2) == flags;
@@ -241,7 +241,7 @@ impl<'w> Walk<'w> {
         ensure(cursor.counts == counts, parent, "a tree's page or record count is wrong")
     }
 
-    fn subtree(&mut self, number: u64, depth: u64, cursor: &mut TreeCursor) -> Checked {
+    fn subtree(&mut self, number: u64, depth: u64, cursor: &mut TreeCursor) -> VerifyResult {
         let is_leaf = depth == 1;
         let page = self.read_page(number, if is_leaf { PAGE_LEAF } else { PAGE_BRANCH })?;
         cursor.counts[usize::from(is_leaf)] += 1;
@@ -259,7 +259,7 @@ impl<'w> Walk<'w> {
         Ok(())
     }
 
-    fn record(&mut self, node: &PageNode<'_>, page: u64, cursor: &mut TreeCursor) -> Checked {
+    fn record(&mut self, node: &PageNode<'_>, page: u64, cursor: &mut TreeCursor) -> VerifyResult {
         cursor.counts[3] += 1;
         let (value_bytes, flags) = (integer(node.header, 0, 4), integer(node.header, 4, 2));
         if cursor.kind == TreeKind::Main {
@@ -286,7 +286,7 @@ impl<'w> Walk<'w> {
     }
 
     /// Checks the run of overflow pages that holds a value. Returns its length in pages.
-    fn overflow_pages(&mut self, first: u64, value_bytes: u64) -> Checked<u64> {
+    fn overflow_pages(&mut self, first: u64, value_bytes: u64) -> VerifyResult<u64> {
         let count = integer(&self.read_page(first, PAGE_OVERFLOW)?, 12, 4);
         let fits = PAGE_HEADER_BYTES as u64 + value_bytes <= count * self.meta.page_bytes;
         let is_stored = (first + count) * self.meta.page_bytes <= self.file.metadata()?.len();

@@ -14,7 +14,7 @@ use stria_placement::NodeId;
 use super::Proposal;
 use crate::{
     MetaStoreError,
-    database::{Database, Table, Write},
+    database::{Database, Table, TableWrite},
     records,
 };
 
@@ -46,7 +46,7 @@ impl ProposalDedup {
     }
 
     /// Returns the write that stores the table.
-    pub fn record(&self) -> Write {
+    pub fn record(&self) -> TableWrite {
         records::json(Table::Header, KEY, Some(self))
     }
 

@@ -11,7 +11,7 @@ use stria_accounts::SecretDecryptor;
 use super::{Entry, state_machine::AppliedPosition};
 use crate::{
     Command, MetaStore, StoreOwner,
-    database::{Table, Write},
+    database::{Table, TableWrite},
     records,
 };
 
@@ -161,7 +161,7 @@ fn a_snapshot_loads_and_produces_the_same_records() {
 
     let mut rewritten: [Vec<(String, String)>; Table::STATE.len()] = Default::default();
     for write in records::all(&store.snapshot()) {
-        let Write::Record(table, key, Some(value)) = write else { panic!("unexpected {write:?}") };
+        let TableWrite::Record(table, key, Some(value)) = write else { panic!("unexpected {write:?}") };
         let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
         rewritten[table as usize].push((text(key), text(value)));
     }

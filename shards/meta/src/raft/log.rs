@@ -26,13 +26,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use stria_base::checksum::crc32c;
 use stria_placement::NodeId;
 
-use super::{Entry, Types};
+use super::{Entry, RaftTypes};
 use crate::{
     MetaStoreError,
-    database::{Database, Table, Write},
+    database::{Database, Table, TableWrite},
 };
 
-type Storage<T> = Result<T, StorageError<NodeId>>;
+type StorageResult<T> = Result<T, StorageError<NodeId>>;
 
 /// Pause before a write is repeated that failed because the disk is full.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
@@ -77,7 +77,9 @@ pub(super) fn storage_error(error: impl Into<MetaStoreError>) -> StorageError<No
 
 /// Retries `write` while the disk is full and the space reserve is exhausted. The node stalls as it
 /// would on a hung drive, and resumes when space is freed.
-pub(super) async fn retry_while_full(mut write: impl FnMut() -> Result<(), MetaStoreError>) -> Storage<()> {
+pub(super) async fn retry_while_full(
+    mut write: impl FnMut() -> Result<(), MetaStoreError>,
+) -> StorageResult<()> {
     let mut written = write();
     if matches!(written, Err(MetaStoreError::Full)) {
         tracing::error!("the file system with the metadata is full; this node pauses until space is freed");
@@ -90,8 +92,8 @@ pub(super) async fn retry_while_full(mut write: impl FnMut() -> Result<(), MetaS
 }
 
 /// Returns the write that stores `record` under `key` in the Raft table.
-pub(super) fn put(key: &str, record: &impl Serialize) -> Write {
-    Write::Record(Table::Raft, key.into(), Some(encode_record(record)))
+pub(super) fn put(key: &str, record: &impl Serialize) -> TableWrite {
+    TableWrite::Record(Table::Raft, key.into(), Some(encode_record(record)))
 }
 
 fn key_of(index: u64) -> Vec<u8> {
@@ -126,7 +128,7 @@ impl RaftLog {
     }
 
     /// Applies `writes` in one synced transaction.
-    pub async fn write(&self, writes: &[Write]) -> Storage<()> {
+    pub async fn write(&self, writes: &[TableWrite]) -> StorageResult<()> {
         retry_while_full(|| self.database.write(writes)).await
     }
 
@@ -155,7 +157,7 @@ impl RaftLog {
     }
 
     /// Returns the ids of the last purged entry and the last stored entry.
-    pub fn log_state(&self) -> Result<LogState<Types>, MetaStoreError> {
+    pub fn log_state(&self) -> Result<LogState<RaftTypes>, MetaStoreError> {
         let purged: Option<LogId<NodeId>> = self.record(PURGED_KEY)?;
         let txn = self.database.read()?;
         let last = self.entries().last(&txn)?.map(|(_, entry)| decode_record::<Entry>(entry)).transpose()?;
@@ -164,23 +166,23 @@ impl RaftLog {
     }
 }
 
-impl RaftLogReader<Types> for RaftLog {
+impl RaftLogReader<RaftTypes> for RaftLog {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug>(
         &mut self,
         range: R,
-    ) -> Storage<Vec<Entry>> {
+    ) -> StorageResult<Vec<Entry>> {
         self.read(range).map_err(storage_error)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Storage<Vec<Entry>> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> StorageResult<Vec<Entry>> {
         self.read_limited(start..end).map_err(storage_error)
     }
 }
 
-impl RaftLogStorage<Types> for RaftLog {
+impl RaftLogStorage<RaftTypes> for RaftLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Storage<LogState<Types>> {
+    async fn get_log_state(&mut self) -> StorageResult<LogState<RaftTypes>> {
         self.log_state().map_err(storage_error)
     }
 
@@ -188,36 +190,41 @@ impl RaftLogStorage<Types> for RaftLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Storage<()> {
+    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> StorageResult<()> {
         self.write(&[put(VOTE_KEY, vote)]).await
     }
 
-    async fn read_vote(&mut self) -> Storage<Option<Vote<NodeId>>> {
+    async fn read_vote(&mut self) -> StorageResult<Option<Vote<NodeId>>> {
         self.record(VOTE_KEY).map_err(storage_error)
     }
 
     async fn append<I: IntoIterator<Item = Entry>>(
         &mut self,
         entries: I,
-        flushed: LogFlushed<Types>,
-    ) -> Storage<()> {
+        flushed: LogFlushed<RaftTypes>,
+    ) -> StorageResult<()> {
         let record = |entry: Entry| {
             let bytes = encode_record(&entry);
             self.appended.set(self.appended.get() + bytes.len());
-            Write::Record(Table::Log, key_of(entry.log_id.index), Some(bytes))
+            TableWrite::Record(Table::Log, key_of(entry.log_id.index), Some(bytes))
         };
         self.write(&entries.into_iter().map(record).collect::<Vec<_>>()).await?;
         flushed.log_io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<NodeId>) -> Storage<()> {
-        self.write(&[Write::DeleteRange(Table::Log, Bound::Included(key_of(from.index)), Bound::Unbounded)])
-            .await
+    async fn truncate(&mut self, from: LogId<NodeId>) -> StorageResult<()> {
+        self.write(&[TableWrite::DeleteRange(
+            Table::Log,
+            Bound::Included(key_of(from.index)),
+            Bound::Unbounded,
+        )])
+        .await
     }
 
-    async fn purge(&mut self, upto: LogId<NodeId>) -> Storage<()> {
-        let delete = Write::DeleteRange(Table::Log, Bound::Unbounded, Bound::Included(key_of(upto.index)));
+    async fn purge(&mut self, upto: LogId<NodeId>) -> StorageResult<()> {
+        let delete =
+            TableWrite::DeleteRange(Table::Log, Bound::Unbounded, Bound::Included(key_of(upto.index)));
         self.write(&[put(PURGED_KEY, &upto), delete]).await
     }
 }

@@ -26,10 +26,10 @@ use stria_control::{MembershipChange, RaftFailure, RaftStatus, StateDigests, Tra
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.
-    pub Types: D = Proposal, R = (), NodeId = NodeId, Node = ()
+    pub RaftTypes: D = Proposal, R = (), NodeId = NodeId, Node = ()
 );
 
-type Entry = openraft::Entry<Types>;
+type Entry = openraft::Entry<RaftTypes>;
 
 /// The payload of a Raft log entry: a command and the identity used to deduplicate it.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_control::TransportError;
 use stria_placement::NodeId;
 
-use super::{Proposal, Types};
+use super::{Proposal, RaftTypes};
 
 /// Delivers requests to other nodes, which pass them to
 /// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
@@ -40,11 +40,11 @@ pub trait Transport: Clone + Send + 'static {
 #[derive(Serialize, Deserialize)]
 pub(super) enum RaftRequest {
     /// Raft's `AppendEntries`: log entries, or a heartbeat.
-    AppendEntries(AppendEntriesRequest<Types>),
+    AppendEntries(AppendEntriesRequest<RaftTypes>),
     /// Raft's `RequestVote`.
     Vote(VoteRequest<NodeId>),
     /// One chunk of a snapshot.
-    InstallSnapshot(InstallSnapshotRequest<Types>),
+    InstallSnapshot(InstallSnapshotRequest<RaftTypes>),
     /// Forwards a proposal to the leader. The response is a [`ProposeResponse`].
     Propose(Proposal),
     /// Waits until the receiving node and all its cores have the state with this epoch.
@@ -94,7 +94,7 @@ pub(super) struct RaftClient<T> {
     node: NodeId,
 }
 
-impl<T: Transport + Sync> RaftNetworkFactory<Types> for RaftClientFactory<T> {
+impl<T: Transport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T> {
     type Network = RaftClient<T>;
 
     async fn new_client(&mut self, node: NodeId, (): &()) -> RaftClient<T> {
@@ -118,10 +118,10 @@ impl<T: Transport> RaftClient<T> {
     }
 }
 
-impl<T: Transport + Sync> RaftNetwork<Types> for RaftClient<T> {
+impl<T: Transport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<Types>,
+        request: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId>>> {
         self.call(RaftRequest::AppendEntries(request)).await
@@ -129,7 +129,7 @@ impl<T: Transport + Sync> RaftNetwork<Types> for RaftClient<T> {
 
     async fn install_snapshot(
         &mut self,
-        request: InstallSnapshotRequest<Types>,
+        request: InstallSnapshotRequest<RaftTypes>,
         _: RPCOption,
     ) -> Result<InstallSnapshotResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId, InstallSnapshotError>>>
     {

@@ -12,8 +12,8 @@ use tokio::{
 use super::{
     StateDigests,
     network::Transport,
-    recovery::Recovery,
-    worker::{Publishers, RaftWorker},
+    recovery::MetadataRecovery,
+    worker::{RaftWorker, StatePublishers},
 };
 use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapshot};
 
@@ -73,7 +73,7 @@ impl RaftNode {
         let (newest, snapshots) = watch::channel(store.snapshot());
         let (status_sender, status) = watch::channel(RaftStatus::default());
         let (new_digests, digests) = watch::channel(StateDigests::default());
-        let publishers = Publishers { snapshots: newest, digests: new_digests, status: status_sender };
+        let publishers = StatePublishers { snapshots: newest, digests: new_digests, status: status_sender };
         let (stop, stopped) = oneshot::channel::<()>();
         let (started_sender, started) = std::sync::mpsc::sync_channel(1);
         // Cores that are not serving yet cannot expose a stale state, so other nodes need not wait.
@@ -108,7 +108,7 @@ impl RaftNode {
     /// # Errors
     /// When the mark cannot be written.
     pub fn prepare_recovery(store: &MetaStore) -> Result<(), MetaStoreError> {
-        Recovery::begin(store)
+        MetadataRecovery::begin(store)
     }
 
     /// Sends a request to the worker and waits for the response. Returns `None` if there is none.

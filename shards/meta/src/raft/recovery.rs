@@ -21,7 +21,7 @@ use stria_placement::NodeId;
 use super::log::{self, RaftLog};
 use crate::{
     MetaStore, MetaStoreError,
-    database::{Table, Write},
+    database::{Table, TableWrite},
 };
 
 const RECOVERING_KEY: &str = "recovering";
@@ -35,9 +35,9 @@ enum RecoveryStep {
 }
 
 /// Tracks metadata recovery, and decides which Raft requests the node may respond to.
-pub(super) struct Recovery(Cell<RecoveryStep>);
+pub(super) struct MetadataRecovery(Cell<RecoveryStep>);
 
-impl Recovery {
+impl MetadataRecovery {
     /// Durably marks an empty store as that of a node that has lost its state.
     pub fn begin(store: &MetaStore) -> Result<(), MetaStoreError> {
         store.database().write(&[log::put(RECOVERING_KEY, &true)])
@@ -71,7 +71,7 @@ impl Recovery {
     /// Completes recovery after the barrier was applied. If the durable flag cannot be removed, the
     /// next start repeats the recovery, which is harmless.
     pub async fn finish(&self, log: &RaftLog) {
-        let _ = log.write(&[Write::Record(Table::Raft, RECOVERING_KEY.into(), None)]).await;
+        let _ = log.write(&[TableWrite::Record(Table::Raft, RECOVERING_KEY.into(), None)]).await;
         self.0.set(RecoveryStep::Done);
     }
 }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_recovering_node_rejects_a_stale_leader() {
-        let recovery = Recovery(Cell::new(RecoveryStep::AwaitingBarrier));
+        let recovery = MetadataRecovery(Cell::new(RecoveryStep::AwaitingBarrier));
         let follows = || [4, 5, 6].map(|term| recovery.may_follow(&Vote::new_committed(term, NodeId(1))));
         assert_eq!(follows(), [false; 3]);
         recovery.set_barrier(LogId::new(CommittedLeaderId::new(5, NodeId(1)), 100));

@@ -22,7 +22,7 @@ use stria_placement::NodeId;
 use tokio::sync::{oneshot, watch};
 
 use super::{
-    Entry, Proposal, Types,
+    Entry, Proposal, RaftTypes,
     dedup::ProposalDedup,
     lease::LeaseHolders,
     log::{self, RaftLog, retry_while_full, storage_error},
@@ -30,10 +30,10 @@ use super::{
 use crate::{
     MetaStore, MetaStoreError, Snapshot,
     database::Table,
-    store::{Outcome, Transaction},
+    store::{CommandOutcome, Transaction},
 };
 
-type Storage<T> = Result<T, StorageError<NodeId>>;
+type StorageResult<T> = Result<T, StorageError<NodeId>>;
 
 const APPLIED_KEY: &str = "applied";
 /// Every node computes a digest at log indexes that are multiples of this, however it batches entries.
@@ -59,7 +59,7 @@ struct SharedMachineState {
     lease_holders: RefCell<LeaseHolders>,
     /// This node's id and incarnation, which identify its own proposals in the log.
     proposer: (NodeId, u64),
-    waiting: RefCell<BTreeMap<u64, oneshot::Sender<Outcome>>>,
+    waiting: RefCell<BTreeMap<u64, oneshot::Sender<CommandOutcome>>>,
     next_sequence: Cell<u64>,
 }
 
@@ -108,7 +108,7 @@ impl StateMachine {
 
     /// Allocates a sequence number for a local proposal. The receiver gets the outcome when the
     /// proposal is applied on this node.
-    pub fn register_proposal(&self) -> (u64, oneshot::Receiver<Outcome>) {
+    pub fn register_proposal(&self) -> (u64, oneshot::Receiver<CommandOutcome>) {
         let (sender, outcome) = oneshot::channel();
         let sequence = self.0.next_sequence.get();
         self.0.next_sequence.set(sequence + 1);
@@ -118,14 +118,14 @@ impl StateMachine {
         (sequence, outcome)
     }
 
-    async fn commit(&self, mut transaction: Transaction, applied: AppliedPosition) -> Storage<()> {
+    async fn commit(&self, mut transaction: Transaction, applied: AppliedPosition) -> StorageResult<()> {
         transaction.writes.push(log::put(APPLIED_KEY, &applied));
         retry_while_full(|| self.0.store.borrow_mut().commit(&transaction)).await?;
         self.0.applied.replace(applied);
         self.publish().map_err(storage_error)
     }
 
-    async fn apply_entries(&self, entries: &[Entry]) -> Storage<()> {
+    async fn apply_entries(&self, entries: &[Entry]) -> StorageResult<()> {
         let (mut applied, mut dedup) = (self.0.applied.borrow().clone(), self.0.dedup.borrow().clone());
         let (mut proposals, mut repeated) = (Vec::new(), Vec::new());
         for entry in entries {
@@ -160,7 +160,7 @@ impl StateMachine {
 
     /// Removes and returns the local waiter for a proposal, if there is one. Dropping the sender
     /// reports an unknown outcome.
-    fn take_waiter(&self, proposal: &Proposal) -> Option<oneshot::Sender<Outcome>> {
+    fn take_waiter(&self, proposal: &Proposal) -> Option<oneshot::Sender<CommandOutcome>> {
         let is_own = proposal.proposer == self.0.proposer;
         is_own.then(|| self.0.waiting.borrow_mut().remove(&proposal.sequence)).flatten()
     }
@@ -190,29 +190,31 @@ impl StateMachine {
         SnapshotMeta { last_log_id: last, last_membership: members, snapshot_id }
     }
 
-    fn export(&self) -> Result<RaftSnapshot<Types>, MetaStoreError> {
+    fn export(&self) -> Result<RaftSnapshot<RaftTypes>, MetaStoreError> {
         let state = self.0.store.borrow().export()?;
         Ok(RaftSnapshot { meta: self.snapshot_meta(), snapshot: Box::new(Cursor::new(state)) })
     }
 }
 
-impl RaftSnapshotBuilder<Types> for StateMachine {
-    async fn build_snapshot(&mut self) -> Storage<RaftSnapshot<Types>> {
+impl RaftSnapshotBuilder<RaftTypes> for StateMachine {
+    async fn build_snapshot(&mut self) -> StorageResult<RaftSnapshot<RaftTypes>> {
         // The store can be exported at any time, so no data is copied here. openraft only needs the
         // log position, up to which it purges the log.
         Ok(RaftSnapshot { meta: self.snapshot_meta(), snapshot: Box::default() })
     }
 }
 
-impl RaftStateMachine<Types> for StateMachine {
+impl RaftStateMachine<RaftTypes> for StateMachine {
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Storage<(Option<LogId<NodeId>>, StoredMembership<NodeId, ()>)> {
+    async fn applied_state(
+        &mut self,
+    ) -> StorageResult<(Option<LogId<NodeId>>, StoredMembership<NodeId, ()>)> {
         let AppliedPosition { last, members } = self.0.applied.borrow().clone();
         Ok((last, members))
     }
 
-    async fn apply<I: IntoIterator<Item = Entry>>(&mut self, entries: I) -> Storage<Vec<()>> {
+    async fn apply<I: IntoIterator<Item = Entry>>(&mut self, entries: I) -> StorageResult<Vec<()>> {
         let entries: Vec<Entry> = entries.into_iter().collect();
         for batch in entries.split_inclusive(|entry| entry.log_id.index.is_multiple_of(CHECKPOINT_ENTRIES)) {
             self.apply_entries(batch).await?;
@@ -224,7 +226,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Storage<Box<Cursor<Vec<u8>>>> {
+    async fn begin_receiving_snapshot(&mut self) -> StorageResult<Box<Cursor<Vec<u8>>>> {
         Ok(Box::default())
     }
 
@@ -232,7 +234,7 @@ impl RaftStateMachine<Types> for StateMachine {
         &mut self,
         meta: &SnapshotMeta<NodeId, ()>,
         snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Storage<()> {
+    ) -> StorageResult<()> {
         let applied = AppliedPosition { last: meta.last_log_id, members: meta.last_membership.clone() };
         let transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(storage_error)?;
         self.commit(transaction, applied).await?;
@@ -242,7 +244,7 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Storage<Option<RaftSnapshot<Types>>> {
+    async fn get_current_snapshot(&mut self) -> StorageResult<Option<RaftSnapshot<RaftTypes>>> {
         if self.0.applied.borrow().last.is_none() {
             return Ok(None);
         }

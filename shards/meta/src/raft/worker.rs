@@ -16,12 +16,12 @@ use tokio::{
 };
 
 use super::{
-    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, StateDigests, TransportError, Types,
+    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, RaftTypes, StateDigests, TransportError,
     lease::{LEASE, LEASE_EXPIRY},
     log::RaftLog,
     network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport},
     node::WorkerRequest,
-    recovery::Recovery,
+    recovery::MetadataRecovery,
     state_machine::StateMachine,
 };
 use crate::{Command, ControlError, MetaStore, MetaStoreError, Snapshot};
@@ -72,7 +72,7 @@ fn config() -> Config {
 }
 
 /// The channels through which the worker publishes its state to [`RaftNode`]s.
-pub(super) struct Publishers {
+pub(super) struct StatePublishers {
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub digests: watch::Sender<StateDigests>,
     pub status: watch::Sender<RaftStatus>,
@@ -80,10 +80,10 @@ pub(super) struct Publishers {
 
 /// A node's Raft instance, with everything that its tasks share.
 pub(super) struct RaftWorker<T> {
-    raft: Raft<Types>,
+    raft: Raft<RaftTypes>,
     log: RaftLog,
     machine: StateMachine,
-    recovery: Recovery,
+    recovery: MetadataRecovery,
     transport: T,
     /// This node's id and the incarnation of its process.
     proposer: (NodeId, u64),
@@ -101,11 +101,11 @@ impl<T: Transport + Sync> RaftWorker<T> {
         store: MetaStore,
         proposer: (NodeId, u64),
         transport: T,
-        Publishers { snapshots, digests, status }: Publishers,
+        StatePublishers { snapshots, digests, status }: StatePublishers,
         node: RaftNode,
     ) -> Result<Rc<Self>, MetaStoreError> {
         let log = RaftLog::new(store.database().clone());
-        let recovery = Recovery::load(&log)?;
+        let recovery = MetadataRecovery::load(&log)?;
         let machine = StateMachine::new(store, proposer, snapshots, digests)?;
         let config = Config { enable_elect: recovery.is_done(), ..config() };
         let config = Arc::new(config.validate().expect("the constants fit each other"));

@@ -43,7 +43,7 @@ fn corrupt_bucket(store: &MetaStore, name: &str, change: impl FnOnce(&mut Bucket
 /// Turns a store into one of the release before checksums.
 fn downgrade(store: MetaStore) {
     let Snapshot { epoch, next_bucket_id, .. } = *store.current;
-    let header = records::Header { format: BUCKET_FORMAT, epoch, next_bucket_id };
+    let header = records::StoreHeader { format: BUCKET_FORMAT, epoch, next_bucket_id };
     store
         .database
         .write(&[records::json(Table::Header, records::HEADER_KEY, Some(&header))])
@@ -228,10 +228,11 @@ fn churn(store: &mut MetaStore, step: u64) {
         }
     }
     let key = |index: u64| index.to_be_bytes().to_vec();
-    let mut writes = vec![Write::Record(Table::Log, key(step), Some(vec![7; random(step, 700) as usize]))];
+    let mut writes =
+        vec![TableWrite::Record(Table::Log, key(step), Some(vec![7; random(step, 700) as usize]))];
     if step.is_multiple_of(100) {
         let kept = key(step.saturating_sub(20));
-        writes.push(Write::DeleteRange(Table::Log, Bound::Unbounded, Bound::Excluded(kept)));
+        writes.push(TableWrite::DeleteRange(Table::Log, Bound::Unbounded, Bound::Excluded(kept)));
     }
     store.database.write(&writes).expect("written");
 }
