@@ -193,6 +193,77 @@ pub struct ObjectPlacement {
     pub learners: Vec<u16>,
 }
 
+/// The state of one PG and of its replicas. Response of `GET /cluster/pgs/ID`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PgDetail {
+    /// The PG's id.
+    pub pg: u16,
+    /// The state of the primary, such as `active` or `peering`; `unknown` if it did not report one.
+    pub state: String,
+    /// The PG's current epoch.
+    pub epoch: u32,
+    /// The primary of that epoch.
+    pub primary: u16,
+    /// The acting set: the nodes whose replicas count towards the quorum.
+    pub acting: Vec<u16>,
+    /// The acting set of the last epoch in which the PG was active.
+    pub last_acting: Vec<u16>,
+    /// The nodes that are being backfilled in order to join the acting set.
+    pub learners: Vec<u16>,
+    /// The node to which the primary role is being transferred, if any.
+    pub transfer_target: Option<u16>,
+    /// The reason why the PG cannot serve requests; `None` if it can.
+    pub blocker: Option<String>,
+    /// One entry for each node in `acting`, `last_acting` or `learners`.
+    pub replicas: Vec<ReplicaDetail>,
+}
+
+/// The progress of one replica of a PG.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaDetail {
+    /// The node that stores the replica.
+    pub node: u16,
+    /// Whether that node is up.
+    pub is_up: bool,
+    /// The replica's own view; `None` if its node did not respond.
+    pub reported: Option<ReplicaState>,
+    /// The last record that the replica has acknowledged to the primary in this epoch. `None` if the
+    /// primary is not replicating or did not respond.
+    pub acknowledged: Option<LogPosition>,
+    /// Whether the primary considers the replica caught up. `None` like `acknowledged`.
+    pub is_caught_up: Option<bool>,
+}
+
+/// The state that a replica reports about itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaState {
+    /// The replica's state, such as `active`, `replica` or `backfilling`.
+    pub state: String,
+    /// The newest epoch that the replica has seen.
+    pub epoch: u32,
+    /// The last record in the replica's log.
+    pub last: LogPosition,
+    /// The last record that the replica knows to be committed.
+    pub committed: LogPosition,
+    /// Whether the replica has all rows. If not, it needs a backfill.
+    pub is_complete: bool,
+}
+
+/// A position in a PG's log. Displayed as `epoch.index`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LogPosition {
+    /// The epoch in which the record was written.
+    pub epoch: u32,
+    /// The record's index within that epoch.
+    pub index: u64,
+}
+
+impl fmt::Display for LogPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.epoch, self.index)
+    }
+}
+
 /// Response of `POST /cluster/token`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokenResponse {

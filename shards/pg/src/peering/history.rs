@@ -33,6 +33,12 @@ pub fn epoch_of(seq: PgSeq) -> Epoch {
     (seq >> INDEX_BITS) as Epoch
 }
 
+/// Returns the index of a record within its epoch.
+#[must_use]
+pub fn index_of(seq: PgSeq) -> u64 {
+    seq & ((1 << INDEX_BITS) - 1)
+}
+
 /// Summarizes a PG's log as the last sequence number of each recent epoch.
 ///
 /// One primary creates all records of an epoch, in order. Two logs that share a record therefore

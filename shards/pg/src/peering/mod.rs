@@ -62,7 +62,7 @@ mod state;
 pub use stria_placement::{NodeId, PgMapping};
 
 pub use self::{
-    history::{Epoch, EpochHistory, PgSeq, epoch_of, seq_of},
+    history::{Epoch, EpochHistory, PgSeq, epoch_of, index_of, seq_of},
     message::{Flushed, PeeringMessage, WalWrite},
     state::{FenceResponses, PeeringState, ReplicaProgress, Role},
 };
