@@ -1,7 +1,7 @@
-//! Tells the binary from which commit it was built, for `stria --version`.
+//! Embeds the git commit in the binary, for `stria --version`.
 //!
-//! Invariant: the commit is right or left out. Only release builds name it, because a development build would otherwise be made
-//! anew after every commit.
+//! Only release builds include it, because development builds would otherwise be rebuilt after
+//! every commit.
 
 use std::process::Command;
 
@@ -16,7 +16,7 @@ fn main() {
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
     let (mut build, mut commit) = ("development build".to_owned(), None);
     if is_release {
-        // Who builds from an archive without a repository can name the commit.
+        // Builds from a source archive can pass the commit in the environment.
         let given = std::env::var("STRIA_COMMIT").ok();
         commit = given.or_else(|| git(&["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]));
         build = commit

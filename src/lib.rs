@@ -6,7 +6,7 @@
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "start-up and the control thread may block, make threads and read files; data cores go through Env"
+    reason = "startup and the control thread may block, spawn threads and read files; data cores use Env"
 )]
 
 pub mod admin;
@@ -23,7 +23,7 @@ pub mod qos;
 pub mod server;
 pub mod telemetry;
 
-/// Version of this release, and from which commit it was built.
+/// The release version and the commit that it was built from.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("STRIA_BUILD"), ")");
 
 /// The commit from which this release was built; empty in other builds.

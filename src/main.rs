@@ -1,4 +1,4 @@
-//! The `stria` binary: its commands, nothing else.
+//! The `stria` binary: dispatches subcommands and prints their results.
 
 use std::{
     io::{IsTerminal, Write},
@@ -24,12 +24,14 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-/// The allocator is mimalloc, because rows are allocated and freed in small pieces on the thread of their core: with ten
-/// million rows glibc spends a quarter of a LIST looking for free pieces, and grows its heaps by a system call for each page.
+/// Index rows are many small allocations on their core's thread. With ten million rows, glibc's
+/// allocator spends a quarter of a LIST searching free lists, and grows its heaps with one system
+/// call per page.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Exit status of a server that another start would not help, as of sysexits.h (`EX_CONFIG`): see cluster/stria.service.
+/// The exit status for errors that a restart cannot fix (`EX_CONFIG` in sysexits.h). systemd does
+/// not restart on it; see cluster/stria.service.
 const NEEDS_A_PERSON: u8 = 78;
 
 fn main() -> ExitCode {
@@ -48,7 +50,7 @@ fn main() -> ExitCode {
             Some(("locks", flags)) => configured(flags).and_then(|config| cluster_locks(&config, flags)),
             Some(("token", flags)) => configured(flags).and_then(|config| cluster_token(&config, flags)),
             Some((verb, flags)) => configured(flags).and_then(|config| change_cluster(&config, verb, flags)),
-            _ => Err("give a command; stria cluster --help lists them".to_owned()),
+            _ => Err("missing subcommand\nhint: `stria cluster --help` lists them".to_owned()),
         },
         Some(("fsck", flags)) => return exit(configured(flags).and_then(|config| fsck(&config, flags))),
         Some(("rebuild-index", flags)) => {
@@ -65,7 +67,7 @@ fn main() -> ExitCode {
             options(flags.get_flag("markdown"));
             Ok(())
         }
-        _ => Err("give a command; stria --help lists them".to_owned()),
+        _ => Err("missing subcommand\nhint: `stria --help` lists them".to_owned()),
     };
     exit(outcome.map(|()| ExitCode::SUCCESS))
 }
@@ -74,7 +76,7 @@ fn serve(config: Config) -> Result<ExitCode, String> {
     start_log(config.log_level);
     abort_on_panic();
     config.notes.iter().for_each(|note| tracing::warn!("{note}"));
-    // Programs read standard output when the request log goes there.
+    // Keep standard output machine-readable if the request log goes there.
     let mut say = if config.observe.takes_output() { complain } else { show };
     match server::serve(config, &mut say) {
         Ok(()) => Ok(ExitCode::SUCCESS),
@@ -93,12 +95,12 @@ fn exit(outcome: Result<ExitCode, String>) -> ExitCode {
     })
 }
 
-/// Prints a line for a person. A closed standard output does not end the server.
+/// Prints a line. Ignores a closed standard output, which must not stop the server.
 fn show(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Prints a line for a person to standard error.
+/// Prints a line to standard error.
 fn complain(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -117,7 +119,8 @@ fn start_log(level: LogLevel) {
         LogLevel::Info => tracing::Level::INFO,
         LogLevel::Debug => tracing::Level::DEBUG,
     };
-    // Raft's library reports each election and each silent node; the cluster says itself what an operator has to know.
+    // openraft logs every election and unreachable node. The cluster code logs what an operator
+    // needs.
     let shown = Targets::new().with_default(level).with_target("openraft", LevelFilter::OFF);
     let log = tracing_subscriber::fmt()
         .with_max_level(level)
@@ -126,8 +129,8 @@ fn start_log(level: LogLevel) {
     log.finish().with(shown).init();
 }
 
-/// Makes a panic of one core end the server, because other cores would wait for its answers for ever; the next start recovers.
-/// Release builds abort anyway; this is for other builds, which tests run.
+/// Aborts the process when a core panics, because the other cores would wait for it forever.
+/// Release builds always abort; this covers the builds that tests run.
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -153,7 +156,7 @@ fn backup(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     let folder = flags.get_one::<String>("FOLDER").expect("clap demands it");
     let rate = flags.get_one::<String>("rate").map(|text| {
         let rate = config::parse_size(text).filter(|rate| *rate > 0);
-        rate.ok_or_else(|| format!("--rate {text}: give bytes a second, such as 100M"))
+        rate.ok_or_else(|| format!("invalid value '{text}' for --rate\nhint: use bytes per second, such as 100M"))
     });
     let done =
         backup::backup(config, folder.as_ref(), rate.transpose()?).map_err(|error| error.to_string())?;
@@ -171,12 +174,12 @@ fn fsck(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
         match (given.as_str(), given.parse()) {
             ("all", _) => accept_loss.extend(0..=u16::MAX),
             (_, Ok(pg)) => accept_loss.push(pg),
-            _ => return Err(format!("--accept-loss {given}: give the number of a placement group, or all")),
+            _ => return Err(format!("invalid value '{given}' for --accept-loss\nhint: use a PG number, or `all`")),
         }
     }
     let options = fsck::Options { repairs: flags.get_flag("repair"), accept_loss };
     if !options.repairs && !options.accept_loss.is_empty() {
-        return Err("--accept-loss goes with --repair".to_owned());
+        return Err("--accept-loss requires --repair".to_owned());
     }
     let found = fsck::fsck(config, options).map_err(|error| error.to_string())?;
     fsck::lines(&found).iter().for_each(|line| show(line));
@@ -191,7 +194,7 @@ fn rebuild(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     let report = rebuild_index::rebuild_index(config, options).map_err(|error| error.to_string())?;
     rebuild_index::lines(&report).iter().for_each(|line| show(line));
     if options.is_dry {
-        show("nothing was written");
+        show("dry run: nothing was written");
     }
     Ok(ExitCode::from(if report.incomplete.is_empty() { 0 } else { 3 }))
 }
@@ -200,7 +203,7 @@ fn replace(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     let number = *flags.get_one::<u16>("NUMBER").expect("clap demands it");
     let loss = replace_volume::replace_volume(config, number, flags.get_flag("accept-loss"));
     let Some(loss) = loss.map_err(|error| error.to_string())? else {
-        show(&format!("volume {number} can be read: nothing is lost"));
+        show(&format!("volume {number} is readable, so nothing is lost"));
         return Ok(ExitCode::SUCCESS);
     };
     replace_volume::lines(number, &loss).iter().for_each(|line| show(line));
@@ -272,7 +275,7 @@ fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     Ok(())
 }
 
-/// Asks the admin port as root. Returns the body of the answer; that of an error is the error.
+/// Asks the admin port as root. Returns the body of the response; that of an error is the error.
 fn order(config: &Config, method: &str, path: &str) -> Result<String, String> {
     let root = info::root_credentials(config)?;
     let answer = client::request_signed(info::admin_port(config)?, method, path, &root);
@@ -298,11 +301,11 @@ fn inspect(flags: &ArgMatches) -> Result<(), String> {
     let words: Vec<&str> =
         flags.get_many::<String>("WHAT").into_iter().flatten().map(String::as_str).collect();
     let what = What::parse(&words).ok_or_else(|| {
-        "give one of superblock, map, log, frame N, runs, manifest, extents, key BUCKET/KEY".to_owned()
+        "unknown structure\nhint: use one of superblock, map, log, frame N, runs, manifest, extents, key BUCKET/KEY".to_owned()
     })?;
     let (tables, is_served) = inspect::inspect(&path, what).map_err(|error| error.to_string())?;
     if is_served {
-        eprintln!("a server is writing this store: what is shown may have changed, or be half written");
+        eprintln!("warning: a server is writing to this store, so the output may be stale or inconsistent");
     }
     if flags.get_flag("json") {
         let all = tables.iter().map(|table| (table.name.to_owned(), table.to_json())).collect();

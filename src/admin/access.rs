@@ -22,11 +22,11 @@ const PUBLIC_PATHS: [&str; 3] = ["/health", "/cluster/health", "/metrics"];
 /// A signature is valid from 15 minutes before its date until 15 minutes after it.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
-/// The refusal of a request that lacks root's signature.
-pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node (signature version 4, service stria, with x-amz-content-sha256)\n";
+/// The error message for a request without root's signature.
+pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256\n";
 
-/// The refusal of a request whose signature was used before.
-pub const REPLAYED: &str = "this signature was used before: sign each request anew\n";
+/// The error message for a replayed request.
+pub const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
 
 /// Whether `path` may be requested from other machines without a signature.
 pub fn is_public(path: &str) -> bool {
@@ -60,8 +60,8 @@ impl RootAccess {
         signer(request, &OneKey { access_key: &self.root.access_key, secret: &self.root.secret_key.0 })
     }
 
-    /// Records a signature, and returns whether it was used before. The port speaks plain HTTP, so
-    /// a request can be overheard.
+    /// Records a signature, and returns whether it was used before. The port uses plain HTTP, so
+    /// requests can be captured and replayed.
     pub async fn is_replay(&self, signed: Option<&Verified>) -> bool {
         let Some(signed) = signed else { return false };
         let mut used = self.used.lock().await;

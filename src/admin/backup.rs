@@ -1,8 +1,8 @@
-//! What `stria backup` asks a running server: not to reuse space that comes free during the backup (quarantine), and
-//! which parts of the volumes have to be copied.
+//! The server side of `stria backup`: a backup hold, which prevents reuse of freed space, and the
+//! list of volume ranges to copy.
 //!
-//! Invariant: all cores have a quarantine before any core says what has to be copied of its volumes; a backup that
-//! fails to begin leaves none behind. No data of clients leaves by this port: the command reads the volumes itself.
+//! All cores have the hold before any core reports its ranges. A backup that fails to begin leaves
+//! no hold behind. No object data passes through this port: the command reads the volumes itself.
 //! Runs on the control thread.
 
 use hyper::StatusCode;
@@ -16,12 +16,12 @@ use crate::{
     datadir::random_uuid,
 };
 
-/// The answer to `POST /backup`.
+/// The response to `POST /backup`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Begun {
-    /// The number of the backup, to renew and end it with.
+    /// The id with which the hold is renewed and ended.
     pub id: u64,
-    /// What the backup has to copy of each volume (its image).
+    /// The ranges to copy from each volume.
     pub volumes: Vec<Image>,
 }
 
@@ -63,22 +63,21 @@ fn refused(why: BackupHoldError) -> (StatusCode, &'static str, String) {
     (status, TEXT, why.to_string())
 }
 
-/// Answers `POST /backup`: every core has a quarantine from now on.
+/// Handles `POST /backup`: begins a backup hold on every core.
 pub async fn begin(cores: &Cores) -> (StatusCode, &'static str, String) {
     let id = random_uuid() as u64;
     if let Err(why) = cores.quarantine(QuarantineStep::Begin, id).await {
-        // Cores that have begun a quarantine end it. The others answer that they have none, and this error does not
-        // matter.
+        // Roll back. Cores without a hold return an error, which does not matter.
         let _ = cores.quarantine(QuarantineStep::End, id).await;
         return refused(why);
     }
-    tracing::info!("a backup begins: space that comes free is not used again until it ends");
+    tracing::info!("backup started; freed space is not reused until it ends");
     let volumes = cores.images().await.iter().map(Image::from).collect();
     let text = serde_json::to_string(&Begun { id, volumes }).expect("numbers and texts encode");
     (StatusCode::OK, "application/json", text)
 }
 
-/// Answers `POST /backup/renew?id=...` and `POST /backup/end?id=...`.
+/// Handles `POST /backup/renew?id=...` and `POST /backup/end?id=...`.
 pub async fn go_on(
     cores: &Cores,
     step: QuarantineStep,
@@ -92,7 +91,7 @@ pub async fn go_on(
         );
     };
     match cores.quarantine(step, id).await {
-        Ok(()) => (StatusCode::OK, TEXT, "nothing was given out again until now\n".to_owned()),
+        Ok(()) => (StatusCode::OK, TEXT, "the backup hold was not interrupted\n".to_owned()),
         Err(why) => refused(why),
     }
 }

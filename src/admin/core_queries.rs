@@ -1,8 +1,8 @@
-//! Questions that the admin port asks the cores. Only one question of each kind is under way at a time, however many requests
-//! wait for its answer.
+//! Coalesces the admin port's queries to the cores: only one query of each kind is in flight,
+//! however many requests wait for it.
 //!
-//! Invariant: a request never gets the answer to a question that was asked before the request came. Requests share answers
-//! because a core takes only a few questions at once, and a core that takes no more seems to hang. Runs on the control thread.
+//! A core accepts only a few queries at a time, and looks hung when it rejects one. A request never
+//! gets the result of a query that was sent before the request arrived. Runs on the control thread.
 
 use std::{future::Future, sync::Arc, time::Instant};
 
@@ -14,13 +14,13 @@ use crate::{
     telemetry::metrics::{BucketsReport, CoreReport},
 };
 
-/// The cores' last answers to one kind of question, and when the question was asked; `None` before the first.
+/// The last result of one kind of query, and the time at which the query was sent.
 type Last<T> = Arc<Mutex<Option<(Instant, Arc<Vec<T>>)>>>;
 
-/// Asks the cores for the admin port, so that requests that wait at the same time share the answers.
+/// Queries the cores, sharing results among concurrent requests.
 #[derive(Clone)]
 pub struct Questions {
-    /// The cores, for requests whose answers are not shared.
+    /// The cores, for operations that are not coalesced.
     pub cores: Cores,
     reports: Last<CoreReport>,
     damage: Last<Corruption>,
@@ -28,23 +28,23 @@ pub struct Questions {
 }
 
 impl Questions {
-    /// Prepares to ask these cores; nothing is asked yet.
+    /// Wraps `cores`.
     #[must_use]
     pub fn new(cores: Cores) -> Self {
         Self { cores, reports: Last::default(), damage: Last::default(), buckets: Last::default() }
     }
 
-    /// The counters of all cores that answer, as [`Cores::reports`] gives them.
+    /// Returns [`Cores::reports`].
     pub async fn reports(&self) -> Arc<Vec<CoreReport>> {
         share(&self.reports, || self.cores.reports()).await
     }
 
-    /// What the buckets have on the cores that answer, as [`Cores::buckets`] gives it.
+    /// Returns [`Cores::buckets`].
     pub async fn buckets(&self) -> Arc<Vec<BucketsReport>> {
         share(&self.buckets, || self.cores.buckets()).await
     }
 
-    /// What the cores know to be damaged, as [`Cores::damage`] gives it.
+    /// Returns [`Cores::corruptions`].
     pub async fn damage(&self) -> Arc<Vec<Corruption>> {
         share(&self.damage, || self.cores.damage()).await
     }

@@ -3,7 +3,7 @@
 //! Invariant: no request to this port changes stored data, and only root changes the cluster. Other machines need
 //! root's signature for everything but health checks and `/metrics` ([`access`]). Only a request with the header `x-stria-admin` begins a
 //! scrub pass or a backup, and a web page cannot send that header to another origin. A request whose `Host` may be the
-//! name of a foreign web page is refused (`is_ours`), because such a page could point its own name at this port.
+//! name of a foreign web page is rejected (`is_ours`), because such a page could point its own name at this port.
 
 pub mod access;
 pub mod backup;
@@ -62,16 +62,16 @@ pub struct About {
     pub life: String,
     /// Number of data cores.
     pub cores: u16,
-    /// What the option `sync` promises, in words for people.
+    /// What the option `sync` promises, in words for display.
     pub sync: String,
-    /// Memory budget of the process, bytes.
+    /// Memory budget of the process, in bytes.
     pub memory_bytes: u64,
     /// Options of scrubbing: period of deep passes (every stored byte) and of light passes (only metadata), both in seconds;
-    /// largest share of a drive's time, percent; and N when one in N writes is read back (0: none).
+    /// largest share of a drive's time, in percent; and N when one in N writes is read back (0: none).
     pub scrub: (u64, u64, u32, u64),
     /// Whether a signal told the server to stop.
     pub is_stopping: Arc<AtomicBool>,
-    /// Whether the database of buckets was removed or unmounted while the server runs.
+    /// Whether the metadata database was removed or unmounted while the server runs.
     pub is_database_lost: Arc<AtomicBool>,
     /// Starts a verification of the metadata store.
     pub scrub_metadata: Arc<tokio::sync::Notify>,
@@ -83,7 +83,7 @@ pub struct About {
     pub watched: Arc<Vec<Watched>>,
     /// The logs of requests.
     pub logs: Writers,
-    /// Who answers for the state of the cluster; `None` for a server on its own.
+    /// Who answers for the state of the cluster; `None` for a standalone server.
     pub cluster: Option<ClusterHandle>,
 }
 
@@ -121,7 +121,7 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
     }
 }
 
-/// Answers a request.
+/// Handles a request.
 async fn answer(
     request: Request<hyper::body::Incoming>,
     questions: Questions,
@@ -227,7 +227,7 @@ fn is_ours(host: &[u8], name: Option<&str>) -> bool {
         || name.is_some_and(|name| name.eq_ignore_ascii_case(host))
 }
 
-/// Answers `/wait`: waits until the write of the receipt in `query` is on stable media.
+/// Handles `/wait`: waits until the write of the receipt in `query` is on stable media.
 async fn wait(cores: &Cores, about: &About, query: Option<&str>) -> (StatusCode, &'static str, String) {
     let token = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("lsn=")));
     let is_ours = |receipt: &Receipt| receipt.frames.iter().all(|(core, _)| core.0 < about.cores);
@@ -249,7 +249,7 @@ async fn wait(cores: &Cores, about: &About, query: Option<&str>) -> (StatusCode,
     (status, TEXT, text.to_owned())
 }
 
-/// Answers `/health` within twice the time limit of [`Cores::reports`], also when a core hangs. The status is 503 for
+/// Handles `/health` within twice the time limit of [`Cores::reports`], also when a core hangs. The status is 503 for
 /// everything that a human must look at, and while the server starts.
 async fn health(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
     let reports = cores.reports().await;
@@ -269,7 +269,7 @@ async fn health(cores: &Questions, about: &About) -> (StatusCode, &'static str, 
     let is_stopping = about.is_stopping.load(Ordering::Relaxed);
     let (status, word) = match (is_whole, repair + absent.len() as u64) {
         // A server that stops says so even when something else is wrong too: load balancers take it out of service by
-        // this answer.
+        // this response.
         _ if is_stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
         _ if about.cluster.as_ref().is_some_and(ClusterHandle::is_partitioned) => {
             (StatusCode::SERVICE_UNAVAILABLE, "cut off")
@@ -307,7 +307,7 @@ async fn begin_scrub(cores: &Cores, about: &About, pass: Pass) -> (StatusCode, &
     (StatusCode::ACCEPTED, TEXT, "begun; `stria scrub` says how far it is\n".to_owned())
 }
 
-/// Answers `/scrub`: how far scrubbing is, and what is known to be damaged.
+/// Handles `/scrub`: how far scrubbing is, and what is known to be corrupt.
 async fn scrub_page(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
     let (period, light_period, share, readback) = about.scrub;
     let reports = cores.reports().await;
@@ -356,7 +356,7 @@ fn damage_json(damage: &Corruption) -> serde_json::Value {
     })
 }
 
-/// Answers `/top` with what `stria top` compares: a sample of everything that the cores count.
+/// Handles `/top` with what `stria top` compares: a sample of everything that the cores count.
 async fn top_page(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
     let (reports, hot_keys) = (cores.reports().await, cores.cores.hot_keys().await);
     let sample = sample(about.started.elapsed().as_secs_f64(), &reports, hot_keys);
@@ -364,7 +364,7 @@ async fn top_page(cores: &Questions, about: &About) -> (StatusCode, &'static str
     (StatusCode::OK, "application/json", text)
 }
 
-/// Answers `/usage`: how full the volumes are, and what the buckets have.
+/// Handles `/usage`: how full the volumes are, and what the buckets have.
 async fn usage(cores: &Questions) -> (StatusCode, &'static str, String) {
     let (reports, buckets) = (cores.reports().await, cores.buckets().await);
     let volume = |it: VolumeRoom| serde_json::json!({ "volume": it.volume, "bytes": it.bytes, "free_bytes": it.free_bytes });

@@ -1,6 +1,8 @@
-//! Signatures of requests to the admin port: AWS signature version 4 for a service of their own, so that a request for S3 cannot be sent here.
+//! Verifies the signatures of admin requests: AWS SigV4 with a separate service name, so that a
+//! signed S3 request cannot be replayed here.
 //!
-//! Invariant: a request counts as somebody's only with a signature in its head; presigned URLs lie in too many logs. Runs on the control thread.
+//! Only header signatures are accepted, because presigned URLs end up in logs. Runs on the control
+//! thread.
 
 use hyper::Request;
 use stria_admin::SERVICE;

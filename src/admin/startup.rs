@@ -1,6 +1,7 @@
-//! Answers on the admin port while the server starts: a node of a cluster may wait for the others for hours, and whoever asks about it should not.
+//! Responds with 503 on the admin port during startup. A cluster node may wait hours for its peers,
+//! and admin clients should not hang meanwhile.
 //!
-//! Invariant: nobody is answered any more when [`Early::end`] has returned. A thread of its own, which may block.
+//! It runs on its own blocking thread, which has exited when [`StartupServer::end`] returns.
 
 use std::{
     io::{Read, Write},
@@ -15,25 +16,26 @@ use tokio::{
     sync::oneshot,
 };
 
-/// Starts that take less answer nobody before they are done: a first question then waits for its answer.
+/// Requests are left pending for this long, so that after a quick start they get a real response.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Pause between two looks for connections.
+/// Polling interval for new connections.
 const LOOK: Duration = Duration::from_millis(100);
-/// Longest wait for a client that does not send or read.
+/// Maximum wait for a client that does not send or read.
 const CLIENT_WAIT: Duration = Duration::from_millis(100);
-const TEXT: &str = "this server starts, and says in its log what it waits for\n";
+const TEXT: &str = "the server is still starting; its log shows what it is waiting for\n";
 
-/// The admin port with the thread that answers there.
+/// The admin listener, and the thread that responds on it during startup.
 pub struct Early {
     listener: TcpListener,
     end: mpsc::Sender<()>,
     thread: thread::JoinHandle<()>,
-    /// While this is kept, a signal to stop ends the first process of a container.
+    /// While this is alive, a stop signal exits the process even if it is PID 1 of a container.
     _signals: Option<oneshot::Sender<()>>,
 }
 
-/// Ends the process at a signal to stop, until the answer is dropped. Others end without that; to the first process of a container the kernel gives only
-/// signals that it handles (pid_namespaces(7)).
+/// Exits the process on a stop signal, until the returned sender is dropped. This is the default
+/// for other processes, but PID 1 of a container only receives signals that it handles
+/// (pid_namespaces(7)).
 fn end_at_signals() -> std::io::Result<oneshot::Sender<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let (mut terminate, mut interrupt) = {
@@ -55,16 +57,16 @@ fn end_at_signals() -> std::io::Result<oneshot::Sender<()>> {
 }
 
 impl Early {
-    /// Takes over `port`, and answers whoever connects there, after a while.
+    /// Takes over `port`, and starts responding on it after a short delay.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// If the thread cannot be spawned.
     pub fn start(port: TcpListener) -> std::io::Result<Self> {
         let listener = port.try_clone()?;
         let (end, ended) = mpsc::channel::<()>();
         let is_over = move |pause| ended.recv_timeout(pause) != Err(mpsc::RecvTimeoutError::Timeout);
         let thread = thread::Builder::new().name("starting".into()).spawn(move || {
-            // The control thread, which takes the port over, does not block in it either.
+            // The control thread, which takes over the port, also needs it to be non-blocking.
             if is_over(PATIENCE) || listener.set_nonblocking(true).is_err() {
                 return;
             }
@@ -79,19 +81,19 @@ impl Early {
         Ok(Self { listener: port, end, thread, _signals })
     }
 
-    /// The address of the port.
+    /// Returns the address of the port.
     ///
     /// # Errors
-    /// Of the system.
+    /// If `getsockname` fails.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Ends the thread, and gives the port back.
+    /// Stops the thread and returns the listener.
     #[must_use]
     pub fn end(self) -> TcpListener {
         drop(self.end);
-        // The thread has nothing to say, not even when it panicked.
+        // The thread has no result, and a panic in it does not matter.
         let _ = self.thread.join();
         self.listener
     }
@@ -114,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_asks_about_a_long_start_is_answered() {
+    fn slow_start_responds_with_503() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let early = Early::start(listener).expect("a thread");
         let mut client = TcpStream::connect(early.address().expect("bound")).expect("it listens");

@@ -1,8 +1,9 @@
-//! Checks that volumes and the database of buckets are still in place: one that was removed, unmounted or unplugged takes
-//! writes for as long as the process holds it open, and these writes are gone after a restart.
+//! Checks that the volumes and the metadata database are still in place. A file that was removed,
+//! unmounted or unplugged keeps accepting writes while it is open, but these writes do not survive
+//! a restart.
 //!
-//! Invariant: a file that counts as lost stays lost until a restart; one that was away for a moment does not count. Runs on the
-//! control thread and on threads that may hang with a drive, never on a data core.
+//! A lost file stays lost until a restart. A single failed check is tolerated. Runs on the control
+//! thread and on blocking threads, which may hang on a drive.
 
 use std::{
     fmt,
@@ -23,32 +24,33 @@ use crate::{context::cores::Cores, datadir::volumes::VolumePath};
 
 /// Pause between two checks of the files. A file that is not found by two checks in a row is lost.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// A drive that does not answer a check for this long is named in the log.
+/// A warning is logged if a check takes longer than this.
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
 const BLOCK_BYTES: usize = 4096;
-/// Offsets of the first and the last copy of a volume's superblock. Both are read, because one bad sector is no lost drive.
+/// Offsets of the first and last superblock copies. Both are read, because one bad sector does not
+/// mean a lost drive.
 const PROBES: [u64; 2] = [0, (4 << 20) - BLOCK_BYTES as u64];
 
-/// A volume, or the database of buckets, as it was when the server began.
+/// A volume or the metadata database, as opened at startup.
 pub struct Watched {
-    /// Number of the volume; `None` for the database of buckets.
+    /// Number of the volume; `None` for the metadata database.
     volume: Option<VolumeId>,
     path: PathBuf,
     file: File,
     /// Offsets that are read to see whether the drive still answers.
     probes: Vec<u64>,
-    /// Free bytes and all bytes of the file system with the file, as of the last check; both 0 when they are not known.
+    /// Free and total bytes of the file's file system at the last check; both 0 if unknown.
     room: [AtomicU64; 2],
 }
 
-/// How a volume, or the database of buckets, was lost.
+/// The way in which a volume or the metadata database was lost.
 #[derive(Debug)]
 pub enum Loss {
     /// The file was removed: its space is freed when the process ends.
     Removed,
-    /// The path of the file leads nowhere, or to another file.
+    /// The path no longer exists, or refers to another file.
     Elsewhere,
-    /// The drive gives none of the bytes that a check reads.
+    /// All probe reads failed.
     Unreadable(io::Error),
 }
 
@@ -74,7 +76,7 @@ impl Watched {
         volumes.iter().filter_map(watched).collect()
     }
 
-    /// Opens the volumes that are in place now, and the database of buckets in the folder `database`, to watch them.
+    /// Opens the volumes that are in place now, and the metadata database in the directory `database`, to watch them.
     #[must_use]
     pub fn all(volumes: &[VolumePath], database: &Path) -> Vec<Self> {
         let mut all = Self::volumes(volumes);
@@ -96,14 +98,15 @@ impl Watched {
         &self.path
     }
 
-    /// Free bytes and all bytes of the file system with the file, as of the last check; `None` for a device.
+    /// Returns the free and total bytes of the file's file system at the last check; `None` for a
+    /// device.
     #[must_use]
     pub fn room(&self) -> Option<(u64, u64)> {
         let [free, all] = self.room.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
         (all > 0).then_some((free, all))
     }
 
-    /// A device lies in no file system that says anything about its room.
+    /// Updates the file system statistics. They do not apply to a device.
     fn look_at_room(&self) {
         let is_file = self.file.metadata().is_ok_and(|found| found.is_file());
         if let (true, Ok((free, all))) = (is_file, stria_runtime::file_system_bytes(&self.file)) {
@@ -112,7 +115,7 @@ impl Watched {
         }
     }
 
-    /// Checks the file, and says how it was lost; `None` when it is in place. May block for as long as the drive does not answer.
+    /// Checks the file; `None` if it is in place. Blocks for as long as the drive hangs.
     #[must_use]
     pub fn look(&self) -> Option<Loss> {
         let open = self.file.metadata().ok()?;
@@ -135,22 +138,22 @@ impl Watched {
         errors.into_iter().next().filter(|_| is_dead).map(Loss::Unreadable)
     }
 
-    /// Logs what is lost, and what to do.
+    /// Logs the loss and the remedy.
     pub fn report(&self, loss: &Loss) {
         let path = self.path.display();
         match self.volume {
             Some(volume) => tracing::error!(
-                "volume {} ({path}) is lost: {loss}. Its core takes no writes; copy away what can still be read, attach the drive and restart",
+                "volume {} ({path}) is lost: {loss}; its core rejects writes. Copy off any data that is still readable, reattach the drive and restart",
                 volume.0
             ),
             None => tracing::error!(
-                "the database of buckets ({path}) is lost: {loss}. Buckets and their settings cannot be changed; bring it back and restart"
+                "the metadata database ({path}) is lost: {loss}; buckets and their settings cannot be changed. Restore it and restart"
             ),
         }
     }
 }
 
-/// Checks all files again and again until the process ends, and tells the cores which volume is lost.
+/// Checks all files periodically, and reports lost volumes to the cores.
 pub async fn run(watched: Arc<Vec<Watched>>, cores: Cores, is_database_lost: Arc<AtomicBool>) {
     let mut missed = vec![false; watched.len()];
     let mut lost = vec![false; watched.len()];
@@ -163,7 +166,7 @@ pub async fn run(watched: Arc<Vec<Watched>>, cores: Cores, is_database_lost: Arc
                 Ok(looked) => looked,
                 Err(_) => {
                     tracing::error!(
-                        "{} has not answered for {ANSWER_WAIT:?}; look after its drive",
+                        "{} has not responded for {ANSWER_WAIT:?}; check its drive",
                         watched[nth].path.display()
                     );
                     look.await

@@ -1,7 +1,8 @@
-//! Authentication of callers: verifies the signatures of heads, URLs, forms, and requests to IAM, STS and SNS.
+//! Authenticates callers: verifies the signatures of headers, presigned URLs, POST forms, and IAM,
+//! STS and SNS requests.
 //!
-//! Invariant: only a verified signature gives an identity; a request without a signature is anonymous. Runs on the accepting
-//! core.
+//! Only a verified signature yields an identity. A request without a signature is anonymous. Runs
+//! on the accepting core.
 
 use std::rc::Rc;
 
@@ -21,10 +22,12 @@ use stria_accounts::Identity;
 
 use crate::{conn::failure::named, context::CoreState, identity::Identities};
 
-/// The signer (`None` for an anonymous request), how the body is declared, and the decoder of an aws-chunked body.
+/// The signer (`None` if anonymous), the payload signing mode, and the decoder for an aws-chunked
+/// body.
 pub type Admitted<'a> = (Option<&'a Identity>, PayloadMode, Option<aws_chunked::Decoder>);
 
-/// Verifies the signature of a request. `head` is the one the client sent, because that one is signed.
+/// Verifies the signature of an S3 request. `head` must be the head as the client sent it, before
+/// any rewriting.
 ///
 /// # Errors
 /// S3's authentication errors, or `AccessDenied`.
@@ -35,8 +38,9 @@ pub fn admit<'a>(
     route: &Route<'_>,
 ) -> Result<Admitted<'a>, S3Error> {
     match route.op() {
-        // Requests to IAM, STS and SNS sign a hash of the body that their head seldom carries, and forms are signed by their
-        // fields: both are verified once the body was read. Browsers cannot sign preflight requests.
+        // IAM, STS and SNS requests sign a body hash that is rarely in a header, and POST forms
+        // carry the signature in their fields. Both are verified after the body has been read.
+        // Browsers cannot sign preflight requests.
         Op::QueryApi | Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => {
             return Ok((None, PayloadMode::Unsigned, None));
         }
@@ -51,8 +55,8 @@ pub fn admit<'a>(
     let who = who.map_err(|error| auth_error(&error))?;
     check_is_signed(route)?;
     match who {
-        // Policies and access control lists decide for anonymous requests; an operation that is not implemented is refused
-        // here.
+        // Anonymous requests are authorized by policies and ACLs. Unimplemented operations are
+        // denied here.
         Authenticated::Anonymous { payload } if !matches!(route.operation.state, State::NotYet) => {
             let aws = if payload.is_streaming() {
                 decoded(aws_chunked::Decoder::for_anonymous(head))?
@@ -73,7 +77,8 @@ pub fn admit<'a>(
     }
 }
 
-/// How signatures for S3 are verified. `virtual_bucket` is the bucket that stands in the host name.
+/// Returns the options for verifying S3 signatures. `virtual_bucket` is the bucket in the host
+/// name, if any.
 fn options<'o>(state: &CoreState, virtual_bucket: Option<&'o str>) -> VerifyOptions<'o> {
     VerifyOptions {
         now_unix_s: state.now_ms() / 1000,
@@ -84,14 +89,14 @@ fn options<'o>(state: &CoreState, virtual_bucket: Option<&'o str>) -> VerifyOpti
     }
 }
 
-/// Refuses a presigned URL of version 2 for an operation whose parameters this version does not sign: the holder of the URL may
-/// have added them.
+/// Rejects a SigV2 presigned URL whose operation is selected by a parameter that SigV2 does not
+/// sign. Anyone who has the URL could have added it.
 fn check_is_signed(route: &Route<'_>) -> Result<(), S3Error> {
     if !route.query.contains("AWSAccessKeyId") {
         return Ok(());
     }
     let is_asked = |one: &&SubResource| SubResourceSet::of(&[**one]).is_subset(route.operation.query);
-    // `list-type` only gives the same listing another form.
+    // `list-type` only changes the format of the same listing.
     let is_safe = |one: &&SubResource| **one == SubResource::ListType || is_signed_in_v2(one.name());
     match SubResource::ALL.iter().filter(is_asked).find(|one| !is_safe(one)) {
         None => Ok(()),
@@ -132,7 +137,7 @@ pub fn admit_query_api<'a>(
     match verify_query_api(&mut state.keys.borrow_mut(), identities, head, body, now_unix_s) {
         Ok(Authenticated::Signed(verified)) => signer(state, identities, &verified.access_key),
         Ok(Authenticated::Anonymous { .. }) => Err(ErrorCode::AccessDenied.into()),
-        // IAM and STS have one code for both (their API references, "Common Errors").
+        // IAM and STS use one error code for both cases ("Common Errors" in their API references).
         Err(error @ (AuthError::UnknownAccessKey(_) | AuthError::InvalidToken)) => {
             Err(S3Error { code: ErrorCode::InvalidClientTokenId, message: None, ..auth_error(&error) })
         }
@@ -140,10 +145,11 @@ pub fn admit_query_api<'a>(
     }
 }
 
-/// The identity that signed a call of MinIO's admin API or of the lock API, and how the call's body is declared.
+/// Authenticates a request to MinIO's admin API or to the lock API. Returns the signer and the
+/// payload signing mode.
 ///
 /// # Errors
-/// `AccessDenied` for an anonymous request and for a presigned URL, else S3's authentication errors.
+/// `AccessDenied` for anonymous requests and presigned URLs, otherwise S3's authentication errors.
 pub fn admit_call<'a>(
     state: &CoreState,
     identities: &'a Identities,

@@ -10,9 +10,10 @@ use stria_iam::{Budget, Context, Key, Principal};
 
 use crate::context::CoreState;
 
-/// Steps charged for each header line that a look-up scans, and for each tag of the principal.
+/// Evaluation budget charged for each header line that a lookup scans, and for each tag of the
+/// principal.
 const SCAN_STEPS: usize = 10;
-/// Steps charged for formatting an address, a time or an ARN.
+/// Evaluation budget charged for formatting an address, a time or an ARN.
 const FORMAT_STEPS: usize = 300;
 
 /// The request context of an operation that is not about a bucket.
@@ -67,7 +68,8 @@ impl<'a> CallerContext<'a> {
             Key::EpochTime => Some((state.now_ms() / 1000).to_string().into()),
             Key::PrincipalArn => principal.map(|principal| principal.arn().into()),
             Key::PrincipalAccount => principal.and_then(|it| it.account.as_deref()).map(Into::into),
-            // Callers work on their own account, unless the operation's context says otherwise.
+            // The resource belongs to the caller's account, unless the operation's context
+            // overrides this.
             Key::ResourceAccount => principal.and_then(|it| it.account.as_deref()).map(Into::into),
             Key::PrincipalType => Some(match principal {
                 None => "Anonymous".into(),

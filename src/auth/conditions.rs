@@ -1,7 +1,8 @@
-//! Values of the condition keys that a policy may name, taken from one request.
+//! Provides the values of policy condition keys for one request.
 //!
-//! Invariant: every fact comes from the request as it is judged and served, the connection, or the bucket; a header answers
-//! only the condition keys that are about it. Runs on the accepting core.
+//! Every value comes from the request as it is authorized and served, from the connection, or from
+//! the bucket. A header only sets the condition keys that are defined for it. Runs on the accepting
+//! core.
 
 use std::borrow::Cow;
 
@@ -19,7 +20,7 @@ use stria_sigv4::PayloadMode;
 use super::{Target, caller::CallerContext};
 use crate::{auth::request::Request, conn::version_id::print_version};
 
-/// Steps charged for each byte of tags or of a copy source that a look-up parses, and for each tag.
+/// Evaluation budget charged for each parsed byte of tags or of a copy source, and for each tag.
 const PARSE_STEPS: usize = 20;
 const TAG_STEPS: usize = 150;
 const DAY_MS: u64 = 86_400_000;
@@ -29,14 +30,14 @@ pub fn remaining_days(until_ms: u64, now_ms: u64) -> String {
     until_ms.saturating_sub(now_ms).div_ceil(DAY_MS).to_string()
 }
 
-/// The values that one request gives to the condition keys of policies.
+/// The values of the policy condition keys for one request.
 pub struct Facts<'a> {
     /// The request whose permissions are checked.
     pub request: &'a Request<'a>,
-    /// The bucket for which the request is authorised: its own, or the source of a copy. `None` for a request about an account.
+    /// The bucket for which the request is authorized: its own, or the source of a copy. `None` for a request about an account.
     pub bucket: Option<&'a Bucket>,
-    /// What the request wants access to in `bucket`: the bucket itself, or a key with its version and the metadata of
-    /// its object.
+    /// The resource being accessed in `bucket`: the bucket itself, or an object version with its
+    /// metadata.
     pub target: &'a Target<'a>,
     /// Whether the condition keys that come with the request's body, such as tags, are known already.
     pub has_body_values: bool,
@@ -51,7 +52,8 @@ impl<'a> Facts<'a> {
         self.caller().header(name)
     }
 
-    /// Returns a header that is about to be parsed, and charges for that.
+    /// Returns a header that is about to be parsed, and charges the parsing to the evaluation
+    /// budget.
     fn parsed_header(&self, name: &str) -> Option<Cow<'a, str>> {
         self.header(name).filter(|value| self.request.budget.spend(PARSE_STEPS * value.len()))
     }
@@ -68,8 +70,8 @@ impl<'a> Facts<'a> {
         query
     }
 
-    /// Value of a query parameter of a listing; `None` for other operations: those ignore the parameter, so no policy
-    /// may decide by it.
+    /// Returns a query parameter of a listing. Other operations ignore these parameters, so for
+    /// them it returns `None` to keep policies from depending on one.
     fn parameter(&self, name: &str) -> Option<Cow<'a, str>> {
         let is_listing = matches!(
             self.request.route.op(),
@@ -79,7 +81,8 @@ impl<'a> Facts<'a> {
         Some(String::from_utf8_lossy(&value).into_owned().into())
     }
 
-    /// The tags that the request gives an object: from its document, from the copied object, or from its header.
+    /// Returns the tags that the request sets on an object: from its body, the copy source, or its
+    /// header.
     fn tags(&self) -> Vec<(String, String)> {
         let from_header = || parse_header(self.parsed_header("x-amz-tagging")?.as_bytes()).ok();
         self.pairs(self.request.tags.cloned().or_else(from_header))

@@ -1,7 +1,8 @@
-//! Authenticates callers, and authorises every operation by the same rules.
+//! Authenticates callers, and authorizes every S3 operation by the same rules.
 //!
-//! Invariant: [`authorise`] checks what a request's head asks for before its body is read, and [`look_up`] checks again with
-//! the object that it found. `stria_bucket::decide` makes every decision. Runs on the accepting core.
+//! Authorization has two stages. [`authorize`] checks the request head before the body is read.
+//! [`look_up`] checks again once the object has been found, because its ACL and tags may matter.
+//! `stria_bucket::decide` makes every decision. Runs on the accepting core.
 
 mod authenticate;
 pub mod caller;
@@ -38,19 +39,20 @@ use crate::{
 };
 pub use authenticate::{admit, admit_call, admit_form, admit_query_api};
 
-/// The part of a bucket that a request wants access to.
+/// The resource within a bucket that a request accesses.
 #[derive(Clone, Copy)]
 pub struct Target<'a> {
     /// The key; `None` for the bucket itself.
     pub key: Option<&'a str>,
-    /// The wanted version of the key.
+    /// The requested version of the key.
     pub version: VersionSelector,
     /// Metadata of the object or upload; `None` until it was looked up.
     pub object: Option<&'a ObjectMeta>,
-    /// Entity tags that an entry of a batch of deletions wants its object to have; `None` for other requests, which have them in
-    /// a header.
+    /// The ETag condition of one entry of DeleteObjects; `None` for other requests, which use a
+    /// header.
     pub if_match: Option<&'a Tags>,
-    /// Values of condition keys that the request's head does not have; `None` until they are known.
+    /// Values of condition keys that do not come from the request head; `None` until they are
+    /// known.
     pub values: Option<&'a [(Key, &'a str)]>,
 }
 
@@ -71,7 +73,7 @@ pub fn object_acl(meta: &ObjectMeta) -> Option<Acl> {
     (!meta.acl.is_empty()).then(|| Acl::decode(&meta.acl)).flatten()
 }
 
-/// Decides whether the caller may do `want` with `target`.
+/// Evaluates whether the caller has the access `want` to `target`.
 fn judge(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target: &Target<'_>) -> Decision {
     let ask = AuthzRequest {
         want,
@@ -88,8 +90,8 @@ fn judge(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target: &
     decide(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
 }
 
-/// Returns whether `want` depends on tags or an object lock that are in the request's body, or at the
-/// copied object, and were not read yet. The handlers authorize the request again once they are.
+/// Returns whether `want` depends on tags or an object lock that have not been read yet, from the
+/// request body or the copy source. The handler authorizes the request again once it has them.
 fn awaits_body(request: &Request<'_>, want: RequiredAccess, target: &Target<'_>) -> bool {
     let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
     match request.route.op() {
@@ -111,14 +113,15 @@ pub fn caller_context<'a>(request: &'a Request<'a>) -> CallerContext<'a> {
 /// Returns the error for a denied request.
 pub fn denied(request: &Request<'_>) -> S3Error {
     if request.budget.is_exhausted() {
-        let message = "Evaluating the policies takes more work than one request may. Simplify them, or name fewer keys or buckets.";
+        let message = "Evaluating the policies exceeds the work limit of one request. Simplify the policies, or name fewer keys or buckets.";
         return S3Error::new(ErrorCode::AccessDenied, message);
     }
     ErrorCode::AccessDenied.into()
 }
 
-/// Refuses a caller that may not do `want` with `target`. Where the decision needs an object or upload that is not looked up
-/// yet, the caller passes, and is judged again after the look-up.
+/// Checks that the caller has the access `want` to `target`. If the decision depends on an object
+/// or upload that has not been looked up yet, the check passes and must be repeated after the
+/// lookup.
 ///
 /// # Errors
 /// `AccessDenied`
@@ -134,7 +137,7 @@ pub fn check(
     }
 }
 
-/// Authorises a request by its head, before its body is read.
+/// Authorizes a request by its head, before its body is read.
 ///
 /// # Errors
 /// `NoSuchBucket`, `AccessDenied`, `InvalidArgument` for a repeated header.
@@ -142,8 +145,8 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
     check_said_once(request.head)?;
     let op = request.route.op();
     match op {
-        // These requests are not authorised here: the handler of requests to IAM, STS and SNS verifies their signature itself,
-        // and preflight requests only ask for a bucket's CORS rules.
+        // These requests are not authorized here. The IAM, STS and SNS handler verifies signatures
+        // itself, and preflight requests only read a bucket's CORS rules.
         Op::QueryApi | Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => return Ok(()),
         Op::CreateBucket => return check_creation(request, None),
         Op::ListBuckets => return may_list_all_buckets(request).map(drop),
@@ -153,14 +156,14 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
         _ => {}
     }
     let bucket = request.bucket()?;
-    // A malformed version id is treated like the id of a version when the request is authorised; the handler refuses it
+    // A malformed version id is treated like the id of a version when the request is authorized; the handler rejects it
     // later.
     let version = || requested_version(request).unwrap_or(VersionSelector::Null);
     match op {
-        // The form's fields name the signer and the key: the handler `post_object` authorises the request.
+        // The signer and the key are in the form fields, so `post_object` authorizes the request.
         Op::PostObject => return Ok(()),
         Op::PutObject | Op::CopyObject | Op::CreateMultipartUpload => check_write(request, bucket)?,
-        // The handler authorises each key of the body. Callers that could not delete any key are refused here.
+        // The handler authorizes each key of the body. Callers that could not delete any key are rejected here.
         Op::DeleteObjects => {
             if !stria_bucket::authorize::could(request.principal(), &bucket.view(), required_access::DELETE) {
                 return Err(ErrorCode::AccessDenied.into());
@@ -183,7 +186,7 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
     check_terms(request, bucket, "x-amz-expected-bucket-owner")
 }
 
-/// Refuses a caller whose own policies do not permit an action. `values` is as in [`Target`].
+/// Checks that the caller's identity policies allow an action. `values` is as in [`Target`].
 fn check_account(
     request: &Request<'_>,
     action: Action,
@@ -242,7 +245,8 @@ fn reads_version(op: Op) -> bool {
         || matches!(op, Op::PutObjectRetention | Op::PutObjectLegalHold)
 }
 
-/// Authorises everything that the head of a write asks for: the object, its tags, its ACL, its locks.
+/// Authorizes everything that the headers of a write request: the object, its tags, its ACL and its
+/// locks.
 ///
 /// # Errors
 /// `AccessDenied`
@@ -269,7 +273,7 @@ pub fn check_write(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error
         .try_for_each(|(_, want)| check(request, bucket, *want, &target))
 }
 
-/// Returns whether the ACL headers of a write open the object to anybody but its owners.
+/// Returns whether the ACL headers of a write grant access to anyone other than the owners.
 fn shares_object(head: &Head) -> bool {
     let is_private = |value: &[u8]| value == b"private" || value.starts_with(b"bucket-owner-");
     head.headers().any(|(name, value)| is_list_header(name) && !is_private(value))
@@ -280,8 +284,8 @@ fn is_list_header(name: &[u8]) -> bool {
     name == b"x-amz-acl" || name.starts_with(b"x-amz-grant-")
 }
 
-/// Refuses a repeated `x-amz-` header, so that the value that is authorised is the value that is used. Grants, metadata and lists
-/// of attributes may repeat.
+/// Rejects a repeated `x-amz-` header, so that the value that is authorized is the one that is
+/// used. Grants, metadata and attribute lists may repeat.
 fn check_said_once(head: &Head) -> Result<(), S3Error> {
     let is_single = |name: &[u8]| {
         let starts = |start: &str| {
@@ -293,18 +297,18 @@ fn check_said_once(head: &Head) -> Result<(), S3Error> {
     };
     for (at, (name, _)) in head.headers().enumerate().filter(|(_, (name, _))| is_single(name)) {
         if head.headers().take(at).any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
-            let message = "This header may be there only once";
+            let message = "This header must not be repeated";
             return Err(S3Error::new(ErrorCode::InvalidArgument, message).with("ArgumentName", name));
         }
     }
     Ok(())
 }
 
-/// Refuses a request that takes the bucket for another one: its header `owner_header` names an owner who does not own
-/// the bucket, or the requester would have to pay and has not agreed to that.
+/// Checks that the expected owner in `owner_header` owns the bucket, and that the caller has agreed
+/// to pay for a Requester Pays bucket.
 ///
 /// # Errors
-/// `AccessDenied`, or `InvalidBucketOwnerAWSAccountID` for a text that has neither the form of an account nor that of a
+/// `AccessDenied`, or `InvalidBucketOwnerAWSAccountID` if the header is neither an account id nor a
 /// canonical id.
 pub fn check_terms(request: &Request<'_>, bucket: &Bucket, owner_header: &str) -> Result<(), S3Error> {
     if let Some(expected) = request.head.get(owner_header) {
@@ -329,8 +333,8 @@ fn check_owner(request: &Request<'_>, bucket: &Bucket, expected: &[u8]) -> Resul
     }
 }
 
-/// Refuses a caller that may not delete the key of `target`, or the version of it, on the condition `if_match`. Source: S3 user
-/// guide, "How to perform conditional deletes".
+/// Checks that the caller may delete the key or version in `target`, with the condition `if_match`.
+/// Source: S3 user guide, "How to perform conditional deletes".
 ///
 /// # Errors
 /// `AccessDenied`
@@ -353,11 +357,12 @@ pub fn check_deletes(
     }
 }
 
-/// Looks an object up and refuses a caller that may not do `want` with it; the request's head was authorised before. A caller
-/// that may not list the key is not told whether a key exists.
+/// Looks up an object and checks that the caller has the access `want` to it. The request head must
+/// have been authorized already. A caller without permission to list the key does not learn whether
+/// it exists.
 ///
 /// # Errors
-/// Outer result: `AccessDenied`. Inner result: errors of the engine.
+/// The outer error is `AccessDenied`; the inner one comes from the engine.
 pub async fn look_up(
     request: &Request<'_>,
     bucket: &Bucket,
@@ -378,7 +383,7 @@ pub async fn look_up(
             error
             @ (EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }),
         ) => {
-            // A listing with the key as its prefix would reveal as much.
+            // A listing with the key as its prefix would reveal the same information.
             let prefix = [(Key::Parameter("prefix"), target.key.unwrap_or_default())];
             let listing = Target { values: Some(&prefix), ..Target::BUCKET };
             check(request, bucket, required_access::LIST, &listing)?;
@@ -388,7 +393,7 @@ pub async fn look_up(
     }
 }
 
-/// Looks the request's object up and refuses a caller that may not do the request's operation with it.
+/// Looks up the request's object and authorizes the request's operation on it.
 ///
 /// # Errors
 /// `AccessDenied`, `NoSuchKey`, `NoSuchVersion`.
@@ -400,7 +405,7 @@ pub async fn find(
     find_version(request, bucket, requested_version(request)?, body).await
 }
 
-/// Looks up a version of the request's object, and refuses a caller that may not do the request's operation with it.
+/// Looks up a version of the request's object and authorizes the request's operation on it.
 ///
 /// # Errors
 /// `AccessDenied`, `NoSuchKey`, `NoSuchVersion`.
@@ -413,7 +418,7 @@ pub async fn find_version(
     let lookup = Lookup { locator: request.locator(bucket), version, body };
     let found = look_up(request, bucket, lookup, required_access::of(request.route.op())).await?;
     found.map_err(|error| match error {
-        // These operations answer `MethodNotAllowed` for a delete marker, even when the request does not name its version.
+        // These operations return `MethodNotAllowed` for a delete marker, even when the request does not name its version.
         EngineError::IsDeleteMarker { version, modified_ms, .. } if is_about_marker(request.route.op()) => {
             EngineError::IsDeleteMarker { version, modified_ms, named: true }.into()
         }
@@ -425,11 +430,12 @@ fn is_about_marker(op: Op) -> bool {
     matches!(op, Op::GetObjectTagging | Op::PutObjectTagging | Op::DeleteObjectTagging | Op::PutObjectAcl)
 }
 
-/// Refuses a caller that may not use an upload: the bucket's owner may, the account that started it, and callers that the
-/// policy allows.
+/// Checks that the caller may use a multipart upload. The bucket owner, the account that started
+/// the upload, and callers allowed by the policy may.
 ///
 /// # Errors
-/// `AccessDenied`; `NoSuchUpload` when the caller may write to the bucket and the upload could have been the caller's own.
+/// `AccessDenied`; `NoSuchUpload` if the upload does not exist and the caller may write to the
+/// bucket.
 pub async fn check_upload(
     request: &Request<'_>,
     bucket: &Bucket,
@@ -446,7 +452,7 @@ pub async fn check_upload(
         Ok(meta) => Ok(check(request, bucket, want, &Target { object: Some(&meta), ..target })?),
         Err(error @ EngineError::NoSuchUpload) => {
             check(request, bucket, required_access::WRITE, &target)?;
-            // A repeated CompleteMultipartUpload is answered by the object that the upload has become.
+            // A retried CompleteMultipartUpload is served from the completed object.
             if request.route.op() == Op::CompleteMultipartUpload { Ok(()) } else { Err(error.into()) }
         }
         Err(error) => Err(error.into()),

@@ -34,11 +34,11 @@ pub struct Request<'a> {
     pub head: &'a Head,
     /// The operation, bucket, key and query that the request names.
     pub route: &'a Route<'a>,
-    /// How the head declares the body: its SHA-256, signed chunks, or nothing.
+    /// How the payload is signed: by its SHA-256, by chunk, or not at all.
     pub payload: PayloadMode,
-    /// Builds the answer to the request.
+    /// Builds the response to the request.
     pub to: &'a ReplyTo<'a>,
-    /// All identities at the time at which the request was admitted.
+    /// A snapshot of all identities, taken when the request was authenticated.
     pub identities: &'a Identities,
     /// The identity that signed the request; `None` for an anonymous request.
     pub signer: Option<&'a Identity>,
@@ -64,7 +64,7 @@ impl Request<'_> {
         self.named_bucket.ok_or_else(|| no_such_bucket(self.route.bucket()))
     }
 
-    /// A bucket other than the request's own; the caller is not authorised for it yet.
+    /// A bucket other than the request's own; the caller is not authorized for it yet.
     ///
     /// # Errors
     /// `NoSuchBucket`
@@ -72,7 +72,7 @@ impl Request<'_> {
         self.state.bucket(name).ok_or_else(|| no_such_bucket(name))
     }
 
-    /// Whoever asks for a change with this request.
+    /// Returns the caller, for reauthorization when a queued change starts.
     pub fn asker(&self) -> Asker<'_> {
         Asker { holder: self.to.holder, head: self.head, signer: self.signer }
     }
@@ -116,10 +116,11 @@ impl Request<'_> {
         ObjectLocator { pg, bucket: id, key: Bytes::copy_from_slice(key.as_bytes()) }
     }
 
-    /// The place of a multipart upload of the request's key, once the caller is authorised to use it.
+    /// Authorizes the use of the multipart upload `id` of the request's key, and returns its
+    /// locator.
     ///
     /// # Errors
-    /// `NoSuchUpload` for a malformed id, `AccessDenied` when the caller may not use the upload.
+    /// `NoSuchUpload` for a malformed id, `AccessDenied` if the caller may not use the upload.
     pub async fn upload(&self, bucket: &Bucket, id: &str) -> Result<UploadLocator, Failure> {
         let upload = UploadLocator { locator: self.locator(bucket), id: parse_upload_id(id)? };
         super::check_upload(self, bucket, &upload).await?;

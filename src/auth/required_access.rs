@@ -13,7 +13,7 @@ const fn owner(actions: &'static [Action]) -> RequiredAccess {
     want(Needs::BucketOwner, actions)
 }
 
-/// Permission to list a bucket; a caller without it is not told whether a key exists.
+/// Permission to list a bucket. A caller without it does not learn whether a key exists.
 pub const LIST: RequiredAccess = want(Needs::Bucket(Permission::Read), &[ListBucket]);
 /// Permission to read an object.
 pub const READ: RequiredAccess = want(Needs::Object(Permission::Read), &[GetObject]);
@@ -23,14 +23,16 @@ pub const READ_TAGS: RequiredAccess = want(Needs::ObjectOwner, &[GetObjectTaggin
 pub const WRITE: RequiredAccess = want(Needs::Bucket(Permission::Write), &[PutObject]);
 /// Permission to give tags to an object that is written.
 pub const WRITE_TAGS: RequiredAccess = want(Needs::Bucket(Permission::Write), &[PutObjectTagging]);
-/// Permission to set the ACL of an object that is being written: it comes with the write itself, unless the policy denies it.
+/// Permission to set the ACL of an object while writing it. The write implies it, unless a policy
+/// denies it.
 pub const WRITE_ACL: RequiredAccess = want(Needs::Nothing, &[PutObjectAcl]);
 /// Permission to delete an object.
 pub const DELETE: RequiredAccess = want(Needs::Bucket(Permission::Write), &[DeleteObject]);
 /// Permission to bypass governance retention, a kind of object lock.
 pub const BYPASS: RequiredAccess = owner(&[BypassGovernanceRetention]);
-/// Permission to compare an object with an entity tag: who may delete only must not learn what an object contains. Who may list the
-/// bucket sees the tags of all objects anyway.
+/// Permission to compare an object's ETag in a conditional delete. A caller that may only delete
+/// must not learn about an object's content. A caller that may list the bucket sees all ETags
+/// anyway.
 pub const COMPARE: RequiredAccess = want(Needs::Bucket(Permission::Read), &[GetObject]);
 /// Permission to delete one version of an object: an ACL cannot grant it, because ACL grants cover the current version only.
 pub const DELETE_VERSION: RequiredAccess = owner(&[DeleteObject]);
@@ -126,7 +128,7 @@ fn on_bucket(op: Op) -> &'static [Action] {
         Op::GetBucketWebsite => &[GetBucketWebsite],
         Op::PutBucketWebsite => &[PutBucketWebsite],
         Op::DeleteBucketWebsite => &[DeleteBucketWebsite],
-        // Operations that are not implemented: `dispatch` refuses them for every caller.
+        // Operations that are not implemented: `dispatch` rejects them for every caller.
         _ => &[],
     }
 }

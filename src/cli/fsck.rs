@@ -1,7 +1,7 @@
-//! `stria fsck`: reads a whole store back, offline, says what is wrong with it, and repairs what can be.
+//! `stria fsck`: verifies a stopped store, reports corruption, and repairs what it can.
 //!
-//! Invariant: holds the data directory, so that no server writes; writes nothing unless told to repair. Every block
-//! that a row names is read and verified. Runs on one core of its own.
+//! It locks the data directory and writes nothing without `--repair`. Every block that a row
+//! references is read and verified. Runs on a single core.
 
 use std::collections::BTreeMap;
 
@@ -19,22 +19,22 @@ use crate::{
     server::{ServeError, cluster},
 };
 
-/// Largest number of damages that are described in a line each; further damage is only counted.
+/// Maximum number of corruptions that are listed individually; the rest are only counted.
 const NAMED_MAX: usize = 100;
 /// Number of bytes of a body that are read at once.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// What `stria fsck` is to do about damage.
+/// Repair options of `stria fsck`.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Whether a damaged index, and damaged copies of superblock, device map and manifest, are written anew where their right
-    /// content is known.
+    /// Whether to rewrite a corrupt index and corrupt copies of the superblock, device map and
+    /// manifest, where the correct content is known.
     pub repairs: bool,
     /// Numbers of the read-only placement groups that are made writable again, although changes to them may be lost.
     pub accept_loss: Vec<u16>,
 }
 
-/// What `stria fsck` found in a store.
+/// The result of `stria fsck`.
 #[derive(Debug, Default)]
 pub struct Findings {
     /// How much was read from runs and logs, and how long it took.
@@ -43,19 +43,19 @@ pub struct Findings {
     pub rows: [u64; 4],
     /// Number of bodies that were read and verified.
     pub bodies: u64,
-    /// Total length of the bodies that were read, bytes.
+    /// Total length of the bodies that were read, in bytes.
     pub bytes: u64,
-    /// Damage that can be repaired, one line each.
+    /// Repairable corruptions, one line each.
     pub repairable: Vec<String>,
-    /// Damage that cannot be repaired, one line each; beyond a hundred lines it is only counted.
+    /// The first hundred unrepairable corruptions, one line each.
     pub damage: Vec<String>,
-    /// Number of damages that cannot be repaired, with those that have no line in `damage`.
+    /// The total number of unrepairable corruptions.
     pub damage_count: u64,
     /// Repairs that were made, one line each.
     pub repaired: Vec<String>,
     /// Numbers of the placement groups that are read-only, because changes to them may be lost.
     read_only: Vec<u16>,
-    /// Whether a repair has to write the index anew.
+    /// Whether a repair must rebuild the index.
     needs_index: bool,
 }
 
@@ -67,8 +67,8 @@ impl Findings {
         }
     }
 
-    /// Exit code of `stria fsck`: 0 for a sound store, 2 for damage that `--repair` puts right, 3 for damage that it cannot. (1
-    /// is for a store that could not be checked.)
+    /// Returns the exit code: 0 for a clean store, 2 if `--repair` can fix all corruption, 3 if it
+    /// cannot. (Exit code 1 means that the check failed to run.)
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match (self.damage_count, self.repairable.len()) {
@@ -79,13 +79,13 @@ impl Findings {
     }
 }
 
-/// A body that is to be read, and the name of its row for a person.
+/// A body to verify, and the display name of its row.
 struct Body {
     name: String,
     place: BodyRef,
 }
 
-/// What every step of the check needs to know of the store.
+/// The store that is being checked.
 struct Store {
     uuid: u128,
     pg_count: u16,
@@ -93,10 +93,10 @@ struct Store {
     buckets: BTreeMap<u64, String>,
 }
 
-/// Checks the store in the data directory of `config`, and repairs it if `options` say so.
+/// Checks the store in the data directory of `config`, and repairs it if `options` allow.
 ///
 /// # Errors
-/// When the store cannot be read at all; damage that is found is no error, but part of the findings.
+/// If the store cannot be read at all. Corruption is reported in the findings instead.
 pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
     let mut opened = offline::hold_volumes(&config.data)?;
     let (buckets, meta_damage) = match offline::verified_buckets(&config.data) {
@@ -123,7 +123,7 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
             return Ok(found);
         }
         let repaired = repair(&env, &store, &options, &found).await?;
-        // The store is checked again, to find the damage that the repair left.
+        // Check again to report what the repair could not fix.
         let options = Options { accept_loss: Vec::new(), ..options };
         Ok(Findings { repaired, ..check(&env, &store, &options).await? })
     })?;
@@ -147,15 +147,15 @@ async fn repair(
         let head = read_head(env, disk).await?;
         if head.needs_repair() && head.info.is_some() && head.map.is_some() {
             let count = repair_header(&volumes, *id, &head).await?;
-            done.push(format!("volume {}: {count} copies written again", id.0));
+            done.push(format!("volume {}: rewrote {count} header copies", id.0));
         }
     }
     if found.needs_index || found.read_only.iter().any(|pg| options.accept_loss.contains(pg)) {
         let replayed = replay(env, store.uuid, disks.clone()).await?;
         write_index(env, store.pg_count, disks, replayed, &options.accept_loss).await?;
-        done.push("the index was written anew".to_owned());
+        done.push("rebuilt the index".to_owned());
         for pg in found.read_only.iter().filter(|pg| options.accept_loss.contains(pg)) {
-            done.push(format!("placement group {pg} is writable again, with what is left of it"));
+            done.push(format!("PG {pg} is writable again, without its lost writes"));
         }
     }
     Ok(done)
@@ -188,7 +188,7 @@ async fn check(env: &RealEnv, store: &Store, options: &Options) -> Result<Findin
     if findings.report.corrupt_checkpoints > manifests_bad && findings.read_only.is_empty() {
         findings.needs_index = true;
         let runs = findings.report.corrupt_checkpoints - manifests_bad;
-        let line = format!("runs of {runs} placement groups do not verify; the log has their rows");
+        let line = format!("the index checkpoints of {runs} PGs are corrupt, but the log has their rows");
         findings.repairable.push(line);
     }
     check_space(&mut space, &bodies, &mut findings);
@@ -196,7 +196,8 @@ async fn check(env: &RealEnv, store: &Store, options: &Options) -> Result<Findin
     Ok(findings)
 }
 
-/// Reports damaged copies of a volume's superblock, device map and manifest. Returns whether the volume can be opened as it is.
+/// Reports corrupt copies of a volume's superblock, device map and manifest. Returns whether the
+/// volume can be opened without repair.
 fn check_head(volume: u16, head: &VolumeHead, findings: &mut Findings) -> bool {
     let kinds = [
         (CorruptionKind::Superblock, "superblock"),
@@ -206,15 +207,15 @@ fn check_head(volume: u16, head: &VolumeHead, findings: &mut Findings) -> bool {
     for copy in head.copies.iter().filter(|copy| copy.state == CopyState::Corrupt) {
         let name = kinds.iter().find(|(kind, _)| *kind == copy.kind).map_or("head", |(_, name)| name);
         let line =
-            format!("volume {volume}: the copy of the {name} at offset {} does not verify", copy.offset);
+            format!("volume {volume}: the copy of the {name} at offset {} is corrupt", copy.offset);
         if head.good(copy.kind) > 0 { findings.repairable.push(line) } else { findings.add(line) }
     }
     if head.info.as_ref().is_some_and(|info| info.manifest.is_some()) && head.manifest.is_none() {
-        findings.add(format!("volume {volume}: the manifest is lost; `stria rebuild-index` makes a new one"));
+        findings.add(format!("volume {volume}: the manifest is lost; recreate it with `stria rebuild-index`"));
     }
     if head.lacks_agreement {
         findings.repairable.push(format!(
-            "volume {volume}: only one superblock verifies; no server opens it before it is written again"
+            "volume {volume}: only one superblock copy is valid, so the server will not open the volume"
         ));
     }
     head.info.is_some() && head.map.is_some() && !head.lacks_agreement
@@ -233,28 +234,28 @@ fn note_lost(pgs: &[RecoveredPg], options: &Options, findings: &mut Findings) {
             continue;
         }
         let ranges: Vec<String> = pg.lost.iter().map(|(from, to)| format!("{from} to {to}")).collect();
-        let lost = if ranges.is_empty() { "none that is known".to_owned() } else { ranges.join(", ") };
+        let lost = if ranges.is_empty() { "none known".to_owned() } else { ranges.join(", ") };
         let line = format!(
-            "placement group {number} is read-only; acknowledged changes that are lost: {lost}; the last one known: {}",
+            "PG {number} is read-only; sequence numbers of lost writes: {lost}; last known write: {}",
             pg.seq_high
         );
         if is_accepted {
             findings.repairable.push(line);
         } else {
             findings.add(format!(
-                "{line}; `stria fsck --repair --accept-loss {number}` makes it writable without, but for a node of a cluster, which is replaced"
+                "{line}; accept the loss with `stria fsck --repair --accept-loss {number}` (in a cluster, replace the node instead)"
             ));
         }
     }
     if !perhaps.is_empty() {
         findings.add(format!(
-            "read-only too, because their last changes may be lost or it is not known any more which: placement groups {}; `stria fsck --repair --accept-loss N` makes them writable, but for a node of a cluster, which is replaced",
+            "PGs {} are read-only because their latest writes may be lost; accept the loss with `stria fsck --repair --accept-loss PG` (in a cluster, replace the node instead)",
             perhaps.join(", ")
         ));
     }
 }
 
-/// Counts the rows of a placement group, and collects their bodies and the extents that these lie in.
+/// Counts the rows of a PG, and collects their bodies and extents.
 fn collect(
     pg: &RecoveredPg,
     buckets: &BTreeMap<u64, String>,
@@ -285,7 +286,7 @@ fn collect(
     });
 }
 
-/// Reports bodies that share space of a volume, which no two bodies may.
+/// Reports bodies whose extents overlap.
 fn check_space(space: &mut [(Extent, usize)], bodies: &[Body], findings: &mut Findings) {
     space.sort_by_key(|(extent, _)| (extent.volume, extent.offset));
     for pair in space.windows(2) {
@@ -293,7 +294,7 @@ fn check_space(space: &mut [(Extent, usize)], bodies: &[Body], findings: &mut Fi
         let shared = first.volume == second.volume && first.offset + u64::from(first.bytes) > second.offset;
         if shared {
             let (one, other) = (&bodies[one].name, &bodies[other].name);
-            findings.add(format!("{one} and {other} share space of volume {}", first.volume.0));
+            findings.add(format!("{one} and {other} overlap on volume {}", first.volume.0));
         }
     }
 }
@@ -327,7 +328,7 @@ async fn read_whole(volumes: &Volumes<RealEnv>, body: &ExtentBody) -> Result<u64
     Ok(offset)
 }
 
-/// The findings as lines for a person.
+/// Formats the findings as text.
 #[must_use]
 pub fn lines(found: &Findings) -> Vec<String> {
     let size = stria_base::units::print_size;
@@ -343,7 +344,7 @@ pub fn lines(found: &Findings) -> Vec<String> {
     ]);
     if report.torn > 0 {
         lines.push(format!(
-            "torn ends       {} (a crash interrupted the last write, or that write is corrupt)",
+            "torn log tails  {} (a crash interrupted the last write, or that write is corrupt)",
             report.torn
         ));
     }
@@ -353,7 +354,7 @@ pub fn lines(found: &Findings) -> Vec<String> {
     }
     lines.push(format!("damage          {}", found.damage_count + found.repairable.len() as u64));
     lines
-        .extend(found.repairable.iter().map(|line| format!("  {line}; `stria fsck --repair` puts it right")));
+        .extend(found.repairable.iter().map(|line| format!("  {line}; fix it with `stria fsck --repair`")));
     lines.extend(found.damage.iter().map(|line| format!("  {line}")));
     lines
 }

@@ -1,7 +1,8 @@
-//! `stria info`: shows what the options mean, what the data directory holds, and in what state the store is.
+//! `stria info`: shows the effective options, the contents of the data directory, and the state of
+//! the store.
 //!
-//! Invariant: reads only. While a server uses the data directory, the command asks the server's admin port instead of
-//! reading the volumes. Runs on the main thread; may block.
+//! The command only reads. While a server is running, it queries the admin port instead of reading
+//! the volumes.
 
 use std::{cell::RefCell, fmt::Write, net::SocketAddr, rc::Rc};
 
@@ -21,10 +22,10 @@ use crate::{
     server::{ServeError, kept_store},
 };
 
-/// The whole output of `stria info`.
+/// Returns the output of `stria info`.
 ///
 /// # Errors
-/// When the data directory is there and cannot be read.
+/// If the data directory exists but cannot be read.
 pub fn info(config: &Config) -> Result<String, ServeError> {
     let mut out = String::new();
     let mut line = |name: &str, value: String| {
@@ -50,7 +51,7 @@ pub fn info(config: &Config) -> Result<String, ServeError> {
     Ok(out)
 }
 
-/// Says what the options mean that the next `stria serve` would have.
+/// Prints the options that the next `stria serve` would use.
 fn options(config: &Config, line: &mut impl FnMut(&str, String)) {
     line("durability", format!("sync {}", config.sync));
     line("cores", config.cores.to_string());
@@ -65,22 +66,22 @@ fn options(config: &Config, line: &mut impl FnMut(&str, String)) {
 
 fn scrubbing(config: &Config) -> String {
     let readback = match config.scrub_readback {
-        0 => "no write is read back".to_owned(),
+        0 => "no read-back of writes".to_owned(),
         n => format!("1 in {n} writes read back"),
     };
     format!(
-        "every byte within {}, copies and index every {}, at most {} % of a drive's time, {readback}",
+        "deep every {}, shallow every {}, at most {} % of drive time, {readback}",
         print_duration(config.scrub_period_s),
         print_duration(config.scrub_light_period_s),
         config.scrub_share
     )
 }
 
-/// Describes a data directory that no server uses, from what its volumes say.
+/// Describes a stopped store by reading its volumes.
 fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(), ServeError> {
     let (record, paths) = kept_store(directory)?;
     line("store", format!("{} (format {})", record.uuid, record.format));
-    line("placement", format!("{} placement groups on {} volumes", record.pg_count, record.volumes.len()));
+    line("placement", format!("{} PGs on {} volumes", record.pg_count, record.volumes.len()));
     for path in &paths {
         let bytes = path.bytes.or_else(|| std::fs::metadata(&path.path).ok().map(|m| m.len())).unwrap_or(0);
         line(&format!("  volume {}", path.id.0), format!("{} ({})", path.path.display(), print_size(bytes)));
@@ -92,13 +93,13 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
         line(
             &format!("  scrub {}", info.identity.volume.0),
             format!(
-                "every byte {}, copies and index {}",
+                "last deep {}, last shallow {}",
                 ago(scrub.deep_done_ms),
                 ago(scrub.shallow_done_ms)
             ),
         );
         if head.needs_repair() {
-            line("  WARNING", "copies in its header do not verify: `stria fsck --repair` writes them".into());
+            line("  WARNING", "some header copies are corrupt; fix them with `stria fsck --repair`".into());
         }
     }
     let entries = heads.iter().flatten().filter_map(|head| head.manifest.as_ref()).flat_map(|m| &m.entries);
@@ -106,7 +107,7 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
     if !read_only.is_empty() {
         line(
             "READ-ONLY",
-            format!("placement groups {read_only:?} need repair: `stria fsck` says what is lost"),
+            format!("PGs {read_only:?} need repair; run `stria fsck` to see what is lost"),
         );
     }
     let meta = open_meta(&directory.meta_path()?)?;
@@ -138,11 +139,12 @@ pub fn heads(paths: Vec<VolumePath>) -> Result<Vec<Option<VolumeHead>>, ServeErr
     Ok(found.take())
 }
 
-/// Address of the admin port of the server that holds the data directory. `holder` is what its lock file says: process
-/// and address. The option `admin-listen` is used instead when it is given, or when the lock file has no address.
+/// Returns the admin address of the server that has locked the data directory, given the process id
+/// and address from the lock file. The option `admin-listen` takes precedence if it is set, and is
+/// the fallback if the lock file has no address.
 ///
 /// # Errors
-/// A text that says what to do, when another server than that of the data directory answers at this address.
+/// If a different server responds at that address.
 fn admin_of(config: &Config, (pid, noted): (Option<u32>, Option<SocketAddr>)) -> Result<SocketAddr, String> {
     let is_given = config.given.contains("admin-listen");
     let noted = noted.filter(|_| !is_given);
@@ -152,32 +154,33 @@ fn admin_of(config: &Config, (pid, noted): (Option<u32>, Option<SocketAddr>)) ->
         health.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
     match (health["pid"].as_u64(), pid) {
         (Some(found), Some(pid)) if found == u64::from(pid) => Ok(address),
-        // Whoever answers at an address that nobody named may have another store.
+        // A server at the default address may belong to another store.
         (_, pid) if noted.is_none() && !is_given => {
             let (data, pid) = (config.data.display(), pid.map_or_else(String::new, |pid| format!(" {pid}")));
             Err(format!(
-                "process{pid} uses {data} and has no admin port yet: a server that starts says in its log what it waits for; or give its --admin-listen"
+                "process{pid} is using {data}, but has no admin port yet\nhint: a starting server logs what it is waiting for; otherwise set --admin-listen"
             ))
         }
         (Some(found), Some(pid)) => Err(format!(
-            "{address} is the admin port of another server, process {found}; leave --admin-listen out to reach process {pid}"
+            "{address} is the admin port of another server (process {found})\nhint: omit --admin-listen to reach process {pid}"
         )),
         _ => Ok(address),
     }
 }
 
-/// Address of the admin port of the server that holds the data directory, so that no command reaches another store. When
-/// nobody serves the data directory, or it is not on this machine, it is what the option `admin-listen` says, unless only the directory was named.
+/// Returns the admin address of the server that has locked the data directory, so that no command
+/// reaches the wrong store. If no local server has locked it, returns the option `admin-listen`.
 ///
 /// # Errors
-/// A text that says what to do, when another server than that of the data directory answers at this address.
+/// If a different server responds at that address, or if only `--data` was given and no server is
+/// using it.
 pub fn admin_port(config: &Config) -> Result<SocketAddr, String> {
     // A node that waits for its cluster has no store yet.
     match config.data.join("lock").exists().then(|| DataDir::hold(&config.data)) {
         Some(Err(DataDirError::Held { pid, admin, .. })) => admin_of(config, (pid, admin)),
         None | Some(Ok(_)) if config.given.contains("data") && !config.given.contains("admin-listen") => {
             Err(format!(
-                "no server runs on {}: start it, give the data directory of one that runs, or name an admin port with --admin-listen",
+                "no server is running on {}\nhint: start it, set --data to the directory of a running server, or set --admin-listen",
                 config.data.display()
             ))
         }
@@ -185,10 +188,10 @@ pub fn admin_port(config: &Config) -> Result<SocketAddr, String> {
     }
 }
 
-/// The root credentials of the server that this configuration is for.
+/// Returns the root credentials from the options, or else from the data directory.
 ///
 /// # Errors
-/// A text that says what to do, when there are none.
+/// If neither has any.
 pub fn root_credentials(config: &Config) -> Result<Credentials, String> {
     if let (Some(access_key), Some(secret_key)) = (&config.root_access_key, &config.root_secret_key) {
         return Ok(Credentials { access_key: access_key.clone(), secret_key: secret_key.clone() });
@@ -196,13 +199,13 @@ pub fn root_credentials(config: &Config) -> Result<Credentials, String> {
     let kept = read_credentials(&config.data).map_err(|error| error.to_string())?;
     kept.ok_or_else(|| {
         format!(
-            "there are no credentials: {} has no credentials.json; give --data of a node, or its root-access-key and root-secret-key",
+            "no root credentials: {} has no credentials.json\nhint: set --data to a node's data directory, or set --root-access-key and --root-secret-key",
             config.data.display()
         )
     })
 }
 
-/// Describes a data directory that a running server uses, by asking its admin port.
+/// Describes a running server by querying its admin port.
 fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut impl FnMut(&str, String)) {
     let served = holder.0.map_or_else(|| "by another process".to_owned(), |pid| format!("by process {pid}"));
     line("served", served);
@@ -221,8 +224,8 @@ fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut
     let (health, scrub) = (read(&health), read(&scrub));
     line("state", health["status"].as_str().unwrap_or("not known").to_owned());
     for (name, value) in health.as_object().into_iter().flatten() {
-        // In the answer of `/health` a field that names a problem is `true`, or a list of the cores that have the
-        // problem.
+        // In the `/health` response, a problem is a field that is `true` or a non-empty list of
+        // cores.
         if *value == true || value.as_array().is_some_and(|cores| !cores.is_empty()) {
             line("  because", format!("{}: {value}", name.replace('_', " ")));
         }
@@ -235,13 +238,13 @@ fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut
     if read_only > 0 {
         line(
             "READ-ONLY",
-            format!("{read_only} placement groups need repair: stop the server, run `stria fsck`"),
+            format!("{read_only} PGs need repair; stop the server and run `stria fsck`"),
         );
     }
     scrubbed(&scrub, line);
 }
 
-/// How full the volumes are and what the buckets have; `usage` is the answer of `GET /usage`.
+/// Prints volume and bucket usage from the response of `GET /usage`.
 fn used(config: &Config, usage: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
     let size = |value: &serde_json::Value| value.as_u64().map_or_else(|| "?".to_owned(), print_size);
     let volumes = usage["volumes"].as_array().cloned().unwrap_or_default();
@@ -268,7 +271,7 @@ fn used(config: &Config, usage: &serde_json::Value, line: &mut impl FnMut(&str, 
     }
 }
 
-/// How far scrubbing is and what is damaged, for a person; `scrub` is the answer of `GET /scrub`.
+/// Formats scrub progress and known corruption from the response of `GET /scrub`.
 #[must_use]
 pub fn scrub_text(scrub: &serde_json::Value) -> String {
     let mut out = String::new();
@@ -284,11 +287,11 @@ fn scrubbed(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
         line(
             &format!("  scrub core {}", at("core")),
             format!(
-                "every byte {}, copies and index {}; {} verified since start{}",
+                "last deep {}, last shallow {}; {} verified since startup{}",
                 ago(at("deep_done_ms")),
                 ago(at("light_done_ms")),
                 print_size(at("bytes_verified")),
-                if at("deep_begun_ms") > 0 { ", a deep pass runs" } else { "" }
+                if at("deep_begun_ms") > 0 { ", deep scrub in progress" } else { "" }
             ),
         );
     }
@@ -304,7 +307,7 @@ fn scrubbed(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a line for a person, on no data core")]
+#[expect(clippy::disallowed_methods, reason = "command output; not on a data core")]
 fn ago(then_ms: u64) -> String {
     if then_ms == 0 {
         return "never yet".to_owned();

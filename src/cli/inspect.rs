@@ -1,7 +1,7 @@
-//! `stria inspect`: what lies on the volumes of a store, structure by structure.
+//! `stria inspect`: shows the on-disk structures of a store.
 //!
-//! Invariant: writes nothing. While a server uses the store, the command says that what it shows may be changing. Runs
-//! on one core of its own.
+//! It never writes. If a server is running, it warns that the output may be stale. Runs on a single
+//! core.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -27,7 +27,7 @@ use crate::{
 /// The structure that `stria inspect` shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
-    /// The copies of superblock, device map and manifest, and what the superblock says.
+    /// The state of the superblock, device map and manifest copies, and the superblock's fields.
     Superblock,
     /// The segments of the volumes.
     Map,
@@ -66,7 +66,7 @@ impl What {
     }
 }
 
-/// The tables that were asked for, and whether a running server may be changing the store meanwhile.
+/// The tables that were requested, and whether a running server may be changing the store meanwhile.
 ///
 /// # Errors
 /// When there is no store, or it cannot be read.
@@ -109,12 +109,12 @@ pub fn inspect(path: &Path, what: What) -> Result<(Vec<Table>, bool), ServeError
     }
 }
 
-/// The error when a frame or key was asked for and the store does not have it; `None` for lists, which may be empty
+/// The error when a frame or key was requested and the store does not have it; `None` for lists, which may be empty
 /// without an error.
 fn nothing(what: &What) -> Option<String> {
     match what {
         What::Frame(number) => {
-            Some(format!("no log has the frame {number}: it was cleaned, or not written yet"))
+            Some(format!("no log has the frame {number}: it has been compacted, or is not written yet"))
         }
         What::Key(bucket, key) => Some(format!(
             "bucket {bucket} has no object {}, and neither versions nor uploads of it",
@@ -171,13 +171,13 @@ fn superblocks(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
     for (head, path) in heads.iter().zip(paths) {
         let mut row = |field: &str, value: Value| table.push(vec![json!(path.id.0), json!(field), value]);
         let Some(info) = &head.info else {
-            row("superblock", json!("no copy verifies"));
+            row("superblock", json!("no valid copy"));
             continue;
         };
         row("store", json!(format!("{:032x}", info.identity.store_uuid)));
         row("placement groups", json!(info.identity.pg_count));
         row("epoch", json!(info.epoch));
-        row("shut down in order", json!(info.clean));
+        row("clean shutdown", json!(info.clean));
         row("segment bytes", json!(info.geometry.segment_bytes()));
         row("writers", json!(format!("{:?}", info.writers)));
         row("highest stamp", json!(info.hlc_high.0));
@@ -190,9 +190,9 @@ fn superblocks(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
             row("manifest at", json!(format!("{} and {}", manifest.offsets[0], manifest.offsets[1])));
             row("manifest bytes", json!(manifest.bytes));
         }
-        row("scrub goes on at", json!(format!("{:?}", info.scrub.next)));
+        row("scrub resumes at", json!(format!("{:?}", info.scrub.next)));
         row("deep scrub ended, ms since 1970", json!(info.scrub.deep_done_ms));
-        row("light scrub ended, ms since 1970", json!(info.scrub.shallow_done_ms));
+        row("shallow scrub ended, ms since 1970", json!(info.scrub.shallow_done_ms));
     }
     table
 }
@@ -237,7 +237,7 @@ fn manifests(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
 
 fn runs(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
     let columns = &["volume", "pg", "run", "rows", "bytes", "index_bytes", "offset", "extents"];
-    let mut table = Table::new("runs, the newest of a placement group first", columns);
+    let mut table = Table::new("runs, newest first within each PG", columns);
     for (head, path) in heads.iter().zip(paths) {
         for entry in head.manifest.iter().flat_map(|manifest| &manifest.entries) {
             for run in &entry.runs {
@@ -305,7 +305,7 @@ async fn frame(
                         json!(record.pg.0),
                         json!(record.pg_seq),
                         json!(record.hlc.0),
-                        json!(if record.is_relocated { "moved by cleaning" } else { "written" }),
+                        json!(if record.is_relocated { "moved by compaction" } else { "written" }),
                         json!(if *is_delete { "delete" } else { "put" }),
                         json!(seq),
                         json!(body_bytes),
@@ -373,7 +373,7 @@ async fn key_rows(
     let Some((&number, _)) = buckets.iter().find(|(_, name)| *name == bucket) else { return Ok(table) };
     let bucket = BucketId(number);
     for pg in replay(env, uuid_of(heads), disks).await?.into_recovered_pgs() {
-        // The bytes of a multipart object lie in part rows, which have the id of its upload instead of the key.
+        // The bytes of a multipart object are in part rows, which have the id of its upload instead of the key.
         let mut uploads = Vec::new();
         pg.each(|found, row| {
             let upload = keys::upload_parts_of(bucket, found).filter(|(of, _)| of == key).map(|(_, id)| id);

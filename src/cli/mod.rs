@@ -1,7 +1,7 @@
-//! The commands of `stria` and their flags. What a command does is in the module that is named after it.
+//! The subcommands of `stria` and their flags. Each subcommand is implemented in the module of the
+//! same name.
 //!
-//! Invariant: the options of the server come from the option table (`config/table.rs`), never from this file. Runs on the main
-//! thread.
+//! Server options are defined in the option table (`config/table.rs`), never here.
 
 pub mod backup;
 pub mod cluster;
@@ -22,7 +22,7 @@ use clap::{
 
 use crate::config;
 
-/// Names of options of other S3 servers, and what to write for `stria` instead.
+/// Flags of other S3 servers, with their equivalents in `stria`.
 const ELSEWHERE: [(&str, &str); 8] = [
     ("--port", "--listen 127.0.0.1:9000"),
     ("--address", "--listen 127.0.0.1:9000"),
@@ -34,7 +34,7 @@ const ELSEWHERE: [(&str, &str); 8] = [
     ("--dir", "--data DIR"),
 ];
 
-/// Parses the command line of this process. A mistake ends the process, with a message that says what to write.
+/// Parses the command line. On an error, prints a suggestion and exits.
 #[must_use]
 pub fn matches() -> ArgMatches {
     command().try_get_matches().unwrap_or_else(|error| {
@@ -43,7 +43,7 @@ pub fn matches() -> ArgMatches {
     })
 }
 
-/// Adds to an error about an unknown argument what was probably meant; `name` is the name of the command.
+/// Adds a suggestion to an unknown-argument error of the subcommand `name`.
 fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let (ErrorKind::UnknownArgument, Some(ContextValue::String(given))) =
         (error.kind(), error.get(ContextKind::InvalidArg))
@@ -56,8 +56,8 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
-        // The usage text of clap would name the option with the most similar spelling, which is another one than the
-        // advice names.
+        // Remove clap's usage line, which would show the most similarly spelled flag instead of our
+        // suggestion.
         error.remove(ContextKind::Usage);
     }
     error
@@ -67,14 +67,14 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
 #[must_use]
 pub fn command() -> Command {
     Command::new("stria")
-        .about("S3-compatible object store: one pinned thread per core, every acknowledged object durable")
+        .about("S3-compatible object store")
         .version(crate::VERSION)
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(serve())
         .subcommand(beside(
             Command::new("info")
-                .about("Show what the options mean, what the data directory holds and how well it is"),
+                .about("Show the effective options, and the contents and health of the store"),
         ))
         .subcommand(top())
         .subcommand(backup())
@@ -86,12 +86,12 @@ pub fn command() -> Command {
         .subcommand(replace_volume())
         .subcommands(iam::flags::commands())
         .subcommand(
-            Command::new("options").about("List every option").arg(switch("markdown", "As docs/config.md")),
+            Command::new("options").about("List all server options").arg(switch("markdown", "Print the configuration reference as Markdown")),
         )
 }
 
 fn serve() -> Command {
-    let about = "Serve S3; makes the data directory and root credentials on first start";
+    let about = "Run the S3 server; the first start creates the data directory and root credentials";
     let examples = "Examples:\n  \
                     stria serve --data /srv/stria\n  \
                     stria serve --device /dev/nvme0n1 --device /dev/nvme1n1 --listen 0.0.0.0:9000";
@@ -102,7 +102,7 @@ fn serve() -> Command {
 /// and `--admin-listen`.
 fn beside(command: Command) -> Command {
     let note =
-        "Takes every option of `stria serve`, so that one configuration file or environment does for both.";
+        "Accepts all options of `stria serve`, so both can share a configuration file or environment.";
     config::flags_command(command.after_help(note), Some(&["data", "admin-listen"]))
 }
 
@@ -111,94 +111,90 @@ fn switch(name: &'static str, help: &'static str) -> Arg {
 }
 
 fn scrub() -> Command {
-    let about = "Begin a pass of scrubbing in the running server, and say how far scrubbing is";
+    let about = "Show scrub progress of the running server, or start a scrub";
     beside(Command::new("scrub").about(about))
-        .arg(switch("light", "Copies of superblock, map and manifest, the index on disk, space against rows"))
-        .arg(switch("deep", "Every byte, as fast as scrub-share allows"))
-        .arg(switch("json", "For machines"))
+        .arg(switch("shallow", "Start a shallow scrub: verify volume headers, the on-disk index and space accounting").alias("light"))
+        .arg(switch("deep", "Start a deep scrub: read and verify all data, as fast as --scrub-share allows"))
+        .arg(switch("json", "Print JSON"))
 }
 
 fn cluster() -> Command {
     let status = beside(
         Command::new("status")
             .visible_alias("nodes")
-            .about("Say which nodes are up, who leads, and what each is primary of and stores"),
+            .about("Show the Raft leader, and the health and PG counts of each node"),
     );
     let of_node = |name, about| {
         beside(Command::new(name).about(about))
-            .arg(arg!(<NODE> "Number of the node").value_parser(clap::value_parser!(u16)))
+            .arg(arg!(<NODE> "Node id").value_parser(clap::value_parser!(u16)))
     };
-    let drain = "Let other nodes answer for this one before you stop it; `activate` ends that";
-    let remove = "Take a node out for good, dead or alive, once others have copies of what it stores; with three nodes, add a fourth first";
+    let drain = "Move primaries off a node before stopping it; undo with `activate`";
+    let remove = "Remove a node permanently, after its data has been copied to other nodes; in a three-node cluster, add a fourth node first";
     Command::new("cluster")
-        .about("Look at the cluster to which the running server belongs, and change what its nodes do")
+        .about("Inspect and manage the cluster of the running server")
         .after_help(
-            "To add a node, run `stria cluster token` on one that is there, and on the new machine the command that it prints.\n\nGive --data of a node on this machine: its server is asked, and its root credentials sign.",
+            "To add a node, run `stria cluster token` on an existing node, then run the command that it prints on the new machine.\n\nSet --data to the data directory of a local node: requests go to that node, signed with its root credentials.",
         )
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .subcommand(status.arg(switch("json", "For machines")))
+        .subcommand(status.arg(switch("json", "Print JSON")))
         .subcommand(
             beside(Command::new("token").visible_alias("add-node").about(
-                "Make a token with which new nodes join within an hour, without the secret of the cluster, and say how to start one",
+                "Create a join token that is valid for one hour, and print the command that starts a new node",
             ))
-            .arg(switch("json", "For machines")),
+            .arg(switch("json", "Print JSON")),
         )
         .subcommand(of_node("drain", drain))
-        .subcommand(of_node("activate", "Let a node take its part again after `drain`, or keep one that `remove-node` was to take out"))
+        .subcommand(of_node("activate", "Return a drained node to service, or cancel its removal"))
         .subcommand(of_node("remove-node", remove))
         .subcommand(
-            beside(Command::new("locks").about("Say who holds the locks of clients, and who waits"))
-                .arg(switch("json", "For machines")),
+            beside(Command::new("locks").about("List the holders and waiters of client locks"))
+                .arg(switch("json", "Print JSON")),
         )
         .subcommand(beside(Command::new("pause").about(
-            "Let placement groups rest where they are while you work on machines; the living still take over from the dead",
+            "Pause rebalancing (failover stays enabled)",
         )))
         .subcommand(beside(
             Command::new("resume")
                 .visible_alias("rebalance")
-                .about("Let placement groups move to where they should be, as they do by themselves unless paused"),
+                .about("Resume rebalancing"),
         ))
 }
 
 fn top() -> Command {
-    let about = "Show what the running server does now: operations, phases, cores, volumes, the hottest keys";
+    let about = "Show live statistics: operations, latency by phase, cores, volumes and hot keys";
     beside(Command::new("top").about(about))
-        .arg(switch("once", "Print the figures of one second, and end"))
-        .arg(switch("json", "The same for machines"))
+        .arg(switch("once", "Print one second of statistics and exit"))
+        .arg(switch("json", "Like --once, but print JSON"))
 }
 
 fn backup() -> Command {
-    let about = "Copy the store, also while a server serves it, into a folder from which `stria serve --data` starts. Every \
-                 object that was acknowledged before is in it, whole. Exit code 0: done; 1: no backup; 3: done, but the \
-                 drives did not give all bytes, or this node of a cluster does not store everything";
+    let about = "Back up a running or stopped store to a directory that `stria serve --data` can start from. The backup includes every object acknowledged before it began. Exit codes: 0 complete; 1 failed; 3 incomplete, because of read errors or because this cluster node stores only part of the data";
     beside(Command::new("backup").about(about))
-        .arg(arg!(<FOLDER> "Where the backup is made: a new or an empty folder"))
+        .arg(arg!(<FOLDER> "Destination directory; must be new or empty"))
         .arg(
             Arg::new("rate")
                 .long("rate")
                 .value_name("SIZE")
-                .help("Bytes read a second at most, such as 100M"),
+                .help("Maximum bytes read per second, such as 100M"),
         )
-        .arg(switch("json", "For machines"))
+        .arg(switch("json", "Print JSON"))
 }
 
 fn inspect() -> Command {
     let what = "superblock | map | log | frame N | runs | manifest | extents | key BUCKET/KEY";
     Command::new("inspect")
-        .about("Show what lies on the volumes of a store, offline or beside a server; writes nothing")
-        .arg(arg!(<PATH> "Data directory, or a volume: a file or device"))
+        .about("Show the on-disk structures of a running or stopped store (read-only)")
+        .arg(arg!(<PATH> "Data directory, volume file or device"))
         .arg(Arg::new("WHAT").help(what).num_args(0..=2))
-        .arg(switch("json", "For machines"))
+        .arg(switch("json", "Print JSON"))
 }
 
 fn fsck() -> Command {
-    let about = "Read a whole store back, offline: every row, every body, every checksum. Exit code 0: sound; \
-                 1: could not be checked; 2: damage that --repair puts right; 3: damage that it cannot";
-    let accept = "Make a placement group (or all) writable again although acknowledged writes of it are lost; \
-                  repeat for several";
+    let about = "Verify the index, data and checksums of a stopped store. Exit codes: 0 clean; 1 the check failed to run; 2 corruption that --repair can fix; 3 corruption that it cannot fix";
+    let accept = "Make this PG (or `all`) writable again although it has lost acknowledged writes; repeat for several PGs";
     beside(Command::new("fsck").about(about))
-        .arg(switch("repair", "Write copies and index again where their right content is known"))
+        .arg(switch("repair", "Rewrite corrupt volume headers and index data where the correct content is known"))
         .arg(
             Arg::new("accept-loss")
                 .long("accept-loss")
@@ -209,22 +205,20 @@ fn fsck() -> Command {
 }
 
 fn replace_volume() -> Command {
-    let about = "Name what is lost with a volume whose drive is gone for good, and go on without it, offline. Exit code 0: \
-                 replaced, or nothing is lost; 1: not done; 3: lost, and nothing was written";
+    let about = "Report the data lost with a failed volume of a stopped store, and optionally replace the volume. Exit codes: 0 replaced, or nothing lost; 1 failed; 3 data is lost and nothing was changed";
     beside(Command::new("replace-volume").about(about))
         .arg(
-            arg!(<NUMBER> "The volume's number, as errors and the file's name give it")
+            arg!(<NUMBER> "Volume number, as shown in error messages and in the file name")
                 .value_parser(clap::value_parser!(u16)),
         )
-        .arg(switch("accept-loss", "Put an empty volume in its place"))
+        .arg(switch("accept-loss", "Accept the data loss and replace the volume with an empty one"))
 }
 
 fn rebuild_index() -> Command {
-    let about = "Write the index anew, offline, from runs that verify and from the log. Exit code 0: complete; \
-                 1: not done; 3: rows may be missing";
+    let about = "Rebuild the index of a stopped store from valid checkpoints and the log. Exit codes: 0 complete; 1 failed; 3 objects may be missing";
     beside(Command::new("rebuild-index").about(about))
-        .arg(switch("from-log", "Believe no checkpoint, only the log"))
-        .arg(switch("dry-run", "Say what would be done"))
+        .arg(switch("from-log", "Ignore checkpoints and use only the log"))
+        .arg(switch("dry-run", "Report the result without writing anything"))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! A store that no server serves, for the commands that look into it or repair it.
+//! Opens a store without a server, for commands that inspect or repair it.
 //!
-//! Invariant: a command that may write holds the data directory. While a server uses the store, only commands that read
-//! may run, and they say that the store may be changing. Runs on one core of its own.
+//! A command that may write locks the data directory. While a server is running, only read-only
+//! commands are allowed, and they warn that the store may be changing. Runs on a single core.
 
 use std::{
     cell::RefCell,
@@ -30,10 +30,9 @@ use crate::{
     server::{ServeError, kept_store, read_store},
 };
 
-/// Memory for the I/O buffers of a command, bytes; little is enough, because bodies are read a piece at a time.
+/// Memory for the I/O buffers of a command, in bytes; little is enough, because bodies are read a piece at a time.
 const SLAB_BYTES: usize = 64 << 20;
-/// Largest number of checkpoints that [`write_index`] writes one after the other; moving all rows to their place takes
-/// fewer.
+/// Maximum number of checkpoints that [`write_index`] writes. Migrating all rows takes fewer.
 const CHECKPOINTS_MAX: usize = 8;
 
 /// A store that a command reads or repairs.
@@ -58,11 +57,12 @@ impl Opened {
         self.record.as_ref().map_or(0, |record| u128::from_str_radix(&record.uuid, 16).unwrap_or_default())
     }
 
-    /// Notes in store.json that no volume may be missing until a start has moved rows to their cores again. This is needed
-    /// before a command writes the index on one core, because that core puts all rows on the first volume.
+    /// Records in store.json that all volumes are required until the next start has migrated rows
+    /// back to their cores. Call this before writing the index from a single core, which puts all
+    /// rows on the first volume.
     ///
     /// # Errors
-    /// When store.json cannot be written.
+    /// If store.json cannot be written.
     pub fn unsettle(&self) -> Result<(), ServeError> {
         match (&self.directory, &self.record) {
             (Some(directory), Some(record)) if record.settled_cores.is_some() => {
@@ -179,12 +179,11 @@ pub async fn open_disks(env: &RealEnv, paths: &[VolumePath]) -> Result<Vec<(Volu
     Ok(disks)
 }
 
-/// Opens the store as one core and writes its index down anew: a checkpoint of all placement groups. Placement groups whose
-/// numbers are in `accepted` are writable afterwards, although they lost writes. The next start gives the placement groups back
-/// to their cores.
+/// Opens the store on a single core and checkpoints all PGs. The PGs in `accepted` become writable
+/// although they have lost writes. The next start migrates the PGs back to their cores.
 ///
 /// # Errors
-/// Errors of the store, which is then unchanged, or recovers as after a crash.
+/// Store errors. The store is then unchanged, or recovers as after a crash.
 pub async fn write_index(
     env: &RealEnv,
     pg_count: u16,
@@ -227,7 +226,7 @@ pub async fn write_index(
     Ok(())
 }
 
-/// Name of a row for a person: its bucket, with the key, version or part.
+/// Returns the display name of a row: its bucket, and its key, version or part.
 #[must_use]
 pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
     let Some((bucket, kind)) = keys::bucket_and_kind(key) else { return format!("row {key:?}") };
@@ -264,7 +263,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Pause between two updates of the progress line, milliseconds.
+    /// Pause between two updates of the progress line, in milliseconds.
     const STEP_MS: u128 = 200;
 
     /// Begins the progress line for work of `all` steps; `what` names the work.
@@ -274,7 +273,7 @@ impl Progress {
     }
 
     /// Counts one more step of the work, and updates the progress line.
-    #[expect(clippy::disallowed_methods, reason = "a progress line for a person, on no data core")]
+    #[expect(clippy::disallowed_methods, reason = "a progress line; not on a data core")]
     pub fn step(&mut self) {
         self.done += 1;
         if !self.watched || self.shown.is_some_and(|shown| shown.elapsed().as_millis() < Self::STEP_MS) {
@@ -293,7 +292,7 @@ impl Progress {
     }
 }
 
-/// Path of a volume, for a person; empty when the volume is unknown.
+/// Returns the path of a volume, or an empty path if the volume is unknown.
 #[must_use]
 pub fn shown(paths: &[VolumePath], volume: VolumeId) -> PathBuf {
     paths.iter().find(|path| path.id == volume).map(|path| path.path.clone()).unwrap_or_default()

@@ -1,7 +1,7 @@
-//! `stria rebuild-index`: writes the index anew, from the runs that verify and from the log.
+//! `stria rebuild-index`: rebuilds the index from valid runs and the log.
 //!
-//! Invariant: holds the data directory; the old index stays valid until the new checkpoint is whole, so that a crash in
-//! between changes nothing. Runs on one core of its own.
+//! It locks the data directory. The old index stays valid until the new checkpoint is complete, so
+//! a crash changes nothing. Runs on a single core.
 
 use stria_store::{RebuildReport, rebuild};
 
@@ -14,9 +14,9 @@ use crate::{
 /// Options of `stria rebuild-index`.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Whether checkpoints that verify are used; otherwise the index comes from the log alone.
+    /// Whether to use valid checkpoints; otherwise only the log is used.
     pub trusts_runs: bool,
-    /// Whether the command writes nothing, and only says what it would do.
+    /// Whether to report the result without writing anything.
     pub is_dry: bool,
 }
 
@@ -43,7 +43,7 @@ pub fn rebuild_index(config: &Config, options: Options) -> Result<RebuildReport,
     report
 }
 
-/// The report of a rebuild as lines for a person.
+/// Formats the result as text.
 #[must_use]
 pub fn lines(report: &RebuildReport) -> Vec<String> {
     let numbers = |pgs: &[stria_base::PgId]| {
@@ -51,22 +51,22 @@ pub fn lines(report: &RebuildReport) -> Vec<String> {
         numbers.join(", ")
     };
     let mut lines = vec![
-        format!("kept            {} placement groups, whose checkpoint verifies", report.kept.len()),
+        format!("kept            {} PGs with a valid checkpoint", report.kept.len()),
         format!(
-            "rebuilt         {} placement groups from the log, {} rows",
+            "rebuilt         {} PGs from the log, {} rows",
             report.rebuilt.len(),
             report.rows
         ),
     ];
     if !report.incomplete.is_empty() {
         lines.push(format!(
-            "incomplete      placement groups {}: frames of the log are lost, rows may be missing; they stay read-only until `stria fsck --repair --accept-loss N`; replace a node of a cluster instead",
+            "incomplete      PGs {}: log frames are lost, so objects may be missing; they stay read-only until you run `stria fsck --repair --accept-loss PG` (in a cluster, replace the node instead)",
             numbers(&report.incomplete)
         ));
     }
     if !report.may_have_deleted.is_empty() {
         lines.push(format!(
-            "note            placement groups {}: the number of cores changed in their life; objects may be back whose deletion was cleaned away",
+            "note            PGs {}: deleted objects may have reappeared, because the core count has changed and log compaction has dropped their deletion records",
             numbers(&report.may_have_deleted)
         ));
     }

@@ -1,8 +1,8 @@
-//! `stria replace-volume`: puts a new, empty volume in the place of one whose drive is lost for good.
+//! `stria replace-volume`: replaces a permanently lost volume with an empty one.
 //!
-//! Invariant: a volume that can still be read is never replaced; nothing is written before the loss was named and
-//! accepted. The new volume has a path of its own, so that the old drive, should it come back, is never taken for it. Holds
-//! the data directory; runs on one core of its own.
+//! A readable volume is never replaced, and nothing is written until the operator has accepted the
+//! reported loss. The new volume gets a new path, so that the old drive cannot be mistaken for it
+//! if it returns. The command locks the data directory and runs on a single core.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -22,18 +22,18 @@ use crate::{
     server::{ServeError, cluster, geometry_of_kept},
 };
 
-/// Largest number of objects that are listed by name; further ones are only counted.
+/// Maximum number of objects that are listed by name; further ones are only counted.
 const NAMED_MAX: usize = 100;
 
-/// What is lost with a volume, as far as the other volumes show it.
+/// The data lost with a volume, as far as the other volumes reveal it.
 #[derive(Debug, Default)]
 pub struct Loss {
     /// Path of the lost volume.
     path: PathBuf,
-    /// Why the lost volume cannot be read.
+    /// The reason why the lost volume cannot be read.
     why: String,
-    /// Numbers of the placement groups whose objects were on the lost volume; `None` when these may have been anywhere, because
-    /// the number of cores changed not long ago.
+    /// The PGs whose rows were on the lost volume; `None` if rows may be on any volume because the
+    /// core count changed recently.
     pgs: Option<Vec<u16>>,
     /// Number of placement groups of the store.
     pg_count: u16,
@@ -44,20 +44,20 @@ pub struct Loss {
     bodies: Vec<String>,
     /// Number of objects that have lost their content.
     bodies_count: u64,
-    /// End of the last extent on the lost volume that a row still names, bytes from the start of the volume.
+    /// The end offset of the last extent on the lost volume that a row still references.
     named_bytes: u64,
     /// Number of objects that are left, by bucket number.
     left: BTreeMap<u64, u64>,
-    /// Path of the new volume; `None` when none was made.
+    /// Path of the new volume; `None` when none was created.
     pub replaced_by: Option<PathBuf>,
 }
 
-/// Names what is lost with volume `number` of the store of `config.data`, and replaces it when the loss is accepted. `None`
-/// when the volume can be read.
+/// Determines the data lost with volume `number`, and replaces the volume if `accepts` is set.
+/// Returns `None` if the volume is readable.
 ///
 /// # Errors
-/// When another volume cannot be read, the store has no volume of that number or no other one, or the new volume cannot be
-/// made; nothing changed then.
+/// If another volume is unreadable, the store has no such volume or no other one, or the new volume
+/// cannot be created. Nothing is changed in these cases.
 pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Option<Loss>, ServeError> {
     let opened = offline::hold(&config.data)?;
     let (directory, record) = (&opened.directory, &opened.record);
@@ -92,7 +92,7 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     })?;
     let mut record = record.clone();
     record.volumes[usize::from(number)] = VolumeRecord { path: name.clone(), base_bytes: 0, bytes: None };
-    // The new volume belongs to the store only from here on: a crash before leaves a file that no record names.
+    // This is the commit point. A crash before it leaves an unreferenced file.
     directory.keep_store(&record)?;
     loss.replaced_by = Some(name);
     Ok(Some(loss))
@@ -143,7 +143,8 @@ async fn look(
 /// Adds to `loss` which placement groups went with the volume, and what share of each bucket.
 fn note_groups(loss: &mut Loss, record: &StoreRecord, number: u16, meta: &MetaStore) {
     loss.pg_count = record.pg_count;
-    // Rows of a core lie on its first volume, the number of which is that of the core; further volumes have only bodies.
+    // A core's rows are on its first volume, which has the core's number. Further volumes hold only
+    // bodies.
     let is_lost = |pg: u16, cores: u16| number < cores && stria_base::PgId(pg).owner(cores) == CoreId(number);
     loss.pgs =
         record.settled_cores.map(|cores| (0..record.pg_count).filter(|pg| is_lost(*pg, cores)).collect());
@@ -156,7 +157,8 @@ fn note_groups(loss: &mut Loss, record: &StoreRecord, number: u16, meta: &MetaSt
     }
 }
 
-/// How many objects of a bucket are lost, in words: `left` are still there, and `lost` of its `pgs` placement groups are gone.
+/// Estimates a bucket's lost objects, given that `left` objects remain and `lost` of its `pgs` PGs
+/// are gone.
 fn lost_of_bucket(left: u64, lost: usize, pgs: usize) -> String {
     /// Smallest number of remaining objects in a bucket from which the number of its lost objects is estimated.
     const SAMPLE_MIN: u64 = 100;
@@ -166,24 +168,24 @@ fn lost_of_bucket(left: u64, lost: usize, pgs: usize) -> String {
         // Keys spread evenly over the placement groups of their bucket.
         _ if left >= SAMPLE_MIN => {
             let about = left * lost as u64 / (pgs - lost) as u64;
-            format!("about {about} are lost ({lost} of {pgs} parts of the bucket)")
+            format!("about {about} are lost ({lost} of the bucket's {pgs} PGs)")
         }
-        _ => format!("an unknown number is lost ({lost} of {pgs} parts of the bucket)"),
+        _ => format!("an unknown number is lost ({lost} of the bucket's {pgs} PGs)"),
     }
 }
 
-/// The loss as lines for a person.
+/// Formats the loss as text.
 #[must_use]
 pub fn lines(number: u16, loss: &Loss) -> Vec<String> {
     let mut lines = vec![format!("volume {number}        {}: {}", loss.path.display(), loss.why)];
     match &loss.pgs {
         Some(pgs) => lines.push(format!(
-            "lost            all objects of {} of {} placement groups",
+            "lost            all objects in {} of {} PGs",
             pgs.len(),
             loss.pg_count
         )),
         None => lines.push(
-            "lost            whatever was on it; the number of cores changed not long ago, so objects may be back as they were before"
+            "lost            all data on the volume; the core count changed recently, so some objects may revert to older versions"
                 .to_owned(),
         ),
     }
@@ -192,7 +194,7 @@ pub fn lines(number: u16, loss: &Loss) -> Vec<String> {
     }
     if loss.bodies_count > 0 {
         lines.push(format!(
-            "without content {} objects that stay listed until they are deleted:",
+            "data lost       {} objects, which stay listed until they are deleted:",
             loss.bodies_count
         ));
         lines.extend(loss.bodies.iter().map(|name| format!("  {name}")));
@@ -202,7 +204,7 @@ pub fn lines(number: u16, loss: &Loss) -> Vec<String> {
             format!("replaced        by the empty volume {}; start the server again", path.display())
         }
         None => {
-            "nothing was written; attach the drive, or give --accept-loss to go on without what was on it"
+            "nothing was changed; reattach the drive, or pass --accept-loss to continue without its data"
                 .to_owned()
         }
     });

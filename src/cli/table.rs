@@ -1,6 +1,4 @@
-//! Tables that commands print: aligned text for people, JSON for machines.
-//!
-//! Invariant: both forms come from the same values. Runs on the main thread of a command.
+//! Tables in command output, as aligned text or as JSON. Both forms are built from the same values.
 
 use std::fmt::Write;
 
@@ -39,7 +37,7 @@ impl Table {
         self.rows.is_empty()
     }
 
-    /// The table for machines: a JSON list with one object per row.
+    /// Returns a JSON array with one object per row.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let object = |row: &Vec<Value>| {
@@ -50,7 +48,7 @@ impl Table {
         Value::Array(self.rows.iter().map(object).collect())
     }
 
-    /// The texts of all rows, as people read them.
+    /// Returns the formatted cells of all rows.
     #[must_use]
     pub fn cells(&self) -> Vec<Vec<String>> {
         let text = |(column, value): (usize, &Value)| match value {
@@ -70,7 +68,7 @@ impl Table {
         self.rows.first().is_some_and(|row| row[column].is_number())
     }
 
-    /// The width of each column, characters, when its texts are `cells`.
+    /// The width of each column, in characters, when its texts are `cells`.
     #[must_use]
     pub fn widths(&self, cells: &[Vec<String>]) -> Vec<usize> {
         let width = |(column, name): (usize, &&str)| {
@@ -80,7 +78,7 @@ impl Table {
         self.columns.iter().enumerate().map(width).collect()
     }
 
-    /// The table for people: aligned text, with numbers to the right.
+    /// Formats the table as aligned text, with numbers right-aligned.
     #[must_use]
     pub fn to_text(&self) -> String {
         let cells = self.cells();

@@ -1,6 +1,6 @@
-//! The options of a node of a cluster.
+//! The options of a cluster node.
 //!
-//! Invariant: a value that would weaken what the cluster promises is refused, with the reason and the remedy.
+//! Values that would weaken the cluster's guarantees are rejected, with the reason and a hint.
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
@@ -14,69 +14,72 @@ use super::{
 };
 use crate::datadir::SECRET_FILE;
 
-/// The smallest cluster that goes on when a node dies.
+/// The smallest cluster that tolerates a node failure.
 const NODES_MIN: usize = 3;
-/// What stands for the seeds when nodes are to find each other in their local network; `:N` follows.
+/// Prefix of the seed `broadcast:N`, which selects discovery by broadcast.
 const BROADCAST: &str = "broadcast";
-/// The same when they find each other by a name; `:N:NAME` follows.
+/// Prefix of the seed `dns:N:NAME`, which selects discovery by DNS.
 const DNS: &str = "dns";
-/// Shortest secret of a cluster, bytes: whoever reaches the node port can try out secrets without end.
+/// Minimum length of the cluster secret, in bytes. Anyone who can reach the node port can make
+/// unlimited guesses.
 const SECRET_BYTES_MIN: usize = 32;
 
-/// How nodes find each other whose addresses nobody lists.
+/// Settings for discovering nodes whose addresses are not listed.
 #[derive(Clone, Debug)]
 pub struct Search {
-    /// The nodes 1 to this number found the cluster.
+    /// The nodes with ids from 1 to this number bootstrap the cluster.
     pub initial_nodes: u16,
-    /// Where their addresses come from.
+    /// The discovery method.
     pub method: Discovery,
 }
 
-/// What a node has to know to be part of a cluster.
+/// The options of a cluster node.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
     /// Id of this node.
     pub node: NodeId,
-    /// Where nodes of the cluster take links of others: `HOST:PORT` each. Without a token this node is one of them; none are needed once the node
-    /// has served and its data directory has the secret.
+    /// The peer addresses of the cluster's nodes, as `HOST:PORT`. Without a join token, this node
+    /// must be among them. Seeds are optional once the node has joined and its data directory has
+    /// the secret.
     pub seeds: Vec<String>,
-    /// How the other nodes are searched for; `None` when seeds name them.
+    /// Discovery settings; `None` if `seeds` lists the nodes.
     pub search: Option<Search>,
-    /// Address on which this node takes links of others.
+    /// The address on which this node accepts peer connections.
     pub listen: SocketAddr,
-    /// Whether the node stores nothing when it comes for the first time.
+    /// Whether the node joins as a witness, which votes but stores no objects. Only read at the
+    /// first join.
     pub is_witness: bool,
-    /// What the node has in common with others that fail together with it; empty when nothing is known of that.
+    /// The node's failure domain; empty if unknown.
     pub zone: String,
-    /// How much the node stores compared with others.
+    /// The node's share of the data, relative to the weights of the other nodes.
     pub weight: u16,
-    /// Whether a store that was on its own founds the cluster.
+    /// Whether to bootstrap a cluster from this standalone store.
     pub bootstraps: bool,
-    /// Bytes a second that this node copies at most while it takes over placement groups.
+    /// Maximum backfill rate into this node during rebalancing, in bytes per second.
     pub rebalance_bytes_per_s: u64,
-    /// The secret that all nodes of the cluster know, and nobody else; `None` while this node has only a token.
+    /// The cluster secret; `None` while this node has only a join token.
     pub secret: Option<Secret>,
-    /// File from which the secret was read; `None` when it was given itself.
+    /// The file from which the secret was read; `None` if it was passed directly.
     pub secret_file: Option<PathBuf>,
-    /// The token with which the node came; it means nothing once the secret is known.
+    /// The join token. It is ignored once the secret is known.
     pub token: Option<JoinToken>,
 }
 
 impl ClusterConfig {
-    /// The secret that all nodes of the cluster know.
+    /// Returns the cluster secret.
     ///
     /// # Panics
-    /// When the node has not yet got it for its token, which is the first thing that a start does.
+    /// If the join token has not been redeemed yet. Startup does that first.
     #[must_use]
     pub fn secret(&self) -> &Secret {
-        self.secret.as_ref().expect("a start begins with the token")
+        self.secret.as_ref().expect("startup redeems the token first")
     }
 }
 
-/// Reads these options; `None` when the server is to be on its own.
+/// Reads the cluster options; `None` for a standalone server.
 ///
 /// # Errors
-/// The first value that is missing or wrong.
+/// The first missing or invalid value.
 pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig>, ConfigError> {
     let token = token(read)?;
     let search = search(read)?;
@@ -86,35 +89,36 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
     if seeds.is_empty() && search.is_none() && token.is_none() && !(number.is_some() && kept.exists()) {
         let is_given = |name| read.text(name).is_some_and(|(text, _)| !text.is_empty());
         let is_meant = number.is_some() && (is_given("cluster-secret") || is_given("cluster-secret-file"));
-        // Other software sets variables of the name NODE_ID too.
+        // Other software also sets `NODE_ID`, so that variable alone is not an error.
         return match number.filter(|(_, source)| source != "NODE_ID") {
             None if is_meant => Err(ConfigError::Cluster(
-                "the secret of a cluster alone does not lead there: give --seeds with the addresses of all nodes too, or leave it out",
+                "a cluster secret is set, but no seeds\nhint: set --seeds to the addresses of all nodes, or remove the secret to run standalone",
             )),
             None => Ok(None),
             Some(given) => {
-                let wanted = "without seeds this server is on its own: give --seeds with the addresses of all nodes too, or a token with --cluster-token";
+                let wanted = "a node id needs a cluster: set --seeds to the addresses of all nodes, or pass a join token with --cluster-token";
                 Reader::wrong("node-id", given, wanted.to_owned())
             }
         };
     }
     if number.is_none() {
-        let why = "seeds or a token make this server a node of a cluster: give it a number of its own too, with --node-id";
+        let why = "seeds or a join token are set, but no node id\nhint: give each node a unique id with --node-id";
         return Err(ConfigError::Cluster(why));
     }
     if sync != Sync::Always {
-        let why = "a node of a cluster may not lose what it acknowledged to the others: leave out sync and preset, or give sync = always";
+        let why = "a cluster node must make writes durable before it acknowledges them\nhint: remove --sync and --preset, or set sync = always";
         return Err(ConfigError::Cluster(why));
     }
     let bootstraps = read.bool("bootstrap")?;
     if (bootstraps || search.is_some()) && token.is_some() {
-        let why = "a token leads into a cluster that is there: leave it out, or bootstrap and seeds by broadcast or DNS";
+        let why = "a join token cannot be combined with --bootstrap or with broadcast or DNS seeds\nhint: use only the token to join an existing cluster; remove it to create a new one";
         return Err(ConfigError::Cluster(why));
     }
     let node = NodeId(read.count("node-id")? as u16);
-    // The others would not wait for a founder with another number, and found a cluster beside it.
+    // The initial nodes would not wait for a node with a higher id, and would bootstrap a second
+    // cluster.
     if bootstraps && search.as_ref().is_some_and(|search| node.0 > search.initial_nodes) {
-        let why = "with seeds by broadcast or DNS the nodes 1 to N found the cluster: give the server with objects --node-id 1";
+        let why = "with broadcast or DNS seeds, only nodes 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
     let (secret, secret_file) = secret(read, kept, token.as_ref())?;
@@ -142,8 +146,8 @@ fn token(read: &Reader<'_>) -> Result<Option<JoinToken>, ConfigError> {
     JoinToken::parse(&text).map_or_else(wrong, |token| Ok(Some(token)))
 }
 
-/// The address of the node port. One that only this machine reaches is refused when the nodes of the token are on others; when they are searched for, when
-/// nobody asked for it.
+/// Reads the address of the node port. Rejects a loopback address if the join token lists only
+/// remote nodes, or if discovery is enabled and the address is merely the default.
 fn listen(
     read: &Reader<'_>,
     search: Option<&Search>,
@@ -154,13 +158,13 @@ fn listen(
     let given = read.text(NAME).expect("it has a default");
     let broadcasts = search.is_some_and(|search| search.method == Discovery::Broadcast);
     if broadcasts && address.is_ipv6() && !address.ip().is_unspecified() {
-        return Reader::wrong(NAME, given, "IPv6 has no broadcasts: give an address of IPv4".to_owned());
+        return Reader::wrong(NAME, given, "use an IPv4 address, because IPv6 has no broadcast".to_owned());
     }
     let is_here = |node: &String| node.parse().is_ok_and(|node: SocketAddr| node.ip().is_loopback());
     let is_apart = token.is_some_and(|token| !token.nodes.iter().any(is_here));
     if address.ip().is_loopback() && (is_apart || search.is_some() && given.1 == DEFAULT) {
         let wanted =
-            "the other nodes do not reach this machine there: give 0.0.0.0:7000, or an address of its own";
+            "other nodes cannot reach a loopback address; use 0.0.0.0:7000 or another address of this machine";
         return Reader::wrong(NAME, given, wanted.to_owned());
     }
     Ok(address)
@@ -174,11 +178,11 @@ fn given_seeds(read: &Reader<'_>) -> (Vec<String>, String) {
     (texts.filter(|text| !text.is_empty()).collect(), source)
 }
 
-/// The search that the seeds ask for; `None` when they are addresses.
+/// Parses discovery seeds; `None` if the seeds are addresses.
 fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
     let (seeds, source) = given_seeds(read);
     let is_search = |seed: &String| match seed.split_once(':').unwrap_or((seed, "")) {
-        // In a list of addresses a machine may be called like this.
+        // In a list of addresses, `dns` may be a host name.
         (DNS, rest) => seeds.len() == 1 || rest.parse::<u16>().is_err(),
         (first, _) => first == BROADCAST,
     };
@@ -191,7 +195,7 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         }
         _ => {
             let wanted = format!(
-                "give {BROADCAST}:{NODES_MIN} or {DNS}:{NODES_MIN}:NAME and nothing else when the nodes 1 to {NODES_MIN} are to found the cluster, or a greater number; the port is that of node-listen"
+                "use {BROADCAST}:N or {DNS}:N:NAME as the only seed, where nodes 1 to N bootstrap the cluster and N is at least {NODES_MIN}; the port is taken from node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
@@ -217,7 +221,7 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>) -> Result<Vec<String>, Co
     };
     if let Some(wrong) = seeds.iter().find(|seed| !has_port(seed)) {
         let wanted =
-            "give host:port of each node, such as 10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000".to_owned();
+            "list the host:port of each node, such as 10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000".to_owned();
         return Reader::wrong(NAME, (wrong.clone(), source), wanted);
     }
     if let Some(token) = token {
@@ -226,15 +230,15 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>) -> Result<Vec<String>, Co
     }
     if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(NODES_MIN) {
         let wanted = format!(
-            "give {NODES_MIN} or more different nodes, this one too: fewer could not go on when one of them dies; for one name with the addresses of all, give {DNS}:{NODES_MIN}:NAME"
+            "list {NODES_MIN} or more different nodes, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all nodes, use {DNS}:{NODES_MIN}:NAME"
         );
         return Reader::wrong(NAME, (seeds.join(","), source), wanted);
     }
     Ok(seeds)
 }
 
-/// The secret of the cluster and the file that has it: from the options, else from the file `kept` of the data directory. `None` while the node has
-/// only a token.
+/// Returns the cluster secret and its file: from the options, or else from the file `kept` in the
+/// data directory. The secret is `None` while the node has only a join token.
 fn secret(
     read: &Reader<'_>,
     kept: PathBuf,
@@ -249,7 +253,7 @@ fn secret(
         (Some((text, source)), None) => Some(checked(&text, "cluster-secret", source)?),
         (None, file) => file.as_ref().map(of_file).transpose()?,
         (Some(_), Some(_)) => {
-            return Err(ConfigError::Cluster("give cluster-secret or cluster-secret-file, not both"));
+            return Err(ConfigError::Cluster("both cluster-secret and cluster-secret-file are set\nhint: use only one of them"));
         }
     };
     let kept = kept.exists().then_some(kept);
@@ -259,13 +263,13 @@ fn secret(
     let secret = given.or(found);
     let why = match (&secret, token) {
         _ if are_two => {
-            "the data directory has another secret, which this node got for a token: leave out cluster-secret, or delete cluster.secret there if all nodes get a new one"
+            "the configured cluster secret differs from the one that this node received when it joined\nhint: remove the cluster-secret option; or, if all nodes get a new secret, delete cluster.secret in the data directory"
         }
         (Some(secret), Some(token)) if !token.matches_secret(secret) => {
-            "the token is of another cluster than the secret of this node: leave out the token, or give an empty data directory and no secret to join that one"
+            "the join token belongs to another cluster than this node's secret\nhint: remove the token; or, to join that cluster, use an empty data directory and no secret"
         }
         (None, None) => {
-            "without a secret anybody could join the cluster: write one with `openssl rand -hex 32`, and give its file to all nodes with --cluster-secret-file; or join a cluster that is there with --cluster-token"
+            "a cluster needs a secret to keep unauthorized nodes out\nhint: generate one with `openssl rand -hex 32` and pass its file to all nodes with --cluster-secret-file, or join an existing cluster with --cluster-token"
         }
         _ => return Ok((secret, file)),
     };
@@ -277,6 +281,6 @@ fn checked(text: &str, name: &'static str, source: String) -> Result<Secret, Con
     if text.len() >= SECRET_BYTES_MIN && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(Secret(text.to_owned()));
     }
-    let wanted = "give 32 random bytes, such as the 64 digits that `openssl rand -hex 32` writes".to_owned();
+    let wanted = "use 32 random bytes, such as the output of `openssl rand -hex 32`".to_owned();
     Reader::wrong(name, ("...".to_owned(), source), wanted)
 }

@@ -1,6 +1,6 @@
-//! Reads the configuration file: a key for each option, and a table for each identity.
+//! Reads the configuration file: one key per option, and one table per identity.
 //!
-//! Invariant: what is wrong in the file is named with its line, and with the right spelling where that can be told.
+//! Errors give the line number and, where possible, the correct spelling.
 
 use std::path::PathBuf;
 
@@ -45,7 +45,7 @@ pub(super) fn read(path: PathBuf) -> Result<(Values, Vec<IdentityConfig>), Confi
             other => vec![plain(&other)],
         };
         if texts.len() > 1 && !matches!(option.kind, Kind::Paths | Kind::Texts) {
-            return Reader::wrong(option.name, (texts.join(", "), source), "give one value".to_owned());
+            return Reader::wrong(option.name, (texts.join(", "), source), "use a single value".to_owned());
         }
         values.insert(option.name, Raw { values: texts, source });
     }
@@ -57,14 +57,14 @@ fn quoted(line: &str) -> Option<String> {
     let (key, value) = line.split_once('=')?;
     let value = value.split(" #").next().unwrap_or_default().trim();
     let is_bare = !value.is_empty() && !value.contains(['"', '\'', '[', '{']);
-    is_bare.then(|| format!("; texts need quotes: {} = \"{value}\"", key.trim()))
+    is_bare.then(|| format!("\nhint: quote strings: {} = \"{value}\"", key.trim()))
 }
 
-/// What to write instead of an unknown key.
+/// Suggests a replacement for an unknown key.
 fn remedy(key: &str, value: &toml::Value) -> String {
     let is_tables = value.as_array().is_some_and(|all| all.iter().any(toml::Value::is_table));
     if is_tables || key.starts_with("identit") {
-        return "identities are tables [[identity]], one for each".to_owned();
+        return "write one [[identity]] table per identity".to_owned();
     }
     if let Some(option) = nearest(&option_name(key)) {
         return format!("did you mean '{}'?", option.name);
@@ -72,7 +72,7 @@ fn remedy(key: &str, value: &toml::Value) -> String {
     let last = key.rsplit('.').next().unwrap_or_default();
     match nearest(&option_name(last)) {
         Some(option) => format!("write '{}' at the top of the file, above all tables", option.name),
-        None => "`stria options` lists them all".to_owned(),
+        None => "`stria options` lists all options".to_owned(),
     }
 }
 

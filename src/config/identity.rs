@@ -11,19 +11,19 @@ use stria_base::Secret;
 
 use super::resolve::ConfigError;
 
-/// Longest access or secret key, bytes.
+/// Longest access or secret key, in bytes.
 const KEY_BYTES_MAX: usize = 128;
-/// Shortest secret key, bytes: a shorter one can be guessed, or is a placeholder.
+/// Shortest secret key, in bytes: a shorter one can be guessed, or is a placeholder.
 const SECRET_BYTES_MIN: usize = 8;
 
-/// Advice on an access key that cannot be used; `None` for a good key. `/`, `,` and `=` are refused because signatures put them
-/// around the key.
+/// Returns a hint if the access key is invalid. `/`, `,` and `=` are not allowed, because
+/// signatures use them as delimiters.
 pub(super) fn wrong_access_key(key: &str) -> Option<&'static str> {
     let is_good = is_key(key, 1) && !key.contains(['/', ',', '=']);
     (!is_good).then_some("give 1 to 128 printable ASCII characters without / , =")
 }
 
-/// Advice on a secret key that cannot be used; `None` for a good key.
+/// Returns a hint if the secret key is invalid.
 pub(super) fn wrong_secret_key(key: &str) -> Option<&'static str> {
     (!is_key(key, SECRET_BYTES_MIN)).then_some("give 8 to 128 printable ASCII characters")
 }
@@ -35,7 +35,7 @@ fn is_key(text: &str, bytes_min: usize) -> bool {
 /// One identity of the configuration file, with defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityConfig {
-    /// Name of the identity, for people.
+    /// The name of the identity.
     pub name: String,
     /// Access key with which the identity signs requests.
     pub access_key: String,
@@ -77,11 +77,11 @@ pub fn canonical_id_of(text: &str) -> String {
     format!("{:016x}{:016x}{:016x}{:016x}", word(1), word(2), word(3), word(4))
 }
 
-/// Reads the `[[identity]]` tables of the configuration file at `path`, which has this text; `value` is what it has under
-/// `identity`.
+/// Parses the `[[identity]]` tables. `path` and `text` are those of the configuration file, and
+/// `value` is its `identity` entry.
 ///
 /// # Errors
-/// `ConfigError::Identity`, which names the table and what is wrong with it.
+/// `ConfigError::Identity`, with the table and the problem.
 pub(super) fn parse(path: &Path, text: &str, value: toml::Value) -> Result<Vec<IdentityConfig>, ConfigError> {
     let line = |nth: usize| {
         let heads = text.lines().enumerate().filter(|(_, line)| line.trim_start().starts_with('['));
@@ -119,7 +119,7 @@ pub(super) fn parse(path: &Path, text: &str, value: toml::Value) -> Result<Vec<I
                         && other.account == identity.account
                 });
             if !taken.insert(id.clone()) && !shared {
-                return Err(wrong(nth, &identity.name, format!("{id} belongs to another identity already")));
+                return Err(wrong(nth, &identity.name, format!("{id} is already used by another identity")));
             }
         }
         all.push(identity);
@@ -134,7 +134,7 @@ fn complete(table: Table) -> Result<IdentityConfig, (String, String)> {
     let [canonical_id, email, account, tenant] = [canonical_id, email, account, tenant]
         .map(|text| text.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()));
     if name.is_empty() {
-        return Err(("identity".into(), "give it a name".to_owned()));
+        return Err(("identity".into(), "the name is missing".to_owned()));
     }
     for (key, wrong) in
         [("access_key", wrong_access_key(&access_key)), ("secret_key", wrong_secret_key(&secret_key))]

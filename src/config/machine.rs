@@ -1,7 +1,8 @@
-//! What this process may use of the machine: processors, open files, and memory as far as the cgroups it runs in let it.
+//! Detects the resources available to this process: CPUs, open files, and memory including cgroup
+//! limits.
 //!
-//! Invariant: the smallest memory limit applies, whichever cgroup has it, that of this process or one above; a limit
-//! that cannot be read is ignored. Start-up only; may block.
+//! The smallest memory limit of the process's cgroup and its ancestors applies. Limits that cannot
+//! be read are ignored. These functions may block, so call them only at startup.
 
 use std::path::{Path, PathBuf};
 
@@ -9,10 +10,10 @@ use stria_base::MIB;
 
 use super::Config;
 
-/// Smallest default of the memory budget, bytes; a machine with less than twice as much memory gets half of its memory instead.
+/// Smallest default of the memory budget, in bytes; a machine with less than twice as much memory gets half of its memory instead.
 const BUDGET_BYTES_MIN: u64 = 256 * MIB;
 
-/// Memory that this process may use, bytes: all of the machine, or less when a cgroup around the process has a lower limit. 0
+/// Memory that this process may use, in bytes: all of the machine, or less when a cgroup around the process has a lower limit. 0
 /// when neither can be read.
 pub fn memory_bytes() -> u64 {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
@@ -27,8 +28,8 @@ pub fn memory_bytes() -> u64 {
         .unwrap_or(0)
 }
 
-/// The default memory budget, bytes, where the process may use `there_is_bytes` of memory: a quarter of that, at least 256 MiB,
-/// at most half.
+/// Returns the default memory budget: a quarter of the available memory, at least 256 MiB, and at
+/// most half.
 pub fn memory_budget(there_is_bytes: u64) -> u64 {
     match there_is_bytes {
         0 => BUDGET_BYTES_MIN,
@@ -47,10 +48,10 @@ pub fn limit_connections(config: &mut Config) {
     let cores = u64::from(config.cores);
     let others = OTHERS + cores * (OF_CORE + cores);
     let connections_max = u32::try_from(limit.saturating_sub(others)).unwrap_or(u32::MAX).max(1);
-    // The operator is told only when more than a tenth of the wanted connections does not fit.
+    // Log only if the limit drops by more than a tenth.
     if connections_max < config.connections_max / 10 * 9 {
         tracing::info!(
-            "the limit of {limit} open files has room for {connections_max} connections, not {}; raise it (ulimit -n, LimitNOFILE)",
+            "the open file limit of {limit} allows {connections_max} connections instead of {}; raise it with `ulimit -n` or LimitNOFILE",
             config.connections_max
         );
     }
@@ -110,7 +111,7 @@ fn groups(cgroup: &str, mountinfo: &str) -> Vec<Group> {
     found.filter_map(|(is_v2, path)| mounted(mountinfo, is_v2, Path::new(&path))).collect()
 }
 
-/// Finds the folder with the files of the cgroup `path`; `None` when it is not mounted. A container may see its own cgroup as
+/// Finds the directory with the files of the cgroup `path`; `None` when it is not mounted. A container may see its own cgroup as
 /// the root of the mount, while `path` is known only on the host.
 fn mounted(mountinfo: &str, is_v2: bool, path: &Path) -> Option<Group> {
     mountinfo.lines().find_map(|line| {

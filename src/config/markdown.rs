@@ -1,11 +1,12 @@
-//! Writes the text of docs/config.md from the option table.
+//! Generates the configuration reference from the option table.
 
 use super::{
     table::{Kind, OPTIONS, Scope, env_name},
     variables::{Effect, VARIABLES},
 };
 
-/// The whole text of docs/config.md. `cargo xtask ci` fails when the file differs from it.
+/// Returns the configuration reference as Markdown. `cargo xtask ci` fails if the checked-in copy
+/// differs.
 #[must_use]
 pub fn markdown() -> String {
     let mut page = String::from(
@@ -13,8 +14,8 @@ pub fn markdown() -> String {
          Generated from `src/config/table.rs` by `stria options --markdown`; do not edit.\n\n\
          Every option is a flag (`--name VALUE`), an environment variable and a key of the TOML file given by\n\
          `--config FILE` (or `STRIA_CONFIG`). A flag wins over the environment, the environment over the file.\n\
-         Sizes take K, M, G or T (binary), times s, m, h or d. Options of scope *store* are fixed when the store is made; all others\n\
-         are read at start. In the file `_` may stand for `-`, the names of S3 may stand in a table `[s3]` (`s3.region`), and\n\
+         Sizes take the binary units K, M, G or T; durations take s, m, h or d. Options of scope *store* are fixed when the store is created; all others\n\
+         are read at each start. In the file, `_` may replace `-`, S3 options may be in an `[s3]` table (`s3.region`), and\n\
          `[lifecycle]` `day_seconds` is `lifecycle-day-seconds`.\n\n\
          | option | environment | value | default | scope | meaning |\n|---|---|---|---|---|---|\n",
     );
@@ -53,8 +54,8 @@ pub fn markdown() -> String {
 
 fn variables() -> String {
     let mut text = String::from(
-        "\n## Other variables of a cluster\n\n\
-         A node of a cluster also reads these, by which such deployments are commonly set up. A value that would weaken what the cluster promises ends the start.\n\n\
+        "\n## Other cluster variables\n\n\
+         A cluster node also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\n\
          | variable | |\n|---|---|\n",
     );
     for (name, effect) in VARIABLES {
@@ -62,7 +63,7 @@ fn variables() -> String {
             Effect::Sets(option) => format!("`--{option}`"),
             Effect::SetsPort(option) => format!("the port of `--{option}`"),
             Effect::Is(words, why) => format!("`{}`: {why}", words.join("`, `")),
-            Effect::None(why) => format!("no effect, which the log says: {why}"),
+            Effect::None(why) => format!("no effect (a warning is logged): {why}"),
         };
         text.push_str(&format!("| `{name}` | {effect} |\n"));
     }

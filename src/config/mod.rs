@@ -1,8 +1,8 @@
-//! The options of `stria`: one table, from which the file keys, the environment names, the flags,
-//! `--help` and docs/config.md come.
+//! The options of `stria`. One table defines the flags, environment variables, file keys, `--help`
+//! and the configuration reference.
 //!
-//! Invariant: an option exists once, in `table::OPTIONS`; [`Config`] is what its values mean. Read once
-//! at start, before any core runs.
+//! Each option is defined once, in `table::OPTIONS`. [`Config`] holds the parsed values. Options
+//! are read once at startup, before any core runs.
 
 mod cluster;
 mod file;
@@ -28,38 +28,38 @@ pub use resolve::{ConfigError, check_variables, flags_command, resolve};
 pub use telemetry::{AuditLog, Format, ObserveConfig, Rotation};
 pub use values::{parse_duration, parse_size, print_duration};
 
-/// When an acknowledged write is on stable media (option `sync`).
+/// Determines when an acknowledged write is durable (option `sync`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sync {
-    /// A write is on stable media before its client gets the answer.
+    /// A write is durable before it is acknowledged.
     Always,
-    /// Writes reach stable media at the latest when the log has `bytes` unflushed bytes.
+    /// The log is flushed when it has `bytes` unflushed bytes.
     Threshold {
-        /// Largest number of log bytes of a core that may be unflushed.
+        /// Maximum number of log bytes of a core that may be unflushed.
         bytes: u64,
     },
-    /// Writes reach stable media at the latest after `ms` milliseconds.
+    /// The log is flushed after at most `ms` milliseconds.
     Periodic {
-        /// Longest time that a write may be unflushed, milliseconds.
+        /// Maximum time that a write may be unflushed, in milliseconds.
         ms: u64,
     },
-    /// Writes reach stable media whenever the device chooses to write them.
+    /// The log is never flushed explicitly.
     None,
 }
 
 impl std::fmt::Display for Sync {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Always => f.write_str("always: 200 means on stable media"),
+            Self::Always => f.write_str("always: writes are durable before they are acknowledged"),
             Self::Threshold { bytes } => {
                 write!(
                     f,
-                    "threshold: a power cut may lose the last {} of writes per core",
+                    "threshold: a power failure may lose the last {} of writes per core",
                     print_size(*bytes)
                 )
             }
-            Self::Periodic { ms } => write!(f, "periodic: a power cut may lose the last {ms} ms of writes"),
-            Self::None => f.write_str("none: a power cut may lose what the device had not written"),
+            Self::Periodic { ms } => write!(f, "periodic: a power failure may lose the last {ms} ms of writes"),
+            Self::None => f.write_str("none: a power failure may lose writes that are still in the device cache"),
         }
     }
 }
@@ -75,7 +75,7 @@ pub enum IoBackend {
     Epoll,
 }
 
-/// How a log frame reaches stable media.
+/// The method that makes a log frame durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushMethod {
     /// The faster of the two other methods, found by trial writes when the server starts.
@@ -89,13 +89,13 @@ pub enum FlushMethod {
 /// The lowest severity of messages that are logged (option `log-level`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
-    /// Only errors are logged: messages that a human must look at.
+    /// Only errors, which need the operator's attention.
     Error,
-    /// Errors and warnings are logged: something is wrong, and the server goes on.
+    /// Also warnings: problems that the server can tolerate.
     Warn,
-    /// Errors, warnings, and messages that an operator wants to know are logged.
+    /// Also normal events that are of interest to an operator.
     Info,
-    /// All messages are logged, also those for developers.
+    /// Also messages for developers.
     Debug,
 }
 
@@ -104,7 +104,7 @@ pub enum LogLevel {
 pub struct Config {
     /// Names of the options that were given, by the file, the environment or a flag.
     pub given: BTreeSet<&'static str>,
-    /// What the log has to say of variables that have no effect, a line for each.
+    /// Warnings about environment variables that have no effect, to be logged at startup.
     pub notes: Vec<String>,
     /// The configuration file, if it contains secrets.
     pub file_with_secrets: Option<PathBuf>,
@@ -122,25 +122,25 @@ pub struct Config {
     pub cores: u16,
     /// Whether the thread of each core is pinned to a CPU.
     pub pin: bool,
-    /// Memory budget of the process, bytes.
+    /// Memory budget of the process, in bytes.
     pub memory_bytes: u64,
-    /// Part of `memory_bytes` that the index of all cores may use, bytes.
+    /// Part of `memory_bytes` that the index of all cores may use, in bytes.
     pub index_bytes: u64,
-    /// When an acknowledged write is on stable media.
+    /// The durability policy for acknowledged writes.
     pub sync: Sync,
     /// The kernel interface through which I/O goes.
     pub io_backend: IoBackend,
-    /// How a log frame reaches stable media.
+    /// The method that makes a log frame durable.
     pub flush_method: FlushMethod,
-    /// How long a core without work looks for more before it sleeps, microseconds.
+    /// How long an idle core polls for work before it sleeps, in microseconds.
     pub spin_us: u32,
     /// Number of placement groups of a new store.
     pub pg_count: u16,
     /// Number of placement groups over which a new bucket spreads; `None` when it is chosen from the number of cores.
     pub bucket_pgs: Option<u16>,
-    /// Largest number of client connections, over all cores.
+    /// Maximum number of client connections, over all cores.
     pub connections_max: u32,
-    /// Longest time that requests under way get to end after a signal, seconds.
+    /// Time that in-flight requests get to finish after a shutdown signal, in seconds.
     pub drain_s: u64,
     /// Networks of proxies that are trusted to name the client.
     pub trusted_proxies: Vec<Network>,
@@ -150,7 +150,7 @@ pub struct Config {
     pub region: String,
     /// Whether new buckets have no access control lists and block public access.
     pub buckets_closed: bool,
-    /// Whether answers show the display names of owners beside their ids.
+    /// Whether responses include the display names of owners.
     pub owner_display_name: bool,
     /// Whether clients may send encryption keys of their own (SSE-C) over plain HTTP.
     pub ssec_over_http: bool,
@@ -162,7 +162,7 @@ pub struct Config {
     pub tls: Option<(PathBuf, PathBuf)>,
     /// Names of the encryption keys that requests with SSE-KMS may name, beside `aws/s3`.
     pub kms_keys: Vec<String>,
-    /// Length of a day for lifecycle rules, seconds.
+    /// Length of a day for lifecycle rules, in seconds.
     pub lifecycle_day_s: u32,
     /// Base domains of virtual-host style requests (`bucket.DOMAIN`).
     pub domains: Vec<String>,
@@ -174,21 +174,22 @@ pub struct Config {
     pub root_secret_key: Option<Secret>,
     /// Identities beside root, from the configuration file.
     pub identities: Vec<IdentityConfig>,
-    /// Largest share of the time of a core and its drive that cleaning may take, percent; checkpoints may take as much again.
+    /// Maximum percentage of core and drive time for log compaction. Checkpoints may take the same
+    /// again.
     pub upkeep_share: u32,
-    /// Time within which scrubbing reads every stored byte back, seconds.
+    /// Time within which scrubbing reads every stored byte back, in seconds.
     pub scrub_period_s: u64,
-    /// Time between two light scrub passes, seconds.
+    /// Time between two shallow scrubs, in seconds.
     pub scrub_light_period_s: u64,
-    /// Largest share of a drive's time that scrubbing takes, percent.
+    /// Largest share of a drive's time that scrubbing takes, in percent.
     pub scrub_share: u32,
-    /// N when one in N acknowledged writes is read back from the drive; 0 when none is.
+    /// One in this many acknowledged writes is read back from the drive; 0 disables this.
     pub scrub_readback: u64,
     /// The lowest severity of messages that are logged.
     pub log_level: LogLevel,
-    /// What the server tells its operator beside messages.
+    /// Options for metrics and request logs.
     pub observe: ObserveConfig,
-    /// The cluster of which the server is a node; `None` when it is on its own.
+    /// The cluster options; `None` for a standalone server.
     pub cluster: Option<ClusterConfig>,
 }
 

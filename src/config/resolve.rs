@@ -1,5 +1,5 @@
-//! Builds one [`Config`] from the configuration file, the environment and the flags: the environment wins over the file, a flag
-//! over both.
+//! Builds a [`Config`] from the configuration file, the environment and the flags. Flags override
+//! the environment, which overrides the file.
 
 use std::{
     collections::BTreeMap,
@@ -19,14 +19,14 @@ use super::{
     values::{parse_duration, parse_size, print_duration},
 };
 
-/// Why the options cannot be used. Each error prints as one line with the remedy.
+/// The options are invalid. Where a remedy is known, the message ends with a `hint:` line.
 #[derive(Debug)]
 pub enum ConfigError {
     /// The configuration file cannot be read.
     File {
         /// Path of the configuration file.
         path: PathBuf,
-        /// Why the configuration file cannot be read.
+        /// The reason why the configuration file cannot be read.
         error: io::Error,
     },
     /// The configuration file is not valid TOML.
@@ -35,18 +35,18 @@ pub enum ConfigError {
         path: PathBuf,
         /// Number of the line with the mistake, from 1.
         line: usize,
-        /// What the TOML parser says of the mistake.
+        /// The parser's error.
         error: Box<toml::de::Error>,
-        /// How the line is spelt right; empty when that is not known.
+        /// A `hint:` line with the correct syntax; may be empty.
         remedy: String,
     },
     /// The configuration file or the environment names an unknown option.
     Unknown {
-        /// The name that is no option.
+        /// The unknown name.
         key: String,
-        /// Where the unknown name stands, in words: the environment, or line and file.
+        /// The location of the name: the environment, or a file and line.
         place: String,
-        /// What to write instead, or where to look.
+        /// The hint.
         remedy: String,
     },
     /// The value of an option is malformed or out of bounds.
@@ -60,13 +60,13 @@ pub enum ConfigError {
         /// Advice on what value to give instead.
         wanted: String,
     },
-    /// A variable of the environment wants what a cluster does not do.
+    /// An environment variable requests behavior that a cluster does not support.
     Variable {
         /// Name of the variable.
         name: &'static str,
         /// The refused value.
         value: String,
-        /// Why it is refused, and what to give instead.
+        /// The reason, followed by a `hint:` line.
         wanted: String,
     },
     /// An identity of the configuration file is incomplete, or has an access key, canonical id or e-mail address that
@@ -78,14 +78,14 @@ pub enum ConfigError {
         line: usize,
         /// Name of the identity, or the number of its table when it has no name.
         which: String,
-        /// What is wrong with the identity, and what to give.
+        /// The problem.
         why: String,
     },
     /// Only one of `root-access-key` and `root-secret-key` is given.
     HalfCredentials,
     /// Only one of `tls-cert` and `tls-key` is given.
     HalfCertificate,
-    /// The options of a cluster do not go together; the text says why, and what to give.
+    /// The cluster options are inconsistent. The text has the reason and a hint.
     Cluster(&'static str),
 }
 
@@ -126,7 +126,7 @@ pub(super) struct Raw {
 
 pub(super) type Values = BTreeMap<&'static str, Raw>;
 
-/// The source of a value that nobody gave.
+/// The source of a value that was not set.
 pub(super) const DEFAULT: &str = "the default";
 /// An unknown name counts as a misspelling of an option when it is at least this similar to the option's name, from 0 to 1.
 const LIKENESS_MIN: f64 = 0.7;
@@ -138,7 +138,7 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
     let config = Arg::new("config")
         .long("config")
         .value_name("FILE")
-        .help("TOML file of the options below [env: STRIA_CONFIG]");
+        .help("Read options from a TOML file [env: STRIA_CONFIG]");
     let mut heading = None;
     OPTIONS.iter().fold(command.arg(config), |command, option| {
         let many = matches!(option.kind, Kind::Paths | Kind::Texts);
@@ -183,7 +183,8 @@ pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Resu
     let file_with_secrets = file.filter(|_| has_secrets).map(PathBuf::from);
     for option in OPTIONS {
         let name = env_name(option);
-        // An empty variable counts as none, as compose files leave them. Credentials that are empty are refused.
+        // Treat an empty variable as unset, because Compose files often leave them empty. Empty
+        // credentials are an error.
         let is_credential = option.name.starts_with("root-") || option.kind == Kind::Secret;
         let given = |text: &String| !text.is_empty() || is_credential;
         let names = [name, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty());
@@ -215,7 +216,7 @@ pub(super) fn nearest(name: &str) -> Option<&'static OptionRow> {
     (likeness(best) >= LIKENESS_MIN).then_some(best)
 }
 
-/// Refuses environment variables whose names are misspelt options. Other variables that begin with `STRIA_` are left alone,
+/// Rejects environment variables whose names are misspelt options. Other variables that begin with `STRIA_` are left alone,
 /// because tools and containers set variables named after a service.
 ///
 /// # Errors
@@ -271,7 +272,7 @@ impl Reader<'_> {
         let given = self.text(name).expect("counts have defaults");
         match given.0.parse::<u64>() {
             Ok(count) if (min..=max).contains(&count) => Ok(count),
-            _ => Self::wrong(name, given, format!("give a whole number from {min} to {max}")),
+            _ => Self::wrong(name, given, format!("use an integer from {min} to {max}")),
         }
     }
 
@@ -281,7 +282,7 @@ impl Reader<'_> {
             return Ok(u16::try_from(count).expect("the bounds of PG counts fit 16 bits"));
         }
         let given = self.text(name).expect("counts have defaults");
-        Self::wrong(name, given, "give a power of two".to_owned())
+        Self::wrong(name, given, "use a power of two".to_owned())
     }
 
     pub(super) fn size(&self, name: &'static str) -> Result<Option<u64>, ConfigError> {
@@ -292,9 +293,9 @@ impl Reader<'_> {
             Some(_) => Self::wrong(
                 name,
                 given,
-                format!("give a size from {} to {}", print_size(min), print_size(max)),
+                format!("use a size from {} to {}", print_size(min), print_size(max)),
             ),
-            None => Self::wrong(name, given, "give a size such as 512M or 4G".to_owned()),
+            None => Self::wrong(name, given, "use a size such as 512M or 4G".to_owned()),
         }
     }
 
@@ -308,7 +309,7 @@ impl Reader<'_> {
                 name,
                 given,
                 format!(
-                    "give a time from {} to {}, such as 12h",
+                    "use a duration from {} to {}, such as 12h",
                     print_duration(min_s),
                     print_duration(max_s)
                 ),
@@ -321,7 +322,7 @@ impl Reader<'_> {
         let Some(given) = self.text(name) else { return Ok(None) };
         match words.iter().position(|word| *word == given.0) {
             Some(index) => Ok(Some(index)),
-            None => Self::wrong(name, given, format!("give one of {}", words.join(", "))),
+            None => Self::wrong(name, given, format!("use one of {}", words.join(", "))),
         }
     }
 
@@ -339,7 +340,7 @@ impl Reader<'_> {
         match given.0.as_str() {
             "true" | "yes" | "on" | "1" => Ok(true),
             "false" | "no" | "off" | "0" => Ok(false),
-            _ => Self::wrong(name, given, "give true or false".to_owned()),
+            _ => Self::wrong(name, given, "use true or false".to_owned()),
         }
     }
 }
@@ -360,7 +361,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
     let levels = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
     let cluster = cluster::read(&read, sync(&read)?)?;
-    // A member of a cluster also keeps records for the others; of a small budget the program itself is a large part.
+    // A cluster node also buffers records for its replicas. With a small budget, the program itself
+    // takes a large part.
     let index_bytes = match cluster {
         Some(_) => (memory_bytes - (64 << 20).min(memory_bytes / 4)) / 3,
         None => memory_bytes / 2,
@@ -439,14 +441,14 @@ fn hidden(secret: &str) -> String {
     if secret.is_empty() { String::new() } else { "...".to_owned() }
 }
 
-/// Address of the admin port. It is refused when S3 is served there too.
+/// Address of the admin port. It is rejected when S3 is served there too.
 fn admin_address(read: &Reader<'_>, listen: SocketAddr) -> Result<SocketAddr, ConfigError> {
     const NAME: &str = "admin-listen";
     let admin = read.address(NAME)?;
     let is_same = admin.ip() == listen.ip() || admin.ip().is_unspecified() || listen.ip().is_unspecified();
     if admin.port() != 0 && admin.port() == listen.port() && is_same {
         let given = read.text(NAME).expect("it has a default");
-        return Reader::wrong(NAME, given, "S3 is served there: give another port".to_owned());
+        return Reader::wrong(NAME, given, "the S3 port uses this address; choose another port".to_owned());
     }
     Ok(admin)
 }
@@ -455,14 +457,14 @@ fn networks(read: &Reader<'_>, name: &'static str) -> Result<Vec<Network>, Confi
     let Some(Raw { values, source }) = read.raw(name) else { return Ok(Vec::new()) };
     let texts = values.iter().flat_map(|value| value.split(',')).map(str::trim);
     let parsed = texts.filter(|text| !text.is_empty()).map(|text| {
-        let wanted = "give addresses or networks such as 10.0.0.0/8 or 2001:db8::/32".to_owned();
+        let wanted = "use addresses or networks such as 10.0.0.0/8 or 2001:db8::/32".to_owned();
         Network::parse(text)
             .map_or_else(|| Reader::wrong(name, (text.to_owned(), source.clone()), wanted), Ok)
     });
     parsed.collect()
 }
 
-/// Values of an option that stand in host names.
+/// Reads an option whose values become part of host names.
 fn host_name(read: &Reader<'_>, name: &'static str) -> Result<Vec<String>, ConfigError> {
     let is_name = |text: &String| {
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
@@ -472,13 +474,13 @@ fn host_name(read: &Reader<'_>, name: &'static str) -> Result<Vec<String>, Confi
         None => Ok(values),
         Some(text) => {
             let source = read.raw(name).map(|raw| raw.source).unwrap_or_default();
-            let wanted = "give letters, digits, dots and dashes only, as in a host name".to_owned();
+            let wanted = "use only letters, digits, dots and dashes, as in a host name".to_owned();
             Reader::wrong(name, (text.clone(), source), wanted)
         }
     }
 }
 
-/// Base domains of websites. One that is also given as `domain` is refused, because a host cannot be both an endpoint of S3 and
+/// Base domains of websites. One that is also given as `domain` is rejected, because a host cannot be both an endpoint of S3 and
 /// a website.
 fn website_domains(read: &Reader<'_>) -> Result<Vec<String>, ConfigError> {
     const NAME: &str = "website-domain";
@@ -491,7 +493,7 @@ fn website_domains(read: &Reader<'_>) -> Result<Vec<String>, ConfigError> {
             Reader::wrong(
                 NAME,
                 (name.clone(), source),
-                "give a domain that is not also given as domain".to_owned(),
+                "use a domain that is not also set as --domain".to_owned(),
             )
         }
     }

@@ -1,10 +1,10 @@
 //! The option table. Adding a row here adds the flag, the environment variable, the file key, its line
 //! of `--help` and of docs/config.md.
 
-/// Length of a real day, seconds.
+/// Length of a real day, in seconds.
 pub const DAY_SECONDS: u32 = 86_400;
 
-/// What kind of value an option takes.
+/// The type of an option's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A path of the file system.
@@ -22,18 +22,18 @@ pub enum Kind {
     },
     /// A number of bytes: digits with an optional unit K, M, G or T (binary).
     Size {
-        /// Smallest size that the option takes, bytes.
+        /// Smallest size that the option takes, in bytes.
         min: u64,
-        /// Largest size that the option takes, bytes.
+        /// Largest size that the option takes, in bytes.
         max: u64,
     },
     /// One word out of this list.
     Choice(&'static [&'static str]),
     /// A time: digits with a unit s, m, h or d.
     Duration {
-        /// Shortest time that the option takes, seconds.
+        /// Shortest time that the option takes, in seconds.
         min_s: u64,
-        /// Longest time that the option takes, seconds.
+        /// Maximum time that the option takes, in seconds.
         max_s: u64,
     },
     /// A switch: `true` or `false`.
@@ -49,7 +49,7 @@ pub enum Kind {
 /// Whether an option belongs to the whole store or to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// The option is fixed when the store is made.
+    /// The option is fixed when the store is created.
     Store,
     /// The option belongs to this node and is read at every start.
     Node,
@@ -63,15 +63,15 @@ pub struct OptionRow {
     pub name: &'static str,
     /// Placeholder for the value in `--help`.
     pub value: &'static str,
-    /// What kind of value the option takes.
+    /// The type of the value.
     pub kind: Kind,
     /// Default value, as an operator would write it; empty when the option has no fixed default.
     pub default: &'static str,
     /// Whether the option belongs to the store or to one node.
     pub scope: Scope,
-    /// What the option means, in one sentence for `--help` and docs/config.md.
+    /// The description in `--help` and in the configuration reference.
     pub help: &'static str,
-    /// Another environment variable that sets the option, for software that names it so; empty when there is none.
+    /// An additional environment variable that sets the option, for compatibility; may be empty.
     pub alias: &'static str,
 }
 
@@ -92,9 +92,9 @@ const DAY_S: u64 = 86_400;
 pub const HEADINGS: &[(&str, &str)] = &[
     ("data", "Where"),
     ("cores", "Cores and memory"),
-    ("sync", "When a write is on stable media"),
-    ("io-backend", "Input and output"),
-    ("upkeep-share", "Upkeep"),
+    ("sync", "Durability"),
+    ("io-backend", "I/O and connections"),
+    ("maintenance-share", "Maintenance and scrubbing"),
     ("encryption-keys", "Encryption at rest"),
     ("tls-cert", "HTTPS"),
     ("region", "S3"),
@@ -106,7 +106,7 @@ pub const HEADINGS: &[(&str, &str)] = &[
 
 /// Every option, in the order of `--help`.
 pub const OPTIONS: &[OptionRow] = &[
-    row("data", "DIR", Kind::Path, "stria-data", "Data directory; made when it does not exist"),
+    row("data", "DIR", Kind::Path, "stria-data", "Data directory; created if it does not exist"),
     OptionRow {
         scope: Scope::Store,
         ..row(
@@ -114,7 +114,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "PATH",
             Kind::Paths,
             "",
-            "Raw block device to keep objects on instead of files in the data directory; repeat for several",
+            "Store objects on this raw block device instead of in the data directory; repeat for several devices",
         )
     },
     row("listen", "ADDR", Kind::Address, "127.0.0.1:9000", "Where S3 is served"),
@@ -123,21 +123,21 @@ pub const OPTIONS: &[OptionRow] = &[
         "ADDR",
         Kind::Address,
         "127.0.0.1:8080",
-        "Where /health and /metrics are served; for all else, other machines need root's signature",
+        "Address of the admin port. Remote requests other than /health and /metrics must be signed by root",
     ),
     row(
         "metrics-token",
         "SECRET",
         Kind::Secret,
         "",
-        "Token that /metrics demands as Authorization: Bearer; without it anybody who reaches the admin port may ask",
+        "Require this bearer token for /metrics; by default /metrics needs no authentication",
     ),
     row(
         "cores",
         "N",
         Kind::Count { min: 0, max: 1024 },
         "0",
-        "Data cores, one pinned thread each; 0 means every CPU this process may use",
+        "Number of data cores, each with its own thread; 0 uses all available CPUs",
     ),
     row("pin", "BOOL", Kind::Bool, "true", "Pin each core's thread to a CPU"),
     row(
@@ -145,198 +145,198 @@ pub const OPTIONS: &[OptionRow] = &[
         "SIZE",
         Kind::Size { min: 256 * MIB, max: 1 << 50 },
         "",
-        "Memory budget of the process; default a quarter of what the machine or its cgroup has, at least 256M and at most half",
+        "Memory budget of the process; by default a quarter of the machine's or cgroup's memory (at least 256M, at most half)",
     ),
     row(
         "index-memory",
         "SIZE",
         Kind::Size { min: MIB, max: 1 << 50 },
         "",
-        "Memory for the index, at most half of memory. Default: half, in a cluster less than a third; rows beyond it are read from disk",
+        "Memory for the object index; the rest of the index is read from disk. At most half of --memory; by default half, or just under a third in a cluster",
     ),
     row(
         "sync",
         "WHEN",
         Kind::Choice(&["always", "threshold", "periodic", "none"]),
         "",
-        "When an acknowledged write is on stable media: before the answer (always, the default), after sync-bytes, after sync-ms, or when the device likes",
+        "When to flush writes to disk: before acknowledging them (always, the default), after --sync-bytes (threshold), after --sync-ms (periodic), or never (none)",
     ),
     row(
         "preset",
         "NAME",
         Kind::Choice(&["durable", "balanced", "performance"]),
         "durable",
-        "Sets sync when it is not given: durable = always, balanced = periodic, performance = none",
+        "Default for --sync: durable = always, balanced = periodic, performance = none",
     ),
     row(
         "sync-bytes",
         "SIZE",
         Kind::Size { min: 4096, max: 1 << 40 },
         "8M",
-        "With sync=threshold: log bytes per core that may be unflushed",
+        "With --sync threshold, flush after this many log bytes per core",
     ),
     row(
         "sync-ms",
         "MS",
         Kind::Count { min: 1, max: 60_000 },
         "100",
-        "With sync=periodic: milliseconds a write may be unflushed",
+        "With --sync periodic, flush after this many milliseconds",
     ),
     row(
         "io-backend",
         "NAME",
         Kind::Choice(&["auto", "uring", "epoll"]),
         "auto",
-        "io_uring, or epoll with pread/pwrite threads; auto falls back to epoll and says why",
+        "Use io_uring, or epoll with I/O threads; auto falls back to epoll and logs the reason",
     ),
     row(
         "flush-method",
         "NAME",
         Kind::Choice(&["auto", "fdatasync", "dsync"]),
         "auto",
-        "How a log frame reaches stable media; auto measures both at start",
+        "Flush the write-ahead log with fdatasync or with RWF_DSYNC writes; auto measures both at startup and picks the faster",
     ),
     row(
         "spin-us",
         "US",
         Kind::Count { min: 0, max: 1_000 },
         "20",
-        "Microseconds a core looks for work before it sleeps",
+        "Microseconds that an idle core polls for work before it sleeps",
     ),
     row(
         "connections-max",
         "N",
         Kind::Count { min: 16, max: 1_000_000 },
         "20000",
-        "Connections held at once; beyond, the client that has most of them loses those that are idle longest",
+        "Maximum number of client connections; at the limit, the client with the most connections loses its idlest ones",
     ),
     row(
         "drain",
         "TIME",
         Kind::Duration { min_s: 0, max_s: 86_400 },
         "30s",
-        "After a signal to stop, requests under way get so long to end; /health answers 503 meanwhile",
+        "Time that in-flight requests get to finish after a shutdown signal; /health returns 503 meanwhile",
     ),
     row(
         "trusted-proxies",
         "CIDR",
         Kind::Texts,
         "",
-        "Addresses of proxies that say who the client is, by X-Forwarded-For or the PROXY protocol; name only proxies that set one of them",
+        "Trust the client address that these proxies report in X-Forwarded-For or the PROXY protocol; list only proxies that set one of them",
     ),
     row(
         "oidc-networks",
         "CIDR",
         Kind::Texts,
         "",
-        "Allow OpenID Connect providers of tenants on these private networks (the operator's may be anywhere)",
+        "Allow tenants' OpenID Connect providers on these private networks (the root account's providers may be anywhere)",
     ),
     row(
-        "upkeep-share",
+        "maintenance-share",
         "PERCENT",
         Kind::Count { min: 1, max: 100 },
         "50",
-        "Of the time of a core and its drive, what cleaning the log and what writing checkpoints take at most each; all of it when space or memory runs out",
+        "Maximum percentage of core and drive time for log compaction, and again for checkpoints; the limit is lifted when space or memory runs low",
     ),
     row(
         "scrub-period",
         "TIME",
         Kind::Duration { min_s: 1, max_s: 365 * DAY_S },
         "14d",
-        "Every stored byte is read back and verified within this time",
+        "Deep scrub period: read and verify all stored data within this time",
     ),
     row(
         "scrub-light-period",
         "TIME",
         Kind::Duration { min_s: 1, max_s: 365 * DAY_S },
         "1d",
-        "How often copies of superblock, map and manifest, the index on disk, and space against rows are verified",
+        "Shallow scrub period: verify volume headers, the on-disk index and space accounting this often",
     ),
     row(
         "scrub-share",
         "PERCENT",
         Kind::Count { min: 1, max: 100 },
         "10",
-        "Of the time of a drive, what scrubbing takes at most",
+        "Maximum percentage of drive time for scrubbing",
     ),
     row(
         "scrub-readback",
         "N",
         Kind::Count { min: 0, max: 1_000_000_000 },
         "1000",
-        "One in N acknowledged writes is read back from the drive soon after; 0 reads none back",
+        "Read back and verify one in N writes shortly after acknowledging it; 0 disables this",
     ),
     row(
         "encryption-keys",
         "FILE",
         Kind::Path,
         "",
-        "Root keys of encryption at rest, 64 hex digits a line, the last one wraps what is new; default encryption.keys in the data directory, made when missing",
+        "File of root keys for encryption at rest, one per line as 64 hex digits; new data uses the last key. By default encryption.keys in the data directory, created if missing",
     ),
     row(
         "kms-key",
         "NAME",
         Kind::Texts,
         "",
-        "A key that SSE-KMS may name beside aws/s3; derived from the root keys; repeat for several",
+        "Allow this SSE-KMS key name in addition to aws/s3; the key is derived from the root keys. Repeat for several names",
     ),
     row(
         "tls-cert",
         "FILE",
         Kind::Path,
         "",
-        "Certificate chain in PEM: --listen speaks HTTPS then, and nothing else; read again when it changes",
+        "Serve only HTTPS on --listen, with this PEM certificate chain; reloaded when the file changes",
     ),
-    row("tls-key", "FILE", Kind::Path, "", "Private key of the certificate, in PEM"),
-    row("region", "NAME", Kind::Text, "us-east-1", "Region clients sign for and GetBucketLocation answers"),
+    row("tls-key", "FILE", Kind::Path, "", "PEM private key for --tls-cert"),
+    row("region", "NAME", Kind::Text, "us-east-1", "Region that clients sign for and that GetBucketLocation returns"),
     row(
         "bucket-defaults",
         "NAME",
         Kind::Choice(&["current", "classic"]),
         "current",
-        "What a new bucket is: current = no access control lists, public access blocked, as S3 makes them since April 2023; classic = objects belong to their writers, nothing is blocked, for software from before",
+        "Defaults for new buckets. current: ACLs disabled and public access blocked, as in S3 since April 2023. classic: ACLs enabled, writers own their objects, nothing blocked",
     ),
     row(
         "owner-display-name",
         "BOOL",
         Kind::Bool,
         "true",
-        "Name owners beside their ids; S3 itself stopped doing so in November 2025, older clients ask for it",
+        "Include owners' display names in responses; S3 stopped doing so in November 2025, but older clients expect them",
     ),
     row(
         "ssec-over-http",
         "BOOL",
         Kind::Bool,
         "false",
-        "Take keys of SSE-C over plain HTTP: behind a proxy that speaks TLS, or in closed networks; S3 refuses them",
+        "Accept SSE-C keys over plain HTTP, which S3 rejects; use only behind a TLS proxy or on a trusted network",
     ),
     row(
         "presigned-v2",
         "BOOL",
         Kind::Bool,
         "true",
-        "Take presigned URLs and forms of signature version 2, which boto3 and aws cli 1 make in the older regions; false refuses them: they rest on SHA-1 and may live for years",
+        "Accept presigned URLs and POST forms with signature version 2, which boto3 and AWS CLI 1 use in older regions; they rely on SHA-1 and can stay valid for years",
     ),
     row(
         "lifecycle-day-seconds",
         "N",
         Kind::Count { min: 1, max: DAY_SECONDS as u64 },
         "86400",
-        "Length of a day of lifecycle rules, for trials; headers keep real days",
+        "Length of a day for lifecycle rules, for testing; response headers still use real days",
     ),
     row(
         "domain",
         "NAME",
         Kind::Texts,
         "",
-        "Base domain of virtual-host style requests (bucket.NAME); repeat for several",
+        "Base domain for virtual-hosted-style requests (BUCKET.NAME); repeat for several domains",
     ),
     row(
         "website-domain",
         "NAME",
         Kind::Texts,
         "",
-        "Base domain of websites: bucket.NAME is the site of the bucket's website configuration; repeat for several",
+        "Base domain for static websites (BUCKET.NAME); repeat for several domains",
     ),
     OptionRow {
         scope: Scope::Store,
@@ -345,7 +345,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "N",
             Kind::Count { min: 8, max: 4096 },
             "1024",
-            "Placement groups of a new store, a power of two; fixed afterwards",
+            "Number of placement groups (PGs) of a new store; a power of two that cannot be changed later",
         )
     },
     row(
@@ -353,7 +353,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 0, max: 64 },
         "0",
-        "Placement groups a new bucket spreads over, a power of two; 0 chooses from the cores",
+        "Number of PGs that a new bucket is spread over; a power of two, or 0 to derive it from the number of cores",
     ),
     OptionRow {
         alias: "NODE_ID",
@@ -362,7 +362,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "N",
             Kind::Count { min: 1, max: u16::MAX as u64 },
             "",
-            "Number of this node in its cluster; each node has its own, for good",
+            "Unique and permanent id of this node in its cluster",
         )
     },
     OptionRow {
@@ -372,7 +372,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "HOST:PORT,...",
             Kind::Texts,
             "",
-            "Where all nodes of the cluster take links of others, this one too; broadcast:N when the nodes 1 to N found it and find each other in the local network, dns:N:NAME when that name has their addresses; without seeds the server is on its own",
+            "Peer addresses of all nodes, including this one. Use broadcast:N to discover nodes 1 to N on the local network, or dns:N:NAME to discover them by a DNS name. Without seeds the server runs standalone",
         )
     },
     row(
@@ -380,43 +380,43 @@ pub const OPTIONS: &[OptionRow] = &[
         "SIZE",
         Kind::Size { min: MIB, max: 1 << 40 },
         "200M",
-        "Bytes a second that this node copies at most when it takes over placement groups, after nodes came or left",
+        "Maximum bytes per second that this node receives when rebalancing moves PGs to it",
     ),
     row(
         "bootstrap",
         "BOOL",
         Kind::Bool,
         "false",
-        "Found a cluster with the objects of this store, which was on its own: the other nodes join it with empty data directories",
+        "Create a cluster from this standalone store and its objects; the other nodes must start with empty data directories",
     ),
     row(
         "witness",
         "BOOL",
         Kind::Bool,
         "false",
-        "Decide with the other nodes and store nothing: the third node of a cluster in which two store",
+        "Vote in the cluster but store no objects; serves as the tie-breaker for two storage nodes",
     ),
     row(
         "zone",
         "NAME",
         Kind::Text,
         "",
-        "What this node has in common with others that fail together with it, such as a rack: copies are in different zones, where there are enough",
+        "Failure domain of this node, such as a rack; replicas are placed in different zones where possible",
     ),
     row(
         "weight",
         "N",
         Kind::Count { min: 1, max: 10_000 },
         "100",
-        "How much this node stores compared with others, in clusters of more than three",
+        "Share of the data that this node stores, relative to the other nodes; applies to clusters of more than three nodes",
     ),
-    row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Where links of other nodes are taken"),
+    row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other nodes"),
     row(
         "cluster-secret-file",
         "FILE",
         Kind::Path,
         "",
-        "File with the secret that all nodes of the cluster know: whoever has it can join, and read everything; default cluster.secret in the data directory, where a token puts it",
+        "File with the secret that all nodes share; anyone who has it can join the cluster and read all data. By default cluster.secret in the data directory, which is written when joining with a token",
     ),
     OptionRow {
         alias: "CLUSTER_SECRET",
@@ -425,7 +425,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "SECRET",
             Kind::Secret,
             "",
-            "The secret itself; prefer the file or the environment, flags show in the process list",
+            "The cluster secret; prefer the file or the environment variable, because flags are visible in the process list",
         )
     },
     OptionRow {
@@ -435,62 +435,62 @@ pub const OPTIONS: &[OptionRow] = &[
             "TOKEN",
             Kind::Secret,
             "",
-            "Joins a new node without secret and seeds: stria cluster token prints one on any node, good for an hour; afterwards the data directory has the secret",
+            "Join a cluster with a token from `stria cluster token`, instead of seeds and a secret; a token is valid for one hour",
         )
     },
-    row("root-access-key", "KEY", Kind::Text, "", "Root access key; default the one in the data directory"),
+    row("root-access-key", "KEY", Kind::Text, "", "Root access key; by default read from the data directory"),
     row(
         "root-secret-key",
         "SECRET",
         Kind::Secret,
         "",
-        "Root secret key; prefer the environment, flags show in the process list",
+        "Root secret key; prefer the environment variable, because flags are visible in the process list",
     ),
     row(
         "log-level",
         "LEVEL",
         Kind::Choice(&["error", "warn", "info", "debug"]),
         "info",
-        "Least severity that is logged",
+        "Minimum severity of log messages",
     ),
     row(
         "request-log",
         "FILE",
         Kind::Path,
         "",
-        "Log with a line for each request, - for standard output; opened again after SIGHUP; none by default",
+        "Log one line per request to this file, or to standard output with -; SIGHUP reopens the file",
     ),
     row(
         "request-log-format",
         "NAME",
         Kind::Choice(&["text", "json"]),
         "text",
-        "Lines of the request log: name=value, or a JSON object each",
+        "Format of the request log: name=value pairs, or one JSON object per line",
     ),
     row(
         "request-log-max-size",
         "SIZE",
         Kind::Size { min: 4096, max: 1 << 50 },
         "",
-        "Length at which the file of the request log is moved aside, to FILE.1; by default it is not",
+        "Rotate the request log to FILE.1 at this size; by default it is not rotated",
     ),
     row(
         "request-log-keep",
         "N",
         Kind::Count { min: 0, max: 10_000 },
         "5",
-        "How many files of the request log are kept that were moved aside",
+        "Number of rotated request logs to keep",
     ),
     row(
         "audit-log",
         "FILE|URL",
         Kind::Path,
         "",
-        "Log of refused requests and of changes of buckets, settings and rights, a JSON object a line: a file, or an http(s) address that gets them by POST",
+        "Log denied requests and changes to buckets, settings and permissions as JSON lines, to a file or by POST to an HTTP(S) URL",
     ),
 ];
 
-/// Names of the environment variables that set an option, as text for people.
+/// Lists the environment variables that set an option, for `--help`.
 #[must_use]
 pub fn env_names(option: &OptionRow) -> String {
     match option.alias {

@@ -1,4 +1,4 @@
-//! The options about what the server tells its operator.
+//! Options for metrics, the request log and the audit log.
 
 use std::path::PathBuf;
 
@@ -6,16 +6,16 @@ use stria_base::Secret;
 
 use super::resolve::{ConfigError, Reader};
 
-/// What the server tells its operator, and who may ask.
+/// Options for metrics, the request log and the audit log.
 #[derive(Clone, Debug)]
 pub struct ObserveConfig {
-    /// The token that a request for `/metrics` has to bring; `None` when anybody who reaches the admin port may ask.
+    /// The bearer token that `/metrics` requires; `None` if it requires none.
     pub metrics_token: Option<Secret>,
     /// File of the request log, `-` for standard output; `None` without a request log.
     pub request_log: Option<PathBuf>,
-    /// How the lines of the request log look.
+    /// The format of the request log.
     pub request_log_format: Format,
-    /// When the file of the request log is moved aside.
+    /// The rotation policy of the request log.
     pub request_log_rotation: Rotation,
     /// Where the audit log goes; `None` without one.
     pub audit_log: Option<AuditLog>,
@@ -64,11 +64,11 @@ fn metrics_token(read: &Reader<'_>) -> Result<Option<Secret>, ConfigError> {
     if token.len() >= 8 && token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(Some(Secret(token)));
     }
-    let wanted = "give at least 8 letters, digits or signs, without spaces".to_owned();
+    let wanted = "use at least 8 printable ASCII characters, without spaces".to_owned();
     Reader::wrong(NAME, ("...".to_owned(), source), wanted)
 }
 
-/// How the lines of a log look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// `name=value`, in quotes where the value needs them.
@@ -77,10 +77,10 @@ pub enum Format {
     Json,
 }
 
-/// When a log file is moved aside, and how many such files are kept.
+/// The rotation policy of a log file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rotation {
-    /// Largest length of the file, bytes; `None` when it may grow for ever.
+    /// The size at which the file is rotated, in bytes; `None` disables rotation.
     pub bytes_max: Option<u64>,
     /// Number of older files that are kept: `FILE.1` is the newest.
     pub kept: u32,

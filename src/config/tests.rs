@@ -1,4 +1,4 @@
-//! Tests of the options: which source of a value wins, which values are refused, and what the messages say.
+//! Tests of option precedence, validation and error messages.
 
 use stria_peer::token::JoinToken;
 

@@ -1,7 +1,8 @@
-//! The certificate of the S3 port, how all cores speak TLS with it, and the client with which this program asks others.
+//! TLS settings: the certificate of the S3 port, and the HTTP client for outbound requests.
 //!
-//! Invariant: cores use only a certificate that was read whole and fits its key; when new files do not fit, the old certificate
-//! stays in use. Runs on the main and the control thread; cores get the finished settings by message.
+//! Cores only receive a certificate that was read completely and matches its key. If new files do
+//! not match, the old certificate stays in use. Runs on the main and control threads; cores receive
+//! the finished settings by message.
 
 use std::{
     io,
@@ -22,7 +23,8 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 /// Pause between two checks whether the files of the certificate were changed.
 pub const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An HTTP client that may block and gives up after `wait`. It judges certificates by what this machine trusts now.
+/// Returns a blocking HTTP client with the timeout `wait`. It verifies certificates against the
+/// system's current trust store.
 #[must_use]
 pub fn client(wait: Duration) -> ureq::Agent {
     client_config(wait).build().new_agent()
@@ -43,16 +45,16 @@ pub fn client_config(wait: Duration) -> ureq::config::ConfigBuilder<ureq::typest
         .tls_config(tls.build())
 }
 
-/// Why a certificate cannot be used. Each error prints as one line with the remedy.
+/// A certificate cannot be used. Each message ends with a `hint:` line.
 #[derive(Debug)]
 pub enum TlsError {
     /// The file of the certificate or of the key cannot be read, or does not hold what it should.
     File {
         /// Path of the file with the certificate or the key.
         path: PathBuf,
-        /// What the file has to hold, in words.
+        /// A description of the expected content.
         wanted: &'static str,
-        /// Why this file cannot be used.
+        /// The reason why this file cannot be used.
         error: pem::Error,
     },
     /// Certificate and private key do not belong together, or are of an unknown kind.
@@ -99,11 +101,12 @@ impl std::error::Error for TlsError {}
 pub struct CertificateFiles {
     certificate: PathBuf,
     key: PathBuf,
-    /// When the files were changed, as of their last reading; `None` for a file that was not found or not read yet.
+    /// The change times of the files when they were last read; `None` if a file was missing or has
+    /// not been read.
     changed: [Option<(i64, i64)>; 2],
 }
 
-/// When a file was changed last, or who may read it: seconds and nanoseconds.
+/// Returns a file's `ctime`, which also covers permission changes, as seconds and nanoseconds.
 fn changed(path: &Path) -> Option<(i64, i64)> {
     std::fs::metadata(path).map(|found| (found.ctime(), found.ctime_nsec())).ok()
 }
@@ -149,7 +152,7 @@ impl CertificateFiles {
     /// Reads the files of certificate and key again when they were changed; `None` when they were not.
     pub fn reload(&mut self) -> Option<Result<Arc<ServerConfig>, TlsError>> {
         let now = [changed(&self.certificate), changed(&self.key)];
-        // A file that is missing is probably just being replaced, so the next check looks again.
+        // A missing file is probably being replaced, so leave it to the next check.
         if now == self.changed || now.contains(&None) {
             return None;
         }

@@ -1,6 +1,7 @@
-//! Parses and prints sizes and times as people write them.
+//! Parses and formats sizes and durations.
 
-/// Number of bytes that a text such as `64M`, `1GiB` or `4096` means; `None` when the text is no size.
+/// Parses a size such as `64M`, `1GiB` or `4096` into bytes. All units are binary, so `64M` and
+/// `64MB` mean 64 MiB.
 #[must_use]
 pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
@@ -31,7 +32,7 @@ pub fn parse_duration(text: &str) -> Option<u64> {
     text.parse().ok().or_else(|| with_unit().map(|time| time.as_secs()))
 }
 
-/// Writes a number of seconds for people, in the largest unit that is exact.
+/// Formats seconds in the largest unit that divides them exactly.
 #[must_use]
 pub fn print_duration(seconds: u64) -> String {
     let units = [("d", 86_400), ("h", 3_600), ("m", 60)];

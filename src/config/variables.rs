@@ -1,7 +1,9 @@
-//! Variables of the environment by which deployments of clusters are commonly set up, such as `REPLICATION_FACTOR`.
+//! Environment variables that are common in cluster deployment templates, such as
+//! `REPLICATION_FACTOR`.
 //!
-//! Invariant: none is passed over in silence. It sets an option, or says what holds anyway, or ends the start with the reason, or the log says that it has
-//! no effect. A server on its own reads none of them: there such names belong to other programs.
+//! None is ignored silently. Each one sets an option, confirms fixed behavior, fails the start with
+//! a reason, or logs that it has no effect. A standalone server reads none of them, because there
+//! these names may belong to other programs.
 
 use std::path::Path;
 
@@ -11,15 +13,15 @@ use super::{
 };
 use crate::datadir::SECRET_FILE;
 
-/// What a variable does.
+/// The effect of a variable.
 pub(super) enum Effect {
     /// Sets this option, unless a flag gives it.
     Sets(&'static str),
     /// Sets the port of this option's address, unless a flag gives that.
     SetsPort(&'static str),
-    /// Has to be one of these words, in any case, for this reason.
+    /// Must be one of these words, ignoring case. The text gives the reason.
     Is(&'static [&'static str], &'static str),
-    /// Has none, for this reason.
+    /// Has no effect. The text gives the reason.
     None(&'static str),
 }
 
@@ -28,11 +30,11 @@ const ROLE: &str = "NODE_ROLE";
 const DATA: &str = "STORAGE_PATH";
 const YES: &[&str] = &["true", "yes", "1"];
 const WITNESS: &str = "witness";
-const FIXED_TIMES: Effect = Effect::None("how long nodes wait for each other is part of their protocol");
+const FIXED_TIMES: Effect = Effect::None("timeouts between nodes are fixed by the protocol");
 
 /// All these variables, in the order of docs/config.md.
 pub(super) const VARIABLES: &[(&str, Effect)] = &[
-    (ENABLED, Effect::Is(YES, "seeds or a token make this server a node of a cluster")),
+    (ENABLED, Effect::Is(YES, "seeds or a join token make this server a cluster node")),
     ("CLUSTER_NODES", Effect::Sets("seeds")),
     (DATA, Effect::Sets("data")),
     ("NODE_API_PORT", Effect::SetsPort("listen")),
@@ -47,53 +49,54 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
     ),
     (
         "REPLICATION_FACTOR",
-        Effect::Is(&["3", "2"], "each object is on three nodes, or on two where the third is a witness"),
+        Effect::Is(&["3", "2"], "each object has three replicas, or two if the third node is a witness"),
     ),
     (
         "REPLICATION_STRATEGY",
         Effect::Is(
             &["sync", "synchronous", "quorum"],
-            "a write is answered only when it outlives the death of a node",
+            "a write is acknowledged only when it can survive a node failure",
         ),
     ),
     (
         "DEFAULT_WRITE_CONSISTENCY",
         Effect::Is(
             &["quorum", "strong"],
-            "a write waits for most of its nodes: fewer could lose it, and with all none could die",
+            "a write waits for a quorum: fewer replicas could lose it, and waiting for all would tolerate no failure",
         ),
     ),
     (
         "DEFAULT_READ_CONSISTENCY",
         Effect::Is(
             &["quorum", "strong", "linearizable"],
-            "a read sees every write that was answered, as in S3",
+            "a read sees every acknowledged write, as in S3",
         ),
     ),
     (
         "ENABLE_TLS",
-        Effect::Is(YES, "nodes prove by TLS who they are; for clients there is the option tls-cert"),
+        Effect::Is(YES, "nodes always authenticate each other with TLS; use --tls-cert for clients"),
     ),
     (
         "METRICS_ENABLED",
-        Effect::None("the admin port always serves /metrics; metrics-token keeps others out"),
+        Effect::None("the admin port always serves /metrics; use --metrics-token to restrict access"),
     ),
     ("METRICS_PORT", Effect::None("/metrics is served on the admin port")),
-    ("CLUSTER_NAME", Effect::None("nodes know their cluster by its secret")),
-    ("SYNC_INTERVAL_MS", Effect::None("each write is on stable media before it is answered")),
+    ("CLUSTER_NAME", Effect::None("a cluster is identified by its secret")),
+    ("SYNC_INTERVAL_MS", Effect::None("every write is durable before it is acknowledged")),
     (
         "MAX_CONNECTIONS_PER_NODE",
-        Effect::None("each core has one link to each core of other nodes that it needs"),
+        Effect::None("each core opens one connection to each remote core that it needs"),
     ),
     ("CONNECTION_TIMEOUT_MS", FIXED_TIMES),
     ("REQUEST_TIMEOUT_MS", FIXED_TIMES),
     ("HEALTH_CHECK_INTERVAL_SECS", FIXED_TIMES),
 ];
 
-/// Adds what these variables say to the options of a node of a cluster. Returns a line for the log about each that has no effect.
+/// Applies these variables to the options of a cluster node. Returns a warning for each one that
+/// has no effect.
 ///
 /// # Errors
-/// The first variable that wants what a cluster does not do.
+/// The first variable that requests unsupported behavior.
 pub(super) fn read(
     values: &mut Values,
     env: &dyn Fn(&str) -> Option<String>,
@@ -106,7 +109,7 @@ pub(super) fn read(
     let is_led = values.contains_key("seeds") || values.contains_key("cluster-token") || has_joined;
     let is_named = values.contains_key("node-id") && env("CLUSTER_NODES").is_some();
     if !is_led && !is_named {
-        let why = "CLUSTER_ENABLED alone does not lead into a cluster: give CLUSTER_SEEDS with the addresses of all nodes, or CLUSTER_TOKEN";
+        let why = "CLUSTER_ENABLED is set, but no seeds or join token\nhint: set CLUSTER_SEEDS to the addresses of all nodes, or set CLUSTER_TOKEN";
         return if is(ENABLED, YES) { Err(ConfigError::Cluster(why)) } else { Ok(Vec::new()) };
     }
     let mut notes = Vec::new();
@@ -115,18 +118,19 @@ pub(super) fn read(
         let raw = |text: String| Raw { values: vec![text], source: (*name).to_owned() };
         let refused = |wanted| ConfigError::Variable { name, value: value.clone(), wanted };
         match effect {
-            // The image sets options by their own variables, so these have to win.
+            // The container image sets the `STRIA_` variables, so these must override them. Only
+            // flags take precedence.
             Effect::Sets(option) | Effect::SetsPort(option)
                 if values.get(option).is_some_and(|given| given.source.starts_with("--")) => {}
             Effect::Sets(option) => drop(values.insert(option, raw(value))),
             Effect::SetsPort(option) => {
-                let port: u16 = value.parse().map_err(|_| refused("give the number of a port".to_owned()))?;
+                let port: u16 = value.parse().map_err(|_| refused("it is not a port number".to_owned()))?;
                 let host = value_of(values, option).rsplit_once(':').map_or("", |(host, _)| host);
                 values.insert(option, raw(format!("{host}:{port}")));
             }
             Effect::Is(words, _) if is(name, words) => {}
             Effect::Is(words, why) => {
-                return Err(refused(format!("{why}; give {}, or leave it out", words[0])));
+                return Err(refused(format!("{why}\nhint: set it to {}, or remove it", words[0])));
             }
             Effect::None(why) => notes.push(format!("{name} has no effect: {why}")),
         }

@@ -1,8 +1,10 @@
-//! A request body as a handler reads it: framing and aws-chunked taken off, lengths enforced.
+//! Reads a request body: removes the HTTP framing and the aws-chunked encoding, and enforces
+//! lengths.
 //!
-//! Invariant: the end of the body is reported only after everything that the framing tells of it was verified: declared length,
-//! last chunk and its signature, trailers. A handler that commits only then never commits a body the client did not send. The
-//! handler itself checks the digests (`BodyHasher`). Runs on the accepting core.
+//! The end of the body is reported only after the declared length, the last chunk with its
+//! signature, and the trailers have been verified. A handler that commits only then never stores a
+//! body that the client did not send. The handler verifies the digests itself (`BodyHasher`). Runs
+//! on the accepting core.
 
 use std::{io, rc::Rc};
 
@@ -20,9 +22,9 @@ use crate::{
     qos::{Hold, Holder, Pool},
 };
 
-/// Longest wait for the next byte of a request's body, milliseconds; after it the request fails.
+/// Maximum wait for the next byte of a request's body, in milliseconds; after it the request fails.
 const STALL_TIMEOUT_MS: u64 = 30_000;
-/// Room beyond its payload that a body with framing has while it is decoded into memory, bytes.
+/// Extra buffer space for framing while a chunked body is decoded into memory, in bytes.
 const SPARE_BYTES: usize = 4096;
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
@@ -46,8 +48,8 @@ pub struct Body<'c> {
     /// Whether the client will probably send the body that it announced: with GET, HEAD or DELETE clients often announce one
     /// and do not send it.
     is_expected: bool,
-    /// Memory that is reserved for the body while it is in memory whole, until the request is over; `None` unless
-    /// [`Body::read_all`] read it.
+    /// The memory reservation of a body that [`Body::read_all`] has buffered. It lasts until the
+    /// request ends.
     held: Option<Hold>,
     done: bool,
 }
@@ -60,8 +62,8 @@ struct Rate {
 }
 
 impl Rate {
-    /// Fails when the client sends too slowly. Each time window is checked on its own, so that a client that was fast at first
-    /// cannot trickle for ever after.
+    /// Fails if the client sends too slowly. Each time window is checked separately, so that a fast
+    /// start does not allow trickling afterwards.
     fn count(&mut self, waited_ns: u64, bytes: usize) -> Result<(), Failure> {
         const WINDOW_NS: u64 = BODY_RATE_WINDOW_MS * 1_000_000;
         self.waited_ns += waited_ns;
@@ -114,12 +116,12 @@ impl<'c> Body<'c> {
         self.aws.as_ref().and(self.declared)
     }
 
-    /// Whether the whole body was read, so that the connection can carry another request.
+    /// Whether the body has been read to its end, so that the connection can be reused.
     pub fn is_done(&self) -> bool {
         self.done
     }
 
-    /// Lets the bytes of the request and its answer keep the pace of their access key.
+    /// Applies an access key's bandwidth limit to the request and its response.
     pub fn keep_pace(&mut self, pace: Pace) {
         self.input.pace = Some(pace);
     }
@@ -129,18 +131,20 @@ impl<'c> Body<'c> {
         &self.input.holder
     }
 
-    /// Value of a trailing header by its lower-case name, once the whole body was read; `None` when the client sent no such
-    /// trailer.
+    /// Returns a trailer by its lower-case name. Trailers are available after the body has been
+    /// read.
     pub fn trailer(&self, name: &str) -> Option<&[u8]> {
         let trailers = self.aws.as_ref()?.trailers();
         trailers.iter().find(|(known, _)| **known == *name).map(|(_, value)| &**value)
     }
 
-    /// Reads payload into `buf`, until that has `bytes_max` bytes or the body ends. The length of the returned buffer is the
-    /// number of bytes read. The body has ended when that is less than `bytes_max`, or when [`Body::is_done`] says so.
+    /// Reads payload into `buf` until it holds `bytes_max` bytes or the body ends. The length of
+    /// the returned buffer is the number of bytes read. The body has ended if that is less than
+    /// `bytes_max`, or if [`Body::is_done`] returns true.
     ///
     /// # Errors
-    /// The client went away, broke the framing, or was too slow. The buffer returns to the pool.
+    /// If the client disconnects, violates the framing, or is too slow. The buffer then returns to
+    /// the pool.
     pub async fn fill(&mut self, mut buf: SlabBuf, bytes_max: usize) -> Result<SlabBuf, Failure> {
         self.announce().await?;
         buf.set_len(bytes_max);
@@ -185,11 +189,12 @@ impl<'c> Body<'c> {
         Ok(0)
     }
 
-    /// Reads the rest of the body into memory, at most `bytes_max` bytes. This memory counts against the core's budget for such
-    /// bodies until the request is over, and the read begins only when that budget has room.
+    /// Reads the rest of the body into memory, up to `bytes_max` bytes. It first reserves the
+    /// memory in [`Pool::Bodies`], until the end of the request.
     ///
     /// # Errors
-    /// `too_large` when the rest is longer, `SlowDown` when the budget has no room for long; else as [`Body::fill`].
+    /// `too_large` if the rest is longer, `SlowDown` if the reservation times out, and the errors
+    /// of [`Body::fill`].
     pub async fn read_all(&mut self, bytes_max: usize, too_large: ErrorCode) -> Result<Vec<u8>, Failure> {
         // Payload that `fill` took before is subtracted: perhaps only the end of the framing is left.
         let left = self.declared.map(|bytes| bytes.saturating_sub(self.payload_bytes));
@@ -198,7 +203,8 @@ impl<'c> Body<'c> {
         }
         self.make_room(left.unwrap_or(bytes_max as u64)).await?;
         self.announce().await?;
-        // Bytes are decoded where they stay. As many are decoded at once as there is room for, and framing needs room too.
+        // Decode directly into the final buffer. Each step consumes at most as many input bytes as
+        // the buffer has left, so framing needs spare space.
         let spare =
             if self.aws.is_none() && matches!(self.frame, Frame::Length(_)) { 0 } else { SPARE_BYTES };
         let (mut all, mut filled) = (vec![0; left.unwrap_or(0) as usize + spare], 0);
@@ -214,11 +220,12 @@ impl<'c> Body<'c> {
             self.check_end()?;
         }
         all.truncate(filled);
-        // The body may stay in a cache for long.
+        // The body may stay in a cache for a long time.
         all.shrink_to_fit();
         self.input.holder.works();
         self.input.set_aside();
-        // What follows, parsing above all, takes long for a large body; a thousand of them may have ended in the same turn.
+        // Yield before the caller parses the body. That is slow for a large body, and many bodies
+        // may have completed in the same event loop iteration.
         self.input.step().await;
         Ok(all)
     }
@@ -238,24 +245,27 @@ impl<'c> Body<'c> {
         if self.held.is_some() { Ok(()) } else { Err(ErrorCode::SlowDown.into()) }
     }
 
-    /// The memory reserved for a body that was read whole; `None` when there is none. The answer may be as long, so the
-    /// reservation goes on until it is sent.
+    /// Takes the memory reservation of a buffered body. The caller keeps it until the response,
+    /// which may be as large, has been sent.
     pub fn take_held(&mut self) -> Option<Hold> {
         self.held.take()
     }
 
-    /// Ends the reading of a request's body: a small unread rest is dropped when it arrives, so that the answer need not wait
-    /// and the connection can be kept. False when the connection must be closed.
+    /// Finishes with the request body. A small unread remainder is discarded when it arrives, so
+    /// that the response need not wait and the connection can be reused. Returns false if the
+    /// connection must be closed.
     pub async fn drain(&mut self) -> bool {
         const DRAIN_BYTES_MAX: u64 = 64 * stria_base::KIB;
         if self.done {
-            // `100 Continue` is sent for an empty body too: botocore asks for it with every empty object, and when it gets a
-            // final answer instead, it misreads the next answer on the connection.
+            // Send `100 Continue` even for an empty body. botocore requests it for every empty
+            // object, and if it gets a final response instead, it misreads the next response on the
+            // connection.
             return self.announce().await.is_ok();
         }
         let Frame::Length(left) = self.frame else { return matches!(self.frame, Frame::End) };
-        // A client that waits for 100 Continue may or may not send the body after an error, and one that announces a body
-        // where none belongs may not send it either: only closing leaves no doubt where the next request begins.
+        // After an error, a client that expects `100 Continue` may or may not send its body. The
+        // same goes for a client that announced a body with a method that takes none. Only closing
+        // avoids ambiguity about where the next request starts.
         let is_here = self.input.data().len() as u64 >= left;
         if self.expects_continue || left > DRAIN_BYTES_MAX || !(self.is_expected || is_here) {
             return false;
@@ -264,7 +274,8 @@ impl<'c> Body<'c> {
         true
     }
 
-    /// Sends `100 Continue` when the client waits for it, before the first read or before the answer.
+    /// Sends `100 Continue` if the client is waiting for it. Called before the first read or before
+    /// the response.
     async fn announce(&mut self) -> Result<(), Failure> {
         if std::mem::take(&mut self.expects_continue) && self.input.data().is_empty() {
             let sent = self.input.wire.send(Bytes::new(), Bytes::from_static(CONTINUE)).await;
@@ -303,8 +314,8 @@ impl<'c> Body<'c> {
             Ok(false) => return Err(Failure::Gone),
             Err(error) => return Err(stalled(&error)),
         }
-        // Decoded data is never longer than its encoding, so input as long as `out` always fits, and nothing has to be kept
-        // aside.
+        // Decoded data is never longer than its encoding, so `out.len()` input bytes always fit and
+        // no output has to be buffered.
         let data = self.input.data();
         let window = &data[..data.len().min(out.len())];
         let (taken, piece) = unframe(&mut self.frame, window)?;
@@ -350,8 +361,8 @@ pub fn stream_error(error: StreamError) -> Failure {
     super::failure::named(error.code_name(), error.message()).into()
 }
 
-/// Takes the framing off the start of `window`, the received bytes. Returns the number of bytes taken, and the body bytes among
-/// them.
+/// Removes the HTTP framing from the start of the received bytes in `window`. Returns the number of
+/// bytes consumed and the body bytes among them.
 fn unframe<'w>(frame: &mut Frame, window: &'w [u8]) -> Result<(usize, &'w [u8]), Failure> {
     match frame {
         Frame::Length(left) => {

@@ -1,15 +1,16 @@
-//! The one map from errors of the engine and the store to S3 errors.
+//! Maps engine and store errors to S3 errors.
 
 use stria_engine::EngineError;
 use stria_s3::{ErrorCode, S3Error};
 use stria_store::StoreError;
 
-/// The S3 error that a client gets for an error of the engine. Errors that a human must look at are logged here, once.
+/// Converts an engine error to an S3 error. Errors that need the operator's attention are logged
+/// here.
 #[must_use]
 pub fn s3_error(error: EngineError) -> S3Error {
     match error {
         EngineError::NoSuchBucket => ErrorCode::NoSuchBucket.into(),
-        // Clients repeat it, and learn then whether the bucket is gone.
+        // Clients retry, and then find out whether the bucket is gone.
         EngineError::BucketBeingDeleted => {
             S3Error::new(ErrorCode::SlowDown, "The bucket is being deleted. Try the write again.")
         }
@@ -48,7 +49,7 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::WrongShard | EngineError::Unreachable => ErrorCode::ServiceUnavailable.into(),
         EngineError::UnreadableRow => {
             tracing::error!(
-                "a row cannot be decoded although its checksum verifies; a newer release wrote it, or this is a bug"
+                "cannot decode an index row whose checksum is valid; either a newer release wrote it, or this is a bug"
             );
             ErrorCode::InternalError.into()
         }
@@ -56,14 +57,14 @@ pub fn s3_error(error: EngineError) -> S3Error {
     }
 }
 
-/// The S3 error that a client gets for an error of the store.
+/// Converts a store error to an S3 error.
 #[must_use]
 pub fn store_error(error: &StoreError) -> S3Error {
     match error {
         StoreError::NoBuffer | StoreError::RolledBack => ErrorCode::SlowDown.into(),
         StoreError::Full { volume } => S3Error::new(
             ErrorCode::InsufficientStorage,
-            "A volume has no room for new data. Delete objects, or free space on its file system; in a cluster, stria cluster status says which node is FULL.",
+            "A volume is full. Delete objects, or free space on its file system. In a cluster, `stria cluster status` shows which node is full.",
         )
         .with("Volume", volume.0.to_string().as_bytes()),
         StoreError::Failed => S3Error::new(
@@ -72,7 +73,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
         ),
         StoreError::ReadOnly { .. } => S3Error::new(
             ErrorCode::ServiceUnavailable,
-            "The placement group that holds this key needs repair and is read-only; its operator finds the remedy in the server's log and with stria fsck.",
+            "The placement group of this key needs repair and is read-only. The operator should check the server log and run `stria fsck`.",
         ),
         StoreError::VolumeMissing { .. } => S3Error::new(
             ErrorCode::ServiceUnavailable,
@@ -80,7 +81,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
         ),
         StoreError::Starting => S3Error::new(
             ErrorCode::SlowDown,
-            "This server is starting and still reads its index; reads are served, try the write again.",
+            "This server is still loading its index. Reads are served; retry the write.",
         ),
         StoreError::Io { .. } => {
             tracing::error!("{error}");

@@ -1,4 +1,4 @@
-//! Why a handler returns no reply.
+//! The error type of request handlers.
 
 use stria_engine::EngineError;
 use stria_pg::Undelivered;
@@ -7,9 +7,9 @@ use stria_s3::{ErrorCode, S3Error};
 /// A failure that ends a request.
 #[derive(Debug)]
 pub enum Failure {
-    /// The client went away: nothing to answer.
+    /// The client has disconnected, so no response is sent.
     Gone,
-    /// The request is answered with this error.
+    /// The client receives this error.
     Error(S3Error),
 }
 
@@ -37,8 +37,8 @@ impl From<Undelivered> for Failure {
     }
 }
 
-/// The S3 error whose code has this name, or `AccessDenied` when none has. The signature layer does not know the errors of S3
-/// and only names their codes.
+/// Looks up an S3 error by its code name, defaulting to `AccessDenied`. The signature crate does
+/// not depend on the S3 crate, so it reports codes as strings.
 #[must_use]
 pub fn named(code: &str, message: Option<&'static str>) -> S3Error {
     let code =

@@ -1,9 +1,8 @@
-//! Bytes that a client has sent and no request has consumed yet.
+//! Buffers the bytes that a client has sent and no request has consumed yet.
 //!
-//! Invariant: bytes are consumed in the order they came, each once. A head that arrives whole in one receive is parsed
-//! where it lies. Heads that arrive in pieces are copied, and so are bytes after a request in progress: a client that
-//! does not read its answer must not keep a buffer into which other connections receive. Runs on the accepting core,
-//! one per connection.
+//! All connections of a core receive into a few shared buffers. A head that arrives in one receive
+//! is parsed in place. Partial heads and pipelined bytes are copied out, so that a slow client
+//! cannot hold on to a shared buffer. Runs on the accepting core.
 
 use std::{io, net::IpAddr, rc::Rc};
 
@@ -17,16 +16,15 @@ use crate::{
 };
 
 const NS_PER_MS: u64 = 1_000_000;
-/// Longest time that a client may go on sending after an answer that closes the connection, milliseconds. The next two
-/// constants limit the silence between two receives, and the number of bytes.
+/// Limits of a lingering close: the total time and the idle time between receives, in milliseconds,
+/// and the number of bytes discarded.
 const LINGER_MS_MAX: u64 = 10_000;
 const LINGER_SILENCE_MS: u64 = 2_000;
 const LINGER_BYTES_MAX: u64 = 64 << 20;
-/// Pause between two reads from a client that still sends after its last answer, nanoseconds; multiplied by the number
-/// of other such clients of the core, so that dropping unwanted bytes does not keep the core from useful work.
+/// Pause between two reads of a lingering connection, in nanoseconds. It is multiplied by the
+/// number of other lingering connections, so that discarding bytes does not crowd out useful work.
 const LINGER_PAUSE_NS: u64 = NS_PER_MS;
 
-/// An empty line: a line break with nothing in front of it.
 const EMPTY_LINE: &[u8] = b"\r\n";
 
 /// The receiving side of a client's connection.
@@ -35,16 +33,17 @@ pub struct Input {
     core: Core,
     pub(crate) shares: Rc<Shares>,
     pub(crate) holder: Rc<Holder>,
-    /// Copied bytes of earlier receives: a part of a head that did not arrive whole, or bytes after a request that is
-    /// in progress.
+    /// Bytes copied from earlier receives: a partial head, or pipelined bytes that follow the
+    /// current request.
     carry: Vec<u8>,
     carry_start: usize,
-    /// Counts the copied bytes in `carry` against the client's share; `None` while there are none.
+    /// Charges the bytes in `carry` to the client; `None` while there are none.
     carried: Option<Hold>,
-    /// The shared receive buffer with bytes that are not consumed yet; `None` without such bytes. All connections of the core
-    /// receive into a few such buffers, so it is given back before the server waits for anything but more of the same body.
+    /// The shared receive buffer, while it has unconsumed bytes. It must be released before waiting
+    /// for anything other than more of the same body.
     current: Option<RecvBuf>,
-    /// Number of bytes of the last request's body that are still to come, and are dropped because the request is answered.
+    /// Bytes of the last request's body that have yet to arrive. They are discarded, because the
+    /// response has been sent.
     unread_bytes: u64,
     /// Whether each request may come from another client, because a proxy opened the connection.
     is_proxied: bool,
@@ -53,17 +52,17 @@ pub struct Input {
     pub(super) head_begun_ns: u64,
     /// Number of bytes that were received for the last request: its head, and its body as it was framed.
     pub(super) received_bytes: u64,
-    /// Number of bytes that were sent as the answer to the last request.
+    /// Number of bytes sent in the last response.
     pub(super) sent_bytes: u64,
-    /// The pace that the bytes of the request keep; `None` when its access key has no limit.
+    /// The bandwidth limit of the current request; `None` if its access key has none.
     pub(super) pace: Option<Pace>,
 }
 
-/// Why a connection brings no next request.
+/// The reason why no request head was read.
 pub enum NoHead {
-    /// The client closed the connection, or sent no new request for long: nothing is answered.
+    /// The client closed the connection or stayed idle for too long. No response is sent.
     Closed,
-    /// The client stopped sending in the middle of a head: it gets an error as its answer.
+    /// The client stalled in the middle of a head. It receives an error.
     TimedOut,
     /// The head is malformed: the client gets an error, then the connection closes.
     Malformed(HeadError),
@@ -98,7 +97,7 @@ impl Input {
         }
     }
 
-    /// Address of the client; `None` when the client had left before the server asked for it.
+    /// Returns the client's address; `None` if it disconnected before the address was read.
     pub fn peer(&self) -> Option<IpAddr> {
         self.peer
     }
@@ -139,8 +138,8 @@ impl Input {
         assert_eq!(bytes, 0, "nothing is here to consume");
     }
 
-    /// Waits until the client may take its next step, as [`Shares::step`] does. The shared receive buffer is given back before a
-    /// wait.
+    /// Waits for the client's next step, like [`FairShare::step`], but releases the shared receive
+    /// buffer before waiting.
     pub async fn step(&mut self) {
         if self.pace.is_some() {
             self.keep_pace().await;
@@ -155,24 +154,24 @@ impl Input {
         self.set_aside();
         let moved = self.received_bytes + self.sent_bytes;
         if let Some(pace) = &mut self.pace {
-            // A client that waits for its own limit gives way to others like one that is slow.
+            // A client that waits for its own bandwidth limit can be evicted like a slow client.
             let is_slow = self.holder.is_waited_for();
             self.holder.waits(self.core.now_ns());
             Box::pin(pace.keep(moved)).await;
-            // Where the server waited for the client before, it goes on doing so.
+            // Restore the previous state.
             if is_slow { self.holder.waits(self.core.now_ns()) } else { self.holder.works() }
         }
     }
 
-    /// Counts what is left to count of a request that is over.
+    /// Charges the remaining bytes of a finished request to its bandwidth limit.
     pub fn end_pace(&mut self) {
         if let Some(pace) = self.pace.take() {
             pace.end(self.received_bytes + self.sent_bytes);
         }
     }
 
-    /// Gives the shared receive buffer back. Bytes in it that are not consumed yet are copied first; there are none when a
-    /// request came whole and alone.
+    /// Releases the shared receive buffer, after copying any unconsumed bytes. There are none if
+    /// the request arrived in one piece and without pipelining.
     pub fn set_aside(&mut self) {
         if self.current.is_some() {
             self.carry_over();
@@ -208,7 +207,8 @@ impl Input {
         if !self.data().is_empty() {
             return Ok(true);
         }
-        // The kernel copies what has come already: a thousand connections that always have something would fill every turn.
+        // A receive makes the kernel copy pending data, so it counts as a step. Otherwise a
+        // thousand busy connections would fill every event loop iteration.
         self.step().await;
         let received = self.receive(timeout_ms).await?;
         let more = !received.is_empty();
@@ -216,8 +216,8 @@ impl Input {
         Ok(more)
     }
 
-    /// Waits for more bytes of a head. Whoever sent the last request on a proxy's connection is not the one to wait for his turn: the
-    /// head will tell whose turn it has to be.
+    /// Receives more bytes of a head. On a proxied connection this skips the fair-share scheduler,
+    /// because the client is unknown until the head is parsed.
     async fn receive_head(&mut self, timeout_ms: u64) -> io::Result<RecvBuf> {
         if !self.is_proxied {
             self.step().await;
@@ -232,9 +232,9 @@ impl Input {
         }
     }
 
-    /// Closes a connection whose client may still be sending: tells the client that no more answers come, then reads and drops
-    /// what it sends, for a while. Closing with unread bytes makes TCP reset the connection, and the client loses the answer
-    /// that says why.
+    /// Performs a lingering close: shuts down the write side, then discards incoming data for a
+    /// while. Closing with unread data would make TCP reset the connection, and the client would
+    /// lose the error response.
     pub async fn linger(&mut self) {
         self.holder.waits(self.core.now_ns());
         if !matches!(self.core.timeout(LINGER_SILENCE_MS * NS_PER_MS, self.wire.end()).await, Ok(Ok(()))) {
@@ -250,8 +250,8 @@ impl Input {
             if left == 0 || self.core.now_ns() >= deadline_ns {
                 return;
             }
-            // Number of other clients that still send after their last answer: the references of `Shares` and of this
-            // connection do not count.
+            // Count the other lingering connections: exclude the references of `FairShare` and of
+            // this connection.
             let others = Rc::strong_count(&lingering).saturating_sub(2) as u64;
             if others > 0 {
                 self.core.sleep(others * LINGER_PAUSE_NS).await;
@@ -262,7 +262,7 @@ impl Input {
         }
     }
 
-    /// Closes a connection between two requests, or after an answer that the client has received whole.
+    /// Closes a connection between two requests, or after a complete response.
     pub async fn close(mut self) {
         let _ = self.core.timeout(LINGER_SILENCE_MS * NS_PER_MS, self.wire.notify_end()).await;
     }
@@ -306,7 +306,7 @@ impl Input {
                 }
                 self.head_begun_ns = self.core.now_ns();
             }
-            // Some clients end a body with a line break that belongs to nothing (RFC 9112 §2.2).
+            // Some clients send an extra line break after a body (RFC 9112 §2.2).
             if may_be_empty && self.data().starts_with(EMPTY_LINE) {
                 may_be_empty = false;
                 self.consume(EMPTY_LINE.len());
@@ -339,11 +339,11 @@ impl Input {
         }
     }
 
-    /// Moves the received bytes into `carry`, so that more can be appended. The parser refuses a head above its limit, so
+    /// Moves the received bytes into `carry`, so that more can be appended. The parser rejects a head above its limit, so
     /// `carry` never grows beyond that limit and one receive.
     fn carry_over(&mut self) {
         if let Some(received) = self.current.take() {
-            assert!(self.carry.is_empty(), "what was carried comes before what was received");
+            assert!(self.carry.is_empty(), "carried bytes precede received bytes");
             self.carry.extend_from_slice(&received);
         } else if self.carry_start > 0 {
             self.carry.drain(..self.carry_start);
@@ -366,7 +366,8 @@ mod tests {
 
     use crate::qos::Budgets;
 
-    /// A former bug: behind a proxy, a request waited for as long as the client of the request before it had to rest.
+    /// Regression test: behind a proxy, a request was throttled on behalf of the previous request's
+    /// client.
     #[test]
     fn a_head_behind_a_proxy_waits_for_no_turn_of_another_client() {
         const HOUR_NS: u64 = 3_600_000 * NS_PER_MS;
@@ -380,7 +381,7 @@ mod tests {
             }
             busy.holder.worked_ns().set(HOUR_NS);
             core.yield_now().await;
-            assert!(!shares.goes_on(&core, &busy.holder), "it rests as long as it worked");
+            assert!(!shares.goes_on(&core, &busy.holder), "it is throttled for as long as it worked");
 
             let listener = core.listen(([127, 0, 0, 1], 0).into()).expect("a free port");
             let mut stream = core.connect(listener.local_addr().expect("bound")).await.expect("connected");

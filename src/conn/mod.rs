@@ -1,8 +1,8 @@
-//! Serves one client connection: reads requests and sends answers until the connection closes.
+//! Serves one client connection: reads requests and sends responses until the connection closes.
 //!
-//! Invariant: answers leave in the order of their requests, head and first bytes of the body in one send;
-//! a request whose body was not read to its end is the last of its connection. Runs on the accepting core,
-//! one task per connection.
+//! Responses are sent in request order, with the head and the first body bytes in one send. A
+//! request whose body was not read to its end is the last on its connection. Each connection is one
+//! task on the accepting core.
 
 pub mod body;
 pub mod error_map;
@@ -52,20 +52,21 @@ use crate::{
     },
 };
 
-/// A client that does not take one piece of its answer within this time loses its connection, nanoseconds.
+/// Time limit for a client to receive one chunk of a response, in nanoseconds.
 const SEND_TIMEOUT_NS: u64 = 60_000_000_000;
 
-/// How long the answer waits on average, nanoseconds, when a client that has too many requests waiting sends one more. Clients that
-/// come again at once would otherwise keep a proxy busy with refusals, and everybody else behind it waiting.
+/// Average delay of the response to a client that has too many requests queued, in nanoseconds.
+/// Without it, clients that retry immediately would keep a proxy busy and delay all other clients
+/// behind it.
 const REFUSAL_NS: u64 = 1_000_000_000;
 
-/// Largest piece of a body, bytes, whose memory counts as held by the client: so small a piece may be a copy that was made for
-/// this answer alone.
+/// Chunks up to this size, in bytes, are charged to the client, because they may be copies made for
+/// this response alone.
 const SMALL_PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// How a request ended.
 pub enum Outcome {
-    /// The request has an answer. The flag says whether the connection can carry another request: it cannot when the
+    /// The request has a response. The flag says whether the connection can carry another request: it cannot when the
     /// body of this one was not read to its end.
     Reply(Reply, bool),
     /// The request failed, and the connection closes.
@@ -91,19 +92,20 @@ pub trait Handler {
     ) -> impl Future<Output = Outcome>;
 }
 
-/// What a connection does after an answer.
+/// The action to take on a connection after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
-    /// The connection takes the next request.
+    /// Read the next request.
     Request,
-    /// The connection closes once the client, which may still be sending, had time to read the answer.
+    /// Close after the client, which may still be sending, has had time to read the response.
     Linger,
-    /// The connection closes at once.
+    /// Close immediately.
     Close,
 }
 
-/// Serves one client connection to its end. `count` counts the connection among the open ones. It is `None` for a
-/// connection that came while the process was stopping already: of such a connection only health checks are answered.
+/// Serves one client connection until it closes. `count` includes it in the number of open
+/// connections. It is `None` if the connection arrived during shutdown, in which case only health
+/// checks are served.
 pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCount>, mut stream: TcpStream) {
     let is_late = count.is_none();
     let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
@@ -130,8 +132,8 @@ pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCou
         }
         let head = match race(input.head(IDLE_TIMEOUT_MS, HEAD_TIMEOUT_MS), stop.as_mut()).await {
             Either::First(head) => head,
-            // The process is stopping. The loop ends for a connection between two requests; one that has part of a head goes on
-            // receiving it.
+            // The server is shutting down. The loop ends if the connection is idle, and continues
+            // if a head is partly received.
             Either::Second(()) => {
                 stop.set(state.stop.notified());
                 continue;
@@ -157,15 +159,15 @@ pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCou
     input.close().await;
 }
 
-/// Address of the client that a trusted proxy names at the start of a connection; `None` when the proxy names none. The proxy
-/// may take as long as an idle client, because it may open connections long before it needs them.
+/// Reads the client address from a trusted proxy's PROXY header; `None` if it reports none. The
+/// idle timeout applies, because proxies may open connections long before they use them.
 async fn introduced(state: &CoreState, stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
     let introduced = state.env.runtime().timeout(IDLE_TIMEOUT_MS * 1_000_000, proxy::introduced(stream));
     introduced.await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Answers a request, or whatever came instead of its head, and says what the connection does next. `is_late` when the
-/// connection came while the process was stopping.
+/// Responds to a request, or to a failure to read its head. `is_late` is true if the connection
+/// arrived during shutdown.
 async fn answer<H: Handler>(
     state: &Rc<CoreState>,
     input: &mut Input,
@@ -178,7 +180,7 @@ async fn answer<H: Handler>(
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
-            let text = "This node is cut off from its cluster. Ask another one.";
+            let text = "This node is partitioned from its cluster. Try another node.";
             S3Error::new(ErrorCode::ServiceUnavailable, text)
         }
         Err(NoHead::Closed) => return Next::Close,
@@ -193,7 +195,7 @@ fn head_error(error: &HeadError) -> S3Error {
     S3Error::new(ErrorCode::BadRequest, error.reason())
 }
 
-/// Answers a request whose head is malformed or does not arrive whole in time.
+/// Sends an error without calling the handler, and closes the connection.
 async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Next {
     let request_id = request_id(state);
     let holder = &input.holder.clone();
@@ -212,7 +214,7 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Ne
     if send(&asked, input, reply).await { Next::Linger } else { Next::Close }
 }
 
-/// Serves one request, and says what the connection does next.
+/// Serves one request, and returns what to do with the connection.
 async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, head: &Head) -> Next {
     let _under_way = state.counters.begin();
     let request_id = request_id(state);
@@ -233,9 +235,9 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
     let outcome = H::handle(state, input, head, &to, &mut operation).await;
     if holder.take_refusal() {
         input.set_aside();
-        // Meanwhile the connection gives way to others like one of a client that is slow.
+        // During the delay, the connection can be evicted like that of a slow client.
         holder.waits(state.env.runtime().now_ns());
-        // By chance longer or shorter: a thousand answers at the same moment would keep the proxy busy too.
+        // Add jitter: a thousand simultaneous responses would also keep the proxy busy.
         state.env.sleep(REFUSAL_NS / 2 + state.env.random() % REFUSAL_NS).await;
         holder.works();
     }
@@ -261,8 +263,8 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
     if after == Next::Request && state.stopping.get() {
         after = Next::Close;
     }
-    // The head of the answer was built before it was known that the connection closes: the request's body has an unread rest,
-    // or the process is stopping.
+    // The response head was built before we knew that the connection must close, because of an
+    // unread request body or a shutdown.
     if after != Next::Request && !to.close {
         reply.announce_close();
     }
@@ -270,23 +272,24 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
     if send(&asked, input, reply).await { after } else { Next::Close }
 }
 
-/// What a client asked for, and what came of it, for counters and logs.
+/// A request and its outcome, for metrics and logs.
 struct Asked<'a> {
     to: &'a ReplyTo<'a>,
     /// The head of the request; `None` when it was malformed.
     head: Option<&'a Head>,
     /// The operation; `None` when the request named none.
     operation: Option<Op>,
-    /// The error that is answered; `None` when there is none.
+    /// The error in the response, if any.
     error: Option<&'a S3Error>,
 }
 
-/// Sends the reply to a request, then counts and logs the request. Returns whether the client took the whole reply.
+/// Sends the response, then records the request in metrics and logs. Returns whether the response
+/// was sent completely.
 async fn send(asked: &Asked<'_>, input: &mut Input, mut reply: Reply) -> bool {
     let (status, stopwatch) = (reply.status, asked.to.state.env.stopwatch());
     stopwatch.enter(Phase::Send);
     let timing = stopwatch.read();
-    // A caller who may not do what he asked for is not told either how long it took to find that out.
+    // Do not reveal to an unauthorized caller how long authorization took.
     if asked.to.explains.get() && status != 403 {
         reply.add_lines(explanation(&timing).as_bytes());
     }
@@ -296,7 +299,7 @@ async fn send(asked: &Asked<'_>, input: &mut Input, mut reply: Reply) -> bool {
     is_whole
 }
 
-/// The header line that says how long each phase of a request took until its answer began to be sent, microseconds.
+/// Builds the header that reports the duration of each phase before the response, in microseconds.
 fn explanation(timing: &Timing) -> String {
     let mut line = "x-stria-explained:".to_owned();
     for (phase, ns) in Phase::ALL.iter().zip(timing.ns).filter(|(phase, _)| **phase != Phase::Send) {
@@ -305,8 +308,8 @@ fn explanation(timing: &Timing) -> String {
     line + "\r\n"
 }
 
-/// Counts and logs a request that is over. `first_byte_ns` is the time until its answer began to be sent, nanoseconds; `None`
-/// when it has no answer.
+/// Records a finished request in metrics and logs. `first_byte_ns` is the time to the first byte of
+/// the response; `None` if there was no response.
 fn note_end(asked: &Asked<'_>, input: &Input, status: u16, first_byte_ns: Option<u64>) {
     let Asked { to, head, operation, error } = *asked;
     let served = Served {
@@ -324,12 +327,12 @@ fn note_end(asked: &Asked<'_>, input: &Input, status: u16, first_byte_ns: Option
 }
 
 async fn send_reply(state: &CoreState, input: &mut Input, mut reply: Reply) -> bool {
-    // The client may take its answer slowly, and must not keep a shared receive buffer meanwhile.
+    // The client may read slowly, and must not hold a shared receive buffer meanwhile.
     input.set_aside();
     let held = reply.held.take();
     let (head, first, rest) = reply.into_sends();
-    // Memory of the answer beyond what was reserved for it counts as held by the client too. When memory runs short, a
-    // client that does not read its answer loses the connection.
+    // Charge the client for response bytes beyond the reservation. If memory runs short, a client
+    // that does not read its response is evicted.
     let excess = held.as_ref().map(|held| (first.len() as u64).saturating_sub(held.bytes()));
     let _lent = excess
         .filter(|bytes| *bytes > 0)
@@ -349,8 +352,8 @@ async fn send_reply(state: &CoreState, input: &mut Input, mut reply: Reply) -> b
                 }
             }
             Err(error) => {
-                // The head of the answer is sent already, so the error is only logged, by `s3_error`. The client notices it
-                // because the connection breaks.
+                // The response head has been sent, so the error can only be logged, which
+                // `s3_error` does. The client sees the connection break.
                 drop(error_map::s3_error(error));
                 return false;
             }
@@ -358,7 +361,8 @@ async fn send_reply(state: &CoreState, input: &mut Input, mut reply: Reply) -> b
     }
 }
 
-/// Sends one piece of an answer, which stays in memory until the client takes it. Returns whether that succeeded.
+/// Sends one chunk of a response, and returns whether that succeeded. The chunk stays in memory
+/// until the client has read it.
 async fn send_piece(
     state: &CoreState,
     input: &mut Input,
@@ -367,7 +371,7 @@ async fn send_piece(
     is_counted: bool,
 ) -> bool {
     let (runtime, holder) = (state.env.runtime(), input.holder.clone());
-    // A larger piece whose memory is not counted yet lies in the body cache, which counts it.
+    // A larger chunk that has no reservation is in the body cache, which accounts for it.
     let is_small = (1..=SMALL_PIECE_BYTES_MAX).contains(&piece.len());
     let _lent = (is_small && !is_counted).then(|| state.shares.lend(&holder, piece.len(), runtime.now_ns()));
     holder.waits(runtime.now_ns());
@@ -402,7 +406,8 @@ fn error_reply(to: &ReplyTo<'_>, error: &S3Error, head: Option<&Head>, operation
             reply::field(out, line.name, &line.value);
         }
         if to.is_head {
-            // An answer to HEAD has no body: clients of MinIO read the code here, and so tell a wrong secret from a missing right.
+            // A response to HEAD has no body. MinIO's clients read the code from this header to
+            // tell a wrong secret from a missing permission.
             reply::field(out, "x-minio-error-code", error.code.name().as_bytes());
         }
     })
@@ -431,7 +436,8 @@ pub(crate) fn body_of<'c>(
     aws: Option<stria_sigv4::aws_chunked::Decoder>,
 ) -> Body<'c> {
     if !state.shared.have_all_begun() {
-        // Writes may wait long for the index, and must not keep a shared receive buffer meanwhile.
+        // Writes may wait a long time for the index to load, and must not hold a shared receive
+        // buffer meanwhile.
         input.set_aside();
     }
     Body::new(input, state.env.clone(), head, aws)

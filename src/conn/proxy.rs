@@ -10,14 +10,14 @@ use std::{
 use stria_runtime::{RecvBuf, TcpStream};
 
 const V1_START: &[u8] = b"PROXY ";
-/// Longest PROXY header of version 1, line break included, bytes.
+/// Longest PROXY header of version 1, line break included, in bytes.
 const V1_BYTES_MAX: usize = 107;
 const V2_START: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const V2_HEADER_BYTES: usize = 16;
-/// Longest PROXY header of version 2 that is accepted, without its fixed start, bytes: addresses, and what proxies add.
+/// Longest PROXY header of version 2 that is accepted, without its fixed start, in bytes: addresses, and what proxies add.
 const V2_BYTES_MAX: usize = 4096;
 
-/// What a connection begins with: a PROXY header, which names the client, or something else.
+/// The result of parsing the first bytes of a connection.
 #[derive(Debug, PartialEq, Eq)]
 enum Start {
     /// The received bytes may be an incomplete PROXY header: the server has to wait for more.
@@ -113,7 +113,7 @@ mod tests {
         }
         assert_eq!(start(v1), Start::Proxy(v1.len() - 3, Some(ip("192.0.2.1"))));
         assert_eq!(start(b"PROXY UNKNOWN\r\n"), Start::Proxy(15, None));
-        assert_eq!(start(b"PROXY TCP4 nobody\r\n"), Start::Broken);
+        assert_eq!(start(b"PROXY TCP4 invalid\r\n"), Start::Broken);
         assert_eq!(start(&[V1_START, &[b'x'; 120]].concat()), Start::Broken);
         let v2 = [V2_START, b"\x21\x11\0\x0c\xc0\0\x02\x01\xc6\x33\x64\x01\xdc\x04\x01\xbb"].concat();
         assert_eq!(start(&v2[..27]), Start::Open);

@@ -1,6 +1,9 @@
-//! Rates of access keys: requests per second, and bytes per second of requests and answers.
+//! Enforces the rate limits of access keys: requests per second, and bytes per second of requests
+//! and responses.
 //!
-//! Invariant: what a key may do is counted by its keeper alone (`stria_pg::limits`), and each core takes some of it in advance. Too many requests are refused; bytes wait until it is their time. Runs on the accepting core.
+//! Each limit is a token bucket on one coordinator core (`stria_pg::limits`), from which every core
+//! prefetches tokens. Requests over the limit are rejected; bytes over the limit are delayed. Runs
+//! on the accepting core.
 
 use std::{num::NonZeroU64, rc::Rc};
 
@@ -15,13 +18,15 @@ use crate::{
 };
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// All cores together take one part in this many of a second's worth in advance.
+/// All cores together prefetch `1 / ADVANCE` of one second's tokens.
 const ADVANCE: u64 = 16;
 
-/// Counts a request for the access key that signed it, and lets its bytes keep the key's pace.
+/// Charges a request to the access key that signed it, and applies the key's bandwidth limit to its
+/// body.
 ///
 /// # Errors
-/// `SlowDown` when the key has made more requests than it may, or when bytes would wait for more than a second.
+/// `SlowDown` if the key is over its request rate, or if the first bytes would be delayed by more
+/// than a second.
 pub async fn admit(
     state: &Rc<CoreState>,
     signer: Option<&Identity>,
@@ -31,10 +36,10 @@ pub async fn admit(
     Box::pin(admit_limited(state, signer.principal.permanent_key(), rate, body)).await
 }
 
-/// Counts a request that has no body worth pacing.
+/// Charges a request to its access key, without limiting bandwidth.
 ///
 /// # Errors
-/// `SlowDown` when the key has made more requests than it may.
+/// `SlowDown` if the key is over its request rate.
 pub async fn count(state: &CoreState, signer: &Identity) -> Result<(), S3Error> {
     let Some(per_second) = signer.rate.and_then(|rate| rate.requests) else { return Ok(()) };
     count_request(state, signer.principal.permanent_key(), per_second).await
@@ -85,7 +90,7 @@ async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> 
     })
 }
 
-/// How much this core takes in advance at once.
+/// Returns the number of tokens that this core prefetches at a time.
 fn advance(state: &CoreState, per_second: NonZeroU64) -> u64 {
     (per_second.get() / (ADVANCE * u64::from(state.shared.cores))).max(1)
 }
@@ -93,36 +98,37 @@ fn advance(state: &CoreState, per_second: NonZeroU64) -> u64 {
 async fn ask(state: &CoreState, wanted: TokenRequest) -> TokenGrant {
     match state.router.request_limit(LimitRequest::Rate(wanted)).await {
         Ok(LimitResponse::Rate(given)) => given,
-        // The keeper has ended, and this core soon will.
+        // The coordinator core has stopped, so the server is shutting down.
         Err(_) => TokenGrant { count: 0, wait_ns: SECOND_NS },
-        Ok(LimitResponse::Quota(_)) => unreachable!("the answer is of the question's kind"),
+        Ok(LimitResponse::Quota(_)) => unreachable!("a rate request gets a rate response"),
     }
 }
 
 fn slow_down(wait_ns: u64) -> S3Error {
     let seconds = wait_ns.div_ceil(SECOND_NS).max(1).to_string();
-    let text = "This access key is used more than it may be. Please reduce your request rate.";
+    let text = "This access key has exceeded its rate limit. Please reduce your request rate.";
     S3Error::new(ErrorCode::SlowDown, text).with_header("Retry-After", seconds.as_bytes())
 }
 
-/// Lets the bytes of one request and its answer keep the pace of an access key.
+/// Applies an access key's bandwidth limit to one request and its response.
 pub struct Pace {
     state: Rc<CoreState>,
     key: Box<str>,
     per_second: NonZeroU64,
-    /// Number of bytes that are counted so far.
+    /// Bytes charged so far.
     moved: u64,
 }
 
 impl Pace {
-    /// Counts the bytes of the request, `moved` in all so far, and waits until it is time for more.
+    /// Charges the bytes transferred since the last call (`moved` is the total), and waits until
+    /// more may be transferred.
     pub async fn keep(&mut self, moved: u64) {
         self.count(moved);
-        // Bytes that are on their way already wait for as long as it takes.
+        // A transfer that has started is delayed for as long as necessary.
         let _ = self.pay(u64::MAX).await;
     }
 
-    /// Counts the bytes of a request that is over. What they cost, later requests wait for.
+    /// Charges the last bytes of a finished request. Later requests wait for any resulting deficit.
     pub fn end(mut self, moved: u64) {
         self.count(moved);
     }
@@ -133,11 +139,12 @@ impl Pace {
         self.state.rates.with(&self.key, |purse| purse.bytes = purse.bytes.saturating_sub(more));
     }
 
-    /// Takes what the bytes that were moved have cost, and some more in advance. The error is how long that would take,
-    /// nanoseconds, when it is more than `wait_ns_max`.
+    /// Fetches tokens to cover the deficit, plus a prefetch. If that would take longer than
+    /// `wait_ns_max`, returns the wait in nanoseconds as the error.
     async fn pay(&self, wait_ns_max: u64) -> Result<(), u64> {
         let advance = advance(&self.state, self.per_second);
-        // Other requests of the key go on with what is taken in advance, while this one waits for its time.
+        // Credit the tokens now, so that other requests of the key can continue while this one
+        // waits.
         let want = self.state.rates.with(&self.key, |purse| {
             let want = if purse.bytes > 0 { 0 } else { purse.bytes.unsigned_abs().saturating_add(advance) };
             purse.bytes = purse.bytes.saturating_add_unsigned(want);

@@ -1,7 +1,7 @@
-//! An answer to a request: the bytes of its head, ready to send, and a body.
+//! Builds responses: a serialized head and a body.
 //!
-//! Invariant: the Content-Length in the head is the length of the body that follows, except in answers to HEAD. Built by
-//! handlers on the accepting core.
+//! `Content-Length` always equals the length of the body that follows, except in responses to HEAD.
+//! Handlers build responses on the accepting core.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -19,41 +19,42 @@ use crate::{
     telemetry::logs::Subject,
 };
 
-/// Usual length of the head of an answer, bytes.
+/// Typical length of a response head, in bytes.
 const HEAD_BYTES_TYPICAL: usize = 512;
-/// Largest body, bytes, that is copied into one buffer with the head of its answer, because the kernel sends one buffer
-/// faster than two.
+/// Bodies up to this size, in bytes, are copied into the head's buffer, because the kernel sends
+/// one buffer faster than two.
 const COPIED_BODY_BYTES_MAX: usize = 4096;
 
 /// The body of a reply.
 pub enum ReplyBody {
-    /// No body: the request is HEAD, or the answer's body is empty.
+    /// No body: the request is HEAD, or the body is empty.
     None,
     /// The whole body, in memory.
     Bytes(Bytes),
-    /// The first piece of an object, verified, and the stream that gives the rest.
+    /// The first chunk of an object, already verified, and the stream that yields the rest.
     Object(Bytes, Box<ObjectStream>),
 }
 
-/// A whole answer to a request.
+/// A response, ready to send.
 pub struct Reply {
-    /// HTTP status of the answer.
+    /// The HTTP status.
     pub status: u16,
     /// The bytes of the complete head.
     pub head: Vec<u8>,
-    /// The body of the answer.
+    /// The body.
     pub body: ReplyBody,
-    /// Memory that was reserved for a body that the server composed; `None` when that is small or lies in the cache.
+    /// The memory reservation of a generated body; `None` if the body is small or cached.
     pub held: Option<Hold>,
 }
 
 impl Reply {
-    /// Adds `Connection: close` to a head that does not say yet that the connection closes after this answer.
+    /// Adds `Connection: close` to a head that does not have it yet.
     pub fn announce_close(&mut self) {
         self.add_lines(b"Connection: close\r\n");
     }
 
-    /// Adds `lines`, whole header lines that the server wrote itself, to the head.
+    /// Appends complete header lines to the head. They are not validated, so they must not come
+    /// from a client.
     pub fn add_lines(&mut self, lines: &[u8]) {
         let end = self.head.len() - b"\r\n".len();
         assert_eq!(&self.head[end..], b"\r\n", "a head ends in an empty line");
@@ -62,8 +63,8 @@ impl Reply {
         self.head.extend_from_slice(b"\r\n");
     }
 
-    /// Splits the answer into its head and the first piece of its body, which are sent in one call, and the stream with the
-    /// rest of the body; `None` when there is no rest.
+    /// Splits the response into the head and the first body chunk, which are sent in one call, and
+    /// the stream with the rest, if any.
     pub fn into_sends(self) -> (Bytes, Bytes, Option<Box<ObjectStream>>) {
         let mut head = self.head;
         let (first, rest) = match self.body {
@@ -79,35 +80,36 @@ impl Reply {
     }
 }
 
-/// Builds the answer to one request.
+/// Builds the response to one request.
 pub struct ReplyTo<'a> {
-    /// State of the core that answers.
+    /// The state of the serving core.
     pub state: &'a CoreState,
-    /// The connection that gets the answer.
+    /// The connection that receives the response.
     pub holder: &'a Rc<Holder>,
     /// Value of the header `x-amz-request-id`.
     pub request_id: &'a str,
-    /// Whether the request's method is HEAD, so that its answer has no body.
+    /// Whether the method is HEAD, so that the response has no body.
     pub is_head: bool,
-    /// Whether the connection closes after this answer.
+    /// Whether the connection closes after this response.
     pub close: bool,
-    /// What the bucket's CORS rules allow to the request's origin; not set when no rule applies.
+    /// The access that the bucket's CORS rules grant to the request's origin; unset if no rule
+    /// applies.
     pub cors: OnceCell<cors::Allowed>,
-    /// Whether the answer says how long each phase of the request took.
+    /// Whether the response reports the duration of each phase.
     pub explains: Cell<bool>,
-    /// What the logs will say of the request; `None` when there is no log.
+    /// Details of the request for the logs; `None` if no log is enabled.
     pub subject: Option<Box<RefCell<Subject>>>,
 }
 
 impl ReplyTo<'_> {
-    /// Lets `note` note something about the request for the logs, if there are any.
+    /// Calls `note` to record details of the request, if a log is enabled.
     pub fn note(&self, note: impl FnOnce(&mut Subject)) {
         if let Some(subject) = &self.subject {
             note(&mut subject.borrow_mut());
         }
     }
 
-    /// Lets every answer, errors too, say what the bucket's CORS rules allow.
+    /// Adds the CORS headers to the response, even if it is an error.
     pub fn set_cors(&self, allowed: Option<cors::Allowed>) {
         if let Some(allowed) = allowed {
             // `set` fails only when a value is there already, and this function is called once per request.
@@ -186,7 +188,7 @@ impl ReplyTo<'_> {
     }
 }
 
-/// Writes a header line whose value came from outside. An illegal value is left out; the parser of request heads refuses such
+/// Writes a header line whose value came from outside. An illegal value is left out; the parser of request heads rejects such
 /// values already, so this is only a second check.
 pub fn field(head: &mut response::Head<'_>, name: &str, value: &[u8]) {
     if let (Ok(name), Ok(value)) = (FieldName::new(name), FieldValue::new(value)) {
@@ -194,7 +196,7 @@ pub fn field(head: &mut response::Head<'_>, name: &str, value: &[u8]) {
     }
 }
 
-/// Writes the header lines that a CORS rule adds to an answer.
+/// Writes the header lines that a CORS rule adds to a response.
 pub fn write_cors(out: &mut response::Head<'_>, rule: &cors::Allowed) {
     field(out, "Access-Control-Allow-Origin", rule.origin.as_bytes());
     field(out, "Access-Control-Allow-Methods", rule.methods.as_bytes());

@@ -1,7 +1,9 @@
-//! Reads the bytes of an object for an answer or a copy: piece by piece, verified, one piece ahead.
+//! Streams the data of an object for a response or a copy, chunk by chunk, with one chunk of
+//! read-ahead.
 //!
-//! Invariant: pieces come in order, each verified before it is handed out; the object's space stays pinned until the stream is
-//! dropped. Runs on the accepting core, which reads every volume through its own I/O queue.
+//! Chunks are returned in order, and each is verified first. The object's space stays pinned until
+//! the stream is dropped. Runs on the accepting core, which reads every volume through its own I/O
+//! queue.
 
 use std::{ops::Range, rc::Rc, sync::Arc};
 
@@ -31,18 +33,19 @@ use crate::{
     qos::{Hold, Holder, Pool},
 };
 
-/// Length of one piece of an encrypted body, bytes after decryption: as many whole encrypted chunks as fit.
+/// Plaintext length of one read from an encrypted body, in bytes: as many complete encryption
+/// chunks as fit in a buffer.
 const SEALED_PIECE_BYTES: u64 = READ_CHUNK_BYTES / CHUNK_BYTES as u64 * PLAIN_BYTES as u64;
-/// Longest wait for a buffer in the middle of a body, nanoseconds.
+/// Maximum wait for a buffer in the middle of a body, in nanoseconds.
 const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
 
-/// Where the stream finds its next bytes: in memory, or in extents of a volume.
+/// The source of the next bytes: memory, or extents of a volume.
 enum Source {
     Bytes(Bytes),
     Extents(Stored),
 }
 
-/// A body in extents, and what decrypts it if it is encrypted.
+/// A body stored in extents, with its decryptor if it is encrypted.
 #[derive(Clone)]
 struct Stored {
     body: BodySource<RealEnv>,
@@ -50,7 +53,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// `rows` gives the keys under which the row may be found that names `body`.
+    /// `rows` returns the candidate keys of the row that references `body`.
     fn new(
         state: &CoreState,
         pg: PgId,
@@ -63,7 +66,7 @@ impl Stored {
     }
 }
 
-/// A piece that is read before the sender asks for it.
+/// A chunk that is being read ahead.
 struct Ahead {
     piece: Receiver<Result<Bytes, EngineError>>,
     held: Hold,
@@ -83,21 +86,22 @@ pub struct ObjectStream {
     at: u64,
     end: u64,
     ahead: Option<Ahead>,
-    /// The connection that gets the bytes, or asked for them to be copied. It is counted as the holder of the buffers.
+    /// The connection that requested the read or the copy. Buffers are charged to it.
     client: Rc<Holder>,
-    /// Whether no piece was handed out yet.
+    /// Whether no chunk has been returned yet.
     is_new: bool,
-    /// Whether the reader of the stream has reserved memory for the pieces.
+    /// Whether the consumer has already reserved memory for the chunks.
     is_covered: bool,
-    /// Counts the buffer of the piece that was handed out last as held by the client; `None` when the piece has no buffer of
-    /// its own.
+    /// The reservation for the buffer of the last chunk; `None` if that chunk has no buffer of its
+    /// own.
     held: Option<Hold>,
     _pin: Option<PinGuard>,
 }
 
 impl ObjectStream {
-    /// Begins to read the bytes `range` of the object `found` for the connection `client`; `pin` keeps the object's space from
-    /// being given out again. `keys` decrypt an encrypted object; a small body in `found` is decrypted already.
+    /// Starts reading `range` of the object `found` for the connection `client`. `pin` prevents
+    /// reuse of the object's space. `keys` decrypt an encrypted object; a small body inside `found`
+    /// is already decrypted.
     pub fn new(
         state: &Rc<CoreState>,
         client: &Rc<Holder>,
@@ -147,15 +151,15 @@ impl ObjectStream {
         &self.client
     }
 
-    /// Whether the memory of the piece that was handed out last is counted as held by the client.
+    /// Whether the last chunk is already charged to the client.
     pub fn is_counted(&self) -> bool {
         self.held.is_some()
     }
 
-    /// The next piece of the range; `None` at its end.
+    /// Returns the next chunk of the range, or `None` at its end.
     ///
     /// # Errors
-    /// When a block does not verify, a drive fails, or no buffer comes free for long.
+    /// If a checksum does not match, a drive fails, or the wait for a buffer times out.
     pub async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
         if self.at == self.end {
             return Ok(None);
@@ -183,7 +187,7 @@ impl ObjectStream {
         };
         assert!(
             !piece.is_empty() && piece.len() as u64 <= end - self.at,
-            "a piece lies inside what was asked"
+            "a chunk stays within the requested range"
         );
         self.at += piece.len() as u64;
         self.is_new = false;
@@ -191,7 +195,7 @@ impl ObjectStream {
         Ok(Some(piece))
     }
 
-    /// Starts to read the piece after the one just handed out, unless buffers run short: the client may never take it.
+    /// Starts reading the next chunk, unless buffers are scarce: the client may never read it.
     fn read_ahead(&mut self, end: u64) {
         let Source::Extents(stored) = &self.source else { return };
         if self.at >= end {
@@ -208,8 +212,8 @@ impl ObjectStream {
         self.ahead = Some(Ahead { piece: receiver, held });
     }
 
-    /// Length of the piece that begins at offset `at`, bytes. Pieces end at multiples of the piece size within the body, so
-    /// that no checksum block is read twice.
+    /// Returns the length of the chunk at offset `at`. Chunks end at multiples of the chunk size
+    /// within the body, so that no checksum block is read twice.
     fn piece_bytes(&self, stored: &Stored, at: u64, end: u64) -> u64 {
         let piece = if stored.opener.is_some() { SEALED_PIECE_BYTES } else { buffer_bytes(stored) };
         let within = at - self.source_start;
@@ -226,7 +230,8 @@ impl ObjectStream {
             _ => {
                 let (state, bytes) = (self.state.clone(), self.piece_bytes(stored, at, end));
                 if self.held.is_none() && !self.is_covered {
-                    // When the memory budget is used up, a new answer is refused, and one that has begun waits.
+                    // If the pool is exhausted, a new response is rejected, while one in progress
+                    // waits.
                     let (room, is_new) = (buffer_bytes(stored), self.is_new);
                     let held = state.shares.take(&state.env, &self.client, Pool::Buffers, room, is_new).await;
                     self.held = Some(held.ok_or(StoreError::NoBuffer)?);
@@ -251,7 +256,7 @@ impl ObjectStream {
         Ok(Some(whole))
     }
 
-    /// Makes the part of a multipart object in which the stream's current offset lies the source of the next bytes.
+    /// Switches the source to the part of a multipart object that contains the current offset.
     async fn next_part(&mut self) -> Result<(), EngineError> {
         let part = self.parts.as_ref().and_then(|parts| parts.at_offset(self.at));
         let (Some(part), Some(parts)) = (part, &self.parts) else {
@@ -281,7 +286,8 @@ impl ObjectStream {
     }
 }
 
-/// Length of the buffer that a piece is read into, bytes: a checksum block is verified as a whole, and so read as a whole.
+/// Returns the buffer size for one chunk. It is at least one checksum block, because a block can
+/// only be verified in full.
 fn buffer_bytes(stored: &Stored) -> u64 {
     READ_CHUNK_BYTES.max(stored.body.body().block_bytes())
 }
@@ -308,8 +314,8 @@ async fn read_piece(state: &CoreState, stored: &Stored, from: u64, bytes: u64) -
     Ok(share(buf).slice(skip..skip + bytes as usize))
 }
 
-/// Reads a piece of a body, waiting for a buffer when all are in use: in the middle of a body an error cannot be answered any
-/// more.
+/// Reads a chunk, waiting for a buffer if none is free, because no error response can be sent in
+/// the middle of a body.
 async fn read_waiting(
     state: &CoreState,
     stored: &Stored,

@@ -1,7 +1,7 @@
-//! The connection to a client as a stream of bytes, plain or under TLS.
+//! A client connection as a byte stream, with or without TLS.
 //!
-//! Invariant: connections with and without TLS behave alike, also when a receive is cancelled: bytes that were received stay
-//! for the next receive. Runs on the accepting core, one per connection.
+//! Both kinds behave alike. In particular, cancelling a receive loses no data. Runs on the
+//! accepting core.
 
 use std::{
     io::{self, Read, Write},
@@ -16,12 +16,12 @@ use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 
 /// First byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 22;
-/// Most bytes that TLS adds to a record of 16 KiB.
+/// Maximum number of bytes that TLS adds to a record of 16 KiB.
 const RECORD_OVERHEAD_BYTES: usize = 32;
 const RECORD_BYTES: usize = 16 << 10;
 /// Number of body bytes that are encrypted and sent at once.
 const SLICE_BYTES: usize = 8 * RECORD_BYTES;
-/// Answer to a client that speaks plain HTTP to an HTTPS port.
+/// The response to a plain HTTP request on an HTTPS port.
 const SPEAK_TLS: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>InvalidRequest</Code><Message>This port speaks HTTPS: use https:// in the endpoint.</Message></Error>";
 
 /// A connection to a client.
@@ -54,7 +54,7 @@ impl Wire {
         }
     }
 
-    /// Returns the TLS version as policies write it; `None` for plain HTTP.
+    /// Returns the TLS version in the format of policy conditions; `None` for plain HTTP.
     pub fn tls_version(&self) -> Option<&'static str> {
         let Self::Tls(session) = self else { return None };
         let is_latest = session.tls.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_3);
@@ -111,8 +111,7 @@ impl Wire {
             Self::Tls(session) => {
                 session.tls.writer().write_all(&head)?;
                 let mut head_bytes = head.len();
-                // The body is sent in slices, because the encrypted copy of a slice is memory that no budget counts, until the
-                // client takes it.
+                // Send the body in slices, because no memory budget covers the encrypted copy.
                 for slice in body.chunks(SLICE_BYTES) {
                     session.tls.writer().write_all(slice)?;
                     session.flush(std::mem::take(&mut head_bytes) + slice.len()).await?;
@@ -122,10 +121,11 @@ impl Wire {
         }
     }
 
-    /// Sends the closing message of TLS, so that the client can tell the end of the stream from a connection that was cut.
+    /// Sends the TLS `close_notify` alert, so that the client can distinguish the end of the stream
+    /// from a broken connection.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// If the connection is closed.
     pub async fn notify_end(&mut self) -> io::Result<()> {
         let Self::Tls(session) = self else { return Ok(()) };
         session.tls.send_close_notify();
@@ -173,7 +173,7 @@ impl Session {
             }
             let taken = session.take(&received);
             drop(received);
-            // What TLS has to say is sent after an error too, because a TLS alert tells the client the reason.
+            // Flush even after an error, because the TLS alert tells the client the reason.
             session.flush(0).await?;
             taken?;
         }
@@ -209,7 +209,7 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the records that TLS has ready, which were made of about `plain_bytes` bytes.
+    /// Sends the pending TLS records. `plain_bytes` is a capacity hint.
     async fn flush(&mut self, plain_bytes: usize) -> io::Result<()> {
         let records = plain_bytes / RECORD_BYTES + 2;
         let mut sealed = Vec::with_capacity(plain_bytes + records * RECORD_OVERHEAD_BYTES);

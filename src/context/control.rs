@@ -16,12 +16,12 @@ use crate::{
     telemetry::metrics::{BucketsReport, CoreReport},
 };
 
-/// Largest number of requests of data cores that wait for the control thread.
+/// Maximum number of requests of data cores that wait for the control thread.
 pub const CONTROL_QUEUE: usize = 1024;
 
-/// What a data core may ask of the control thread.
+/// A request from a data core to the control thread.
 pub enum ControlRequest {
-    /// Ends the process, because a core cannot go on; the text says why.
+    /// Stops the process because of a fatal error on a core. The text is the error message.
     GiveUp(String),
     /// Changes a bucket or an account.
     Change {
@@ -32,20 +32,20 @@ pub enum ControlRequest {
     },
     /// Responds once all nodes have the current state; see [`stria_meta::Consensus::propagate`].
     Propagate(oneshot::Sender<Result<(), ControlError>>),
-    /// Tells the cluster how far these PGs have come in these epochs.
+    /// Reports the progress of these PGs in these epochs to the cluster map.
     Progress(Vec<(PgId, u32, PgReport)>),
-    /// Verifies the token of a provider of identities.
+    /// Verifies a token from an OIDC provider.
     Verify {
-        /// The provider that has to have signed the token.
+        /// The provider that must have signed the token.
         provider: Arc<Provider>,
         /// The addresses from which the provider's keys may be fetched.
         reachable: Reachable,
         /// The token.
         token: String,
-        /// Receives what the token claims, or what is wrong with it.
+        /// Receives the token's claims, or the reason for rejecting it.
         reply: oneshot::Sender<Result<Result<Claims, TokenFault>, ControlError>>,
     },
-    /// Does something that takes long, away from the data cores. One such work runs at a time.
+    /// Runs a slow, blocking task off the data cores. These tasks run one at a time.
     Aside(Box<dyn FnOnce() + Send>),
     /// Executes an authorized request of the lock API.
     Lock {
@@ -54,15 +54,15 @@ pub enum ControlRequest {
         /// Receives the response.
         reply: oneshot::Sender<LockResponse>,
     },
-    /// Asks for the figures of all cores.
+    /// Requests the statistics of all cores.
     Figures(oneshot::Sender<Result<Figures, ControlError>>),
 }
 
-/// Figures of the whole server.
+/// Statistics of the entire server.
 pub struct Figures {
-    /// Counters of every core that answers.
+    /// The counters of each responsive core.
     pub cores: Vec<CoreReport>,
-    /// What the buckets have on every core that answers.
+    /// The bucket usage on each responsive core.
     pub buckets: Vec<BucketsReport>,
     /// Seconds since the process started.
     pub uptime_s: u64,

@@ -28,35 +28,35 @@ use crate::telemetry::{
     metrics::{BucketsReport, CoreReport},
 };
 
-/// What the control thread tells a data core.
+/// A message from the control thread to a data core.
 pub enum CoreMessage {
-    /// Buckets changed: the core takes the new snapshot and confirms that.
+    /// Installs a new metadata snapshot; the core acknowledges it.
     Snapshot(Arc<Snapshot>, oneshot::Sender<()>),
-    /// Asks for a copy of the core's counters.
+    /// Requests a copy of the core's counters.
     Report(oneshot::Sender<CoreReport>, Asked),
     /// Gives the core new TLS settings for connections to come.
     Tls(Arc<ServerConfig>),
     /// Tells the core to begin a scrub pass.
     Scrub(Pass),
-    /// Asks which keys are asked for most on the core, and makes it count them for the next seconds.
+    /// Requests the core's hot keys, and enables hot-key tracking for the next few seconds.
     HotKeys(oneshot::Sender<Vec<HotKey>>, Asked),
-    /// Asks what each bucket has on the core.
+    /// Requests the usage of each bucket on the core.
     Buckets(oneshot::Sender<BucketsReport>, Asked),
-    /// Asks for a copy of what the core knows to be damaged.
+    /// Requests the core's known corruptions.
     Corruption(oneshot::Sender<Vec<Corruption>>, Asked),
-    /// Asks the core to flush its log up to the frame with this number, that frame included, and to say how this ended.
+    /// Flushes the core's log up to and including this frame, and reports the result.
     FlushThrough(u64, oneshot::Sender<Flushed>, Asked),
-    /// Asks the core to begin, renew or end the quarantine for the backup with this number.
+    /// Begins, renews or ends the backup hold with this id.
     Quarantine(QuarantineStep, u64, oneshot::Sender<Result<(), BackupHoldError>>),
-    /// Asks what a backup has to copy of each of the core's volumes (its image).
+    /// Requests the image of each of the core's volumes: the ranges that a backup must copy.
     Images(oneshot::Sender<Vec<VolumeImage>>),
     /// Asks the core to authorize a lock request that arrived on the admin port.
     AuthorizeLock(Box<LockAuthorization>),
-    /// Tells the core that a volume is lost: what is written to the volume now would be gone after a restart.
+    /// Reports a lost volume. Data written to it from now on would not survive a restart.
     Lost(VolumeId),
-    /// Tells the core to finish what is in flight, make it durable, and end.
+    /// Shuts down gracefully: finishes in-flight requests and flushes the log.
     Stop,
-    /// Tells the core that is stopping to cut off what is still in flight.
+    /// Aborts the requests that are still in flight during a shutdown.
     StopNow,
 }
 
@@ -72,47 +72,49 @@ pub struct LockAuthorization {
     pub reply: oneshot::Sender<Result<LockRequest, S3Error>>,
 }
 
-/// What a backup asks of the cores while it copies their volumes.
+/// An operation on a backup hold, which keeps the cores from reusing freed space while a backup
+/// copies their volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuarantineStep {
-    /// The quarantine begins: from now on the cores do not reuse space that comes free.
+    /// Stops reusing freed space.
     Begin,
-    /// The quarantine goes on. Without this step it would end by itself after some seconds.
+    /// Extends the hold, which otherwise expires after a few seconds.
     Renew,
-    /// The quarantine ends: the cores may reuse the space.
+    /// Allows freed space to be reused again.
     End,
 }
 
-/// How the wait for the write of a receipt ended.
+/// The result of waiting for the write of a receipt to become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flushed {
-    /// The write is on stable media, on all its cores.
+    /// The write is durable on all cores involved.
     Durable,
     /// A log failed, or its core has ended: it is unknown whether the write is durable.
     Failed,
     /// The write is not durable yet, or too many receipts wait already.
     NotYet,
-    /// The receipt names a log frame that was never written: no answer had such a receipt.
+    /// The receipt is invalid: its log frame was never written.
     Never,
 }
 
-/// How long a core may take to answer with its counters before it counts as hung.
+/// A core that does not return its counters within this time is considered hung.
 const REPORT_WAIT: Duration = Duration::from_secs(2);
 
-/// Longest wait until the write of a receipt is durable.
+/// Maximum wait until the write of a receipt is durable.
 const FLUSH_WAIT: Duration = Duration::from_secs(30);
 
-/// Largest number of questions that a core may have unanswered: monitoring must not fill the inbox of a core that hangs.
+/// Maximum number of outstanding queries per core, so that monitoring cannot fill the inbox of a
+/// hung core.
 const REPORTS_ASKED_MAX: u32 = 8;
 
-/// Largest number of receipts that may wait for a core at once. They are counted apart from other questions, because otherwise
-/// many waiting clients would make the core seem hung.
+/// Maximum number of outstanding flush requests per core. They have their own limit, because many
+/// waiting clients would otherwise make the core look hung.
 const FLUSHING_MAX: u32 = 64;
 
 /// Pause between two attempts to reach a core whose inbox is full.
 const INBOX_RETRY: Duration = Duration::from_millis(1);
 
-/// Counts one question to a core as unanswered for as long as this value lives.
+/// Counts one query to a core as outstanding until it is dropped.
 pub struct Asked(Arc<AtomicU32>);
 
 impl Asked {
@@ -128,7 +130,7 @@ impl Drop for Asked {
     }
 }
 
-/// How the control thread reaches one core, and how many questions the core has unanswered.
+/// The inbox of one core, and its numbers of outstanding queries.
 #[derive(Clone)]
 struct Reach {
     inbox: Inbox<CoreMessage>,
@@ -137,7 +139,8 @@ struct Reach {
 }
 
 impl Reach {
-    /// Sends a message to the core; waits for room in the core's inbox without blocking the control thread.
+    /// Sends a message to the core. If its inbox is full, waits without blocking the control
+    /// thread.
     async fn send(&self, mut message: CoreMessage) {
         while let Err(InboxFull(back)) = self.inbox.try_send(message) {
             message = back;
@@ -145,7 +148,7 @@ impl Reach {
         }
     }
 
-    /// Asks the core a question; `None` when too many questions wait already.
+    /// Sends a query to the core; `None` if too many are outstanding.
     fn ask<T>(
         &self,
         question: impl FnOnce(oneshot::Sender<T>, Asked) -> CoreMessage,
@@ -155,7 +158,7 @@ impl Reach {
         self.inbox.try_send(question(sender, asked)).is_ok().then_some(receiver)
     }
 
-    /// Asks the core to make its log durable through `frame`; `None` when too many such questions wait already.
+    /// Requests a flush through `frame`; `None` if too many flushes are outstanding.
     fn flush_through(&self, frame: u64) -> Option<oneshot::Receiver<Flushed>> {
         let (sender, receiver) = oneshot::channel();
         let asked = Asked::one_more(&self.flushing, FLUSHING_MAX)?;
@@ -163,12 +166,12 @@ impl Reach {
     }
 }
 
-/// All cores, as the control thread reaches them.
+/// The control thread's handle to all data cores.
 #[derive(Clone)]
 pub struct Cores(Vec<Reach>);
 
 impl Cores {
-    /// Reaches the cores through their inboxes, which are in the order of the cores' ids.
+    /// Creates the handle from the cores' inboxes, ordered by core id.
     #[must_use]
     pub fn new(inboxes: Vec<Inbox<CoreMessage>>) -> Self {
         let reach = |inbox| Reach { inbox, asked: Arc::default(), flushing: Arc::default() };
@@ -184,27 +187,28 @@ impl Cores {
             taken.push(receiver);
         }
         for receiver in taken {
-            // The wait fails only for a core that has ended, and such a core answers no more requests from its old snapshot.
+            // This fails only if the core has stopped, and then it no longer serves from its old
+            // snapshot.
             let _ = receiver.await;
         }
     }
 
-    /// The counters of every core; a core that has ended, or does not answer within two seconds, is left out.
+    /// Returns the counters of each core that responds within two seconds.
     pub async fn reports(&self) -> Vec<CoreReport> {
         self.ask_all(CoreMessage::Report).await
     }
 
-    /// The keys that are asked for most on every core that answers. The cores count them for the next seconds only.
+    /// Returns the hot keys of each responsive core, and enables tracking for the next few seconds.
     pub async fn hot_keys(&self) -> Vec<HotKey> {
         self.ask_all(CoreMessage::HotKeys).await.into_iter().flatten().collect()
     }
 
-    /// What the buckets have on every core that answers.
+    /// The bucket usage on each responsive core.
     pub async fn buckets(&self) -> Vec<BucketsReport> {
         self.ask_all(CoreMessage::Buckets).await
     }
 
-    /// What every core that answers knows to be damaged.
+    /// Returns the known corruptions of each responsive core.
     pub async fn damage(&self) -> Vec<Corruption> {
         self.ask_all(CoreMessage::Corruption).await.into_iter().flatten().collect()
     }
@@ -221,7 +225,7 @@ impl Cores {
         answers
     }
 
-    /// Waits until the log of each core in `frames` is on stable media, up to the frame whose number stands beside the core.
+    /// Waits until the log of each listed core is durable through the given frame.
     pub async fn flush_through(&self, frames: &[(CoreId, u64)]) -> Flushed {
         let deadline = tokio::time::Instant::now() + FLUSH_WAIT;
         let mut asked = Vec::new();
@@ -248,10 +252,10 @@ impl Cores {
         }
     }
 
-    /// Takes a step of the quarantine for the backup `id` on every core.
+    /// Applies `step` to the backup hold `id` on every core.
     ///
     /// # Errors
-    /// The error of the first core that has no quarantine.
+    /// The error of the first core on which it fails.
     pub async fn quarantine(&self, step: QuarantineStep, id: u64) -> Result<(), BackupHoldError> {
         let mut asked = Vec::new();
         for core in &self.0 {
@@ -261,14 +265,14 @@ impl Cores {
         }
         let mut all = Ok(());
         for answer in asked {
-            // A core that has ended has no quarantine.
+            // A stopped core has no hold.
             all = all.and(answer.await.unwrap_or(Err(BackupHoldError::Ended)));
         }
         all
     }
 
-    /// The images of all volumes: what a backup has to copy of each. They fit together only when every core had a
-    /// quarantine before this call.
+    /// Returns the images of all volumes: the ranges that a backup must copy. They are mutually
+    /// consistent only if every core has a backup hold.
     pub async fn images(&self) -> Vec<VolumeImage> {
         let mut images = Vec::new();
         for core in &self.0 {
@@ -293,7 +297,7 @@ impl Cores {
         }
     }
 
-    /// Tells every core to end once the requests under way are answered. Returns how many these are.
+    /// Starts a graceful shutdown of every core. Returns the number of requests still in flight.
     pub async fn stop(&self) -> u64 {
         for core in &self.0 {
             core.send(CoreMessage::Stop).await;

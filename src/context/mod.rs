@@ -1,5 +1,8 @@
-//! The state that the tasks of one data core share: access to the engines of all cores, the snapshot of the buckets,
-//! caches, counters. The state belongs to that core; cores share only what is in [`Shared`].
+//! The per-core state that connections and handlers use, and the channels between data cores and
+//! the control thread.
+//!
+//! [`CoreState`] belongs to one core: its router, metadata snapshot, caches and counters. Cores
+//! share only [`Shared`].
 
 pub mod control;
 pub mod cores;
@@ -54,7 +57,7 @@ use crate::{
     },
 };
 
-/// Whoever asks for a change, as the request was judged.
+/// The caller of a metadata change, with the identity that was used to authorize it.
 #[derive(Clone, Copy)]
 pub struct Asker<'a> {
     /// The connection.
@@ -71,7 +74,7 @@ pub struct Shared {
     pub region: String,
     /// Base domains of virtual-host style requests and of websites.
     pub route: RouteConfig,
-    /// The identities that a start of the server fixes.
+    /// The identities that are fixed at startup.
     pub identities: Arc<Fixed>,
     /// Whether new buckets have no access control lists and block public access.
     pub buckets_closed: bool,
@@ -79,7 +82,7 @@ pub struct Shared {
     pub keyring: Arc<Keyring>,
     /// Whether the S3 port speaks TLS.
     pub is_tls: bool,
-    /// Whether presigned URLs of signature version 2 are refused.
+    /// Whether presigned URLs of signature version 2 are rejected.
     pub refuses_v2: bool,
     /// Whether encryption keys of clients (SSE-C) are accepted over plain HTTP.
     pub ssec_over_http: bool,
@@ -87,19 +90,20 @@ pub struct Shared {
     pub pg_count: u16,
     /// Number of placement groups over which a new bucket spreads.
     pub bucket_pgs: u16,
-    /// Number of open connections of all cores: one counter, touched when a connection comes and goes.
+    /// Number of open connections on all cores. It is updated only when a connection opens or
+    /// closes.
     pub connections: AtomicU32,
-    /// Number of cores that may still have bodies of which other nodes are in need.
+    /// Number of cores that may still hold request bodies that other nodes need.
     pub lending_cores: AtomicU32,
-    /// Largest number of client connections, over all cores.
+    /// Maximum number of client connections, over all cores.
     pub connections_max: u32,
-    /// Where the lines of logs are handed over.
+    /// The queues of the log writer threads.
     pub logs: Writers,
     /// Proxies that are trusted to name the client.
     pub proxies: Proxies,
     /// Private networks on which the OIDC providers of tenants may be.
     pub oidc_networks: Arc<[stria_iam::Network]>,
-    /// Whether the answer to a write waits for stable media (`sync = always`).
+    /// Whether a write is durable before it is acknowledged (`sync = always`).
     pub is_durable_at_once: bool,
     /// Random id of this process, sent in the header `x-amz-id-2`.
     pub host_id: String,
@@ -107,11 +111,12 @@ pub struct Shared {
     pub cores: u16,
     /// Number of cores that accept writes; it grows only while the server starts.
     pub cores_begun: AtomicU16,
-    /// Whether a signal told the server to stop. It may go on serving for some seconds.
+    /// Whether a shutdown signal has arrived. The server may keep serving for a few seconds.
     pub is_stopping: Arc<AtomicBool>,
-    /// When the S3 port answered the last health check, milliseconds since 1970; 0 before the first one.
+    /// Time of the last health check on the S3 port, in milliseconds since 1970; 0 before the
+    /// first.
     pub health_asked_ms: AtomicU64,
-    /// The lease on the state of buckets and accounts.
+    /// The metadata lease.
     pub lease: MetadataLease,
 }
 
@@ -122,10 +127,10 @@ impl Shared {
     }
 }
 
-/// Longest rest of a client between two things that the control thread does for it, nanoseconds.
+/// Maximum pause between two control thread requests of one client, in nanoseconds.
 const REST_NS_MAX: u64 = 200_000_000;
 
-/// The state of all buckets and accounts after a change, or why there was none.
+/// The metadata snapshot after a change, or the reason why the change failed.
 pub type Changed = Result<Arc<Snapshot>, ControlError>;
 
 /// One data core's state.
@@ -142,7 +147,7 @@ pub struct CoreState {
     pub snapshot: RefCell<Arc<Snapshot>>,
     /// The identities that may sign requests, with the accounts of that snapshot.
     pub identities: RefCell<Rc<Identities>>,
-    /// Temporary credentials that requests of this core have shown.
+    /// Cache of decrypted session tokens.
     pub sessions: RefCell<Sessions>,
     /// Cache of the signing keys that are derived from secret keys.
     pub keys: RefCell<KeyCache>,
@@ -158,19 +163,19 @@ pub struct CoreState {
     pub logs: CoreLogs,
     /// Counts the changes that this core's engine has committed, by their kind.
     pub events: CountingSink,
-    /// Scrub passes an operator asked for.
+    /// Runs the core's maintenance, and accepts scrub requests.
     pub upkeep: Rc<Maintenance<RealEnv>>,
-    /// Set when the process is to end.
+    /// Set when shutdown begins.
     pub stopping: Cell<bool>,
-    /// Set when the process is to end without waiting for requests under way.
+    /// Set when shutdown must not wait for in-flight requests.
     pub hurries: Cell<bool>,
-    /// Set when a stop does not wait for requests any more: copies of objects that are under way are then broken off.
+    /// Set when shutdown has stopped waiting for requests. Object copies in progress then abort.
     pub is_over: Cell<bool>,
     /// Notifies tasks when `stopping` is set, and when a connection ends after that.
     pub stop: Notify,
-    /// What this core took in advance of the rates of access keys.
+    /// The rate-limit tokens that this core has prefetched.
     pub rates: RateTokens,
-    /// Memory and connections that clients hold of this core.
+    /// Fair sharing of this core among clients.
     pub shares: Rc<Shares>,
     /// Number of open connections of this core.
     pub connections: Cell<u32>,
@@ -189,7 +194,7 @@ impl CoreState {
         self.snapshot.borrow().buckets.get(name).cloned()
     }
 
-    /// Takes a new snapshot: requests that come from now on are served by it.
+    /// Installs a new metadata snapshot for subsequent requests.
     pub fn take_snapshot(&self, snapshot: Arc<Snapshot>) {
         if !Arc::ptr_eq(&snapshot.accounts, &self.snapshot.borrow().accounts) {
             let identities = self.identities.borrow().with(snapshot.accounts.clone());
@@ -200,7 +205,7 @@ impl CoreState {
         engine.set_quotas(&snapshot.quotas);
         for bucket in engine.set_bucket_states(&snapshot.states) {
             let engine = engine.clone();
-            // The next start drops the rows that an error or a crash leaves.
+            // If an error or a crash interrupts the purge, the next start drops the remaining rows.
             self.env.spawn(async move { drop(engine.purge(bucket).await) });
         }
         if let Some(cluster) = self.router.cluster() {
@@ -209,7 +214,7 @@ impl CoreState {
         *self.snapshot.borrow_mut() = snapshot;
     }
 
-    /// The identities as they are now, for a request that brings this token of temporary credentials.
+    /// Returns the current identities, plus the session of `token` if there is one.
     #[must_use]
     pub fn identities_with(&self, token: Option<&[u8]>) -> Rc<Identities> {
         let all = self.identities.borrow();
@@ -219,20 +224,22 @@ impl CoreState {
         }
     }
 
-    /// Has the control thread change a bucket or an account when it is this client's turn, and waits until every core has the
-    /// change. Of one client only a few changes are under way at once, so that others do not wait for all of them.
+    /// Changes a bucket or an account through the control thread, and waits until every core has
+    /// the change. Each client may have only a few changes in flight, so that it cannot starve
+    /// others.
     ///
     /// # Errors
-    /// `SlowDown` when too many changes wait already, or when the rights of `asker` changed while this one waited: the client repeats
-    /// the request, which is judged again.
+    /// `SlowDown` if too many changes are queued, or if the caller's permissions changed while this
+    /// one waited. The client then retries, and is authorized again.
     pub async fn change(&self, asker: Asker<'_>, command: Command) -> Result<Changed, S3Error> {
         self.change_by(asker, self.propose(command)).await
     }
 
-    /// Does `work`, which changes buckets or accounts, when it is this client's turn.
+    /// Runs `work`, which changes buckets or accounts, under the same per-client limit and
+    /// reauthorization as [`Self::change`].
     ///
     /// # Errors
-    /// Those of [`Self::change`]; errors of the work.
+    /// Those of [`Self::change`] and of `work`.
     pub async fn change_by<T>(
         &self,
         asker: Asker<'_>,
@@ -247,10 +254,10 @@ impl CoreState {
         self.in_turn(asker.holder, Errand::Change, judged).await
     }
 
-    /// Does `work`, which changes buckets or accounts or takes long, when it is this client's turn.
+    /// Runs `work` under the client's concurrency limit for `kind`.
     ///
     /// # Errors
-    /// `SlowDown` when too much waits already; errors of the work.
+    /// `SlowDown` if too many requests are queued, and the errors of `work`.
     pub async fn in_turn<T>(
         &self,
         client: &Holder,
@@ -264,23 +271,24 @@ impl CoreState {
         }
         let begun_ns = self.env.mono_ns();
         let done = work.await?;
-        // A client that has more of this to do leaves the thread, and the drive, to others for as long as this took.
+        // If the client has more requests queued, pause for as long as this one took, to leave the
+        // control thread and the drive to others.
         if self.shares.has_waiting(client, kind) {
             self.env.sleep(self.env.mono_ns().saturating_sub(begun_ns).min(REST_NS_MAX)).await;
         }
         Ok(done)
     }
 
-    /// Has the control thread make a change at once, whose turn it may be.
+    /// Proposes a change immediately, bypassing the per-client limit.
     ///
     /// # Errors
-    /// `SlowDown` when too many changes wait already, `InsufficientStorage` when a node's file system
-    /// is full, and `InvalidArgument` for a command that cannot be stored.
+    /// `SlowDown` if the control queue is full, `InsufficientStorage` if a node's file system is
+    /// full, and `InvalidArgument` for a command that cannot be stored.
     pub async fn propose(&self, command: Command) -> Result<Changed, S3Error> {
         match self.question(|reply| ControlRequest::Change { command, reply }).await? {
             Err(ControlError::Store(MetaStoreError::Full)) => Err(S3Error::new(
                 ErrorCode::InsufficientStorage,
-                "The file system with the metadata is full. Free some space; in a cluster, stria cluster status names the node.",
+                "The file system that holds the metadata is full. Free some space. In a cluster, `stria cluster status` shows which node is full.",
             )),
             Err(ControlError::Refused(MetaError::Invalid(why))) => {
                 Err(S3Error::new(ErrorCode::InvalidArgument, why))
@@ -289,20 +297,20 @@ impl CoreState {
         }
     }
 
-    /// Waits until the state that this core sees holds on all nodes. A request must call this before
-    /// it reports success for a change that it found already made.
+    /// Waits until all nodes have the state that this core sees. A request must call this before it
+    /// reports success for a change that it found already applied.
     ///
     /// # Errors
-    /// `SlowDown` when too many changes wait already, `ServiceUnavailable` when the server ends.
+    /// `SlowDown` if the control queue is full, `ServiceUnavailable` during shutdown.
     pub async fn confirm_unchanged(&self) -> Result<(), S3Error> {
         self.question(ControlRequest::Propagate).await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
     }
 
-    /// Asks the control thread for something that takes long, and waits for the answer as [`Self::change`] does. The answer comes
-    /// through the sender that `question` gets.
+    /// Sends a request to the control thread under the client's concurrency limit, and waits for
+    /// the response. `request` builds the request from the response channel.
     ///
     /// # Errors
-    /// `SlowDown` when too much waits already.
+    /// `SlowDown` if too many requests are queued.
     pub async fn ask_control<T>(
         &self,
         client: &Holder,
@@ -321,7 +329,7 @@ impl CoreState {
         Ok(answer.await.unwrap_or(Err(ControlError::Unavailable)))
     }
 
-    /// Whether the signer of a request has the key and the rights with which the request was judged.
+    /// Whether the caller's key and permissions are unchanged since the request was authorized.
     pub fn knows_still(&self, asker: Asker<'_>) -> bool {
         let Some(signer) = asker.signer else { return true };
         let identities = self.identities_with(token_of(asker.head).as_deref());
@@ -343,7 +351,7 @@ impl CoreState {
             Ok(_) => return Ok(Ok(())),
             Err(ControlError::Refused(refusal)) => return Ok(Err(refusal)),
             Err(ControlError::OutcomeUnknown) => {
-                "The cluster did not decide in time, and may make the change yet. Look before you repeat it."
+                "The cluster did not commit the change in time, but it may still take effect. Check before you retry."
             }
             Err(_) => "The server could not store the change. Nothing changed.",
         };
@@ -368,9 +376,9 @@ impl CoreState {
         self.env.wall_ms()
     }
 
-    /// Completes once every core accepts writes; false when that takes longer than `ns_max` nanoseconds.
+    /// Waits until every core accepts writes. Returns false after `ns_max` nanoseconds.
     pub async fn all_begun(&self, ns_max: u64) -> bool {
-        /// Pause between two checks, nanoseconds.
+        /// Pause between two checks, in nanoseconds.
         const REST_NS: u64 = 5_000_000;
         let give_up_ns = self.env.mono_ns().saturating_add(ns_max);
         while !self.shared.have_all_begun() {
@@ -382,14 +390,14 @@ impl CoreState {
         true
     }
 
-    /// Tells the accept loop and the connections of this core to end.
+    /// Begins a graceful shutdown of this core's accept loop and connections.
     pub fn begin_stop(&self) {
         self.stopping.set(true);
         self.upkeep.end();
         self.stop.notify_all();
     }
 
-    /// Ends a stop that is under way at once: connections are cut off, and no last checkpoint is written.
+    /// Makes a shutdown in progress immediate: closes connections and skips the final checkpoint.
     pub fn stop_now(&self) {
         self.hurries.set(true);
         self.router.engine().store().skip_shutdown_checkpoint();

@@ -1,8 +1,8 @@
-//! Prepares raw block devices for a new store: finds out what they carry and how large they are, and which core gets which
-//! slice.
+//! Checks raw block devices for a new store, and divides them among the cores.
 //!
-//! Invariant: a device is divided only when the kernel does not use it and no known signature lies on it; the refusal names
-//! what was found, with the command that removes it. Nothing is written to devices in this file. Start-up only; may block.
+//! A device is used only if the kernel is not using it and it has no known signature. Otherwise the
+//! error names the signature and the command that erases it. This module never writes to a device.
+//! It may block, so call it only at startup.
 
 use std::{
     fmt,
@@ -16,17 +16,18 @@ use stria_base::units::print_size;
 
 use crate::datadir::{VolumeRecord, same_file};
 
-/// The size of a slice of a device is a multiple of this, bytes. So a slice has whole segments, and begins at the start of an
-/// erase block of the drive, however large these blocks are.
+/// Slice sizes are multiples of this many bytes. A slice then holds an integral number of segments
+/// and starts on an erase block boundary, whatever the erase block size.
 const SLICE_ALIGN_BYTES: u64 = 64 << 20;
-/// Smallest slice of a device that a core can work with, bytes.
+/// Smallest slice of a device that a core can work with, in bytes.
 const SLICE_BYTES_MIN: u64 = 4 * SLICE_ALIGN_BYTES;
 /// First bytes of every volume of a Stria store.
 const VOLUME_MAGIC: &[u8] = b"STRIAVOL";
-/// Size of the superblock area at the start of a volume, MiB: once this area is overwritten, the device counts as empty again.
+/// Size of the superblock area at the start of a volume, in MiB. Overwriting it makes the device
+/// count as empty.
 const VOLUME_HEADER_MIB: u64 = 4;
 
-/// Bytes at a fixed offset of a device that say what the device carries.
+/// Magic bytes at a fixed offset that identify the contents of a device.
 struct Signature {
     name: &'static str,
     at: u64,
@@ -68,24 +69,24 @@ const SIGNATURES: &[Signature] = &[
     signature("a partition table (MBR) or boot code", 0x1fe, b"\x55\xaa"),
 ];
 
-/// Places of a RAID superblock at the end of a device: distance from the end, and the alignment that its offset is rounded down
-/// to, both in bytes.
+/// Locations of a RAID superblock at the end of a device: the distance from the end, and the
+/// alignment to which the offset is rounded down, in bytes.
 const RAID_AT_END: &[(u64, u64)] = &[(8 << 10, 4 << 10), (64 << 10, 64 << 10)];
 /// First bytes of a ZFS uberblock. ZFS keeps a ring of these from 128 KiB on, 1 KiB each at least.
 const ZFS_UBERBLOCK: [u8; 8] = 0x00ba_b10c_u64.to_le_bytes();
 const ZFS_RING: std::ops::Range<u64> = (128 << 10)..(256 << 10);
 
-/// Why a device cannot become part of a store. Each error prints as one line with the remedy.
+/// A device cannot be used for a new store. Each message ends with a `hint:` line.
 #[derive(Debug)]
 pub enum DeviceError {
     /// The device cannot be opened or read.
     Io {
         /// Path of the device.
         path: PathBuf,
-        /// Why the device cannot be opened or read.
+        /// The reason why the device cannot be opened or read.
         error: io::Error,
     },
-    /// The path leads to something that is no block device.
+    /// The path is not a block device.
     NoBlockDevice {
         /// The path that was given for a device.
         path: PathBuf,
@@ -95,14 +96,14 @@ pub enum DeviceError {
         /// Path of the device.
         path: PathBuf,
     },
-    /// A known signature lies on the device, such as that of a file system.
+    /// The device has a known signature, such as that of a file system.
     Carries {
         /// Path of the device.
         path: PathBuf,
-        /// What the device carries, in words.
+        /// A description of the signature.
         what: &'static str,
     },
-    /// A volume of a store lies on the device.
+    /// The device holds a Stria volume.
     OtherStore {
         /// Path of the device.
         path: PathBuf,
@@ -116,7 +117,7 @@ pub enum DeviceError {
     TooSmall {
         /// Path of the device.
         path: PathBuf,
-        /// Size of the device, bytes.
+        /// Size of the device, in bytes.
         bytes: u64,
         /// Number of cores that share the device when it is divided.
         cores: u64,
@@ -174,8 +175,8 @@ impl std::error::Error for DeviceError {
     }
 }
 
-/// Divides the devices of a new store among `cores` cores. Each device gets as many volumes as it takes for every core to have
-/// one; volumes with neighbouring numbers lie on different devices.
+/// Divides the devices of a new store among `cores` cores. Each device gets as many volumes as are
+/// needed for every core to have one. Consecutive volumes are on different devices.
 ///
 /// # Errors
 /// See [`DeviceError`].
@@ -190,7 +191,8 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
         if devices[..i].iter().any(|other| same_file(given, other).unwrap_or(false)) {
             return Err(DeviceError::Twice { path: given.clone() });
         }
-        // Symbolic links are kept: names like those of /dev/disk/by-id hold over a restart, the names that they lead to do not.
+        // Do not resolve symbolic links: names in /dev/disk/by-id are stable across reboots, their
+        // targets are not.
         let path = std::path::absolute(given).map_err(failed)?;
         let bytes = check(&path)?;
         let slice = bytes / per_device / SLICE_ALIGN_BYTES * SLICE_ALIGN_BYTES;
@@ -209,13 +211,13 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
     Ok((0..per_device).flat_map(|nth| slices.iter().map(volume(nth))).collect())
 }
 
-/// Checks that the kernel does not use a device and that no known signature lies on it. Returns the size of the device, bytes.
+/// Checks that a device is unused and has no known signature. Returns its size in bytes.
 fn check(path: &Path) -> Result<u64, DeviceError> {
     let failed = |error| DeviceError::Io { path: path.to_owned(), error };
     if !std::fs::metadata(path).map_err(failed)?.file_type().is_block_device() {
         return Err(DeviceError::NoBlockDevice { path: path.to_owned() });
     }
-    // The device is opened exclusively: the kernel refuses that while a file system, swap, RAID or mapper holds it.
+    // The device is opened exclusively: the kernel rejects that while a file system, swap, RAID or mapper holds it.
     let opened = OpenOptions::new().read(true).write(true).custom_flags(libc::O_EXCL).open(path);
     let device = match opened {
         Ok(device) => device,
@@ -238,7 +240,7 @@ enum Carried {
     Foreign(&'static str),
 }
 
-/// What lies on a device of `bytes` bytes; `None` when nothing known does.
+/// Identifies the contents of a device of `bytes` bytes; `None` if it has no known signature.
 fn carried(device: &File, bytes: u64) -> io::Result<Option<Carried>> {
     let mut start = vec![0; bytes.min(ZFS_RING.end) as usize];
     device.read_exact_at(&mut start, 0)?;
@@ -267,8 +269,7 @@ fn carried(device: &File, bytes: u64) -> io::Result<Option<Carried>> {
 mod tests {
     use super::*;
 
-    /// What is found on a device of `bytes` bytes that has the given pieces at their offsets, and zeros everywhere
-    /// else.
+    /// Identifies a zeroed device of `bytes` bytes with `pieces` written at their offsets.
     fn with(bytes: u64, pieces: &[(u64, &[u8])]) -> Option<Carried> {
         let file = tempfile::tempfile().expect("a file");
         file.set_len(bytes).expect("a length");
@@ -281,7 +282,7 @@ mod tests {
     #[test]
     fn an_empty_device_carries_nothing_and_every_signature_is_seen() {
         assert_eq!(with(1 << 20, &[]), None);
-        assert_eq!(with(4096, &[]), None, "shorter than where signatures lie");
+        assert_eq!(with(4096, &[]), None, "smaller than most signature offsets");
         for known in SIGNATURES {
             let found = with(1 << 20, &[(known.at, known.bytes)]);
             assert_eq!(found, Some(Carried::Foreign(known.name)), "{}", known.name);
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_at_the_end_or_in_a_ring_is_seen() {
+    fn raid_trailer_and_zfs_uberblock_are_detected() {
         let raid = Some(Carried::Foreign("a member of a RAID"));
         assert_eq!(with((1 << 20) + 512, &[((1 << 20) - (8 << 10), b"\xfc\x4e\x2b\xa9")]), raid);
         assert_eq!(with(1 << 20, &[((1 << 20) - (64 << 10), b"\xfc\x4e\x2b\xa9")]), raid);

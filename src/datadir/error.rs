@@ -1,43 +1,42 @@
-//! Why a data directory cannot be used, and what a person can do about it.
-//!
-//! Invariant: each error prints as one line with the remedy.
+//! Errors of the data directory.
 
 use std::{fmt, io, net::SocketAddr, path::PathBuf};
 
 use super::STORE_FORMAT;
 
-/// Why the data directory cannot be used. Each error prints as one line with the remedy.
+/// The data directory cannot be used. Where a remedy is known, the message ends with a `hint:`
+/// line.
 #[derive(Debug)]
 pub enum DataDirError {
     /// An operation on a file or folder failed.
     Io {
-        /// The operation that was tried, in the words that follow "cannot" in the message.
+        /// The failed operation, phrased to follow "cannot".
         doing: &'static str,
         /// Path of the file or folder that the operation was for.
         path: PathBuf,
-        /// Why the operation failed.
+        /// The reason why the operation failed.
         error: io::Error,
     },
     /// Another process uses the data directory.
     Held {
         /// Path of the data directory.
         path: PathBuf,
-        /// Number of the other process; `None` when the lock file does not have it.
+        /// The other process's id, if the lock file has it.
         pid: Option<u32>,
-        /// Address of the other process's admin port; `None` when it has none, or did not note it yet.
+        /// The other process's admin address, if it has recorded one yet.
         admin: Option<SocketAddr>,
     },
-    /// The file of root keys is gone, and objects may be encrypted with them.
+    /// The root key file is missing, and objects may be encrypted with its keys.
     KeysGone {
         /// Path where the file of root keys was.
         path: PathBuf,
     },
-    /// The database of buckets is gone, and there is a store.
+    /// The directory has a store, but its metadata database is missing.
     MetaGone {
         /// Path where the database was.
         path: PathBuf,
     },
-    /// A line in the file of root keys is no key.
+    /// A line of the root key file is not a valid key.
     Key {
         /// Path of the file of root keys.
         path: PathBuf,
@@ -48,7 +47,7 @@ pub enum DataDirError {
     Record {
         /// Path of the JSON file.
         path: PathBuf,
-        /// Why the JSON file cannot be parsed.
+        /// The reason why the JSON file cannot be parsed.
         error: serde_json::Error,
     },
     /// A newer release wrote store.json.
@@ -58,7 +57,7 @@ pub enum DataDirError {
         /// Version of the format that store.json has.
         found: u32,
     },
-    /// The directory is a backup that was broken off.
+    /// The directory is an interrupted backup.
     Incomplete {
         /// Path of the directory.
         path: PathBuf,
@@ -68,11 +67,11 @@ pub enum DataDirError {
         /// Path of the data directory.
         path: PathBuf,
     },
-    /// An option that is fixed when a store is made has another value now.
+    /// An option that is fixed at store creation has been changed.
     FixedOption {
-        /// Name of the option that has another value now.
+        /// The name of the option.
         option: &'static str,
-        /// Value of the option when the store was made.
+        /// Its value at store creation.
         made_with: String,
     },
 }
@@ -149,18 +148,18 @@ impl std::error::Error for DataDirError {
     }
 }
 
-/// What a person can do about a failed system call: the end of the error's message.
+/// Returns a `hint:` line for a failed system call, or an empty string.
 fn remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EROFS) => {
-            "; this cannot be written to: in a service of systemd name it in ReadWritePaths=, else remount its file system, which may be read-only because its drive fails"
+            "\nhint: under systemd, add the path to ReadWritePaths=; otherwise remount the file system read-write (a failing drive can make it read-only)"
         }
         Some(libc::EACCES | libc::EPERM) => {
-            "; give a --data directory this user may write, or change its owner"
+            "\nhint: set --data to a directory that this user can write, or change its owner"
         }
-        Some(libc::ENOSPC | libc::EDQUOT) => "; free some space, or give a --data directory on another disk",
-        Some(libc::ENOTDIR | libc::EEXIST) => "; a file is in the way: give another --data",
-        Some(libc::EMFILE | libc::ENFILE) => "; raise the limit of open files (ulimit -n)",
+        Some(libc::ENOSPC | libc::EDQUOT) => "\nhint: free some space, or set --data to a directory on another disk",
+        Some(libc::ENOTDIR | libc::EEXIST) => "\nhint: part of the path is a file; set --data to a directory",
+        Some(libc::EMFILE | libc::ENFILE) => "\nhint: raise the open file limit (`ulimit -n`)",
         _ => "",
     }
 }

@@ -1,15 +1,16 @@
-//! The data directory: who holds it, which store it is, the root credentials.
+//! The data directory: its lock, the store's identity and volumes, and the root credentials.
 //!
 //! ```text
-//! DIR/lock               held (flock) while a process serves it
-//! DIR/store.json         which store this is, its PGs and its volumes
+//! DIR/lock               held with flock while a process uses the directory
+//! DIR/store.json         store id, PG count and volumes
 //! DIR/credentials.json   root access key and secret, mode 0600
-//! DIR/encryption.keys    root keys of encryption at rest, mode 0600
-//! DIR/meta/              LMDB: buckets
+//! DIR/encryption.keys    root keys for encryption at rest, mode 0600
+//! DIR/meta/              metadata database (LMDB): buckets and accounts
 //! DIR/volumes/NNNN       one file per volume
 //! ```
 //!
-//! Invariant: nothing is written to the data directory before its lock is held. Start-up only; may block.
+//! Nothing is written to the directory before its lock is held. The functions here may block, so
+//! data cores call them only at startup.
 
 pub mod devices;
 mod error;
@@ -31,18 +32,19 @@ use zeroize::Zeroizing;
 
 pub use error::DataDirError;
 
-/// Name of the file that says that a directory is an unfinished backup.
+/// Name of the marker file of an incomplete backup.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
 /// File of the data directory with the secret of the cluster, which a node gets for its token.
 pub const SECRET_FILE: &str = "cluster.secret";
 /// Name of the directory of the metadata store.
 pub const META: &str = "meta";
-/// A file that is deleted to make room for another one, so that a node can start on a full file system.
+/// A ballast file. It is deleted to free space for another file, so that a node can start on a full
+/// file system.
 const RESERVE_FILE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
-/// First word of the line in the lock file that has the address of the admin port.
+/// Prefix of the lock file line that holds the admin address.
 const ADMIN: &str = "admin ";
-/// Newest format of store.json that this release knows.
+/// The newest format of store.json that this release can read.
 pub const STORE_FORMAT: u32 = 1;
 
 /// The content of store.json.
@@ -56,8 +58,9 @@ pub struct StoreRecord {
     pub pg_count: u16,
     /// The volumes of the store, in order of their ids.
     pub volumes: Vec<VolumeRecord>,
-    /// The number of cores for which all rows are home; `None` while rows still move after a change of that number. A volume
-    /// may be missing only at a start with this number of cores.
+    /// The core count for which every core's rows are on its own volume; `None` while rows are
+    /// still migrating after a change of the core count. Starting with a missing volume is allowed
+    /// only with this core count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settled_cores: Option<u16>,
     /// Ids of the root keys that may have encrypted something in this store.
@@ -70,10 +73,10 @@ pub struct StoreRecord {
 pub struct VolumeRecord {
     /// Path of the volume: a file below the data directory, or a device.
     pub path: PathBuf,
-    /// Offset in the file or device at which the volume begins, bytes; above 0 only when several volumes share a device.
+    /// Offset in the file or device at which the volume begins, in bytes; above 0 only when several volumes share a device.
     #[serde(default)]
     pub base_bytes: u64,
-    /// Fixed size of a volume on a device, bytes; `None` for a file, which grows.
+    /// Fixed size of a volume on a device, in bytes; `None` for a file, which grows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
 }
@@ -85,10 +88,12 @@ struct CredentialsRecord {
     secret_key: String,
 }
 
-/// Folder of the database of buckets of the store in the data directory `data`, which another process may hold.
+/// Returns the path of the metadata database in the data directory `data`, which another process
+/// may have locked.
 ///
 /// # Errors
-/// When there is a store, and its database is gone: a new one would name no bucket, and would reuse their ids.
+/// If the directory has a store but no database. A new database would have no buckets, and would
+/// reuse their ids.
 pub fn meta_path(data: &Path) -> Result<PathBuf, DataDirError> {
     let folder = data.join(META);
     let file = folder.join(stria_meta::DATA_FILE);
@@ -102,11 +107,11 @@ pub fn meta_path(data: &Path) -> Result<PathBuf, DataDirError> {
 pub struct DataDir {
     path: PathBuf,
     lock: File,
-    /// Identity that the lock file had when the last server wrote to this directory; `None` if that server was shut
-    /// down cleanly.
+    /// The identity of the lock file at the time a server last wrote to this directory; `None` if
+    /// that server shut down cleanly.
     unended: Option<String>,
-    /// Identity of the lock file that this process holds. It tells a directory from its copy: the copied lock file has the same
-    /// bytes and another identity.
+    /// The identity of the lock file that this process holds. It distinguishes a directory from its
+    /// copy, whose lock file has the same content but another identity.
     this: String,
 }
 
@@ -118,8 +123,8 @@ impl Drop for DataDir {
     }
 }
 
-/// Writes the text of the lock file. The old text is overwritten, and the file truncated afterwards: an emptied file would need
-/// new space, and a full file system has none.
+/// Overwrites the lock file in place and then truncates it. Truncating it first would free its block,
+/// and a full file system could not allocate a new one.
 fn write_lock(lock: &File, text: &str) -> io::Result<()> {
     lock.write_all_at(text.as_bytes(), 0)?;
     lock.set_len(text.len() as u64)
@@ -145,12 +150,13 @@ fn failed<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> 
 }
 
 impl DataDir {
-    /// Makes the data directory when it does not exist, and locks it for this process.
+    /// Creates the data directory if necessary, and locks it for this process.
     ///
     /// # Errors
-    /// When the directory cannot be made or written, holds something else than a store, or is locked by another process.
+    /// If the directory cannot be created or written, contains files that are not part of a store,
+    /// or is locked by another process.
     pub fn hold(path: &Path) -> Result<Self, DataDirError> {
-        create_private_dir(path).map_err(failed("make the data directory", path))?;
+        create_private_dir(path).map_err(failed("create the data directory", path))?;
         let path = path.canonicalize().map_err(failed("find the data directory", path))?;
         if path.join(INCOMPLETE).exists() {
             return Err(DataDirError::Incomplete { path });
@@ -196,12 +202,12 @@ impl DataDir {
         Ok(Self { path, lock, unended, this })
     }
 
-    /// Notes in the lock file that a server writes to this directory from now on, and where its admin port is. Warns
-    /// when the directory is a copy that was made while a server wrote to the original, or after that server had
-    /// crashed: the files of such a copy may be from different instants.
+    /// Records in the lock file that a server is now writing to this directory, and its admin
+    /// address. Warns if the directory was copied while a server was running or after it had
+    /// crashed, because the files of such a copy may be inconsistent.
     ///
     /// # Errors
-    /// When the lock file cannot be written.
+    /// If the lock file cannot be written.
     pub fn begin_serving(&mut self, admin: SocketAddr) -> Result<(), DataDirError> {
         let is_copy = self.is_copy();
         let unended = self.unended.get_or_insert_with(|| self.this.clone());
@@ -209,20 +215,20 @@ impl DataDir {
         write_lock(&self.lock, &holder).map_err(failed("write", &self.path.join("lock")))?;
         if is_copy {
             tracing::warn!(
-                "{} is a copy made while a server wrote the original, or before it had stopped in order: objects may be unreadable. `stria fsck` names them; `stria backup` makes copies that are whole",
+                "{} was copied while its server was running or after a crash, so objects may be unreadable; check it with `stria fsck`, and use `stria backup` for consistent copies",
                 self.path.display()
             );
         }
         Ok(())
     }
 
-    /// Whether the directory is a copy that was made while a server wrote to the original, or after that server had crashed.
+    /// Whether the directory is a copy that was created while a server wrote to the original, or after that server had crashed.
     #[must_use]
     pub fn is_copy(&self) -> bool {
         self.unended.as_ref().is_some_and(|file| *file != self.this)
     }
 
-    /// Notes that the server was shut down cleanly: copies of the directory that are made from now on are whole.
+    /// Records a clean shutdown. Copies of the directory made from now on are consistent.
     pub fn end_serving(&mut self) {
         self.unended = None;
     }
@@ -233,15 +239,15 @@ impl DataDir {
         &self.path
     }
 
-    /// Folder of the database of buckets (LMDB).
+    /// Returns the path of the metadata database (LMDB).
     ///
     /// # Errors
-    /// When there is a store, and its database is gone.
+    /// If the directory has a store but no database.
     pub fn meta_path(&self) -> Result<PathBuf, DataDirError> {
         meta_path(&self.path)
     }
 
-    /// The content of store.json; `None` when no store was made in this directory yet.
+    /// The content of store.json; `None` when no store was created in this directory yet.
     ///
     /// # Errors
     /// When store.json is unreadable or of a newer format.
@@ -261,11 +267,11 @@ impl DataDir {
         self.keep_json("store.json", record)
     }
 
-    /// The root credentials in credentials.json. When there is no such file, it is made with those that `random` gives, with
-    /// mode 0600. The flag says whether the credentials are new.
+    /// Reads the root credentials from credentials.json. If the file is missing, creates it with
+    /// mode 0600 from the result of `random`. The flag is true if the credentials are new.
     ///
     /// # Errors
-    /// When credentials.json cannot be read or written.
+    /// If credentials.json cannot be read or written.
     pub fn credentials(
         &self,
         random: impl FnOnce() -> Credentials,
@@ -281,11 +287,12 @@ impl DataDir {
         Ok((made, true))
     }
 
-    /// The root keys of encryption in the file `given`, or else in the data directory's own file, which is made with the key in
-    /// the line `first` when it is missing; `None` when an earlier start had keys.
+    /// Reads the root encryption keys from the file `given`, or else from the data directory. If
+    /// the data directory has no key file, creates one that contains the line `first`. Pass `None`
+    /// as `first` if an earlier start had keys, so that a missing file is an error.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or one of its lines is no key.
+    /// If the file cannot be read or written, or contains an invalid key.
     pub fn root_keys(
         &self,
         given: Option<&Path>,
@@ -337,7 +344,8 @@ impl DataDir {
         }
     }
 
-    /// Writes a file for its owner only, whole or not at all: a crash leaves the old one or the new one.
+    /// Replaces a file atomically and durably, with mode 0600. A crash leaves either the old or the
+    /// new content.
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let (path, temporary) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let write = || -> io::Result<()> {
@@ -356,7 +364,8 @@ impl DataDir {
             written => written,
         };
         if !reserve.metadata().is_ok_and(|found| found.len() > 0) {
-            // On a full file system this takes back the space of the file that was just replaced.
+            // Recreate the ballast. On a full file system it reuses the space of the file that was
+            // just replaced.
             let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&reserve);
             let _ = file.and_then(|mut file| file.write_all(&[0; RESERVE_BYTES]));
         }
@@ -386,11 +395,11 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, DataDirE
     parsed.map_err(|error| DataDirError::Record { path: path.to_owned(), error })
 }
 
-/// Reads store.json of a data directory; `None` when there is none. Another process may hold the directory, because the file is
-/// only replaced whole.
+/// Reads store.json; `None` if there is none. This is safe while another process holds the lock,
+/// because the file is replaced atomically.
 ///
 /// # Errors
-/// When store.json is unreadable or of a newer format.
+/// If store.json is unreadable or has a newer format.
 pub fn read_store(directory: &Path) -> Result<Option<StoreRecord>, DataDirError> {
     #[derive(Deserialize)]
     struct Version {
@@ -457,7 +466,7 @@ pub fn same_file(a: &Path, b: &Path) -> io::Result<bool> {
     Ok((a.dev(), a.ino(), a.rdev()) == (b.dev(), b.ino(), b.rdev()))
 }
 
-/// Opens the database of buckets for a command. Owners of buckets are not looked up, because no command needs them.
+/// Opens the metadata database for a command. Owners of buckets are not looked up, because no command needs them.
 ///
 /// # Errors
 /// When the metadata store fails.
@@ -471,21 +480,21 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_second_holder_is_told_who_holds_it() {
+    fn locked_directory_reports_the_pid_of_its_holder() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let held = DataDir::hold(directory.path()).expect("nobody holds it");
+        let held = DataDir::hold(directory.path()).expect("the directory is unlocked");
         let Err(DataDirError::Held { pid, .. }) = DataDir::hold(directory.path()) else {
             panic!("it was held twice")
         };
         assert_eq!(pid, Some(std::process::id()));
         drop(held);
-        DataDir::hold(directory.path()).expect("it was let go");
+        DataDir::hold(directory.path()).expect("the lock was released");
     }
 
     #[test]
     fn credentials_are_made_once_and_readable_by_the_owner_only() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let held = DataDir::hold(directory.path()).expect("nobody holds it");
+        let held = DataDir::hold(directory.path()).expect("the directory is unlocked");
         let (first, new) = held.credentials(random_credentials).expect("kept");
         let (second, again) = held.credentials(random_credentials).expect("read");
         assert!(new && !again);
@@ -505,7 +514,7 @@ mod tests {
     #[test]
     fn a_newer_store_is_refused() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let held = DataDir::hold(directory.path()).expect("nobody holds it");
+        let held = DataDir::hold(directory.path()).expect("the directory is unlocked");
         fs::write(directory.path().join("store.json"), "{\"format\": 2, \"surprise\": true}")
             .expect("writes");
         assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 2, .. })));

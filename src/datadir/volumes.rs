@@ -1,4 +1,4 @@
-//! Where the volumes of the store lie, and how a core opens them.
+//! Locates the volumes of a store, and opens them on a core.
 
 use std::{io, os::unix::fs::MetadataExt, path::PathBuf};
 
@@ -14,26 +14,27 @@ use crate::{
 
 /// Number of log bytes per core after which a checkpoint is due: about a second of replay.
 const CHECKPOINT_LOG_BYTES: u64 = 256 * MIB;
-/// A small volume gets a checkpoint earlier: when the log is as long as the size of the volume divided by this number.
+/// On a small volume, a checkpoint is due earlier: when the log exceeds the volume size divided by
+/// this number.
 const CHECKPOINT_LOG_SHARE: u64 = 16;
 
-/// Where a volume lies, and how cores open it.
+/// The location of a volume.
 #[derive(Clone, Debug)]
 pub struct VolumePath {
     /// Number of the volume.
     pub id: VolumeId,
     /// Path of the file or device that holds the volume.
     pub path: PathBuf,
-    /// Offset in the file or device at which the volume begins, bytes; above 0 only when several volumes share a device.
+    /// Offset in the file or device at which the volume begins, in bytes; above 0 only when several volumes share a device.
     pub base_bytes: u64,
-    /// Fixed size of a volume on a device, bytes; `None` for a file, which grows.
+    /// Fixed size of a volume on a device, in bytes; `None` for a file, which grows.
     pub bytes: Option<u64>,
-    /// How a volume that is still to be made is cut into segments; `None` for an existing volume.
+    /// The segment layout of a volume that is still to be created; `None` for an existing volume.
     pub new: Option<Geometry>,
 }
 
 impl VolumePath {
-    /// Whether the volume is still to be made.
+    /// Whether the volume is still to be created.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.new.is_some()
@@ -48,7 +49,7 @@ impl VolumePath {
         })
     }
 
-    /// The volume as the start of a node sees it.
+    /// Describes the volume for the node's startup plan.
     #[must_use]
     pub fn planned(&self) -> PlannedVolume {
         PlannedVolume { id: self.id, new: self.new }
@@ -64,10 +65,10 @@ pub enum OpenError {
     Volume {
         /// Path of the volume.
         path: PathBuf,
-        /// Why the volume cannot be opened.
+        /// The reason why the volume cannot be opened.
         error: std::io::Error,
     },
-    /// The port that clients use was free when the server started, and is not any more.
+    /// The S3 port was free when the server started, but another process has taken it since.
     Port(std::net::SocketAddr, std::io::Error),
     /// The core's reactor (its event loop) failed.
     Reactor(std::io::Error),
@@ -76,7 +77,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Whether the error says that a drive is missing, exchanged or unreadable.
+    /// Whether the error means that a drive is missing, swapped or unreadable.
     #[must_use]
     pub fn is_missing(&self) -> bool {
         match self {
@@ -86,7 +87,7 @@ impl OpenError {
         }
     }
 
-    /// The error of a start, with the path of the volume that it is about.
+    /// Converts a startup error, adding the path of the affected volume.
     #[must_use]
     pub fn of(error: StartError, volumes: &[VolumePath]) -> Self {
         match error {
@@ -144,24 +145,24 @@ impl std::fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {}
 
-/// The end of a message about an exhausted resource; empty for other errors.
+/// Returns a `hint:` line for an exhausted resource, or an empty string for other errors.
 pub(crate) fn resource_hint(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => {
-            "; raise the limit of open files (`ulimit -n`, LimitNOFILE), or lower --cores: each core opens every volume"
+            "\nhint: raise the open file limit (`ulimit -n`, LimitNOFILE), or lower --cores: each core opens every volume"
         }
-        Some(libc::ENOMEM) => "; free some memory, or lower --memory or --cores",
-        Some(libc::ENOSPC | libc::EDQUOT) => "; free some space",
-        Some(libc::EROFS) => "; mount its file system writable, or name it in ReadWritePaths= of the service",
-        Some(libc::EBUSY) => "; stop the program that uses it",
+        Some(libc::ENOMEM) => "\nhint: free some memory, or lower --memory or --cores",
+        Some(libc::ENOSPC | libc::EDQUOT) => "\nhint: free some space",
+        Some(libc::EROFS) => "\nhint: mount the file system read-write, or add the path to ReadWritePaths= of the service",
+        Some(libc::EBUSY) => "\nhint: stop the program that is using it",
         _ => "",
     }
 }
 
-/// Memory that the store of one core may take, bytes.
+/// Memory that the store of one core may take, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreMemory {
-    /// For rows.
+    /// Memory for index rows.
     pub index: u64,
 }
 
@@ -186,7 +187,8 @@ impl StoreFiles {
         config: &Config,
         memory: StoreMemory,
     ) -> Result<Opened<RealEnv>, OpenError> {
-        // The node of a cluster answers nothing before it has joined the others, which takes a store that is read.
+        // A cluster node cannot serve reads early: it must join the cluster first, which needs a
+        // fully loaded store.
         let allow_early_reads = config.cluster.is_none();
         let drives = VolumePaths { env: router.env(), cores: config.cores, paths: &self.volumes };
         let opened = stria_node::open(router, &self.plan(config, memory), &drives, allow_early_reads).await;
@@ -248,7 +250,7 @@ impl Drives<RealDisk> for VolumePaths<'_> {
 /// Opens the file or device of a volume.
 ///
 /// # Errors
-/// `OpenError::Volume`, which prints with the remedy.
+/// [`OpenError::Volume`].
 pub async fn open_disk(env: &RealEnv, path: &VolumePath) -> Result<RealDisk, OpenError> {
     path.open(env).await.map_err(|error| OpenError::Volume { path: path.path.clone(), error })
 }

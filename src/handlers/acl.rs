@@ -1,8 +1,8 @@
-//! The S3 operations GetBucketAcl, PutBucketAcl, GetObjectAcl and PutObjectAcl, and the access control lists (ACLs) in the
-//! headers of writes.
+//! The S3 operations GetBucketAcl, PutBucketAcl, GetObjectAcl and PutObjectAcl, and the ACL headers
+//! of writes.
 //!
-//! Invariant: a new ACL never changes the owner, and an ACL that gives access to the bucket's owner alone is stored as an empty
-//! text. Runs on the accepting core.
+//! A new access control list (ACL) never changes the owner. An ACL that grants access only to the
+//! bucket owner is stored as an empty string. Runs on the accepting core.
 
 use stria_bucket::{Acl, Grantee, Ownership};
 use stria_engine::{
@@ -30,7 +30,7 @@ use crate::{
     conn::{body::Body, failure::Failure, reply::Reply},
 };
 
-/// Answers with the ACL of the bucket or object. Where there is none or ACLs are disabled, it shows full control of the
+/// Returns the ACL of the bucket or object. Where there is none or ACLs are disabled, it shows full control of the
 /// bucket's owner.
 pub async fn get_acl(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
@@ -60,8 +60,8 @@ pub async fn put_acl(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply
     let bucket_owner = &*bucket.owner;
     let is_object = request.route.operation.scope == Scope::Object;
     let version = requested_version(request)?;
-    // The object's own ACL says whether the caller may change that ACL, so the object is looked up before the document
-    // is read.
+    // The object's current ACL determines whether the caller may change it, so look up the object
+    // before reading the body.
     let found = if is_object { Some(find_version(request, bucket, version, false).await?.0) } else { None };
     let xml = read_document(request, body).await?;
     let parties = Parties { owner: bucket_owner, bucket_owner: None, directory: identities };

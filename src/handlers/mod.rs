@@ -1,8 +1,8 @@
-//! One file per S3 operation; each handler reads top-down as the story of its request.
+//! Routes S3 requests to their handlers. Each operation has its own file.
 //!
-//! Invariant: `door` authenticates the caller and authorises the request's head before a handler runs. Browser forms, and
-//! requests to IAM, STS and SNS, name their signer in the body, so their handlers do both once the body was read. Runs on the
-//! accepting core.
+//! `auth` authenticates the caller and authorizes the request head before a handler runs. POST
+//! forms and IAM, STS and SNS requests are signed in the body, so their handlers do both after
+//! reading it. Runs on the accepting core.
 
 mod acl;
 pub(crate) mod bucket;
@@ -65,7 +65,7 @@ impl Handler for S3Handler {
     }
 }
 
-/// Handles one request and returns its answer, which the caller sends.
+/// Handles one request and returns its response, which the caller sends.
 async fn handle(
     state: &Rc<CoreState>,
     input: &mut ConnectionInput,
@@ -148,7 +148,7 @@ async fn refused(body: &mut Body<'_>, failure: Failure) -> Outcome {
 /// Lets writes wait after a start until every core has read its index, because only then free space is known. Reads are served
 /// at once.
 async fn wait_for_index(request: &Request<'_>) -> Result<(), Failure> {
-    /// Longest wait for the index, nanoseconds: shorter than the time after which common clients give up.
+    /// Maximum wait for the index, in nanoseconds: shorter than the time after which common clients give up.
     const NS_MAX: u64 = 30_000_000_000;
     let is_read = matches!(request.head.method(), Method::Get | Method::Head);
     if is_read || request.state.shared.have_all_begun() || request.state.all_begun(NS_MAX).await {
@@ -159,7 +159,7 @@ async fn wait_for_index(request: &Request<'_>) -> Result<(), Failure> {
 
 async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     rate_limit::admit(request.state, request.signer, body).await?;
-    // The caller is authorised before the request is validated, so that error messages tell strangers nothing.
+    // Authorize before validating, so that error messages reveal nothing to unauthorized callers.
     auth::authorise(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
     stria_s3::minio::check_headers(request.head, request.route.op())?;
@@ -172,10 +172,10 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     Ok(reply)
 }
 
-/// Reserves memory for an answer that lists things, before anything is looked up for it: a client may ask for many such answers
-/// with short requests and read none of them. `None` for other operations.
+/// Reserves memory for a listing before it is built, because a client could request many listings
+/// and read none of them. Returns `None` for other operations.
 async fn room_for_listing(request: &Request<'_>) -> Result<Option<Hold>, Failure> {
-    /// Memory that is reserved for a listing, bytes. Most listings are shorter; the rest of a longer one is counted
+    /// Memory that is reserved for a listing, in bytes. Most listings are shorter; the rest of a longer one is counted
     /// when it is sent.
     const BYTES: u64 = 256 << 10;
     let lists = matches!(

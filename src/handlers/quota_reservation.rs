@@ -1,7 +1,8 @@
-//! Room for writes in buckets with quotas.
+//! Quota reservations for writes.
 //!
-//! Invariant: a write has its room before its body is taken, on the core that will have its row. `stria_engine::quota` counts, and
-//! `stria_pg::limits` divides. Runs on the accepting core.
+//! A write reserves quota before its body is read, on the core that will own its row.
+//! `stria_engine::quota` does the accounting, and `stria_pg::limits` divides each quota among the
+//! cores. Runs on the accepting core.
 
 use std::rc::Rc;
 
@@ -21,14 +22,16 @@ use crate::{
     host::{env::Router, phases::Phase},
 };
 
-/// Pause before a quota that seems full is looked at again, nanoseconds: parts of a deleted object are gone a moment after it.
+/// Delay before rechecking a quota that seems exhausted, in nanoseconds. The parts of a deleted
+/// object are freed shortly after it.
 const SECOND_LOOK_NS: u64 = 50_000_000;
-/// Pause while the cores take new quotas one after the other, nanoseconds.
+/// Retry delay while a quota change propagates to all cores, in nanoseconds.
 const NEWS_NS: u64 = 1_000_000;
-/// Longest wait for room that others take again and again, nanoseconds.
+/// Time limit for a reservation that keeps losing to other writes, in nanoseconds.
 const WAIT_NS_MAX: u64 = 10_000_000_000;
 
-/// Room that a write was promised. Dropping it gives the room back, unless the write is done.
+/// Quota reserved for a write. Dropping it releases the reservation, unless the write has
+/// committed.
 pub struct Room {
     state: Rc<CoreState>,
     locator: ObjectLocator,
@@ -37,10 +40,10 @@ pub struct Room {
 }
 
 impl Room {
-    /// Gets room for a write that adds `amount`; `None` in a bucket without quotas.
+    /// Reserves quota for a write that adds `amount`; `None` in a bucket without quotas.
     ///
     /// # Errors
-    /// `QuotaExceeded`; `SlowDown` when other writes are always faster; errors of the engine.
+    /// `QuotaExceeded`, `SlowDown` if other writes keep winning, or errors of the engine.
     pub async fn get(
         state: &Rc<CoreState>,
         locator: &ObjectLocator,
@@ -54,21 +57,21 @@ impl Room {
         Ok(id.map(|id| Self { state: state.clone(), locator: locator.clone(), id, is_spent: false }))
     }
 
-    /// Gets room for `bytes` more.
+    /// Extends the reservation by `bytes`.
     ///
     /// # Errors
-    /// As [`Room::get`].
+    /// As [`QuotaReservation::get`].
     pub async fn grow(&self, bytes: u64) -> Result<(), Failure> {
         let more = Amount { bytes, objects: 0 };
         Box::pin(promised(&self.state, &self.locator, more, Some(self.id))).await.map(drop)
     }
 
-    /// The id by which the call of the write names its room.
+    /// Returns the id by which the engine call refers to the reservation.
     pub fn id(&self) -> ReservationId {
         self.id
     }
 
-    /// Forgets the room of a write that succeeded: its call gave the room back.
+    /// Consumes the reservation of a committed write. The engine call has already released it.
     pub fn spent(room: Option<Self>) {
         if let Some(mut room) = room {
             room.is_spent = true;
@@ -83,7 +86,7 @@ impl Drop for Room {
         }
         let (router, pg, room) = (self.state.router.clone(), self.locator.pg, self.id);
         let owner = router.owner(pg);
-        // A core that has ended holds no room.
+        // A stopped core holds no reservations, so errors do not matter.
         self.state.env.spawn(async move {
             let _ = router.run_on(owner, ReleaseQuota { reservation: room }).await;
         });
@@ -120,7 +123,7 @@ async fn promised(
                 state.env.sleep(SECOND_LOOK_NS).await;
             }
             LimitResponse::Quota(QuotaOutcome::Unavailable) => state.env.sleep(NEWS_NS).await,
-            LimitResponse::Rate(_) => unreachable!("the answer is of the question's kind"),
+            LimitResponse::Rate(_) => unreachable!("a quota request gets a quota response"),
         }
     }
     Err(ErrorCode::SlowDown.into())
@@ -133,11 +136,11 @@ fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
         true => (limit.bytes, taken.bytes, "bytes"),
         false => (limit.objects, taken.objects, "objects"),
     };
-    let text = format!("The quota of {quota} is {limit} {what}, of which {taken} are taken.");
+    let text = format!("The quota of {quota} is {limit} {what}, of which {taken} are used.");
     S3Error::new(ErrorCode::QuotaExceeded, text)
 }
 
-/// What each bucket has on every core.
+/// Collects the usage of each bucket from every core.
 pub async fn ask_use(router: &Router) -> Vec<BucketUsage> {
     let used = join_all(router.cores().map(|core| router.run_on(core, GetBucketUsage))).await;
     used.into_iter().flatten().flatten().collect()

@@ -1,8 +1,9 @@
-//! The receipt of a write: whether the write is durable when it is answered, and what to wait for if not.
+//! Write receipts: response headers that tell whether a write is durable, and what to wait for if
+//! it is not.
 //!
-//! Invariant: a receipt names the log frame that has the write, or a later one, so that waiting for this frame is long enough.
-//! It is valid only for the process that gave it: after a restart it is unknown what a power cut took. Written on the accepting
-//! core; waited for on the admin port (`GET /wait`).
+//! A receipt names the log frame that contains the write, or a later one. It is valid only for the
+//! process that issued it, because a restart may have lost unflushed frames. The accepting core
+//! writes it; clients pass it to `GET /wait` on the admin port.
 
 use std::fmt::{self, Write as _};
 
@@ -11,8 +12,8 @@ use stria_s3::Op;
 
 use crate::{auth::request::Request, conn::reply::Reply};
 
-/// Response header that says where the write is durable: `quorum`, on stable media of most nodes that store it; `local`, on that of this
-/// node; or `none`, nowhere yet.
+/// Response header with the durability of the write: `quorum` (durable on a quorum of replicas),
+/// `local` (durable on this node) or `none` (not flushed yet).
 const DURABLE: &str = "x-stria-durable";
 /// Response header with the receipt: a token for `GET /wait?lsn=` of the admin port.
 const LSN: &str = "x-stria-lsn";
@@ -47,13 +48,14 @@ impl Receipt {
     }
 }
 
-/// Adds a receipt to the answer of a request that wrote; other answers stay as they are.
+/// Adds a receipt to the response of a request that wrote; other responses stay as they are.
 pub fn add(request: &Request<'_>, reply: &mut Reply) {
     let state = request.state;
     let cores = if reply.status < 300 { cores_written(request) } else { return };
     let Some(cores) = cores else { return };
     if state.router.cluster().is_some() {
-        // Other nodes may have written, and nothing is left to wait for.
+        // In a cluster the write is already durable, possibly on other nodes, so there is nothing
+        // to wait for.
         return reply.add_lines(format!("{DURABLE}: quorum\r\n").as_bytes());
     }
     let frames = cores.into_iter().map(|core| (core, state.router.last_written_frame(core))).collect();
@@ -64,7 +66,7 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
     reply.add_lines(lines.as_bytes());
 }
 
-/// The cores whose logs a request wrote to. `None` for reads, and for changes of buckets: these are durable before the answer
+/// The cores whose logs a request wrote to. `None` for reads, and for changes of buckets: these are durable before the response
 /// whatever `sync` says.
 fn cores_written(request: &Request<'_>) -> Option<Vec<CoreId>> {
     let router = &request.state.router;

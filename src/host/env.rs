@@ -1,7 +1,7 @@
-//! The implementation of `Env` for a running core: clock, randomness, tasks, buffers and disks.
+//! Implements `Env` for a data core on Linux: clock, randomness, tasks, buffers and disks.
 //!
-//! Invariant: only one thing is decided here that `stria-runtime` leaves open: how writes become durable. This is
-//! decided once per volume, when it is opened, and can be read back. A [`RealEnv`] belongs to one core.
+//! This module adds one decision to `stria-runtime`: how writes become durable. It is created once per
+//! volume, when the volume is opened. A [`LinuxEnv`] belongs to one core.
 
 use std::{cell::Cell, fmt::Write, future::Future, io, os::unix::fs::MetadataExt, path::Path, rc::Rc};
 use stria_base::CoreId;
@@ -10,8 +10,8 @@ use stria_runtime::{Core, File, MeshPort, OpenOptions, SlabBuf};
 
 use crate::host::{net::RealNet, phases::Stopwatch};
 
-/// Share of a file system that volumes leave free, in percent: a full file system slows every
-/// allocation, and the operator needs room to act.
+/// Percentage of a file system that volumes leave free. A full file system slows every allocation,
+/// and the operator needs free space to recover.
 const RESERVE_PERCENT: u64 = 5;
 
 /// Runs calls on the engines of all cores.
@@ -27,19 +27,19 @@ pub struct RealEnv {
 }
 
 impl RealEnv {
-    /// The environment of the core `core`.
+    /// Creates the environment of `core`.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { stopwatch: Stopwatch::new(core.clone()), core }
     }
 
-    /// The core's runtime, for sockets and counters, which `Env` does not have.
+    /// Returns the core's runtime, for sockets and counters, which `Env` does not provide.
     #[must_use]
     pub fn runtime(&self) -> &Core {
         &self.core
     }
 
-    /// Charges time to the phases of the request that the core works on.
+    /// Returns the stopwatch that attributes time to the phases of the current request.
     #[must_use]
     pub fn stopwatch(&self) -> &Stopwatch {
         &self.stopwatch
@@ -90,16 +90,16 @@ impl Env for RealEnv {
 pub struct DiskOptions {
     /// Whether a missing file is created.
     pub create: bool,
-    /// How durable writes are made; `None` to decide by what the device says of its cache.
+    /// How writes are made durable; `None` chooses by the device's write cache settings in sysfs.
     pub durable: Option<DurableMethod>,
 }
 
-/// How one durable write reaches stable media.
+/// The system calls that make one write durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DurableMethod {
-    /// A write with RWF_DSYNC: best where the device can write past its cache (FUA), or has no volatile cache.
+    /// A write with `RWF_DSYNC`. Best if the device supports FUA or has no volatile cache.
     Dsync,
-    /// A write, followed by a flush of the device's cache: best where the device must empty its cache anyway.
+    /// A write followed by a cache flush. Best if the device has to flush its cache anyway.
     WriteFlush,
 }
 
@@ -125,36 +125,37 @@ struct Volume {
 #[derive(Clone)]
 pub struct RealDisk(Rc<Volume>, Slice);
 
-/// Which part of a device a volume is.
+/// The byte range of a device that a volume occupies.
 #[derive(Clone, Copy)]
 struct Slice {
     base: u64,
-    /// Length of the slice, bytes; `None` for all of a file or device, where a file may grow.
+    /// Length in bytes; `None` for an entire file or device. Only a file can grow.
     bytes: Option<u64>,
 }
 
 impl Slice {
     const WHOLE: Self = Self { base: 0, bytes: None };
 
-    /// Offset in the file or on the device at which byte `offset` of the volume lies.
+    /// Translates a volume offset into an offset in the file or device.
     ///
     /// # Panics
-    /// When the range leaves the slice: the access would hit another volume.
+    /// If the range extends past the slice, where it would hit another volume.
     fn place(self, offset: u64, bytes: usize) -> u64 {
         check_range(offset, bytes);
         assert!(
             self.bytes.is_none_or(|end| offset + bytes as u64 <= end),
-            "{bytes} bytes at {offset} leave the volume"
+            "{bytes} bytes at {offset} extend past the volume"
         );
         self.base + offset
     }
 }
 
 impl RealDisk {
-    /// Opens a volume and finds out how to use it. Start-up only: opening may block.
+    /// Opens a volume and probes its direct I/O and flush support. May block, so call it only at
+    /// startup.
     ///
     /// # Errors
-    /// Errors of the kernel.
+    /// If the file cannot be opened or inspected.
     pub async fn open(env: &RealEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
         let core = &env.core;
         let open =
@@ -165,8 +166,8 @@ impl RealDisk {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => (open(false)?, Caching::Buffered),
             Err(error) => return Err(error),
         };
-        // The lock shows the next start that writes of this process may still be on their way (`wait_for_last_writes` in
-        // `serve.rs`). File systems without flock go without it.
+        // The lock tells the next process that our writes may still be in flight (see the server's
+        // `wait_for_last_writes`). File systems without `flock` do not get this protection.
         let _ = file.lock_shared();
         let len = file.len_bytes()?;
         Ok(Self(
@@ -182,8 +183,8 @@ impl RealDisk {
         ))
     }
 
-    /// The volume that lies in `bytes` bytes of this device from offset `base` on, both multiples of 4 KiB. Such a volume never
-    /// grows.
+    /// Returns the fixed-size volume that occupies `bytes` bytes of this device, starting at
+    /// `base`. Both must be multiples of 4 KiB.
     #[must_use]
     pub fn slice(&self, base: u64, bytes: u64) -> Self {
         Self(self.0.clone(), Slice { base, bytes: Some(bytes) })
@@ -202,13 +203,13 @@ impl RealDisk {
         volume.file.fdatasync().await
     }
 
-    /// Reserves storage for the holes in the file of this volume, `bytes` bytes in all; copied files often have holes.
-    /// The log relies on free segments even when other programs fill the file system. Without room for all holes, they
-    /// stay.
+    /// Allocates storage for the holes in this volume's file, which total `bytes` bytes. Copied
+    /// files often have holes, and the log needs its free segments to be writable even if other
+    /// programs fill the file system. Does nothing if there is not enough space for all holes.
     pub async fn fill_holes(&self, bytes: u64) {
         let len = self.len_bytes();
         if bytes > 0 && self.len_bytes_max().saturating_sub(len) >= bytes {
-            // A file system that cannot reserve storage is served all the same.
+            // File systems without `fallocate` are still usable.
             let _ = self.0.file.fallocate(0, len).await;
         }
     }
@@ -226,7 +227,8 @@ impl RealDisk {
     }
 }
 
-/// Turns an exceeded quota or file size limit into `StorageFull`: for a volume that grows they mean the same.
+/// Maps an exceeded quota or file size limit to `StorageFull`, since both stop a volume from
+/// growing.
 fn full_for_us(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
@@ -236,8 +238,8 @@ fn full_for_us(error: io::Error) -> io::Error {
     }
 }
 
-/// Whether a read of `file` with O_DIRECT works. Some file systems accept O_DIRECT at open and refuse the transfer, or
-/// demand a larger alignment than the buffers of this server have.
+/// Tests a read of `file` with `O_DIRECT`. Some file systems accept the flag at open and then
+/// reject the transfer, or require a larger alignment than our buffers have.
 async fn direct_read_works(core: &Core, file: &File) -> bool {
     let Some(buf) = core.buf(BLOCK_BYTES as usize) else { return true };
     match file.read_at(buf, 0).await.0 {
@@ -246,8 +248,8 @@ async fn direct_read_works(core: &Core, file: &File) -> bool {
     }
 }
 
-/// How to make writes durable, by what the device behind `path` says of its cache. An unknown device gets a flush, which is
-/// always right.
+/// Chooses the method from the write cache settings of the device behind `path`. An unknown device
+/// gets a flush, which is always safe.
 fn durable_method(path: &Path) -> DurableMethod {
     let Ok(metadata) = std::fs::metadata(path) else { return DurableMethod::WriteFlush };
     let is_device = metadata.mode() & 0o170_000 == 0o060_000;
@@ -256,7 +258,7 @@ fn durable_method(path: &Path) -> DurableMethod {
     let mut folder = String::new();
     let written = write!(folder, "/sys/dev/block/{major}:{minor}");
     debug_assert!(written.is_ok());
-    // For a partition sysfs has no folder `queue`: it is one folder higher, in that of the whole drive.
+    // A partition has no `queue` directory in sysfs; its parent, the drive, has it.
     let read = |name: &str| {
         ["queue", "../queue"].iter().find_map(|queue| read_small(&format!("{folder}/{queue}/{name}")))
     };
@@ -272,7 +274,7 @@ fn device_numbers(device: u64) -> (u64, u64) {
     (major, minor)
 }
 
-#[expect(clippy::disallowed_methods, reason = "start-up reads sysfs, which is memory of the kernel")]
+#[expect(clippy::disallowed_methods, reason = "reads sysfs at startup, which does no disk I/O")]
 fn read_small(path: &str) -> Option<String> {
     String::from_utf8(std::fs::read(path).ok()?).ok()
 }
@@ -280,7 +282,7 @@ fn read_small(path: &str) -> Option<String> {
 fn check_range(offset: u64, bytes: usize) {
     assert!(
         offset.is_multiple_of(BLOCK_BYTES) && (bytes as u64).is_multiple_of(BLOCK_BYTES),
-        "{bytes} bytes at {offset}: not whole blocks"
+        "{bytes} bytes at {offset} are not block-aligned"
     );
 }
 
@@ -337,7 +339,8 @@ impl Disk for RealDisk {
             let bytes = bytes.next_multiple_of(BLOCK_BYTES);
             let reserved = disk.reserve(from, bytes - from).await;
             if reserved.is_err() {
-                // A failed reservation keeps the space that it got, perhaps all that was left: truncating gives it back.
+                // A failed allocation keeps what it got, possibly all remaining space. Truncating
+                // releases it.
                 volume.file.truncate(from)?;
                 return reserved.map_err(full_for_us);
             }
@@ -431,7 +434,8 @@ mod tests {
                 let max = disk.len_bytes_max();
                 let (free, total) = disk.0.file.file_system_bytes().expect("known");
                 assert!(max <= free && max + total / 21 <= free.max(total / 21) && max % BLOCK_BYTES == 0);
-                // No file system holds this much, so that a broken check fails the test and fills nothing.
+                // No file system is this large, so a broken check fails the test without filling
+                // the disk.
                 let error = disk.grow(1 << 60).await.expect_err("too much");
                 assert_eq!(error.kind(), io::ErrorKind::StorageFull);
                 assert_eq!(disk.len_bytes(), 0);

@@ -1,7 +1,8 @@
-//! How long each phase of a request takes.
+//! Measures how long each phase of a request takes.
 //!
-//! Invariant: every moment of a request belongs to exactly one phase, so the phases sum up to its whole time. A core has one
-//! [`Stopwatch`], which charges the time of whichever request the core works on.
+//! Every instant of a request belongs to exactly one phase, so the phases add up to its total
+//! latency. Each core has one [`Stopwatch`], which charges time to the request that is being
+//! polled.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,21 +14,21 @@ use std::{
 
 use stria_runtime::Core;
 
-/// What a request is waiting for, or what the server is doing for it.
+/// A phase of request processing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
 pub enum Phase {
-    /// The head arrives and is parsed, and the request waits for its client's turn.
+    /// Receiving and parsing the head, and waiting for the fair-share scheduler.
     Head,
-    /// The caller is authenticated and authorised.
+    /// Authenticating and authorizing the caller.
     Auth,
-    /// The engines of this or other cores work, or drives do.
+    /// Waiting for the storage engine of any core, or for a drive.
     Storage,
-    /// The server waits for the client's body.
+    /// Waiting for the request body.
     Body,
-    /// Everything else: hashing, encrypting and composing answers, and waiting for memory.
+    /// Everything else: hashing, encrypting, building the response, and waiting for memory.
     Work,
-    /// The answer is sent, and the client takes it.
+    /// Sending the response.
     Send,
 }
 
@@ -41,7 +42,7 @@ impl Phase {
         self.field().trim_end_matches("_us")
     }
 
-    /// The name of the field that has the microseconds of the phase, in logs.
+    /// The name of the log field that holds the duration of the phase in microseconds.
     #[must_use]
     pub const fn field(self) -> &'static str {
         match self {
@@ -66,13 +67,14 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// The times of a request whose head began to arrive at `begun_ns`, nanoseconds of the core's monotonic clock.
+    /// Starts timing a request whose first byte arrived at `begun_ns` on the core's monotonic
+    /// clock.
     #[must_use]
     pub fn begun(begun_ns: u64) -> Self {
         Self { phase: Phase::Head, charged_ns: begun_ns, ns: [0; Phase::ALL.len()] }
     }
 
-    /// Sum of all phases, nanoseconds.
+    /// Sum of all phases, in nanoseconds.
     #[must_use]
     pub fn total_ns(&self) -> u64 {
         self.ns.iter().sum()
@@ -80,30 +82,31 @@ impl Timing {
 
     /// Charges the time until `now_ns` to the current phase, and begins `next`. Returns the phase that ended.
     fn enter(&mut self, next: Phase, now_ns: u64) -> Phase {
-        // A time from before the last charge comes from a clock that is read once for each task poll.
+        // `now_ns` can precede the last charge if it comes from the clock that is cached per task
+        // poll.
         self.ns[self.phase as usize] += now_ns.saturating_sub(self.charged_ns);
         self.charged_ns = self.charged_ns.max(now_ns);
         std::mem::replace(&mut self.phase, next)
     }
 }
 
-/// Charges time to the phases of the request that a core works on. Clones belong to the same core.
+/// Charges time to the phases of the request that is being polled. Clones belong to the same core.
 #[derive(Clone)]
 pub struct Stopwatch {
     core: Core,
-    /// The times of the request that is being polled. Between two polls of requests these times belong to no request.
+    /// The timing of the request that is being polled. Between polls it holds a dummy value.
     running: Rc<RefCell<Timing>>,
 }
 
 impl Stopwatch {
-    /// The stopwatch of a core that works on no request yet.
+    /// Creates the stopwatch of `core`.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core, running: Rc::new(RefCell::new(Timing::begun(0))) }
     }
 
-    /// Runs a request, whose times so far are in `timing`. While the request is polled, the other methods are about its times.
-    /// The time of its long polls is added to `payer`, nanoseconds.
+    /// Wraps `request` so that the other methods refer to its timing while it is polled. `timing`
+    /// holds its times so far. The duration of its long polls is added to `payer`, in nanoseconds.
     pub fn time<F: Future>(&self, timing: Timing, payer: Rc<Cell<u64>>, request: Pin<Box<F>>) -> Timed<F> {
         Timed { stopwatch: self.clone(), timing, payer, request }
     }
@@ -113,14 +116,15 @@ impl Stopwatch {
         self.running.borrow_mut().enter(phase, self.core.mono_ns());
     }
 
-    /// Begins a phase of the request that lasts until the returned value is dropped; then the phase before goes on.
+    /// Enters `phase` until the returned guard is dropped, then resumes the previous phase.
     #[must_use]
     pub fn during(&self, phase: Phase) -> During {
         let before = self.running.borrow_mut().enter(phase, self.core.mono_ns());
         During { stopwatch: self.clone(), before }
     }
 
-    /// The times of the request until now. Costs no look at the clock: the time since the last poll of a task is not in it.
+    /// Returns the timing of the current request. It uses the cached clock, so it excludes the time
+    /// since the current poll began.
     #[must_use]
     pub fn read(&self) -> Timing {
         let mut running = self.running.borrow_mut();
@@ -152,7 +156,7 @@ impl<F: Future> Future for Timed<F> {
     }
 }
 
-/// A phase that ends when this value is dropped.
+/// A guard that ends a phase when dropped.
 pub struct During {
     stopwatch: Stopwatch,
     before: Phase,
@@ -174,7 +178,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// Runs a request that sleeps in two phases. Gives its times, and how long it took by the clock, nanoseconds.
+    /// Runs a request that sleeps in two phases. Returns its timing and its elapsed time in
+    /// nanoseconds.
     fn sleep_in_phases(stopwatch: &Stopwatch, storage_ms: u64, work_ms: u64) -> Receiver<(Timing, u64)> {
         let (stopwatch, (sender, receiver)) = (stopwatch.clone(), oneshot());
         let core = stopwatch.core.clone();

@@ -1,7 +1,8 @@
-//! Encryption keys of bodies: created for writes, unwrapped for reads.
+//! Encryption keys: data keys of bodies, and the keys that protect stored secrets and session
+//! tokens.
 //!
-//! Invariant: a body's key is unwrapped for the request that needs it and dropped with it. The rules for requests, such as
-//! which key they must bring, are in `handlers/encryption.rs`. Runs on the accepting core.
+//! A body's data key is unwrapped for the request that needs it, and dropped with that request. The
+//! rules for SSE request headers are in `handlers::object::encryption`. Runs on the accepting core.
 
 use bytes::Bytes;
 use stria_accounts::TemporaryKey;
@@ -20,11 +21,11 @@ use crate::{
     datadir::{DataDir, DataDirError},
 };
 
-/// Purpose of the key that seals temporary credentials.
+/// The key derivation context for session tokens.
 const SESSION: &[&[u8]] = &[b"session"];
-/// Longest lifetime of temporary credentials that any STS call issues, milliseconds.
+/// Longest lifetime of temporary credentials that any STS call issues, in milliseconds.
 const SESSION_MS_MAX: u64 = 7 * 24 * 3_600_000;
-/// How far the clock of the node that issued a token may be ahead, milliseconds.
+/// How far the clock of the node that issued a token may be ahead, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 15 * 60_000;
 /// Name of the key that SSE-KMS uses when a request names none, as S3 calls it.
 pub const KMS_KEY_DEFAULT: &str = "aws/s3";
@@ -93,24 +94,24 @@ impl Keyring {
         }
     }
 
-    /// Seals the secret of an access key, so that it can be stored; `None` when there is no root key.
+    /// Encrypts the secret of an access key for storage; `None` if there is no root key.
     pub fn seal_secret(&self, access_key: &str, secret: &str) -> Option<String> {
         Self::seal_text(&self.roots, &[b"access-key", access_key.as_bytes()], secret)
     }
 
-    /// Opens the stored secret of an access key; `None` when its root key is missing, or when the text is not what was stored for
-    /// this key.
+    /// Decrypts the stored secret of an access key; `None` if its root key is missing or the
+    /// ciphertext does not belong to this access key.
     pub fn open_secret(&self, access_key: &str, sealed: &str) -> Option<Zeroizing<String>> {
         Self::open_text(&self.roots, &[b"access-key", access_key.as_bytes()], sealed.as_bytes())
     }
 
-    /// Seals temporary credentials into the token that their holder shows; `None` when there is no root key.
+    /// Encrypts temporary credentials into a session token; `None` if there is no root key.
     pub fn seal_session(&self, key: &TemporaryKey) -> Option<String> {
         Self::seal_text(self.session_keys(), SESSION, &serde_json::to_string(key).ok()?)
     }
 
-    /// Opens the token of temporary credentials; `None` when this store did not make it, its key has
-    /// been replaced, or it would live longer than any token that is issued.
+    /// Decrypts a session token; `None` if this store did not issue it, its key has been rotated,
+    /// or its lifetime exceeds the maximum.
     pub fn open_session(&self, token: &[u8]) -> Option<TemporaryKey> {
         let keys = self.session_keys();
         if !base64::decode(token)?.starts_with(&keys.current()?.0) {
@@ -121,13 +122,14 @@ impl Keyring {
         (key.expires_ms <= issued_ms + SESSION_MS_MAX).then_some(key)
     }
 
-    /// The keys whose current one seals session tokens. Older keys stay for old data, and must not
-    /// remain valid as login credentials.
+    /// Returns the keys for session tokens. Only the current one is accepted: older keys are kept
+    /// to read old data, and must not remain valid for logins.
     fn session_keys(&self) -> &RootKeys {
         self.cluster_sessions.as_ref().unwrap_or(&self.roots)
     }
 
-    /// Seals a text under a key for `purpose`: id of the root key, wrapped key, sealed text, all in base64.
+    /// Encrypts `text` with a key derived for `purpose`. The result is the root key id, the wrapped
+    /// data key and the ciphertext, concatenated and in base64.
     fn seal_text(keys: &RootKeys, purpose: &[&[u8]], text: &str) -> Option<String> {
         let root = keys.current()?;
         let (kek, key) = (keys.kek(root, purpose)?, DataKey::random());
@@ -167,7 +169,7 @@ impl Sealing {
         Self { seal: KeyEnvelope { method, wrapped: kek.wrap(&key) }, key }
     }
 
-    /// Makes the sealer that encrypts the body.
+    /// Returns the encryptor for the body.
     pub fn sealer(&self) -> Encryptor {
         Encryptor::new(&self.key)
     }
@@ -182,7 +184,7 @@ impl Sealing {
     }
 }
 
-/// Seals a body that is in memory whole.
+/// Encrypts a body that is entirely in memory.
 pub fn seal_whole(sealer: &mut Encryptor, mut bytes: Vec<u8>) -> Vec<u8> {
     let plain = bytes.len();
     bytes.resize(encrypted_bytes(plain as u64) as usize, 0);
@@ -198,10 +200,10 @@ pub struct BodyKeys {
 }
 
 impl BodyKeys {
-    /// Unwraps the key in the seal of a row.
+    /// Unwraps the data key stored in a row.
     ///
     /// # Errors
-    /// When `kek` did not wrap the key.
+    /// If the key was not wrapped with `kek`.
     pub fn of(seal: &KeyEnvelope, kek: Kek) -> Result<Self, WrongKey> {
         Ok(Self { key: kek.unwrap_key(&seal.wrapped)?, kek })
     }
@@ -220,7 +222,7 @@ impl BodyKeys {
         &self.kek
     }
 
-    /// Makes the opener that decrypts the body; `bytes` is the length of the encrypted body.
+    /// Returns the decryptor for the body; `bytes` is the length of the ciphertext.
     pub fn opener(&self, bytes: u64) -> Decryptor {
         Decryptor::new(&self.key, bytes)
     }

@@ -1,7 +1,9 @@
-//! The identities that may sign requests and own buckets and objects.
+//! The identities that can sign requests and own buckets and objects, and the keys that protect
+//! their secrets.
 //!
-//! Invariant: every access key stands for one identity. The operator (root) and the identities of the configuration file do not
-//! change while the server runs; users of accounts do, and every core has the change before it is answered.
+//! Every access key maps to one identity. The operator (root) and the identities in the
+//! configuration file are fixed while the server runs. IAM users can change, and every core has
+//! such a change before it is acknowledged.
 
 pub mod keyring;
 pub mod oidc;
@@ -19,22 +21,22 @@ use zeroize::Zeroizing;
 
 use crate::config::IdentityConfig;
 
-/// The identities that a start of the server fixes: the operator first, then those of the configuration file. Shared by all
-/// cores.
+/// The identities that are fixed at startup: the operator first, then those of the configuration
+/// file. Shared by all cores.
 #[derive(Debug)]
 pub struct Fixed {
     all: Vec<Identity>,
     by_access_key: BTreeMap<Box<str>, usize>,
     /// For each canonical id, the index in `all` of the first identity that has it: identities of one account may share an id.
     by_canonical_id: BTreeMap<Box<str>, usize>,
-    /// Whether answers show the names of owners.
+    /// Whether responses show the names of owners.
     show_names: bool,
 }
 
 impl Fixed {
-    /// Collects the identities: the operator, who has the credentials `root` and the canonical id `root_id`, and those in
-    /// `tables`, the tables of the configuration file. A table with the operator's access key describes the operator. Answers
-    /// show the display names of owners only with `show_names`.
+    /// Builds the set from the operator (`root`, with the canonical id `root_id`) and the
+    /// `[[identity]]` tables of the configuration file. A table with the operator's access key
+    /// describes the operator. Responses include display names only if `show_names` is set.
     #[must_use]
     pub fn new(root: &Credentials, root_id: String, tables: &[IdentityConfig], show_names: bool) -> Self {
         let described = tables.iter().find(|table| table.access_key == root.access_key);
@@ -98,14 +100,14 @@ impl Fixed {
     }
 }
 
-/// All identities as one core knows them now.
+/// One core's current view of all identities.
 #[derive(Clone, Debug)]
 pub struct Identities {
     fixed: Arc<Fixed>,
     accounts: Arc<Accounts>,
-    /// Who signs with the temporary credentials whose token a request brings, and that token; `None` without one.
+    /// The identity of the request's temporary credentials, and their session token.
     session: Option<Arc<(Identity, Box<[u8]>)>>,
-    /// Whether the request has a session token that is damaged or from another store.
+    /// Whether the request has a session token that is corrupt or from another store.
     has_invalid_token: bool,
 }
 
@@ -128,8 +130,8 @@ impl Identities {
         Self { has_invalid_token: true, ..self.clone() }
     }
 
-    /// The same identities, and whoever signs with the temporary credentials `key`, which `token` holds. `None` when the access key or
-    /// role that they stand for is gone.
+    /// Returns these identities plus the session `key`, which was decrypted from `token`. Returns
+    /// `None` if the session's parent access key or role no longer exists.
     #[must_use]
     pub fn with_session(&self, key: &TemporaryKey, token: &[u8]) -> Option<Self> {
         let identity = match &key.of {
@@ -181,7 +183,7 @@ impl Identities {
         self.fixed.by_access_key(access_key).or_else(temporary).or_else(user)
     }
 
-    /// Whether a principal of a policy stands for somebody who exists.
+    /// Whether a policy principal refers to an existing identity.
     #[must_use]
     pub fn know(&self, pattern: &PrincipalPattern) -> bool {
         self.fixed.all.iter().any(|identity| pattern.is(Some(&identity.principal)))
@@ -196,8 +198,8 @@ impl Identities {
         fixed.and_then(|identity| identity.principal.account.as_deref()).or_else(account)
     }
 
-    /// The owner with this canonical id, as answers show it. The display name is empty when nobody has the id, or when names are
-    /// not shown.
+    /// Returns the owner with this canonical id, for responses. The display name is empty if the id
+    /// is unknown or names are disabled.
     #[must_use]
     pub fn shown<'a>(&'a self, id: &'a str) -> Owner<'a> {
         let fixed = || self.fixed.by_canonical_id(id).map(|identity| &*identity.display_name);

@@ -1,7 +1,8 @@
-//! Canonical ids of identities that are configured without one: made once, kept in the data directory.
+//! Assigns canonical ids to configured identities that have none, and stores them in the data
+//! directory.
 //!
-//! Invariant: an id belongs to a name, not to an access key, so that a new key keeps the buckets, and no two names ever share
-//! an id. Read and written at the start, before any core runs.
+//! An id belongs to a name, not to an access key, so rotating a key keeps the buckets. No two names
+//! ever share an id. Runs at startup, before any core.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ pub fn keep(
     let root_id = id_of(&mut kept, ROOT, &root.access_key);
     let names: Vec<String> = identities.iter().map(|identity| identity.name.clone()).collect();
     for identity in identities.iter_mut() {
-        // An identity that joins an account keeps the id under which it owns things; the account knows its members by their ids.
+        // An identity that joins an account keeps its id, and thus its resources. The account
+        // tracks the ids of its members.
         let is_made_of_account = identity
             .account
             .as_deref()

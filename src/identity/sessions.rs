@@ -1,7 +1,7 @@
-//! Temporary credentials as one core knows them: to open a token takes longer than the rest of a small request, so tokens that
-//! were opened are kept.
+//! A per-core cache of decrypted session tokens. Decrypting a token takes longer than the rest of a
+//! small request.
 //!
-//! Invariant: what is kept belongs to the accounts as they are now; a change of accounts empties it. Owned by one core.
+//! Any change to the accounts clears the cache, so entries are never stale.
 
 use std::{borrow::Cow, collections::BTreeMap, rc::Rc};
 
@@ -10,12 +10,12 @@ use stria_http::{Head, Query};
 
 use crate::identity::{Identities, keyring::Keyring};
 
-/// Most tokens that a core keeps; with its identity, a token takes a few KiB.
+/// Maximum number of tokens that a core keeps; with its identity, a token takes a few KiB.
 const TOKENS_MAX: usize = 512;
 /// Memory that the compiled session policies and principals of those tokens may take, in bytes.
 const COMPILED_BYTES_MAX: usize = 2 << 20;
 
-/// The tokens that a core has opened, by their hashes, each with the identities that its requests see.
+/// Decrypted tokens by their hashes, each with the identities that its requests see.
 #[derive(Default)]
 pub struct Sessions(BTreeMap<u64, (Box<[u8]>, Rc<Identities>)>);
 
@@ -25,8 +25,8 @@ impl Sessions {
         self.0.clear();
     }
 
-    /// The identities that a request with this token sees: `all`, and whoever holds the token. A token that this store did not make,
-    /// or whose user or role is gone, adds nobody.
+    /// Returns `all` plus the identity of the token's session. No identity is added if this store
+    /// did not issue the token, or if its user or role no longer exists.
     pub fn with(&mut self, all: &Rc<Identities>, keyring: &Keyring, token: &[u8]) -> Rc<Identities> {
         if token.is_empty() {
             return all.clone();
@@ -48,7 +48,7 @@ impl Sessions {
     }
 }
 
-/// The token of temporary credentials that a request brings, in its head or its URL; `None` without one.
+/// Returns the session token from a request's headers or URL, if any.
 pub fn token_of(head: &Head) -> Option<Cow<'_, [u8]>> {
     if let Some(token) = head.get("x-amz-security-token").filter(|token| !token.is_empty()) {
         return Some(token.into());
@@ -57,6 +57,6 @@ pub fn token_of(head: &Head) -> Option<Cow<'_, [u8]>> {
         return None;
     }
     let parameter = |name| Query::new(head.query()).get(name).ok().flatten();
-    // SDKs write the parameter of URLs of version 2 as the header.
+    // In SigV2 URLs, SDKs spell the parameter like the header.
     parameter("X-Amz-Security-Token").or_else(|| parameter("x-amz-security-token"))
 }

@@ -1,11 +1,18 @@
-//! Divides the memory and the connections of one core among its clients: how much a client may hold, and whose
-//! connections are cut off when memory or connections run short. Also decides in which order a busy core works for
-//! several clients.
+//! Fair sharing of one core's memory, connections and CPU time among its clients.
 //!
-//! Invariant: a client holds at most `SHARE` times what it leaves free. One client alone gets nearly all of a pool, and
-//! there is always room for one that holds little. Owned by one core; nothing is shared between cores.
+//! A client is an IPv4 address or an IPv6 /64 network, because a host that has one address of such
+//! a network usually has all of them.
 //!
-//! A client is an IPv4 address or an IPv6 network of 64 bits: a client that has one address of such a network usually has all.
+//! - **Memory.** A client may hold at most `SHARE` times the memory that it leaves free in a pool.
+//!   A single client thus gets nearly the entire pool, while a client that holds little can always
+//!   get some. When memory runs out, stalled connections of the largest holder are evicted.
+//! - **Connections.** At the connection limit, the client with the most connections loses its
+//!   idlest ones.
+//! - **CPU time.** Active clients take turns in the event loop; see [`FairShare::step`].
+//! - **Control thread.** Each client may have only a few requests in flight there; see
+//!   [`FairShare::turn`].
+//!
+//! Each core has its own [`FairShare`]; nothing is shared between cores.
 
 use std::{
     cell::{Cell, RefCell},
@@ -30,43 +37,45 @@ use slots::Place;
 mod scheduler;
 mod slots;
 
-/// Number of bytes of a pool that a client may hold for each byte that is left free afterwards.
+/// A client may hold this many bytes of a pool for each byte that remains free.
 const SHARE: u64 = 8;
-/// A transfer whose client has not moved a whole piece for this long, in nanoseconds, may be cut off while others wait for
-/// memory.
+/// A connection that has not transferred a full chunk for this long, in nanoseconds, may be evicted
+/// while others wait for memory.
 const STALE_NS: u64 = 2_000_000_000;
-/// Pause between two searches for connections that may be cut off, nanoseconds.
+/// Minimum time between two eviction scans, in nanoseconds.
 const RELIEF_INTERVAL_NS: u64 = 20_000_000;
-/// Longest wait for memory, nanoseconds.
+/// Maximum wait for memory, in nanoseconds.
 const WAIT_NS_MAX: u64 = 30_000_000_000;
-/// When the limit of connections is reached, one in this many idle connections is closed at once, because each search for idle
-/// connections goes over all of them.
+/// At the connection limit, one in this many idle connections is evicted in a batch, because each
+/// scan visits all of them.
 const SHED_ONE_IN: usize = 64;
-/// Value of [`Holder::waits_since_ns`] while the server works, or once the connection was cut.
+/// Value of [`ConnBudget::waits_since_ns`] while the server is not waiting for the client, and
+/// after eviction.
 const NEVER: u64 = u64::MAX;
 
-/// A kind of memory that clients share.
+/// A pool of memory that clients share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pool {
     /// I/O buffers between a drive and a client. Their memory is reserved before they are used.
     Buffers,
-    /// Bodies that are read into memory whole. Their memory is reserved before they are read.
+    /// Request bodies that are buffered in full. Their memory is reserved before they are read.
     Bodies,
-    /// Small data that a client keeps in memory: answers it does not take, heads that are not complete, bytes it sent too
-    /// early. Never refused; above the budget the slowest connections of the client that holds most are cut off.
+    /// Small buffers that a client keeps alive: unread responses, incomplete heads and pipelined
+    /// bytes. They are accounted after the fact and never refused. Above the budget, the slowest
+    /// connections of the largest holder are evicted.
     Lent,
 }
 
 const POOLS: usize = 3;
 
-/// Budgets of one core for the memory that clients may hold, bytes.
+/// The sizes of one core's memory pools, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Budgets {
-    /// Budget for I/O buffers ([`Pool::Buffers`]), bytes.
+    /// Size of [`Pool::Buffers`].
     pub buffers: u64,
-    /// Budget for bodies that are read whole ([`Pool::Bodies`]), bytes.
+    /// Size of [`Pool::Bodies`].
     pub bodies: u64,
-    /// Budget for small data that clients keep in memory ([`Pool::Lent`]), bytes.
+    /// Size of [`Pool::Retained`].
     pub lent: u64,
 }
 
@@ -74,7 +83,7 @@ struct PoolUse {
     budget_bytes: u64,
     used_bytes: Cell<u64>,
     waiting: RefCell<VecDeque<Waiting>>,
-    /// When the server last looked for connections that may be cut off, nanoseconds.
+    /// Time of the last eviction scan, in nanoseconds.
     relieved_ns: Cell<u64>,
 }
 
@@ -89,55 +98,58 @@ struct Waiting {
 struct Client {
     held_bytes: [Cell<u64>; POOLS],
     holders: RefCell<Vec<Rc<Holder>>>,
-    /// The connections that wait for their next step, in the order in which they began to wait.
+    /// Connections that wait for their next step, in FIFO order.
     queue: RefCell<VecDeque<Place>>,
-    /// How much the client has under way on this core of what is done for everybody in turn, in the order of [`Errand`].
+    /// The client's requests in flight on the control thread, indexed by [`WorkClass`].
     under_way: [Cell<u32>; 2],
-    /// Number of its requests that wait to begin such a thing.
+    /// The client's requests that wait to be sent to the control thread, indexed by [`WorkClass`].
     waiting: [Cell<u32>; 2],
-    /// The turn of the core's main loop in which the client took its last step, when it took the first one of that turn, nanoseconds,
-    /// and how many it took.
+    /// The event loop iteration of the client's last step, the time of its first step in that
+    /// iteration in nanoseconds, and its number of steps in it.
     turn: Cell<(u64, u64, u32)>,
-    /// Processor time of its requests' polls that were long, since the client's last turn, nanoseconds.
+    /// CPU time of the client's long polls since its last turn, in nanoseconds.
     worked_ns: Rc<Cell<u64>>,
-    /// Until when the client takes no steps beside others, because its last ones took long, nanoseconds.
+    /// The client is throttled until this time, in nanoseconds, because its last steps took long.
+    /// Applies only while other clients are active.
     rests_until_ns: Cell<u64>,
 }
 
-/// One connection and the memory it holds, which other clients may need.
+/// The memory accounting of one connection, and the handle that evicts it.
 pub struct Holder {
     client: RefCell<(IpAddr, Rc<Client>)>,
     /// Index of the connection in `Client::holders`.
     nth: Cell<usize>,
     held_bytes: [Cell<u64>; POOLS],
     waits_since_ns: Cell<u64>,
-    /// Whether the connection's last request was refused because its client has too many that wait.
+    /// Whether the last request was rejected because its client had too many requests queued.
     is_refused: Cell<bool>,
     breaker: AbortHandle,
 }
 
 impl Holder {
-    /// Whether the connection's last request was refused because its client has too many that wait; only the first call says so.
+    /// Returns and clears the flag that the last request was rejected because its client had too
+    /// many requests queued.
     pub fn take_refusal(&self) -> bool {
         self.is_refused.take()
     }
 
-    /// Notes that the server waits for the client from `now_ns` on.
+    /// Marks the connection as waiting for the client since `now_ns`, which makes it a candidate
+    /// for eviction.
     pub fn waits(&self, now_ns: u64) {
         self.waits_since_ns.set(now_ns);
     }
 
-    /// Notes that the server works for the client, and does not wait for it.
+    /// Marks the connection as busy on the server side, which protects it from eviction.
     pub fn works(&self) {
         self.waits_since_ns.set(NEVER);
     }
 
-    /// Whether the server waits for the client.
+    /// Whether the server is waiting for the client.
     pub fn is_waited_for(&self) -> bool {
         self.waits_since_ns.get() != NEVER
     }
 
-    /// Where the time of long polls is counted that work for the client.
+    /// Returns the counter to which the client's long polls are charged, in nanoseconds.
     pub fn worked_ns(&self) -> Rc<Cell<u64>> {
         self.client.borrow().1.worked_ns.clone()
     }
@@ -148,18 +160,17 @@ impl Holder {
     }
 }
 
-/// The memory and connections of one core that clients hold.
+/// Tracks and limits the memory, connections and CPU time that each client uses on one core.
 pub struct Shares {
     pools: [PoolUse; POOLS],
     clients: RefCell<BTreeMap<IpAddr, Rc<Client>>>,
-    /// Client that took the last step: it began a request, or moved a piece of a body (see [`Shares::step`]).
+    /// The client that took the last step (see [`FairShare::step`]).
     latest: Cell<Option<IpAddr>>,
-    /// Until when several clients count as active at once, so that they take turns, nanoseconds.
+    /// Until this time, in nanoseconds, several clients count as active and must take turns.
     mixed_until_ns: Cell<u64>,
-    /// Number of connections cut off because other clients needed their memory or their place.
+    /// Number of connections evicted to free memory or connection slots.
     pub gave_way: Cell<u64>,
-    /// Each connection whose client still sends after the last answer holds a clone, so that the reference count tells their
-    /// number.
+    /// Each connection in lingering close holds a clone, so the reference count gives their number.
     pub lingering: Rc<()>,
 }
 
@@ -176,7 +187,7 @@ impl Drop for Seat {
     }
 }
 
-/// Memory of a pool that is reserved for a connection; given back when this value is dropped.
+/// Memory reserved in a pool for a connection. Dropping it releases the memory.
 pub struct Hold {
     shares: Rc<Shares>,
     holder: Rc<Holder>,
@@ -199,7 +210,7 @@ impl Drop for Hold {
 }
 
 impl Shares {
-    /// Makes the shares of a core with these memory budgets; no client holds anything yet.
+    /// Creates the accounting of a core with these pool sizes.
     #[must_use]
     pub fn new(budgets: Budgets) -> Rc<Self> {
         let pool = |budget_bytes| PoolUse {
@@ -218,7 +229,8 @@ impl Shares {
         })
     }
 
-    /// Adds a connection of the client at `address`; from `now_ns` on the server counts as waiting for this client.
+    /// Registers a connection from `address`. It starts out as waiting for the client since
+    /// `now_ns`.
     #[must_use]
     pub fn enter(self: &Rc<Self>, address: Option<IpAddr>, breaker: AbortHandle, now_ns: u64) -> Seat {
         let key = client_of(address);
@@ -247,7 +259,8 @@ impl Shares {
         }
     }
 
-    /// Moves a connection to the client at `address`: behind a proxy only a request shows whose connection it is.
+    /// Reassigns a connection to the client at `address`. Behind a proxy, each request can come
+    /// from a different client.
     pub fn belongs_to(&self, holder: &Rc<Holder>, address: Option<IpAddr>) {
         let key = client_of(address);
         if holder.client.borrow().0 == key {
@@ -264,8 +277,8 @@ impl Shares {
         client.holders.borrow_mut().push(holder.clone());
     }
 
-    /// Adds `bytes` to what the pool, the connection and the client have in use; a negative number comes as its two's
-    /// complement.
+    /// Adds `bytes` to the usage of the pool, the connection and the client. To subtract, pass the
+    /// two's complement.
     fn add(&self, holder: &Holder, pool: Pool, bytes: u64) {
         let sums = [
             &self.pools[pool as usize].used_bytes,
@@ -284,8 +297,8 @@ impl Shares {
 
     fn may_take(&self, holder: &Holder, pool: Pool, bytes: u64) -> bool {
         let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[pool as usize];
-        // When nothing of the pool is in use, a client may take any amount: otherwise a request for more than its share would
-        // wait for ever.
+        // An unused pool grants any amount. Otherwise a request for more than the fair share would
+        // never be granted.
         let Some(free) = budget_bytes.checked_sub(used_bytes.get() + bytes) else {
             return used_bytes.get() == 0;
         };
@@ -293,7 +306,7 @@ impl Shares {
             || used_bytes.get() == 0
     }
 
-    /// Reserves memory of a pool for a connection; `None` when there is no room at once.
+    /// Reserves memory in a pool without waiting; `None` if it is not available.
     #[must_use]
     pub fn try_take(self: &Rc<Self>, holder: &Rc<Holder>, pool: Pool, bytes: u64) -> Option<Hold> {
         self.may_take(holder, pool, bytes).then(|| self.hold(holder, pool, bytes))
@@ -306,8 +319,8 @@ impl Shares {
         (2 * (used_bytes.get() + bytes) <= *budget_bytes).then(|| self.hold(holder, pool, bytes))
     }
 
-    /// Reserves memory of a pool, and waits for room if necessary. `None` after 30 seconds, and at once for new work of the
-    /// client that holds most.
+    /// Reserves memory in a pool, waiting for it if necessary. Returns `None` after 30 seconds, or
+    /// immediately if `is_new_work` is set and the client is the pool's largest holder.
     pub async fn take(
         self: &Rc<Self>,
         env: &RealEnv,
@@ -336,8 +349,8 @@ impl Shares {
         None
     }
 
-    /// Waits until I/O buffers may have come back. Memory that is reserved is no promise of a buffer of the right size, so
-    /// connections that move nothing give way here too, until `bytes` are free.
+    /// Waits until an I/O buffer has been released. A reservation does not guarantee a free buffer
+    /// of the right size, so this also evicts stalled connections until `bytes` are free.
     pub async fn buf_returned(&self, env: &RealEnv, bytes: u64) {
         let mut returned = pin!(env.buf_returned());
         loop {
@@ -348,7 +361,7 @@ impl Shares {
         }
     }
 
-    /// Counts `bytes` that are in memory already as held by a connection.
+    /// Charges `bytes` that are already allocated to a connection, in [`Pool::Retained`].
     #[must_use]
     pub fn lend(self: &Rc<Self>, holder: &Rc<Holder>, bytes: usize, now_ns: u64) -> Hold {
         let hold = self.hold(holder, Pool::Lent, bytes as u64);
@@ -365,8 +378,8 @@ impl Shares {
             let served = |waiting: &Waiting| {
                 !waiting.sender.is_awaited() || self.may_take(&waiting.holder, pool, waiting.bytes)
             };
-            // The latest request that fits is served first: under overload the clients of the oldest requests gave up,
-            // or never meant to read the answer.
+            // Serve the newest request that fits (LIFO). Under overload, the clients of the oldest
+            // requests have given up, or never meant to read the response.
             let nth = waiting.borrow().iter().rposition(served);
             let Some(next) = nth.and_then(|nth| waiting.borrow_mut().remove(nth)) else { return };
             if next.sender.is_awaited() {
@@ -381,8 +394,8 @@ impl Shares {
         held > 0 && most.is_none_or(|most| held >= most)
     }
 
-    /// Cuts off connections until they free `bytes`: those for which the server has waited at least `STALE_NS`, first of the
-    /// clients that hold most, and of one client the longest waits first.
+    /// Evicts connections until `bytes` are freed. Only connections stalled for at least `STALE_NS`
+    /// qualify. The largest holders lose theirs first, longest stall first.
     fn relieve(&self, pool: Pool, bytes: u64, now_ns: u64) {
         let relieved_ns = &self.pools[pool as usize].relieved_ns;
         if now_ns < relieved_ns.get() + RELIEF_INTERVAL_NS {
@@ -413,8 +426,8 @@ impl Shares {
         }
     }
 
-    /// Makes room for a new connection: the clients with most connections lose those for which the server has waited longest.
-    /// False when the server waits for none of these connections.
+    /// Frees a slot for a new connection by evicting the idlest connections of the clients that
+    /// have the most. Returns false if none of their connections is idle.
     pub fn shed(&self) -> bool {
         let clients = self.clients.borrow();
         let most = clients.values().map(|client| client.holders.borrow().len()).max().unwrap_or(0);
@@ -502,12 +515,12 @@ mod tests {
         let Poll::Ready(Some(given)) = first.as_mut().poll(&mut context) else { panic!("it came first") };
         assert!(second.as_mut().poll(&mut context).is_pending());
         held.truncate(70);
-        let Poll::Ready(Some(hold)) = second.as_mut().poll(&mut context) else { panic!("there is room") };
+        let Poll::Ready(Some(hold)) = second.as_mut().poll(&mut context) else { panic!("enough is free") };
         drop((given, hold, held));
     }
 
     #[test]
-    fn who_holds_most_and_is_slowest_gives_way() {
+    fn slowest_connection_of_largest_holder_is_evicted() {
         let shares = shares();
         let light = enter(&shares, "192.0.2.2", 3);
         let heavy = [3, 1, 2].map(|since_ns| enter(&shares, "192.0.2.1", since_ns));
@@ -528,19 +541,19 @@ mod tests {
         );
         heavy[0].holder.waits(0);
         light.holder.waits(0);
-        // Of the three connections of the client with most connections, one was cut off above, and the server works for
-        // another: the third one is cut off.
+        // The largest client has three connections. One was evicted above and one is busy, so the
+        // third is evicted.
         heavy[2].holder.works();
         assert!(shares.shed());
         assert_eq!([&light, &heavy[0]].map(is_cut), [false, true]);
     }
 
     #[test]
-    fn who_moves_nothing_gives_way_to_whoever_lacks_a_buffer() {
+    fn stalled_connection_is_evicted_when_buffers_run_out() {
         on_core(async |env| {
             let shares = shares();
             let slow = enter(&shares, "192.0.2.1", 0);
-            // The budget has room, so nobody waits for memory: only a buffer of the right size is missing.
+            // The pool has free memory; only a buffer of the right size is missing.
             let _held = shares.try_take(&slow.holder, Pool::Buffers, 1).expect("room");
             let mut waits = pin!(shares.buf_returned(&env, 1));
             assert!(waits.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());

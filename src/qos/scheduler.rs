@@ -1,36 +1,40 @@
-//! Decides which client of a busy core takes the next step, and for how long one client may take steps.
+//! Shares the CPU time of a core among its clients.
 //!
-//! Invariant: beside others, a client works for at most `TURN_NS` in one turn of the core's main loop; when a single step took
-//! longer, the client rests as long as that step took. Belongs to one core.
+//! A step is one unit of work for a connection; a turn is one iteration of the event loop. While
+//! several clients are active, each may run for at most `TURN_NS` per turn. If one of its steps
+//! took longer, the client is throttled for as long as that step took.
 
 use stria_runtime::Core;
 
 use super::{Client, Holder, Shares, slots::Queued};
 
-/// Time for which one client may take steps in one turn of the core's main loop while other clients take steps too, nanoseconds.
-/// Long enough for some ten small requests, so that turns cost little, and short enough that nobody notices a turn.
+/// A client's time slice per turn while other clients are active, in nanoseconds. It covers about
+/// ten small requests, which keeps both the scheduling overhead and the added latency low.
 const TURN_NS: u64 = 250_000;
-/// Number of steps that one client may take in one turn of the core's main loop while other clients take steps too. The kernel does
-/// most of a step's work only when the turn ends, and so no clock sees it before.
+/// Maximum number of steps per client and turn while other clients are active. The time slice alone
+/// is not enough, because the kernel does most of a step's work only when the turn ends.
 const TURN_STEPS: u32 = 8;
-/// Time for which a client may take steps in one turn of the main loop while no other client takes any, nanoseconds. Calls of other
-/// cores wait for the end of a turn, and clients of those cores with them.
+/// The time slice per turn of the only active client, in nanoseconds. It is limited too, because
+/// calls from other cores wait for the end of the turn.
 const TURN_NS_ALONE: u64 = 500_000;
-/// Time after its last step in which a client counts as active, nanoseconds.
+/// A client counts as active for this long after its last step, in nanoseconds.
 const ACTIVE_NS: u64 = 1_000_000_000;
 
 impl Shares {
-    /// Waits until the connection may take its next step: receive, begin a request, move a piece of a body, or go on with long work.
-    /// Each client takes steps for a short time only in each turn of the core's main loop, and for a shorter one when several are
-    /// active: so a client with a thousand busy connections delays the others by one turn, and not by a thousand steps.
+    /// Waits until the connection may take its next step: receive data, start a request, transfer a
+    /// chunk of a body, or continue a long computation.
+    ///
+    /// Each client gets a short time slice per event loop iteration, and a shorter one when several
+    /// are active. A client with a thousand busy connections thus delays others by one slice, not
+    /// by a thousand steps.
     pub async fn step(&self, core: &Core, holder: &Holder) {
         if !self.goes_on(core, holder) {
             self.wait(core, holder).await;
         }
     }
 
-    /// Notes that the connection wants to take its next step, and returns whether it may do so at once. When it may not, call
-    /// [`Shares::wait`], and give back before what other connections need.
+    /// Returns whether the connection may take its next step immediately. If not, release any
+    /// shared buffers and call [`FairShare::wait`].
     pub fn goes_on(&self, core: &Core, holder: &Holder) -> bool {
         let (key, client) = holder.client.borrow().clone();
         if self.latest.replace(Some(key)).is_some_and(|latest| latest != key) {
@@ -39,11 +43,11 @@ impl Shares {
         client.queue.borrow().is_empty() && self.may_step(&client, core.turns(), core.now_ns())
     }
 
-    /// Waits until the connection may take its next step, which [`Shares::goes_on`] did not allow at once.
+    /// Waits for the connection's next step after [`FairShare::may_proceed`] has returned false.
     pub async fn wait(&self, core: &Core, holder: &Holder) {
         let client = holder.client.borrow().1.clone();
-        // Connections of one client take their steps in the order in which they began to wait; otherwise a busy
-        // connection would always be first.
+        // A client's connections run in FIFO order. Otherwise a busy connection would starve the
+        // others.
         let place = Queued::last(client);
         place.first().await;
         while !self.may_step(&place.client, core.turns(), core.now_ns()) {

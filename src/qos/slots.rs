@@ -1,8 +1,7 @@
-//! Limits what one client does at the same time: its connections take their steps one after the other, and its changes
-//! of buckets that are under way are counted.
+//! Per-client concurrency limits: the FIFO queue of a client's connections, and the count of its
+//! requests to the control thread.
 //!
-//! Invariant: a place in the queue, or a counted change, is given up when its value is dropped, also when the request
-//! that waits is cancelled. Belongs to one core.
+//! Queue positions and counts are released on drop, so a cancelled request leaks neither.
 
 use std::{
     cell::Cell,
@@ -16,34 +15,34 @@ use stria_env::Env;
 use super::{Client, Holder, RELIEF_INTERVAL_NS, Shares, WAIT_NS_MAX};
 use crate::host::env::RealEnv;
 
-/// Number of things of one kind, of those that the control thread does for everybody in turn, that one client may have under way on
-/// a core.
+/// Maximum number of requests per [`WorkClass`] that one client may have in flight from one core to
+/// the control thread.
 const UNDER_WAY_MAX: u32 = 4;
-/// Number of requests of one client that may wait on a core to begin such a thing. Each keeps the version of its bucket that was
-/// there when it came, with all documents.
+/// Maximum number of requests per [`WorkClass`] that one client may have queued on a core. Each one
+/// keeps its snapshot of the bucket in memory, including all configuration documents.
 const WAITING_MAX: u32 = 32;
 
-/// What the control thread does for everybody in turn. A client's things of one kind do not keep its others waiting: whoever has no
-/// rights may ask for work, but not for changes.
+/// The kinds of work that the control thread does for clients. Each kind has its own limits,
+/// because an unauthorized client can cause expensive work but no changes, and must not delay the
+/// changes of others at the same address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Errand {
-    /// A change of buckets, accounts or settings; they are durable one after the other.
+    /// A change to buckets, accounts or settings. Changes are committed one at a time.
     Change,
-    /// Work that takes long, such as the derivation of keys.
+    /// Expensive work, such as key derivation.
     Work,
 }
 
-/// The place of a connection in the queue of its client, where connections wait for their next step; given up when this
-/// value is dropped.
+/// A connection's position in its client's queue. Dropping it leaves the queue.
 pub struct Queued {
     pub(super) client: Rc<Client>,
     number: u64,
 }
 
-/// One connection in the queue of its client.
+/// An entry in a client's queue.
 pub(super) struct Place {
     number: u64,
-    /// Wakes the connection once it is the first; `None` before it was polled.
+    /// Wakes the connection when it reaches the front; `None` before the first poll.
     waker: Option<Waker>,
 }
 
@@ -55,8 +54,8 @@ impl Queued {
         Self { client, number }
     }
 
-    /// Completes once no other connection of the client has waited longer. Until then the connection sleeps: a thousand that looked
-    /// in each turn of the main loop would take most of it.
+    /// Waits until this connection is at the front of the queue. It sleeps meanwhile, because a
+    /// thousand polling connections would use up most of each turn.
     pub(super) async fn first(&self) {
         poll_fn(|context| match self.nth() {
             0 => Poll::Ready(()),
@@ -68,10 +67,10 @@ impl Queued {
         .await;
     }
 
-    /// Number of connections that are before this one.
+    /// Returns the number of connections ahead of this one.
     pub(super) fn nth(&self) -> usize {
         let found = self.client.queue.borrow().binary_search_by_key(&self.number, |place| place.number);
-        found.expect("the place is there until it is dropped")
+        found.expect("the entry stays queued until it is dropped")
     }
 }
 
@@ -86,18 +85,17 @@ impl Drop for Queued {
     }
 }
 
-/// Counts something of a client until this value is dropped.
+/// Keeps one of a client's counters incremented until it is dropped.
 pub struct Counted {
     client: Rc<Client>,
     counts: Counts,
     kind: Errand,
 }
 
-/// The counters of a client of which a [`Counted`] changes one.
+/// Selects the counters that a [`Counted`] changes.
 type Counts = fn(&Client) -> &[Cell<u32>; 2];
 
 impl Counted {
-    /// Counts one more.
     pub(super) fn one(client: &Rc<Client>, counts: Counts, kind: Errand) -> Self {
         let count = &counts(client)[kind as usize];
         count.set(count.get() + 1);
@@ -113,13 +111,13 @@ impl Drop for Counted {
 }
 
 impl Shares {
-    /// Whether another request of the client may wait to change a bucket. Asked before the request's document is read, because
-    /// documents are long, and whoever is refused comes again.
+    /// Whether the client may queue another bucket change. Check this before reading the request
+    /// body: configuration documents are large, and rejected clients retry.
     pub fn may_change(&self, holder: &Holder) -> bool {
         self.may_wait(holder, Errand::Change)
     }
 
-    /// Whether other requests of the client wait to begin such a thing.
+    /// Whether the client has other requests of this kind queued.
     pub fn has_waiting(&self, holder: &Holder, kind: Errand) -> bool {
         holder.client.borrow().1.waiting[kind as usize].get() > 0
     }
@@ -130,8 +128,8 @@ impl Shares {
         may
     }
 
-    /// Waits until the client may ask the control thread for another thing of this kind. `None` after 30 seconds, or when too many of
-    /// the client's requests wait already.
+    /// Waits until the client may send another request of this kind to the control thread. Returns
+    /// `None` after 30 seconds, or if the client has too many requests queued.
     pub async fn turn(&self, env: &RealEnv, holder: &Holder, kind: Errand) -> Option<Counted> {
         if !self.may_wait(holder, kind) {
             return None;
@@ -168,7 +166,7 @@ mod tests {
             let turn = async |holder: &Holder| shares.turn(&env, holder, Errand::Change).await;
             let mut under_way = Vec::new();
             for _ in 0..UNDER_WAY_MAX {
-                under_way.push(turn(&busy.holder).await.expect("nobody else changes anything"));
+                under_way.push(turn(&busy.holder).await.expect("the limit is not reached"));
             }
             let mut waits = pin!(turn(&busy.holder));
             let mut context = Context::from_waker(Waker::noop());

@@ -1,7 +1,7 @@
-//! The lines that `stria serve` prints once it serves: its addresses, its options, and what a person should look at.
+//! The banner that `stria serve` prints when it is ready: addresses, main options and warnings.
 //!
-//! Invariant: a line that begins with WARNING names something lost or missing, and its remedy; the secret key of root is shown
-//! only when it is new. Runs on the main thread.
+//! A WARNING line reports lost or missing data and its remedy. The root secret key is shown only
+//! when it is new. Runs on the main thread.
 
 use std::{
     io::IsTerminal,
@@ -18,7 +18,7 @@ use crate::{
     server::data_core::Ready,
 };
 
-/// What the banner says of the server and of how its start went.
+/// The contents of the startup banner.
 pub struct Banner<'a> {
     /// The options of the server.
     pub config: &'a Config,
@@ -28,7 +28,7 @@ pub struct Banner<'a> {
     pub are_new: bool,
     /// Path of the data directory.
     pub data: &'a Path,
-    /// How the start went on each core.
+    /// The startup report of each core.
     pub ready: &'a [Ready],
     /// Why io_uring is not used; `None` when it is used, or not wanted.
     pub backend_note: Option<&'a str>,
@@ -47,7 +47,7 @@ impl Banner<'_> {
         let endpoint = format!("{scheme}://{}", reachable(listen));
         let uring = ready.iter().all(|core| core.uring);
         print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
-        let all = if listen.ip().is_unspecified() { "   on every address of this machine" } else { "" };
+        let all = if listen.ip().is_unspecified() { "   on all addresses of this machine" } else { "" };
         print(&format!("  endpoint    {endpoint}   region {}{all}", config.region));
         print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
         print(&format!("  data        {}", self.data.display()));
@@ -71,13 +71,13 @@ impl Banner<'_> {
         let ns = self.ready.iter().map(|core| core.report.ns).max().unwrap_or(0);
         if run_rows + frames > 0 {
             print(&format!(
-                "  recovered   {run_rows} rows from runs, {frames} frames ({}) of log in {} ms",
+                "  recovered   {run_rows} index rows from checkpoints, {frames} log frames ({}) in {} ms",
                 print_size(bytes),
                 ns / 1_000_000
             ));
         }
         if self.ready.iter().any(|core| core.is_reading) {
-            print("  starting    rows are still read from runs: reads are served, writes wait");
+            print("  starting    the index is still loading: reads are served, writes wait");
         }
     }
 
@@ -86,13 +86,13 @@ impl Banner<'_> {
         if self.config.lifecycle_day_s != DAY_SECONDS {
             let seconds = self.config.lifecycle_day_s;
             print(&format!(
-                "  note        a day of lifecycle rules has {seconds} seconds here: for trials only"
+                "  note        a lifecycle day lasts {seconds} seconds; use this only for testing"
             ));
         }
         let there_is_bytes = machine::memory_bytes();
         if (1..self.config.memory_bytes).contains(&there_is_bytes) {
             print(&format!(
-                "  note        the memory budget exceeds the {} that this process may use: the kernel will kill it; lower --memory",
+                "  note        the memory budget exceeds the {} available to this process, so the kernel may kill it; lower --memory",
                 print_size(there_is_bytes)
             ));
         }
@@ -101,28 +101,28 @@ impl Banner<'_> {
         }
     }
 
-    /// Prints warnings about data that is damaged or missing.
+    /// Prints warnings about corrupt or missing data.
     fn warnings(&self, print: &mut dyn FnMut(&str)) {
         for core in self.ready.iter().filter(|core| core.report.corrupt_logs > 0) {
             print(&format!(
-                "  WARNING     {} logs have an unreadable frame that was acknowledged; their placement groups are read-only",
+                "  WARNING     {} logs have a corrupt frame with acknowledged writes; their PGs are read-only",
                 core.report.corrupt_logs
             ));
         }
         for missing in self.ready.iter().filter_map(|core| core.missing.as_deref()) {
             print(&format!(
-                "  WARNING     a drive is missing; what lies on it answers 503 until it is back and the server restarted: {missing}"
+                "  WARNING     a drive is missing; requests for its data return 503 until you reattach it and restart: {missing}"
             ));
         }
         let damaged = self.ready.iter().map(|core| core.report.corrupt_checkpoints).sum::<u64>();
         if damaged > 0 {
             print(&format!(
-                "  WARNING     {damaged} parts of the checkpoint do not verify; placement groups whose log does not have it all are read-only"
+                "  WARNING     {damaged} parts of the index checkpoint are corrupt; PGs that cannot be recovered from the log are read-only"
             ));
         }
         for key in self.lost_keys {
             print(&format!(
-                "  WARNING     root key {key} is not in the file of encryption keys; what it encrypted answers 500 until the key is back and the server restarted"
+                "  WARNING     root key {key} is missing from the encryption key file; objects encrypted with it return 500 until you restore it and restart"
             ));
         }
     }
@@ -130,7 +130,7 @@ impl Banner<'_> {
     fn first_steps(&self, endpoint: &str, print: &mut dyn FnMut(&str)) {
         let Credentials { access_key, secret_key } = self.credentials;
         print(&format!("  access key  {access_key}"));
-        // Output that does not go to a terminal often ends in a journal, which would keep the secret for long.
+        // Output that is not a terminal often goes to a journal, which would retain the secret.
         let is_shown = self.are_new && std::io::stdout().is_terminal();
         if is_shown {
             print(&format!("  secret key  {}", secret_key.0));
@@ -158,8 +158,8 @@ fn reachable(listen: SocketAddr) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;
     }
-    // To connect a datagram socket sends nothing, but chooses a route and with it this machine's own address. The target is an
-    // address that is reserved for documentation.
+    // Connecting a UDP socket sends nothing, but selects a route and thus a local address. The
+    // target address is reserved for documentation.
     let own = UdpSocket::bind("0.0.0.0:0").and_then(|socket| {
         socket.connect("192.0.2.1:9")?;
         socket.local_addr()

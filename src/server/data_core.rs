@@ -1,8 +1,9 @@
-//! What a data core does from its start to its end: it opens the store together with the other cores, serves
-//! connections, and shuts down.
+//! The life cycle of a data core: open the store together with the other cores, serve connections,
+//! shut down.
 //!
-//! Invariant: the S3 port is served only when the store is open on every core. At the end requests under way get some
-//! time to finish, and the log is sealed after the last of them. Runs on its own pinned thread.
+//! The S3 port is served only after the store is open on every core. At shutdown, in-flight
+//! requests get time to finish, and the log is sealed after the last one. Each data core runs on
+//! its own pinned thread.
 
 use std::{
     cell::{Cell, RefCell},
@@ -75,11 +76,12 @@ pub struct Start {
     pub control: ControlSender,
     /// TLS settings of the S3 port; `None` for plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
-    /// The core's place in a cluster, and the connections that other nodes open to it; `None` on a server on its own.
+    /// The core's handle to the cluster, and its inbound peer connections; `None` on a standalone
+    /// server.
     pub shard_handle: Option<(ShardHandle, InboxReceiver<OwnedFd>)>,
     /// The state of all buckets when the server starts.
     pub snapshot: Arc<Snapshot>,
-    /// Gets the report of how the start of this core went.
+    /// Receives this core's startup report.
     pub ready: mpsc::Sender<(CoreId, Result<Ready, OpenError>)>,
 }
 
@@ -90,7 +92,7 @@ pub struct Ready {
     pub report: ReplayReport,
     /// Whether I/O goes through io_uring.
     pub uring: bool,
-    /// How the log reaches stable media.
+    /// The method that makes log frames durable.
     pub flush_method: FlushMethod,
     /// Address on which the core serves S3.
     pub listen: SocketAddr,
@@ -111,7 +113,7 @@ pub fn run(start: Start) -> std::io::Result<bool> {
     let (ready, me) = (start.ready.clone(), start.core);
     let mut shares =
         MemoryShares::of(start.config.memory_bytes, start.config.index_bytes, start.config.cores);
-    // A member of a cluster keeps as much of the newest records for other nodes.
+    // A cluster node uses this much memory to buffer recent records for its replicas.
     shares.cache -= if start.shard_handle.is_some() { shares.pg_log } else { 0 };
     let config = CoreConfig {
         pin_cpu: start.pin_cpu,
@@ -196,7 +198,8 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         }
     });
     if is_in_cluster {
-        // What other nodes changed since this one joined them comes with the first state that the control thread sends.
+        // Wait for the first snapshot from the control thread. It includes the changes that other
+        // nodes have made since this node joined.
         is_fresh.await;
         state.shared.lending_cores.fetch_add(1, Ordering::Relaxed);
     }
@@ -207,7 +210,8 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     }
 }
 
-/// What the core brings into its cluster. It keeps `log_bytes_max` of the newest records for other nodes.
+/// Builds the parameters with which this core joins the cluster. It buffers up to
+/// `record_bytes_max` bytes of recent records for replicas.
 fn joining(
     (ShardHandle { identity, incarnation, .. }, links): (ShardHandle, InboxReceiver<OwnedFd>),
     env: &RealEnv,
@@ -227,7 +231,7 @@ fn joining(
     ClusterJoin { me, net: RealNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
 }
 
-/// Begins what a core does beside requests.
+/// Starts the core's background tasks.
 fn begin_upkeep(state: &Rc<CoreState>, config: Arc<Config>, stats: Option<LocalStats>) {
     state.upkeep.start(scrubbing(&config));
     if let Some(stats) = stats {
@@ -254,7 +258,7 @@ struct OpenCore<F> {
     events: CountingSink,
     listener: TcpListener,
     how: Ready,
-    /// What is left to do before writes are accepted; `None` when nothing is.
+    /// The remaining startup work before writes are accepted, if any.
     beginning: Option<F>,
 }
 
@@ -272,7 +276,7 @@ async fn open_core(
     let engine_config = EngineConfig { cache_bytes_max: shares.cache, index_bytes_max: shares.index };
     let events = CountingSink::default();
     router.attach(Engine::new(opened.store, opened.volumes, engine_config, Box::new(events.clone())));
-    // No deletion is under way here yet, so there is nothing to purge.
+    // No bucket deletion is in progress yet, so there is nothing to purge.
     let _ = router.engine().set_bucket_states(&state.0.states);
     let mut how = Ready {
         report: opened.report,
@@ -323,15 +327,15 @@ async fn begin_writes(
     Ok(report)
 }
 
-/// Reports that this core is ready. When its runs are read within `SOON_NS`, the report has the figures of that reading;
-/// otherwise it is sent without them. Returns whether the core accepts writes.
+/// Reports that this core is ready. If the index loads within `SOON_NS`, the report includes the
+/// load statistics. Returns whether the core accepts writes.
 async fn tell_ready(
     state: &CoreState,
     beginning: Option<impl Future<Output = Result<ReplayReport, OpenError>>>,
     mut how: Ready,
     ready: mpsc::Sender<(CoreId, Result<Ready, OpenError>)>,
 ) -> bool {
-    /// Longest time that the report waits for the runs to be read, nanoseconds: so short that an operator does not notice it.
+    /// Maximum time that the report waits for the runs to be read, in nanoseconds: so short that an operator does not notice it.
     const SOON_NS: u64 = 200_000_000;
     let me = state.env.core();
     let Some(beginning) = beginning else {
@@ -359,8 +363,8 @@ async fn tell_ready(
         }
         Err(OpenError::OtherCore) => false,
         Err(error) => {
-            // The error goes to both threads that may need it: to the main thread, which waits until all cores are ready, and
-            // to the control thread, which takes over after that.
+            // Send the error to both threads that may need it: the main thread waits until all
+            // cores are ready, and the control thread takes over after that.
             let failed = ControlRequest::GiveUp(format!("core {}: {error}", me.0));
             let _ = ready.send((me, Err(error)));
             let _ = state.control.send(failed).await;
@@ -373,19 +377,19 @@ fn tell_of_runs(state: &CoreState, report: &ReplayReport) {
     let core = state.env.core().0;
     if report.corrupt_checkpoints + report.corrupt_logs > 0 {
         tracing::warn!(
-            "core {core}: {} placement groups have runs that do not verify, {} logs an unreadable frame; those whose log does not have it all are read-only",
+            "core {core}: {} PGs have a corrupt checkpoint and {} logs have a corrupt frame; PGs that cannot be recovered from the log are read-only",
             report.corrupt_checkpoints,
             report.corrupt_logs
         );
     }
     let ms = report.ns / 1_000_000;
-    tracing::info!("core {core}: {} rows read from runs in {ms} ms", report.run_rows);
+    tracing::info!(core, rows = report.run_rows, ms, "loaded the index");
     if state.shared.have_all_begun() {
-        tracing::info!("all rows are read; writes are served");
+        tracing::info!("the index is loaded on all cores; accepting writes");
     }
 }
 
-/// Does what the control thread says. `fresh` hears of the first state that comes.
+/// Handles messages from the control thread. Signals `fresh` when the first snapshot arrives.
 async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, fresh: Sender<()>) {
     let mut fresh = Some(fresh);
     loop {
@@ -441,25 +445,25 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
     }
 }
 
-/// Ends the process when this core's log has failed: in a cluster others can take over its placement groups, and do when it is gone. A node that was
-/// removed ends too, because it hears nothing of the cluster any more.
+/// Stops the process if this core's log has failed, so that the other nodes take over its PGs. Also
+/// stops it if the node has been removed, since it no longer receives cluster updates.
 async fn give_up_when_useless(state: Rc<CoreState>) {
     const LOOK_NS: u64 = 500_000_000;
     let Some(cluster) = state.router.cluster() else { return };
     let core = state.env.core().0;
     let why = loop {
         if state.router.engine().store().is_failed() {
-            break format!("core {core} can write nothing any more: the other nodes take over from this one");
+            break format!("the log of core {core} has failed; stopping so that the other nodes take over");
         }
         if cluster.is_removed() {
-            break "this node has left the cluster, which has all its objects: its data directory can be deleted".into();
+            break "this node has been removed from the cluster, which has all its objects\nhint: its data directory can be deleted".into();
         }
         state.env.sleep(LOOK_NS).await;
     };
     let _ = state.control.send(ControlRequest::GiveUp(why)).await;
 }
 
-/// Says, again and again, how this core is.
+/// Periodically publishes this core's statistics for the node's heartbeats.
 async fn publish_stats(state: Rc<CoreState>, stats: LocalStats) {
     while let Some(cluster) = state.router.cluster() {
         stats.set(state.env.core(), stria_node::core_stats(state.router.engine().store(), cluster));
@@ -467,7 +471,7 @@ async fn publish_stats(state: Rc<CoreState>, stats: LocalStats) {
     }
 }
 
-/// Tells the map of the cluster, again and again, how far placement groups of this core have come in their epochs.
+/// Reports the progress of this core's PGs in their current epochs to the cluster map.
 async fn report_to_map(state: Rc<CoreState>) {
     const REST_NS: u64 = 100_000_000;
     let Some(cluster) = state.router.cluster() else { return };
@@ -508,7 +512,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
     let before = state.shared.connections.fetch_add(1, Ordering::Relaxed);
     state.connections.set(state.connections.get() + 1);
     let count = ConnectionCount(state.clone());
-    // The limit counts the connections of all cores, but a core makes room by closing connections of its own.
+    // The limit applies to all cores together, but a core can only evict its own connections.
     if before >= state.shared.connections_max && !state.shares.shed() {
         counters.refused.set(counters.refused.get() + 1);
         stream.abort();
@@ -517,8 +521,8 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
     state.env.spawn(crate::conn::serve::<S3Handler>(state.clone(), Some(count), stream));
 }
 
-/// Answers connections that come while the process is about to end: health checks learn that it stops, and other clients that
-/// they have to go elsewhere. Nobody waits for these connections.
+/// Serves connections that arrive during shutdown: health checks report that the server is
+/// stopping, and other requests get 503. Shutdown does not wait for these connections.
 async fn turn_away(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible {
     loop {
         match listener.accept().await {
@@ -528,8 +532,8 @@ async fn turn_away(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible 
     }
 }
 
-/// Waits for connections to end, and for uploads that come through other nodes, at most `drain_ns` nanoseconds, then makes everything durable and seals the log.
-/// Returns whether everything acknowledged is durable.
+/// Waits up to `timeout_ns` for client connections and for uploads through other nodes to finish,
+/// then flushes and seals the log. Returns whether all acknowledged writes are durable.
 async fn end(state: &Rc<CoreState>, drain_ns: u64) -> bool {
     let (deadline, shared, mut lender) =
         (state.env.mono_ns() + drain_ns, &state.shared, state.router.cluster());
@@ -538,8 +542,8 @@ async fn end(state: &Rc<CoreState>, drain_ns: u64) -> bool {
         if lender.take_if(|cluster| !cluster.has_peer_transfers()).is_some() {
             shared.lending_cores.fetch_sub(1, Ordering::Relaxed);
         }
-        // This core goes on until the connections of all cores have ended, because it still has to answer the calls of other
-        // cores.
+        // Keep running until the connections of all cores have closed, because they still send
+        // calls to this core.
         let is_over = state.hurries.get() || state.env.mono_ns() >= deadline;
         let counts = [&shared.connections, &shared.lending_cores];
         if counts.iter().all(|count| count.load(Ordering::Relaxed) == 0) || is_over {

@@ -1,6 +1,4 @@
-//! Why `stria serve` refuses to start, in the words a person reads.
-//!
-//! Invariant: each error prints as one line that names the remedy.
+//! Errors of `stria serve` and of the commands that open a store.
 
 use std::net::SocketAddr;
 
@@ -20,14 +18,15 @@ use crate::{
     telemetry::logs::LogError,
 };
 
-const CORRUPT_METADATA_HINT: &str = "a node of a cluster recovers its metadata from the others when it starts; for a standalone server, restore meta/ from a backup of the same store, which leaves the objects in place";
+const CORRUPT_METADATA_HINT: &str = "a cluster node recovers its metadata from its peers when it starts; for a standalone server, restore meta/ from a backup of the same store (the objects stay in place)";
 
-/// Why the server does not start. Each error prints as one line with the remedy.
+/// The server cannot start or had to stop. Where a remedy is known, the message ends with a `hint:`
+/// line.
 #[derive(Debug)]
 pub enum ServeError {
     /// The data directory cannot be used.
     DataDir(DataDirError),
-    /// The database of buckets cannot be used.
+    /// The metadata database cannot be used.
     Meta(MetaStoreError),
     /// This node cannot be part of its cluster.
     Join(JoinError),
@@ -37,7 +36,7 @@ pub enum ServeError {
         option: &'static str,
         /// Address with the port.
         address: SocketAddr,
-        /// Why the port cannot be bound.
+        /// The reason why the port cannot be bound.
         error: std::io::Error,
         /// The process that listens there already; `None` when it cannot be found out.
         holder: Option<Holder>,
@@ -46,20 +45,20 @@ pub enum ServeError {
     Core {
         /// Id of the core.
         core: CoreId,
-        /// Why the core cannot open its part of the store.
+        /// The reason why the core cannot open its part of the store.
         error: OpenError,
     },
     /// The reactor (event loop) or the thread of a core failed.
     Reactor(std::io::Error),
-    /// The server cannot go on; the text says why, and what to do.
+    /// A core or the control plane hit a fatal error.
     GivenUp(std::io::Error),
-    /// io_uring was demanded and is missing.
+    /// io_uring was required but is unavailable.
     Uring(stria_runtime::UringMissing),
     /// The memory budget is too small for the cores.
     Memory {
-        /// Number of cores that the options ask for.
+        /// The configured number of cores.
         cores: u16,
-        /// Number of cores that the budget has room for.
+        /// The number of cores that fit in the budget.
         cores_max: u16,
     },
     /// The certificate of the S3 port cannot be used.
@@ -70,9 +69,9 @@ pub enum ServeError {
     Device(DeviceError),
     /// The data directory holds no store.
     NoStore(std::path::PathBuf),
-    /// A path to look into is neither a data directory with a store nor a volume.
+    /// The path is neither a data directory nor a volume.
     NothingThere(std::path::PathBuf),
-    /// What was asked for is not in the store; the text names it.
+    /// The requested item is not in the store; the text is the message.
     NotFound(String),
     /// No bucket has the name that was given.
     NoBucket(String),
@@ -93,7 +92,8 @@ pub enum ServeError {
 }
 
 impl ServeError {
-    /// The error with which the control thread ended: its own, or the reason of a core that gave up.
+    /// Classifies the error with which the control thread ended: an OS error of its own, or the
+    /// fatal error of a core.
     #[must_use]
     pub fn of_end(error: std::io::Error) -> Self {
         if error.raw_os_error().is_some() { Self::Reactor(error) } else { Self::GivenUp(error) }
@@ -131,10 +131,12 @@ impl From<MetaStoreError> for ServeError {
 }
 
 impl ServeError {
-    /// Whether the next start would end in the same way: the cluster refuses this node, or the node does not fit it.
+    /// Whether a restart would fail in the same way, because the cluster rejects this node or their
+    /// settings do not match.
     #[must_use]
     pub fn needs_a_person(&self) -> bool {
-        // A node that came before the first one of its cluster takes the keys of that at the next start.
+        // A node that started before its cluster was bootstrapped adopts the cluster's keys at its
+        // next start.
         let may_pass = |error: &JoinError| {
             matches!(
                 error,

@@ -1,42 +1,44 @@
-//! How the memory budget of the process is divided among its cores, and what they need it for.
+//! Divides the memory budget of the process among its cores and their consumers.
 //!
-//! Invariant: the shares follow from the options alone, and never change. Pure.
+//! The result depends only on the options, and never changes.
 
 use stria_runtime::{CHUNK_BYTES, RecvBufferConfig};
 
 use crate::{datadir::volumes::StoreMemory, qos::Budgets};
 
-/// Memory that a server needs before anybody uses it, bytes: code, tables, empty caches. Of a small budget it is a large part.
+/// Memory that an idle server needs, in bytes: code, tables and empty caches.
 const CODE_BYTES: u64 = 48 << 20;
 
 /// Upper bound on the memory that a core uses for the in-memory PG log, in bytes.
 const PG_LOG_BYTES_MAX: usize = 64 << 20;
 
-/// How the memory budget is divided on one core, bytes.
+/// How the memory budget is divided on one core, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct MemoryShares {
-    /// Memory for I/O buffers, bytes.
+    /// Memory for I/O buffers, in bytes.
     pub slab: usize,
     /// Number and size of the buffers into which all connections of the core receive.
     pub receive: RecvBufferConfig,
-    /// Memory for the cache of bodies, bytes.
+    /// Memory for the cache of bodies, in bytes.
     pub cache: usize,
-    /// Memory for the bodies of requests that are read whole, bytes.
+    /// Memory for request bodies that are buffered in full, in bytes.
     pub bodies: usize,
-    /// Memory for rows, bytes.
+    /// Memory for rows, in bytes.
     pub index: usize,
     /// Memory for the in-memory PG log of a cluster node, in bytes. It is subtracted from `cache`.
     pub pg_log: usize,
 }
 
 impl MemoryShares {
-    /// Memory of the store, bytes. Placement groups are paged an eighth below the limit at which writes that add rows are refused.
+    /// Returns the store's memory limits. Index paging starts an eighth below the limit at which
+    /// writes that add rows are rejected.
     pub(crate) fn of_store(&self) -> StoreMemory {
         StoreMemory { index: (self.index - self.index / 8) as u64 }
     }
 
-    /// Budgets for the memory that clients may hold. Of the I/O buffers a quarter stays for the log, the index and upkeep: at least
-    /// one chunk for each of the four other sizes of buffers, because a chunk that has begun with one size does not serve another.
+    /// Returns the sizes of the pools that clients share. A quarter of the I/O buffers is reserved
+    /// for the log, the index and maintenance. That reserve is at least one slab chunk for each of
+    /// the four other buffer sizes, because a chunk serves only one size.
     pub(crate) fn budgets(&self) -> Budgets {
         let chunks = (self.slab / CHUNK_BYTES).max(1);
         let others = (chunks / 4).max(4).min(chunks - 1);

@@ -1,7 +1,7 @@
-//! `stria serve`: from options to running cores.
+//! `stria serve`: starts the data cores and the control thread from the options.
 //!
-//! Invariant: everything that can be refused is refused before a core serves, in one line that says what
-//! to do. Runs on the main thread.
+//! All checks that can fail run before any core serves requests, and their errors include a hint.
+//! Runs on the main thread.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -59,16 +59,16 @@ pub mod ports;
 
 pub use error::ServeError;
 
-/// Largest number of messages from one core that wait at another core.
+/// Maximum number of messages from one core that wait at another core.
 const MESH_CAPACITY: usize = 1024;
-/// Largest number of messages from the control thread that wait at a core.
+/// Maximum number of messages from the control thread that wait at a core.
 const INBOX_CAPACITY: usize = 256;
-/// Largest number of connections of other nodes that wait for a core.
+/// Maximum number of connections of other nodes that wait for a core.
 const LINKS_CAPACITY: usize = 256;
-/// Smallest memory for I/O buffers with which a core can work, bytes: log buffer, replay, a few requests.
+/// Smallest memory for I/O buffers with which a core can work, in bytes: log buffer, replay, a few requests.
 const SLAB_BYTES_MIN: usize = 8 << 20;
 
-/// Serves until a signal ends the process. `print` shows a line to a person.
+/// Serves until a signal stops the process. `print` outputs one line for the operator.
 ///
 /// # Errors
 /// See [`ServeError`].
@@ -78,7 +78,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let mut certificate =
         config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
     let tls = certificate.as_mut().map(CertificateFiles::load).transpose()?;
-    // A taken port is the commonest mistake, so it is checked before anything is written.
+    // A port conflict is the most common mistake, so check for it before writing anything.
     drop(bind("listen", config.listen)?);
     let admin = Early::start(bind("admin-listen", config.admin_listen)?).map_err(ServeError::Reactor)?;
     let links = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
@@ -148,7 +148,7 @@ fn announce(moment: ServerEvent, banner: &Banner<'_>, print: &mut dyn FnMut(&str
     match moment {
         ServerEvent::Ready => banner.print(print),
         ServerEvent::Stopping(count) => {
-            print(&format!("stopping: {count} requests under way; Ctrl-C again stops now"));
+            print(&format!("stopping: {count} requests in flight; press Ctrl-C again to stop immediately"));
         }
         ServerEvent::StoppingNow => print("stopping now"),
     }
@@ -172,7 +172,7 @@ fn end(cores: Vec<thread::JoinHandle<std::io::Result<bool>>>, watched: &[Watched
     if is_durable { Ok(()) } else { Err(ServeError::NotDurable) }
 }
 
-/// Notes in `record` whether every core's rows are on its own volume, because only then a volume may be missing at the next
+/// Records in `record` whether every core's rows are on its own volume, because only then a volume may be missing at the next
 /// start. Fails when the volumes of all cores are missing at this start.
 fn note_settled(ready: &[Ready], record: &mut StoreRecord, cores: u16) -> Result<(), ServeError> {
     let missing: Vec<&String> = ready.iter().filter_map(|core| core.missing.as_ref()).collect();
@@ -191,7 +191,7 @@ fn about(
     root: &Credentials,
     watched: Arc<Vec<Watched>>,
 ) -> About {
-    // A port on all addresses is reached on this machine's own.
+    // Local clients reach a wildcard address through loopback.
     match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
@@ -239,7 +239,7 @@ pub(crate) fn wait_for_last_writes(volumes: &[VolumePath]) -> Result<(), ServeEr
     const RETRY: std::time::Duration = std::time::Duration::from_millis(5);
     let give_up = Instant::now() + WAIT;
     for volume in volumes.iter().filter(|volume| !volume.is_new()) {
-        // The owner core reports a volume that cannot be opened, with the remedy.
+        // The owning core reports a volume that cannot be opened.
         let Ok(file) = std::fs::File::open(&volume.path) else { continue };
         while let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
             if Instant::now() >= give_up {
@@ -271,8 +271,8 @@ fn check_backend(config: &Config) -> Result<Option<String>, ServeError> {
     }
 }
 
-/// Finds out which start of which node this is. A new node gets what the data directories of its cluster have in common, and for a token the
-/// secret too.
+/// Loads or creates the node's identity. A new node fetches the join bundle (the settings that all
+/// nodes share), and redeems its join token for the cluster secret.
 fn begin_as_node(config: &mut Config, directory: &DataDir) -> Result<Option<NodeRecord>, ServeError> {
     let admitted = config.cluster.as_ref().map(cluster::join::redeem_token).transpose()?.flatten();
     let node = cluster::node_record::start_incarnation(directory, config.cluster.as_ref())?;
@@ -297,7 +297,7 @@ fn begin_as_node(config: &mut Config, directory: &DataDir) -> Result<Option<Node
     }
     if is_weak {
         tracing::warn!(
-            "the cluster secret is not 32 random bytes, and can be guessed offline; change it (docs/cluster.md, Security)"
+            "the cluster secret is not 32 random bytes and could be guessed offline; replace it with the output of `openssl rand -hex 32`"
         );
     }
     Ok(node)
@@ -310,7 +310,8 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
     let of_cluster = |cluster: &ClusterConfig| stria_peer::secret::root_credentials(cluster.secret());
     let first = || config.cluster.as_ref().map_or_else(datadir::random_credentials, of_cluster);
     let (credentials, are_made) = directory.credentials(first)?;
-    // Credentials without a store come from a start that failed before it showed them to anybody, so they count as new.
+    // Credentials without a store come from a start that failed before it printed them, so they
+    // count as new.
     Ok((credentials, are_made || directory.store()?.is_none()))
 }
 
@@ -340,7 +341,7 @@ fn store_record(
     while record.volumes.len() < usize::from(config.cores) {
         if on_devices && volumes_kept > 0 {
             return Err(DataDirError::FixedOption {
-                option: "more cores than the devices were divided for: cores",
+                option: "the maximum number of cores on raw devices",
                 made_with: format!("{volumes_kept} volumes"),
             }
             .into());
@@ -351,7 +352,7 @@ fn store_record(
     let folder = directory.path().join("volumes");
     for path in [folder.clone(), directory.path().join(datadir::META)] {
         datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
-            doing: "make the folder",
+            doing: "create the directory",
             path,
             error,
         })?;
@@ -367,7 +368,7 @@ fn store_record(
     Ok((record, paths))
 }
 
-/// How the volumes of a new store are cut into segments: by the size of their device, or of the file system.
+/// Chooses the segment layout of a new store from the size of its device or file system.
 fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
     let of_file_system = || {
         let folder = std::fs::File::open(folder).ok()?;
@@ -376,7 +377,7 @@ fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
     paths[0].bytes.or_else(of_file_system).map_or_else(Geometry::default, Geometry::for_room)
 }
 
-/// How the existing volumes of a store are cut into segments; new volumes are cut in the same way.
+/// Reads the segment layout of a store's existing volumes. New volumes use the same layout.
 pub(crate) fn geometry_of_kept(kept: &[VolumePath]) -> Result<Geometry, ServeError> {
     let geometry = |volume: &VolumePath| {
         let mut start = [0; 8192];
@@ -436,7 +437,7 @@ fn warn_of_open_secrets(config: &Config, data: &Path) {
         let mode = std::fs::metadata(&path).map_or(0, |found| found.permissions().mode() & 0o777);
         if mode & 0o077 != 0 {
             let path = path.display();
-            tracing::warn!("{path} has mode {mode:04o}: others may read the secrets in it; chmod 600 {path}");
+            tracing::warn!("{path} contains secrets but is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`");
         }
     }
 }
@@ -460,7 +461,7 @@ fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> 
     Ok(())
 }
 
-/// Notes durably, when the number of cores changed, that rows may lie on any volume.
+/// If the core count has changed, records durably that rows may be on any volume.
 fn unsettle(
     config: &Config,
     directory: &DataDir,
@@ -468,14 +469,16 @@ fn unsettle(
     volumes: &[VolumePath],
 ) -> Result<(), ServeError> {
     let is_settled = record.settled_cores.is_none_or(|cores| cores == config.cores);
-    // A node of a cluster that lacks a volume would have forgotten what it acknowledged to the others.
+    // A cluster node with a missing volume would have lost writes that it acknowledged to its
+    // peers.
     if !is_settled || config.cluster.is_some() {
         check_all_there(volumes, config.cores)?;
     }
     if is_settled {
         return Ok(());
     }
-    // This is noted before the first core writes: from then on a start with the old number of cores would not find all rows.
+    // Record this before any core writes. From then on, a start with the old core count would not
+    // find all rows.
     record.settled_cores = None;
     // Volumes that are still to be made are left out of the record: if the process were killed before it made them, the store
     // would miss them.

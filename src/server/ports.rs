@@ -1,7 +1,7 @@
-//! Binding a port, and finding the process that holds it.
+//! Binds a port, and identifies the process that is using it.
 //!
-//! Invariant: a port that a living process listens on is reported within a second, with that process; a port that only the
-//! io_uring of a dead process still holds is waited for. Main thread, start-up only; may block.
+//! A port held by a live process is reported within a second. If only the io_uring of a dead
+//! process still holds it, startup waits. May block, so it runs only at startup.
 
 use std::{
     fs, io,
@@ -28,10 +28,10 @@ pub struct Holder {
     pub name: String,
 }
 
-/// Binds the port that the option `option` names. Blocks while the port is taken, but not for long.
+/// Binds the address set by `option`. Retries briefly while the port is in use.
 ///
 /// # Errors
-/// An error that prints as one line with the remedy.
+/// [`ServeError::Bind`].
 pub fn bind(option: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
     let started = Instant::now();
     loop {
@@ -114,7 +114,7 @@ mod tests {
         let address = taken.local_addr().expect("bound");
         let started = Instant::now();
         let Err(ServeError::Bind { holder: Some(holder), .. }) = bind("listen", address) else {
-            panic!("it was bound twice, or nobody seems to hold it")
+            panic!("the port was bound twice, or its process was not found")
         };
         assert_eq!(holder.pid, std::process::id());
         assert!(

@@ -1,7 +1,7 @@
-//! Which keys clients ask for most.
+//! Tracks the most requested keys, for `stria top`.
 //!
-//! Invariant: nothing is counted unless somebody asked within the last seconds; then a fixed number of keys is. Owned by one
-//! core.
+//! Tracking is active only for a few seconds after each read, and uses a fixed number of counters.
+//! Each core has its own tracker.
 
 use std::cell::{Cell, RefCell};
 
@@ -11,32 +11,33 @@ use stria_s3::Route;
 
 /// Number of keys that are counted at once.
 const PLACES: usize = 64;
-/// How long keys are counted after somebody asked, nanoseconds.
+/// How long tracking stays active after a read, in nanoseconds.
 const WATCH_NS: u64 = 10_000_000_000;
 
-/// A key that is asked for often.
+/// A frequently requested key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotKey {
     /// Bucket and key, with a slash between them.
     pub name: String,
-    /// Number of requests for the key since counting began, at most.
+    /// An upper bound of the number of requests since tracking began.
     pub count: u64,
-    /// How many of these may have been for other keys, which had the place before.
+    /// The part of `count` that was inherited from evicted keys.
     pub doubtful: u64,
 }
 
-/// Counts the keys that are asked for most: a new key takes the place of the one with the fewest requests, and its count. So a
-/// key with more than one in `PLACES` of all requests always has a place.
+/// Finds frequent keys with the Space-Saving algorithm: a new key replaces the key with the lowest
+/// count, and inherits that count. A key with more than `1 / PLACES` of all requests is always
+/// tracked.
 #[derive(Default)]
 pub struct HotKeys {
-    /// Until when keys are counted, nanoseconds of the core's monotonic clock; 0 when nobody asked.
+    /// Tracking is active until this monotonic time, in nanoseconds.
     until_ns: Cell<u64>,
     /// The keys, each with the hash of its name.
     places: RefCell<Vec<(u64, HotKey)>>,
 }
 
 impl HotKeys {
-    /// Counts a request, if anybody wants to know.
+    /// Counts a request if tracking is active.
     pub fn note(&self, now_ns: u64, route: &Route<'_>) {
         if self.until_ns.get() != 0 {
             self.count(now_ns, route);
@@ -67,7 +68,7 @@ impl HotKeys {
         *least = (hash, HotKey { name, count: doubtful + 1, doubtful });
     }
 
-    /// The keys that were counted until now. Counting goes on for some seconds, or begins.
+    /// Returns the keys tracked so far, and starts or extends tracking.
     pub fn read(&self, now_ns: u64) -> Vec<HotKey> {
         let mut places = self.places.borrow_mut();
         if now_ns > self.until_ns.replace(now_ns + WATCH_NS) {
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_often_has_a_place_while_somebody_watches() {
+    fn frequent_key_is_tracked_while_tracking_is_active() {
         let keys = HotKeys::default();
         let ask = |now_ns, key: &str| {
             let (bucket, key) = (Some(Cow::Borrowed("b")), Some(Cow::Borrowed(key)));
@@ -101,7 +102,7 @@ mod tests {
             keys.note(now_ns, &route);
         };
         ask(1, "hot");
-        assert!(keys.read(1).is_empty(), "nobody had asked");
+        assert!(keys.read(1).is_empty(), "tracking was inactive");
         for nth in 0..1000 {
             ask(2, &format!("cold-{nth}"));
             if nth % 10 == 0 {

@@ -1,13 +1,14 @@
-//! What the kernel says of this process.
+//! Process statistics from /proc.
 //!
-//! Invariant: a figure that the kernel does not give is left out, never a zero. Runs on the control thread.
+//! A value that the kernel does not provide is omitted, never reported as zero. Runs on the control
+//! thread.
 
 use std::{fs, path::PathBuf};
 
-/// Units per second in which the kernel counts processor time for programs: the same on every architecture that Stria runs on.
+/// `USER_HZ`, the unit of CPU times in /proc. It is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The figures of this process, with the names, help texts and kinds that monitoring systems know them by.
+/// Returns the standard Prometheus process metrics, as name, help text, type and value.
 #[must_use]
 pub fn figures() -> Vec<(&'static str, &'static str, &'static str, f64)> {
     let read = |file: &str| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default();
@@ -21,18 +22,18 @@ pub fn figures() -> Vec<(&'static str, &'static str, &'static str, f64)> {
     let all = [
         (
             "process_cpu_seconds_total",
-            "Processor time used.",
+            "CPU time used by the process.",
             "counter",
             cpu_ticks.map(|n| n / TICKS_PER_SECOND),
         ),
-        ("process_resident_memory_bytes", "Memory in use.", "gauge", resident_kib.map(|kib| kib * 1024.0)),
-        ("process_virtual_memory_bytes", "Address space in use.", "gauge", stat(23)),
+        ("process_resident_memory_bytes", "Resident memory size.", "gauge", resident_kib.map(|kib| kib * 1024.0)),
+        ("process_virtual_memory_bytes", "Virtual memory size.", "gauge", stat(23)),
         ("process_threads", "Threads.", "gauge", stat(20)),
-        ("process_open_fds", "Files and connections open.", "gauge", files),
-        ("process_max_fds", "Files and connections that may be open.", "gauge", files_max),
+        ("process_open_fds", "Open file descriptors.", "gauge", files),
+        ("process_max_fds", "Limit of open file descriptors.", "gauge", files_max),
         (
             "process_start_time_seconds",
-            "When the process started, since 1970.",
+            "Start time of the process, as a Unix timestamp.",
             "gauge",
             boot_s.zip(stat(22)).map(|(boot_s, ticks)| boot_s + ticks / TICKS_PER_SECOND),
         ),
@@ -48,7 +49,7 @@ pub fn uptime_s() -> Option<u64> {
     Some((machine_s - field_of_stat(&stat?, 22)? / TICKS_PER_SECOND).max(0.0) as u64)
 }
 
-/// Processor time that the thread with this name took, seconds; `None` when there is no such thread.
+/// CPU time that the thread with this name took, in seconds; `None` when there is no such thread.
 #[must_use]
 pub fn cpu_of_thread(name: &str) -> Option<f64> {
     let threads = fs::read_dir("/proc/self/task").ok()?;

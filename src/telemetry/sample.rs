@@ -8,33 +8,34 @@ use super::{
     process,
 };
 
-/// What a server counted until a moment.
+/// A snapshot of a server's counters.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Sample {
-    /// How long the server had run, seconds.
+    /// How long the server had run, in seconds.
     pub uptime_s: f64,
-    /// What each core counted.
+    /// The counters of each core.
     pub cores: Vec<CoreSample>,
-    /// The keys that are asked for most. A key may be there for several cores.
+    /// The most requested keys. A key may appear once per core.
     pub hot_keys: Vec<HotKey>,
 }
 
-/// What one core counted until a moment.
+/// A snapshot of one core's counters.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CoreSample {
     /// Id of the core.
     pub core: u16,
-    /// Processor time that its thread took, seconds; `None` when the kernel does not say.
+    /// CPU time that its thread took, in seconds; `None` when the kernel does not say.
     pub cpu_s: Option<f64>,
     /// Number of open connections.
     pub connections: u64,
     /// Number of requests that were being served.
     pub under_way: u64,
-    /// What was counted of each operation, by its name.
+    /// The counters of each operation, by name.
     pub operations: Vec<(String, OperationCount)>,
     /// How long the phases of requests took.
     pub phases: Phases,
-    /// For each volume of the core its number, all its bytes with those it can grow by, and the free ones among them.
+    /// For each of the core's volumes: its number, its size including possible growth, and its free
+    /// bytes.
     pub volumes: Vec<(u16, u64, u64)>,
 }
 

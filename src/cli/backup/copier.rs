@@ -1,6 +1,6 @@
-//! Copies volumes: only the ranges that a volume's image names as worth copying, with holes where there are zeros.
+//! Copies the used ranges of volumes into sparse files.
 //!
-//! Invariant: bytes that a drive does not give are zeros in the copy, and counted. Blocks the thread that calls it.
+//! Unreadable bytes become zeros in the copy, and are counted. Blocks the calling thread.
 
 use std::{
     fs::{File, OpenOptions},
@@ -29,7 +29,7 @@ pub struct Copier {
     pub bytes: u64,
     /// Number of bytes that the drives could not read.
     pub unreadable_bytes: u64,
-    /// Largest number of bytes that are copied in a second; `None` for no limit.
+    /// Maximum number of bytes that are copied in a second; `None` for no limit.
     rate: Option<u64>,
     begun: Instant,
     progress: Progress,
@@ -104,7 +104,7 @@ impl Copier {
 }
 
 /// Opens a volume for reading without the page cache, because a copy would push out pages that the server needs. Where
-/// the file system refuses that, the page cache is used.
+/// the file system rejects that, the page cache is used.
 fn open(path: &Path) -> io::Result<File> {
     let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path);
     let mut memory = vec![0; 2 * BLOCK_BYTES];

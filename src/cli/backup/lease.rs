@@ -1,7 +1,8 @@
-//! The lease of a backup: a running server gives no space out again that the backup may still have to copy.
+//! The client side of a backup hold, which keeps a running server from reusing space that the
+//! backup may still need.
 //!
-//! Invariant: a lease is renewed for as long as its value lives; when the process dies, the server ends it by itself. Renewals
-//! run on a thread of their own, because a read of a slow drive may take longer than a lease lasts.
+//! The lease is renewed for as long as the value lives, and expires on the server if this process
+//! dies. A separate thread renews it, because one read from a slow drive can outlast the lease.
 
 use std::{
     sync::{
@@ -38,7 +39,7 @@ impl Lease {
     /// returns what has to be copied of each volume.
     ///
     /// # Errors
-    /// When the server does not answer, or refuses.
+    /// When the server does not respond, or rejects.
     pub fn begin(admin: AdminClient) -> Result<(Self, Vec<VolumeImage>), BackupError> {
         let mut waits = false;
         let begun = loop {
@@ -51,7 +52,7 @@ impl Lease {
                     thread::sleep(RETRY_PAUSE);
                 }
                 (404, _) => {
-                    let why = "the server is of an earlier release: restart it with this one, or stop it";
+                    let why = "the server runs an older release\nhint: restart it with this release, or stop it";
                     return Err(BackupError::Refused(why.to_owned()));
                 }
                 (_, why) => return Err(BackupError::Refused(why)),
@@ -63,7 +64,7 @@ impl Lease {
         });
         let (id, images) = decoded.ok_or_else(|| {
             BackupError::Refused(format!(
-                "{} is not the admin port of a stria of this release",
+                "{} is not the admin port of a Stria server of this release",
                 admin.address
             ))
         })?;
@@ -72,8 +73,8 @@ impl Lease {
         let (told, renewing) = (is_lost.clone(), admin.clone());
         thread::spawn(move || {
             while ended.recv_timeout(RENEW_PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
-                // When the server does not answer, the renewal is tried again later. Whether the lease held is known
-                // for certain from the answer to [`Lease::end`].
+                // A failed renewal is retried later. Only the response to [`Lease::end`] tells for
+                // certain whether the lease held.
                 if let Ok((410, _)) = renewing.request("POST", &format!("/backup/renew?id={id}")) {
                     told.store(true, Ordering::Relaxed);
                 }

@@ -1,8 +1,9 @@
-//! `stria backup`: copies a store, served or stopped, into a folder that `stria serve --data` opens.
+//! `stria backup`: copies a running or stopped store to a directory that `stria serve --data` can
+//! open.
 //!
-//! Invariant: the copy gets its store.json when all else is on stable media, and a note says until then that it is
-//! incomplete. A copy of a served store is valid only when the server gave no space out again until the last byte was
-//! copied. Runs on the main thread of the command; may block.
+//! A marker file flags the copy as incomplete, and store.json is written only after everything else
+//! is durable. A copy of a running store is valid only if the backup hold lasted until the last
+//! byte was copied.
 
 mod copier;
 mod lease;
@@ -28,23 +29,23 @@ use crate::{
     server::{self, ServeError, cluster, wait_for_last_writes},
 };
 
-/// Files of a data directory that are not copied as they are: the lock is that of the running server, a backup gets a store.json of its own,
-/// and it is no node of a cluster.
+/// Files that are not copied verbatim. The lock belongs to the running server, the backup gets its
+/// own store.json, and a backup is not a cluster node.
 const NOT_COPIED: [&str; 4] = ["lock", "store.json", cluster::node_record::NODE_FILE, SECRET_FILE];
-/// Why there is no backup. Each error prints as one line with the remedy.
+/// A backup failed. Where a remedy is known, the message ends with a `hint:` line.
 #[derive(Debug)]
 pub enum BackupError {
     /// The store cannot be read.
     Store(ServeError),
-    /// The server does not answer as it should.
+    /// The request to the admin port failed.
     Admin(AdminError),
-    /// The server refuses, or gave the backup up; the text says why and what to do.
+    /// The server rejected or aborted the backup; the text is the reason.
     Refused(String),
-    /// The folder for the backup has something in it.
+    /// The destination is not empty.
     NotEmpty(PathBuf),
-    /// The folder for the backup lies in the data directory.
+    /// The destination is inside the data directory.
     Inside(PathBuf),
-    /// No copy of a volume's superblock verifies, or no copy of its device map.
+    /// A volume has no valid copy of its superblock or device map.
     NoHead(PathBuf),
     /// A file cannot be read or written.
     Io(PathBuf, io::Error),
@@ -94,7 +95,7 @@ fn of(path: &Path) -> impl FnOnce(io::Error) -> BackupError + '_ {
 /// A finished backup.
 #[derive(Debug)]
 pub struct Done {
-    /// Absolute path of the folder with the backup.
+    /// Absolute path of the directory with the backup.
     pub path: PathBuf,
     /// Number of bytes that were read from the volumes.
     pub bytes: u64,
@@ -125,13 +126,13 @@ impl Done {
         })
     }
 
-    /// Whether the backup has all objects, and all of their bytes.
+    /// Whether the backup has all objects and all their data.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.unreadable_bytes == 0 && self.part.is_none_or(|(stored, all)| stored == all)
     }
 
-    /// The backup as lines for a person.
+    /// Formats the result as text.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         let (path, seconds) = (self.path.display(), self.took.as_secs_f64());
@@ -139,28 +140,28 @@ impl Done {
         if self.unreadable_bytes > 0 {
             let lost = print_size(self.unreadable_bytes);
             lines.push(format!(
-                "WARNING         the drives did not give {lost}: `stria fsck --data {path}` names the objects"
+                "WARNING         {lost} could not be read from the drives; `stria fsck --data {path}` lists the affected objects"
             ));
         }
         if let Some((stored, all)) = self.part.filter(|(stored, all)| stored < all) {
             lines.push(format!(
-                "WARNING         this node is up to date in {stored} of {all} placement groups: of the others it has what it had when it last stored them, or NOTHING"
+                "WARNING         this node has current data for only {stored} of {all} PGs; the others are stale or missing in the backup"
             ));
         }
         lines.push(match self.has_keys {
-            true => "keys            encryption.keys is in it: guard it like the store".to_owned(),
-            false => "WARNING         the root keys of encryption lie elsewhere (--encryption-keys) and are NOT in it: back them up too".to_owned(),
+            true => "keys            the backup contains encryption.keys; protect it like the store".to_owned(),
+            false => "WARNING         the root encryption keys (--encryption-keys) are NOT in the backup; back them up separately".to_owned(),
         });
         let root = if self.has_credentials { "" } else { " and root's credentials" };
         lines.push(format!(
-            "not in it       the server's options{root}: copy the configuration file with its identities too"
+            "not included    the server's options{root}; also copy the configuration file with its identities"
         ));
-        lines.push(format!("to use it       stria serve --data {path}"));
+        lines.push(format!("to restore      stria serve --data {path}"));
         lines
     }
 }
 
-/// Copies the store in the data directory of `config` into the folder `target`, which is made when it is missing,
+/// Copies the store in the data directory of `config` into the directory `target`, which is created when it is missing,
 /// reading at most `rate` bytes a second.
 ///
 /// # Errors
@@ -189,8 +190,8 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done,
         Err(DataDirError::Held { .. }) => {
             let admin = info::admin_port(config).map_err(BackupError::Refused)?;
             let (lease, images) = Lease::begin(info::connect(admin, config))?;
-            // The database of buckets is copied after the volumes' images (what to copy of each volume) were taken, so
-            // that it has every bucket whose rows are in the images, unless the bucket was deleted meanwhile.
+            // Copy the metadata after taking the volume images, so that it has every bucket with
+            // rows in the images, unless the bucket has been deleted since.
             let part = copy_meta(&datadir::meta_path(data)?, &target)?;
             copy(data, &target, &images, &mut copier, Some(&lease))?;
             lease.end()?;
@@ -210,8 +211,8 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done,
     })
 }
 
-/// Copies the database of buckets. The copy of a node's database is that of a server on its own. Returns how many placement groups the node
-/// stores, and how many there are; `None` without a cluster.
+/// Copies the metadata database, converting a cluster node's to a standalone one. For a cluster
+/// node, returns the number of PGs that it stores and the total number.
 fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, BackupError> {
     let to = target.join("meta");
     open_meta(from)?.copy_to(&to)?;
@@ -225,7 +226,8 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     Ok(Some((stored, map.pgs.len())))
 }
 
-/// Makes the folder for the backup, with the note that it is incomplete. Only its owner may look into it: it has keys.
+/// Creates the destination with its incomplete marker. Only the owner may access it, because it
+/// will contain keys.
 fn begin(target: &Path) -> Result<PathBuf, BackupError> {
     datadir::create_private_dir(target).map_err(of(target))?;
     let target = target.canonicalize().map_err(of(target))?;
@@ -253,7 +255,7 @@ fn images(paths: &[VolumePath]) -> Result<Vec<VolumeImage>, BackupError> {
     paths.iter().zip(heads).map(image).collect()
 }
 
-/// Copies files and volumes into the folder `target`, durably.
+/// Copies files and volumes into the directory `target`, durably.
 fn copy(
     data: &Path,
     target: &Path,

@@ -1,6 +1,6 @@
-//! `stria account`: accounts that share nothing with each other.
+//! `stria account`: manages isolated tenant accounts.
 //!
-//! Invariant: an account is removed only when it owns nothing; the server sees to that. Runs on the main thread; may block.
+//! The server removes an account only if it owns nothing.
 
 use clap::ArgMatches;
 use serde_json::{Value, json};
@@ -13,10 +13,10 @@ use super::{
 };
 use crate::cli::table::Table;
 
-/// Runs one verb of the noun.
+/// Runs one subcommand.
 ///
 /// # Errors
-/// Why the account was not made or removed.
+/// The reason why the account was not created or removed.
 pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
     match verb {
         "add" => add(client, needed(flags, "NAME")),
@@ -29,9 +29,9 @@ fn add(client: &Client, name: &str) -> Result<Said, Trouble> {
     let made = client.ask("CreateAccount", &[("AccountName", name)])?;
     let (id, key) = (text(&made["Account"], "Id"), &made["AccessKey"]);
     let mut lines =
-        vec![format!("Account {name} is made; its id is {id}. This is the access key of its root user.")];
+        vec![format!("Created account {name} with id {id}. This is the access key of its root user.")];
     lines.extend(key_lines(client, key));
-    lines.push("Next, with this key, make users: stria user add NAME --can read:BUCKET".to_owned());
+    lines.push("Next, use this key to create users: stria user add NAME --can read:BUCKET".to_owned());
     Ok(Said::new(
         lines,
         json!({"account": id, "name": name, "access_key": key["AccessKeyId"], "secret_key": key["SecretAccessKey"]}),
@@ -57,7 +57,7 @@ pub fn find(client: &Client, wanted: &str) -> Result<(String, String), Trouble> 
     };
     let found = accounts.iter().find(is_wanted);
     let found =
-        found.ok_or_else(|| format!("there is no account {wanted}: `stria account list` shows all"))?;
+        found.ok_or_else(|| format!("there is no account {wanted}\nhint: `stria account list` shows all accounts"))?;
     Ok((text(found, "Id").to_owned(), text(found, "Name").to_owned()))
 }
 
@@ -74,11 +74,11 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         left.map(|row| format!("{}: {}", text(row, "key").to_lowercase(), text(row, "value"))).collect();
     if !left.is_empty() {
         return Err(Trouble::Asked(format!(
-            "account {name} is not empty ({}): remove what it has first, with the option --in-account {name}",
+            "account {name} is not empty ({})\nhint: remove its contents first, using --in-account {name}",
             left.join(", ")
         )));
     }
     confirm(flags, &format!("This removes account {name} ({id}) and the access keys of its root user"))?;
     client.ask("DeleteAccount", &account)?;
-    Ok(Said::new(vec![format!("Account {name} is removed.")], json!({"removed": id})))
+    Ok(Said::new(vec![format!("Removed account {name}.")], json!({"removed": id})))
 }

@@ -1,7 +1,7 @@
-//! The actions by which policies know requests of S3, from the names that clients print.
+//! Maps S3 operation names, as clients print them, to policy actions.
 //!
-//! Invariant: every operation that the server has, but those that no policy is asked about, leads to an action that policies can name.
-//! Pure; runs anywhere. Source: S3 user guide, "Required permissions for Amazon S3 API operations".
+//! Every implemented operation that is subject to policies maps to an action. Source: S3 user
+//! guide, "Required permissions for Amazon S3 API operations".
 
 use stria_s3::{Scope, ops::OPERATIONS};
 
@@ -43,8 +43,8 @@ static ACTIONS: &[(&str, &str)] = &[
     ("PutBucketTagging", "DeleteBucketTagging"),
 ];
 
-/// The action that policies name for what a person asks about: `s3:GetObject` for `HeadObject`, `GetObject` and `s3:GetObject`. A name
-/// with another service stays as it is.
+/// Returns the policy action for a name that the user typed: `HeadObject`, `GetObject` and
+/// `s3:GetObject` all give `s3:GetObject`. Actions of other services are returned unchanged.
 #[must_use]
 pub fn action(asked: &str) -> String {
     let name = asked.strip_prefix("s3:").unwrap_or(asked);

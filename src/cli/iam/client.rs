@@ -1,6 +1,5 @@
-//! Client of the IAM API that the S3 port serves: forms out, answers in as JSON values.
-//!
-//! Invariant: every request is signed, and every error names a remedy. Runs on the main thread of a command; may block.
+//! A blocking client of the IAM API on the S3 port. It signs every request, and converts XML
+//! responses to JSON values.
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -21,33 +20,33 @@ use crate::{
     datadir::{DataDir, DataDirError, read_credentials},
 };
 
-/// Longest wait for an answer.
+/// Maximum wait for a response.
 const WAIT: Duration = Duration::from_secs(30);
 /// The version of the IAM API.
 const VERSION: &str = "2010-05-08";
-/// The address of a server on this machine with its own options.
+/// The endpoint of a local server with default options.
 const ENDPOINT: &str = "http://127.0.0.1:9000";
 
-/// Why a command did not do what it was asked for.
+/// An IAM command failed.
 #[derive(Debug)]
 pub enum Trouble {
-    /// Nobody answers at the endpoint.
+    /// The endpoint cannot be reached.
     Unreachable {
         /// The endpoint.
         endpoint: String,
-        /// Why the request failed.
+        /// The reason why the request failed.
         error: ureq::Error,
     },
     /// The server answered with an error.
     Refused {
-        /// The error code, such as `NoSuchEntity`; empty when the answer is none of IAM's.
+        /// The error code, such as `NoSuchEntity`; empty if the response is not an IAM error.
         code: String,
-        /// What the server says.
+        /// The server's message.
         message: String,
         /// Where the credentials came from.
         source: &'static str,
     },
-    /// The command line asks for something that cannot be; the text names the remedy.
+    /// The arguments are invalid or cannot be applied; the text is the message.
     Asked(String),
 }
 
@@ -73,41 +72,41 @@ impl fmt::Display for Trouble {
                 let is_about = |words: &str| error.contains(words);
                 match endpoint.strip_prefix("https://") {
                     Some(address) if is_about("corrupt message") => {
-                        write!(f, "{endpoint} does not speak https: give --endpoint http://{address}")
+                        write!(f, "{endpoint} does not use HTTPS\nhint: use --endpoint http://{address}")
                     }
                     Some(_) if is_about("not valid for name") => write!(
                         f,
-                        "the certificate of {endpoint} is for another name: {error}; give that name with --endpoint"
+                        "the certificate of {endpoint} is for another name: {error}\nhint: use that name in --endpoint"
                     ),
                     Some(_) if is_about("CaUsedAsEndEntity") => write!(
                         f,
-                        "the certificate of {endpoint} is that of an authority, not of a server: make it with basicConstraints CA:FALSE"
+                        "the certificate of {endpoint} is a CA certificate, not a server certificate\nhint: create it with basicConstraints CA:FALSE"
                     ),
                     Some(_) if is_about("certificate") => write!(
                         f,
-                        "this machine does not trust the certificate of {endpoint}: {error}; name the file of its issuer in the variable SSL_CERT_FILE"
+                        "this machine does not trust the certificate of {endpoint}: {error}\nhint: set SSL_CERT_FILE to the certificate of its issuer"
                     ),
                     _ => write!(
                         f,
-                        "no server answers at {endpoint}: {error}; start one with `stria serve`, or name another with --endpoint"
+                        "cannot reach a server at {endpoint}: {error}\nhint: start one with `stria serve`, or set --endpoint"
                     ),
                 }
             }
             Self::Refused { code, message, source } => match &**code {
                 "InvalidAccessKeyId" | "InvalidClientTokenId" => write!(
                     f,
-                    "the server does not know the access key from {source}: it may be removed or disabled, or belong to another server; give another with --access-key and --secret-key"
+                    "the server does not know the access key from {source}: it may be removed, disabled, or from another server\nhint: pass another with --access-key and --secret-key"
                 ),
                 "SignatureDoesNotMatch" => {
-                    write!(f, "the secret key from {source} does not belong to its access key")
+                    write!(f, "the secret key from {source} does not match its access key")
                 }
                 "AccessDenied" => write!(
                     f,
-                    "{}. These credentials came from {source}; root may do everything (--access-key and --secret-key)",
+                    "{}\nhint: these credentials came from {source}; to act as root, pass root's --access-key and --secret-key",
                     message.trim_end_matches('.')
                 ),
-                "NotImplemented" | "InvalidAction" => write!(f, "this server cannot do that yet: {message}"),
-                "" => write!(f, "the endpoint answered {message}; is it the S3 port of a stria?"),
+                "NotImplemented" | "InvalidAction" => write!(f, "the server does not support this operation: {message}"),
+                "" => write!(f, "unexpected response from the endpoint: {message}\nhint: check that it is the S3 port of a Stria server"),
                 _ => f.write_str(message),
             },
             Self::Asked(text) => f.write_str(text),
@@ -126,8 +125,9 @@ struct Signing {
 }
 
 impl Signing {
-    /// The first credentials among the flags, the environment and the data directory `data`. Half of them is an error: the command
-    /// would do as root what somebody else was meant to do.
+    /// Returns the first credentials found in the flags, the environment or the data directory
+    /// `data`. An incomplete pair is an error, because falling back would run the command as root
+    /// instead of as the intended user.
     fn find(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>, data: &str) -> Result<Self, Trouble> {
         let flag = |name: &str| flags.get_one::<String>(name).cloned();
         let secret = flag("secret-key").or_else(|| env("AWS_SECRET_ACCESS_KEY"));
@@ -141,11 +141,11 @@ impl Signing {
             }
             (Some(_), None) => {
                 return Err(Trouble::Asked(format!(
-                    "the access key from {source} lacks its secret: give --secret-key or set AWS_SECRET_ACCESS_KEY"
+                    "the access key from {source} has no secret key\nhint: pass --secret-key or set AWS_SECRET_ACCESS_KEY"
                 )));
             }
             (None, Some(_)) => {
-                let text = "there is a secret key without its access key: give --access-key or set AWS_ACCESS_KEY_ID";
+                let text = "a secret key is set, but no access key\nhint: pass --access-key or set AWS_ACCESS_KEY_ID";
                 return Err(Trouble::Asked(text.to_owned()));
             }
             (None, None) => {}
@@ -153,7 +153,7 @@ impl Signing {
         let kept = read_credentials(Path::new(data)).map_err(|error| error.to_string())?;
         let kept = kept.ok_or_else(|| {
             format!(
-                "there are no credentials: {data} has no credentials.json; give --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name the server's data directory with --data"
+                "no credentials: {data} has no credentials.json\nhint: pass --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set --data to the server's data directory"
             )
         })?;
         Ok(Self {
@@ -165,7 +165,8 @@ impl Signing {
     }
 }
 
-/// The address of the S3 port of the server that holds a data directory; `None` when none does, or when it does not say.
+/// Returns the S3 endpoint of the server that has locked a data directory, if there is one and it
+/// reports its endpoint.
 fn server_of(data: &Path) -> Option<String> {
     // `DataDir::hold` would make a directory that is not there.
     let is_store = data.join("store.json").exists();
@@ -191,7 +192,7 @@ fn endpoint(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>, data: &str
     found.trim_end_matches('/').to_owned()
 }
 
-/// A server, and the credentials with which it is asked.
+/// An endpoint, and the credentials for it.
 pub struct Client {
     agent: Agent,
     /// Address of the server, without a slash at its end.
@@ -202,10 +203,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Prepares to ask the server that the flags, or else the environment, name. Nothing is sent yet.
+    /// Creates a client from the flags, or else the environment. Sends nothing yet.
     ///
     /// # Errors
-    /// When there are no credentials.
+    /// If there are no credentials.
     pub fn new(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, Trouble> {
         let env = |name: &str| env(name).filter(|value| !value.is_empty());
         let data = flags.get_one::<String>("data").cloned().or_else(|| env("STRIA_DATA"));
@@ -214,11 +215,11 @@ impl Client {
         Ok(Self { agent: tls::client(WAIT), endpoint: endpoint(flags, &env, &data), signing, account: None })
     }
 
-    /// Does one operation of the API. Returns its result: elements are fields of objects, and lists are lists. An empty list is an
-    /// empty text.
+    /// Calls one API action and returns its result as JSON: elements become object fields, and
+    /// member lists become arrays. An empty list becomes an empty string.
     ///
     /// # Errors
-    /// When nobody answers, or the answer is an error.
+    /// If the server is unreachable or returns an error.
     pub fn ask(&self, action: &str, fields: &[(&str, &str)]) -> Result<Value, Trouble> {
         let account = self.account.iter().map(|id| ("AccountId", id.as_str()));
         let mut form = format!("Action={action}&Version={VERSION}").into_bytes();
@@ -241,7 +242,7 @@ impl Client {
         Err(Trouble::Refused { code: code.to_owned(), message, source: self.signing.source })
     }
 
-    /// Does an operation that lists something, as often as its answers say that more follows. Returns the items of `list`.
+    /// Calls a list action, following pagination. Returns the items of `list`.
     ///
     /// # Errors
     /// The first error of [`Client::ask`].
@@ -261,7 +262,7 @@ impl Client {
         }
     }
 
-    /// Sends a form. Returns status and body of the answer.
+    /// Sends a form. Returns status and body of the response.
     fn send(&self, form: &[u8]) -> Result<(u16, Vec<u8>), Trouble> {
         let unreachable = |error| Trouble::Unreachable { endpoint: self.endpoint.clone(), error };
         let host = self.endpoint.split("://").nth(1).unwrap_or_default();
@@ -301,7 +302,7 @@ fn take(value: &mut Value, name: &str) -> Value {
     value.get_mut(name).map(Value::take).unwrap_or_default()
 }
 
-/// The content of the root element of an answer; `None` when the answer is no XML.
+/// The content of the root element of a response; `None` when the response is no XML.
 fn read(body: &[u8]) -> Option<Value> {
     let mut builder = Builder { open: vec![Open::default()] };
     xml::read(body, &mut builder).ok()?;
@@ -316,7 +317,7 @@ struct Open {
     items: Vec<Value>,
 }
 
-/// Makes JSON values of the elements of an answer.
+/// Makes JSON values of the elements of a response.
 struct Builder {
     open: Vec<Open>,
 }

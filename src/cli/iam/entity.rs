@@ -1,6 +1,6 @@
-//! Users, groups and roles as holders of policies: what they have in common.
+//! Operations that users, groups and roles have in common: attaching and editing policies.
 //!
-//! Invariant: a policy document is checked before anything is changed. Runs on the main thread.
+//! A policy document is validated before anything is changed.
 
 use clap::ArgMatches;
 use serde_json::Value;
@@ -53,19 +53,19 @@ impl<'a> Holder<'a> {
         user_or_group.or_else(|| given(flags, "role").map(Self::role))
     }
 
-    /// The holder in words: `user ann`.
+    /// Describes the entity: `user ann`.
     #[must_use]
     pub fn words(&self) -> String {
         format!("{} {}", self.kind.to_lowercase(), self.name)
     }
 
-    /// The option that names the holder: `--user ann`.
+    /// Returns the flag that selects the entity: `--user ann`.
     #[must_use]
     pub fn option(&self) -> String {
         format!("--{}", self.words())
     }
 
-    /// Does an operation with the holder; `{}` in its name stands for the kind.
+    /// Calls an action on the entity. `{}` in `action` is replaced by the entity's kind.
     ///
     /// # Errors
     /// Those of [`Client::ask`].
@@ -81,7 +81,7 @@ impl<'a> Holder<'a> {
         client.list(&action.replace("{}", self.kind), &[(&parameter, self.name)], list)
     }
 
-    /// The policies of the holder's own: those that belong to it alone by name, and those attached to it by ARN.
+    /// Returns the names of the entity's inline policies, and the ARNs of its attached policies.
     ///
     /// # Errors
     /// Those of [`Client::ask`].
@@ -92,7 +92,7 @@ impl<'a> Holder<'a> {
         Ok((inline, attached.iter().map(|policy| text(policy, "PolicyArn").to_owned()).collect()))
     }
 
-    /// Takes all policies from the holder.
+    /// Deletes the entity's inline policies and detaches all others.
     ///
     /// # Errors
     /// Those of [`Client::ask`].
@@ -107,7 +107,7 @@ impl<'a> Holder<'a> {
         Ok(())
     }
 
-    /// The document of a policy that belongs to the holder alone.
+    /// Returns the document of an inline policy.
     ///
     /// # Errors
     /// Those of [`Client::ask`].
@@ -116,7 +116,7 @@ impl<'a> Holder<'a> {
         Ok(plain(text(&found, "PolicyDocument")))
     }
 
-    /// What was allowed in words; nothing when the holder does not exist.
+    /// Returns the permissions granted by `allow`; empty if the entity does not exist.
     fn allowed(&self, client: &Client) -> Result<Allowed, Trouble> {
         match self.document(client, CAN) {
             Ok(document) => Ok(Allowed::read(&document)),
@@ -131,11 +131,11 @@ impl<'a> Holder<'a> {
         self.ask(client, "Put{}Policy", &fields).map(drop)
     }
 
-    /// Allows the holder something more, in words as [`Allowed::parse`] takes them. With `only`, it takes back what was allowed in this
-    /// way before. Returns the new rights, as [`Holder::disallow`] takes them.
+    /// Grants permissions in the syntax of [`Allowed::parse`]. With `only`, they replace those
+    /// granted earlier. Returns the new permissions in the same syntax.
     ///
     /// # Errors
-    /// When the words are not understood, and those of [`Client::ask`].
+    /// If the syntax is invalid, and those of [`Client::ask`].
     pub fn allow(&self, client: &Client, words: &str, only: bool) -> Result<String, Trouble> {
         let new = Allowed::parse(words)?;
         let mut all = if only { Allowed::default() } else { self.allowed(client)? };
@@ -144,17 +144,18 @@ impl<'a> Holder<'a> {
         Ok(new.words())
     }
 
-    /// Takes back rights that [`Holder::allow`] gave, in the same words. Returns them.
+    /// Revokes permissions that [`IamEntity::allow`] granted, and returns them.
     ///
     /// # Errors
-    /// When the holder was not allowed one of them in this way, and those of [`Client::ask`]. Nothing is taken back then.
+    /// If one of them was not granted in this way, and those of [`Client::ask`]. Nothing is revoked
+    /// then.
     pub fn disallow(&self, client: &Client, words: &str) -> Result<String, Trouble> {
         let (gone, mut all) = (Allowed::parse(words)?, self.allowed(client)?);
         if let Some(unknown) = gone.rights.iter().find(|right| !all.rights.contains(right)) {
             self.ask(client, "Get{}", &[])?;
             let given = if all.rights.is_empty() { "nothing".to_owned() } else { all.words() };
             return Err(Trouble::Asked(format!(
-                "{} was not given {unknown} by `allow`, which gave {given}; `stria policy why` names the policy that allows something",
+                "{} was not granted {unknown} by `allow`, only {given}\nhint: `stria policy why` shows which policy allows an action",
                 self.words()
             )));
         }
@@ -175,11 +176,11 @@ pub fn plain(text: &str) -> String {
     String::from_utf8_lossy(&decoded).into_owned()
 }
 
-/// The rights that the options of `add` name, checked before anybody is made.
+/// The permissions from the flags of `add`, validated before the entity is created.
 pub struct Rights {
     /// ARNs of policies to attach.
     attached: Vec<String>,
-    /// Names and documents of policies that will belong to the holder alone.
+    /// Names and documents of inline policies.
     inline: Vec<(String, String)>,
 }
 
@@ -198,7 +199,7 @@ impl Rights {
             let is_taken = inline.iter().any(|(known, _)| known.eq_ignore_ascii_case(&name));
             if is_taken || name.eq_ignore_ascii_case(CAN) {
                 return Err(Trouble::Asked(format!(
-                    "{file}: another policy is called {name}; rename the file"
+                    "{file}: another policy is already named {name}\nhint: rename the file"
                 )));
             }
             inline.push((name, policy::read(file)?));
@@ -216,7 +217,7 @@ impl Rights {
         self.attached.is_empty() && self.inline.is_empty()
     }
 
-    /// Gives the rights to somebody.
+    /// Grants the permissions to an entity.
     ///
     /// # Errors
     /// Those of [`Client::ask`].
@@ -230,7 +231,7 @@ impl Rights {
         Ok(())
     }
 
-    /// Names of the policies, for a person.
+    /// Lists the names of the policies.
     #[must_use]
     pub fn words(&self) -> String {
         let inline = self.inline.iter().map(|(name, _)| name.as_str());
@@ -239,11 +240,11 @@ impl Rights {
     }
 }
 
-/// Refuses a policy document of an identity that the server would refuse.
+/// Validates an identity policy by the server's rules.
 ///
 /// # Errors
-/// What is wrong in the document.
+/// If the document is invalid.
 pub fn check(file: &str, document: &str) -> Result<(), Trouble> {
     let checked = Policy::parse_identity(document.as_bytes());
-    checked.map(drop).map_err(|error| Trouble::Asked(format!("{file} is no policy: {error}")))
+    checked.map(drop).map_err(|error| Trouble::Asked(format!("{file} is not a valid policy: {error}")))
 }

@@ -1,6 +1,7 @@
-//! `stria policy why`: whether somebody may do something, who decides that, and how to change it.
+//! `stria policy why`: explains whether a request would be allowed, which statement decides, and
+//! how to change that.
 //!
-//! Invariant: the server judges, this file only words its verdict. Runs on the main thread; may block.
+//! The server evaluates the policies; this module only formats the result.
 
 use clap::ArgMatches;
 use serde_json::{Value, json};
@@ -15,31 +16,31 @@ use super::{
     user::{groups, state},
 };
 
-/// Somebody who asks for something.
+/// The principal whose request is simulated.
 #[derive(Default)]
 struct Asker {
     /// `User`, `Group` or `Role`; `Root` for the root user of the account.
     kind: &'static str,
-    /// Name of the user, group or role; that of an access key's user when the question is about a key.
+    /// The name of the user, group or role. For an access key, the name of its user.
     name: String,
     /// ARN of the user, group or role; empty for the root user.
     arn: String,
-    /// The access key that the question is about; `None` when it is about no key.
+    /// The access key, if the simulation is for one.
     key: Option<String>,
-    /// Sentences that say why the asker may do nothing, whatever the policies say, and what changes that.
+    /// Reasons why the caller is denied regardless of policies, each with its remedy.
     obstacles: Vec<String>,
-    /// Sentences about groups of the user that give nothing.
+    /// Notes about the user's disabled groups.
     notes: Vec<String>,
 }
 
 impl Asker {
-    /// The asker that the options name.
+    /// Looks up the caller that the flags select.
     fn find(client: &Client, flags: &ArgMatches) -> Result<Self, Trouble> {
         if let Some(id) = given(flags, "key") {
             return Self::of_key(client, id);
         }
         let holder = Holder::given(flags).ok_or_else(|| {
-            "say who asks: --user NAME, --group NAME, --role NAME or --key ACCESS-KEY".to_owned()
+            "no caller specified\nhint: pass --user NAME, --group NAME, --role NAME or --key ACCESS-KEY".to_owned()
         })?;
         Self::of(client, holder)
     }
@@ -49,7 +50,7 @@ impl Asker {
         let entity = holder.ask(client, "Get{}", &[])?[kind].clone();
         let off = |group: &str| {
             format!(
-                "Group {group} is disabled, and its policies do not count. To change that: stria group enable {group}"
+                "Group {group} is disabled, so its policies do not apply. To change that: stria group enable {group}"
             )
         };
         let mut obstacles = Vec::new();
@@ -57,7 +58,7 @@ impl Asker {
             obstacles.push(match kind {
                 "Group" => off(name),
                 _ => format!(
-                    "User {name} is disabled: the server refuses all access keys of {name}. To change that: stria user enable {name}"
+                    "User {name} is disabled, so all of its access keys are rejected. To change that: stria user enable {name}"
                 ),
             });
         }
@@ -68,7 +69,7 @@ impl Asker {
         Ok(Self { kind, name: name.to_owned(), arn, key: None, obstacles, notes })
     }
 
-    /// Whoever signs with this access key.
+    /// Looks up the caller that signs with this access key.
     fn of_key(client: &Client, id: &str) -> Result<Self, Trouble> {
         let key = key::find(client, id)?;
         let mut asker = match text(&key, "UserName") {
@@ -78,7 +79,7 @@ impl Asker {
         match text(&key, "Status") {
             "Active" => {}
             "Expired" => asker.obstacles.push(format!(
-                "Access key {id} ended at {}. To make another: stria key add",
+                "Access key {id} expired at {}. To create another: stria key add",
                 text(&key, "ExpirationDate")
             )),
             _ => asker
@@ -89,7 +90,7 @@ impl Asker {
         Ok(asker)
     }
 
-    /// The asker in words, at the beginning of a sentence.
+    /// Describes the caller, capitalized for the start of a sentence.
     fn words(&self) -> String {
         match &self.key {
             Some(key) if self.kind == "Root" => format!("Access key {key} of the root user"),
@@ -98,7 +99,7 @@ impl Asker {
         }
     }
 
-    /// The parameter that names the asker in a simulation.
+    /// Returns the simulation parameter that identifies the caller.
     fn parameter(&self) -> (String, String) {
         match &self.key {
             Some(key) => ("AccessKeyId".to_owned(), key.clone()),
@@ -107,10 +108,10 @@ impl Asker {
     }
 }
 
-/// What is asked for.
+/// The action and resource to simulate.
 struct Wish {
     action: String,
-    /// The resource as people write it: `docs/k`; `*` for all.
+    /// The resource in short form, such as `docs/k`; `*` for all.
     resource: String,
     arn: String,
 }
@@ -124,16 +125,16 @@ impl Wish {
             return Ok(Self { action, arn: resource.clone(), resource });
         }
         if !is_of_s3 {
-            let text = format!("{action} is not about buckets: give --resource an ARN, or leave it out");
+            let text = format!("{action} does not apply to buckets\nhint: pass an ARN to --resource, or omit it");
             return Err(Trouble::Asked(text));
         }
         let (bucket, object) = permissions::place(&resource)?;
         let text = match actions::scope(&action) {
             Some(Scope::Object) if object.is_empty() => {
-                format!("{action} is about objects, and a key is missing: --resource {bucket}/KEY")
+                format!("{action} applies to objects, but the resource has no key\nhint: use --resource {bucket}/KEY")
             }
             Some(Scope::Bucket) if !object.is_empty() => {
-                format!("{action} is about a whole bucket: --resource {bucket}")
+                format!("{action} applies to a whole bucket\nhint: use --resource {bucket}")
             }
             _ => {
                 let arn = permissions::arn(bucket, object);
@@ -145,10 +146,10 @@ impl Wish {
     }
 }
 
-/// Says whether somebody may do something, and why.
+/// Explains whether a request would be allowed.
 ///
 /// # Errors
-/// When nobody or nothing is named that the server knows.
+/// If the caller or the resource is missing or unknown.
 pub fn why(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let wish = Wish::given(flags)?;
     let asker = Asker::find(client, flags)?;
@@ -184,7 +185,7 @@ pub fn why(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     Ok(Said::new(lines, found))
 }
 
-/// What the policies say in words: which statement decides, and how to change that.
+/// Explains which statement decides, and how to change the result.
 fn reasons(asker: &Asker, wish: &Wish, found: &Value) -> Vec<String> {
     let (mut lines, decision) = (Vec::new(), text(found, "EvalDecision"));
     for statement in found["MatchedStatements"].as_array().into_iter().flatten() {
@@ -197,7 +198,7 @@ fn reasons(asker: &Asker, wish: &Wish, found: &Value) -> Vec<String> {
         found["MissingContextValues"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if let Some(first) = missing.first() {
         let all = missing.join(", ");
-        lines.push(format!("Policies also look at {all}; give it with --context {first}=VALUE."));
+        lines.push(format!("The policies also depend on {all}; set it with --context {first}=VALUE."));
     }
     lines.extend(asker.notes.iter().cloned());
     let first = &found["MatchedStatements"][0];
@@ -205,7 +206,7 @@ fn reasons(asker: &Asker, wish: &Wish, found: &Value) -> Vec<String> {
         "allowed" if first.is_null() => {}
         "allowed" => lines.push(format!("To change that: {}", remedy(asker, first))),
         "explicitDeny" => lines
-            .push(format!("A denial wins over every permission. To change that: {}", remedy(asker, first))),
+            .push(format!("An explicit deny overrides every allow. To change that: {}", remedy(asker, first))),
         _ => lines.push(lack(asker, wish, found)),
     }
     lines
@@ -216,7 +217,7 @@ fn lack(asker: &Asker, wish: &Wish, found: &Value) -> String {
     let Asker { kind, name, arn, .. } = asker;
     let Wish { action, resource, .. } = wish;
     if text(&found["PermissionsBoundaryDecisionDetail"], "AllowedByPermissionsBoundary") == "false" {
-        return "The permissions boundary does not allow it, and nothing is allowed beyond that.".to_owned();
+        return "The permissions boundary does not allow it, and no policy can exceed the boundary.".to_owned();
     }
     let word = permissions::word_for(action).filter(|_| resource != "*");
     if text(&found["AccessKeyDecisionDetail"], "AllowedByKeyPolicy") == "false" {
@@ -224,7 +225,7 @@ fn lack(asker: &Asker, wish: &Wish, found: &Value) -> String {
         let rights =
             word.map_or_else(|| "--policy-file FILE".to_owned(), |word| format!("--can {word}:{resource}"));
         return format!(
-            "The policy of the access key does not allow it, and stays as it is. To make another key: stria key add {owner} {rights}"
+            "The policy of the access key does not allow it, and cannot be changed. To create another key: stria key add {owner} {rights}"
         );
     }
     let bucket = resource.split('/').next().unwrap_or_default();
@@ -237,7 +238,7 @@ fn lack(asker: &Asker, wish: &Wish, found: &Value) -> String {
     }
     let also = match elsewhere {
         "" => String::new(),
-        _ => format!("Bucket {bucket} belongs to another account, whose policy for it has to allow it too. "),
+        _ => format!("Bucket {bucket} belongs to another account, so its bucket policy must also allow it. "),
     };
     let holder = format!("{} {name}", kind.to_lowercase());
     match word.filter(|_| *kind != "Role") {
@@ -273,7 +274,7 @@ fn source(statement: &Value) -> String {
     }
 }
 
-/// The command that takes the policy of a statement away or changes it.
+/// Returns the command that removes or changes the policy of a statement.
 fn remedy(asker: &Asker, statement: &Value) -> String {
     let (name, holder) = (text(statement, "PolicyName"), text(statement, "HolderName"));
     match text(statement, "HolderType") {
@@ -282,13 +283,13 @@ fn remedy(asker: &Asker, statement: &Value) -> String {
             let kind = asker.kind.to_lowercase();
             format!("aws iam delete-{kind}-permissions-boundary --{kind}-name {holder}")
         }
-        "key" => format!("stria key remove {holder}, and make another with stria key add"),
+        "key" => format!("stria key remove {holder}, and create another with stria key add"),
         "root" => "use an access key of a user: stria user add NAME --can read:BUCKET".to_owned(),
         kind if name == CAN => {
             let statement = serde_json::from_str(text(statement, "Statement")).unwrap_or_default();
             match Right::of_statement(&statement) {
                 Some(right) => format!("stria {kind} disallow {holder} {right}"),
-                None => format!("stria {kind} disallow {holder} RIGHTS"),
+                None => format!("stria {kind} disallow {holder} PERMISSIONS"),
             }
         }
         kind => format!("stria policy detach {name} --{kind} {holder}"),

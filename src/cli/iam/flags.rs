@@ -1,6 +1,4 @@
-//! The command line of the nouns of this module.
-//!
-//! Invariant: an option means the same for every noun. Runs on the main thread.
+//! The flags and subcommands of the IAM commands. A flag has the same meaning in all of them.
 
 use clap::{Arg, ArgAction, Command, arg};
 
@@ -25,17 +23,17 @@ fn noun(name: &'static str, about: &'static str, verbs: Vec<Command>) -> Command
                 text(
                     "endpoint",
                     "URL",
-                    "S3 port of the server [default: that of the server of --data, else http://127.0.0.1:9000] [env: AWS_ENDPOINT_URL, STRIA_LISTEN]",
+                    "URL of the server's S3 port [default: the server that uses --data, or http://127.0.0.1:9000] [env: AWS_ENDPOINT_URL, STRIA_LISTEN]",
                 ),
-                text("access-key", "KEY", "Access key to ask with [env: AWS_ACCESS_KEY_ID]"),
+                text("access-key", "KEY", "Sign requests with this access key [env: AWS_ACCESS_KEY_ID]"),
                 text("secret-key", "SECRET", "Its secret [env: AWS_SECRET_ACCESS_KEY]"),
                 text(
                     "data",
                     "DIR",
-                    "Without a key: the data directory whose root credentials are used [default: stria-data] [env: STRIA_DATA]",
+                    "Without --access-key, use the root credentials in this data directory [default: stria-data] [env: STRIA_DATA]",
                 ),
-                text("in-account", "ACCOUNT", "Work in another account, by its name or id, as the operator"),
-                switch("json", "For machines"),
+                text("in-account", "ACCOUNT", "Act on another account, given by name or id (requires root)"),
+                switch("json", "Print JSON"),
             ]
             .map(server),
         )
@@ -54,7 +52,7 @@ fn switch(name: &'static str, help: &'static str) -> Arg {
 }
 
 fn yes() -> Arg {
-    switch("yes", "Do not ask")
+    switch("yes", "Do not ask for confirmation")
 }
 
 /// The options that say what a new user or group may do.
@@ -62,48 +60,48 @@ fn rights() -> [Arg; 3] {
     [
         many(
             "can",
-            "RIGHTS",
-            "What is allowed, such as read:docs,write:docs/in: read, write, delete or all, then a bucket or a folder in it. `all` means its objects with their versions, uploads and tags, not the bucket itself",
+            "PERMISSIONS",
+            "Permissions to grant, such as read:docs,write:docs/in. Each is read, write, delete or all, followed by a bucket or folder. `all` covers objects, versions, uploads and tags, but not the bucket's settings",
         ),
-        many("policy", "NAME", "A policy to attach, such as readonly; `stria policy list` shows all"),
-        many("policy-file", "FILE", "A policy document of its own"),
+        many("policy", "NAME", "Attach this policy, such as readonly; `stria policy list` shows all"),
+        many("policy-file", "FILE", "Add this policy document as an inline policy"),
     ]
 }
 
 /// The options that name a user, a group or a role.
 fn whose() -> [Arg; 3] {
     [
-        text("user", "NAME", "Of this user"),
-        text("group", "NAME", "Of this group").conflicts_with("user"),
-        text("role", "NAME", "Of this role").conflicts_with_all(["user", "group"]),
+        text("user", "NAME", "Apply to this user"),
+        text("group", "NAME", "Apply to this group").conflicts_with("user"),
+        text("role", "NAME", "Apply to this role").conflicts_with_all(["user", "group"]),
     ]
 }
 
-/// The verbs that change in plain words what a user or group may do.
+/// The subcommands that grant and revoke permissions in the short syntax.
 fn rights_in_words(name: fn() -> Arg) -> [Command; 2] {
-    let rights = || arg!(<RIGHTS> "Such as read:docs,write:docs/in");
+    let rights = || arg!(<PERMISSIONS> "Permissions, such as read:docs,write:docs/in");
     [
         Command::new("allow")
-            .about("Allow something more in plain words")
+            .about("Grant permissions on buckets or folders")
             .arg(name())
             .arg(rights())
-            .arg(switch("only", "Take back what was allowed in this way before")),
-        Command::new("disallow").about("Take back what `allow` or --can gave").arg(name()).arg(rights()),
+            .arg(switch("only", "Replace all permissions granted earlier by `allow` or --can")),
+        Command::new("disallow").about("Revoke permissions granted by `allow` or --can").arg(name()).arg(rights()),
     ]
 }
 
 fn user() -> Command {
     let name: fn() -> Arg = || arg!(<NAME> "Name of the user");
     let add = Command::new("add")
-        .about("Make a user with an access key, which is shown once")
+        .about("Create a user and an access key; the secret is shown only once")
         .after_help("Example:\n  stria user add ann --can read:docs,write:docs/in")
         .arg(name())
         .args(rights())
-        .arg(many("group", "NAME", "A group that the user joins"));
+        .arg(many("group", "NAME", "Add the user to this group"));
     let [allow, disallow] = rights_in_words(name);
     noun(
         "user",
-        "Make, show and remove users, who may do what their policies say",
+        "Manage users",
         vec![
             add,
             Command::new("list").about("List all users"),
@@ -111,8 +109,8 @@ fn user() -> Command {
             allow,
             disallow,
             Command::new("remove").about("Remove a user with all keys and policies").arg(name()).arg(yes()),
-            Command::new("disable").about("Refuse all access keys of a user until it is enabled").arg(name()),
-            Command::new("enable").about("Take the access keys of a user again").arg(name()),
+            Command::new("disable").about("Disable a user and reject its access keys").arg(name()),
+            Command::new("enable").about("Enable a disabled user").arg(name()),
         ],
     )
 }
@@ -123,20 +121,20 @@ fn group() -> Command {
     let [allow, disallow] = rights_in_words(name);
     noun(
         "group",
-        "Give many users the same rights",
+        "Manage groups of users that share permissions",
         vec![
-            Command::new("add").about("Make a group").arg(name()).args(rights()),
+            Command::new("add").about("Create a group").arg(name()).args(rights()),
             Command::new("list").about("List all groups"),
             Command::new("show").about("Show the users and policies of a group").arg(name()),
             allow,
             disallow,
             Command::new("join").about("Add users to a group").arg(name()).arg(users()),
-            Command::new("leave").about("Take users out of a group").arg(name()).arg(users()),
-            Command::new("remove").about("Remove a group; its users stay").arg(name()).arg(yes()),
+            Command::new("leave").about("Remove users from a group").arg(name()).arg(users()),
+            Command::new("remove").about("Remove a group, but not its users").arg(name()).arg(yes()),
             Command::new("disable")
-                .about("Let the policies of a group count for nobody until it is enabled")
+                .about("Disable a group, so that its policies no longer apply")
                 .arg(name()),
-            Command::new("enable").about("Let the policies of a group count again").arg(name()),
+            Command::new("enable").about("Enable a disabled group").arg(name()),
         ],
     )
 }
@@ -144,44 +142,44 @@ fn group() -> Command {
 fn policy() -> Command {
     let name = || arg!(<NAME> "Name of the policy");
     let why = Command::new("why")
-        .about("Say whether somebody may do something, and which statement decides that")
+        .about("Explain whether a request would be allowed, and by which policy statement")
         .after_help("Example:\n  stria policy why --user ann --action GetObject --resource docs/k")
         .args(whose())
         .arg(
-            text("key", "KEY", "With this access key, which may have an end and fewer rights than its user")
+            text("key", "KEY", "Evaluate for this access key, including its expiry and its own policy")
                 .conflicts_with_all(["user", "group", "role"]),
         )
         .arg(
             text(
                 "action",
                 "ACTION",
-                "What S3 is asked for, such as GetObject or HeadBucket, or an action of another service such as iam:GetUser",
+                "S3 operation such as GetObject or HeadBucket, or an action of another service such as iam:GetUser",
             )
             .required(true),
         )
         .arg(text(
             "resource",
             "RESOURCE",
-            "BUCKET, BUCKET/KEY, s3://BUCKET/KEY or an ARN; all resources when it is left out",
+            "BUCKET, BUCKET/KEY, s3://BUCKET/KEY or an ARN [default: all resources]",
         ))
-        .arg(many("context", "KEY=VALUE", "A fact of the request, such as aws:SourceIp=192.0.2.1"));
+        .arg(many("context", "KEY=VALUE", "Set a condition key, such as aws:SourceIp=192.0.2.1"));
     noun(
         "policy",
-        "Show, change and explain policies",
+        "Manage and explain policies",
         vec![
             Command::new("list").about("List the policies that can be attached"),
             Command::new("show").about("Show the document of a policy").arg(name()).args(whose()),
             Command::new("put")
-                .about("Make a policy that can be attached, or change it for all who have it")
+                .about("Create a managed policy, or update it wherever it is attached")
                 .arg(name())
                 .arg(arg!(<FILE> "The document, in the JSON of AWS")),
             Command::new("remove")
-                .about("Remove a policy, also from those who have it")
+                .about("Detach a policy everywhere and remove it")
                 .arg(name())
                 .arg(yes()),
-            Command::new("attach").about("Give a policy to a user, group or role").arg(name()).args(whose()),
+            Command::new("attach").about("Attach a policy to a user, group or role").arg(name()).args(whose()),
             Command::new("detach")
-                .about("Take a policy from a user, group or role")
+                .about("Detach a policy from a user, group or role")
                 .arg(name())
                 .args(whose()),
             why,
@@ -192,37 +190,37 @@ fn policy() -> Command {
 fn key() -> Command {
     let id = || arg!(<KEY> "The access key");
     let add = Command::new("add")
-        .about("Make an access key, which is shown once")
+        .about("Create an access key; the secret is shown only once")
         .after_help(
             "Example:\n  stria key add --user ann --for 30d --can read:docs --description \"nightly copy\"",
         )
-        .arg(text("user", "NAME", "The user who gets the key"))
+        .arg(text("user", "NAME", "Create the key for this user"))
         .arg(
-            switch("root", "Make a key of the root user, who may do everything in the account")
+            switch("root", "Create the key for the root user, which has full access to the account")
                 .conflicts_with("user"),
         )
-        .arg(text("for", "TIME", "How long the key works, such as 12h or 30d; for ever, when it is left out"))
-        .arg(text("can", "RIGHTS", "Of what the user may do, only this, such as read:docs"))
-        .arg(text("policy-file", "FILE", "The same as a policy document").conflicts_with("can"))
-        .arg(text("description", "TEXT", "What the key is for"));
+        .arg(text("for", "TIME", "Lifetime of the key, such as 12h or 30d [default: no expiry]"))
+        .arg(text("can", "PERMISSIONS", "Restrict the key to these permissions of its user, such as read:docs"))
+        .arg(text("policy-file", "FILE", "Restrict the key with this policy document").conflicts_with("can"))
+        .arg(text("description", "TEXT", "Description of the key's purpose"));
     let limit = Command::new("limit")
-        .about("Limit how fast an access key may be used; what is not named stays as it is")
+        .about("Set the rate limits of an access key; omitted limits are unchanged")
         .arg(id())
-        .arg(text("requests", "N", "Requests a second; none lifts the limit"))
-        .arg(text("bytes", "SIZE", "Bytes a second, such as 10M; none lifts the limit"));
+        .arg(text("requests", "N", "Requests per second; `none` removes the limit"))
+        .arg(text("bytes", "SIZE", "Bytes per second, such as 10M; `none` removes the limit"));
     noun(
         "key",
-        "Make, limit and remove access keys",
+        "Manage access keys",
         vec![
             add,
             Command::new("list").about("List access keys").arg(text(
                 "user",
                 "NAME",
-                "Only those of this user",
+                "List only this user's keys",
             )),
             Command::new("remove").about("Remove an access key").arg(id()),
-            Command::new("disable").about("Refuse an access key until it is enabled").arg(id()),
-            Command::new("enable").about("Take an access key again").arg(id()),
+            Command::new("disable").about("Disable an access key").arg(id()),
+            Command::new("enable").about("Enable a disabled access key").arg(id()),
             limit,
         ],
     )
@@ -232,23 +230,23 @@ fn quota() -> Command {
     let target = || {
         [
             Arg::new("BUCKET").help("Name of the bucket"),
-            text("user", "NAME", "All buckets that this user made, whoever writes to them")
+            text("user", "NAME", "Apply to all buckets that this user created, regardless of who writes to them")
                 .conflicts_with("BUCKET"),
-            switch("account", "Everything in the account").conflicts_with_all(["BUCKET", "user"]),
+            switch("account", "Apply to the entire account").conflicts_with_all(["BUCKET", "user"]),
         ]
     };
     noun(
         "quota",
-        "Limit what buckets, users and accounts may hold",
+        "Manage storage quotas of buckets, users and accounts",
         vec![
             Command::new("set")
-                .about("Set the limit of a bucket, a user or the account; what is not named stays as it is")
+                .about("Set the quota of a bucket, a user or the account; omitted limits are unchanged")
                 .args(target())
-                .arg(text("bytes", "SIZE", "Most bytes, such as 10G; none lifts the limit"))
-                .arg(text("objects", "N", "Most objects, such as 1M; none lifts the limit")),
-            Command::new("show").about("Show a limit, and how much is used").args(target()),
-            Command::new("list").about("List all limits"),
-            Command::new("remove").about("Remove a limit").args(target()),
+                .arg(text("bytes", "SIZE", "Maximum size, such as 10G; `none` removes the limit"))
+                .arg(text("objects", "N", "Maximum number of objects, such as 1M; `none` removes the limit")),
+            Command::new("show").about("Show a quota and its usage").args(target()),
+            Command::new("list").about("List all quotas"),
+            Command::new("remove").about("Remove a quota").args(target()),
         ],
     )
 }
@@ -256,14 +254,14 @@ fn quota() -> Command {
 fn account() -> Command {
     noun(
         "account",
-        "Make accounts that share nothing with each other; for the operator",
+        "Manage isolated tenant accounts (requires root)",
         vec![
             Command::new("add")
-                .about("Make an account with a root user, whose access key is shown once")
+                .about("Create an account and an access key for its root user; the secret is shown only once")
                 .arg(arg!(<NAME> "Name of the account")),
             Command::new("list").about("List all accounts"),
             Command::new("remove")
-                .about("Remove an account that owns nothing any more")
+                .about("Remove an empty account")
                 .arg(arg!(<ACCOUNT> "Name or id of the account"))
                 .arg(yes()),
         ],

@@ -1,6 +1,5 @@
-//! `stria group`: users who share policies.
-//!
-//! Invariant: removing a group removes no user. Runs on the main thread; may block.
+//! `stria group`: manages groups of users that share policies. Removing a group does not remove its
+//! users.
 
 use clap::ArgMatches;
 use serde_json::json;
@@ -16,10 +15,10 @@ use super::{
 };
 use crate::cli::table::Table;
 
-/// Runs one verb of the noun.
+/// Runs one subcommand.
 ///
 /// # Errors
-/// Why the group was not made, found or changed.
+/// The reason why the group was not created, found or changed.
 pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
     match verb {
         "add" => add(client, flags),
@@ -40,19 +39,19 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         let taken = Holder::group(name).take_all(client);
         let undone = taken.and_then(|()| client.ask("DeleteGroup", &[("GroupName", name)]));
         return Err(Trouble::Asked(match undone {
-            Ok(_) => format!("{error}; group {name} was not made"),
+            Ok(_) => format!("{error}\nnote: group {name} was not created"),
             Err(_) => {
-                format!("{error}; group {name} is there, but lacks something: `stria group remove {name}`")
+                format!("{error}\nhint: group {name} was only partly set up; remove it with `stria group remove {name}`")
             }
         }));
     }
     let lines = match rights.are_none() {
         true => vec![
-            format!("Group {name} is made and may do nothing yet."),
-            format!("Next, say what it may do: stria group allow {name} read:BUCKET"),
+            format!("Created group {name} with no permissions."),
+            format!("Next, grant permissions: stria group allow {name} read:BUCKET"),
         ],
         false => vec![
-            format!("Group {name} is made, with these policies: {}.", rights.words()),
+            format!("Created group {name} with these policies: {}.", rights.words()),
             format!("Next, add users: stria group join {name} USER"),
         ],
     };
@@ -71,7 +70,7 @@ fn list(client: &Client) -> Result<Said, Trouble> {
     }
     let mut lines = vec![table.to_text().trim_end().to_owned()];
     if table.is_empty() {
-        lines.push("Make one: stria group add NAME --can read:BUCKET".to_owned());
+        lines.push("To create one: stria group add NAME --can read:BUCKET".to_owned());
     }
     Ok(Said::new(lines, table.to_json()))
 }
@@ -106,7 +105,7 @@ fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<S
             client.ask("GetUser", &[("UserName", user)])?;
         } else if !known.iter().any(|known| known.eq_ignore_ascii_case(user)) {
             return Err(Trouble::Asked(format!(
-                "{user} is not in group {group}: `stria group show {group}` lists its users; nothing was changed"
+                "{user} is not in group {group}, so nothing was changed\nhint: `stria group show {group}` lists its users"
             )));
         }
     }
@@ -116,8 +115,8 @@ fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<S
     }
     let names = users.join(", ");
     let line = match is_member {
-        true => format!("{names}: in group {group} from now on."),
-        false => format!("{names}: not in group {group} any more."),
+        true => format!("Added {names} to group {group}."),
+        false => format!("Removed {names} from group {group}."),
     };
     Ok(Said::new(vec![line], json!({"group": group, "users": members(client, group)?})))
 }
@@ -126,7 +125,7 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let name = needed(flags, "NAME");
     let users = members(client, name)?;
     let rest =
-        if users.is_empty() { String::new() } else { format!(", and its rights from {}", users.join(", ")) };
+        if users.is_empty() { String::new() } else { format!(", and revokes its permissions from {}", users.join(", ")) };
     confirm(flags, &format!("This removes group {name}{rest}"))?;
     for user in &users {
         client.ask("RemoveUserFromGroup", &[("GroupName", name), ("UserName", user)])?;
@@ -134,7 +133,7 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     Holder::group(name).take_all(client)?;
     client.ask("DeleteGroup", &[("GroupName", name)])?;
     Ok(Said::new(
-        vec![format!("Group {name} is removed. Its users stay.")],
+        vec![format!("Removed group {name}. Its users still exist.")],
         json!({"removed": name, "users": users}),
     ))
 }

@@ -1,6 +1,7 @@
-//! `stria key`: access keys of users, also with an end and with fewer rights than their users.
+//! `stria key`: manages access keys, optionally with an expiry or with fewer permissions than their
+//! user.
 //!
-//! Invariant: a secret is printed once, when its key is made. Runs on the main thread; may block.
+//! A secret is printed only once, when its key is created.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +19,10 @@ use super::{
 };
 use crate::{cli::table::Table, config::parse_duration};
 
-/// Runs one verb of the noun.
+/// Runs one subcommand.
 ///
 /// # Errors
-/// Why the access key was not made, found or changed.
+/// The reason why the access key was not created, found or changed.
 pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
     match verb {
         "add" => add(client, flags),
@@ -35,10 +36,10 @@ pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trou
 fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let mut fields = Vec::new();
     let life = given(flags, "for").map(|text| {
-        // A number alone would mean seconds, and most who write one mean days.
+        // Require a unit: a bare number would mean seconds, but users usually mean days.
         let has_unit = text.ends_with(|letter: char| letter.is_ascii_alphabetic());
         let seconds = parse_duration(text).filter(|seconds| *seconds > 0 && has_unit);
-        seconds.ok_or_else(|| format!("--for {text}: give a time with its unit, such as 12h or 30d"))
+        seconds.ok_or_else(|| format!("invalid value '{text}' for --for\nhint: use a duration with its unit, such as 12h or 30d"))
     });
     let seconds = life.transpose()?.map(|seconds| seconds.to_string());
     let rights = given(flags, "can").map(Allowed::parse).transpose()?.unwrap_or_default();
@@ -58,12 +59,12 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let end = text(&made, "ExpirationDate").replace('T', " ").replace(".000Z", " UTC");
     let id = text(&made, "AccessKeyId");
     let name = text(&made, "UserName");
-    let until = if end.is_empty() { String::new() } else { format!(" It works until {end}.") };
+    let until = if end.is_empty() { String::new() } else { format!(" It expires at {end}.") };
     let mut lines = vec![match (name, &document) {
         ("", None) => {
-            format!("Access key {id} of the root user is made: it may do everything in the account.{until}")
+            format!("Created access key {id} for the root user, with full access to the account.{until}")
         }
-        ("", Some(_)) => format!("Access key {id} of the root user is made.{until}"),
+        ("", Some(_)) => format!("Created access key {id} for the root user.{until}"),
         _ => format!("Access key {id} of {name} is made.{until}"),
     }];
     lines.extend(key_lines(client, &made));
@@ -72,10 +73,10 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     if !idle.is_empty() {
         let idle = idle.join(",");
         lines.push(format!(
-            "WARNING: {name} is not allowed {idle}, and a key may do no more than its user. To allow it: stria user allow {name} {idle}"
+            "WARNING: {name} does not have the permission {idle}, and a key cannot exceed its user's permissions. To grant it: stria user allow {name} {idle}"
         ));
     }
-    lines.push(format!("To end it: stria key remove {id}"));
+    lines.push(format!("To revoke the key: stria key remove {id}"));
     Ok(Said::new(
         lines,
         json!({"access_key": id, "secret_key": made["SecretAccessKey"], "user": made["UserName"], "expires": made["ExpirationDate"], "without_effect": idle}),
@@ -89,20 +90,20 @@ fn owner<'f>(client: &Client, flags: &'f ArgMatches) -> Result<Option<&'f str>, 
         return Ok(user);
     }
     if !flags.get_flag("root") {
-        let text = "say who gets the key: --user NAME, or --root for the root user, who may do everything in the account";
+        let text = "no owner specified for the key\nhint: pass --user NAME, or --root for the root user, which has full access to the account";
         return Err(Trouble::Asked(text.to_owned()));
     }
-    // Without a name the API makes a key of whoever asks.
+    // Without a user name, the API creates a key for the caller.
     if !text(&client.ask("GetCallerIdentity", &[])?, "Arn").ends_with(":root") {
         let text =
-            "only the root user makes keys of the root user: ask with his access key, or give --user NAME";
+            "only the root user can create keys for the root user\nhint: use root's access key, or pass --user NAME";
         return Err(Trouble::Asked(text.to_owned()));
     }
     Ok(None)
 }
 
-/// Whether an access key can do nothing of what a right in its policy means, because its user may not. `false` when whoever asks may not
-/// know.
+/// Whether a permission in a key's policy has no effect because the key's user lacks it. Returns
+/// `false` if the caller may not run the simulation.
 fn is_idle(client: &Client, id: &str, right: &Right) -> bool {
     let (actions, resource) = right.reach();
     let names: Vec<String> = (1..=actions.len()).map(|nth| format!("ActionNames.member.{nth}")).collect();
@@ -112,7 +113,7 @@ fn is_idle(client: &Client, id: &str, right: &Right) -> bool {
     judged.is_ok_and(|all| all.iter().all(|one| text(one, "EvalDecision") != "allowed"))
 }
 
-/// The access keys of these users; an empty name stands for whoever asks.
+/// Lists the access keys of these users. An empty name means the caller.
 pub fn table(client: &Client, users: &[String]) -> Result<Table, Trouble> {
     let columns = &[
         "key",
@@ -120,7 +121,7 @@ pub fn table(client: &Client, users: &[String]) -> Result<Table, Trouble> {
         "state",
         "made",
         "until",
-        "rights",
+        "permissions",
         "second_requests",
         "second_bytes",
         "description",
@@ -129,12 +130,12 @@ pub fn table(client: &Client, users: &[String]) -> Result<Table, Trouble> {
     let mut seen = BTreeSet::new();
     for user in users {
         for key in keys_of(client, user)? {
-            // Whoever asks may be one of the users, too.
+            // The caller may also be one of the users.
             if !seen.insert(text(&key, "AccessKeyId").to_owned()) {
                 continue;
             }
             let limit = |name: &str| json!(text(&key, name).parse::<u64>().ok());
-            let rights = if text(&key, "HasPolicy") == "true" { "fewer" } else { "all of the user" };
+            let rights = if text(&key, "HasPolicy") == "true" { "restricted" } else { "same as user" };
             table.push(vec![
                 key["AccessKeyId"].clone(),
                 json!(text(&key, "UserName")),
@@ -151,7 +152,7 @@ pub fn table(client: &Client, users: &[String]) -> Result<Table, Trouble> {
     Ok(table)
 }
 
-/// Names of everybody who may have access keys; the empty one stands for whoever asks.
+/// Returns the names of all possible key owners. An empty name means the caller.
 fn everybody(client: &Client) -> Result<Vec<String>, Trouble> {
     let users = client.list("ListUsers", &[], "Users")?;
     Ok([String::new()]
@@ -169,29 +170,29 @@ fn list(client: &Client, user: Option<&str>) -> Result<Said, Trouble> {
     Ok(Said::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
 }
 
-/// The access keys of a user; those of whoever asks when the name is empty.
+/// Returns the access keys of a user, or of the caller if the name is empty.
 fn keys_of(client: &Client, user: &str) -> Result<Vec<Value>, Trouble> {
     match client.list("ListAccessKeys", &[("UserName", user)], "AccessKeyMetadata") {
-        // Whoever has assumed a role has no keys of his own.
+        // An assumed role has no access keys.
         Err(error) if user.is_empty() && error.is("ValidationError") => Ok(Vec::new()),
         other => other,
     }
 }
 
-/// What the server says of an access key, whose user nobody has to know.
+/// Finds an access key by searching the keys of all users.
 ///
 /// # Errors
-/// When there is no such key, and those of [`Client::ask`].
+/// If there is no such key, and those of [`Client::ask`].
 pub fn find(client: &Client, id: &str) -> Result<Value, Trouble> {
     for user in everybody(client)? {
         if let Some(key) = keys_of(client, &user)?.into_iter().find(|key| text(key, "AccessKeyId") == id) {
             return Ok(key);
         }
     }
-    Err(Trouble::Asked(format!("there is no access key {id}: `stria key list` shows all")))
+    Err(Trouble::Asked(format!("there is no access key {id}\nhint: `stria key list` shows all keys")))
 }
 
-/// Does an operation with an access key, whose user the API wants to know.
+/// Calls an action on an access key, after looking up its user, which the API requires.
 fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Result<(), Trouble> {
     let key = find(client, id)?;
     let named = [("AccessKeyId", id), ("UserName", text(&key, "UserName"))];
@@ -202,7 +203,7 @@ fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Res
 fn remove(client: &Client, id: &str) -> Result<Said, Trouble> {
     change(client, "DeleteAccessKey", id, &[])?;
     Ok(Said::new(
-        vec![format!("Access key {id} is removed: nobody can use it any more.")],
+        vec![format!("Removed access key {id}.")],
         json!({"removed": id}),
     ))
 }
@@ -212,7 +213,7 @@ fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Said, Troubl
     change(client, "UpdateAccessKey", id, &[("Status", status)])?;
     let line = match is_active {
         true => format!("Access key {id} works again."),
-        false => format!("Access key {id} is refused from now on. To undo that: stria key enable {id}"),
+        false => format!("Disabled access key {id}. To undo that: stria key enable {id}"),
     };
     Ok(Said::new(vec![line], json!({"access_key": id, "state": status.to_lowercase()})))
 }
@@ -220,7 +221,7 @@ fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Said, Troubl
 fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let id = needed(flags, "KEY");
     if given(flags, "requests").or_else(|| given(flags, "bytes")).is_none() {
-        let text = "say how much a second: --requests 100, --bytes 10M or both; none lifts a limit";
+        let text = "no limit specified\nhint: pass --requests 100, --bytes 10M or both; `none` removes a limit";
         return Err(Trouble::Asked(text.to_owned()));
     }
     let key = find(client, id)?;
@@ -239,9 +240,9 @@ fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     ];
     let words: Vec<String> = words.into_iter().flatten().collect();
     let line = match words.is_empty() {
-        true => format!("Access key {id} has no limit any more."),
+        true => format!("Removed the rate limits of access key {id}."),
         false => format!(
-            "Access key {id} may do {} a second. To lift that: stria key limit {id} --requests none --bytes none",
+            "Limited access key {id} to {} per second. To undo that: stria key limit {id} --requests none --bytes none",
             words.join(" and ")
         ),
     };

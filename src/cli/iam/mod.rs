@@ -1,7 +1,8 @@
-//! Commands for people and their rights: `stria user`, `group`, `policy`, `key`, `quota` and `account`.
+//! The IAM commands: `stria user`, `group`, `policy`, `key`, `quota` and `account`, one module
+//! each.
 //!
-//! Invariant: the commands do only what the IAM API of the S3 port permits to the credentials given, and say what they did and what to
-//! do next. One file for each noun. Runs on the main thread; may block.
+//! They use the IAM API of the S3 port, so they can do only what the given credentials allow. Each
+//! reports what it did and suggests the next step.
 
 pub mod account;
 pub mod actions;
@@ -24,14 +25,14 @@ use serde_json::Value;
 use self::client::Client;
 pub use self::client::Trouble;
 
-/// What a command prints: text for people, or JSON for programs.
+/// The output of a command, as text and as JSON.
 pub struct Said {
     text: String,
     json: Value,
 }
 
 impl Said {
-    /// Makes the output of a command from lines for people and a value for programs.
+    /// Combines the text lines and the JSON value of a command's output.
     #[must_use]
     pub fn new(lines: Vec<String>, json: Value) -> Self {
         Self { text: lines.join("\n"), json }
@@ -41,7 +42,7 @@ impl Said {
 /// Runs a command that `flags::commands` describes; `noun` is its name, such as `user`. Returns what is to be printed.
 ///
 /// # Errors
-/// Why the command did not do what it was asked for.
+/// Why the command did not do what it was requested.
 ///
 /// # Panics
 /// When `matches` come from another command line than that of [`flags::commands`].
@@ -73,25 +74,25 @@ fn given<'f>(flags: &'f ArgMatches, name: &str) -> Option<&'f str> {
     flags.get_one::<String>(name).map(String::as_str)
 }
 
-/// Asks a person whether to go on with something that cannot be undone; `--yes` answers in advance.
+/// Prompts for confirmation of an irreversible action, unless `--yes` is set.
 fn confirm(flags: &ArgMatches, what_goes: &str) -> Result<(), Trouble> {
     if flags.get_flag("yes") {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Trouble::Asked(format!("{what_goes}. Nothing was changed: add --yes to do it")));
+        return Err(Trouble::Asked(format!("{what_goes}. Nothing was changed\nhint: pass --yes to confirm")));
     }
-    let _ = write!(std::io::stderr(), "{what_goes}. Go on? [y/N] ");
+    let _ = write!(std::io::stderr(), "{what_goes}. Continue? [y/N] ");
     let mut answer = String::new();
     let is_yes = std::io::stdin().read_line(&mut answer).is_ok() && answer.trim().eq_ignore_ascii_case("y");
     if is_yes { Ok(()) } else { Err(Trouble::Asked("nothing was changed".to_owned())) }
 }
 
-/// The lines that tell how to use a new access key. Its secret is shown here and never again.
+/// Returns instructions for using a new access key. This is the only time that its secret is shown.
 fn key_lines(client: &Client, key: &Value) -> Vec<String> {
     let (id, secret) = (client::text(key, "AccessKeyId"), client::text(key, "SecretAccessKey"));
     vec![
-        "The secret is shown this once. To use the key:".to_owned(),
+        "The secret is shown only once. To use the key:".to_owned(),
         format!("  export AWS_ACCESS_KEY_ID={id}"),
         format!("  export AWS_SECRET_ACCESS_KEY={secret}"),
         format!("  export AWS_ENDPOINT_URL={}", client.endpoint),

@@ -1,17 +1,17 @@
-//! Rights in plain words, such as `read:docs,write:docs/in`, and the policies that they mean.
+//! The short permission syntax, such as `read:docs,write:docs/in`, and its translation to and from
+//! policies.
 //!
-//! Invariant: the words allow what their names say and nothing else, and a policy written from them can be read back as words. Pure;
-//! runs anywhere.
+//! Each verb allows what its name says and nothing else. A generated policy can be translated back.
 
 use std::{fmt, slice};
 
 use serde_json::{Value, json};
 use stria_s3::bucket_name;
 
-/// What ARNs of buckets and objects begin with.
+/// The prefix of bucket and object ARNs.
 const S3_ARN: &str = "arn:aws:s3:::";
 
-/// A word for something that one may do with objects.
+/// A verb of the short syntax, such as `read`.
 #[derive(Debug, PartialEq)]
 struct Word {
     name: &'static str,
@@ -21,7 +21,8 @@ struct Word {
     listing: &'static [&'static str],
 }
 
-/// All words. None of them allows anything about a bucket itself, such as its removal or its policy.
+/// All verbs. None of them allows managing the bucket itself, such as deleting it or changing its
+/// policy.
 static WORDS: [Word; 4] = [
     Word {
         name: "read",
@@ -83,7 +84,7 @@ pub fn place(name: &str) -> Result<(&str, &str), String> {
         return Ok((bucket, key));
     }
     Err(format!(
-        "no bucket can be called '{bucket}': names have 3 to 63 small letters, digits, dashes and dots"
+        "invalid bucket name '{bucket}'\nhint: names have 3 to 63 lowercase letters, digits, dashes and dots"
     ))
 }
 
@@ -94,7 +95,7 @@ pub fn arn(bucket: &str, key: &str) -> String {
     format!("{S3_ARN}{bucket}{slash}{key}")
 }
 
-/// One right, such as `read:docs/in`: a word, and the bucket or the folder for which it holds.
+/// One permission, such as `read:docs/in`: a verb, and the bucket or folder that it applies to.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Right {
     word: &'static Word,
@@ -115,7 +116,7 @@ impl Right {
         let wanted = text.split_once(':').filter(|(_, place)| !place.is_empty());
         let wanted = wanted.and_then(|(name, place)| Some((WORDS.iter().find(|it| it.name == name)?, place)));
         let (word, name) = wanted.ok_or_else(|| {
-            format!("'{text}' is no right: write read:BUCKET, write:BUCKET, delete:BUCKET or all:BUCKET, each also with a folder: read:docs/in")
+            format!("invalid permission '{text}'\nhint: use read:BUCKET, write:BUCKET, delete:BUCKET or all:BUCKET, optionally with a folder: read:docs/in")
         })?;
         let (bucket, folder) = place(name)?;
         // A folder is also written as `in/` or `in/*`, and a whole bucket as `docs/*`.
@@ -124,7 +125,7 @@ impl Right {
         Ok(Self { word, bucket: bucket.to_owned(), folder: folder.to_owned() })
     }
 
-    /// The right that a statement of a policy means for objects; `None` for a statement that no right has.
+    /// Translates a policy statement back into a permission; `None` if no permission generates it.
     #[must_use]
     pub fn of_statement(statement: &Value) -> Option<Self> {
         let word = WORDS.iter().find(|word| statement["Action"] == json!(word.actions))?;
@@ -133,7 +134,7 @@ impl Right {
         (right.statements()[0] == *statement).then_some(right)
     }
 
-    /// The actions on objects that the right allows, and the ARN of what they are allowed for.
+    /// Returns the object actions that the permission allows, and the ARN that they apply to.
     #[must_use]
     pub fn reach(&self) -> (&'static [&'static str], String) {
         let key = if self.folder.is_empty() { "*" } else { &*self.folder };
@@ -163,25 +164,25 @@ impl Right {
     }
 }
 
-/// What a policy allows that is written from rights in words.
+/// The contents of a policy that was generated from the short syntax.
 #[derive(Default)]
 pub struct Allowed {
-    /// The rights.
+    /// The permissions.
     pub rights: Vec<Right>,
-    /// Statements that somebody else added to the policy.
+    /// Statements that were added to the policy by other means.
     others: Vec<Value>,
 }
 
 impl Allowed {
-    /// Reads rights as a person writes them, with commas between them.
+    /// Parses a comma-separated list of permissions.
     ///
     /// # Errors
-    /// The first right that is not understood, and how to write one.
+    /// The first invalid permission, with a hint.
     pub fn parse(words: &str) -> Result<Self, String> {
         let words = words.split(',').map(str::trim).filter(|word| !word.is_empty());
         let rights = words.map(Right::parse).collect::<Result<Vec<_>, _>>()?;
         if rights.is_empty() {
-            return Err("give a right, such as read:BUCKET".to_owned());
+            return Err("no permission specified\nhint: use a permission such as read:BUCKET".to_owned());
         }
         Ok(Self { rights, others: Vec::new() })
     }

@@ -1,6 +1,5 @@
-//! `stria policy`: documents that say who may do what.
-//!
-//! Invariant: no policy that is made here has the name of one that comes with the server. Runs on the main thread; may block.
+//! `stria policy`: manages policy documents. It never creates a policy with the name of a built-in
+//! one.
 
 use std::io::Read;
 
@@ -17,10 +16,10 @@ use super::{
 };
 use crate::cli::table::Table;
 
-/// Runs one verb of the noun.
+/// Runs one subcommand.
 ///
 /// # Errors
-/// Why the policy was not found, changed or explained.
+/// The reason why the policy was not found, changed or explained.
 pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
     match verb {
         "list" => list(client),
@@ -56,7 +55,7 @@ pub fn read(file: &str) -> Result<String, Trouble> {
         "-" => std::io::stdin().read_to_string(&mut document).map(drop),
         _ => std::fs::read_to_string(file).map(|text| document = text),
     };
-    read.map_err(|error| format!("cannot read {file}: {error}; give a file with a policy document"))?;
+    read.map_err(|error| format!("cannot read the policy document {file}: {error}"))?;
     check(file, &document)?;
     Ok(document)
 }
@@ -75,17 +74,17 @@ pub fn arn(client: &Client, name: &str) -> Result<String, Trouble> {
     match found[..] {
         [arn] => Ok(arn.to_owned()),
         [] => Err(Trouble::Asked(format!(
-            "there is no policy {name} to attach: `stria policy list` shows all, `stria policy put {name} FILE` makes it"
+            "there is no policy {name}\nhint: `stria policy list` shows all policies; `stria policy put {name} FILE` creates one"
         ))),
         _ => Err(Trouble::Asked(format!(
-            "{} policies are called {name}: give the ARN of one, {}",
+            "{} policies are named {name}\nhint: use an ARN instead: {}",
             found.len(),
             found.join(" or ")
         ))),
     }
 }
 
-/// Whether a policy comes with the server, by its ARN.
+/// Whether the ARN is that of a built-in policy.
 fn is_built_in(arn: &str) -> bool {
     arn.starts_with("arn:aws:iam::aws:")
 }
@@ -105,7 +104,7 @@ fn list(client: &Client) -> Result<Said, Trouble> {
     Ok(Said::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
 }
 
-/// The document of a managed policy that counts now.
+/// Returns the default version of a managed policy's document.
 fn document(client: &Client, arn: &str) -> Result<String, Trouble> {
     let policy = client.ask("GetPolicy", &[("PolicyArn", arn)])?;
     let version = text(&policy["Policy"], "DefaultVersionId");
@@ -129,14 +128,14 @@ fn put(client: &Client, name: &str, file: &str) -> Result<Said, Trouble> {
     all.retain(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
     if name.eq_ignore_ascii_case(CAN) || all.iter().any(|policy| is_built_in(text(policy, "Arn"))) {
         return Err(Trouble::Asked(format!(
-            "the server itself has a policy {name}: choose another, such as stria policy put my-{name} {file}"
+            "{name} is the name of a built-in policy\nhint: choose another name, such as: stria policy put my-{name} {file}"
         )));
     }
     let Some(known) = all.first() else {
         client.ask("CreatePolicy", &[("PolicyName", name), ("PolicyDocument", &document)])?;
         let lines = vec![
-            format!("Policy {name} is made, and nobody has it yet."),
-            format!("Next, give it to somebody: stria policy attach {name} --user NAME"),
+            format!("Created policy {name}."),
+            format!("Next, attach it: stria policy attach {name} --user NAME"),
         ];
         return Ok(Said::new(lines, json!({"policy": name, "is_new": true})));
     };
@@ -145,11 +144,11 @@ fn put(client: &Client, name: &str, file: &str) -> Result<Said, Trouble> {
     let fields = [("PolicyArn", arn), ("PolicyDocument", &document), ("SetAsDefault", "true")];
     client.ask("CreatePolicyVersion", &fields)?;
     let count = text(known, "AttachmentCount");
-    let line = format!("Policy {name} is changed, for the {count} users, groups and roles that have it.");
+    let line = format!("Updated policy {name}, which is attached to {count} users, groups and roles.");
     Ok(Said::new(vec![line], json!({"policy": name, "is_new": false})))
 }
 
-/// Removes the oldest version of a policy that has as many as it may.
+/// Deletes the oldest version of a policy that has reached the version limit.
 fn make_room(client: &Client, arn: &str) -> Result<(), Trouble> {
     const VERSIONS_MAX: usize = 5;
     let versions = client.list("ListPolicyVersions", &[("PolicyArn", arn)], "Versions")?;
@@ -166,7 +165,7 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let arn = arn(client, name)?;
     if is_built_in(&arn) {
         return Err(Trouble::Asked(format!(
-            "policy {name} comes with the server and stays; to take it from somebody: stria policy detach {name} --user NAME"
+            "policy {name} is built in and cannot be removed\nhint: to detach it: stria policy detach {name} --user NAME"
         )));
     }
     let used = client
@@ -197,24 +196,24 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         }
     }
     client.ask("DeletePolicy", &[("PolicyArn", &arn)])?;
-    Ok(Said::new(vec![format!("Policy {name} is removed.")], json!({"removed": name, "from": words})))
+    Ok(Said::new(vec![format!("Removed policy {name}.")], json!({"removed": name, "from": words})))
 }
 
 fn set_attached(client: &Client, flags: &ArgMatches, is_attached: bool) -> Result<Said, Trouble> {
     let name = needed(flags, "NAME");
     let holder = Holder::given(flags)
-        .ok_or_else(|| "say whose policies change: --user NAME, --group NAME or --role NAME".to_owned())?;
+        .ok_or_else(|| "no user, group or role specified\nhint: pass --user NAME, --group NAME or --role NAME".to_owned())?;
     let to = holder.words();
     let line = if is_attached {
         holder.ask(client, "Attach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
-        format!("Policy {name} counts for {to} from now on.")
+        format!("Attached policy {name} to {to}.")
     } else if holder.policies(client)?.0.iter().any(|own| own == name) {
         holder.ask(client, "Delete{}Policy", &[("PolicyName", name)])?;
-        format!("Policy {name} belonged to {to} alone and is removed.")
+        format!("Removed the inline policy {name} of {to}.")
     } else {
         holder.ask(client, "Detach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
         format!(
-            "Policy {name} does not count for {to} any more. To undo that: stria policy attach {name} {}",
+            "Detached policy {name} from {to}. To undo that: stria policy attach {name} {}",
             holder.option()
         )
     };

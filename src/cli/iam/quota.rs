@@ -1,6 +1,5 @@
-//! `stria quota`: how much buckets, users and accounts may hold.
-//!
-//! Invariant: of a quota that is set, what the options do not name stays as it was. Runs on the main thread; may block.
+//! `stria quota`: manages the storage quotas of buckets, users and accounts. Setting a quota leaves
+//! omitted limits unchanged.
 
 use clap::ArgMatches;
 use serde_json::{Value, json};
@@ -13,10 +12,10 @@ use super::{
 };
 use crate::{cli::table::Table, config::parse_size};
 
-/// Runs one verb of the noun.
+/// Runs one subcommand.
 ///
 /// # Errors
-/// Why the quota was not found or changed.
+/// The reason why the quota was not found or changed.
 pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
     if verb == "list" {
         return Ok(shown(&client.list("ListQuotas", &[], "Quotas")?));
@@ -31,21 +30,22 @@ pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trou
 
 fn remove(client: &Client, target: &str) -> Result<Said, Trouble> {
     client.ask("DeleteQuota", &[("Resource", target)])?;
-    Ok(Said::new(vec![format!("{} has no quota any more.", name(target))], json!({"removed": target})))
+    Ok(Said::new(vec![format!("{} no longer has a quota.", name(target))], json!({"removed": target})))
 }
 
-/// A limit in bytes after an option had its say: `none` lifts the limit, and without the option it stays as it was `before`.
+/// Applies a size flag to the limit `before`: `none` removes the limit, and an omitted flag keeps
+/// it.
 ///
 /// # Errors
-/// When the option's value is no size.
+/// If the value is not a size.
 pub fn size(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, Trouble> {
     limit(flags, option, before, "bytes, such as 10M or 2G", &parse_size)
 }
 
-/// A limit that counts something, such as `1M` for a million, after an option had its say as in [`size`].
+/// Like [`size`], for a count such as `1M` (one million).
 ///
 /// # Errors
-/// When the option's value is no number.
+/// If the value is not a number.
 pub fn count(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, Trouble> {
     limit(flags, option, before, "a number, such as 500 or 1M", &parse_count)
 }
@@ -62,7 +62,7 @@ fn limit(
         Some("none") => Ok(None),
         Some(text) => match read(text) {
             Some(number) => Ok(Some(number)),
-            None => Err(Trouble::Asked(format!("--{option} {text}: give {wanted}; none lifts the limit"))),
+            None => Err(Trouble::Asked(format!("invalid value '{text}' for --{option}\nhint: use {wanted}; `none` removes the limit"))),
         },
     }
 }
@@ -84,7 +84,7 @@ fn resource(client: &Client, flags: &ArgMatches) -> Result<String, Trouble> {
     if let Some(name) = given(flags, "BUCKET") {
         return match permissions::place(name)? {
             (bucket, "") => Ok(permissions::arn(bucket, "")),
-            _ => Err(Trouble::Asked(format!("{name} is no bucket, and only whole buckets have quotas"))),
+            _ => Err(Trouble::Asked(format!("{name} is not a bucket; quotas apply only to whole buckets"))),
         };
     }
     if let Some(user) = given(flags, "user") {
@@ -92,7 +92,7 @@ fn resource(client: &Client, flags: &ArgMatches) -> Result<String, Trouble> {
         return Ok(text(&user["User"], "Arn").to_owned());
     }
     if !flags.get_flag("account") {
-        return Err(Trouble::Asked("say whose quota: BUCKET, --user NAME or --account".to_owned()));
+        return Err(Trouble::Asked("no quota specified\nhint: pass BUCKET, --user NAME or --account".to_owned()));
     }
     let caller = client.ask("GetCallerIdentity", &[])?;
     Ok(format!("arn:aws:iam::{}:root", text(&caller, "Account")))
@@ -134,7 +134,7 @@ fn show(client: &Client, target: &str) -> Result<Said, Trouble> {
 
 fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Said, Trouble> {
     if given(flags, "bytes").or_else(|| given(flags, "objects")).is_none() {
-        let text = "say how much: --bytes 10G, --objects 1M or both; none lifts a limit";
+        let text = "no limit specified\nhint: pass --bytes 10G, --objects 1M or both; `none` removes a limit";
         return Err(Trouble::Asked(text.to_owned()));
     }
     let before = find(client, target)?;
@@ -152,7 +152,7 @@ fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Said, Troubl
     let most = [bytes.map(stria_base::units::print_size), objects.map(|number| format!("{number} objects"))];
     let most: Vec<String> = most.into_iter().flatten().collect();
     let lines = vec![
-        format!("{} may hold up to {}. What is there already stays.", name(target), most.join(" and ")),
+        format!("{} may hold up to {}. Existing data is kept.", name(target), most.join(" and ")),
         "To see how much is used: stria quota list".to_owned(),
     ];
     Ok(Said::new(lines, json!({"resource": target, "bytes": bytes, "objects": objects})))

@@ -1,6 +1,5 @@
-//! `stria user`: people and programs, and what they may do.
-//!
-//! Invariant: a user is made whole or not at all. Runs on the main thread; may block.
+//! `stria user`: manages users and their permissions. If creating a user fails halfway, it is
+//! rolled back.
 
 use clap::ArgMatches;
 use serde_json::{Value, json};
@@ -15,10 +14,10 @@ use super::{
 };
 use crate::cli::table::Table;
 
-/// Runs one verb of the noun.
+/// Runs one subcommand.
 ///
 /// # Errors
-/// Why the user was not made, found or changed.
+/// The reason why the user was not created, found or changed.
 pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
     match verb {
         "add" => add(client, flags),
@@ -50,24 +49,24 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         Ok(made) => made["AccessKey"].clone(),
         Err(error) => {
             let text = match take_away(client, name) {
-                Ok(()) => format!("{error}; user {name} was not made"),
+                Ok(()) => format!("{error}\nnote: user {name} was not created"),
                 Err(_) => {
-                    format!("{error}; user {name} is there, but lacks something: `stria user remove {name}`")
+                    format!("{error}\nhint: user {name} was only partly set up; remove it with `stria user remove {name}`")
                 }
             };
             return Err(Trouble::Asked(text));
         }
     };
     let mut lines = vec![match (rights.are_none(), groups.first()) {
-        (false, _) => format!("User {name} is made, with these policies: {}.", rights.words()),
-        (true, Some(group)) => format!("User {name} is made and may do what group {group} may."),
-        (true, None) => format!("User {name} is made and may do nothing yet."),
+        (false, _) => format!("Created user {name} with these policies: {}.", rights.words()),
+        (true, Some(group)) => format!("Created user {name} with the permissions of group {group}."),
+        (true, None) => format!("Created user {name} with no permissions."),
     }];
     lines.extend(key_lines(client, &made));
     lines.push(if rights.are_none() && groups.is_empty() {
-        format!("Next, say what {name} may do: stria user allow {name} read:BUCKET")
+        format!("Next, grant permissions: stria user allow {name} read:BUCKET")
     } else {
-        format!("Next, see what {name} may do: stria policy why --user {name} --action GetObject --resource BUCKET/KEY")
+        format!("Next, check the permissions: stria policy why --user {name} --action GetObject --resource BUCKET/KEY")
     });
     Ok(Said::new(
         lines,
@@ -87,7 +86,7 @@ fn list(client: &Client) -> Result<Said, Trouble> {
     }
     let mut lines = vec![table.to_text().trim_end().to_owned()];
     if table.is_empty() {
-        lines.push("Make one: stria user add NAME --can read:BUCKET".to_owned());
+        lines.push("To create one: stria user add NAME --can read:BUCKET".to_owned());
     }
     Ok(Said::new(lines, table.to_json()))
 }
@@ -97,7 +96,7 @@ pub fn state(entity: &Value) -> &'static str {
     if text(entity, "IsDisabled") == "true" { "disabled" } else { "enabled" }
 }
 
-/// The day on which something was made.
+/// The day on which something was created.
 pub fn date(made: &Value) -> &str {
     text(made, "CreateDate").split('T').next().unwrap_or_default()
 }
@@ -130,7 +129,7 @@ fn show(client: &Client, name: &str) -> Result<Said, Trouble> {
     }
     lines.extend([&policies, &keys].map(|table| table.to_text().trim_end().to_owned()));
     if policies.is_empty() {
-        lines.push(format!("{name} may do nothing: stria user allow {name} read:BUCKET"));
+        lines.push(format!("{name} has no permissions. To grant some: stria user allow {name} read:BUCKET"));
     }
     let json = json!({
         "name": name, "arn": user["Arn"], "state": state(&user), "made": user["CreateDate"], "groups": names,
@@ -139,23 +138,23 @@ fn show(client: &Client, name: &str) -> Result<Said, Trouble> {
     Ok(Said::new(lines, json))
 }
 
-/// Allows a user or group something more.
+/// Grants permissions to a user or group.
 pub fn allow(client: &Client, holder: Holder<'_>, flags: &ArgMatches) -> Result<Said, Trouble> {
     let only = flags.get_flag("only");
-    let rights = holder.allow(client, needed(flags, "RIGHTS"), only)?;
-    let rest = if only { ", and no more of what `allow` gave before" } else { "" };
+    let rights = holder.allow(client, needed(flags, "PERMISSIONS"), only)?;
+    let rest = if only { ", replacing what `allow` granted before" } else { "" };
     let lines = vec![
         format!("{} {} now has {rights}{rest}.", holder.kind, holder.name),
-        format!("To take it back: stria {} disallow {} {rights}", holder.kind.to_lowercase(), holder.name),
+        format!("To undo that: stria {} disallow {} {rights}", holder.kind.to_lowercase(), holder.name),
     ];
     Ok(Said::new(lines, json!({"name": holder.name, "allowed": rights})))
 }
 
-/// Takes back what [`allow`] gave a user or group.
+/// Revokes permissions that [`allow`] granted to a user or group.
 pub fn disallow(client: &Client, holder: Holder<'_>, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let rights = holder.disallow(client, needed(flags, "RIGHTS"))?;
+    let rights = holder.disallow(client, needed(flags, "PERMISSIONS"))?;
     let line = format!(
-        "{} {} has {rights} no more, unless another policy gives it: stria {} show {1}",
+        "{} {} no longer has {rights}, unless another policy grants it: stria {} show {1}",
         holder.kind,
         holder.name,
         holder.kind.to_lowercase()
@@ -174,14 +173,14 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     goes.extend(groups.iter().map(|group| format!("the membership in {}", text(group, "GroupName"))));
     confirm(flags, &goes.join(", "))?;
     take_away(client, name)?;
-    let lines = vec![format!("User {name} is removed. What {name} wrote belongs to the account and stays.")];
+    let lines = vec![format!("Removed user {name}. Its objects belong to the account and are kept.")];
     Ok(Said::new(
         lines,
         json!({"removed": name, "keys": keys.iter().map(|key| &key["AccessKeyId"]).collect::<Vec<_>>()}),
     ))
 }
 
-/// Removes a user and first all that hangs on it, which the API demands.
+/// Removes a user, after removing its keys, policies and memberships as the API requires.
 fn take_away(client: &Client, name: &str) -> Result<(), Trouble> {
     for key in client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")? {
         client.ask("DeleteAccessKey", &[("UserName", name), ("AccessKeyId", text(&key, "AccessKeyId"))])?;
@@ -194,20 +193,20 @@ fn take_away(client: &Client, name: &str) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Ends for some time what a user or group may do, or gives it back.
+/// Disables or enables a user or group.
 pub fn set_enabled(client: &Client, holder: Holder<'_>, is_enabled: bool) -> Result<Said, Trouble> {
     holder.ask(client, if is_enabled { "Enable{}" } else { "Disable{}" }, &[])?;
     let name = holder.name;
     let line = match (holder.kind, is_enabled) {
-        ("Group", true) => format!("The policies of group {name} count for its users again."),
+        ("Group", true) => format!("Enabled group {name}: its policies apply again."),
         ("Group", false) => format!(
-            "The policies of group {name} count for nobody any more. To undo that: stria group enable {name}"
+            "Disabled group {name}: its policies no longer apply. To undo that: stria group enable {name}"
         ),
         (_, true) => {
-            format!("The access keys of {name} work again, except those that are disabled themselves.")
+            format!("Enabled user {name}: its access keys work again, unless they are disabled individually.")
         }
         (_, false) => {
-            format!("No access key of {name} works any more. To undo that: stria user enable {name}")
+            format!("Disabled user {name}: its access keys are rejected. To undo that: stria user enable {name}")
         }
     };
     Ok(Said::new(vec![line], json!({"name": name, "state": if is_enabled { "enabled" } else { "disabled" }})))

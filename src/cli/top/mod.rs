@@ -1,7 +1,6 @@
-//! `stria top`: what a running server does now.
+//! `stria top`: shows live statistics of a running server.
 //!
-//! Invariant: every figure is a difference between two samples of the same server, or the state at the second. Runs on the main
-//! thread of the command, except [`sample`], which the admin port answers with.
+//! Every value is either the difference between two samples or the state at the second one.
 
 mod screen;
 mod view;
@@ -19,27 +18,27 @@ use crate::{
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// What `stria top` prints, or shows.
+/// The output format of `stria top`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// A view that goes on until a key is pressed.
+    /// An interactive view that updates until a key is pressed.
     Screen,
-    /// The figures of one second as text.
+    /// One second of statistics as text.
     Text,
-    /// The figures of one second as JSON.
+    /// One second of statistics as JSON.
     Json,
 }
 
-/// Runs the command. Returns the text to print; empty after a view that went on.
+/// Runs the command. Returns the text to print, which is empty after the interactive view.
 ///
 /// # Errors
-/// When no server answers, or the terminal fails.
+/// If the server is unreachable or the terminal fails.
 pub fn top(config: &Config, form: Form) -> Result<String, String> {
     let admin = info::admin_port(config)?;
     let client = info::connect(admin, config);
     let ask = || {
         let page = client.call("GET", "/top").map_err(|error| error.to_string())?;
-        serde_json::from_str::<Sample>(&page).map_err(|error| format!("{admin} is another release: {error}"))
+        serde_json::from_str::<Sample>(&page).map_err(|error| format!("cannot parse the response from {admin}, which may run another release: {error}"))
     };
     if form == Form::Screen {
         return screen::run(&ask).map(|()| String::new());

@@ -1,6 +1,4 @@
-//! The view of `stria top` that goes on in a terminal until a key is pressed.
-//!
-//! Invariant: the terminal is as it was when the command ends, however it ends.
+//! The interactive view of `stria top`. It restores the terminal however the command ends.
 
 use std::{io, time::Instant};
 
@@ -20,7 +18,7 @@ use crate::{cli::table::Table, telemetry::sample::Sample};
 pub fn run(ask: &dyn Fn() -> Result<Sample, String>) -> Result<(), String> {
     let first = ask()?;
     let mut terminal =
-        ratatui::try_init().map_err(|error| format!("this is no terminal ({error}); use --once"))?;
+        ratatui::try_init().map_err(|error| format!("cannot use the terminal: {error}\nhint: use --once"))?;
     let ended = show(&mut terminal, first, ask);
     ratatui::restore();
     ended
@@ -31,7 +29,7 @@ fn show(
     mut before: Sample,
     ask: &dyn Fn() -> Result<Sample, String>,
 ) -> Result<(), String> {
-    let failed = |error: io::Error| format!("the terminal fails: {error}");
+    let failed = |error: io::Error| format!("terminal error: {error}");
     let mut tables: Vec<Table> = Vec::new();
     loop {
         terminal.draw(|frame| draw(frame, &tables)).map_err(failed)?;
@@ -61,7 +59,7 @@ fn is_over(since: Instant) -> io::Result<bool> {
 
 fn draw(frame: &mut Frame<'_>, tables: &[Table]) {
     let [operations, phases, cores, volumes, keys] = tables else {
-        frame.render_widget(Text::from("the first figures come in a second"), frame.area());
+        frame.render_widget(Text::from("waiting for the first sample..."), frame.area());
         return;
     };
     // Each table needs a line for its title and one for the names of its columns.

@@ -1,4 +1,4 @@
-//! Makes tables of what a server did between two samples.
+//! Builds the tables of `stria top` from two samples.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::{
 /// Number of keys that are shown.
 const KEYS_SHOWN: usize = 10;
 
-/// Rounds to as many digits as a person reads.
+/// Rounds a number for display.
 fn rounded(number: f64) -> Value {
     let digits = if number < 10.0 { 100.0 } else { 1.0 };
     json!((number * digits).round() / digits)
@@ -27,7 +27,7 @@ fn milliseconds(times: &Histogram, of: f64) -> Value {
     times.quantile(of).map_or(Value::Null, |seconds| rounded(seconds * 1e3))
 }
 
-/// What the server did between two samples, as tables.
+/// Returns the activity between two samples as tables.
 #[must_use]
 pub fn view(before: &Sample, after: &Sample) -> Vec<Table> {
     let seconds = (after.uptime_s - before.uptime_s).max(0.001);
@@ -153,7 +153,7 @@ fn volumes(after: &Sample) -> Table {
 
 fn keys(before: &Sample, after: &Sample, seconds: f64) -> Table {
     let mut table = Table::new("hottest keys", &["per_s", "key"]);
-    // Requests for a key that had no place before are those that are certainly its own.
+    // For a newly tracked key, count only the requests that are certainly its own.
     let sum = |sample: &Sample, of: fn(&HotKey) -> u64| {
         let mut sums = BTreeMap::<String, u64>::new();
         sample.hot_keys.iter().for_each(|key| *sums.entry(key.name.clone()).or_default() += of(key));

@@ -1,7 +1,7 @@
-//! Configurations of buckets: put, get, delete, list, for every kind of `stria_s3::config` alike.
+//! Puts, gets, deletes and lists bucket configurations, for all kinds in `stria_s3::config`.
 //!
-//! Invariant: a stored configuration passed the checks of its kind, and is durable and known to every core before the answer.
-//! Runs on the accepting core.
+//! A configuration is validated before it is stored, and is durable and visible on every core
+//! before the response. Runs on the accepting core.
 
 use std::ops::Bound;
 
@@ -20,7 +20,7 @@ use crate::{
     handlers::object::{lifecycle, store_body::read_document},
 };
 
-/// Largest number of configurations on one page of a listing, as in S3.
+/// Maximum number of configurations on one page of a listing, as in S3.
 const PAGE_ENTRIES: usize = 100;
 
 /// Kinds of configurations that describe jobs which this release does not run.
@@ -85,7 +85,7 @@ async fn put(request: &Request<'_>, body: &mut Body<'_>, kind: &'static Kind) ->
     set(request, bucket, stored_name(kind, id.as_deref()), stored).await?;
     if is_set && NOT_RUN.contains(&kind.name) {
         tracing::warn!(
-            "bucket {}: its {} configuration is kept, but nothing runs it yet",
+            "bucket {}: stored its {} configuration, but this release does not act on it",
             bucket.name,
             kind.name
         );
@@ -128,7 +128,7 @@ fn check_here(
     }
 }
 
-/// Refuses a replication to a bucket that does not exist or keeps no versions; the control thread checks the source bucket.
+/// Rejects a replication to a bucket that does not exist or keeps no versions; the control thread checks the source bucket.
 fn check_replication(request: &Request<'_>, document: &Element) -> Result<(), S3Error> {
     let refused = |message| Err(S3Error::new(ErrorCode::InvalidRequest, message));
     for name in replication::destinations(document) {

@@ -14,14 +14,15 @@ use crate::{
     handlers::object::store_body::read_document,
 };
 
-/// A caller has to send this header to store a policy that locks the caller out of further policy changes.
+/// A caller must send this header to store a policy that locks the caller out of further policy
+/// changes.
 const CONFIRM_HEADER: &str = "x-amz-confirm-remove-self-bucket-access";
 
 /// Puts, gets or deletes the policy of the bucket, or answers whether the policy makes the bucket public.
 pub async fn bucket_policy(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     if !request.owns(bucket) {
-        // Callers of other accounts are refused even when the policy allows them: in S3 only the owner's account manages the
+        // Callers of other accounts are rejected even when the policy allows them: in S3 only the owner's account manages the
         // policy.
         return Err(ErrorCode::MethodNotAllowed.into());
     }
@@ -68,7 +69,7 @@ fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<St
     };
     let locks_out = would_reveal(&policy, request.principal(), &bucket.view(), &ask) == Verdict::Denied;
     if locks_out && request.head.get(CONFIRM_HEADER) != Some(b"true") {
-        let message = "With this policy you could not change the policy any more. Send x-amz-confirm-remove-self-bucket-access: true to do it all the same.";
+        let message = "This policy would prevent you from changing the policy again. To apply it anyway, send x-amz-confirm-remove-self-bucket-access: true.";
         return Err(S3Error::new(ErrorCode::InvalidRequest, message));
     }
     let text = String::from_utf8(document).map_err(|_| malformed(&PolicyError::NoJson))?;

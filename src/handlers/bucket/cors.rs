@@ -1,7 +1,8 @@
-//! Cross-origin requests: the rules of a bucket that apply to a request, and the preflight requests of browsers.
+//! Cross-origin resource sharing (CORS): finds the bucket rule for a request, and handles preflight
+//! requests.
 //!
-//! Invariant: an answer names an origin only when a rule of the bucket allows it; CORS grants nothing, it
-//! only lets a browser read what the request was allowed to have. Runs on the accepting core.
+//! A response names an origin only if a rule allows it. CORS grants no access; it only lets a
+//! browser read a response that was authorized anyway. Runs on the accepting core.
 
 use stria_bucket::cors::{Allowed, CorsRequest};
 use stria_http::Head;
@@ -16,7 +17,7 @@ use crate::{
     },
 };
 
-/// The CORS rule that applies to a browser's request, for the headers of its answer; `None` without `Origin` or a matching
+/// The CORS rule that applies to a browser's request, for the headers of its response; `None` without `Origin` or a matching
 /// rule.
 pub fn of_request(bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
     let origin = text(head, "origin")?;
@@ -31,7 +32,7 @@ fn text<'h>(head: &'h Head, name: &str) -> Option<&'h str> {
 /// HTTP methods that CORS rules may name.
 const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
 
-/// Answers a preflight request, which is unsigned, from the bucket's CORS rules alone.
+/// Handles a preflight request, which is unsigned, from the bucket's CORS rules alone.
 pub fn preflight(request: &Request<'_>) -> Result<Reply, Failure> {
     let Request { head, route, to, .. } = request;
     let bad = |message| S3Error::new(ErrorCode::BadRequest, message);

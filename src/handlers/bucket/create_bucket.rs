@@ -29,8 +29,8 @@ use crate::{
     },
 };
 
-/// Makes the bucket, durable and known to every core before the answer. When the bucket exists already, its owner gets 200 in
-/// us-east-1, as in S3; all others get 409.
+/// Creates the bucket, which is durable and visible on every core before the response. If the
+/// bucket exists, its owner gets 200 in us-east-1, as in S3, and all others get 409.
 pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let Request { state, head, route, .. } = request;
     let xml = read_document(request, body).await?;
@@ -49,7 +49,7 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         return make_again(request, bucket, &wanted, &region).await;
     }
     if name == RESERVED_BUCKET {
-        let message = "The name is reserved: load balancers ask /minio/health/live and /minio/health/ready.";
+        let message = "This name is reserved for the health checks /minio/health/live and /minio/health/ready.";
         return Err(S3Error::new(ErrorCode::InvalidBucketName, message).into());
     }
     let owner = request.signer()?.principal.canonical_id.to_string();
@@ -90,8 +90,8 @@ fn made(request: &Request<'_>) -> Reply {
     })
 }
 
-/// The first configurations of a new bucket. They include the server's defaults, so that a later change of these leaves the
-/// bucket as it is.
+/// Returns the initial configurations of a new bucket. They include the server's defaults, so that
+/// changing the defaults later does not affect the bucket.
 fn configs(
     request: &Request<'_>,
     wanted: &CreateBucket,
@@ -134,7 +134,7 @@ fn list_of(request: &Request<'_>, owner: &str) -> Result<Option<stria_bucket::Ac
     Ok(from_headers(request.head, &parties)?.filter(|acl| !acl.is_private_of(owner)))
 }
 
-/// Answers a request to create a bucket that exists already. In us-east-1 the request of the bucket's owner succeeds, and its
+/// Handles a request to create a bucket that exists already. In us-east-1 the request of the bucket's owner succeeds, and its
 /// access control list replaces the bucket's, if the caller may do that.
 async fn make_again(
     request: &Request<'_>,

@@ -1,4 +1,5 @@
-//! Answers requests to read a configuration that this server cannot store yet: as if it had never been set.
+//! Handles reads of configurations that this server cannot store yet, by reporting that none is
+//! set.
 
 use stria_s3::{S3Error, Scope, State, response::unset_document};
 

@@ -14,16 +14,17 @@ use crate::{
     context::{Changed, CoreState},
 };
 
-/// Pause before another attempt to end a deletion, nanoseconds.
+/// Pause before another attempt to end a deletion, in nanoseconds.
 const RETRY_NS: u64 = 1_000_000_000;
-/// Longest time from the beginning of a deletion until all cores have said that the bucket is empty, nanoseconds. In a cluster a deletion that
-/// lasts longer counts as given up.
+/// Time limit from the start of a deletion until all cores have confirmed that the bucket is empty,
+/// in nanoseconds. In a cluster, a deletion that takes longer is considered abandoned.
 pub const DELETION_NS_MAX: u64 = 20_000_000_000;
 
-/// Deletes a bucket without objects. Uploads in progress go with it.
+/// Deletes an empty bucket, including its unfinished uploads.
 pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     let (state, bucket) = (request.state, request.bucket()?);
-    // Whoever tries to delete a bucket with objects does not keep others from writing to it.
+    // Check first without blocking writes, so that a failing attempt to delete a non-empty bucket
+    // does not disturb writers.
     let is_gone = is_empty(state, bucket.bucket_id(), false).await?
         && state.change_by(request.asker(), delete(state, bucket)).await?;
     if !is_gone && request.head.get(minio::FORCE_DELETE).is_some_and(minio::is_enabled) {
@@ -38,7 +39,8 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     Ok(request.to.empty(204, |_| {}))
 }
 
-/// Deletes the bucket if it has no objects once no core takes writes to it. Returns whether it had none.
+/// Blocks writes to the bucket on all cores, and deletes it if it is empty. Returns whether it was
+/// empty.
 async fn delete(state: &Rc<CoreState>, bucket: &Bucket) -> Result<bool, S3Error> {
     let (name, id, begun_ns) = (bucket.name.clone(), bucket.bucket_id(), state.env.mono_ns());
     check(state.propose(Command::BeginDeletion { name: name.clone(), id }).await?)?;
@@ -48,7 +50,7 @@ async fn delete(state: &Rc<CoreState>, bucket: &Bucket) -> Result<bool, S3Error>
         return Err(ErrorCode::ServiceUnavailable.into());
     }
     let ended = state.propose(Command::EndDeletion { name, id, is_empty: is_gone }).await?;
-    // After a refusal there is nothing to end, or only what another deletion began.
+    // After a rejection, either no deletion is in progress or it belongs to another request.
     begun.has_ended = matches!(ended, Ok(_) | Err(ControlError::Refused(_)));
     check(ended)?;
     Ok(is_gone)
@@ -64,7 +66,7 @@ async fn is_empty(state: &CoreState, bucket: BucketId, is_final: bool) -> Result
 fn check(changed: Changed) -> Result<(), S3Error> {
     match changed {
         Ok(_) => Ok(()),
-        // Another deletion is under way, or has ended this one.
+        // Another deletion is in progress, or has ended this one.
         Err(ControlError::Refused(MetaError::BeingDeleted | MetaError::NotBeingDeleted)) => {
             Err(ErrorCode::OperationAborted.into())
         }
@@ -75,7 +77,7 @@ fn check(changed: Changed) -> Result<(), S3Error> {
     }
 }
 
-/// A deletion that has begun. When it is given up, for whatever reason, the bucket takes writes again.
+/// A deletion in progress. If it is abandoned for any reason, the bucket accepts writes again.
 struct Begun {
     state: Rc<CoreState>,
     name: String,
@@ -91,7 +93,7 @@ impl Drop for Begun {
         let (state, name) = (self.state.clone(), std::mem::take(&mut self.name));
         let end = Command::EndDeletion { name, id: self.id, is_empty: false };
         self.state.env.spawn(async move {
-            // A refusal says that the deletion had ended after all.
+            // A rejection means that the deletion had already ended.
             while !matches!(state.propose(end.clone()).await, Ok(Ok(_) | Err(ControlError::Refused(_)))) {
                 state.env.sleep(RETRY_NS).await;
             }

@@ -7,7 +7,7 @@ use crate::{
     conn::{failure::Failure, reply::Reply},
 };
 
-/// Answers with the region (LocationConstraint) that the bucket was made with.
+/// Returns the region (LocationConstraint) that the bucket was created with.
 pub fn get_bucket_location(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     let mut out = Vec::with_capacity(256);

@@ -13,7 +13,7 @@ use crate::{
 
 const REGION: &str = "x-amz-bucket-region";
 
-/// Answers that the bucket exists, with its region.
+/// Reports that the bucket exists, with its region.
 pub fn head_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     Ok(request.to.empty(200, |out| {
@@ -23,7 +23,8 @@ pub fn head_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     }))
 }
 
-/// Adds the bucket's region to the refusal of a HeadBucket: clients ask for it so before they know how to sign.
+/// Adds the bucket's region to a failed HeadBucket. Clients use this to discover the region to sign
+/// for.
 pub fn with_region(failure: Failure, route: &Route<'_>, bucket: Option<&Bucket>) -> Failure {
     match (failure, bucket) {
         (Failure::Error(error), Some(bucket)) if route.op() == Op::HeadBucket => {

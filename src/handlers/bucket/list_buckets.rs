@@ -13,7 +13,7 @@ use crate::{
     conn::{failure::Failure, reply::Reply},
 };
 
-/// Answers with the buckets of the caller's account, in order of their names; the operator sees all. A caller
+/// Returns the buckets of the caller's account, in order of their names; the operator sees all. A caller
 /// with MinIO policies may see only some of them.
 pub fn list_buckets(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = ListBuckets::parse(request.route)?;

@@ -26,7 +26,7 @@ use crate::{
     host::phases::Phase,
 };
 
-/// Approximate length of the XML of one listed object, bytes.
+/// Approximate length of the XML of one listed object, in bytes.
 const ENTRY_XML_BYTES: usize = 400;
 
 /// Handles ListObjects, the listing of version 1.
@@ -37,7 +37,7 @@ pub async fn list_objects(request: &Request<'_>) -> Result<Reply, Failure> {
         prefix: wanted.prefix.as_bytes().into(),
         delimiter: wanted.delimiter.as_deref().unwrap_or_default().as_bytes().into(),
         after: wanted.marker.as_deref().map(|marker| {
-            // The page begins after the marker. When that lies inside a common prefix, the page begins after the whole
+            // The page begins after the marker. When that is inside a common prefix, the page begins after the whole
             // prefix.
             let end = rolled_up(marker, &wanted.prefix, wanted.delimiter.as_deref());
             marker.as_bytes()[..end.unwrap_or(marker.len())].into()
@@ -102,7 +102,7 @@ pub async fn list_objects_v2(request: &Request<'_>) -> Result<Reply, Failure> {
     Ok(request.to.xml(200, out))
 }
 
-/// Length of the common prefix that stands for `key` in a listing, bytes; `None` when the key is listed itself.
+/// Length of the common prefix that stands for `key` in a listing, in bytes; `None` when the key is listed itself.
 pub fn rolled_up(key: &str, prefix: &str, delimiter: Option<&str>) -> Option<usize> {
     let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty())?;
     let rest = key.strip_prefix(prefix)?;

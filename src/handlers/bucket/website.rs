@@ -1,7 +1,7 @@
-//! Visits to a bucket's website: objects for browsers, redirects, errors as HTML.
+//! Serves a bucket as a static website: objects, redirects and HTML error pages.
 //!
-//! Invariant: a visitor is anonymous, even when the request is signed, and sees only what `door` allows to anonymous callers;
-//! no text of a request reaches a page unescaped. Runs on the accepting core.
+//! Every request is treated as anonymous, even if it is signed. Request data is always escaped in
+//! pages. Runs on the accepting core.
 
 use std::{borrow::Cow, rc::Rc};
 
@@ -32,7 +32,7 @@ use crate::{
     host::phases::Phase,
 };
 
-/// Handles one visit to a website and returns its answer.
+/// Handles one visit to a website and returns its response.
 pub async fn handle(
     state: &Rc<CoreState>,
     input: &mut ConnectionInput,
@@ -132,7 +132,7 @@ fn website_of<'r>(request: &'r Request<'_>) -> Result<(&'r Website, String), S3E
     Ok((website, key))
 }
 
-/// Answers with the object of a key, or with the redirect that the object stores. With `error_status` the object is an error
+/// Returns the object of a key, or with the redirect that the object stores. With `error_status` the object is an error
 /// document, and is sent whole with that status.
 async fn object(request: &Request<'_>, key: &str, error_status: Option<u16>) -> Result<Reply, Failure> {
     check_key(Some(key))?;

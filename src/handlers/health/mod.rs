@@ -1,7 +1,8 @@
 //! Health checks on the S3 port, for load balancers that have no credentials.
 //!
-//! Invariant: health checks hide no bucket: no bucket is called `-`, and the paths of MinIO, which many load balancers use
-//! already, are health checks only while no bucket is called `minio`. Each core answers for itself. Runs on the accepting core.
+//! They never shadow a bucket. No bucket can be named `-`, and MinIO's paths, which many load
+//! balancers already use, are health checks only while no bucket is named `minio`. Each core
+//! reports its own health.
 
 mod minio;
 
@@ -33,7 +34,7 @@ pub fn is_key(state: &CoreState, head: &Head) -> bool {
     stria_s3::route(head, &state.shared.route).is_ok_and(|route| route.virtual_host)
 }
 
-/// The answer to a health check; `None` for any other request.
+/// The response to a health check; `None` for any other request.
 pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Reply> {
     if !is_health_check(state, head) {
         return None;

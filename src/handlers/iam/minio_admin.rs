@@ -1,8 +1,8 @@
-//! Calls of MinIO's admin API, which `mc admin` sends to the port of S3.
+//! MinIO's admin API, which `mc admin` calls on the S3 port.
 //!
-//! Invariant: the body of a call is read only for a caller who may make the call, and the call is judged again once the body has
-//! arrived; a change is durable and known to every core before it is answered. Runs on the accepting core, but for encryption,
-//! which the control thread has done elsewhere.
+//! A call is authorized before its body is read, and again afterwards. A change is durable and
+//! visible on every core before the response. Runs on the accepting core, except for body
+//! encryption, which runs on a blocking thread.
 
 use std::{net::IpAddr, rc::Rc};
 
@@ -40,11 +40,11 @@ use crate::{
     telemetry::metrics::{bucket_sums, rooms},
 };
 
-/// Why a call is not answered as its caller wished.
+/// The reason why a call failed.
 enum Refused {
-    /// The request failed before it was a call.
+    /// The request failed at the HTTP or signature level.
     Failure(Failure),
-    /// The call is refused.
+    /// The API rejected the call.
     Call(ApiError),
 }
 
@@ -73,14 +73,15 @@ impl From<DecryptError> for Refused {
     }
 }
 
-/// Whether a request is a call of the admin API. A bucket called `minio`, from before that name was reserved, keeps its keys.
+/// Whether a request is an admin API call. If a bucket named `minio` predates the reservation of
+/// that name, its keys take precedence.
 pub fn is_call(state: &CoreState, head: &Head) -> bool {
     head.path().starts_with(PREFIX.as_bytes())
         && state.bucket(health::RESERVED_BUCKET).is_none()
         && !health::is_key(state, head)
 }
 
-/// Refuses a request to MinIO's metrics or KMS API.
+/// Rejects a request to MinIO's metrics or KMS API.
 ///
 /// # Errors
 /// `NotImplemented`
@@ -97,7 +98,7 @@ pub fn check_supported(state: &CoreState, head: &Head) -> Result<(), S3Error> {
     if is_object { Ok(()) } else { Err(S3Error::new(ErrorCode::NotImplemented, message)) }
 }
 
-/// Handles one call and returns its answer.
+/// Handles one call and returns its response.
 pub async fn handle(
     state: &Rc<CoreState>,
     input: &mut ConnectionInput,
@@ -105,7 +106,7 @@ pub async fn handle(
     to: &ReplyTo<'_>,
     operation: &mut Option<Op>,
 ) -> Outcome {
-    // For logs and figures the call is one of many to a query API; its name is noted beside that.
+    // Logs and metrics count the call as a query API request. Its name is logged separately.
     *operation = Some(Op::QueryApi);
     state.env.stopwatch().enter(Phase::Work);
     let (peer, tls_version) = (input.peer(), input.wire.tls_version());
@@ -120,7 +121,7 @@ pub async fn handle(
     Outcome::Reply(reply, done)
 }
 
-/// One request that is a call.
+/// One request to the admin API.
 struct Asked<'a> {
     state: &'a Rc<CoreState>,
     head: &'a Head,
@@ -153,10 +154,11 @@ impl Asked<'_> {
                 text = self.aside(move || open(&secret, &sealed)).await??;
             }
         }
-        // That may have taken long: whoever lost his key or rights meanwhile is refused now.
+        // That may have been slow, so authorize again in case the caller's key or permissions were
+        // revoked.
         let (signer, Plan { command, quota, response: answer }) =
             self.admitted(|signer, _, call| Ok((signer.clone(), call.plan(&text, &figures)?)))?;
-        // The answer is ready before anything changes, because afterwards nothing may fail.
+        // Build the response before making the change, because nothing may fail after it.
         let reply = match answer {
             Response::Done => self.json(200, Vec::new()),
             Response::NoContent => self.to.empty(204, |_| {}),
@@ -191,7 +193,7 @@ impl Asked<'_> {
         Some(Command::SetQuota { bucket: bucket.name.clone(), id: bucket.bucket_id(), quota })
     }
 
-    /// Verifies the signature, and lets `then` go on with the call if its caller may make it now.
+    /// Authenticates and authorizes the call against the current state, then passes it to `then`.
     fn admitted<T>(
         &self,
         then: impl FnOnce(&Identity, PayloadMode, Call<'_>) -> Result<T, ApiError>,
@@ -228,7 +230,7 @@ impl Asked<'_> {
         Ok(then(signer, payload, Call::admit(&call)?)?)
     }
 
-    /// Does something that takes long away from the cores.
+    /// Runs slow work on a blocking thread.
     async fn aside<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

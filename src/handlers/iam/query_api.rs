@@ -1,7 +1,7 @@
-//! Requests of IAM and STS, which clients of S3 send to the same port.
+//! IAM and STS requests, which arrive on the S3 port.
 //!
-//! Invariant: only signed requests learn what is implemented; a change is durable and known to every core before it is answered.
-//! Answers have the XML form that clients of these services read. Runs on the accepting core.
+//! Only authenticated callers learn which actions are implemented. A change is durable and visible
+//! on every core before the response. Runs on the accepting core.
 
 use bytes::Bytes;
 use stria_accounts::{Accounts, Identity};
@@ -28,7 +28,7 @@ use crate::{
     qos::Errand,
 };
 
-/// What comes of a request: an answer, an error in the form of these services, or one that S3 has too.
+/// The result of a request: a response, an IAM or STS error (inner), or an S3 error (outer).
 type Outcome = Result<Result<Response, ApiError>, Failure>;
 
 /// Verifies the signature, then does what the request asks.
@@ -37,7 +37,8 @@ pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Rep
     // The Query protocol allows parameters in the URL as well as in the body.
     let form = [request.head.query(), &sent_body].join(&b'&');
     request.to.note(|subject| subject.asks(&Query::new(&form)));
-    // The form may have taken long to arrive: whoever lost his key meanwhile is nobody.
+    // The body may have been slow to arrive, so use the current identities in case the key was
+    // revoked.
     let identities = request.state.identities_with(token_of(request.head).as_deref());
     let outcome = if is_web_identity(&form) {
         visit(&Request { identities: &identities, ..*request }, &form).await?
@@ -72,7 +73,7 @@ impl Buckets for BucketsNow<'_> {
     }
 }
 
-/// Gives `ask` the request in `form`, as `principal` makes it.
+/// Parses the request in `form` on behalf of `principal`, and passes it to `ask`.
 fn with_asked<T>(
     request: &Request<'_>,
     form: &[u8],
@@ -96,7 +97,7 @@ fn with_asked<T>(
     })
 }
 
-/// The answer to the request in `form`, once its change took effect.
+/// Executes the request in `form`, and returns the response after its change has taken effect.
 async fn answer(request: &Request<'_>, form: &[u8]) -> Outcome {
     let plan = match with_asked(request, form, &request.signer()?.principal, plan) {
         Ok(plan) => plan,
@@ -123,7 +124,7 @@ pub async fn change(request: &Request<'_>, command: Command) -> Result<Result<()
     }
 }
 
-/// Gives credentials of a role to somebody who shows the token of a provider of identities.
+/// Handles AssumeRoleWithWebIdentity: exchanges an OIDC token for the credentials of a role.
 async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
     let accounts: &Accounts = request.identities.accounts();
     let visitor = match WebIdentityLogin::read(form, accounts) {
@@ -141,7 +142,7 @@ async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
     let refused = |code, text| Ok(Err(ApiError::new(code, text)));
     match request.state.ask_control(request.to.holder, Errand::Work, verify).await? {
         Ok(Ok(claims)) => {
-            // The provider may have taken long to answer: the role trusts whom it trusts now.
+            // The provider may have been slow, so check the role's current trust policy.
             let identities = request.state.identities_with(None);
             let request = &Request { identities: &identities, ..*request };
             let visitor = match WebIdentityLogin::read(form, identities.accounts()) {
@@ -149,7 +150,7 @@ async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
                 Ok(_) => {
                     return refused(
                         Code::IdpCommunicationError,
-                        "The provider was changed meanwhile.".to_owned(),
+                        "The provider was changed during the request.".to_owned(),
                     );
                 }
                 Err(error) => return Ok(Err(error)),

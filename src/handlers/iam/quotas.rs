@@ -1,6 +1,7 @@
-//! Requests of IAM about quotas: those of buckets are changed here, and all are shown with what counts for them.
+//! IAM requests about quotas: changes bucket quotas, and reports all quotas with their usage.
 //!
-//! Invariant: a caller sees and changes quotas of buckets that belong to his account only. Runs on the accepting core.
+//! A caller can see and change only the quotas of its own account's buckets. Runs on the accepting
+//! core.
 
 use stria_accounts::Quota;
 use stria_http::Query;
@@ -13,10 +14,10 @@ use crate::{
     telemetry::metrics::usage::used,
 };
 
-/// What ARNs of buckets begin with.
+/// The prefix of bucket ARNs.
 const BUCKET_ARN: &str = "arn:aws:s3:::";
 
-/// Does what a request about quotas left to do, and makes its answer.
+/// Completes a quota request, and builds its response.
 pub async fn finish(
     request: &Request<'_>,
     form: Query<'_>,
@@ -59,7 +60,7 @@ async fn set(
     Ok(change(request, command).await?.map(|()| QuotaTask::done(quota)))
 }
 
-/// The quotas whose ARNs are wanted, with what counts for them on all cores, in the order of the ARNs.
+/// Returns the selected quotas with their usage summed over all cores, ordered by ARN.
 async fn quotas(
     request: &Request<'_>,
     snapshot: &Snapshot,

@@ -63,7 +63,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     assembled.meta.acl = acl::of_completed(bucket, &page.upload.acl);
     assembled.meta.lock = object_lock::of_new(request, bucket, assembled.meta.lock);
     let meta = assembled.meta.clone();
-    // The bytes of the object are counted as its parts already.
+    // The object's bytes were already charged to the quota as parts.
     let room = Room::get(state, &upload.locator, Amount { bytes: 0, objects: 1 }).await?;
     let complete = CompleteUpload {
         upload: upload.clone(),
@@ -100,8 +100,8 @@ fn answer(made: &Made<'_>, request: &Request<'_>) -> Reply {
     request.to.bytes(200, Some("application/xml"), out.into(), |out| made.write(out))
 }
 
-/// Answers a repeated request to complete an upload: a client that lost the first answer gets the same one, as long as the key
-/// holds the object that this upload made.
+/// Handles a retried completion. A client that lost the first response gets the same one, as long
+/// as the key still holds the object from this upload.
 async fn completed_before(
     request: &Request<'_>,
     bucket: &Bucket,

@@ -33,7 +33,8 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
     meta.acl = acl::of_upload(request, bucket)?;
     meta.lock = object_lock::asked(request, bucket)?;
     let sealing = encryption::of_write(request, bucket, wanted.encryption.as_ref())?;
-    // The key in this seal encrypts no body: it only serves to check that parts and reads bring the same client's key.
+    // This data key encrypts no body. It only serves to check that parts and reads use the same
+    // SSE-C key.
     meta.seal = encryption::stored(sealing.as_ref());
     let seal = meta.seal.clone();
     // A checksum with an empty value only names the algorithm; the parts and CompleteMultipartUpload compute the checksums.

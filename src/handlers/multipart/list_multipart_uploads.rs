@@ -48,7 +48,7 @@ impl Entry {
     }
 }
 
-/// Answers with the uploads in progress, in order of their keys, and of the time they began.
+/// Returns the uploads in progress, in order of their keys, and of the time they began.
 pub async fn list_multipart_uploads(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = ListMultipartUploads::parse(request.route)?;
     let bucket = request.bucket()?;
@@ -128,8 +128,8 @@ async fn page(
 /// The place after which a listing continues: a key, or an upload of this key.
 type After = Option<(Box<[u8]>, Option<UploadId>)>;
 
-/// A page of the listing that is being filled. All uploads below a common prefix make one entry. When a prefix reaches
-/// beyond the uploads that the cores gave, the cores are asked again for those after it.
+/// A listing page that is being filled. All uploads below a common prefix form one entry. If a
+/// prefix extends past the uploads that the cores returned, they are queried again from after it.
 struct Page<'w> {
     wanted: &'w ListMultipartUploads,
     entries: Vec<Entry>,
@@ -137,7 +137,7 @@ struct Page<'w> {
 }
 
 impl<'w> Page<'w> {
-    /// Makes an empty page that begins after the request's markers. When these lie inside a common prefix, the page
+    /// Makes an empty page that begins after the request's markers. When these are inside a common prefix, the page
     /// begins after the whole prefix.
     fn new(wanted: &'w ListMultipartUploads, marker_id: Option<UploadId>) -> Self {
         let after = wanted.key_marker.as_deref().map(|key| match prefix_of(key, wanted) {
@@ -215,8 +215,8 @@ mod tests {
 
     use super::*;
 
-    /// A page of 1,000 common prefixes must ask the cores at most twice. When each common prefix asked them anew, a
-    /// listing of 3,000 uploads took nine seconds.
+    /// Regression test: querying the cores once per common prefix made a listing of 3,000 uploads
+    /// take nine seconds. A page of 1,000 prefixes must need at most two queries.
     #[test]
     fn a_page_of_prefixes_asks_the_cores_twice() {
         let upload = |nth: u128| UploadEntry {
@@ -245,7 +245,7 @@ mod tests {
                     break more;
                 }
             };
-            assert!(asked <= 2, "{asked} questions");
+            assert!(asked <= 2, "{asked} queries");
             assert_eq!((page.entries.len(), more), (1_000, first < 2_000));
             assert_eq!(page.entries[0].marker().0, format!("p{first:05}/"));
             let last = page.entries.last().map(|entry| entry.marker().0);

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// Answers with the parts that an upload has so far, in order of their numbers.
+/// Returns the parts that an upload has so far, in order of their numbers.
 pub async fn list_parts(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = ListParts::parse(request.route, request.head)?;
     let bucket = request.bucket()?;
@@ -42,7 +42,7 @@ pub async fn list_parts(request: &Request<'_>) -> Result<Reply, Failure> {
             checksum: part.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum),
         })
         .collect();
-    // The answer shows the owner that the completed object will have.
+    // The response shows the owner that the completed object will have.
     let object_acl = acl::of_completed(bucket, &page.upload.acl);
     let owners = Owners::of(request.identities, bucket);
     let asked = page.upload.checksum.as_ref();

@@ -70,8 +70,8 @@ pub fn asked_algorithm(upload: &ObjectMeta) -> Option<Algorithm> {
     upload.checksum.as_ref().map(|checksum| wire_algorithm(checksum.algorithm))
 }
 
-/// Refuses the checksum algorithm `given` of a part, or of the whole object, when it does not fit the upload. An upload
-/// that was started with the algorithm `asked` takes only that one. An upload that was started without one refuses
+/// Rejects the checksum algorithm `given` of a part, or of the whole object, when it does not fit the upload. An upload
+/// that was started with the algorithm `asked` takes only that one. An upload that was started without one rejects
 /// those that must be declared at its start.
 ///
 /// # Errors

@@ -39,7 +39,7 @@ use crate::{
 
 /// Response header with the version that was copied.
 pub const SOURCE_VERSION_HEADER: &str = "x-amz-copy-source-version-id";
-/// Largest object that CopyObject copies, bytes.
+/// Largest object that CopyObject copies, in bytes.
 const COPY_BYTES_MAX: u64 = stria_base::limits::PUT_BYTES_MAX;
 
 /// Copies an object: reads the source through this core and stores it as a new object.
@@ -61,7 +61,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
             Target { key: Some(&wanted.source.key), version, object: Some(&found.meta), ..Target::BUCKET };
         check(request, &source_bucket, required_access::READ_TAGS, &source)?;
     }
-    // The tags of the copy are known only once the source was found. Copied tags are authorised as if the request had
+    // The tags of the copy are known only once the source was found. Copied tags are authorized as if the request had
     // sent them.
     let tags = if copies_tags { &TagSet::decode(&found.meta.tags) } else { &wanted.content.tags };
     check_write(&Request { tags: Some(tags), ..*request }, bucket)?;

@@ -83,7 +83,8 @@ impl Deletion {
             _ => {
                 let call = calls::DeleteVersion { locator, condition, version, mode, bypass, owner };
                 match state.call(pg, call.clone()).await {
-                    // Clients do not repeat the keys of a batch. The id of a version never comes again, so a second deletion does no harm.
+                    // Retry here, because clients do not retry single keys of a batch. Version ids
+                    // are never reused, so deleting twice is harmless.
                     Err(EngineError::Unreachable) if matches!(version, VersionSelector::Id(_)) => {
                         state.call(pg, call).await
                     }

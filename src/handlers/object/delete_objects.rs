@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// Longest time for which keys are checked before other tasks of the core get a turn, nanoseconds.
+/// Maximum time for which keys are checked before other tasks of the core get a turn, in nanoseconds.
 const TURN_NS_MAX: u64 = 200_000;
 
 /// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of the log, so a thousand
@@ -106,7 +106,7 @@ fn signer_for_batch(request: &Request<'_>, bucket: &str, entries: &[DeleteEntry]
 
 fn checked(entry: &DeleteEntry) -> Result<(VersionSelector, WriteCondition), S3Error> {
     entry.check()?;
-    // A single deletion answers InvalidArgument.
+    // A single deletion returns InvalidArgument.
     let version = parse_version(entry.version_id.as_deref()).map_err(|_| ErrorCode::NoSuchVersion)?;
     Ok((version, condition(&entry.conditions)?))
 }

@@ -1,7 +1,8 @@
-//! Encryption at rest, as requests ask for it: which key a body gets, and what a client must bring to read it.
+//! Server-side encryption: chooses the key of a new body, and checks the key that a reader must
+//! supply.
 //!
-//! Invariant: nothing is stored with less protection than was asked for, and what a client's key encrypts is neither read nor
-//! described without that key. Runs on the accepting core.
+//! Data is never stored with less protection than requested. An SSE-C object's data and metadata
+//! are returned only with its key. Runs on the accepting core.
 
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
@@ -118,7 +119,7 @@ pub fn open(
     Ok(Some(keys))
 }
 
-/// Why the keys of a row cannot be unwrapped.
+/// The reason why the keys of a row cannot be unwrapped.
 enum Refused {
     /// The row needs the client's key, and the request has none.
     NoKey,
@@ -165,11 +166,11 @@ fn keys_of(
 
 /// Logs that a root key is missing in the file of encryption keys, and returns the error for the client.
 fn no_root_key() -> S3Error {
-    tracing::error!("a root key of encryption is not in the file of keys: put it back and restart");
+    tracing::error!("a root encryption key is missing from the key file; restore it and restart");
     ErrorCode::InternalError.into()
 }
 
-/// Refuses KMS keys to anonymous requests, as S3 does.
+/// Rejects KMS keys to anonymous requests, as S3 does.
 fn check_signed(request: &Request<'_>) -> Result<(), S3Error> {
     if request.signer.is_none() {
         let message = "Requests specifying Server Side Encryption with AWS KMS managed keys require AWS Signature Version 4.";
@@ -178,7 +179,7 @@ fn check_signed(request: &Request<'_>) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// Refuses a client's key over plain HTTP, unless `ssec-over-http` allows it.
+/// Rejects a client's key over plain HTTP, unless `ssec-over-http` allows it.
 fn check_secure(request: &Request<'_>) -> Result<(), S3Error> {
     let shared = &request.state.shared;
     if !shared.is_tls && !shared.ssec_over_http {
@@ -197,7 +198,7 @@ fn check_client_keys(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Err
     Ok(())
 }
 
-/// The seal (encryption method and wrapped key) as the row of an object, an upload or a part stores it.
+/// Encodes the encryption method and the wrapped key for the row of an object, upload or part.
 pub fn stored(sealing: Option<&Sealing>) -> Box<[u8]> {
     sealing.map(|sealing| sealing.seal.encode()).unwrap_or_default()
 }

@@ -29,7 +29,7 @@ use crate::{
     host::env::PinGuard,
 };
 
-/// The range `start..end` of the object that is sent, and how the answer describes it.
+/// The range `start..end` of the object that is sent, and how the response describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Selected {
     status: u16,
@@ -39,7 +39,7 @@ struct Selected {
     parts_count: Option<u16>,
 }
 
-/// Looks the object up, checks the conditions, sends the range that was asked for.
+/// Looks the object up, checks the conditions, sends the range that was requested.
 pub async fn get_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = GetObject::parse(request.route, request.head, request.signer.is_none())?;
     let bucket = request.bucket()?;
@@ -93,7 +93,7 @@ pub async fn send_object(
         _ => None,
     };
     let ruled = Ruled::of(bucket, &found.meta);
-    // `x-amz-expiration` is sent for current objects only, and a version that was asked for by its id may not be the current
+    // `x-amz-expiration` is sent for current objects only, and a version that was requested by its id may not be the current
     // one.
     let ruled = ruled.filter(|_| matches!(request.version_id(), Ok(None)));
     let has_own =

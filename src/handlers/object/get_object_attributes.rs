@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// Answers with attributes of an object, without reading its body.
+/// Returns attributes of an object, without reading its body.
 pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = GetObjectAttributes::parse(request.route, request.head)?;
     let bucket = request.bucket()?;
@@ -52,8 +52,8 @@ pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failu
     }))
 }
 
-/// One page of the parts of an object. S3 lists parts only when the upload asked for a checksum. CRC64NVME over the whole
-/// object does not count as asked for, because it is also the default.
+/// One page of the parts of an object. S3 lists parts only when the upload requested a checksum. CRC64NVME over the whole
+/// object does not count as requested, because it is also the default.
 async fn parts_of(
     request: &Request<'_>,
     locator: &ObjectLocator,

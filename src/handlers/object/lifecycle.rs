@@ -1,7 +1,7 @@
-//! Response headers about lifecycle rules: when an object expires, when an upload is aborted. `crate::server::lifecycle` runs the
-//! rules.
+//! Response headers for lifecycle rules: when an object expires, and when an upload will be
+//! aborted. A background job applies the rules.
 //!
-//! Invariant: dates are those of real days, whatever `lifecycle-day-seconds` is. Runs on the accepting core.
+//! The dates use real days, regardless of `lifecycle-day-seconds`. Runs on the accepting core.
 
 use stria_bucket::{
     StorageClass, TagSet,
@@ -21,7 +21,7 @@ use crate::{auth::request::Request, conn::reply::field};
 /// Header that says from which size on objects change their storage class by lifecycle rules, and its only supported value.
 const MINIMUM: (&str, &str) = ("x-amz-transition-default-minimum-object-size", "all_storage_classes_128K");
 
-/// The lifecycle rules of a bucket, and the size and tags of one object, by which they judge it.
+/// A bucket's lifecycle rules, with the size and tags of the object to match against them.
 pub struct Ruled<'b> {
     rules: &'b Lifecycle,
     bytes: u64,
@@ -71,7 +71,7 @@ pub fn write_abort(out: &mut response::Head<'_>, request: &Request<'_>, bucket: 
     field(out, "x-amz-abort-rule-id", &encoded);
 }
 
-/// Refuses an unsupported smallest object size in the headers of a new lifecycle configuration.
+/// Rejects an unsupported smallest object size in the headers of a new lifecycle configuration.
 ///
 /// # Errors
 /// `NotImplemented` for any value but `all_storage_classes_128K`.

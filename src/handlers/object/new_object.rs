@@ -1,7 +1,8 @@
-//! Making an object: what PutObject, POST Object, CopyObject and CompleteMultipartUpload have in common.
+//! Object creation, shared by PutObject, POST Object, CopyObject and CompleteMultipartUpload.
 //!
-//! Invariant: access control list, lock and encryption come from the head that `door` authorised, or from the upload that is
-//! completed, and all answers describe a new object alike. Runs on the accepting core.
+//! The ACL, lock and encryption come from the authorized request head, or from the upload being
+//! completed. All four operations describe the new object with the same headers. Runs on the
+//! accepting core.
 
 use stria_base::Versioning;
 use stria_engine::{
@@ -33,7 +34,7 @@ use crate::{
     identity::keyring::Sealing,
 };
 
-/// An object that is being made: everything about it but its bytes.
+/// An object that is being created: everything except its data.
 pub struct NewObject<'r> {
     request: &'r Request<'r>,
     bucket: &'r Bucket,
@@ -44,7 +45,7 @@ pub struct NewObject<'r> {
     key: Option<&'r ClientKey>,
 }
 
-/// An object that was written, as the answer describes it.
+/// An object that was written, as the response describes it.
 pub struct Made<'r> {
     request: &'r Request<'r>,
     bucket: &'r Bucket,
@@ -56,10 +57,11 @@ pub struct Made<'r> {
 }
 
 impl<'r> NewObject<'r> {
-    /// Begins an object for a request that is authorised to write it. `meta` has what the client says of the object's content.
+    /// Starts creating an object for an authorized request. `meta` holds the client's content
+    /// metadata.
     ///
     /// # Errors
-    /// S3's errors for an access control list, a lock or an encryption key that cannot be used here.
+    /// S3's errors for an invalid ACL, lock or encryption key.
     pub fn begin(
         request: &'r Request<'r>,
         bucket: &'r Bucket,
@@ -78,7 +80,8 @@ impl<'r> NewObject<'r> {
         self.request.locator(self.bucket)
     }
 
-    /// Writes the row that makes the stored body the object; `bytes` is the length of the object.
+    /// Commits the object by writing the row that references its stored body. `bytes` is the
+    /// object's size.
     ///
     /// # Errors
     /// Errors of the engine.
@@ -118,9 +121,9 @@ impl<'r> Made<'r> {
         etag_text(&self.meta.etag)
     }
 
-    /// Writes the header lines that every answer about a new object has.
+    /// Writes the header lines that every response about a new object has.
     pub fn write(&self, out: &mut response::Head<'_>) {
-        // While versioning is suspended a write replaces the null version, and S3 does not name that version in the answer.
+        // While versioning is suspended a write replaces the null version, and S3 does not name that version in the response.
         let is_enabled = self.bucket.settings.versioning == Versioning::Enabled;
         if let Some(version) = self.version.filter(|version| is_enabled || !version.is_null) {
             field(out, "x-amz-version-id", print_version(version).as_bytes());
@@ -141,7 +144,8 @@ async fn put_in(
     condition: WriteCondition,
 ) -> Result<Written, EngineError> {
     let (state, pg, room) = (request.state, locator.pg, promised.as_ref().map(Room::id));
-    // The body may have taken long, and versioning may have been switched on since. The owner core looks too, but may be of a node that does not know yet.
+    // Versioning may have been enabled while the body was arriving. The owning core checks too, but
+    // its node may not have the change yet.
     let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
     let written = match now.as_deref().unwrap_or(bucket).settings.versioning {
         Versioning::Off => {

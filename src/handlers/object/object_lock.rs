@@ -55,10 +55,10 @@ fn shown(retention: Stored) -> Retention {
     Retention { mode, until_ms: retention.until_ms }
 }
 
-/// The lock that the headers of a write ask for; `door` authorised it together with the write.
+/// Returns the lock that a write's headers request. It was authorized together with the write.
 ///
 /// # Errors
-/// `InvalidArgument`, `InvalidRequest` for a bucket without locks.
+/// `InvalidArgument`, or `InvalidRequest` if the bucket has no object lock.
 pub fn asked(request: &Request<'_>, bucket: &Bucket) -> Result<Lock, S3Error> {
     let headers = LockHeaders::parse(request.head, request.state.now_ms())?;
     if headers == LockHeaders::default() {
@@ -68,7 +68,7 @@ pub fn asked(request: &Request<'_>, bucket: &Bucket) -> Result<Lock, S3Error> {
     Ok(Lock { retention: headers.retention.map(stored), hold: headers.hold })
 }
 
-/// The lock of a new object: the one that was asked for, else the default retention of its bucket, counted from now.
+/// The lock of a new object: the one that was requested, else the default retention of its bucket, counted from now.
 pub fn of_new(request: &Request<'_>, bucket: &Bucket, asked: Lock) -> Lock {
     const DAY_MS: u64 = 86_400_000;
     let by_default = || {

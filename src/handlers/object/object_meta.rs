@@ -1,7 +1,7 @@
-//! Converts between S3's description of an object and the engine's.
+//! Converts object metadata between its S3 form and the engine's.
 //!
-//! Invariant: what a client stored comes back as it was given; only this file translates between the enumerations of S3
-//! and those of the engine.
+//! Stored metadata is returned exactly as the client sent it. Only this module translates between
+//! the enums of S3 and of the engine.
 
 use stria_engine::object::{
     ChecksumAlgorithm, ContentHeader as Stored, Etag, ObjectMeta, StorageClass as StoredClass, StoredChecksum,
@@ -154,7 +154,7 @@ pub fn object_state<'e>(meta: &ObjectMeta, etag: &'e str, now_ms: u64) -> Object
     ObjectState { etag, last_modified_unix_s: meta.modified_ms / 1000, now_unix_s: now_ms / 1000 }
 }
 
-/// Writes the headers every answer about an object has.
+/// Writes the headers every response about an object has.
 pub fn write_object_headers(
     head: &mut response::Head<'_>,
     meta: &ObjectMeta,

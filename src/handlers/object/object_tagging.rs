@@ -17,7 +17,7 @@ use crate::{
     conn::{body::Body, failure::Failure, reply::Reply},
 };
 
-/// Answers with the tags of an object; the document is empty when the object has none.
+/// Returns the tags of an object; the document is empty when the object has none.
 pub async fn get_object_tagging(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     let (found, _) = find(request, bucket, false).await?;

@@ -1,7 +1,7 @@
-//! POST Object: uploads by browser forms.
+//! POST Object: uploads from browser forms.
 //!
-//! Invariant: nothing of the form is used before its policy was verified and allowed all of it; the file is stored as it
-//! arrives, and a form that is cut off leaves nothing stored. Runs on the accepting core.
+//! No form field is used until the form's policy has been verified and allows all fields. The file
+//! is stored as it arrives, and a truncated form stores nothing. Runs on the accepting core.
 
 use std::{borrow::Cow, rc::Rc};
 
@@ -49,8 +49,7 @@ const HEADER_FIELDS: [&str; 10] = [
     "expires",
     "content-md5",
     "x-amz-date",
-    // Only forms that are signed in version 2 have this field: policies that name the signature version are judged by
-    // it.
+    // Only SigV2 forms have this field. Policy conditions on the signature version depend on it.
     "awsaccesskeyid",
 ];
 
@@ -91,7 +90,8 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let (form, file, first) = read_fields(request, body).await?;
     let key = key_of(&form)?;
     check_key(Some(&key))?;
-    // The fields may have taken long to arrive: whoever lost his key meanwhile is nobody.
+    // The fields may have been slow to arrive, so use the current identities in case the key was
+    // revoked.
     let identities = request.state.identities_with(form.get("x-amz-security-token"));
     let signer = auth::admit_form(request.state, &identities, &form)?;
     rate_limit::admit(request.state, signer, body).await?;
@@ -189,7 +189,7 @@ fn as_head(own: &Head, form: &Form) -> Result<Head, S3Error> {
         if !is_header {
             continue;
         }
-        let bad = || S3Error::argument("The value cannot stand in a header", "field", name.as_bytes());
+        let bad = || S3Error::argument("The value is not valid in a header", "field", name.as_bytes());
         let legal = value.iter().all(|&byte| byte >= b' ' && byte != 0x7f)
             && name.bytes().all(|b| b.is_ascii_graphic() && b != b':');
         if !legal {
@@ -207,7 +207,7 @@ fn as_head(own: &Head, form: &Form) -> Result<Head, S3Error> {
     }
 }
 
-/// The answer to a form whose file is stored: a redirect, or the status the form asks for, 204 unless that is 200 or 201.
+/// The response to a form whose file is stored: a redirect, or the status the form asks for, 204 unless that is 200 or 201.
 fn answer(
     request: &Request<'_>,
     form: &Form,

@@ -1,7 +1,8 @@
-//! Stores the bodies of new objects and parts, which come from a request or from another object.
+//! Stores the bodies of new objects and parts, from a request or from another object.
 //!
-//! Invariant: a body that is not stored to its end leaves nothing behind: its space is freed. Small bodies travel to
-//! the owner core and into its log; large ones are written by this core into extents the owner grants.
+//! Small bodies are sent to the owning core and stored in its log. Large ones are written by this
+//! core into extents that the owner allocates. If a body is not stored completely, its space is
+//! freed.
 
 use std::rc::Rc;
 
@@ -33,20 +34,20 @@ use crate::{
 const PIECE_BYTES: usize = 256 * KIB as usize;
 /// Number of bytes that are hashed before other tasks of the core get a turn: up to 40 us of SHA-256.
 const HASH_SLICE_BYTES: usize = 64 * KIB as usize;
-/// Longest wait for a buffer in the middle of a body, nanoseconds.
+/// Maximum wait for a buffer in the middle of a body, in nanoseconds.
 const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
 
 /// A stored body and its digests.
 pub struct StoredBody {
-    /// Where the body lies, for the row.
+    /// The location of the body, for the row.
     pub body: NewBody,
     /// Digests of the body, for ETag and checksum.
     pub digests: BodyDigests,
-    /// The room that the write has, for its call; `None` in a bucket without quotas.
+    /// The write's quota reservation; `None` in a bucket without quotas.
     pub room: Option<Room>,
 }
 
-/// What a body is to become.
+/// The object or part that a body is stored for.
 pub struct Destination<'a> {
     /// Placement group, bucket and key of the object.
     pub locator: &'a ObjectLocator,
@@ -62,12 +63,12 @@ impl Destination<'_> {
         if self.sealing.is_some() { encrypted_bytes(length) } else { length }
     }
 
-    /// Whether a body of `length` bytes is small enough to lie inline in the log.
+    /// Whether a body of `length` bytes is small enough to be stored inline in the log.
     fn takes_inline(&self, length: u64) -> bool {
         self.stored_bytes(length) <= INLINE_BYTES_MAX
     }
 
-    /// Gets room for a body of `length` bytes under the quotas of the bucket.
+    /// Reserves quota for a body of `length` bytes.
     async fn room(&self, state: &Rc<CoreState>, length: u64) -> Result<Option<Room>, Failure> {
         let amount = Amount { bytes: self.stored_bytes(length), objects: u64::from(!self.is_part) };
         Room::get(state, self.locator, amount).await
@@ -158,7 +159,7 @@ async fn finish_framing(body: &mut Body<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reserves memory for the bytes that a client sends. New work is refused at the limit of the memory budget.
+/// Reserves memory for the bytes that a client sends. New work is rejected at the limit of the memory budget.
 async fn hold(state: &CoreState, client: &Rc<Holder>, bytes: usize) -> Result<Hold, Failure> {
     let held = state.shares.take(&state.env, client, Pool::Buffers, bytes as u64, true).await;
     held.ok_or_else(|| store_error(&StoreError::NoBuffer).into())
@@ -266,8 +267,8 @@ pub async fn from_object(
         return Ok(small(state, bytes, digests, to.sealing, room));
     }
     let mut sink = Sink::new(state, to, Some(length));
-    // Memory for two pieces, the one that is read and the one that is written, is reserved at once: copies that each
-    // had memory for one piece would wait for each other for ever.
+    // Reserve memory for both the read and the write buffer at once. Copies that each held only one
+    // could deadlock.
     sink.held = Some(hold(state, source.client(), 2 * PIECE_BYTES).await?);
     source.cover();
     let stored = async {
@@ -372,7 +373,7 @@ impl<'a> Sink<'a> {
         Ok(self.fan.push(buf).await?)
     }
 
-    /// Makes the body durable, so that a row may name it.
+    /// Makes the body durable, so that a row may reference it.
     async fn stored(self, digests: BodyDigests, room: Option<Room>) -> Result<StoredBody, Failure> {
         let digests = shown(digests, self.sealing);
         let _storage = self.state.env.stopwatch().during(Phase::Storage);
@@ -381,11 +382,12 @@ impl<'a> Sink<'a> {
     }
 }
 
-/// Reads the XML body of a request, and checks it against the SHA-256 that was signed.
+/// Reads an XML request body, and verifies it against the signed SHA-256.
 ///
 /// # Errors
-/// `MaxMessageLengthExceeded` above `bytes_max`, `XAmzContentSHA256Mismatch`, or errors of the body. `SlowDown` when the rights of the sender changed
-/// while the body arrived: the client repeats the request, which is judged again.
+/// `MaxMessageLengthExceeded` above `bytes_max`, `XAmzContentSHA256Mismatch`, or body errors.
+/// `SlowDown` if the caller's permissions changed while the body arrived, so that the client
+/// retries and is authorized again.
 pub async fn read_xml(
     request: &Request<'_>,
     body: &mut Body<'_>,

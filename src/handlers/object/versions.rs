@@ -1,6 +1,4 @@
-//! Version ids as clients see them, and the S3 operation ListObjectVersions.
-//!
-//! Invariant: a version id printed here parses to the same version, and `null` names the null version. Runs on the accepting
+//! The S3 operation ListObjectVersions, and version id response headers. Runs on the accepting
 //! core.
 
 use stria_engine::{
@@ -31,7 +29,7 @@ use crate::{
     },
 };
 
-/// Approximate length of the XML of one listed version, bytes.
+/// Approximate length of the XML of one listed version, in bytes.
 const ENTRY_XML_BYTES: usize = 450;
 
 /// Writes the header `x-amz-version-id`, but only in a bucket that has or had versions.

@@ -1,7 +1,8 @@
-//! The network between nodes for a running core: links over TCP, in a cluster under TLS.
+//! Implements `Net` for a data core: peer connections over TCP, with mutual TLS in a cluster.
 //!
-//! Invariant: one thread of the process takes the connections of other nodes, and gives each to the core that its first bytes name. A core
-//! hears of a link only when the other end has proved which node it is. One core; only descriptors come from elsewhere.
+//! One thread per process accepts peer connections and hands each descriptor to the core named in
+//! the connection's preamble. [`Net::accept`] returns a connection only after the peer has
+//! authenticated.
 
 use std::{
     cell::RefCell,
@@ -23,28 +24,28 @@ use stria_runtime::{InboxReceiver, SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
 use crate::host::env::RealEnv;
 
-/// Longest time until the other end of a connection has proved itself, nanoseconds.
+/// Time limit for a peer to authenticate, in nanoseconds.
 const PROOF_NS_MAX: u64 = 5_000_000_000;
-/// Bytes that are encrypted at once: the encrypted copy is memory that no budget counts.
+/// Bytes encrypted per step. It is small because no memory budget covers the encrypted copy.
 const SLICE_BYTES: usize = 128 << 10;
 
 type Link = (Sender<SlabBuf>, Receiver<SlabBuf>);
 
 struct Shared {
     env: RealEnv,
-    /// Proves which node this is, and judges others; `None` for links without TLS.
+    /// This node's TLS identity, also used to verify peers; `None` disables TLS.
     identity: Option<Identity>,
-    /// Links that wait for [`Net::accept`].
+    /// Authenticated connections that wait for [`Net::accept`].
     waiting: RefCell<VecDeque<Link>>,
     changed: Notify,
 }
 
-/// One core's links to other nodes.
+/// One core's connections to other nodes.
 #[derive(Clone)]
 pub struct RealNet(Rc<Shared>);
 
 impl RealNet {
-    /// Takes the links whose connections come through `connections`.
+    /// Creates the network of a core. Inbound connections arrive through `connections`.
     #[must_use]
     pub fn new(env: &RealEnv, identity: Option<Identity>, connections: InboxReceiver<OwnedFd>) -> Self {
         let (waiting, changed) = (RefCell::default(), Notify::default());
@@ -67,7 +68,7 @@ impl Shared {
             let shared = self.clone();
             self.env.runtime().spawn(async move {
                 let greeted = shared.env.runtime().timeout(PROOF_NS_MAX, shared.greet(stream)).await;
-                // Who does not prove itself is cut off.
+                // Dropping the stream disconnects a peer that failed to authenticate.
                 if let Ok(Ok(link)) = greeted {
                     shared.waiting.borrow_mut().push_back(link);
                     shared.changed.notify_all();
@@ -76,7 +77,7 @@ impl Shared {
         }
     }
 
-    /// Lets another node prove itself that has opened a connection.
+    /// Authenticates the peer of an inbound connection.
     async fn greet(&self, stream: TcpStream) -> io::Result<Link> {
         let Some(identity) = &self.identity else { return Ok(plain(&self.env, stream)) };
         let session = ServerConnection::new(identity.server.clone()).map_err(io::Error::other)?;
@@ -129,7 +130,7 @@ fn plain(env: &RealEnv, stream: TcpStream) -> Link {
     stria_rpc::open(env, TcpReader(receiver), TcpWriter(sender))
 }
 
-/// Shakes hands over a connection, and makes a link of it.
+/// Performs the TLS handshake and wraps the connection for RPC.
 async fn secure(env: &RealEnv, mut stream: TcpStream, mut session: Connection) -> io::Result<Link> {
     session.set_buffer_limit(None);
     // The other end may send its first frame together with the end of its handshake.
@@ -171,7 +172,7 @@ fn decrypt(session: &mut Connection, mut received: &[u8], plain: &mut BytesMut) 
     Ok(false)
 }
 
-/// The encrypted bytes that the session has ready, which were made of about `plain_bytes` bytes.
+/// Takes the TLS records that are ready to send. `plain_bytes` is a capacity hint.
 fn sealed(session: &mut Connection, plain_bytes: usize) -> io::Result<Bytes> {
     let mut sealed = Vec::with_capacity(plain_bytes + plain_bytes / 256 + 256);
     while session.wants_write() {
@@ -183,7 +184,7 @@ fn sealed(session: &mut Connection, plain_bytes: usize) -> io::Result<Bytes> {
 struct TlsReader {
     receiver: TcpReceiver,
     session: Rc<RefCell<Connection>>,
-    /// Decrypted bytes that nobody has taken yet.
+    /// Decrypted bytes that have not been read yet.
     plain: BytesMut,
     /// Whether the other end has closed the stream.
     is_over: bool,

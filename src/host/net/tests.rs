@@ -1,4 +1,5 @@
-//! Links over loopback: two cores at once, router that do not read, and router that send what is no frame.
+//! Tests peer connections over loopback: two cores at once, peers that do not read, and peers that
+//! send invalid frames.
 
 use std::{
     cell::Cell,
@@ -32,7 +33,8 @@ fn address(test: u8) -> SocketAddr {
     ([127, test, high, low.clamp(1, 254)], 7000).into()
 }
 
-/// Gives each connection to the core that it names, as the thread of a node does; under TLS only with a proof.
+/// Hands each connection to the core in its preamble, like a node's listener. With TLS, it first
+/// checks the proof of the secret.
 fn hand_on(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&Identity>) {
     while let Ok((mut stream, _)) = listener.accept() {
         let mut bytes = [0; PREAMBLE_BYTES];
@@ -163,7 +165,7 @@ fn a_peer_that_does_not_read_stops_the_sender_at_the_window() {
         for _ in 0..500 {
             assert!(receiver.recv().await.is_ok());
         }
-        assert!(sent.get() >= 500, "it goes on");
+        assert!(sent.get() >= 500, "sending resumes");
     });
 }
 
@@ -173,7 +175,7 @@ fn send_raw(node: SocketAddr, bytes: Vec<u8>) {
         let mut stream = StdStream::connect(node).expect("it listens");
         stream.write_all(&[&preamble(CoreId(0))[..], &bytes].concat()).expect("sent");
         stream.shutdown(std::net::Shutdown::Write).expect("connected");
-        // The server closes when it has judged the bytes.
+        // The server closes the connection after it has validated the bytes.
         let _ = stream.read(&mut [0]);
     });
     drop(sending.expect("a thread"));

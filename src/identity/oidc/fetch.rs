@@ -27,9 +27,9 @@ use crate::config::tls::client_config;
 
 /// Timeout of one request to a provider.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest response of a provider, bytes: enough for [`KEYS_MAX`] keys with a certificate each.
+/// Largest response of a provider, in bytes: enough for [`KEYS_MAX`] keys with a certificate each.
 const RESPONSE_BYTES_MAX: u64 = 256 << 10;
-/// Most keys of one provider, as in AWS.
+/// Maximum number of keys of one provider, as in AWS.
 const KEYS_MAX: usize = 100;
 
 /// Networks that are not globally reachable. Source: IANA's special-purpose address registries.

@@ -1,9 +1,9 @@
 //! Verifies OpenID Connect (OIDC) tokens with keys that are fetched from their providers.
 //!
-//! Only asymmetric signatures are accepted, so nobody can sign with a provider's public key. Keys
-//! are cached for an hour, in a cache of bounded size. A slow provider or a flood of tokens delays
-//! no other provider. Runs on the control thread; fetches run on blocking threads. Sources: OpenID
-//! Connect Discovery 1.0, section 4; RFC 7517 (keys); RFC 7519 (tokens).
+//! Only asymmetric signatures are accepted, so a provider's public key cannot be used to sign. Keys
+//! are cached for an hour, in a cache of bounded size. A slow provider or a flood of tokens does
+//! not delay other providers. Runs on the control thread; fetches run on blocking threads. Sources:
+//! OpenID Connect Discovery 1.0, section 4; RFC 7517 (keys); RFC 7519 (tokens).
 
 mod fetch;
 
@@ -30,17 +30,18 @@ use self::fetch::fetch_keys;
 
 /// How long keys of a provider are used before they are fetched again.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(3_600);
-/// Pause before keys are fetched again because they could not be had, or because a token names one that is not there.
+/// Minimum time before refetching keys after a failed fetch or an unknown key id.
 const KEYS_AGE_MIN: Duration = Duration::from_secs(30);
 /// Largest total size of the cached key sets, bytes of JSON. The newest set may exceed it.
 const CACHE_BYTES_MAX: usize = 4 << 20;
-/// Size that a provider counts for in the cache besides its keys, bytes.
+/// The fixed cost of a cache entry, in addition to its keys, in bytes.
 const ENTRY_BYTES: usize = 1 << 10;
-/// Longest reason for a failed fetch in the log, characters.
+/// Longest reason for a failed fetch in the log, in characters.
 const LOGGED_CHARS_MAX: usize = 500;
-/// Most tokens of one provider that wait for its keys.
+/// Maximum number of tokens of one provider that wait for its keys.
 const WAITING_MAX: usize = 64;
-/// Signatures that count. A provider that shares a secret with each client cannot be asked for keys.
+/// The accepted signature algorithms. Symmetric ones are excluded, because their keys cannot be
+/// fetched.
 const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::RS256,
     Algorithm::RS384,
@@ -53,16 +54,16 @@ const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::EdDSA,
 ];
 
-/// Why a token is refused.
+/// The reason for rejecting a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenFault {
     /// The token is malformed or its signature is wrong; the text says which.
     Invalid(String),
-    /// The token was good until some time ago.
+    /// The token has expired.
     Expired,
-    /// The provider does not answer, or not as one; the text says how.
+    /// The provider is unreachable or sent an invalid response; the text has the details.
     Unreachable(String),
-    /// Too many tokens are verified already.
+    /// Too many tokens of this provider are being verified.
     Busy,
 }
 
@@ -72,7 +73,8 @@ struct Known {
     fetched: Instant,
 }
 
-/// One provider. Only one request to it is under way at a time, for which all its tokens wait: those of other providers do not.
+/// The cached keys of one provider. At most one fetch is in flight; only this provider's tokens
+/// wait for it.
 struct Source {
     known: Mutex<Option<Known>>,
     free: Semaphore,
@@ -125,7 +127,7 @@ impl Verifier {
     /// Returns the claims of a token that `provider` signed. The caller checks the audience.
     ///
     /// # Errors
-    /// What is wrong with the token, or with the provider.
+    /// See [`TokenError`].
     pub async fn verify(
         &self,
         provider: &Arc<Provider>,
@@ -134,7 +136,7 @@ impl Verifier {
     ) -> Result<Claims, TokenFault> {
         let header = decode_header(token).map_err(|error| fault(error.kind()))?;
         if !ALGORITHMS.contains(&header.alg) {
-            return Err(TokenFault::Invalid(format!("Signatures of kind {:?} are not taken.", header.alg)));
+            return Err(TokenFault::Invalid(format!("The signature algorithm {:?} is not supported.", header.alg)));
         }
         let source = self.0.lock().await.source(provider);
         let _one = source.free.try_acquire().map_err(|_| TokenFault::Busy)?;
@@ -171,7 +173,8 @@ impl Source {
         let fetched = fetched.unwrap_or_else(|error| Err(error.to_string()));
         self.key_bytes.store(fetched.as_ref().map_or(0, |(_, bytes)| *bytes), Ordering::Relaxed);
         let keys = fetched.map(|(keys, _)| keys);
-        // Who asks may be anybody, and learns nothing of the network that the server sees.
+        // The caller is unauthenticated and must not learn about the server's network, so the
+        // details go only to the log.
         if let Err(error) = &keys {
             // The message may quote the provider's response.
             let error: String = error.chars().take(LOGGED_CHARS_MAX).collect();
@@ -186,12 +189,12 @@ impl Source {
 
 fn unreachable_now(url: &str) -> TokenFault {
     TokenFault::Unreachable(format!(
-        "{url} cannot be reached, or does not answer as a provider of identities."
+        "{url} cannot be reached, or is not an OpenID Connect provider."
     ))
 }
 
 fn unknown_key() -> TokenFault {
-    TokenFault::Invalid("The provider has no key with which this token could be signed.".to_owned())
+    TokenFault::Invalid("The token's signing key is not among the provider's keys.".to_owned())
 }
 
 fn fault(kind: &ErrorKind) -> TokenFault {

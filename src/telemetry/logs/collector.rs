@@ -1,7 +1,7 @@
-//! A log that is sent to a collector: each batch of lines is the body of a POST.
+//! Sends a log to an HTTP collector, one POST per batch of lines.
 //!
-//! Invariant: lines are sent in their order, and again until the collector has taken them or answers that it never will. Owned by
-//! the log's thread, which may wait.
+//! Batches are sent in order, and retried until the collector accepts them or rejects them
+//! permanently. Runs on the log's thread, which may block.
 
 use std::{
     io,
@@ -14,31 +14,32 @@ use ureq::Agent;
 use super::writer::Target;
 use crate::config::tls::client;
 
-/// Longest wait for an answer of the collector.
+/// Maximum wait for a response of the collector.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// Lines that the collector does not take for this long are given up, so that later ones get their turn.
+/// A batch is dropped after retrying for this long, so that later batches can proceed.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Pause before lines are sent again the first time; it doubles up to the second value.
+/// The initial and the maximum retry delay. The delay doubles with each retry.
 const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(15)];
 
-/// An `http` or `https` address that takes lines.
+/// An HTTP or HTTPS endpoint that receives log lines.
 pub struct Collector {
     url: String,
     agent: Agent,
 }
 
 impl Collector {
-    /// Prepares to send lines to `url`; nothing is sent yet. Certificates are judged by what this machine trusts now.
+    /// Creates a client for `url`. Certificates are verified against the system's current trust
+    /// store.
     #[must_use]
     pub fn new(url: String) -> Self {
         Self { url, agent: client(ANSWER_WAIT) }
     }
 
-    /// Sends lines once. The inner error says that sending them again is useless.
+    /// Sends one batch. The outer error is retryable; the inner one is permanent.
     fn send(&self, lines: &[u8]) -> io::Result<io::Result<()>> {
         let request = self.agent.post(&self.url).header("content-type", "application/x-ndjson");
         let answer = request.send(lines).map_err(io::Error::other)?;
-        let refused = |status: u16| io::Error::other(format!("the collector answers {status}"));
+        let refused = |status: u16| io::Error::other(format!("the collector returned status {status}"));
         match answer.status().as_u16() {
             200..300 => Ok(Ok(())),
             status @ (408 | 429 | 500..) => Err(refused(status)),

@@ -1,7 +1,7 @@
 //! Keeps each event of the server log on one line.
 //!
-//! Events quote text from clients, providers and other nodes. Escaping it where the log is written
-//! means that no call site can forget to, so nobody can forge a line or send a terminal command.
+//! Events quote text from clients, providers and other nodes. Escaping it in the writer covers
+//! every call site, so such text cannot forge a line or send a terminal command.
 
 use std::io::{self, Write};
 

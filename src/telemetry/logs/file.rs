@@ -1,6 +1,7 @@
-//! A log in a file, which is moved aside when it has grown long, or on standard output.
+//! Log targets: a file with rotation, and standard output.
 //!
-//! Invariant: the file has whole lines only, also after a full drive. Owned by the log's thread.
+//! The file contains only complete lines, even after the disk has been full. Runs on the log's
+//! thread.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -20,7 +21,7 @@ pub struct LogFile {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    // Lines name clients and keys, which are nobody's business on this machine but the operator's.
+    // Lines contain client addresses and object keys, so other local users must not read them.
     OpenOptions::new().append(true).create(true).mode(0o640).open(path)
 }
 
@@ -39,7 +40,7 @@ impl LogFile {
         name.into()
     }
 
-    /// Moves the file aside, and each older one by one place; the oldest goes.
+    /// Rotates the file and its predecessors, deleting the oldest.
     fn rotate(&mut self) -> io::Result<()> {
         for nth in (1..self.rotation.kept).rev() {
             match fs::rename(self.older(nth), self.older(nth + 1)) {
@@ -57,20 +58,20 @@ impl LogFile {
 
 impl Target for LogFile {
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        // Somebody else may have shortened the file, so its length is asked for each time.
+        // Another program may have truncated the file, so read its length each time.
         let mut length = self.file.metadata()?.len();
         let is_long = |max: u64| length > 0 && length + lines.len() as u64 > max;
         if self.rotation.bytes_max.is_some_and(is_long) {
             if let Err(error) = self.rotate() {
                 let path = self.path.display();
-                tracing::error!("{path} cannot be moved aside: {error}; it grows on until a restart");
+                tracing::error!("cannot rotate {path}: {error}; it keeps growing until a restart");
                 self.rotation.bytes_max = None;
             }
             length = self.file.metadata()?.len();
         }
         let written = self.file.write_all(lines);
         if written.is_err() {
-            // A part of the lines may be there: the next ones would continue in the middle of a line.
+            // Remove a partial write, or the next batch would continue in the middle of a line.
             let _ = self.file.set_len(length);
         }
         written

@@ -1,7 +1,7 @@
-//! The two forms of a line: `name=value` for people, JSON for programs.
+//! Formats log lines as `name=value` pairs or as JSON.
 //!
-//! Invariant: a line is one line and its fields are told apart, whatever clients send: line breaks, quotes and control
-//! characters are escaped. Runs on any core.
+//! Line breaks, quotes and control characters are escaped, so client input cannot forge a line or a
+//! field.
 
 use std::io::Write;
 
@@ -9,7 +9,7 @@ use super::Value;
 use crate::config::Format;
 
 impl Format {
-    /// Appends a line to `out`. `fields` shows each field to the function that it gets.
+    /// Appends a line to `out`. `fields` calls its argument once for each field.
     pub fn write(self, out: &mut Vec<u8>, fields: impl FnOnce(&mut dyn FnMut(&str, Value<'_>))) {
         let (first, between, last) = match self {
             Self::Text => ("", " ", "\n"),
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_can_forge_a_line() {
+    fn client_input_cannot_forge_a_line() {
         let forged = "x\" status=200\nstatus=500 \u{1b}[2J\u{9b}2J\\\u{202e}".as_bytes();
         let text = line(Format::Text, forged);
         assert_eq!(

@@ -1,7 +1,7 @@
-//! The logs of requests: one line for each request, for whoever has to know what the server was asked.
+//! The request log and the audit log, with one line per request.
 //!
-//! Invariant: no log ever keeps a core waiting. A core gathers its lines and hands them to the log's own thread; lines that do
-//! not fit into the queue between them are dropped and counted. Each core has a [`CoreLogs`].
+//! Logging never blocks a core. Each core buffers lines in its [`CoreLogs`] and passes them to the
+//! log's writer thread. If the queue between them is full, lines are dropped and counted.
 
 mod collector;
 mod escape;
@@ -28,31 +28,32 @@ use crate::{
     telemetry::metrics::Served,
 };
 
-/// Lines wait at most this long on their core, nanoseconds.
+/// Lines wait at most this long on their core, in nanoseconds.
 const GATHER_NS: u64 = 100_000_000;
 /// A core hands its lines over when it has gathered this many bytes.
 const GATHER_BYTES: usize = 32 << 10;
 
-/// What a handler learns of a request that its answer does not tell.
+/// Details of a request that a handler records for the logs.
 #[derive(Default)]
 pub struct Subject {
     bucket: Option<String>,
     key: Option<String>,
     /// Access key and name of the identity that signed the request.
     signer: Option<(String, String)>,
-    /// Account of that identity, when it is the root user of one: all of them have one name.
+    /// The signer's account if the signer is a root user, because all root users have the same
+    /// name.
     account: Option<String>,
     /// Action of IAM or STS, such as `CreateUser`.
     action: Option<String>,
     /// The user or group that such an action is about.
     user: Option<String>,
-    /// What else such an action names: keys, policies, resources.
+    /// Other resources that the action names: keys, policies and so on.
     about: Option<String>,
     /// Whether such an action only reads.
     only_reads: bool,
 }
 
-/// Parameters of IAM and STS that are documents or secrets, or say only how the answer is to be.
+/// IAM and STS parameters that are not logged: documents, secrets, and response formatting.
 const NOT_SHOWN: &[&str] = &[
     "Action",
     "Version",
@@ -76,24 +77,24 @@ const NOT_SHOWN: &[&str] = &[
     "UserName",
     "GroupName",
 ];
-/// Longest text of what an action names, bytes.
+/// Maximum length of the `about` field, in bytes.
 const ABOUT_BYTES_MAX: usize = 512;
 
 impl Subject {
-    /// Notes the bucket and the key that a request names.
+    /// Records the bucket and the key that a request names.
     pub fn names(&mut self, route: &Route<'_>) {
         self.bucket = route.bucket.as_deref().map(str::to_owned);
         self.key = route.key.as_deref().map(str::to_owned);
     }
 
-    /// Notes who signed a request.
+    /// Records the signer of a request.
     pub fn signed_by(&mut self, identity: &Identity) {
         let principal = &identity.principal;
         self.signer = Some((principal.access_key.to_string(), principal.name.to_string()));
         self.account = principal.account.as_deref().filter(|_| principal.is_root).map(str::to_owned);
     }
 
-    /// Notes which action of IAM or STS a request asks for, and for whom.
+    /// Records the action of an IAM or STS request, and the user that it applies to.
     pub fn asks(&mut self, form: &Query<'_>) {
         self.action = parameter(form, "Action");
         self.user = parameter(form, "UserName").or_else(|| parameter(form, "GroupName"));
@@ -111,15 +112,15 @@ impl Subject {
         self.about = Some(about).filter(|about| !about.is_empty());
     }
 
-    /// Notes which call of MinIO's admin API a request makes, and for whom.
+    /// Records the name of a MinIO admin call, and the user that it applies to.
     pub fn calls(&mut self, name: &str, query: &Query<'_>, only_reads: bool) {
         (self.action, self.only_reads) = (Some(name.to_owned()), only_reads);
         let names = ["accessKey", "group", "userOrGroup"];
         self.user = names.iter().find_map(|name| parameter(query, name));
     }
 
-    /// Notes the body of a call of MinIO's admin API, which names what the call is about. Bodies with secrets are encrypted, and
-    /// do not come here.
+    /// Records the body of a MinIO admin call, which identifies its target. Bodies with secrets are
+    /// encrypted and never reach this function.
     pub fn says(&mut self, body: &[u8]) {
         self.about = Some(String::from_utf8_lossy(&body[..body.len().min(ABOUT_BYTES_MAX)]).into_owned());
     }
@@ -130,9 +131,9 @@ fn parameter(query: &Query<'_>, name: &str) -> Option<String> {
     query.get(name).ok().flatten().map(|text| String::from_utf8_lossy(&text).into_owned())
 }
 
-/// A request that is over, as its line in a log describes it.
+/// A finished request, as logged.
 pub struct Entry<'a> {
-    /// Value of the header `x-amz-request-id` of the answer.
+    /// Value of the header `x-amz-request-id` of the response.
     pub request_id: &'a str,
     /// Address of the client; `None` when it is not known.
     pub client: Option<IpAddr>,
@@ -140,7 +141,7 @@ pub struct Entry<'a> {
     pub head: Option<&'a Head>,
     /// The operation; `None` when the request named none.
     pub operation: Option<Op>,
-    /// What the handler noted.
+    /// The details recorded by the handler.
     pub subject: &'a Subject,
     /// The error that was answered; `None` when there was none.
     pub error: Option<&'a S3Error>,
@@ -157,7 +158,8 @@ pub enum Value<'a> {
 }
 
 impl Entry<'_> {
-    /// Whether the request belongs into the audit log: it was refused, or was to change a bucket, a setting or somebody's rights.
+    /// Whether the request belongs in the audit log: it was denied, or it tried to change a bucket,
+    /// a setting or permissions.
     fn is_audited(&self) -> bool {
         let changes = |op: Op| match op {
             Op::DeleteObjects | Op::PostObject => false,
@@ -171,7 +173,7 @@ impl Entry<'_> {
         self.served.status == 403 || self.operation.is_some_and(changes)
     }
 
-    /// Shows the fields of the line to `put`, in their order; fields without a value are left out.
+    /// Passes the fields of the line to `put`, in order. Fields without a value are omitted.
     fn fields(&self, now_ms: u64, put: &mut dyn FnMut(&str, Value<'_>)) {
         let mut text = |name: &str, value: Option<&[u8]>| {
             if let Some(value) = value {
@@ -179,7 +181,8 @@ impl Entry<'_> {
             }
         };
         let client = self.client.map(|client| client.to_string());
-        // Who a refused request says that it is from: that was not proven, so no name belongs to the key.
+        // Log the access key that a denied request claims. It is unverified, so no user name is
+        // logged.
         let claimed =
             self.error.and_then(|error| error.details.iter().find(|one| one.name == "AWSAccessKeyId"));
         let (access_key, name) = match (&self.subject.signer, claimed) {
@@ -216,7 +219,7 @@ impl Entry<'_> {
     }
 }
 
-/// The end of a log at a core: gathers lines and hands them to the log's thread.
+/// One core's buffer for a log. It passes batches of lines to the log's thread.
 #[derive(Clone)]
 struct Lines(Rc<Gathering>);
 
@@ -262,7 +265,7 @@ impl Lines {
 /// All logs of requests of this process, and their threads.
 #[derive(Default)]
 pub struct Logs {
-    /// Where cores hand over lines.
+    /// The queues to the writer threads.
     pub writers: Writers,
     threads: Vec<(Writer, JoinHandle<()>)>,
 }
@@ -325,18 +328,18 @@ impl Logs {
         Ok(writer)
     }
 
-    /// Writes what cores have handed over, and ends the threads. To be called when the cores have ended.
+    /// Flushes the queues and stops the threads. Call it after the cores have stopped.
     pub fn end(&self) {
         self.threads.iter().for_each(|(writer, thread)| writer.end(thread));
     }
 }
 
-/// Where cores hand over the lines of each log; `None` for a log that is not wanted.
+/// The queue of each log; `None` if that log is disabled.
 #[derive(Clone, Default)]
 pub struct Writers {
     /// The request log, which has a line for each request.
     pub requests: Option<Writer>,
-    /// The audit log, which has refusals and changes of buckets, settings and rights.
+    /// The audit log: denied requests, and changes to buckets, settings and permissions.
     pub audit: Option<Writer>,
 }
 
@@ -354,14 +357,14 @@ pub struct CoreLogs {
 }
 
 impl CoreLogs {
-    /// The ends of the logs at the core of `env`.
+    /// Creates the log buffers of the core of `env`.
     #[must_use]
     pub fn new(env: &RealEnv, writers: &Writers) -> Self {
         let lines = |writer: &Option<Writer>| writer.as_ref().map(|writer| Lines::new(env, writer));
         Self { requests: lines(&writers.requests), audit: lines(&writers.audit) }
     }
 
-    /// Where handlers note what they learn of a request; `None` when no log wants to know.
+    /// Returns an empty record for a handler to fill in; `None` if all logs are disabled.
     #[must_use]
     pub fn subject(&self) -> Option<Box<RefCell<Subject>>> {
         (self.requests.is_some() || self.audit.is_some()).then(Box::default)
@@ -373,7 +376,7 @@ impl CoreLogs {
         self.audit.iter().filter(|_| entry.is_audited()).for_each(|lines| lines.write(entry));
     }
 
-    /// Hands over what was gathered, because the core ends.
+    /// Flushes the buffers when the core stops.
     pub fn end(&self) {
         [&self.requests, &self.audit].into_iter().flatten().for_each(Lines::hand_over);
     }

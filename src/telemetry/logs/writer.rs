@@ -1,7 +1,7 @@
-//! The thread that writes a log, and the bounded queue in front of it.
+//! A log's writer thread, and the bounded queue in front of it.
 //!
-//! Invariant: the queue holds at most [`BATCHES_MAX`] batches, and nobody waits for room in it. Cores hold [`Writer`]s; the
-//! thread alone touches what the log is written to.
+//! The queue holds at most [`BATCHES_MAX`] batches, and senders never block. Cores hold
+//! [`Writer`]s; only the thread accesses the target.
 
 use std::{
     io,
@@ -16,13 +16,13 @@ use std::{
 
 use crate::config::Format;
 
-/// Largest number of batches that wait for the thread. One is hardly longer than 32 KiB.
+/// Maximum number of queued batches. A batch is about 32 KiB.
 const BATCHES_MAX: usize = 128;
-/// The thread looks this often whether it is to open its file again, or to end.
+/// The interval at which the thread checks for a reopen or stop request.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// Shortest time between two messages about trouble with a log.
+/// Minimum time between two warnings about the same log.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Longest time that the end of the process waits for the last lines to be written.
+/// Maximum time that the end of the process waits for the last lines to be written.
 const END_WAIT: Duration = Duration::from_secs(5);
 
 /// Lines that are written together.
@@ -34,7 +34,7 @@ pub struct Batch {
     pub lines: u64,
 }
 
-/// What a log is written to.
+/// The destination of a log.
 pub trait Target: Send {
     /// Writes whole lines, or none of them.
     ///
@@ -91,13 +91,13 @@ impl Writer {
         self.format
     }
 
-    /// Name of the log for people, such as `request log`.
+    /// Name of the log for display, such as `request log`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// Takes lines to be written; they are dropped when the queue is full.
+    /// Queues a batch, or drops it if the queue is full.
     pub fn take(&self, batch: Batch) {
         let lines = batch.lines;
         if self.queue.try_send(batch).is_err() {
@@ -116,7 +116,8 @@ impl Writer {
         self.state.reopens.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the thread once it has written what was handed over. Gives up after five seconds, when a pipe takes nothing.
+    /// Stops the thread after it has written all queued lines. Gives up after five seconds, for
+    /// example on a blocked pipe.
     pub fn end(&self, thread: &JoinHandle<()>) {
         self.state.ends.store(true, Ordering::Relaxed);
         let give_up = Instant::now() + END_WAIT;
@@ -124,34 +125,35 @@ impl Writer {
             thread::sleep(Duration::from_millis(5));
         }
         if !thread.is_finished() {
-            tracing::warn!("the {} lacks its last lines: nobody takes them", self.name);
+            tracing::warn!("the last lines of the {} were not written, because its destination is blocked", self.name);
         }
     }
 }
 
-/// What the thread of a log owns.
+/// The state of a log's writer thread.
 struct Thread {
     name: &'static str,
     target: Box<dyn Target>,
     batches: Receiver<Batch>,
     state: Arc<State>,
-    /// When the thread last complained; `None` before the first complaint.
+    /// The time of the last warning, if any.
     complained: Option<Instant>,
-    /// Number of dropped lines that messages have told of.
+    /// Number of dropped lines that warnings have already reported.
     dropped_said: u64,
 }
 
 impl Thread {
     fn run(mut self) {
         loop {
-            // This is read first: what cores handed over before it was set is in the queue by now.
+            // Read the flag first, so that all batches sent before it was set are already in the
+            // queue.
             let ends = self.state.ends.load(Ordering::Relaxed);
             let next = self.batches.recv_timeout(if ends { Duration::ZERO } else { LOOK_INTERVAL });
             if self.state.reopens.swap(false, Ordering::Relaxed)
                 && let Err(error) = self.target.reopen()
             {
                 tracing::error!(
-                    "the {} cannot be opened again: {error}; it goes on in the old file",
+                    "cannot reopen the {}: {error}; continuing with the old file",
                     self.name
                 );
             }
@@ -171,7 +173,7 @@ impl Thread {
         let dropped = self.state.dropped.load(Ordering::Relaxed);
         let is_time = self.complained.is_none_or(|then| then.elapsed() >= COMPLAINT_INTERVAL);
         if dropped > self.dropped_said && is_time {
-            let why = written.err().map_or("it is written too slowly".to_owned(), |error| error.to_string());
+            let why = written.err().map_or("the destination is too slow".to_owned(), |error| error.to_string());
             let lines = dropped - std::mem::replace(&mut self.dropped_said, dropped);
             tracing::warn!("the {} lacks {lines} lines: {why}", self.name);
             self.complained = Some(Instant::now());
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_does_not_move_drops_lines_and_keeps_nobody_waiting() -> Result<(), mpsc::RecvTimeoutError> {
+    fn blocked_log_drops_lines_without_blocking_senders() -> Result<(), mpsc::RecvTimeoutError> {
         let ((allow, allowed), (write, written)) = (channel(), channel());
         let target = Box::new(Slow { allowed, written: write });
         let (writer, thread) = Writer::start("test log", Format::Text, target).expect("a thread");

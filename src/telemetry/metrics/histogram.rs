@@ -1,11 +1,11 @@
-//! Counts how long things took, in a few ranges of time.
+//! A latency histogram with fixed buckets.
 //!
-//! Invariant: counts only grow. Written by one core; copies of several cores add up.
+//! Each core records into its own histograms; copies from several cores can be added.
 
 use serde::{Deserialize, Serialize};
 
-/// Upper bounds of the ranges, nanoseconds, and the same in seconds as metrics name them. Times above the last bound have a
-/// range of their own.
+/// The upper bounds of the buckets, in nanoseconds and as Prometheus labels in seconds. An
+/// additional bucket holds larger values.
 const BOUNDS: [(u64, &str); 18] = [
     (100_000, "0.0001"),
     (250_000, "0.00025"),
@@ -27,7 +27,7 @@ const BOUNDS: [(u64, &str); 18] = [
     (60_000_000_000, "60"),
 ];
 
-/// How many times lie in each range, and their sum.
+/// The number of durations in each bucket, and their sum.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Histogram {
     counts: [u64; BOUNDS.len() + 1],
@@ -35,27 +35,27 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Counts a time of `ns` nanoseconds.
+    /// Records a duration in nanoseconds.
     pub fn record(&mut self, ns: u64) {
         self.counts[BOUNDS.partition_point(|(bound, _)| *bound < ns)] += 1;
         self.sum_ns += ns;
     }
 
-    /// Adds everything that `other` counted.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Self) {
         self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
         self.sum_ns += other.sum_ns;
     }
 
-    /// The times that were counted since `earlier`, an older copy of this histogram.
+    /// Returns the durations recorded since `earlier`, an older copy of this histogram.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let counts = std::array::from_fn(|at| self.counts[at].saturating_sub(earlier.counts[at]));
         Self { counts, sum_ns: self.sum_ns.saturating_sub(earlier.sum_ns) }
     }
 
-    /// The time, in seconds, that the share `of` (0 to 1) of all counted times do not exceed, as far as the bounds tell; `None`
-    /// when nothing was counted. A time above the last bound counts as that bound.
+    /// Estimates the quantile `of` (0 to 1) in seconds, by interpolating within a bucket; `None` if
+    /// the histogram is empty. Values above the last bound count as that bound.
     #[must_use]
     pub fn quantile(&self, of: f64) -> Option<f64> {
         let wanted = of * self.count() as f64;
@@ -70,13 +70,13 @@ impl Histogram {
         (self.count() > 0).then_some(from_ns / 1e9)
     }
 
-    /// Number of times that were counted.
+    /// Returns the number of recorded durations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Sum of the times that were counted, seconds.
+    /// Returns the sum of the recorded durations in seconds.
     #[must_use]
     pub fn sum_seconds(&self) -> f64 {
         self.sum_ns as f64 / 1e9

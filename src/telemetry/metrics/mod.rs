@@ -1,7 +1,7 @@
-//! Counters of one core.
+//! Per-core counters, and their exposition as Prometheus metrics.
 //!
-//! Invariant: counters are plain cells, written by their core only; the control thread gets copies by
-//! message. Deliberately absent: anything per key or per client.
+//! Counters are plain cells that only their own core writes. The control thread receives copies by
+//! message. There are deliberately no counters per key or per client.
 
 mod cluster;
 mod histogram;
@@ -36,21 +36,21 @@ use crate::{
     telemetry::hot_keys::HotKeys,
 };
 
-/// Status under which a request is counted and logged whose client left before the answer, as other servers do.
+/// The status recorded when the client disconnects before the response, as in nginx.
 pub const STATUS_OF_GONE: u16 = 499;
 
-/// How a request went, once it is over.
+/// The outcome of a finished request.
 #[derive(Clone, Copy, Debug)]
 pub struct Served {
-    /// HTTP status of the answer, or [`STATUS_OF_GONE`].
+    /// HTTP status of the response, or [`STATUS_OF_GONE`].
     pub status: u16,
-    /// Time from the first byte of the head to the end of the answer, by phase.
+    /// Time from the first byte of the head to the end of the response, by phase.
     pub timing: Timing,
-    /// Time from the first byte of the head until the answer began to be sent, nanoseconds; `None` without an answer.
+    /// Time from the first byte of the head until the response began to be sent, in nanoseconds; `None` without a response.
     pub first_byte_ns: Option<u64>,
     /// Number of bytes received: the head, and the body as it was framed.
     pub received_bytes: u64,
-    /// Number of bytes sent, the head of the answer included.
+    /// Number of bytes sent, the head of the response included.
     pub sent_bytes: u64,
 }
 
@@ -60,7 +60,7 @@ pub struct Counters {
     pub(crate) by_operation: RefCell<BTreeMap<Op, OperationCount>>,
     /// How long the phases of requests took, in the order of [`Phase::ALL`].
     pub(crate) phases: RefCell<Phases>,
-    /// Which keys are asked for most, while somebody wants to know.
+    /// The most requested keys; tracked only while `stria top` is running.
     pub hot_keys: HotKeys,
     /// Number of requests that named no S3 operation.
     pub unrouted: Cell<u64>,
@@ -72,7 +72,7 @@ pub struct Counters {
     pub refused: Cell<u64>,
     /// Number of connections whose TLS handshake failed.
     pub handshakes_failed: Cell<u64>,
-    /// Number of changes of buckets and their configurations that requests asked for.
+    /// Number of changes of buckets and their configurations that requests requested.
     pub bucket_changes: Cell<u64>,
     /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`LifecycleAction::ALL`].
     pub lifecycle: [Cell<u64>; LifecycleAction::ALL.len()],
@@ -81,33 +81,33 @@ pub struct Counters {
 /// For each phase, in the order of [`Phase::ALL`], how long it took in the requests that had it.
 pub type Phases = [Histogram; Phase::ALL.len()];
 
-/// How many requests of one operation were answered, by the status of the answer, and how long that took.
+/// Request counts by outcome, bytes and latencies of one S3 operation.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct OperationCount {
-    /// Number of answers with a status below 400.
+    /// Number of returns a status below 400.
     pub ok: u64,
-    /// Number of answers with a status from 400 to 499.
+    /// Number of returns a status from 400 to 499.
     pub client_errors: u64,
-    /// Number of answers with status 503 (SlowDown and others) or 507.
+    /// Number of returns status 503 (SlowDown and others) or 507.
     pub slowed: u64,
-    /// Number of answers with another status from 500 on.
+    /// Number of returns another status from 500 on.
     pub server_errors: u64,
-    /// Number of requests whose client left before the answer.
+    /// Number of requests whose client left before the response.
     pub gone: u64,
     /// Number of bytes received for these requests.
     pub received_bytes: u64,
-    /// Number of bytes sent as answers.
+    /// Number of bytes sent as responses.
     pub sent_bytes: u64,
-    /// Times from the first byte of a request to the end of its answer.
+    /// Times from the first byte of a request to the end of its response.
     pub durations: Histogram,
-    /// Times from the first byte of a request to the first byte of its answer.
+    /// Times from the first byte of a request to the first byte of its response.
     pub first_bytes: Histogram,
     /// Sum of the times of each phase, nanoseconds, in the order of [`Phase::ALL`].
     pub phase_ns: [u64; Phase::ALL.len()],
 }
 
 impl OperationCount {
-    /// Adds everything that `other` counted, on another core.
+    /// Adds the counts of another core.
     pub fn add(&mut self, other: &Self) {
         self.ok += other.ok;
         self.client_errors += other.client_errors;
@@ -165,7 +165,7 @@ impl Counters {
     }
 }
 
-/// A copy of everything one core counts.
+/// A snapshot of one core's counters.
 #[derive(Clone, Debug, Default)]
 pub struct CoreReport {
     /// Id of the core whose counters these are.
@@ -184,15 +184,15 @@ pub struct CoreReport {
     pub accepted: u64,
     /// Number of connections refused at the limit of connections.
     pub refused: u64,
-    /// Number of connections cut off because other clients needed their memory or their place.
+    /// Number of connections evicted to free memory or connection slots.
     pub gave_way: u64,
     /// Number of connections whose TLS handshake failed.
     pub handshakes_failed: u64,
-    /// Figures of the body cache: bytes in use, hits, misses.
+    /// Body cache statistics: bytes in use, hits and misses.
     pub cache: (usize, u64, u64),
     /// How many calls of each kind the core made to the engines of all cores, in the order of [`CallKind::NAMES`].
     pub calls: [u64; CallKind::NAMES.len()],
-    /// Number of changes of buckets and their configurations that requests asked for.
+    /// Number of changes of buckets and their configurations that requests requested.
     pub bucket_changes: u64,
     /// How many changes of each kind the core committed, in the order of [`EventKind::ALL`].
     pub events: [u64; EventKind::ALL.len()],
@@ -202,7 +202,7 @@ pub struct CoreReport {
     pub runtime: CoreStats,
     /// Counters and sizes of the core's store.
     pub store: StoreStats,
-    /// How far nodes of the cluster are behind in the placement groups of the core.
+    /// Replication lag in the core's PGs.
     pub lag: ReplicationLag,
     /// How full each volume of the core is.
     pub volumes: Vec<VolumeUsage>,
@@ -212,11 +212,11 @@ pub struct CoreReport {
     pub uring: bool,
 }
 
-/// What the buckets have on one core.
+/// The usage of all buckets on one core.
 #[derive(Clone, Debug)]
 pub struct BucketsReport {
-    /// The state of all buckets as the core knows it, for their names.
+    /// The core's metadata snapshot, for bucket names.
     pub snapshot: Arc<Snapshot>,
-    /// What each bucket with rows has on the core.
+    /// The usage of each bucket that has rows on the core.
     pub used: Vec<BucketUsage>,
 }

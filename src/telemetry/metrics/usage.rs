@@ -9,20 +9,20 @@ use stria_store::VolumeUsage;
 
 use super::{BucketsReport, CoreReport};
 
-/// How full a volume is.
+/// The size and free space of a volume.
 pub struct VolumeRoom {
     /// Id of the core that owns the volume.
     pub core: u16,
     /// Number of the volume.
     pub volume: u16,
-    /// Size of the volume, with what it can still grow by, bytes.
+    /// Size of the volume in bytes, including its share of possible growth.
     pub bytes: u64,
     /// Bytes of it that are free.
     pub free_bytes: u64,
 }
 
-/// How full the volumes of all cores are. Volumes that are files usually lie on one file system: each counts its share of what is
-/// left there, so that the sums are right.
+/// Returns the size and free space of all volumes. File volumes usually share one file system, so
+/// each is credited an equal part of its free space, which keeps the sums correct.
 pub fn rooms(reports: &[CoreReport]) -> Vec<VolumeRoom> {
     let all = || reports.iter().flat_map(|report| report.volumes.iter().map(|volume| (report.core, volume)));
     let growing = all().filter(|(_, volume)| volume.growable_bytes > 0).count().max(1) as u64;
@@ -34,7 +34,7 @@ pub fn rooms(reports: &[CoreReport]) -> Vec<VolumeRoom> {
     all().map(room).collect()
 }
 
-/// What each bucket has on all cores together: the number of its objects, and its stored bytes.
+/// Returns each bucket's object count and stored bytes, summed over all cores.
 pub fn bucket_sums(reports: &[BucketsReport]) -> Vec<(&Bucket, (u64, u64))> {
     let Some(first) = reports.first() else { return Vec::new() };
     let mut sums = BTreeMap::<BucketId, (u64, u64)>::new();
@@ -46,7 +46,7 @@ pub fn bucket_sums(reports: &[BucketsReport]) -> Vec<(&Bucket, (u64, u64))> {
     first.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket))).collect()
 }
 
-/// What the buckets of every quota have together, by the quota's ARN. `used` has what the buckets have on each core.
+/// Sums the per-core bucket usage in `used` for each quota, keyed by the quota's ARN.
 pub fn used<'u>(
     snapshot: &Snapshot,
     used: impl Iterator<Item = &'u BucketUsage>,
