@@ -81,7 +81,7 @@ fn serve(config: Config) -> Result<ExitCode, String> {
     match server::serve(config, &mut say) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) if error.needs_a_person() => {
-            eprintln!("stria: {error}");
+            eprintln!("error: {error}");
             Ok(ExitCode::from(NEEDS_A_PERSON))
         }
         Err(error) => Err(error.to_string()),
@@ -90,7 +90,7 @@ fn serve(config: Config) -> Result<ExitCode, String> {
 
 fn exit(outcome: Result<ExitCode, String>) -> ExitCode {
     outcome.unwrap_or_else(|message| {
-        eprintln!("stria: {message}");
+        eprintln!("error: {message}");
         ExitCode::FAILURE
     })
 }
@@ -222,11 +222,11 @@ fn top(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 
 fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     let admin = info::connect(info::admin_port(config)?, config);
-    for pass in ["light", "deep"] {
+    for pass in ["shallow", "deep"] {
         if flags.get_flag(pass) {
             let said = admin.call("POST", &format!("/scrub/{pass}"));
             let said = said.map_err(|error| error.to_string())?;
-            eprintln!("{pass} pass {}", said.trim_end());
+            eprintln!("{pass} scrub {}", said.trim_end());
         }
     }
     let said = admin.call("GET", "/scrub").map_err(|error| error.to_string())?;

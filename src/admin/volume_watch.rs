@@ -44,27 +44,19 @@ pub struct Watched {
 }
 
 /// The way in which a volume or the metadata database was lost.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Loss {
     /// The file was removed: its space is freed when the process ends.
+    #[error("the file was removed")]
     Removed,
     /// The path no longer exists, or refers to another file.
+    #[error("it is no longer at its path (unmounted, mounted over, moved or unplugged)")]
     Elsewhere,
     /// All probe reads failed.
-    Unreadable(io::Error),
+    #[error("the drive cannot read it: {0}")]
+    Unreadable(#[source] io::Error),
 }
 
-impl fmt::Display for Loss {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Removed => f.write_str("the file was removed"),
-            Self::Elsewhere => {
-                f.write_str("it is not at its path any more (unmounted, mounted over, moved or unplugged)")
-            }
-            Self::Unreadable(error) => write!(f, "the drive does not give it: {error}"),
-        }
-    }
-}
 
 impl Watched {
     /// Opens the volumes that are in place now, to watch them.

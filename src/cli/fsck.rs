@@ -349,10 +349,10 @@ pub fn lines(found: &Findings) -> Vec<String> {
         ));
     }
     if found.exit_code() == 0 {
-        lines.push("damage          none".to_owned());
+        lines.push("corruption      none".to_owned());
         return lines;
     }
-    lines.push(format!("damage          {}", found.damage_count + found.repairable.len() as u64));
+    lines.push(format!("corruption      {}", found.damage_count + found.repairable.len() as u64));
     lines
         .extend(found.repairable.iter().map(|line| format!("  {line}; fix it with `stria fsck --repair`")));
     lines.extend(found.damage.iter().map(|line| format!("  {line}")));

@@ -35,7 +35,7 @@ pub fn info(config: &Config) -> Result<String, ServeError> {
     line("data directory", config.data.display().to_string());
     if !config.data.join("store.json").exists() {
         options(config, &mut line);
-        line("store", "none yet; the first `stria serve` makes it".to_owned());
+        line("store", "none yet; the first `stria serve` creates it".to_owned());
         return Ok(out);
     }
     match DataDir::hold(&config.data) {
@@ -234,7 +234,7 @@ fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut
     line("cores", health["cores"].to_string());
     let usage = ask("/usage").map(|usage| read(&usage));
     used(config, &usage.unwrap_or_default(), line);
-    let read_only = health["placement_groups_needing_repair"].as_u64().unwrap_or(0);
+    let read_only = health["pgs_needing_repair"].as_u64().unwrap_or(0);
     if read_only > 0 {
         line(
             "READ-ONLY",
@@ -289,19 +289,19 @@ fn scrubbed(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
             format!(
                 "last deep {}, last shallow {}; {} verified since startup{}",
                 ago(at("deep_done_ms")),
-                ago(at("light_done_ms")),
+                ago(at("shallow_done_ms")),
                 print_size(at("bytes_verified")),
                 if at("deep_begun_ms") > 0 { ", deep scrub in progress" } else { "" }
             ),
         );
     }
-    let mut damage = scrub["damage"].as_array().cloned().unwrap_or_default();
-    if scrub["database_of_buckets_lost"] == true {
+    let mut damage = scrub["corruptions"].as_array().cloned().unwrap_or_default();
+    if scrub["metadata_lost"] == true {
         damage.push(
             serde_json::json!({ "text": "the metadata store is corrupt or lost; see the server's log" }),
         );
     }
-    line("damage", if damage.is_empty() { "none known".into() } else { damage.len().to_string() });
+    line("corruption", if damage.is_empty() { "none known".into() } else { damage.len().to_string() });
     for one in damage {
         line("", one["text"].as_str().unwrap_or_default().to_owned());
     }
@@ -310,7 +310,7 @@ fn scrubbed(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
 #[expect(clippy::disallowed_methods, reason = "command output; not on a data core")]
 fn ago(then_ms: u64) -> String {
     if then_ms == 0 {
-        return "never yet".to_owned();
+        return "never".to_owned();
     }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let seconds = now.as_secs().saturating_sub(then_ms / 1000);

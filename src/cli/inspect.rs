@@ -347,7 +347,7 @@ async fn extents(
         });
     }
     found.sort();
-    let mut table = Table::new("extents in use", &["volume", "offset", "bytes", "pg", "named_by"]);
+    let mut table = Table::new("extents in use", &["volume", "offset", "bytes", "pg", "referenced_by"]);
     for (extent, pg, name) in found {
         table.push(vec![
             json!(extent.volume.0),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::{
     IdentityConfig, identity,
     resolve::{ConfigError, Raw, Reader, Values, nearest},
-    table::{Kind, OPTIONS},
+    table::{Kind, OPTIONS, former_name},
 };
 
 /// The values of options and the identities that the configuration file gives.
@@ -36,7 +36,7 @@ pub(super) fn read(path: PathBuf) -> Result<(Values, Vec<IdentityConfig>), Confi
         }
         let (name, line) = (option_name(&key), line_of(&text, &key));
         let source = format!("{}, line {line}", path.display());
-        let Some(option) = OPTIONS.iter().find(|option| option.name == name) else {
+        let Some(option) = OPTIONS.iter().find(|option| option.name == name || former_name(option) == Some(&name)) else {
             let remedy = remedy(&key, &value);
             return Err(ConfigError::Unknown { key, place: source, remedy });
         };

@@ -20,12 +20,12 @@ const SECRET_BYTES_MIN: usize = 8;
 /// signatures use them as delimiters.
 pub(super) fn wrong_access_key(key: &str) -> Option<&'static str> {
     let is_good = is_key(key, 1) && !key.contains(['/', ',', '=']);
-    (!is_good).then_some("give 1 to 128 printable ASCII characters without / , =")
+    (!is_good).then_some("use 1 to 128 printable ASCII characters without / , =")
 }
 
 /// Returns a hint if the secret key is invalid.
 pub(super) fn wrong_secret_key(key: &str) -> Option<&'static str> {
-    (!is_key(key, SECRET_BYTES_MIN)).then_some("give 8 to 128 printable ASCII characters")
+    (!is_key(key, SECRET_BYTES_MIN)).then_some("use 8 to 128 printable ASCII characters")
 }
 
 fn is_key(text: &str, bytes_min: usize) -> bool {

@@ -73,23 +73,23 @@ fn variables() -> String {
 const IDENTITIES: &str = "
 ## Accounts
 
-The file may have any number of tables `[[identity]]`, each an account or a user of one, beside the root credentials. Give each a name of its own:
-policies and ownership go by it. All share one namespace of buckets, and each may make buckets, which nothing forbids yet. The owner of a bucket, and every identity of his account, may do everything to it; others
-what its policy and its access control lists allow. Root is the operator and may use every bucket.
+The file may have any number of `[[identity]]` tables in addition to the root credentials. Each defines an account or a user of one. Give each a
+unique name, because policies and ownership refer to it. All identities share one bucket namespace, and each may create buckets. A bucket's owner, and
+every identity of the owner's account, has full access to it; others have what its policy and ACLs allow. Root is the operator and may use every bucket.
 
-Policies name an identity as `arn:aws:iam::ACCOUNT:user/NAME` (its account or its tenant, nothing between the colons when it has neither), by its
-access key or by its canonical id, and a whole account as `arn:aws:iam::ACCOUNT:root`. What a policy denies to everybody it denies to the
-owner too; root and the root user of his account can always change it.
+Policies name an identity as `arn:aws:iam::ACCOUNT:user/NAME` (ACCOUNT is its account or tenant, or empty if it has neither), by its access key, or by
+its canonical id. They name a whole account as `arn:aws:iam::ACCOUNT:root`. A policy that denies an action to everyone also denies it to the owner, but
+root and the root user of the owner's account can always change the policy.
 
 ```toml
 [[identity]]
-name = \"alice\"                  # what people call it
+name = \"alice\"                  # unique
 access_key = \"AKALICE\"
 secret_key = \"...\"              # never logged
-canonical_id = \"...\"            # shown as owner; when left out, made up once and kept: a new access key keeps the buckets
-display_name = \"Alice\"          # shown as owner; the name when left out
+canonical_id = \"...\"            # shown as owner; if omitted, generated once and stored, so a new access key keeps the buckets
+display_name = \"Alice\"          # shown as owner; defaults to the name
 email = \"alice@example.com\"     # unique
-account = \"111122223333\"        # identities of one account own what any of them made
+account = \"111122223333\"        # identities of one account own what any of them created
 tenant = \"\"
 root = false                      # whether it is the root user of its account
 ```

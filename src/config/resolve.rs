@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     net::{SocketAddr, ToSocketAddrs},
     path::PathBuf,
 };
@@ -14,33 +14,38 @@ use stria_iam::Network;
 
 use super::{
     Config, FlushMethod, IoBackend, LogLevel, Sync, cluster, file, identity, machine,
-    table::{HEADINGS, Kind, OPTIONS, OptionRow, env_name, env_names},
+    table::{HEADINGS, Kind, OPTIONS, OptionRow, RENAMED, env_name, env_names, former_name, variable_of},
     telemetry,
     values::{parse_duration, parse_size, print_duration},
 };
 
 /// The options are invalid. Where a remedy is known, the message ends with a `hint:` line.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The configuration file cannot be read.
+    #[error("cannot read the configuration file {}: {error}", path.display())]
     File {
         /// Path of the configuration file.
         path: PathBuf,
         /// The reason why the configuration file cannot be read.
+        #[source]
         error: io::Error,
     },
     /// The configuration file is not valid TOML.
+    #[error("{}, line {line}, is not valid TOML: {}{remedy}", path.display(), error.message())]
     Syntax {
         /// Path of the configuration file.
         path: PathBuf,
         /// Number of the line with the mistake, from 1.
         line: usize,
         /// The parser's error.
+        #[source]
         error: Box<toml::de::Error>,
         /// A `hint:` line with the correct syntax; may be empty.
         remedy: String,
     },
     /// The configuration file or the environment names an unknown option.
+    #[error("unknown option '{key}' in {place}\nhint: {remedy}")]
     Unknown {
         /// The unknown name.
         key: String,
@@ -50,17 +55,19 @@ pub enum ConfigError {
         remedy: String,
     },
     /// The value of an option is malformed or out of bounds.
+    #[error("{option} = '{value}' (from {origin}) is not valid\nhint: {wanted}")]
     Value {
         /// Name of the option with the wrong value.
         option: &'static str,
         /// Where the wrong value came from: the configuration file, an environment variable, a flag or the default.
-        source: String,
+        origin: String,
         /// The refused value; for a secret `...` stands here instead.
         value: String,
         /// Advice on what value to give instead.
         wanted: String,
     },
     /// An environment variable requests behavior that a cluster does not support.
+    #[error("{name}={value} is not supported: {wanted}")]
     Variable {
         /// Name of the variable.
         name: &'static str,
@@ -71,6 +78,7 @@ pub enum ConfigError {
     },
     /// An identity of the configuration file is incomplete, or has an access key, canonical id or e-mail address that
     /// belongs to another identity.
+    #[error("{}, line {line}: {which}: {why}", path.display())]
     Identity {
         /// Path of the configuration file.
         path: PathBuf,
@@ -82,40 +90,17 @@ pub enum ConfigError {
         why: String,
     },
     /// Only one of `root-access-key` and `root-secret-key` is given.
+    #[error("only one of root-access-key and root-secret-key is set\nhint: set both, or neither to use the credentials in the data directory")]
     HalfCredentials,
     /// Only one of `tls-cert` and `tls-key` is given.
+    #[error("only one of tls-cert and tls-key is set\nhint: set both, or neither for plain HTTP")]
     HalfCertificate,
     /// The cluster options are inconsistent. The text has the reason and a hint.
+    #[error("{0}")]
     Cluster(&'static str),
 }
 
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File { path, error } => write!(f, "cannot read the configuration {}: {error}", path.display()),
-            Self::Syntax { path, line, error, remedy } => {
-                write!(f, "{}, line {line}, is not valid TOML: {}{remedy}", path.display(), error.message())
-            }
-            Self::Unknown { key, place, remedy } => write!(f, "unknown option '{key}' in {place}; {remedy}"),
-            Self::Value { option, source, value, wanted } => {
-                write!(f, "{option} = '{value}' (from {source}) is not valid: {wanted}")
-            }
-            Self::Variable { name, value, wanted } => write!(f, "{name}={value} is refused: {wanted}"),
-            Self::Identity { path, line, which, why } => {
-                write!(f, "{}, line {line}: {which}: {why}", path.display())
-            }
-            Self::HalfCredentials => {
-                f.write_str("root-access-key and root-secret-key go together: give both, or neither to use the data directory's")
-            }
-            Self::HalfCertificate => {
-                f.write_str("tls-cert and tls-key go together: give both, or neither for plain HTTP")
-            }
-            Self::Cluster(why) => f.write_str(why),
-        }
-    }
-}
 
-impl std::error::Error for ConfigError {}
 
 /// The unparsed values of an option, and where they came from.
 #[derive(Clone)]
@@ -147,6 +132,7 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
         command.arg(
             Arg::new(option.name)
                 .long(option.name)
+                .aliases(former_name(option))
                 .value_name(option.value)
                 .action(action)
                 .help(help_line(option))
@@ -187,7 +173,8 @@ pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Resu
         // credentials are an error.
         let is_credential = option.name.starts_with("root-") || option.kind == Kind::Secret;
         let given = |text: &String| !text.is_empty() || is_credential;
-        let names = [name, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty());
+        let former = former_name(option).map(variable_of).unwrap_or_default();
+        let names = [name, former, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty());
         if let Some((text, source)) =
             names.filter_map(|name| Some((env(&name)?, name))).find(|(text, _)| given(text))
         {
@@ -224,6 +211,9 @@ pub(super) fn nearest(name: &str) -> Option<&'static OptionRow> {
 pub fn check_variables(names: impl Iterator<Item = String>) -> Result<(), ConfigError> {
     for key in names {
         let Some(rest) = key.strip_prefix("STRIA_").filter(|rest| *rest != "CONFIG") else { continue };
+        if RENAMED.iter().any(|(former, _)| variable_of(former) == key) {
+            continue;
+        }
         let Some(option) = nearest(&rest.to_ascii_lowercase().replace('_', "-")) else { continue };
         let name = env_name(option);
         if name != key {
@@ -264,7 +254,7 @@ impl Reader<'_> {
         (value, source): (String, String),
         wanted: String,
     ) -> Result<T, ConfigError> {
-        Err(ConfigError::Value { option: name, source, value, wanted })
+        Err(ConfigError::Value { option: name, origin: source, value, wanted })
     }
 
     pub(super) fn count(&self, name: &'static str) -> Result<u64, ConfigError> {
@@ -331,7 +321,7 @@ impl Reader<'_> {
         let full = if given.0.starts_with(':') { format!("0.0.0.0{}", given.0) } else { given.0.clone() };
         match full.to_socket_addrs().ok().and_then(|mut found| found.next()) {
             Some(address) => Ok(address),
-            None => Self::wrong(name, given, "give host:port, such as 127.0.0.1:9000".to_owned()),
+            None => Self::wrong(name, given, "use host:port, such as 127.0.0.1:9000".to_owned()),
         }
     }
 
@@ -389,7 +379,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         pg_count: read.power_of_two("pg-count")?,
         bucket_pgs: Some(read.power_of_two("bucket-pgs")?).filter(|pgs| *pgs > 0),
         connections_max: read.count("connections-max")? as u32,
-        drain_s: read.duration("drain")?,
+        drain_s: read.duration("shutdown-timeout")?,
         trusted_proxies: networks(&read, "trusted-proxies")?,
         oidc_networks: networks(&read, "oidc-networks")?,
         region: host_name(&read, "region")?.pop().expect("it has a default"),
@@ -406,9 +396,9 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         root_access_key,
         root_secret_key,
         identities: Vec::new(),
-        upkeep_share: read.count("upkeep-share")? as u32,
+        upkeep_share: read.count("maintenance-share")? as u32,
         scrub_period_s: read.duration("scrub-period")?,
-        scrub_light_period_s: read.duration("scrub-light-period")?,
+        scrub_light_period_s: read.duration("scrub-shallow-period")?,
         scrub_share: read.count("scrub-share")? as u32,
         scrub_readback: read.count("scrub-readback")?,
         log_level: levels[read.choice("log-level")?.unwrap_or(2)],

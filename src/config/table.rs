@@ -90,7 +90,7 @@ const DAY_S: u64 = 86_400;
 
 /// Headings of `--help`: name of the first option below the heading, and text of the heading.
 pub const HEADINGS: &[(&str, &str)] = &[
-    ("data", "Where"),
+    ("data", "Storage and addresses"),
     ("cores", "Cores and memory"),
     ("sync", "Durability"),
     ("io-backend", "I/O and connections"),
@@ -101,7 +101,7 @@ pub const HEADINGS: &[(&str, &str)] = &[
     ("pg-count", "Placement"),
     ("node-id", "Cluster"),
     ("root-access-key", "Credentials"),
-    ("log-level", "Log"),
+    ("log-level", "Logging"),
 ];
 
 /// Every option, in the order of `--help`.
@@ -117,7 +117,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "Store objects on this raw block device instead of in the data directory; repeat for several devices",
         )
     },
-    row("listen", "ADDR", Kind::Address, "127.0.0.1:9000", "Where S3 is served"),
+    row("listen", "ADDR", Kind::Address, "127.0.0.1:9000", "Address of the S3 port"),
     row(
         "admin-listen",
         "ADDR",
@@ -211,7 +211,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "Maximum number of client connections; at the limit, the client with the most connections loses its idlest ones",
     ),
     row(
-        "drain",
+        "shutdown-timeout",
         "TIME",
         Kind::Duration { min_s: 0, max_s: 86_400 },
         "30s",
@@ -246,7 +246,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "Deep scrub period: read and verify all stored data within this time",
     ),
     row(
-        "scrub-light-period",
+        "scrub-shallow-period",
         "TIME",
         Kind::Duration { min_s: 1, max_s: 365 * DAY_S },
         "1d",
@@ -502,5 +502,21 @@ pub fn env_names(option: &OptionRow) -> String {
 /// Name of the environment variable that sets an option.
 #[must_use]
 pub fn env_name(option: &OptionRow) -> String {
-    format!("STRIA_{}", option.name.to_uppercase().replace('-', "_"))
+    variable_of(option.name)
+}
+
+/// Renamed options, as former name and current name. The former flag, environment variable and file
+/// key still work, but are not documented.
+pub const RENAMED: [(&str, &str); 3] = [("drain", "shutdown-timeout"), ("scrub-light-period", "scrub-shallow-period"), ("upkeep-share", "maintenance-share")];
+
+/// Returns the former name of a renamed option.
+#[must_use]
+pub fn former_name(option: &OptionRow) -> Option<&'static str> {
+    RENAMED.iter().find(|(_, current)| *current == option.name).map(|(former, _)| *former)
+}
+
+/// Returns the environment variable for an option name.
+#[must_use]
+pub fn variable_of(name: &str) -> String {
+    format!("STRIA_{}", name.to_uppercase().replace('-', "_"))
 }

@@ -289,3 +289,22 @@ fn a_token_leads_into_a_cluster_and_the_data_directory_keeps_its_secret() {
     assert!(refused(&[], &token(&theirs, "127.0.0.1:7001")).contains("of another cluster"));
     assert!(from(&["--data", data], &[]).expect("a command beside the server").cluster.is_none());
 }
+
+#[test]
+fn former_option_names_still_work() {
+    let values = |config: Config| (config.shutdown_timeout_s, config.scrub_shallow_period_s, config.maintenance_share);
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("stria.toml");
+    std::fs::write(&file, "drain = \"7s\"\nscrub_light_period = \"1h\"\nupkeep-share = 9\n").expect("written");
+    let variables = [("STRIA_DRAIN", "7s"), ("STRIA_SCRUB_LIGHT_PERIOD", "1h"), ("STRIA_UPKEEP_SHARE", "9")];
+    for config in [
+        from(&["--drain", "7s", "--scrub-light-period", "1h", "--upkeep-share", "9"], &[]),
+        from(&[], &variables),
+        from(&["--config", file.to_str().expect("UTF-8")], &[]),
+    ] {
+        assert_eq!(values(config.expect("valid")), (7, 3_600, 9));
+    }
+    check_variables(variables.iter().map(|(name, _)| (*name).to_owned())).expect("they are not misspellings");
+    let both = from(&[], &[("STRIA_DRAIN", "7s"), ("STRIA_SHUTDOWN_TIMEOUT", "8s")]).expect("valid");
+    assert_eq!(both.shutdown_timeout_s, 8);
+}

@@ -46,55 +46,42 @@ pub fn client_config(wait: Duration) -> ureq::config::ConfigBuilder<ureq::typest
 }
 
 /// A certificate cannot be used. Each message ends with a `hint:` line.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// The file of the certificate or of the key cannot be read, or does not hold what it should.
+    #[error("{}", file_message(path, wanted, error))]
     File {
         /// Path of the file with the certificate or the key.
         path: PathBuf,
         /// A description of the expected content.
         wanted: &'static str,
         /// The reason why this file cannot be used.
+        #[source]
         error: pem::Error,
     },
     /// Certificate and private key do not belong together, or are of an unknown kind.
+    #[error("cannot use the certificate {} with its key: {error}\nhint: set --tls-key to the certificate's private key", path.display())]
     Pair {
         /// Path of the certificate.
         path: PathBuf,
         /// Why certificate and key cannot be used together.
+        #[source]
         error: rustls::Error,
     },
 }
 
-impl std::fmt::Display for TlsError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::File { path, wanted, error: pem::Error::Io(error) } => {
-                let path = path.display();
-                match error.kind() {
-                    io::ErrorKind::NotFound => {
-                        write!(f, "there is no file {path}; give a PEM file that holds {wanted}")
-                    }
-                    io::ErrorKind::PermissionDenied => write!(
-                        f,
-                        "this user may not read {path}, which should hold {wanted}; give it access to the file and its folders"
-                    ),
-                    _ => write!(f, "cannot read {path}: {error}; give a PEM file that holds {wanted}"),
-                }
-            }
-            Self::File { path, wanted, error } => {
-                write!(f, "{} is not {wanted}: {error}; give a PEM file that holds it", path.display())
-            }
-            Self::Pair { path, error } => write!(
-                f,
-                "{} cannot be used with its key: {error}; give the key it was made with, with --tls-key",
-                path.display()
-            ),
+
+
+fn file_message(path: &Path, wanted: &str, error: &pem::Error) -> String {
+    let path = path.display();
+    match error {
+        pem::Error::Io(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            format!("cannot read {path}: {error}\nhint: give this user access to the file and its directories")
         }
+        pem::Error::Io(error) => format!("cannot read {path}: {error}\nhint: use a PEM file that contains {wanted}"),
+        error => format!("{path} is not {wanted}: {error}\nhint: use a PEM file that contains one"),
     }
 }
-
-impl std::error::Error for TlsError {}
 
 /// The files of a certificate and its key.
 #[derive(Clone, Debug)]

@@ -77,26 +77,31 @@ const ZFS_UBERBLOCK: [u8; 8] = 0x00ba_b10c_u64.to_le_bytes();
 const ZFS_RING: std::ops::Range<u64> = (128 << 10)..(256 << 10);
 
 /// A device cannot be used for a new store. Each message ends with a `hint:` line.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// The device cannot be opened or read.
+    #[error("cannot use {} as a device: {error}\nhint: use a block device that this user can read and write", path.display())]
     Io {
         /// Path of the device.
         path: PathBuf,
         /// The reason why the device cannot be opened or read.
+        #[source]
         error: io::Error,
     },
     /// The path is not a block device.
+    #[error("{} is not a block device\nhint: set --device to a block device, or omit it to store objects in files", path.display())]
     NoBlockDevice {
         /// The path that was given for a device.
         path: PathBuf,
     },
     /// A file system on the device is mounted, or the kernel uses the device otherwise.
+    #[error("{} is in use: it is mounted, swap, or part of a RAID or volume group\nhint: release it (`lsblk` shows its users), or use another device", path.display())]
     InUse {
         /// Path of the device.
         path: PathBuf,
     },
     /// The device has a known signature, such as that of a file system.
+    #[error("{path} contains {what}\nhint: if its data is no longer needed, erase the signature with: wipefs --all {path}", path = path.display())]
     Carries {
         /// Path of the device.
         path: PathBuf,
@@ -104,16 +109,19 @@ pub enum DeviceError {
         what: &'static str,
     },
     /// The device holds a Stria volume.
+    #[error("{path} contains a volume of another store, or of one whose creation was interrupted\nhint: if its data is no longer needed, erase it with: dd if=/dev/zero of={path} bs=1M count={VOLUME_HEADER_MIB}", path = path.display())]
     OtherStore {
         /// Path of the device.
         path: PathBuf,
     },
     /// The device was given more than once.
+    #[error("{} is listed twice\nhint: list each device once", path.display())]
     Twice {
         /// Path of the device.
         path: PathBuf,
     },
     /// The device is too small for the cores that would share it.
+    #[error("{} has {} for {cores} cores, but each core needs at least {}\nhint: use larger or more devices, or lower --cores", path.display(), print_size(*bytes), print_size(SLICE_BYTES_MIN))]
     TooSmall {
         /// Path of the device.
         path: PathBuf,
@@ -124,56 +132,7 @@ pub enum DeviceError {
     },
 }
 
-impl fmt::Display for DeviceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { path, error } => write!(
-                f,
-                "cannot use {} as a device: {error}; give a block device this user may read and write",
-                path.display()
-            ),
-            Self::NoBlockDevice { path } => write!(
-                f,
-                "{} is no block device; give one with --device, or leave --device out to keep objects in files",
-                path.display()
-            ),
-            Self::InUse { path } => write!(
-                f,
-                "{} is in use: mounted, swap, or part of a RAID or volume group; release it (lsblk shows by whom) or give another device",
-                path.display()
-            ),
-            Self::Carries { path, what } => write!(
-                f,
-                "{0} carries {what}; if nothing on it is needed any more, erase the signature with: wipefs --all {0}",
-                path.display()
-            ),
-            Self::OtherStore { path } => write!(
-                f,
-                "{0} carries a volume of another store, or of one whose making was interrupted; if nothing on it is needed any more: dd if=/dev/zero of={0} bs=1M count={VOLUME_HEADER_MIB}",
-                path.display()
-            ),
-            Self::Twice { path } => {
-                write!(f, "{} is given twice; name each device once", path.display())
-            }
-            Self::TooSmall { path, bytes, cores } => write!(
-                f,
-                "{} has {} for {cores} cores, and each needs at least {}; give larger or more devices, or fewer --cores",
-                path.display(),
-                print_size(*bytes),
-                print_size(SLICE_BYTES_MIN)
-            ),
-        }
-    }
-}
 
-impl std::error::Error for DeviceError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { error, .. } => Some(error),
-            _ => None,
-        }
-    }
-}
 
 /// Divides the devices of a new store among `cores` cores. Each device gets as many volumes as are
 /// needed for every core to have one. Consecutive volumes are on different devices.

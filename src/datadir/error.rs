@@ -1,23 +1,26 @@
 //! Errors of the data directory.
 
-use std::{fmt, io, net::SocketAddr, path::PathBuf};
+use std::{fmt, io, net::SocketAddr, path::{PathBuf, Path}};
 
 use super::STORE_FORMAT;
 
 /// The data directory cannot be used. Where a remedy is known, the message ends with a `hint:`
 /// line.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// An operation on a file or folder failed.
+    #[error("cannot {doing} {}: {error}{}", path.display(), remedy(error))]
     Io {
         /// The failed operation, phrased to follow "cannot".
         doing: &'static str,
         /// Path of the file or folder that the operation was for.
         path: PathBuf,
         /// The reason why the operation failed.
+        #[source]
         error: io::Error,
     },
     /// Another process uses the data directory.
+    #[error("{} is in use by another process{}\nhint: stop it, or set --data to another directory", path.display(), pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
     Held {
         /// Path of the data directory.
         path: PathBuf,
@@ -27,16 +30,19 @@ pub enum DataDirError {
         admin: Option<SocketAddr>,
     },
     /// The root key file is missing, and objects may be encrypted with its keys.
+    #[error("{path} is missing, so encrypted objects cannot be read\nhint: restore it from a backup, copy it from another node of the cluster, or set --encryption-keys. To abandon those objects on a standalone server, write a new key: openssl rand -hex 32 > {path}", path = path.display())]
     KeysGone {
         /// Path where the file of root keys was.
         path: PathBuf,
     },
     /// The directory has a store, but its metadata database is missing.
+    #[error("{} is missing or empty, so no object can be reached\nhint: if it is on a separate file system, mount that; otherwise restore it from a backup", path.display())]
     MetaGone {
         /// Path where the database was.
         path: PathBuf,
     },
     /// A line of the root key file is not a valid key.
+    #[error("line {line} of {} is not a valid key\nhint: each line must have 64 hex digits, or begin with #", path.display())]
     Key {
         /// Path of the file of root keys.
         path: PathBuf,
@@ -44,13 +50,16 @@ pub enum DataDirError {
         line: usize,
     },
     /// A JSON file of the data directory cannot be parsed.
+    #[error("cannot parse {}: {error}\nhint: {}", path.display(), record_hint(path))]
     Record {
         /// Path of the JSON file.
         path: PathBuf,
         /// The reason why the JSON file cannot be parsed.
+        #[source]
         error: serde_json::Error,
     },
     /// A newer release wrote store.json.
+    #[error("{} has format {found}, but this release supports up to {STORE_FORMAT}\nhint: use the newer release", path.display())]
     NewerFormat {
         /// Path of store.json.
         path: PathBuf,
@@ -58,16 +67,19 @@ pub enum DataDirError {
         found: u32,
     },
     /// The directory is an interrupted backup.
+    #[error("{} is an incomplete backup\nhint: delete it, and run `stria backup` again", path.display())]
     Incomplete {
         /// Path of the directory.
         path: PathBuf,
     },
     /// The data directory holds files that do not belong to a store.
+    #[error("{} is not empty and holds no store\nhint: set --data to an empty or new directory", path.display())]
     NotOurs {
         /// Path of the data directory.
         path: PathBuf,
     },
     /// An option that is fixed at store creation has been changed.
+    #[error("{option} is fixed when a store is created, and this one was created with {made_with}\nhint: omit the option, or create a new store with another --data")]
     FixedOption {
         /// The name of the option.
         option: &'static str,
@@ -76,77 +88,7 @@ pub enum DataDirError {
     },
 }
 
-impl fmt::Display for DataDirError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { doing, path, error } => {
-                write!(f, "cannot {doing} {}: {error}{}", path.display(), remedy(error))
-            }
-            Self::Held { path, pid, .. } => {
-                write!(f, "{} is served by another process", path.display())?;
-                if let Some(pid) = pid {
-                    write!(f, " (pid {pid})")?;
-                }
-                f.write_str("; stop it, or give another directory with --data")
-            }
-            Self::KeysGone { path } => write!(
-                f,
-                "{} is missing, and without it no encrypted object can be read: restore it from a backup, copy it from another node of the cluster, or name it with --encryption-keys. To go on without those objects on a server of its own, write a new key: openssl rand -hex 32 > {}",
-                path.display(),
-                path.display()
-            ),
-            Self::MetaGone { path } => write!(
-                f,
-                "{} is missing or empty, and no object can be reached without it: mount it again if it is a file system of its own, or restore it from a backup",
-                path.display()
-            ),
-            Self::Key { path, line } => write!(
-                f,
-                "line {line} of {} is no key; each line has 64 hex digits, or begins with #",
-                path.display()
-            ),
-            Self::Record { path, error } if path.ends_with("credentials.json") => write!(
-                f,
-                "{} is not readable ({error}); delete it, and the next start makes new root credentials: buckets and objects stay",
-                path.display()
-            ),
-            Self::Record { path, error } => write!(
-                f,
-                "{} is not readable ({error}); restore it from a backup, or start with another --data",
-                path.display()
-            ),
-            Self::NewerFormat { path, found } => write!(
-                f,
-                "{} is of format {found}, this release knows up to {STORE_FORMAT}; start the newer release",
-                path.display()
-            ),
-            Self::Incomplete { path } => write!(
-                f,
-                "{} is a backup that was broken off; delete it, and run `stria backup` again",
-                path.display()
-            ),
-            Self::NotOurs { path } => write!(
-                f,
-                "{} is not empty and holds no store; give an empty or a new directory with --data",
-                path.display()
-            ),
-            Self::FixedOption { option, made_with } => write!(
-                f,
-                "{option} is fixed when a store is made, and this one was made with {made_with}; leave the option out, or make a new store with another --data"
-            ),
-        }
-    }
-}
 
-impl std::error::Error for DataDirError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { error, .. } => Some(error),
-            Self::Record { error, .. } => Some(error),
-            _ => None,
-        }
-    }
-}
 
 /// Returns a `hint:` line for a failed system call, or an empty string.
 fn remedy(error: &io::Error) -> &'static str {
@@ -161,5 +103,13 @@ fn remedy(error: &io::Error) -> &'static str {
         Some(libc::ENOTDIR | libc::EEXIST) => "\nhint: part of the path is a file; set --data to a directory",
         Some(libc::EMFILE | libc::ENFILE) => "\nhint: raise the open file limit (`ulimit -n`)",
         _ => "",
+    }
+}
+
+fn record_hint(path: &Path) -> &'static str {
+    if path.ends_with("credentials.json") {
+        "delete it, and the next start creates new root credentials; buckets and objects are kept"
+    } else {
+        "restore it from a backup, or set --data to another directory"
     }
 }

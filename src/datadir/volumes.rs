@@ -57,22 +57,28 @@ impl VolumePath {
 }
 
 /// Why a core could not open its store.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The store reported an error.
-    Store(StoreError),
+    #[error("{}", store_message(.0))]
+    Store(#[from] StoreError),
     /// A volume cannot be opened.
+    #[error("cannot open the volume {}: {error}{}", path.display(), volume_hint(error))]
     Volume {
         /// Path of the volume.
         path: PathBuf,
         /// The reason why the volume cannot be opened.
+        #[source]
         error: std::io::Error,
     },
     /// The S3 port was free when the server started, but another process has taken it since.
-    Port(std::net::SocketAddr, std::io::Error),
+    #[error("cannot listen on {0}: {1}\nhint: if another program has taken the port, stop it or change --listen")]
+    Port(std::net::SocketAddr, #[source] std::io::Error),
     /// The core's reactor (its event loop) failed.
-    Reactor(std::io::Error),
+    #[error("the event loop failed: {}{}", .0, resource_hint(.0))]
+    Reactor(#[source] std::io::Error),
     /// Another core failed, and reports the reason itself.
+    #[error("another core could not open its volumes")]
     OtherCore,
 }
 
@@ -101,49 +107,28 @@ impl OpenError {
     }
 }
 
-impl From<StoreError> for OpenError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
-    }
-}
 
-impl std::fmt::Display for OpenError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Store(StoreError::NoBuffer) => f.write_str(
-                "the memory budget is too small for this many cores; raise --memory or lower --cores",
-            ),
-            Self::Store(error @ StoreError::Io { error: found, .. })
-                if found.kind() == std::io::ErrorKind::StorageFull =>
-            {
-                write!(f, "{error}; free some space, or give a --data directory on another disk")
-            }
-            Self::Store(error) => write!(f, "{error}"),
-            Self::Volume { path, error } => {
-                write!(f, "cannot open the volume {}: {error}", path.display())?;
-                match error.kind() {
-                    std::io::ErrorKind::NotFound => {
-                        f.write_str("; a drive may be missing: attach it and start again")?;
-                    }
-                    std::io::ErrorKind::PermissionDenied => {
-                        return f.write_str("; give this user access to it");
-                    }
-                    _ if !self.is_missing() => return f.write_str(resource_hint(error)),
-                    _ => {}
-                }
-                f.write_str("; if it has failed for good, see stria replace-volume, and in a cluster put a new node in the place of this one")
-            }
-            Self::Port(address, error) => write!(
-                f,
-                "cannot listen on {address}: {error}; if another program took the port meanwhile, stop it, or give another with --listen"
-            ),
-            Self::Reactor(error) => write!(f, "the reactor cannot run: {error}{}", resource_hint(error)),
-            Self::OtherCore => f.write_str("another core could not open its volumes"),
+
+
+fn store_message(error: &StoreError) -> String {
+    match error {
+        StoreError::NoBuffer => "the memory budget is too small for this many cores\nhint: raise --memory or lower --cores".to_owned(),
+        StoreError::Io { error: cause, .. } if cause.kind() == io::ErrorKind::StorageFull => {
+            format!("{error}\nhint: free some space, or set --data to a directory on another disk")
         }
+        _ => error.to_string(),
     }
 }
 
-impl std::error::Error for OpenError {}
+fn volume_hint(error: &io::Error) -> String {
+    const REPLACE: &str = "if the drive has failed permanently, see `stria replace-volume`; in a cluster, replace the node";
+    match error.kind() {
+        io::ErrorKind::NotFound => format!("\nhint: if a drive is missing, attach it and start again; {REPLACE}"),
+        io::ErrorKind::PermissionDenied => "\nhint: give this user access to it".to_owned(),
+        _ if stria_store::is_drive_failure(error) => format!("\nhint: {REPLACE}"),
+        _ => resource_hint(error).to_owned(),
+    }
+}
 
 /// Returns a `hint:` line for an exhausted resource, or an empty string for other errors.
 pub(crate) fn resource_hint(error: &io::Error) -> &'static str {

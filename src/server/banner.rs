@@ -110,6 +110,7 @@ impl Banner<'_> {
             ));
         }
         for missing in self.ready.iter().filter_map(|core| core.missing.as_deref()) {
+            let missing = missing.replace('\n', "; ");
             print(&format!(
                 "  WARNING     a drive is missing; requests for its data return 503 until you reattach it and restart: {missing}"
             ));

@@ -18,43 +18,54 @@ use crate::{
     telemetry::logs::LogError,
 };
 
-const CORRUPT_METADATA_HINT: &str = "a cluster node recovers its metadata from its peers when it starts; for a standalone server, restore meta/ from a backup of the same store (the objects stay in place)";
+const CORRUPT_METADATA_HINT: &str = "\nhint: a cluster node recovers its metadata from its peers when it starts; for a standalone server, restore meta/ from a backup of the same store (the objects stay in place)";
 
 /// The server cannot start or had to stop. Where a remedy is known, the message ends with a `hint:`
 /// line.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The data directory cannot be used.
-    DataDir(DataDirError),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
     /// The metadata database cannot be used.
-    Meta(MetaStoreError),
+    #[error("{}{}", .0, if .0.is_corruption() { CORRUPT_METADATA_HINT } else { "" })]
+    Meta(#[from] MetaStoreError),
     /// This node cannot be part of its cluster.
+    #[error(transparent)]
     Join(JoinError),
     /// A port cannot be bound.
+    #[error("cannot listen on {address}: {error}{}", bind_hint(option, error, holder.as_ref()))]
     Bind {
         /// Name of the option that gives the port.
         option: &'static str,
         /// Address with the port.
         address: SocketAddr,
         /// The reason why the port cannot be bound.
+        #[source]
         error: std::io::Error,
         /// The process that listens there already; `None` when it cannot be found out.
         holder: Option<Holder>,
     },
     /// A core cannot open its part of the store.
+    #[error("core {}: {error}", core.0)]
     Core {
         /// Id of the core.
         core: CoreId,
         /// The reason why the core cannot open its part of the store.
+        #[source]
         error: OpenError,
     },
     /// The reactor (event loop) or the thread of a core failed.
-    Reactor(std::io::Error),
+    #[error("a core could not start: {}{}", .0, resource_hint(.0))]
+    Reactor(#[source] std::io::Error),
     /// A core or the control plane hit a fatal error.
+    #[error(transparent)]
     GivenUp(std::io::Error),
     /// io_uring was required but is unavailable.
+    #[error("{0}\nhint: or use --io-backend auto to fall back to epoll")]
     Uring(stria_runtime::UringMissing),
     /// The memory budget is too small for the cores.
+    #[error("{}", memory_message(*cores, *cores_max))]
     Memory {
         /// The configured number of cores.
         cores: u16,
@@ -62,29 +73,40 @@ pub enum ServeError {
         cores_max: u16,
     },
     /// The certificate of the S3 port cannot be used.
-    Tls(TlsError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// The file of a log cannot be opened.
-    Log(LogError),
+    #[error(transparent)]
+    Log(#[from] LogError),
     /// A device that was given for a new store cannot be used.
-    Device(DeviceError),
+    #[error(transparent)]
+    Device(#[from] DeviceError),
     /// The data directory holds no store.
+    #[error("{} holds no store\nhint: set --data to a store's data directory, or create one with `stria serve`", .0.display())]
     NoStore(std::path::PathBuf),
     /// The path is neither a data directory nor a volume.
+    #[error("{} is not a store\nhint: pass a data directory or a volume", .0.display())]
     NothingThere(std::path::PathBuf),
     /// The requested item is not in the store; the text is the message.
+    #[error("{0}")]
     NotFound(String),
     /// No bucket has the name that was given.
+    #[error("no bucket {0}\nhint: `stria info` lists the buckets of a data directory; a single volume does not contain bucket names")]
     NoBucket(String),
     /// The store has no volume with the number that was given.
+    #[error("the store has no volume {number}\nhint: `stria info` lists the volumes")]
     NoVolume {
         /// Number of the volume.
         number: u16,
     },
     /// No volume of the store can be read; the text says why for the first one.
+    #[error("no volume of the store can be read: {0}")]
     AllMissing(String),
     /// The server was stopped, and something acknowledged may be lost.
+    #[error("stopped, but the latest writes may not be durable\nhint: the log above names the volume and the remedy")]
     NotDurable,
     /// Another process uses a volume.
+    #[error("{} is in use by another process\nhint: stop it; two servers must not share a volume", path.display())]
     Busy {
         /// Path of the volume.
         path: std::path::PathBuf,
@@ -100,35 +122,10 @@ impl ServeError {
     }
 }
 
-impl From<DataDirError> for ServeError {
-    fn from(error: DataDirError) -> Self {
-        Self::DataDir(error)
-    }
-}
 
-impl From<DeviceError> for ServeError {
-    fn from(error: DeviceError) -> Self {
-        Self::Device(error)
-    }
-}
 
-impl From<LogError> for ServeError {
-    fn from(error: LogError) -> Self {
-        Self::Log(error)
-    }
-}
 
-impl From<TlsError> for ServeError {
-    fn from(error: TlsError) -> Self {
-        Self::Tls(error)
-    }
-}
 
-impl From<MetaStoreError> for ServeError {
-    fn from(error: MetaStoreError) -> Self {
-        Self::Meta(error)
-    }
-}
 
 impl ServeError {
     /// Whether a restart would fail in the same way, because the cluster rejects this node or their
@@ -149,76 +146,26 @@ impl ServeError {
     }
 }
 
-impl std::fmt::Display for ServeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::NoStore(path) => write!(
-                f,
-                "{} holds no store; give the data directory of one with --data, or make one with stria serve",
-                path.display()
-            ),
-            Self::NothingThere(path) => {
-                write!(f, "{} is no store: give the data directory of one, or a volume", path.display())
-            }
-            Self::NotFound(what) => f.write_str(what),
-            Self::NoBucket(name) => write!(f, "no bucket {name}: `stria info` lists the buckets of a data directory; a volume alone does not know their names"),
-            Self::DataDir(error) => write!(f, "{error}"),
-            Self::Meta(error) if error.is_corruption() => write!(f, "{error}\nhint: {CORRUPT_METADATA_HINT}"),
-            Self::Meta(error) => write!(f, "{error}"),
-            Self::Tls(error) => write!(f, "{error}"),
-            Self::Join(error) => write!(f, "{error}"),
-            Self::Bind { option, address, error, holder } => {
-                write!(f, "cannot listen on {address}: {error}")?;
-                match error.kind() {
-                    std::io::ErrorKind::AddrInUse => {
-                        f.write_str("; another program uses the port")?;
-                        if let Some(Holder { pid, name }) = holder {
-                            write!(f, " (pid {pid}, {name})")?;
-                        }
-                        write!(f, ": stop it, or give another with --{option}")
-                    }
-                    std::io::ErrorKind::PermissionDenied => {
-                        write!(
-                            f,
-                            "; ports below 1024 need CAP_NET_BIND_SERVICE: grant it, or give another with --{option}"
-                        )
-                    }
-                    std::io::ErrorKind::AddrNotAvailable => {
-                        write!(f, "; this machine has no such address: give one of its own with --{option}")
-                    }
-                    _ => Ok(()),
-                }
-            }
-            Self::Core { core, error } => write!(f, "core {}: {error}", core.0),
-            Self::Reactor(error) => write!(f, "a core could not start: {error}{}", resource_hint(error)),
-            Self::GivenUp(why) => write!(f, "{why}"),
-            Self::Uring(missing) => write!(f, "{missing}; or let --io-backend auto fall back to epoll"),
-            Self::Memory { cores_max: 0, .. } => f.write_str("the memory budget is too small for one core; raise --memory"),
-            Self::Memory { cores, cores_max } => write!(
-                f,
-                "the memory budget has room for {cores_max} cores, not {cores}; raise --memory or lower --cores"
-            ),
-            Self::Log(error) => write!(f, "{error}"),
-            Self::Device(error) => write!(f, "{error}"),
-            Self::NoVolume { number } => {
-                write!(f, "the store has no volume {number}; `stria info` lists them")
-            }
-            Self::AllMissing(first) => {
-                write!(f, "no volume of the store can be read; attach its drives and start again: {first}")
-            }
-            Self::NotDurable => f.write_str(
-                "stopped; what was written last may be missing after the next start: the log above names the volume and the remedy",
-            ),
-            Self::Busy { path } => write!(
-                f,
-                "{} is in use by another process; stop it, no two servers may share a volume",
-                path.display()
-            ),
+
+
+fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&Holder>) -> String {
+    match error.kind() {
+        std::io::ErrorKind::AddrInUse => {
+            let process = holder.map(|Holder { pid, name }| format!(" (pid {pid}, {name})")).unwrap_or_default();
+            format!("\nhint: another program uses the port{process}; stop it, or change --{option}")
         }
+        std::io::ErrorKind::PermissionDenied => format!("\nhint: ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or change --{option}"),
+        std::io::ErrorKind::AddrNotAvailable => format!("\nhint: this machine has no such address; set --{option} to one of its own"),
+        _ => String::new(),
     }
 }
 
-impl std::error::Error for ServeError {}
+fn memory_message(cores: u16, cores_max: u16) -> String {
+    match cores_max {
+        0 => "the memory budget is too small for one core\nhint: raise --memory".to_owned(),
+        _ => format!("the memory budget is enough for {cores_max} cores, not {cores}\nhint: raise --memory or lower --cores"),
+    }
+}
 
 impl From<JoinError> for ServeError {
     fn from(error: JoinError) -> Self {

@@ -33,22 +33,29 @@ use crate::{
 /// own store.json, and a backup is not a cluster node.
 const NOT_COPIED: [&str; 4] = ["lock", "store.json", cluster::node_record::NODE_FILE, SECRET_FILE];
 /// A backup failed. Where a remedy is known, the message ends with a `hint:` line.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The store cannot be read.
+    #[error(transparent)]
     Store(ServeError),
     /// The request to the admin port failed.
+    #[error(transparent)]
     Admin(AdminError),
     /// The server rejected or aborted the backup; the text is the reason.
+    #[error("backup failed: {}", .0.trim_end())]
     Refused(String),
     /// The destination is not empty.
+    #[error("{} is not empty\nhint: use a new directory, or delete its contents", .0.display())]
     NotEmpty(PathBuf),
     /// The destination is inside the data directory.
+    #[error("{} is inside the data directory, and would be lost with it\nhint: use a directory elsewhere", .0.display())]
     Inside(PathBuf),
     /// A volume has no valid copy of its superblock or device map.
+    #[error("cannot read the header of {}\nhint: run `stria fsck` for details", .0.display())]
     NoHead(PathBuf),
     /// A file cannot be read or written.
-    Io(PathBuf, io::Error),
+    #[error("backup failed: {}: {}{}", .0.display(), .1, io_hint(.1))]
+    Io(PathBuf, #[source] io::Error),
 }
 
 impl<E: Into<ServeError>> From<E> for BackupError {
@@ -57,36 +64,15 @@ impl<E: Into<ServeError>> From<E> for BackupError {
     }
 }
 
-impl fmt::Display for BackupError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Store(error) => write!(f, "{error}"),
-            Self::Admin(error) => write!(f, "{error}"),
-            Self::Refused(why) => write!(f, "no backup: {}", why.trim_end()),
-            Self::NotEmpty(path) => {
-                write!(f, "{} is not empty: name a new folder, or delete what is there", path.display())
-            }
-            Self::Inside(path) => write!(
-                f,
-                "{} lies in the data directory, and would be lost with it: name a folder elsewhere",
-                path.display()
-            ),
-            Self::NoHead(path) => write!(f, "{} cannot be read: `stria fsck` says more", path.display()),
-            Self::Io(path, error) => {
-                write!(f, "no backup: {}: {error}", path.display())?;
-                match error.kind() {
-                    io::ErrorKind::StorageFull => f.write_str("; name a folder with more room"),
-                    io::ErrorKind::PermissionDenied => {
-                        f.write_str("; run it as the user of the server, or as root")
-                    }
-                    _ => Ok(()),
-                }
-            }
-        }
+
+
+fn io_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull => "\nhint: use a directory with more free space",
+        io::ErrorKind::PermissionDenied => "\nhint: run the command as the server's user, or as root",
+        _ => "",
     }
 }
-
-impl std::error::Error for BackupError {}
 
 fn of(path: &Path) -> impl FnOnce(io::Error) -> BackupError + '_ {
     |error| BackupError::Io(path.to_owned(), error)

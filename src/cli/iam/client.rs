@@ -28,25 +28,29 @@ const VERSION: &str = "2010-05-08";
 const ENDPOINT: &str = "http://127.0.0.1:9000";
 
 /// An IAM command failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Trouble {
     /// The endpoint cannot be reached.
+    #[error("{}", unreachable_message(endpoint, error))]
     Unreachable {
         /// The endpoint.
         endpoint: String,
         /// The reason why the request failed.
+        #[source]
         error: ureq::Error,
     },
     /// The server answered with an error.
+    #[error("{}", refused_message(code, message, origin))]
     Refused {
         /// The error code, such as `NoSuchEntity`; empty if the response is not an IAM error.
         code: String,
         /// The server's message.
         message: String,
         /// Where the credentials came from.
-        source: &'static str,
+        origin: &'static str,
     },
     /// The arguments are invalid or cannot be applied; the text is the message.
+    #[error("{0}")]
     Asked(String),
 }
 
@@ -64,57 +68,42 @@ impl Trouble {
     }
 }
 
-impl fmt::Display for Trouble {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable { endpoint, error } => {
+
+
+fn unreachable_message(endpoint: &str, error: &ureq::Error) -> String {
                 let error = error.to_string();
                 let is_about = |words: &str| error.contains(words);
                 match endpoint.strip_prefix("https://") {
                     Some(address) if is_about("corrupt message") => {
-                        write!(f, "{endpoint} does not use HTTPS\nhint: use --endpoint http://{address}")
+                        format!("{endpoint} does not use HTTPS\nhint: use --endpoint http://{address}")
                     }
-                    Some(_) if is_about("not valid for name") => write!(
-                        f,
-                        "the certificate of {endpoint} is for another name: {error}\nhint: use that name in --endpoint"
+                    Some(_) if is_about("not valid for name") => format!("the certificate of {endpoint} is for another name: {error}\nhint: use that name in --endpoint"
                     ),
-                    Some(_) if is_about("CaUsedAsEndEntity") => write!(
-                        f,
-                        "the certificate of {endpoint} is a CA certificate, not a server certificate\nhint: create it with basicConstraints CA:FALSE"
+                    Some(_) if is_about("CaUsedAsEndEntity") => format!("the certificate of {endpoint} is a CA certificate, not a server certificate\nhint: create it with basicConstraints CA:FALSE"
                     ),
-                    Some(_) if is_about("certificate") => write!(
-                        f,
-                        "this machine does not trust the certificate of {endpoint}: {error}\nhint: set SSL_CERT_FILE to the certificate of its issuer"
+                    Some(_) if is_about("certificate") => format!("this machine does not trust the certificate of {endpoint}: {error}\nhint: set SSL_CERT_FILE to the certificate of its issuer"
                     ),
-                    _ => write!(
-                        f,
-                        "cannot reach a server at {endpoint}: {error}\nhint: start one with `stria serve`, or set --endpoint"
+                    _ => format!("cannot reach a server at {endpoint}: {error}\nhint: start one with `stria serve`, or set --endpoint"
                     ),
                 }
-            }
-            Self::Refused { code, message, source } => match &**code {
-                "InvalidAccessKeyId" | "InvalidClientTokenId" => write!(
-                    f,
-                    "the server does not know the access key from {source}: it may be removed, disabled, or from another server\nhint: pass another with --access-key and --secret-key"
-                ),
-                "SignatureDoesNotMatch" => {
-                    write!(f, "the secret key from {source} does not match its access key")
-                }
-                "AccessDenied" => write!(
-                    f,
-                    "{}\nhint: these credentials came from {source}; to act as root, pass root's --access-key and --secret-key",
-                    message.trim_end_matches('.')
-                ),
-                "NotImplemented" | "InvalidAction" => write!(f, "the server does not support this operation: {message}"),
-                "" => write!(f, "unexpected response from the endpoint: {message}\nhint: check that it is the S3 port of a Stria server"),
-                _ => f.write_str(message),
-            },
-            Self::Asked(text) => f.write_str(text),
-        }
-    }
 }
 
-impl std::error::Error for Trouble {}
+/// `source` says where the credentials came from.
+fn refused_message(code: &str, message: &str, source: &str) -> String {
+match code {
+                "InvalidAccessKeyId" | "InvalidClientTokenId" => format!("the server does not know the access key from {source}: it may be removed, disabled, or from another server\nhint: pass another with --access-key and --secret-key"
+                ),
+                "SignatureDoesNotMatch" => {
+                    format!("the secret key from {source} does not match its access key")
+                }
+                "AccessDenied" => format!("{}\nhint: these credentials came from {source}; to act as root, pass root's --access-key and --secret-key",
+                    message.trim_end_matches('.')
+                ),
+                "NotImplemented" | "InvalidAction" => format!("the server does not support this operation: {message}"),
+                "" => format!("unexpected response from the endpoint: {message}\nhint: check that it is the S3 port of a Stria server"),
+                _ => message.to_owned(),
+            }
+}
 
 /// Credentials, and where they came from.
 struct Signing {
@@ -239,7 +228,7 @@ impl Client {
         let error = if answer["Error"].is_object() { take(&mut answer, "Error") } else { answer };
         let (code, message) = (text(&error, "Code"), text(&error, "Message"));
         let message = if code.is_empty() { status.to_string() } else { message.to_owned() };
-        Err(Trouble::Refused { code: code.to_owned(), message, source: self.signing.source })
+        Err(Trouble::Refused { code: code.to_owned(), message, origin: self.signing.source })
     }
 
     /// Calls a list action, following pagination. Returns the items of `list`.

@@ -117,7 +117,7 @@ fn phases(before: &Sample, after: &Sample, seconds: f64) -> Table {
 }
 
 fn cores(before: &Sample, after: &Sample, seconds: f64) -> Table {
-    let mut table = Table::new("cores", &["core", "cpu_percent", "per_s", "under_way", "connections"]);
+    let mut table = Table::new("cores", &["core", "cpu_percent", "per_s", "in_flight", "connections"]);
     let requests =
         |core: &CoreSample| core.operations.iter().map(|(_, count)| count.durations.count()).sum::<u64>();
     for core in &after.cores {
