@@ -156,7 +156,9 @@ fn backup(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     let folder = flags.get_one::<String>("FOLDER").expect("clap demands it");
     let rate = flags.get_one::<String>("rate").map(|text| {
         let rate = config::parse_size(text).filter(|rate| *rate > 0);
-        rate.ok_or_else(|| format!("invalid value '{text}' for --rate\nhint: use bytes per second, such as 100M"))
+        rate.ok_or_else(|| {
+            format!("invalid value '{text}' for --rate\nhint: use bytes per second, such as 100M")
+        })
     });
     let done =
         backup::backup(config, folder.as_ref(), rate.transpose()?).map_err(|error| error.to_string())?;
@@ -174,7 +176,11 @@ fn fsck(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
         match (given.as_str(), given.parse()) {
             ("all", _) => accept_loss.extend(0..=u16::MAX),
             (_, Ok(pg)) => accept_loss.push(pg),
-            _ => return Err(format!("invalid value '{given}' for --accept-loss\nhint: use a PG number, or `all`")),
+            _ => {
+                return Err(format!(
+                    "invalid value '{given}' for --accept-loss\nhint: use a PG number, or `all`"
+                ));
+            }
         }
     }
     let options = fsck::Options { repairs: flags.get_flag("repair"), accept_loss };

@@ -57,7 +57,6 @@ pub enum Loss {
     Unreadable(#[source] io::Error),
 }
 
-
 impl Watched {
     /// Opens the volumes that are in place now, to watch them.
     fn volumes(volumes: &[VolumePath]) -> Vec<Self> {

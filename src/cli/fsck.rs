@@ -206,12 +206,12 @@ fn check_head(volume: u16, head: &VolumeHead, findings: &mut Findings) -> bool {
     ];
     for copy in head.copies.iter().filter(|copy| copy.state == CopyState::Corrupt) {
         let name = kinds.iter().find(|(kind, _)| *kind == copy.kind).map_or("head", |(_, name)| name);
-        let line =
-            format!("volume {volume}: the copy of the {name} at offset {} is corrupt", copy.offset);
+        let line = format!("volume {volume}: the copy of the {name} at offset {} is corrupt", copy.offset);
         if head.good(copy.kind) > 0 { findings.repairable.push(line) } else { findings.add(line) }
     }
     if head.info.as_ref().is_some_and(|info| info.manifest.is_some()) && head.manifest.is_none() {
-        findings.add(format!("volume {volume}: the manifest is lost; recreate it with `stria rebuild-index`"));
+        findings
+            .add(format!("volume {volume}: the manifest is lost; recreate it with `stria rebuild-index`"));
     }
     if head.lacks_agreement {
         findings.repairable.push(format!(
@@ -353,8 +353,7 @@ pub fn lines(found: &Findings) -> Vec<String> {
         return lines;
     }
     lines.push(format!("corruption      {}", found.damage_count + found.repairable.len() as u64));
-    lines
-        .extend(found.repairable.iter().map(|line| format!("  {line}; fix it with `stria fsck --repair`")));
+    lines.extend(found.repairable.iter().map(|line| format!("  {line}; fix it with `stria fsck --repair`")));
     lines.extend(found.damage.iter().map(|line| format!("  {line}")));
     lines
 }

@@ -92,11 +92,7 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
         let scrub = info.scrub;
         line(
             &format!("  scrub {}", info.identity.volume.0),
-            format!(
-                "last deep {}, last shallow {}",
-                ago(scrub.deep_done_ms),
-                ago(scrub.shallow_done_ms)
-            ),
+            format!("last deep {}, last shallow {}", ago(scrub.deep_done_ms), ago(scrub.shallow_done_ms)),
         );
         if head.needs_repair() {
             line("  WARNING", "some header copies are corrupt; fix them with `stria fsck --repair`".into());
@@ -105,10 +101,7 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
     let entries = heads.iter().flatten().filter_map(|head| head.manifest.as_ref()).flat_map(|m| &m.entries);
     let read_only: Vec<u16> = entries.filter(|entry| entry.needs_repair).map(|entry| entry.pg.0).collect();
     if !read_only.is_empty() {
-        line(
-            "READ-ONLY",
-            format!("PGs {read_only:?} need repair; run `stria fsck` to see what is lost"),
-        );
+        line("READ-ONLY", format!("PGs {read_only:?} need repair; run `stria fsck` to see what is lost"));
     }
     let meta = open_meta(&directory.meta_path()?)?;
     line("buckets", meta.snapshot().buckets.size().to_string());
@@ -236,10 +229,7 @@ fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut
     used(config, &usage.unwrap_or_default(), line);
     let read_only = health["pgs_needing_repair"].as_u64().unwrap_or(0);
     if read_only > 0 {
-        line(
-            "READ-ONLY",
-            format!("{read_only} PGs need repair; stop the server and run `stria fsck`"),
-        );
+        line("READ-ONLY", format!("{read_only} PGs need repair; stop the server and run `stria fsck`"));
     }
     scrubbed(&scrub, line);
 }

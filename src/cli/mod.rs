@@ -86,7 +86,9 @@ pub fn command() -> Command {
         .subcommand(replace_volume())
         .subcommands(iam::flags::commands())
         .subcommand(
-            Command::new("options").about("List all server options").arg(switch("markdown", "Print the configuration reference as Markdown")),
+            Command::new("options")
+                .about("List all server options")
+                .arg(switch("markdown", "Print the configuration reference as Markdown")),
         )
 }
 
@@ -101,8 +103,7 @@ fn serve() -> Command {
 /// Makes a command that works on the same store as `serve`: it takes all options of `serve`, and its help shows only `--data`
 /// and `--admin-listen`.
 fn beside(command: Command) -> Command {
-    let note =
-        "Accepts all options of `stria serve`, so both can share a configuration file or environment.";
+    let note = "Accepts all options of `stria serve`, so both can share a configuration file or environment.";
     config::flags_command(command.after_help(note), Some(&["data", "admin-listen"]))
 }
 
@@ -113,7 +114,13 @@ fn switch(name: &'static str, help: &'static str) -> Arg {
 fn scrub() -> Command {
     let about = "Show scrub progress of the running server, or start a scrub";
     beside(Command::new("scrub").about(about))
-        .arg(switch("shallow", "Start a shallow scrub: verify volume headers, the on-disk index and space accounting").alias("light"))
+        .arg(
+            switch(
+                "shallow",
+                "Start a shallow scrub: verify volume headers, the on-disk index and space accounting",
+            )
+            .alias("light"),
+        )
         .arg(switch("deep", "Start a deep scrub: read and verify all data, as fast as --scrub-share allows"))
         .arg(switch("json", "Print JSON"))
 }
@@ -194,7 +201,10 @@ fn fsck() -> Command {
     let about = "Verify the index, data and checksums of a stopped store. Exit codes: 0 clean; 1 the check failed to run; 2 corruption that --repair can fix; 3 corruption that it cannot fix";
     let accept = "Make this PG (or `all`) writable again although it has lost acknowledged writes; repeat for several PGs";
     beside(Command::new("fsck").about(about))
-        .arg(switch("repair", "Rewrite corrupt volume headers and index data where the correct content is known"))
+        .arg(switch(
+            "repair",
+            "Rewrite corrupt volume headers and index data where the correct content is known",
+        ))
         .arg(
             Arg::new("accept-loss")
                 .long("accept-loss")

@@ -52,11 +52,7 @@ pub fn lines(report: &RebuildReport) -> Vec<String> {
     };
     let mut lines = vec![
         format!("kept            {} PGs with a valid checkpoint", report.kept.len()),
-        format!(
-            "rebuilt         {} PGs from the log, {} rows",
-            report.rebuilt.len(),
-            report.rows
-        ),
+        format!("rebuilt         {} PGs from the log, {} rows", report.rebuilt.len(), report.rows),
     ];
     if !report.incomplete.is_empty() {
         lines.push(format!(

@@ -203,10 +203,8 @@ pub fn lines(number: u16, loss: &Loss) -> Vec<String> {
         Some(path) => {
             format!("replaced        by the empty volume {}; start the server again", path.display())
         }
-        None => {
-            "nothing was changed; reattach the drive, or pass --accept-loss to continue without its data"
-                .to_owned()
-        }
+        None => "nothing was changed; reattach the drive, or pass --accept-loss to continue without its data"
+            .to_owned(),
     });
     lines
 }

@@ -102,7 +102,8 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         };
     }
     if number.is_none() {
-        let why = "seeds or a join token are set, but no node id\nhint: give each node a unique id with --node-id";
+        let why =
+            "seeds or a join token are set, but no node id\nhint: give each node a unique id with --node-id";
         return Err(ConfigError::Cluster(why));
     }
     if sync != Sync::Always {
@@ -163,8 +164,7 @@ fn listen(
     let is_here = |node: &String| node.parse().is_ok_and(|node: SocketAddr| node.ip().is_loopback());
     let is_apart = token.is_some_and(|token| !token.nodes.iter().any(is_here));
     if address.ip().is_loopback() && (is_apart || search.is_some() && given.1 == DEFAULT) {
-        let wanted =
-            "other nodes cannot reach a loopback address; use 0.0.0.0:7000 or another address of this machine";
+        let wanted = "other nodes cannot reach a loopback address; use 0.0.0.0:7000 or another address of this machine";
         return Reader::wrong(NAME, given, wanted.to_owned());
     }
     Ok(address)
@@ -253,7 +253,9 @@ fn secret(
         (Some((text, source)), None) => Some(checked(&text, "cluster-secret", source)?),
         (None, file) => file.as_ref().map(of_file).transpose()?,
         (Some(_), Some(_)) => {
-            return Err(ConfigError::Cluster("both cluster-secret and cluster-secret-file are set\nhint: use only one of them"));
+            return Err(ConfigError::Cluster(
+                "both cluster-secret and cluster-secret-file are set\nhint: use only one of them",
+            ));
         }
     };
     let kept = kept.exists().then_some(kept);

@@ -36,7 +36,9 @@ pub(super) fn read(path: PathBuf) -> Result<(Values, Vec<IdentityConfig>), Confi
         }
         let (name, line) = (option_name(&key), line_of(&text, &key));
         let source = format!("{}, line {line}", path.display());
-        let Some(option) = OPTIONS.iter().find(|option| option.name == name || former_name(option) == Some(&name)) else {
+        let Some(option) =
+            OPTIONS.iter().find(|option| option.name == name || former_name(option) == Some(&name))
+        else {
             let remedy = remedy(&key, &value);
             return Err(ConfigError::Unknown { key, place: source, remedy });
         };

@@ -58,8 +58,12 @@ impl std::fmt::Display for Sync {
                     print_size(*bytes)
                 )
             }
-            Self::Periodic { ms } => write!(f, "periodic: a power failure may lose the last {ms} ms of writes"),
-            Self::None => f.write_str("none: a power failure may lose writes that are still in the device cache"),
+            Self::Periodic { ms } => {
+                write!(f, "periodic: a power failure may lose the last {ms} ms of writes")
+            }
+            Self::None => {
+                f.write_str("none: a power failure may lose writes that are still in the device cache")
+            }
         }
     }
 }

@@ -90,7 +90,9 @@ pub enum ConfigError {
         why: String,
     },
     /// Only one of `root-access-key` and `root-secret-key` is given.
-    #[error("only one of root-access-key and root-secret-key is set\nhint: set both, or neither to use the credentials in the data directory")]
+    #[error(
+        "only one of root-access-key and root-secret-key is set\nhint: set both, or neither to use the credentials in the data directory"
+    )]
     HalfCredentials,
     /// Only one of `tls-cert` and `tls-key` is given.
     #[error("only one of tls-cert and tls-key is set\nhint: set both, or neither for plain HTTP")]
@@ -99,8 +101,6 @@ pub enum ConfigError {
     #[error("{0}")]
     Cluster(&'static str),
 }
-
-
 
 /// The unparsed values of an option, and where they came from.
 #[derive(Clone)]

@@ -288,7 +288,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "Serve only HTTPS on --listen, with this PEM certificate chain; reloaded when the file changes",
     ),
     row("tls-key", "FILE", Kind::Path, "", "PEM private key for --tls-cert"),
-    row("region", "NAME", Kind::Text, "us-east-1", "Region that clients sign for and that GetBucketLocation returns"),
+    row(
+        "region",
+        "NAME",
+        Kind::Text,
+        "us-east-1",
+        "Region that clients sign for and that GetBucketLocation returns",
+    ),
     row(
         "bucket-defaults",
         "NAME",
@@ -507,7 +513,11 @@ pub fn env_name(option: &OptionRow) -> String {
 
 /// Renamed options, as former name and current name. The former flag, environment variable and file
 /// key still work, but are not documented.
-pub const RENAMED: [(&str, &str); 3] = [("drain", "shutdown-timeout"), ("scrub-light-period", "scrub-shallow-period"), ("upkeep-share", "maintenance-share")];
+pub const RENAMED: [(&str, &str); 3] = [
+    ("drain", "shutdown-timeout"),
+    ("scrub-light-period", "scrub-shallow-period"),
+    ("upkeep-share", "maintenance-share"),
+];
 
 /// Returns the former name of a renamed option.
 #[must_use]

@@ -292,10 +292,12 @@ fn a_token_leads_into_a_cluster_and_the_data_directory_keeps_its_secret() {
 
 #[test]
 fn former_option_names_still_work() {
-    let values = |config: Config| (config.shutdown_timeout_s, config.scrub_shallow_period_s, config.maintenance_share);
+    let values =
+        |config: Config| (config.shutdown_timeout_s, config.scrub_shallow_period_s, config.maintenance_share);
     let directory = tempfile::tempdir().expect("a temporary directory");
     let file = directory.path().join("stria.toml");
-    std::fs::write(&file, "drain = \"7s\"\nscrub_light_period = \"1h\"\nupkeep-share = 9\n").expect("written");
+    std::fs::write(&file, "drain = \"7s\"\nscrub_light_period = \"1h\"\nupkeep-share = 9\n")
+        .expect("written");
     let variables = [("STRIA_DRAIN", "7s"), ("STRIA_SCRUB_LIGHT_PERIOD", "1h"), ("STRIA_UPKEEP_SHARE", "9")];
     for config in [
         from(&["--drain", "7s", "--scrub-light-period", "1h", "--upkeep-share", "9"], &[]),

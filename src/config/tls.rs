@@ -70,15 +70,17 @@ pub enum TlsError {
     },
 }
 
-
-
 fn file_message(path: &Path, wanted: &str, error: &pem::Error) -> String {
     let path = path.display();
     match error {
         pem::Error::Io(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            format!("cannot read {path}: {error}\nhint: give this user access to the file and its directories")
+            format!(
+                "cannot read {path}: {error}\nhint: give this user access to the file and its directories"
+            )
         }
-        pem::Error::Io(error) => format!("cannot read {path}: {error}\nhint: use a PEM file that contains {wanted}"),
+        pem::Error::Io(error) => {
+            format!("cannot read {path}: {error}\nhint: use a PEM file that contains {wanted}")
+        }
         error => format!("{path} is not {wanted}: {error}\nhint: use a PEM file that contains one"),
     }
 }

@@ -67,10 +67,7 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
     ),
     (
         "DEFAULT_READ_CONSISTENCY",
-        Effect::Is(
-            &["quorum", "strong", "linearizable"],
-            "a read sees every acknowledged write, as in S3",
-        ),
+        Effect::Is(&["quorum", "strong", "linearizable"], "a read sees every acknowledged write, as in S3"),
     ),
     (
         "ENABLE_TLS",

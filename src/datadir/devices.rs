@@ -132,8 +132,6 @@ pub enum DeviceError {
     },
 }
 
-
-
 /// Divides the devices of a new store among `cores` cores. Each device gets as many volumes as are
 /// needed for every core to have one. Consecutive volumes are on different devices.
 ///

@@ -1,6 +1,10 @@
 //! Errors of the data directory.
 
-use std::{fmt, io, net::SocketAddr, path::{PathBuf, Path}};
+use std::{
+    fmt, io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
 use super::STORE_FORMAT;
 
@@ -79,7 +83,9 @@ pub enum DataDirError {
         path: PathBuf,
     },
     /// An option that is fixed at store creation has been changed.
-    #[error("{option} is fixed when a store is created, and this one was created with {made_with}\nhint: omit the option, or create a new store with another --data")]
+    #[error(
+        "{option} is fixed when a store is created, and this one was created with {made_with}\nhint: omit the option, or create a new store with another --data"
+    )]
     FixedOption {
         /// The name of the option.
         option: &'static str,
@@ -87,8 +93,6 @@ pub enum DataDirError {
         made_with: String,
     },
 }
-
-
 
 /// Returns a `hint:` line for a failed system call, or an empty string.
 fn remedy(error: &io::Error) -> &'static str {
@@ -99,7 +103,9 @@ fn remedy(error: &io::Error) -> &'static str {
         Some(libc::EACCES | libc::EPERM) => {
             "\nhint: set --data to a directory that this user can write, or change its owner"
         }
-        Some(libc::ENOSPC | libc::EDQUOT) => "\nhint: free some space, or set --data to a directory on another disk",
+        Some(libc::ENOSPC | libc::EDQUOT) => {
+            "\nhint: free some space, or set --data to a directory on another disk"
+        }
         Some(libc::ENOTDIR | libc::EEXIST) => "\nhint: part of the path is a file; set --data to a directory",
         Some(libc::EMFILE | libc::ENFILE) => "\nhint: raise the open file limit (`ulimit -n`)",
         _ => "",

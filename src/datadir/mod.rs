@@ -519,4 +519,14 @@ mod tests {
             .expect("writes");
         assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 2, .. })));
     }
+
+    #[test]
+    fn stored_json_keeps_its_names() {
+        let store = r#"{"format":1,"uuid":"55f1541d87a11953a2beac13a7c64fda","pg_count":8,"volumes":[{"path":"/dev/nvme0n1","base_bytes":4096,"bytes":8192}],"settled_cores":3,"encryption_keys":["425ed4e4"]}"#;
+        let record: StoreRecord = serde_json::from_str(store).expect("decodes");
+        assert_eq!(serde_json::to_string(&record).expect("encodes"), store);
+        let credentials = r#"{"access_key":"AK","secret_key":"SK"}"#;
+        let record: CredentialsRecord = serde_json::from_str(credentials).expect("decodes");
+        assert_eq!(serde_json::to_string(&record).expect("encodes"), credentials);
+    }
 }

@@ -72,7 +72,9 @@ pub enum OpenError {
         error: std::io::Error,
     },
     /// The S3 port was free when the server started, but another process has taken it since.
-    #[error("cannot listen on {0}: {1}\nhint: if another program has taken the port, stop it or change --listen")]
+    #[error(
+        "cannot listen on {0}: {1}\nhint: if another program has taken the port, stop it or change --listen"
+    )]
     Port(std::net::SocketAddr, #[source] std::io::Error),
     /// The core's reactor (its event loop) failed.
     #[error("the event loop failed: {}{}", .0, resource_hint(.0))]
@@ -107,12 +109,12 @@ impl OpenError {
     }
 }
 
-
-
-
 fn store_message(error: &StoreError) -> String {
     match error {
-        StoreError::NoBuffer => "the memory budget is too small for this many cores\nhint: raise --memory or lower --cores".to_owned(),
+        StoreError::NoBuffer => {
+            "the memory budget is too small for this many cores\nhint: raise --memory or lower --cores"
+                .to_owned()
+        }
         StoreError::Io { error: cause, .. } if cause.kind() == io::ErrorKind::StorageFull => {
             format!("{error}\nhint: free some space, or set --data to a directory on another disk")
         }
@@ -121,9 +123,12 @@ fn store_message(error: &StoreError) -> String {
 }
 
 fn volume_hint(error: &io::Error) -> String {
-    const REPLACE: &str = "if the drive has failed permanently, see `stria replace-volume`; in a cluster, replace the node";
+    const REPLACE: &str =
+        "if the drive has failed permanently, see `stria replace-volume`; in a cluster, replace the node";
     match error.kind() {
-        io::ErrorKind::NotFound => format!("\nhint: if a drive is missing, attach it and start again; {REPLACE}"),
+        io::ErrorKind::NotFound => {
+            format!("\nhint: if a drive is missing, attach it and start again; {REPLACE}")
+        }
         io::ErrorKind::PermissionDenied => "\nhint: give this user access to it".to_owned(),
         _ if stria_store::is_drive_failure(error) => format!("\nhint: {REPLACE}"),
         _ => resource_hint(error).to_owned(),
@@ -138,7 +143,9 @@ pub(crate) fn resource_hint(error: &io::Error) -> &'static str {
         }
         Some(libc::ENOMEM) => "\nhint: free some memory, or lower --memory or --cores",
         Some(libc::ENOSPC | libc::EDQUOT) => "\nhint: free some space",
-        Some(libc::EROFS) => "\nhint: mount the file system read-write, or add the path to ReadWritePaths= of the service",
+        Some(libc::EROFS) => {
+            "\nhint: mount the file system read-write, or add the path to ReadWritePaths= of the service"
+        }
         Some(libc::EBUSY) => "\nhint: stop the program that is using it",
         _ => "",
     }

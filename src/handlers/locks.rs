@@ -62,7 +62,10 @@ pub async fn authorize(
 ) -> Result<LockRequest, S3Error> {
     let Received { head, path, peer, tls_version } = received;
     if !state.has_lease().await {
-        return Err(S3Error::new(ErrorCode::ServiceUnavailable, "This node is partitioned from its cluster."));
+        return Err(S3Error::new(
+            ErrorCode::ServiceUnavailable,
+            "This node is partitioned from its cluster.",
+        ));
     }
     if !head.contains("authorization") {
         let text = "sign the request with an access key of the cluster: signature version 4, service stria";

@@ -338,4 +338,20 @@ mod tests {
         assert!(keys.open_whole(&sealed, 3).is_err());
         assert!(BodyKeys::of(&sealing.seal, kek(2)).is_err());
     }
+
+    /// Release 0.1.0 produced these ciphertexts with the root key `4242...42`.
+    #[test]
+    fn stored_secrets_and_issued_tokens_stay_readable() {
+        const SECRET: &str = "Ql7U5Iih26VMKsxKeWtqoSLNJwugjr+fV/Wsxp+mgVSt7XitUaoLPaFyHa160kuRdFQYsEB+88VHGsQC+rh46mgBWo2MkuAjkOAAcHNeABWcPKK9KjN/dudhUfl2vD1kX+XJyA==";
+        const TOKEN: &str = "Ql7U5EzpDKvDr7Z7FFyMuZLlZnvV0kqLL67KFsFqCdfSw+tYriu9lCxGXcrqhPdLOjLQqe9xUjnAQWkIbsn1zFjIqPwUAl7pQ6nYUMzvL254mbYLc8strxC6gFgPjOO/EDkocYvI2J/0c5GyCNfMqZIls6iBtRhI/95KCOhuvZUXwSqWBlPxm6vKNE+gA8DF5czKbU30pxUf7CwZ4i91mkrotveDRXkRk/wqt9o7jF3GSMRezdsnYOW5rZwdG1b0+M3ZNNwxVe2m6e6lT4JVDTYnHnGYpH8PHz0Z6GzwJGSxDBOT2U1kszEesJ/s4mEhgA831zQ6uo6OwaK5r+dPgzFZxXokkRx9fFM28PTy+GAa+hBOdhjI2RZ1LW7r+ryjm6qJs3mhZvbg2/ZylhIeQjUmA58u5HmoCnA=";
+        let keyring = keyring_of(&["42"]);
+        assert_eq!(keyring.ids(), ["425ed4e4"]);
+        let secret = keyring.open_secret("AKIALPV5I3LAO7HXAPTR", SECRET).expect("decrypts");
+        assert_eq!(*secret, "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");
+        // `open_session` would also compare the token's times with this machine's clock.
+        let json = Keyring::open_text(&keyring.roots, SESSION, TOKEN.as_bytes()).expect("decrypts");
+        let session: TemporaryKey = serde_json::from_str(&json).expect("decodes");
+        assert_eq!((&*session.access_key, &*session.parent), ("ASIA6HOFLTEMF4C6YYD3", "ROOTKEY"));
+        assert_eq!(serde_json::to_string(&session).expect("encodes"), *json);
+    }
 }

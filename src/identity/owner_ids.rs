@@ -81,4 +81,17 @@ mod tests {
         assert_eq!(id_of(&mut kept, "alice", "AK2"), alice);
         assert_eq!(id_of(&mut kept, "bob", "AK3"), bob);
     }
+
+    #[test]
+    fn stored_ids_keep_their_format_and_derivation() {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let directory = DataDir::hold(folder.path()).expect("unlocked");
+        let root =
+            Credentials { access_key: "ROOTKEY".into(), secret_key: stria_base::Secret("secret".into()) };
+        keep(&directory, &root, &mut []).expect("written");
+        assert_eq!(
+            std::fs::read_to_string(folder.path().join("owners.json")).expect("readable"),
+            "{\n  \"\": \"dea3879d7373436b4f017e5e632ee702625aadccb23d49c55db69498b279a731\"\n}"
+        );
+    }
 }

@@ -91,7 +91,9 @@ pub enum ServeError {
     #[error("{0}")]
     NotFound(String),
     /// No bucket has the name that was given.
-    #[error("no bucket {0}\nhint: `stria info` lists the buckets of a data directory; a single volume does not contain bucket names")]
+    #[error(
+        "no bucket {0}\nhint: `stria info` lists the buckets of a data directory; a single volume does not contain bucket names"
+    )]
     NoBucket(String),
     /// The store has no volume with the number that was given.
     #[error("the store has no volume {number}\nhint: `stria info` lists the volumes")]
@@ -103,7 +105,9 @@ pub enum ServeError {
     #[error("no volume of the store can be read: {0}")]
     AllMissing(String),
     /// The server was stopped, and something acknowledged may be lost.
-    #[error("stopped, but the latest writes may not be durable\nhint: the log above names the volume and the remedy")]
+    #[error(
+        "stopped, but the latest writes may not be durable\nhint: the log above names the volume and the remedy"
+    )]
     NotDurable,
     /// Another process uses a volume.
     #[error("{} is in use by another process\nhint: stop it; two servers must not share a volume", path.display())]
@@ -121,11 +125,6 @@ impl ServeError {
         if error.raw_os_error().is_some() { Self::Reactor(error) } else { Self::GivenUp(error) }
     }
 }
-
-
-
-
-
 
 impl ServeError {
     /// Whether a restart would fail in the same way, because the cluster rejects this node or their
@@ -146,16 +145,19 @@ impl ServeError {
     }
 }
 
-
-
 fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&Holder>) -> String {
     match error.kind() {
         std::io::ErrorKind::AddrInUse => {
-            let process = holder.map(|Holder { pid, name }| format!(" (pid {pid}, {name})")).unwrap_or_default();
+            let process =
+                holder.map(|Holder { pid, name }| format!(" (pid {pid}, {name})")).unwrap_or_default();
             format!("\nhint: another program uses the port{process}; stop it, or change --{option}")
         }
-        std::io::ErrorKind::PermissionDenied => format!("\nhint: ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or change --{option}"),
-        std::io::ErrorKind::AddrNotAvailable => format!("\nhint: this machine has no such address; set --{option} to one of its own"),
+        std::io::ErrorKind::PermissionDenied => {
+            format!("\nhint: ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or change --{option}")
+        }
+        std::io::ErrorKind::AddrNotAvailable => {
+            format!("\nhint: this machine has no such address; set --{option} to one of its own")
+        }
         _ => String::new(),
     }
 }
@@ -163,7 +165,9 @@ fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&Holder>) -> S
 fn memory_message(cores: u16, cores_max: u16) -> String {
     match cores_max {
         0 => "the memory budget is too small for one core\nhint: raise --memory".to_owned(),
-        _ => format!("the memory budget is enough for {cores_max} cores, not {cores}\nhint: raise --memory or lower --cores"),
+        _ => format!(
+            "the memory budget is enough for {cores_max} cores, not {cores}\nhint: raise --memory or lower --cores"
+        ),
     }
 }
 

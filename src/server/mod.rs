@@ -437,7 +437,9 @@ fn warn_of_open_secrets(config: &Config, data: &Path) {
         let mode = std::fs::metadata(&path).map_or(0, |found| found.permissions().mode() & 0o777);
         if mode & 0o077 != 0 {
             let path = path.display();
-            tracing::warn!("{path} contains secrets but is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`");
+            tracing::warn!(
+                "{path} contains secrets but is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`"
+            );
         }
     }
 }

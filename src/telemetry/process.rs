@@ -26,7 +26,12 @@ pub fn figures() -> Vec<(&'static str, &'static str, &'static str, f64)> {
             "counter",
             cpu_ticks.map(|n| n / TICKS_PER_SECOND),
         ),
-        ("process_resident_memory_bytes", "Resident memory size.", "gauge", resident_kib.map(|kib| kib * 1024.0)),
+        (
+            "process_resident_memory_bytes",
+            "Resident memory size.",
+            "gauge",
+            resident_kib.map(|kib| kib * 1024.0),
+        ),
         ("process_virtual_memory_bytes", "Virtual memory size.", "gauge", stat(23)),
         ("process_threads", "Threads.", "gauge", stat(20)),
         ("process_open_fds", "Open file descriptors.", "gauge", files),

@@ -64,8 +64,6 @@ impl<E: Into<ServeError>> From<E> for BackupError {
     }
 }
 
-
-
 fn io_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull => "\nhint: use a directory with more free space",

@@ -56,8 +56,9 @@ pub fn find(client: &Client, wanted: &str) -> Result<(String, String), Trouble> 
         text(account, "Id") == wanted || text(account, "Name").eq_ignore_ascii_case(wanted)
     };
     let found = accounts.iter().find(is_wanted);
-    let found =
-        found.ok_or_else(|| format!("there is no account {wanted}\nhint: `stria account list` shows all accounts"))?;
+    let found = found.ok_or_else(|| {
+        format!("there is no account {wanted}\nhint: `stria account list` shows all accounts")
+    })?;
     Ok((text(found, "Id").to_owned(), text(found, "Name").to_owned()))
 }
 

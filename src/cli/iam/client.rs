@@ -68,41 +68,49 @@ impl Trouble {
     }
 }
 
-
-
 fn unreachable_message(endpoint: &str, error: &ureq::Error) -> String {
-                let error = error.to_string();
-                let is_about = |words: &str| error.contains(words);
-                match endpoint.strip_prefix("https://") {
-                    Some(address) if is_about("corrupt message") => {
-                        format!("{endpoint} does not use HTTPS\nhint: use --endpoint http://{address}")
-                    }
-                    Some(_) if is_about("not valid for name") => format!("the certificate of {endpoint} is for another name: {error}\nhint: use that name in --endpoint"
-                    ),
-                    Some(_) if is_about("CaUsedAsEndEntity") => format!("the certificate of {endpoint} is a CA certificate, not a server certificate\nhint: create it with basicConstraints CA:FALSE"
-                    ),
-                    Some(_) if is_about("certificate") => format!("this machine does not trust the certificate of {endpoint}: {error}\nhint: set SSL_CERT_FILE to the certificate of its issuer"
-                    ),
-                    _ => format!("cannot reach a server at {endpoint}: {error}\nhint: start one with `stria serve`, or set --endpoint"
-                    ),
-                }
+    let error = error.to_string();
+    let is_about = |words: &str| error.contains(words);
+    match endpoint.strip_prefix("https://") {
+        Some(address) if is_about("corrupt message") => {
+            format!("{endpoint} does not use HTTPS\nhint: use --endpoint http://{address}")
+        }
+        Some(_) if is_about("not valid for name") => format!(
+            "the certificate of {endpoint} is for another name: {error}\nhint: use that name in --endpoint"
+        ),
+        Some(_) if is_about("CaUsedAsEndEntity") => format!(
+            "the certificate of {endpoint} is a CA certificate, not a server certificate\nhint: create it with basicConstraints CA:FALSE"
+        ),
+        Some(_) if is_about("certificate") => format!(
+            "this machine does not trust the certificate of {endpoint}: {error}\nhint: set SSL_CERT_FILE to the certificate of its issuer"
+        ),
+        _ => format!(
+            "cannot reach a server at {endpoint}: {error}\nhint: start one with `stria serve`, or set --endpoint"
+        ),
+    }
 }
 
 /// `source` says where the credentials came from.
 fn refused_message(code: &str, message: &str, source: &str) -> String {
-match code {
-                "InvalidAccessKeyId" | "InvalidClientTokenId" => format!("the server does not know the access key from {source}: it may be removed, disabled, or from another server\nhint: pass another with --access-key and --secret-key"
-                ),
-                "SignatureDoesNotMatch" => {
-                    format!("the secret key from {source} does not match its access key")
-                }
-                "AccessDenied" => format!("{}\nhint: these credentials came from {source}; to act as root, pass root's --access-key and --secret-key",
-                    message.trim_end_matches('.')
-                ),
-                "NotImplemented" | "InvalidAction" => format!("the server does not support this operation: {message}"),
-                "" => format!("unexpected response from the endpoint: {message}\nhint: check that it is the S3 port of a Stria server"),
-                _ => message.to_owned(),
-            }
+    match code {
+        "InvalidAccessKeyId" | "InvalidClientTokenId" => format!(
+            "the server does not know the access key from {source}: it may be removed, disabled, or from another server\nhint: pass another with --access-key and --secret-key"
+        ),
+        "SignatureDoesNotMatch" => {
+            format!("the secret key from {source} does not match its access key")
+        }
+        "AccessDenied" => format!(
+            "{}\nhint: these credentials came from {source}; to act as root, pass root's --access-key and --secret-key",
+            message.trim_end_matches('.')
+        ),
+        "NotImplemented" | "InvalidAction" => {
+            format!("the server does not support this operation: {message}")
+        }
+        "" => format!(
+            "unexpected response from the endpoint: {message}\nhint: check that it is the S3 port of a Stria server"
+        ),
+        _ => message.to_owned(),
+    }
 }
 
 /// Credentials, and where they came from.

@@ -40,7 +40,8 @@ impl Asker {
             return Self::of_key(client, id);
         }
         let holder = Holder::given(flags).ok_or_else(|| {
-            "no caller specified\nhint: pass --user NAME, --group NAME, --role NAME or --key ACCESS-KEY".to_owned()
+            "no caller specified\nhint: pass --user NAME, --group NAME, --role NAME or --key ACCESS-KEY"
+                .to_owned()
         })?;
         Self::of(client, holder)
     }
@@ -125,13 +126,16 @@ impl Wish {
             return Ok(Self { action, arn: resource.clone(), resource });
         }
         if !is_of_s3 {
-            let text = format!("{action} does not apply to buckets\nhint: pass an ARN to --resource, or omit it");
+            let text =
+                format!("{action} does not apply to buckets\nhint: pass an ARN to --resource, or omit it");
             return Err(Trouble::Asked(text));
         }
         let (bucket, object) = permissions::place(&resource)?;
         let text = match actions::scope(&action) {
             Some(Scope::Object) if object.is_empty() => {
-                format!("{action} applies to objects, but the resource has no key\nhint: use --resource {bucket}/KEY")
+                format!(
+                    "{action} applies to objects, but the resource has no key\nhint: use --resource {bucket}/KEY"
+                )
             }
             Some(Scope::Bucket) if !object.is_empty() => {
                 format!("{action} applies to a whole bucket\nhint: use --resource {bucket}")
@@ -205,8 +209,10 @@ fn reasons(asker: &Asker, wish: &Wish, found: &Value) -> Vec<String> {
     match decision {
         "allowed" if first.is_null() => {}
         "allowed" => lines.push(format!("To change that: {}", remedy(asker, first))),
-        "explicitDeny" => lines
-            .push(format!("An explicit deny overrides every allow. To change that: {}", remedy(asker, first))),
+        "explicitDeny" => lines.push(format!(
+            "An explicit deny overrides every allow. To change that: {}",
+            remedy(asker, first)
+        )),
         _ => lines.push(lack(asker, wish, found)),
     }
     lines
@@ -217,7 +223,8 @@ fn lack(asker: &Asker, wish: &Wish, found: &Value) -> String {
     let Asker { kind, name, arn, .. } = asker;
     let Wish { action, resource, .. } = wish;
     if text(&found["PermissionsBoundaryDecisionDetail"], "AllowedByPermissionsBoundary") == "false" {
-        return "The permissions boundary does not allow it, and no policy can exceed the boundary.".to_owned();
+        return "The permissions boundary does not allow it, and no policy can exceed the boundary."
+            .to_owned();
     }
     let word = permissions::word_for(action).filter(|_| resource != "*");
     if text(&found["AccessKeyDecisionDetail"], "AllowedByKeyPolicy") == "false" {

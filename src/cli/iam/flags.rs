@@ -86,7 +86,10 @@ fn rights_in_words(name: fn() -> Arg) -> [Command; 2] {
             .arg(name())
             .arg(rights())
             .arg(switch("only", "Replace all permissions granted earlier by `allow` or --can")),
-        Command::new("disallow").about("Revoke permissions granted by `allow` or --can").arg(name()).arg(rights()),
+        Command::new("disallow")
+            .about("Revoke permissions granted by `allow` or --can")
+            .arg(name())
+            .arg(rights()),
     ]
 }
 
@@ -173,11 +176,11 @@ fn policy() -> Command {
                 .about("Create a managed policy, or update it wherever it is attached")
                 .arg(name())
                 .arg(arg!(<FILE> "The document, in the JSON of AWS")),
-            Command::new("remove")
-                .about("Detach a policy everywhere and remove it")
+            Command::new("remove").about("Detach a policy everywhere and remove it").arg(name()).arg(yes()),
+            Command::new("attach")
+                .about("Attach a policy to a user, group or role")
                 .arg(name())
-                .arg(yes()),
-            Command::new("attach").about("Attach a policy to a user, group or role").arg(name()).args(whose()),
+                .args(whose()),
             Command::new("detach")
                 .about("Detach a policy from a user, group or role")
                 .arg(name())
@@ -200,7 +203,11 @@ fn key() -> Command {
                 .conflicts_with("user"),
         )
         .arg(text("for", "TIME", "Lifetime of the key, such as 12h or 30d [default: no expiry]"))
-        .arg(text("can", "PERMISSIONS", "Restrict the key to these permissions of its user, such as read:docs"))
+        .arg(text(
+            "can",
+            "PERMISSIONS",
+            "Restrict the key to these permissions of its user, such as read:docs",
+        ))
         .arg(text("policy-file", "FILE", "Restrict the key with this policy document").conflicts_with("can"))
         .arg(text("description", "TEXT", "Description of the key's purpose"));
     let limit = Command::new("limit")
@@ -230,8 +237,12 @@ fn quota() -> Command {
     let target = || {
         [
             Arg::new("BUCKET").help("Name of the bucket"),
-            text("user", "NAME", "Apply to all buckets that this user created, regardless of who writes to them")
-                .conflicts_with("BUCKET"),
+            text(
+                "user",
+                "NAME",
+                "Apply to all buckets that this user created, regardless of who writes to them",
+            )
+            .conflicts_with("BUCKET"),
             switch("account", "Apply to the entire account").conflicts_with_all(["BUCKET", "user"]),
         ]
     };

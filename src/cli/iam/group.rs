@@ -41,7 +41,9 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         return Err(Trouble::Asked(match undone {
             Ok(_) => format!("{error}\nnote: group {name} was not created"),
             Err(_) => {
-                format!("{error}\nhint: group {name} was only partly set up; remove it with `stria group remove {name}`")
+                format!(
+                    "{error}\nhint: group {name} was only partly set up; remove it with `stria group remove {name}`"
+                )
             }
         }));
     }
@@ -124,8 +126,11 @@ fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<S
 fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let name = needed(flags, "NAME");
     let users = members(client, name)?;
-    let rest =
-        if users.is_empty() { String::new() } else { format!(", and revokes its permissions from {}", users.join(", ")) };
+    let rest = if users.is_empty() {
+        String::new()
+    } else {
+        format!(", and revokes its permissions from {}", users.join(", "))
+    };
     confirm(flags, &format!("This removes group {name}{rest}"))?;
     for user in &users {
         client.ask("RemoveUserFromGroup", &[("GroupName", name), ("UserName", user)])?;

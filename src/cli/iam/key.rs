@@ -39,7 +39,11 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         // Require a unit: a bare number would mean seconds, but users usually mean days.
         let has_unit = text.ends_with(|letter: char| letter.is_ascii_alphabetic());
         let seconds = parse_duration(text).filter(|seconds| *seconds > 0 && has_unit);
-        seconds.ok_or_else(|| format!("invalid value '{text}' for --for\nhint: use a duration with its unit, such as 12h or 30d"))
+        seconds.ok_or_else(|| {
+            format!(
+                "invalid value '{text}' for --for\nhint: use a duration with its unit, such as 12h or 30d"
+            )
+        })
     });
     let seconds = life.transpose()?.map(|seconds| seconds.to_string());
     let rights = given(flags, "can").map(Allowed::parse).transpose()?.unwrap_or_default();
@@ -95,8 +99,7 @@ fn owner<'f>(client: &Client, flags: &'f ArgMatches) -> Result<Option<&'f str>, 
     }
     // Without a user name, the API creates a key for the caller.
     if !text(&client.ask("GetCallerIdentity", &[])?, "Arn").ends_with(":root") {
-        let text =
-            "only the root user can create keys for the root user\nhint: use root's access key, or pass --user NAME";
+        let text = "only the root user can create keys for the root user\nhint: use root's access key, or pass --user NAME";
         return Err(Trouble::Asked(text.to_owned()));
     }
     Ok(None)
@@ -202,10 +205,7 @@ fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Res
 
 fn remove(client: &Client, id: &str) -> Result<Said, Trouble> {
     change(client, "DeleteAccessKey", id, &[])?;
-    Ok(Said::new(
-        vec![format!("Removed access key {id}.")],
-        json!({"removed": id}),
-    ))
+    Ok(Said::new(vec![format!("Removed access key {id}.")], json!({"removed": id})))
 }
 
 fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Said, Trouble> {
@@ -221,7 +221,8 @@ fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Said, Troubl
 fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     let id = needed(flags, "KEY");
     if given(flags, "requests").or_else(|| given(flags, "bytes")).is_none() {
-        let text = "no limit specified\nhint: pass --requests 100, --bytes 10M or both; `none` removes a limit";
+        let text =
+            "no limit specified\nhint: pass --requests 100, --bytes 10M or both; `none` removes a limit";
         return Err(Trouble::Asked(text.to_owned()));
     }
     let key = find(client, id)?;

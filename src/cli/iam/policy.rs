@@ -201,8 +201,9 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
 
 fn set_attached(client: &Client, flags: &ArgMatches, is_attached: bool) -> Result<Said, Trouble> {
     let name = needed(flags, "NAME");
-    let holder = Holder::given(flags)
-        .ok_or_else(|| "no user, group or role specified\nhint: pass --user NAME, --group NAME or --role NAME".to_owned())?;
+    let holder = Holder::given(flags).ok_or_else(|| {
+        "no user, group or role specified\nhint: pass --user NAME, --group NAME or --role NAME".to_owned()
+    })?;
     let to = holder.words();
     let line = if is_attached {
         holder.ask(client, "Attach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;

@@ -62,7 +62,9 @@ fn limit(
         Some("none") => Ok(None),
         Some(text) => match read(text) {
             Some(number) => Ok(Some(number)),
-            None => Err(Trouble::Asked(format!("invalid value '{text}' for --{option}\nhint: use {wanted}; `none` removes the limit"))),
+            None => Err(Trouble::Asked(format!(
+                "invalid value '{text}' for --{option}\nhint: use {wanted}; `none` removes the limit"
+            ))),
         },
     }
 }
@@ -92,7 +94,9 @@ fn resource(client: &Client, flags: &ArgMatches) -> Result<String, Trouble> {
         return Ok(text(&user["User"], "Arn").to_owned());
     }
     if !flags.get_flag("account") {
-        return Err(Trouble::Asked("no quota specified\nhint: pass BUCKET, --user NAME or --account".to_owned()));
+        return Err(Trouble::Asked(
+            "no quota specified\nhint: pass BUCKET, --user NAME or --account".to_owned(),
+        ));
     }
     let caller = client.ask("GetCallerIdentity", &[])?;
     Ok(format!("arn:aws:iam::{}:root", text(&caller, "Account")))

@@ -51,7 +51,9 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
             let text = match take_away(client, name) {
                 Ok(()) => format!("{error}\nnote: user {name} was not created"),
                 Err(_) => {
-                    format!("{error}\nhint: user {name} was only partly set up; remove it with `stria user remove {name}`")
+                    format!(
+                        "{error}\nhint: user {name} was only partly set up; remove it with `stria user remove {name}`"
+                    )
                 }
             };
             return Err(Trouble::Asked(text));
@@ -206,7 +208,9 @@ pub fn set_enabled(client: &Client, holder: Holder<'_>, is_enabled: bool) -> Res
             format!("Enabled user {name}: its access keys work again, unless they are disabled individually.")
         }
         (_, false) => {
-            format!("Disabled user {name}: its access keys are rejected. To undo that: stria user enable {name}")
+            format!(
+                "Disabled user {name}: its access keys are rejected. To undo that: stria user enable {name}"
+            )
         }
     };
     Ok(Said::new(vec![line], json!({"name": name, "state": if is_enabled { "enabled" } else { "disabled" }})))

@@ -38,7 +38,9 @@ pub fn top(config: &Config, form: Form) -> Result<String, String> {
     let client = info::connect(admin, config);
     let ask = || {
         let page = client.call("GET", "/top").map_err(|error| error.to_string())?;
-        serde_json::from_str::<Sample>(&page).map_err(|error| format!("cannot parse the response from {admin}, which may run another release: {error}"))
+        serde_json::from_str::<Sample>(&page).map_err(|error| {
+            format!("cannot parse the response from {admin}, which may run another release: {error}")
+        })
     };
     if form == Form::Screen {
         return screen::run(&ask).map(|()| String::new());

@@ -49,7 +49,8 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         return make_again(request, bucket, &wanted, &region).await;
     }
     if name == RESERVED_BUCKET {
-        let message = "This name is reserved for the health checks /minio/health/live and /minio/health/ready.";
+        let message =
+            "This name is reserved for the health checks /minio/health/live and /minio/health/ready.";
         return Err(S3Error::new(ErrorCode::InvalidBucketName, message).into());
     }
     let owner = request.signer()?.principal.canonical_id.to_string();

@@ -136,7 +136,10 @@ impl Verifier {
     ) -> Result<Claims, TokenFault> {
         let header = decode_header(token).map_err(|error| fault(error.kind()))?;
         if !ALGORITHMS.contains(&header.alg) {
-            return Err(TokenFault::Invalid(format!("The signature algorithm {:?} is not supported.", header.alg)));
+            return Err(TokenFault::Invalid(format!(
+                "The signature algorithm {:?} is not supported.",
+                header.alg
+            )));
         }
         let source = self.0.lock().await.source(provider);
         let _one = source.free.try_acquire().map_err(|_| TokenFault::Busy)?;
@@ -188,9 +191,7 @@ impl Source {
 }
 
 fn unreachable_now(url: &str) -> TokenFault {
-    TokenFault::Unreachable(format!(
-        "{url} cannot be reached, or is not an OpenID Connect provider."
-    ))
+    TokenFault::Unreachable(format!("{url} cannot be reached, or is not an OpenID Connect provider."))
 }
 
 fn unknown_key() -> TokenFault {

@@ -381,3 +381,51 @@ impl CoreLogs {
         [&self.requests, &self.audit].into_iter().flatten().for_each(Lines::hand_over);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use stria_s3::ErrorCode;
+
+    use super::*;
+    use crate::host::phases::Timing;
+
+    /// Log collectors parse these field names.
+    #[test]
+    fn log_lines_keep_their_field_names() {
+        let head = stria_http::head::parse(b"PUT /b/k HTTP/1.1\r\nhost: x\r\nuser-agent: ua\r\n\r\n");
+        let (head, _) = head.expect("well formed").expect("complete");
+        let text = |text: &str| Some(text.to_owned());
+        let subject = Subject {
+            bucket: text("b"),
+            key: text("k"),
+            signer: Some(("AK".into(), "root".into())),
+            account: text("1"),
+            action: text("CreateUser"),
+            user: text("ann"),
+            about: text("p"),
+            only_reads: false,
+        };
+        let mut timing = Timing::begun(0);
+        timing.ns = [1_000, 2_000, 3_000, 4_000, 5_000, 6_000];
+        let entry = Entry {
+            request_id: "ID",
+            client: Some([192, 0, 2, 7].into()),
+            head: Some(&head),
+            operation: Some(Op::PutObject),
+            subject: &subject,
+            error: Some(&ErrorCode::AccessDenied.into()),
+            served: &Served { status: 403, timing, first_byte_ns: None, received_bytes: 7, sent_bytes: 8 },
+        };
+        let mut line = Vec::new();
+        Format::Json.write(&mut line, |put| entry.fields(1_000, put));
+        let expected = concat!(
+            r#"{"time":"1970-01-01T00:00:01.000Z","id":"ID","client":"192.0.2.7","access_key":"AK","#,
+            r#""name":"root","account":"1","method":"PUT","operation":"PutObject","action":"CreateUser","#,
+            r#""user":"ann","about":"p","bucket":"b","key":"k","code":"AccessDenied","agent":"ua","#,
+            r#""status":403,"received_bytes":7,"sent_bytes":8,"total_us":21,"head_us":1,"auth_us":2,"#,
+            r#""storage_us":3,"body_us":4,"work_us":5,"send_us":6}"#,
+            "\n"
+        );
+        assert_eq!(String::from_utf8_lossy(&line), expected);
+    }
+}

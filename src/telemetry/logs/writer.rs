@@ -125,7 +125,10 @@ impl Writer {
             thread::sleep(Duration::from_millis(5));
         }
         if !thread.is_finished() {
-            tracing::warn!("the last lines of the {} were not written, because its destination is blocked", self.name);
+            tracing::warn!(
+                "the last lines of the {} were not written, because its destination is blocked",
+                self.name
+            );
         }
     }
 }
@@ -152,10 +155,7 @@ impl Thread {
             if self.state.reopens.swap(false, Ordering::Relaxed)
                 && let Err(error) = self.target.reopen()
             {
-                tracing::error!(
-                    "cannot reopen the {}: {error}; continuing with the old file",
-                    self.name
-                );
+                tracing::error!("cannot reopen the {}: {error}; continuing with the old file", self.name);
             }
             match next {
                 Ok(batch) => self.write(&batch),
@@ -173,7 +173,8 @@ impl Thread {
         let dropped = self.state.dropped.load(Ordering::Relaxed);
         let is_time = self.complained.is_none_or(|then| then.elapsed() >= COMPLAINT_INTERVAL);
         if dropped > self.dropped_said && is_time {
-            let why = written.err().map_or("the destination is too slow".to_owned(), |error| error.to_string());
+            let why =
+                written.err().map_or("the destination is too slow".to_owned(), |error| error.to_string());
             let lines = dropped - std::mem::replace(&mut self.dropped_said, dropped);
             tracing::warn!("the {} lacks {lines} lines: {why}", self.name);
             self.complained = Some(Instant::now());
