@@ -9,8 +9,8 @@ use std::{borrow::Cow, hint::black_box, sync::Arc};
 use criterion::Criterion;
 use stria::{
     config::Format,
-    host::{env::RealEnv, phases::Phase},
-    identity::{Fixed, Identities},
+    host::{env::LinuxEnv, phases::Phase},
+    identity::{Identities, StaticIdentities},
     telemetry::{
         logs::{CoreLogs, Entry, Target, Writer, Writers},
         metrics::{Counters, Served},
@@ -124,12 +124,12 @@ fn measure<T>(criterion: &mut Criterion, name: &str, mut work: impl FnMut() -> T
 
 fn main() {
     let root = Credentials { access_key: "ROOT".into(), secret_key: Secret(SECRET.into()) };
-    let fixed = Arc::new(Fixed::new(&root, OWNER.into(), &[], false));
+    let fixed = Arc::new(StaticIdentities::new(&root, OWNER.into(), &[], false));
     let (identities, text) = (Identities::new(fixed, Arc::new(accounts())), head_text());
     let (mut criterion, head) = (Criterion::default().configure_from_args(), parse(&text));
     measure(&mut criterion, "head parsing", || parse(black_box(&text)));
     authorization(&mut criterion, &identities, &head);
-    let served = |core| async move { telemetry(&mut criterion, &RealEnv::new(core), &identities, &head) };
+    let served = |core| async move { telemetry(&mut criterion, &LinuxEnv::new(core), &identities, &head) };
     run(CoreConfig::new(CoreId(0)), served).expect("a core runs");
 }
 
@@ -176,7 +176,7 @@ fn authorization(criterion: &mut Criterion, identities: &Identities, head: &Head
 }
 
 /// Measures the metrics and the request log.
-fn telemetry(criterion: &mut Criterion, env: &RealEnv, identities: &Identities, head: &Head) {
+fn telemetry(criterion: &mut Criterion, env: &LinuxEnv, identities: &Identities, head: &Head) {
     let (counters, stopwatch) = (Counters::default(), env.stopwatch());
     let served = || Served {
         status: 200,

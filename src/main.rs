@@ -9,7 +9,7 @@ use clap::ArgMatches;
 use stria::{
     cli::{
         self, backup, fsck, iam, info,
-        inspect::{self, What},
+        inspect::{self, Structure},
         rebuild_index, replace_volume,
         top::{self, Form},
     },
@@ -32,7 +32,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit status for errors that a restart cannot fix (`EX_CONFIG` in sysexits.h). systemd does
 /// not restart on it; see cluster/stria.service.
-const NEEDS_A_PERSON: u8 = 78;
+const EXIT_CONFIG: u8 = 78;
 
 fn main() -> ExitCode {
     let matches = cli::matches();
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         }
         Some(("inspect", flags)) => inspect(flags),
         Some((noun, flags)) if iam::flags::NOUNS.contains(&noun) => {
-            iam::run(noun, flags).map(|said| show(said.trim_end())).map_err(|error| error.to_string())
+            iam::run(noun, flags).map(|text| show(text.trim_end())).map_err(|error| error.to_string())
         }
         Some(("options", flags)) => {
             options(flags.get_flag("markdown"));
@@ -77,12 +77,12 @@ fn serve(config: Config) -> Result<ExitCode, String> {
     abort_on_panic();
     config.notes.iter().for_each(|note| tracing::warn!("{note}"));
     // Keep standard output machine-readable if the request log goes there.
-    let mut say = if config.observe.takes_output() { complain } else { show };
+    let mut say = if config.telemetry.takes_output() { complain } else { show };
     match server::serve(config, &mut say) {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(error) if error.needs_a_person() => {
+        Err(error) if error.is_permanent() => {
             eprintln!("error: {error}");
-            Ok(ExitCode::from(NEEDS_A_PERSON))
+            Ok(ExitCode::from(EXIT_CONFIG))
         }
         Err(error) => Err(error.to_string()),
     }
@@ -167,7 +167,7 @@ fn backup(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     } else {
         done.lines().iter().for_each(|line| show(line));
     }
-    Ok(ExitCode::from(if done.is_whole() { 0 } else { 3 }))
+    Ok(ExitCode::from(if done.is_complete() { 0 } else { 3 }))
 }
 
 fn fsck(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
@@ -230,13 +230,13 @@ fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     let admin = info::connect(info::admin_port(config)?, config);
     for pass in ["shallow", "deep"] {
         if flags.get_flag(pass) {
-            let said = admin.call("POST", &format!("/scrub/{pass}"));
-            let said = said.map_err(|error| error.to_string())?;
-            eprintln!("{pass} scrub {}", said.trim_end());
+            let text = admin.call("POST", &format!("/scrub/{pass}"));
+            let text = text.map_err(|error| error.to_string())?;
+            eprintln!("{pass} scrub {}", text.trim_end());
         }
     }
-    let said = admin.call("GET", "/scrub").map_err(|error| error.to_string())?;
-    let page: serde_json::Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+    let text = admin.call("GET", "/scrub").map_err(|error| error.to_string())?;
+    let page: serde_json::Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
         true => show(&format!("{page:#}")),
         false => show(info::scrub_text(&page).trim_end()),
@@ -247,13 +247,13 @@ fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 fn cluster_status(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     const PATH: &str = "/cluster/status";
     let admin = info::admin_port(config)?;
-    let said = match client::request(admin, "GET", PATH).map_err(|error| error.to_string())? {
-        (200, said) => said,
+    let text = match client::request(admin, "GET", PATH).map_err(|error| error.to_string())? {
+        (200, text) => text,
         // The node is on another machine.
         (403, _) => order(config, "GET", PATH)?,
         (_, why) => return Err(why.trim_end().to_owned()),
     };
-    let status: ClusterStatus = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+    let status: ClusterStatus = serde_json::from_str(&text).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
         true => show(&format!("{:#}", serde_json::json!(status))),
         false => show(cli::cluster::render_status(&status).trim_end()),
@@ -262,8 +262,8 @@ fn cluster_status(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 }
 
 fn cluster_locks(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    let said = order(config, "GET", "/cluster/locks")?;
-    let locks: Vec<LockStatus> = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+    let text = order(config, "GET", "/cluster/locks")?;
+    let locks: Vec<LockStatus> = serde_json::from_str(&text).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
         true => show(&format!("{:#}", serde_json::json!(locks))),
         false => show(cli::cluster::render_locks(&locks).trim_end()),
@@ -272,8 +272,8 @@ fn cluster_locks(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 }
 
 fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    let said = order(config, "POST", "/cluster/token")?;
-    let made: JoinTokenResponse = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+    let text = order(config, "POST", "/cluster/token")?;
+    let made: JoinTokenResponse = serde_json::from_str(&text).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
         true => show(&format!("{:#}", serde_json::json!(made))),
         false => show(cli::cluster::render_token(&made).trim_end()),
@@ -286,7 +286,7 @@ fn order(config: &Config, method: &str, path: &str) -> Result<String, String> {
     let root = info::root_credentials(config)?;
     let answer = client::request_signed(info::admin_port(config)?, method, path, &root);
     match answer.map_err(|error| error.to_string())? {
-        (200..300, said) => Ok(said),
+        (200..300, text) => Ok(text),
         (_, why) => Err(why.trim_end().to_owned()),
     }
 }
@@ -299,14 +299,14 @@ fn change_cluster(config: &Config, verb: &str, flags: &ArgMatches) -> Result<(),
         "remove-node" => ("DELETE", format!("/cluster/nodes/{node}")),
         verb => ("POST", format!("/cluster/nodes/{node}/{verb}")),
     };
-    order(config, method, &path).map(|said| show(said.trim_end()))
+    order(config, method, &path).map(|text| show(text.trim_end()))
 }
 
 fn inspect(flags: &ArgMatches) -> Result<(), String> {
     let path = flags.get_one::<String>("PATH").map(std::path::PathBuf::from).unwrap_or_default();
     let words: Vec<&str> =
         flags.get_many::<String>("WHAT").into_iter().flatten().map(String::as_str).collect();
-    let what = What::parse(&words).ok_or_else(|| {
+    let what = Structure::parse(&words).ok_or_else(|| {
         "unknown structure\nhint: use one of superblock, map, log, frame N, runs, manifest, extents, key BUCKET/KEY".to_owned()
     })?;
     let (tables, is_served) = inspect::inspect(&path, what).map_err(|error| error.to_string())?;

@@ -12,13 +12,13 @@ use stria_store::{BackupHoldError, VolumeImage};
 
 use super::TEXT;
 use crate::{
-    context::cores::{Cores, QuarantineStep},
+    context::cores::{BackupHoldStep, Cores},
     datadir::random_uuid,
 };
 
 /// The response to `POST /backup`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Begun {
+pub struct BackupStarted {
     /// The id with which the hold is renewed and ended.
     pub id: u64,
     /// The ranges to copy from each volume.
@@ -66,21 +66,21 @@ fn refused(why: BackupHoldError) -> (StatusCode, &'static str, String) {
 /// Handles `POST /backup`: begins a backup hold on every core.
 pub async fn begin(cores: &Cores) -> (StatusCode, &'static str, String) {
     let id = random_uuid() as u64;
-    if let Err(why) = cores.quarantine(QuarantineStep::Begin, id).await {
+    if let Err(why) = cores.backup_hold(BackupHoldStep::Begin, id).await {
         // Roll back. Cores without a hold return an error, which does not matter.
-        let _ = cores.quarantine(QuarantineStep::End, id).await;
+        let _ = cores.backup_hold(BackupHoldStep::End, id).await;
         return refused(why);
     }
     tracing::info!("backup started; freed space is not reused until it ends");
     let volumes = cores.images().await.iter().map(Image::from).collect();
-    let text = serde_json::to_string(&Begun { id, volumes }).expect("numbers and texts encode");
+    let text = serde_json::to_string(&BackupStarted { id, volumes }).expect("numbers and texts encode");
     (StatusCode::OK, "application/json", text)
 }
 
 /// Handles `POST /backup/renew?id=...` and `POST /backup/end?id=...`.
-pub async fn go_on(
+pub async fn update_hold(
     cores: &Cores,
-    step: QuarantineStep,
+    step: BackupHoldStep,
     query: Option<&str>,
 ) -> (StatusCode, &'static str, String) {
     let Some(id) = query.and_then(|query| query.strip_prefix("id=")?.parse().ok()) else {
@@ -90,7 +90,7 @@ pub async fn go_on(
             "give the id that POST /backup answered: ?id=...\n".to_owned(),
         );
     };
-    match cores.quarantine(step, id).await {
+    match cores.backup_hold(step, id).await {
         Ok(()) => (StatusCode::OK, TEXT, "the backup hold was not interrupted\n".to_owned()),
         Err(why) => refused(why),
     }

@@ -19,19 +19,19 @@ type Last<T> = Arc<Mutex<Option<(Instant, Arc<Vec<T>>)>>>;
 
 /// Queries the cores, sharing results among concurrent requests.
 #[derive(Clone)]
-pub struct Questions {
+pub struct CoreQueries {
     /// The cores, for operations that are not coalesced.
     pub cores: Cores,
     reports: Last<CoreReport>,
-    damage: Last<Corruption>,
+    corruptions: Last<Corruption>,
     buckets: Last<BucketsReport>,
 }
 
-impl Questions {
+impl CoreQueries {
     /// Wraps `cores`.
     #[must_use]
     pub fn new(cores: Cores) -> Self {
-        Self { cores, reports: Last::default(), damage: Last::default(), buckets: Last::default() }
+        Self { cores, reports: Last::default(), corruptions: Last::default(), buckets: Last::default() }
     }
 
     /// Returns [`Cores::reports`].
@@ -45,8 +45,8 @@ impl Questions {
     }
 
     /// Returns [`Cores::corruptions`].
-    pub async fn damage(&self) -> Arc<Vec<Corruption>> {
-        share(&self.damage, || self.cores.damage()).await
+    pub async fn corruptions(&self) -> Arc<Vec<Corruption>> {
+        share(&self.corruptions, || self.cores.corruptions()).await
     }
 }
 

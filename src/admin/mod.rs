@@ -37,21 +37,21 @@ use subtle::ConstantTimeEq;
 
 pub use self::cluster::Answer;
 use self::cluster::ClusterHandle;
-use self::{access::RootAccess, core_queries::Questions};
+use self::{access::RootAccess, core_queries::CoreQueries};
 use crate::{
-    admin::volume_watch::Watched,
-    context::cores::{Cores, Flushed, QuarantineStep},
+    admin::volume_watch::WatchedFile,
+    context::cores::{BackupHoldStep, Cores, Flushed},
     handlers::receipt::Receipt,
     telemetry::{
         logs::Writers,
-        metrics::{self, VolumeRoom},
+        metrics::{self, VolumeSpace},
         sample::sample,
     },
 };
 
 /// Facts about the process for the pages of the admin port.
 #[derive(Clone)]
-pub struct About {
+pub struct ServerInfo {
     /// When the process started.
     pub started: Instant,
     /// Host in the option `admin-listen`, as the operator wrote it; requests that name this host are answered.
@@ -59,7 +59,7 @@ pub struct About {
     /// URL of the S3 port for clients on this machine.
     pub s3: String,
     /// Random id of this process; the receipts that the process gives begin with it.
-    pub life: String,
+    pub process_id: String,
     /// Number of data cores.
     pub cores: u16,
     /// What the option `sync` promises, in words for display.
@@ -80,7 +80,7 @@ pub struct About {
     /// Verifies the signatures of requests from other machines.
     pub root: RootAccess,
     /// The files of the store.
-    pub watched: Arc<Vec<Watched>>,
+    pub watched: Arc<Vec<WatchedFile>>,
     /// The logs of requests.
     pub logs: Writers,
     /// Who answers for the state of the cluster; `None` for a standalone server.
@@ -93,15 +93,15 @@ const PAGES: &str = "there are /cluster/status, /health, /metrics, /scrub and /w
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Serves the admin port for ever.
-pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About) {
-    let (mut slots, questions) = (ConnectionLimiter::default(), Questions::new(cores));
+pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: ServerInfo) {
+    let (mut slots, queries) = (ConnectionLimiter::default(), CoreQueries::new(cores));
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
             // `accept` fails mostly when no file descriptor is free: the pause leaves the next free one to the S3 port.
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             continue;
         };
-        let (questions, about) = (questions.clone(), about.clone());
+        let (queries, about) = (queries.clone(), about.clone());
         let client = peer.ip().to_canonical();
         let is_near =
             client.is_loopback() || stream.local_addr().is_ok_and(|here| here.ip().to_canonical() == client);
@@ -109,7 +109,7 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
         let from = cluster::Client { is_near, address: client, seat: seat.clone() };
         let served = tokio::spawn(async move {
             let service =
-                service_fn(move |request| answer(request, questions.clone(), about.clone(), from.clone()));
+                service_fn(move |request| answer(request, queries.clone(), about.clone(), from.clone()));
             let connection = hyper::server::conn::http1::Builder::new()
                 .header_read_timeout(std::time::Duration::from_secs(10))
                 .timer(hyper_util::rt::TokioTimer::new())
@@ -124,8 +124,8 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, about: About
 /// Handles a request.
 async fn answer(
     request: Request<hyper::body::Incoming>,
-    questions: Questions,
-    about: About,
+    queries: CoreQueries,
+    about: ServerInfo,
     mut from: cluster::Client,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let host = request.headers().get("host").map(|host| host.as_bytes());
@@ -142,25 +142,23 @@ async fn answer(
         (&Method::POST, path) if ORDERS.contains(&path) && about.root.is_replay(signed.as_ref()).await => {
             (StatusCode::CONFLICT, TEXT, access::REPLAYED.to_owned())
         }
-        (&Method::GET | &Method::HEAD, "/health") => health(&questions, &about).await,
+        (&Method::GET | &Method::HEAD, "/health") => health(&queries, &about).await,
         (_, "/metrics" | "/top" | "/usage")
             if signed.is_none() && !has_token(request.headers(), about.metrics_token.as_ref()) =>
         {
             let text = "send the header Authorization: Bearer with the token of the option metrics-token\n";
             (StatusCode::UNAUTHORIZED, TEXT, text.to_owned())
         }
-        (&Method::GET | &Method::HEAD, "/metrics") => metrics_page(&questions, &about).await,
+        (&Method::GET | &Method::HEAD, "/metrics") => metrics_page(&queries, &about).await,
         // The names of keys are for operators, not for web pages.
         (&Method::GET, "/top") if request.headers().contains_key(ADMIN_HEADER) => {
-            top_page(&questions, &about).await
+            top_page(&queries, &about).await
         }
-        (&Method::GET, "/usage") if request.headers().contains_key(ADMIN_HEADER) => usage(&questions).await,
-        (&Method::GET | &Method::HEAD, "/scrub") => scrub_page(&questions, &about).await,
-        (&Method::GET | &Method::HEAD, "/wait") => {
-            wait(&questions.cores, &about, request.uri().query()).await
-        }
+        (&Method::GET, "/usage") if request.headers().contains_key(ADMIN_HEADER) => usage(&queries).await,
+        (&Method::GET | &Method::HEAD, "/scrub") => scrub_page(&queries, &about).await,
+        (&Method::GET | &Method::HEAD, "/wait") => wait(&queries.cores, &about, request.uri().query()).await,
         (_, path) if path.starts_with(locks::PATH) => {
-            locks::answer(&request, about.cluster.as_ref(), &questions.cores, from.address, &from.seat).await
+            locks::answer(&request, about.cluster.as_ref(), &queries.cores, from.address, &from.seat).await
         }
         (_, path) if path.starts_with(cluster::PATH) => {
             cluster::answer(&request, about.cluster.as_ref(), from, signed).await
@@ -171,14 +169,14 @@ async fn answer(
         (&Method::POST, path) if ORDERS.contains(&path) && !request.headers().contains_key(ADMIN_HEADER) => {
             (StatusCode::FORBIDDEN, TEXT, format!("send the header {ADMIN_HEADER}\n"))
         }
-        (&Method::POST, "/scrub/light") => begin_scrub(&questions.cores, &about, Pass::Shallow).await,
-        (&Method::POST, "/scrub/deep") => begin_scrub(&questions.cores, &about, Pass::Deep).await,
-        (&Method::POST, "/backup") => backup::begin(&questions.cores).await,
+        (&Method::POST, "/scrub/light") => begin_scrub(&queries.cores, &about, Pass::Shallow).await,
+        (&Method::POST, "/scrub/deep") => begin_scrub(&queries.cores, &about, Pass::Deep).await,
+        (&Method::POST, "/backup") => backup::begin(&queries.cores).await,
         (&Method::POST, "/backup/renew") => {
-            backup::go_on(&questions.cores, QuarantineStep::Renew, request.uri().query()).await
+            backup::update_hold(&queries.cores, BackupHoldStep::Renew, request.uri().query()).await
         }
         (&Method::POST, "/backup/end") => {
-            backup::go_on(&questions.cores, QuarantineStep::End, request.uri().query()).await
+            backup::update_hold(&queries.cores, BackupHoldStep::End, request.uri().query()).await
         }
         (_, "/health" | "/metrics" | "/scrub" | "/top" | "/usage" | "/wait") => {
             (StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET and HEAD\n".to_owned())
@@ -228,14 +226,14 @@ fn is_ours(host: &[u8], name: Option<&str>) -> bool {
 }
 
 /// Handles `/wait`: waits until the write of the receipt in `query` is on stable media.
-async fn wait(cores: &Cores, about: &About, query: Option<&str>) -> (StatusCode, &'static str, String) {
+async fn wait(cores: &Cores, about: &ServerInfo, query: Option<&str>) -> (StatusCode, &'static str, String) {
     let token = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("lsn=")));
     let is_ours = |receipt: &Receipt| receipt.frames.iter().all(|(core, _)| core.0 < about.cores);
     let Some(receipt) = token.and_then(Receipt::parse).filter(is_ours) else {
         let text = "give the x-stria-lsn of an answer: /wait?lsn=...\n";
         return (StatusCode::BAD_REQUEST, TEXT, text.to_owned());
     };
-    if receipt.life != about.life {
+    if receipt.process_id != about.process_id {
         let text =
             "from before the last start: what was durable is there, read the object to know about the rest\n";
         return (StatusCode::GONE, TEXT, text.to_owned());
@@ -251,7 +249,7 @@ async fn wait(cores: &Cores, about: &About, query: Option<&str>) -> (StatusCode,
 
 /// Handles `/health` within twice the time limit of [`Cores::reports`], also when a core hangs. The status is 503 for
 /// everything that a human must look at, and while the server starts.
-async fn health(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
+async fn health(cores: &CoreQueries, about: &ServerInfo) -> (StatusCode, &'static str, String) {
     let reports = cores.reports().await;
     let answering: Vec<u16> = reports.iter().map(|report| report.core).collect();
     let silent: Vec<u16> = (0..about.cores).filter(|core| !answering.contains(core)).collect();
@@ -301,14 +299,14 @@ async fn health(cores: &Questions, about: &About) -> (StatusCode, &'static str, 
     (status, "application/json", format!("{body}\n"))
 }
 
-async fn begin_scrub(cores: &Cores, about: &About, pass: Pass) -> (StatusCode, &'static str, String) {
+async fn begin_scrub(cores: &Cores, about: &ServerInfo, pass: Pass) -> (StatusCode, &'static str, String) {
     about.scrub_metadata.notify_one();
     cores.scrub(pass).await;
     (StatusCode::ACCEPTED, TEXT, "begun; `stria scrub` says how far it is\n".to_owned())
 }
 
 /// Handles `/scrub`: how far scrubbing is, and what is known to be corrupt.
-async fn scrub_page(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
+async fn scrub_page(cores: &CoreQueries, about: &ServerInfo) -> (StatusCode, &'static str, String) {
     let (period, light_period, share, readback) = about.scrub;
     let reports = cores.reports().await;
     let of_core = |report: &metrics::CoreReport| {
@@ -329,35 +327,35 @@ async fn scrub_page(cores: &Questions, about: &About) -> (StatusCode, &'static s
             "read_only": report.store.needs_repair,
         })
     };
-    let damage: Vec<_> = cores.damage().await.iter().map(damage_json).collect();
+    let corruptions: Vec<_> = cores.corruptions().await.iter().map(damage_json).collect();
     let body = serde_json::json!({
         "period_seconds": period,
         "light_period_seconds": light_period,
         "share_percent": share,
         "readback_one_in": readback,
         "cores": reports.iter().map(of_core).collect::<Vec<_>>(),
-        "damage": damage,
+        "damage": corruptions,
         "database_of_buckets_lost": about.is_database_lost.load(Ordering::Relaxed),
     });
     (StatusCode::OK, "application/json", format!("{body}\n"))
 }
 
 /// One damage as JSON.
-fn damage_json(damage: &Corruption) -> serde_json::Value {
+fn damage_json(corruptions: &Corruption) -> serde_json::Value {
     serde_json::json!({
-        "kind": damage.kind.name(),
-        "volume": damage.volume.0,
-        "offset": damage.offset,
-        "pg": damage.pg.map(|pg| pg.0),
-        "row": hex(&damage.key),
-        "repaired": damage.is_repaired,
-        "found_ms": damage.found_ms,
-        "text": describe(damage),
+        "kind": corruptions.kind.name(),
+        "volume": corruptions.volume.0,
+        "offset": corruptions.offset,
+        "pg": corruptions.pg.map(|pg| pg.0),
+        "row": hex(&corruptions.key),
+        "repaired": corruptions.is_repaired,
+        "found_ms": corruptions.found_ms,
+        "text": describe(corruptions),
     })
 }
 
 /// Handles `/top` with what `stria top` compares: a sample of everything that the cores count.
-async fn top_page(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
+async fn top_page(cores: &CoreQueries, about: &ServerInfo) -> (StatusCode, &'static str, String) {
     let (reports, hot_keys) = (cores.reports().await, cores.cores.hot_keys().await);
     let sample = sample(about.started.elapsed().as_secs_f64(), &reports, hot_keys);
     let text = serde_json::to_string(&sample).expect("numbers and texts encode");
@@ -365,26 +363,26 @@ async fn top_page(cores: &Questions, about: &About) -> (StatusCode, &'static str
 }
 
 /// Handles `/usage`: how full the volumes are, and what the buckets have.
-async fn usage(cores: &Questions) -> (StatusCode, &'static str, String) {
+async fn usage(cores: &CoreQueries) -> (StatusCode, &'static str, String) {
     let (reports, buckets) = (cores.reports().await, cores.buckets().await);
-    let volume = |it: VolumeRoom| serde_json::json!({ "volume": it.volume, "bytes": it.bytes, "free_bytes": it.free_bytes });
+    let volume = |it: VolumeSpace| serde_json::json!({ "volume": it.volume, "bytes": it.bytes, "free_bytes": it.free_bytes });
     let bucket = |(bucket, (objects, bytes)): (&Bucket, (u64, u64))| {
         let quota = bucket.quota.unwrap_or_default();
         let quota = serde_json::json!({ "bytes": quota.bytes, "objects": quota.objects });
         serde_json::json!({ "name": bucket.name, "objects": objects, "bytes": bytes, "quota": quota })
     };
     let body = serde_json::json!({
-        "volumes": metrics::rooms(&reports).into_iter().map(volume).collect::<Vec<_>>(),
+        "volumes": metrics::volume_spaces(&reports).into_iter().map(volume).collect::<Vec<_>>(),
         "buckets": metrics::bucket_sums(&buckets).into_iter().map(bucket).collect::<Vec<_>>(),
     });
     (StatusCode::OK, "application/json", format!("{body}\n"))
 }
 
-async fn metrics_page(cores: &Questions, about: &About) -> (StatusCode, &'static str, String) {
+async fn metrics_page(cores: &CoreQueries, about: &ServerInfo) -> (StatusCode, &'static str, String) {
     let reports = cores.reports().await;
     let mut page = metrics::prometheus(&reports);
     let file_systems: Vec<_> =
-        about.watched.iter().filter_map(|file| Some((file.path(), file.room()?))).collect();
+        about.watched.iter().filter_map(|file| Some((file.path(), file.space()?))).collect();
     metrics::node(&mut page, about.memory_bytes, &file_systems, &about.logs);
     if let Some(cluster) = &about.cluster {
         metrics::cluster(&mut page, &cluster::cluster_status(cluster));

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_has_the_secret_signs_and_only_for_this_port() {
+    fn signature_needs_the_secret_and_the_admin_service() {
         const PATH: &str = "/cluster/nodes/3";
         let (good, other) = ("a".repeat(40), "b".repeat(40));
         let key = OneKey { access_key: "ROOT", secret: &good };

@@ -17,15 +17,15 @@ use tokio::{
 };
 
 /// Requests are left pending for this long, so that after a quick start they get a real response.
-const PATIENCE: Duration = Duration::from_secs(3);
+const RESPONSE_DELAY: Duration = Duration::from_secs(3);
 /// Polling interval for new connections.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for a client that does not send or read.
 const CLIENT_WAIT: Duration = Duration::from_millis(100);
 const TEXT: &str = "the server is still starting; its log shows what it is waiting for\n";
 
 /// The admin listener, and the thread that responds on it during startup.
-pub struct Early {
+pub struct StartupServer {
     listener: TcpListener,
     end: mpsc::Sender<()>,
     thread: thread::JoinHandle<()>,
@@ -56,7 +56,7 @@ fn end_at_signals() -> std::io::Result<oneshot::Sender<()>> {
     Ok(end)
 }
 
-impl Early {
+impl StartupServer {
     /// Takes over `port`, and starts responding on it after a short delay.
     ///
     /// # Errors
@@ -67,13 +67,13 @@ impl Early {
         let is_over = move |pause| ended.recv_timeout(pause) != Err(mpsc::RecvTimeoutError::Timeout);
         let thread = thread::Builder::new().name("starting".into()).spawn(move || {
             // The control thread, which takes over the port, also needs it to be non-blocking.
-            if is_over(PATIENCE) || listener.set_nonblocking(true).is_err() {
+            if is_over(RESPONSE_DELAY) || listener.set_nonblocking(true).is_err() {
                 return;
             }
-            let mut pause = LOOK;
+            let mut pause = POLL_INTERVAL;
             while !is_over(pause) {
                 let client = listener.accept();
-                pause = if client.is_ok() { Duration::ZERO } else { LOOK };
+                pause = if client.is_ok() { Duration::ZERO } else { POLL_INTERVAL };
                 let _ = client.and_then(|(client, _)| refuse(client));
             }
         })?;
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn slow_start_responds_with_503() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let early = Early::start(listener).expect("a thread");
+        let early = StartupServer::start(listener).expect("a thread");
         let mut client = TcpStream::connect(early.address().expect("bound")).expect("it listens");
         client.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
         let mut answer = String::new();

@@ -25,14 +25,14 @@ use crate::{context::cores::Cores, datadir::volumes::VolumePath};
 /// Pause between two checks of the files. A file that is not found by two checks in a row is lost.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A warning is logged if a check takes longer than this.
-const ANSWER_WAIT: Duration = Duration::from_secs(20);
+const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 const BLOCK_BYTES: usize = 4096;
 /// Offsets of the first and last superblock copies. Both are read, because one bad sector does not
 /// mean a lost drive.
 const PROBES: [u64; 2] = [0, (4 << 20) - BLOCK_BYTES as u64];
 
 /// A volume or the metadata database, as opened at startup.
-pub struct Watched {
+pub struct WatchedFile {
     /// Number of the volume; `None` for the metadata database.
     volume: Option<VolumeId>,
     path: PathBuf,
@@ -40,7 +40,7 @@ pub struct Watched {
     /// Offsets that are read to see whether the drive still answers.
     probes: Vec<u64>,
     /// Free and total bytes of the file's file system at the last check; both 0 if unknown.
-    room: [AtomicU64; 2],
+    space: [AtomicU64; 2],
 }
 
 /// The way in which a volume or the metadata database was lost.
@@ -51,13 +51,13 @@ pub enum Loss {
     Removed,
     /// The path no longer exists, or refers to another file.
     #[error("it is no longer at its path (unmounted, mounted over, moved or unplugged)")]
-    Elsewhere,
+    Moved,
     /// All probe reads failed.
     #[error("the drive cannot read it: {0}")]
     Unreadable(#[source] io::Error),
 }
 
-impl Watched {
+impl WatchedFile {
     /// Opens the volumes that are in place now, to watch them.
     fn volumes(volumes: &[VolumePath]) -> Vec<Self> {
         let watched = |volume: &VolumePath| {
@@ -78,8 +78,8 @@ impl Watched {
     fn open(volume: Option<VolumeId>, path: PathBuf, probes: Vec<u64>) -> Option<Self> {
         let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(&path);
         let file = direct.or_else(|_| File::open(&path)).ok()?;
-        let watched = Self { volume, path, file, probes, room: Default::default() };
-        watched.look_at_room();
+        let watched = Self { volume, path, file, probes, space: Default::default() };
+        watched.update_space();
         Some(watched)
     }
 
@@ -92,23 +92,23 @@ impl Watched {
     /// Returns the free and total bytes of the file's file system at the last check; `None` for a
     /// device.
     #[must_use]
-    pub fn room(&self) -> Option<(u64, u64)> {
-        let [free, all] = self.room.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
+    pub fn space(&self) -> Option<(u64, u64)> {
+        let [free, all] = self.space.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
         (all > 0).then_some((free, all))
     }
 
     /// Updates the file system statistics. They do not apply to a device.
-    fn look_at_room(&self) {
+    fn update_space(&self) {
         let is_file = self.file.metadata().is_ok_and(|found| found.is_file());
         if let (true, Ok((free, all))) = (is_file, stria_runtime::file_system_bytes(&self.file)) {
-            self.room[0].store(free, Ordering::Relaxed);
-            self.room[1].store(all, Ordering::Relaxed);
+            self.space[0].store(free, Ordering::Relaxed);
+            self.space[1].store(all, Ordering::Relaxed);
         }
     }
 
     /// Checks the file; `None` if it is in place. Blocks for as long as the drive hangs.
     #[must_use]
-    pub fn look(&self) -> Option<Loss> {
+    pub fn check(&self) -> Option<Loss> {
         let open = self.file.metadata().ok()?;
         if open.nlink() == 0 {
             return Some(Loss::Removed);
@@ -118,9 +118,9 @@ impl Watched {
                 || (there.rdev() != 0 && there.rdev() == open.rdev())
         };
         if !std::fs::metadata(&self.path).is_ok_and(|there| is_same(&there)) {
-            return Some(Loss::Elsewhere);
+            return Some(Loss::Moved);
         }
-        self.look_at_room();
+        self.update_space();
         let mut memory = vec![0; 2 * BLOCK_BYTES];
         let start = memory.as_ptr().align_offset(BLOCK_BYTES);
         let mut read = |at: &u64| self.file.read_exact_at(&mut memory[start..start + BLOCK_BYTES], *at);
@@ -145,22 +145,22 @@ impl Watched {
 }
 
 /// Checks all files periodically, and reports lost volumes to the cores.
-pub async fn run(watched: Arc<Vec<Watched>>, cores: Cores, is_database_lost: Arc<AtomicBool>) {
+pub async fn run(watched: Arc<Vec<WatchedFile>>, cores: Cores, is_database_lost: Arc<AtomicBool>) {
     let mut missed = vec![false; watched.len()];
     let mut lost = vec![false; watched.len()];
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
         for nth in (0..watched.len()).filter(|nth| !lost[*nth]).collect::<Vec<_>>() {
             let all = watched.clone();
-            let mut look = tokio::task::spawn_blocking(move || all[nth].look());
-            let looked = match tokio::time::timeout(ANSWER_WAIT, &mut look).await {
+            let mut check = tokio::task::spawn_blocking(move || all[nth].check());
+            let looked = match tokio::time::timeout(HANG_TIMEOUT, &mut check).await {
                 Ok(looked) => looked,
                 Err(_) => {
                     tracing::error!(
-                        "{} has not responded for {ANSWER_WAIT:?}; check its drive",
+                        "{} has not responded for {HANG_TIMEOUT:?}; check its drive",
                         watched[nth].path.display()
                     );
-                    look.await
+                    check.await
                 }
             };
             let Ok(Some(loss)) = looked else {
@@ -194,20 +194,20 @@ mod tests {
             make(&path, bytes);
             let volume =
                 VolumePath { id: VolumeId(3), path: path.clone(), base_bytes: 0, bytes: None, new: None };
-            Watched::volumes(&[volume]).pop().expect("it is there")
+            WatchedFile::volumes(&[volume]).pop().expect("it is there")
         };
         let watched = watch(8 << 20);
-        assert!(watched.look().is_none());
+        assert!(watched.check().is_none());
         std::fs::rename(&path, &other).expect("moved");
-        assert!(matches!(watched.look(), Some(Loss::Elsewhere)));
+        assert!(matches!(watched.check(), Some(Loss::Moved)));
         make(&path, 8 << 20);
-        assert!(matches!(watched.look(), Some(Loss::Elsewhere)), "another file is in its place");
+        assert!(matches!(watched.check(), Some(Loss::Moved)), "another file is in its place");
         std::fs::rename(&other, &path).expect("moved back");
-        assert!(watched.look().is_none());
+        assert!(watched.check().is_none());
         std::fs::remove_file(&path).expect("removed");
-        assert!(matches!(watched.look(), Some(Loss::Removed)));
+        assert!(matches!(watched.check(), Some(Loss::Removed)));
         // A file that is shorter than its superblocks counts like a drive that fails every read.
         let watched = watch(0);
-        assert!(matches!(watched.look(), Some(Loss::Unreadable(_))));
+        assert!(matches!(watched.check(), Some(Loss::Unreadable(_))));
     }
 }

@@ -24,19 +24,19 @@ use crate::{conn::failure::named, context::CoreState, identity::Identities};
 
 /// The signer (`None` if anonymous), the payload signing mode, and the decoder for an aws-chunked
 /// body.
-pub type Admitted<'a> = (Option<&'a Identity>, PayloadMode, Option<aws_chunked::Decoder>);
+pub type Authentication<'a> = (Option<&'a Identity>, PayloadMode, Option<aws_chunked::Decoder>);
 
 /// Verifies the signature of an S3 request. `head` must be the head as the client sent it, before
 /// any rewriting.
 ///
 /// # Errors
 /// S3's authentication errors, or `AccessDenied`.
-pub fn admit<'a>(
+pub fn authenticate<'a>(
     state: &Rc<CoreState>,
     identities: &'a Identities,
     head: &Head,
     route: &Route<'_>,
-) -> Result<Admitted<'a>, S3Error> {
+) -> Result<Authentication<'a>, S3Error> {
     match route.op() {
         // IAM, STS and SNS requests sign a body hash that is rarely in a header, and POST forms
         // carry the signature in their fields. Both are verified after the body has been read.
@@ -127,7 +127,7 @@ fn signer<'a>(
 ///
 /// # Errors
 /// `AccessDenied` for an anonymous request, else S3's authentication errors.
-pub fn admit_query_api<'a>(
+pub fn authenticate_query_api<'a>(
     state: &CoreState,
     identities: &'a Identities,
     head: &Head,
@@ -150,7 +150,7 @@ pub fn admit_query_api<'a>(
 ///
 /// # Errors
 /// `AccessDenied` for anonymous requests and presigned URLs, otherwise S3's authentication errors.
-pub fn admit_call<'a>(
+pub fn authenticate_api_call<'a>(
     state: &CoreState,
     identities: &'a Identities,
     head: &Head,
@@ -170,7 +170,7 @@ pub fn admit_call<'a>(
 ///
 /// # Errors
 /// `InvalidArgument` when a field of the signature is missing or malformed, else S3's authentication errors.
-pub fn admit_form<'a>(
+pub fn authenticate_form<'a>(
     state: &CoreState,
     identities: &'a Identities,
     form: &Form,

@@ -31,7 +31,7 @@ pub fn remaining_days(until_ms: u64, now_ms: u64) -> String {
 }
 
 /// The values of the policy condition keys for one request.
-pub struct Facts<'a> {
+pub struct ConditionContext<'a> {
     /// The request whose permissions are checked.
     pub request: &'a Request<'a>,
     /// The bucket for which the request is authorized: its own, or the source of a copy. `None` for a request about an account.
@@ -43,7 +43,7 @@ pub struct Facts<'a> {
     pub has_body_values: bool,
 }
 
-impl<'a> Facts<'a> {
+impl<'a> ConditionContext<'a> {
     fn caller(&self) -> CallerContext<'a> {
         super::caller_context(self.request)
     }
@@ -150,7 +150,7 @@ fn creates_object(op: Op) -> Option<&'static str> {
     }
 }
 
-impl Context for Facts<'_> {
+impl Context for ConditionContext<'_> {
     fn budget(&self) -> &Budget {
         self.request.budget
     }

@@ -30,14 +30,14 @@ use stria_iam::{
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
 
-use self::{caller::CallerContext, conditions::Facts};
+use self::{caller::CallerContext, conditions::ConditionContext};
 use crate::{
     auth::request::{Request, name_key, requested_version},
     conn::failure::Failure,
     host::env::PinGuard,
     identity::Identities,
 };
-pub use authenticate::{admit, admit_call, admit_form, admit_query_api};
+pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, authenticate_query_api};
 
 /// The resource within a bucket that a request accesses.
 #[derive(Clone, Copy)]
@@ -74,12 +74,12 @@ pub fn object_acl(meta: &ObjectMeta) -> Option<Acl> {
 }
 
 /// Evaluates whether the caller has the access `want` to `target`.
-fn judge(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target: &Target<'_>) -> Decision {
+fn evaluate(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target: &Target<'_>) -> Decision {
     let ask = AuthzRequest {
         want,
         key: target.key,
         is_version: target.version != VersionSelector::Current,
-        context: &Facts {
+        context: &ConditionContext {
             request,
             bucket: Some(bucket),
             target,
@@ -131,7 +131,7 @@ pub fn check(
     want: RequiredAccess,
     target: &Target<'_>,
 ) -> Result<(), S3Error> {
-    match judge(request, bucket, want, target) {
+    match evaluate(request, bucket, want, target) {
         Decision::Allowed | Decision::NeedsObjectAcl => Ok(()),
         Decision::Denied => Err(denied(request)),
     }
@@ -141,8 +141,8 @@ pub fn check(
 ///
 /// # Errors
 /// `NoSuchBucket`, `AccessDenied`, `InvalidArgument` for a repeated header.
-pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
-    check_said_once(request.head)?;
+pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
+    reject_repeated_headers(request.head)?;
     let op = request.route.op();
     match op {
         // These requests are not authorized here. The IAM, STS and SNS handler verifies signatures
@@ -183,7 +183,7 @@ pub fn authorise(request: &Request<'_>) -> Result<(), S3Error> {
         }
         _ => check(request, bucket, required_access::of(op), &Target::of(request))?,
     }
-    check_terms(request, bucket, "x-amz-expected-bucket-owner")
+    check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")
 }
 
 /// Checks that the caller's identity policies allow an action. `values` is as in [`Target`].
@@ -194,8 +194,8 @@ fn check_account(
     values: Option<&[(Key, &str)]>,
 ) -> Result<(), S3Error> {
     let target = &Target { values, ..Target::BUCKET };
-    let facts = Facts { request, bucket: None, target, has_body_values: values.is_some() };
-    if may(&request.signer()?.principal, action, resource, &facts) { Ok(()) } else { Err(denied(request)) }
+    let context = ConditionContext { request, bucket: None, target, has_body_values: values.is_some() };
+    if may(&request.signer()?.principal, action, resource, &context) { Ok(()) } else { Err(denied(request)) }
 }
 
 /// Authorizes CreateBucket. `values` are the condition keys from its body; `None` before it is read.
@@ -286,7 +286,7 @@ fn is_list_header(name: &[u8]) -> bool {
 
 /// Rejects a repeated `x-amz-` header, so that the value that is authorized is the one that is
 /// used. Grants, metadata and attribute lists may repeat.
-fn check_said_once(head: &Head) -> Result<(), S3Error> {
+fn reject_repeated_headers(head: &Head) -> Result<(), S3Error> {
     let is_single = |name: &[u8]| {
         let starts = |start: &str| {
             name.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start.as_bytes()))
@@ -310,7 +310,11 @@ fn check_said_once(head: &Head) -> Result<(), S3Error> {
 /// # Errors
 /// `AccessDenied`, or `InvalidBucketOwnerAWSAccountID` if the header is neither an account id nor a
 /// canonical id.
-pub fn check_terms(request: &Request<'_>, bucket: &Bucket, owner_header: &str) -> Result<(), S3Error> {
+pub fn check_owner_and_payer(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    owner_header: &str,
+) -> Result<(), S3Error> {
     if let Some(expected) = request.head.get(owner_header) {
         check_owner(request, bucket, expected)?;
     }
@@ -443,7 +447,7 @@ pub async fn check_upload(
 ) -> Result<(), Failure> {
     let want = upload_want(request);
     let target = Target::of(request);
-    match judge(request, bucket, want, &target) {
+    match evaluate(request, bucket, want, &target) {
         Decision::Allowed => return Ok(()),
         Decision::Denied => return Err(ErrorCode::AccessDenied.into()),
         Decision::NeedsObjectAcl => {}

@@ -22,7 +22,7 @@ use stria_sigv4::PayloadMode;
 
 use crate::{
     conn::{failure::Failure, reply::ReplyTo, version_id::parse_version},
-    context::{Asker, CoreState},
+    context::{Caller, CoreState},
     identity::Identities,
 };
 
@@ -73,8 +73,8 @@ impl Request<'_> {
     }
 
     /// Returns the caller, for reauthorization when a queued change starts.
-    pub fn asker(&self) -> Asker<'_> {
-        Asker { holder: self.to.holder, head: self.head, signer: self.signer }
+    pub fn caller(&self) -> Caller<'_> {
+        Caller { holder: self.to.holder, head: self.head, signer: self.signer }
     }
 
     /// The identity that signed the request.
@@ -106,11 +106,11 @@ impl Request<'_> {
 
     /// Placement group, bucket and key of the request's object.
     pub fn locator(&self, bucket: &Bucket) -> ObjectLocator {
-        self.place_of(bucket, self.route.key())
+        self.locator_of(bucket, self.route.key())
     }
 
     /// Placement group, bucket and key of any object of a bucket.
-    pub fn place_of(&self, bucket: &Bucket, key: &str) -> ObjectLocator {
+    pub fn locator_of(&self, bucket: &Bucket, key: &str) -> ObjectLocator {
         let id = bucket.bucket_id();
         let pg = pg_of(id, key.as_bytes(), bucket.pgs, self.state.shared.pg_count);
         ObjectLocator { pg, bucket: id, key: Bytes::copy_from_slice(key.as_bytes()) }

@@ -15,7 +15,7 @@ use crate::{
     cli::offline::{self, Progress, name_of, on_core, open_disks, write_index},
     config::Config,
     datadir::volumes::{OpenError, VolumePath},
-    host::env::RealEnv,
+    host::env::LinuxEnv,
     server::{ServeError, cluster},
 };
 
@@ -48,9 +48,9 @@ pub struct Findings {
     /// Repairable corruptions, one line each.
     pub repairable: Vec<String>,
     /// The first hundred unrepairable corruptions, one line each.
-    pub damage: Vec<String>,
+    pub corruptions: Vec<String>,
     /// The total number of unrepairable corruptions.
-    pub damage_count: u64,
+    pub corruption_count: u64,
     /// Repairs that were made, one line each.
     pub repaired: Vec<String>,
     /// Numbers of the placement groups that are read-only, because changes to them may be lost.
@@ -61,9 +61,9 @@ pub struct Findings {
 
 impl Findings {
     fn add(&mut self, line: String) {
-        self.damage_count += 1;
-        if self.damage.len() < NAMED_MAX {
-            self.damage.push(line);
+        self.corruption_count += 1;
+        if self.corruptions.len() < NAMED_MAX {
+            self.corruptions.push(line);
         }
     }
 
@@ -71,7 +71,7 @@ impl Findings {
     /// cannot. (Exit code 1 means that the check failed to run.)
     #[must_use]
     pub fn exit_code(&self) -> u8 {
-        match (self.damage_count, self.repairable.len()) {
+        match (self.corruption_count, self.repairable.len()) {
             (0, 0) => 0,
             (0, _) => 2,
             _ => 3,
@@ -99,7 +99,7 @@ struct Store {
 /// If the store cannot be read at all. Corruption is reported in the findings instead.
 pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
     let mut opened = offline::hold_volumes(&config.data)?;
-    let (buckets, meta_damage) = match offline::verified_buckets(&config.data) {
+    let (buckets, meta_corruption) = match offline::verified_buckets(&config.data) {
         Err(ServeError::Meta(error)) if error.is_corruption() => {
             (BTreeMap::new(), Some(ServeError::Meta(error)))
         }
@@ -109,7 +109,7 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
         cluster::node_record::check_may_discard_data(&config.data)?;
     }
     if options.repairs {
-        opened.unsettle()?;
+        opened.require_all_volumes()?;
     }
     let store = Store {
         uuid: opened.uuid(),
@@ -128,14 +128,14 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
         Ok(Findings { repaired, ..check(&env, &store, &options).await? })
     })?;
     drop(opened);
-    if let Some(error) = meta_damage {
+    if let Some(error) = meta_corruption {
         findings.add(error.to_string().replace('\n', "; "));
     }
     Ok(findings)
 }
 
 async fn repair(
-    env: &RealEnv,
+    env: &LinuxEnv,
     store: &Store,
     options: &Options,
     found: &Findings,
@@ -161,7 +161,7 @@ async fn repair(
     Ok(done)
 }
 
-async fn check(env: &RealEnv, store: &Store, options: &Options) -> Result<Findings, OpenError> {
+async fn check(env: &LinuxEnv, store: &Store, options: &Options) -> Result<Findings, OpenError> {
     let mut findings = Findings::default();
     let disks = open_disks(env, &store.paths).await?;
     let (mut is_readable, mut manifests_bad) = (true, 0);
@@ -299,7 +299,7 @@ fn check_space(space: &mut [(Extent, usize)], bodies: &[Body], findings: &mut Fi
     }
 }
 
-async fn read_bodies(volumes: &Volumes<RealEnv>, bodies: &[Body], findings: &mut Findings) {
+async fn read_bodies(volumes: &Volumes<LinuxEnv>, bodies: &[Body], findings: &mut Findings) {
     let mut progress = Progress::new("reading bodies", bodies.len() as u64);
     for body in bodies {
         progress.step();
@@ -319,7 +319,7 @@ async fn read_bodies(volumes: &Volumes<RealEnv>, bodies: &[Body], findings: &mut
     progress.end();
 }
 
-async fn read_whole(volumes: &Volumes<RealEnv>, body: &ExtentBody) -> Result<u64, StoreError> {
+async fn read_whole(volumes: &Volumes<LinuxEnv>, body: &ExtentBody) -> Result<u64, StoreError> {
     let mut offset = 0;
     while offset < body.bytes {
         let piece = read_extents(volumes, body, offset, PIECE_BYTES).await?;
@@ -352,8 +352,8 @@ pub fn lines(found: &Findings) -> Vec<String> {
         lines.push("corruption      none".to_owned());
         return lines;
     }
-    lines.push(format!("corruption      {}", found.damage_count + found.repairable.len() as u64));
+    lines.push(format!("corruption      {}", found.corruption_count + found.repairable.len() as u64));
     lines.extend(found.repairable.iter().map(|line| format!("  {line}; fix it with `stria fsck --repair`")));
-    lines.extend(found.damage.iter().map(|line| format!("  {line}")));
+    lines.extend(found.corruptions.iter().map(|line| format!("  {line}")));
     lines
 }

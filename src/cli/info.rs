@@ -18,8 +18,8 @@ use crate::{
         DataDir, DataDirError, open_meta, read_credentials,
         volumes::{VolumePath, open_disk},
     },
-    host::env::RealEnv,
-    server::{ServeError, kept_store},
+    host::env::LinuxEnv,
+    server::{ServeError, load_store},
 };
 
 /// Returns the output of `stria info`.
@@ -45,7 +45,9 @@ pub fn info(config: &Config) -> Result<String, ServeError> {
         }
         // A server holds the data directory. The options of this command are not shown then, because the server may
         // have others.
-        Err(DataDirError::Held { pid, admin, .. }) => beside(config, (pid, admin), &mut line),
+        Err(DataDirError::Held { pid, admin, .. }) => {
+            describe_running_server(config, (pid, admin), &mut line)
+        }
         Err(error) => return Err(error.into()),
     }
     Ok(out)
@@ -72,14 +74,14 @@ fn scrubbing(config: &Config) -> String {
     format!(
         "deep every {}, shallow every {}, at most {} % of drive time, {readback}",
         print_duration(config.scrub_period_s),
-        print_duration(config.scrub_light_period_s),
+        print_duration(config.scrub_shallow_period_s),
         config.scrub_share
     )
 }
 
 /// Describes a stopped store by reading its volumes.
 fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(), ServeError> {
-    let (record, paths) = kept_store(directory)?;
+    let (record, paths) = load_store(directory)?;
     line("store", format!("{} (format {})", record.uuid, record.format));
     line("placement", format!("{} PGs on {} volumes", record.pg_count, record.volumes.len()));
     for path in &paths {
@@ -119,7 +121,7 @@ pub fn heads(paths: Vec<VolumePath>) -> Result<Vec<Option<VolumeHead>>, ServeErr
     let found = Rc::new(RefCell::new(Vec::new()));
     let result = found.clone();
     run(CoreConfig::new(CoreId(0)), async move |core| {
-        let env = RealEnv::new(core);
+        let env = LinuxEnv::new(core);
         for path in &paths {
             let head = match open_disk(&env, path).await {
                 Ok(disk) => read_head(&env, &disk).await.ok(),
@@ -199,7 +201,11 @@ pub fn root_credentials(config: &Config) -> Result<Credentials, String> {
 }
 
 /// Describes a running server by querying its admin port.
-fn beside(config: &Config, holder: (Option<u32>, Option<SocketAddr>), line: &mut impl FnMut(&str, String)) {
+fn describe_running_server(
+    config: &Config,
+    holder: (Option<u32>, Option<SocketAddr>),
+    line: &mut impl FnMut(&str, String),
+) {
     let served = holder.0.map_or_else(|| "by another process".to_owned(), |pid| format!("by process {pid}"));
     line("served", served);
     let address = match admin_of(config, holder) {
@@ -244,7 +250,7 @@ fn used(config: &Config, usage: &serde_json::Value, line: &mut impl FnMut(&str, 
         let percent = 100 * bytes.saturating_sub(free) / bytes.max(1);
         Some(format!(": {percent} % full, {} free of {}", print_size(free), print_size(bytes)))
     };
-    for path in offline::look(&config.data).map(|store| store.paths).unwrap_or_default() {
+    for path in offline::open_read_only(&config.data).map(|store| store.paths).unwrap_or_default() {
         let room = room(path.id.0).unwrap_or_default();
         line(&format!("  volume {}", path.id.0), format!("{}{room}", path.path.display()));
     }
@@ -311,5 +317,9 @@ fn ago(then_ms: u64) -> String {
 /// Returns an admin client with the metrics token and root credentials of `config`, if it has them.
 #[must_use]
 pub fn connect(address: std::net::SocketAddr, config: &Config) -> AdminClient {
-    AdminClient { address, token: config.observe.metrics_token.clone(), root: root_credentials(config).ok() }
+    AdminClient {
+        address,
+        token: config.telemetry.metrics_token.clone(),
+        root: root_credentials(config).ok(),
+    }
 }

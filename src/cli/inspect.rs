@@ -20,13 +20,13 @@ use crate::{
         table::Table,
     },
     datadir::volumes::{OpenError, VolumePath},
-    host::env::{RealDisk, RealEnv},
+    host::env::{FileDisk, LinuxEnv},
     server::ServeError,
 };
 
 /// The structure that `stria inspect` shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum Structure {
     /// The state of the superblock, device map and manifest copies, and the superblock's fields.
     Superblock,
     /// The segments of the volumes.
@@ -45,7 +45,7 @@ pub enum What {
     Key(String, Vec<u8>),
 }
 
-impl What {
+impl Structure {
     /// Parses the words that follow the path on the command line; `None` when they name no structure.
     #[must_use]
     pub fn parse(words: &[&str]) -> Option<Self> {
@@ -70,10 +70,10 @@ impl What {
 ///
 /// # Errors
 /// When there is no store, or it cannot be read.
-pub fn inspect(path: &Path, what: What) -> Result<(Vec<Table>, bool), ServeError> {
-    let Opened { directory, record, mut paths, buckets, served_by } = offline::look(path)?;
+pub fn inspect(path: &Path, what: Structure) -> Result<(Vec<Table>, bool), ServeError> {
+    let Opened { directory, record, mut paths, buckets, served_by } = offline::open_read_only(path)?;
     let is_alone = record.is_none();
-    if let What::Key(bucket, _) = &what
+    if let Structure::Key(bucket, _) = &what
         && !buckets.values().any(|name| name == bucket)
     {
         return Err(ServeError::NoBucket(bucket.clone()));
@@ -111,12 +111,12 @@ pub fn inspect(path: &Path, what: What) -> Result<(Vec<Table>, bool), ServeError
 
 /// The error when a frame or key was requested and the store does not have it; `None` for lists, which may be empty
 /// without an error.
-fn nothing(what: &What) -> Option<String> {
+fn nothing(what: &Structure) -> Option<String> {
     match what {
-        What::Frame(number) => {
+        Structure::Frame(number) => {
             Some(format!("no log has the frame {number}: it has been compacted, or is not written yet"))
         }
-        What::Key(bucket, key) => Some(format!(
+        Structure::Key(bucket, key) => Some(format!(
             "bucket {bucket} has no object {}, and neither versions nor uploads of it",
             String::from_utf8_lossy(key)
         )),
@@ -125,22 +125,22 @@ fn nothing(what: &What) -> Option<String> {
 }
 
 async fn show(
-    env: &RealEnv,
-    what: &What,
+    env: &LinuxEnv,
+    what: &Structure,
     heads: &[VolumeHead],
-    disks: Vec<(VolumeId, RealDisk)>,
+    disks: Vec<(VolumeId, FileDisk)>,
     paths: &[VolumePath],
     buckets: &BTreeMap<u64, String>,
 ) -> Result<Vec<Table>, OpenError> {
     Ok(match what {
-        What::Superblock => vec![copies(heads, paths), superblocks(heads, paths)],
-        What::Map => vec![maps(heads, paths)],
-        What::Manifest => vec![manifests(heads, paths)],
-        What::Runs => vec![runs(heads, paths)],
-        What::Log => vec![log(env, heads, &disks).await?],
-        What::Frame(number) => frame(env, heads, &disks, *number, buckets).await?,
-        What::Extents => vec![extents(env, heads, disks, buckets).await?],
-        What::Key(bucket, key) => vec![key_rows(env, heads, disks, buckets, bucket, key).await?],
+        Structure::Superblock => vec![copies(heads, paths), superblocks(heads, paths)],
+        Structure::Map => vec![maps(heads, paths)],
+        Structure::Manifest => vec![manifests(heads, paths)],
+        Structure::Runs => vec![runs(heads, paths)],
+        Structure::Log => vec![log(env, heads, &disks).await?],
+        Structure::Frame(number) => frame(env, heads, &disks, *number, buckets).await?,
+        Structure::Extents => vec![extents(env, heads, disks, buckets).await?],
+        Structure::Key(bucket, key) => vec![key_rows(env, heads, disks, buckets, bucket, key).await?],
     })
 }
 
@@ -258,9 +258,9 @@ fn runs(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
 }
 
 async fn log(
-    env: &RealEnv,
+    env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: &[(VolumeId, RealDisk)],
+    disks: &[(VolumeId, FileDisk)],
 ) -> Result<Table, OpenError> {
     let columns = &["volume", "segment", "generation", "offset", "frame", "records", "bytes", "durable_upto"];
     let mut table = Table::new("log, oldest frame first", columns);
@@ -284,9 +284,9 @@ async fn log(
 }
 
 async fn frame(
-    env: &RealEnv,
+    env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: &[(VolumeId, RealDisk)],
+    disks: &[(VolumeId, FileDisk)],
     number: u64,
     buckets: &BTreeMap<u64, String>,
 ) -> Result<Vec<Table>, OpenError> {
@@ -324,9 +324,9 @@ fn uuid_of(heads: &[VolumeHead]) -> u128 {
 }
 
 async fn extents(
-    env: &RealEnv,
+    env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: Vec<(VolumeId, RealDisk)>,
+    disks: Vec<(VolumeId, FileDisk)>,
     buckets: &BTreeMap<u64, String>,
 ) -> Result<Table, OpenError> {
     let mut found = Vec::new();
@@ -361,9 +361,9 @@ async fn extents(
 }
 
 async fn key_rows(
-    env: &RealEnv,
+    env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: Vec<(VolumeId, RealDisk)>,
+    disks: Vec<(VolumeId, FileDisk)>,
     buckets: &BTreeMap<u64, String>,
     bucket: &str,
     key: &[u8],
@@ -439,12 +439,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_say_what() {
-        assert_eq!(What::parse(&[]), Some(What::Superblock));
-        assert_eq!(What::parse(&["frame", "7"]), Some(What::Frame(7)));
-        assert_eq!(What::parse(&["frame", "x"]), None);
-        let key = What::Key("b".to_owned(), b"a/c".to_vec());
-        assert_eq!(What::parse(&["key", "b/a/c"]), Some(key));
-        assert_eq!(What::parse(&["key", "b"]), None);
+    fn arguments_select_a_structure() {
+        assert_eq!(Structure::parse(&[]), Some(Structure::Superblock));
+        assert_eq!(Structure::parse(&["frame", "7"]), Some(Structure::Frame(7)));
+        assert_eq!(Structure::parse(&["frame", "x"]), None);
+        let key = Structure::Key("b".to_owned(), b"a/c".to_vec());
+        assert_eq!(Structure::parse(&["key", "b/a/c"]), Some(key));
+        assert_eq!(Structure::parse(&["key", "b"]), None);
     }
 }

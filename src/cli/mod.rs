@@ -23,7 +23,7 @@ use clap::{
 use crate::config;
 
 /// Flags of other S3 servers, with their equivalents in `stria`.
-const ELSEWHERE: [(&str, &str); 8] = [
+const FOREIGN_FLAGS: [(&str, &str); 8] = [
     ("--port", "--listen 127.0.0.1:9000"),
     ("--address", "--listen 127.0.0.1:9000"),
     ("--host", "--listen 127.0.0.1:9000"),
@@ -50,7 +50,7 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     else {
         return error;
     };
-    let known = ELSEWHERE.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
+    let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands that take other arguments.
     let takes_others = ["inspect", "options"].contains(&name) || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
@@ -72,7 +72,7 @@ pub fn command() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(serve())
-        .subcommand(beside(
+        .subcommand(with_server_options(
             Command::new("info")
                 .about("Show the effective options, and the contents and health of the store"),
         ))
@@ -102,7 +102,7 @@ fn serve() -> Command {
 
 /// Makes a command that works on the same store as `serve`: it takes all options of `serve`, and its help shows only `--data`
 /// and `--admin-listen`.
-fn beside(command: Command) -> Command {
+fn with_server_options(command: Command) -> Command {
     let note = "Accepts all options of `stria serve`, so both can share a configuration file or environment.";
     config::flags_command(command.after_help(note), Some(&["data", "admin-listen"]))
 }
@@ -113,7 +113,7 @@ fn switch(name: &'static str, help: &'static str) -> Arg {
 
 fn scrub() -> Command {
     let about = "Show scrub progress of the running server, or start a scrub";
-    beside(Command::new("scrub").about(about))
+    with_server_options(Command::new("scrub").about(about))
         .arg(
             switch(
                 "shallow",
@@ -126,13 +126,13 @@ fn scrub() -> Command {
 }
 
 fn cluster() -> Command {
-    let status = beside(
+    let status = with_server_options(
         Command::new("status")
             .visible_alias("nodes")
             .about("Show the Raft leader, and the health and PG counts of each node"),
     );
     let of_node = |name, about| {
-        beside(Command::new(name).about(about))
+        with_server_options(Command::new(name).about(about))
             .arg(arg!(<NODE> "Node id").value_parser(clap::value_parser!(u16)))
     };
     let drain = "Move primaries off a node before stopping it; undo with `activate`";
@@ -146,7 +146,7 @@ fn cluster() -> Command {
         .arg_required_else_help(true)
         .subcommand(status.arg(switch("json", "Print JSON")))
         .subcommand(
-            beside(Command::new("token").visible_alias("add-node").about(
+            with_server_options(Command::new("token").visible_alias("add-node").about(
                 "Create a join token that is valid for one hour, and print the command that starts a new node",
             ))
             .arg(switch("json", "Print JSON")),
@@ -155,13 +155,13 @@ fn cluster() -> Command {
         .subcommand(of_node("activate", "Return a drained node to service, or cancel its removal"))
         .subcommand(of_node("remove-node", remove))
         .subcommand(
-            beside(Command::new("locks").about("List the holders and waiters of client locks"))
+            with_server_options(Command::new("locks").about("List the holders and waiters of client locks"))
                 .arg(switch("json", "Print JSON")),
         )
-        .subcommand(beside(Command::new("pause").about(
+        .subcommand(with_server_options(Command::new("pause").about(
             "Pause rebalancing (failover stays enabled)",
         )))
-        .subcommand(beside(
+        .subcommand(with_server_options(
             Command::new("resume")
                 .visible_alias("rebalance")
                 .about("Resume rebalancing"),
@@ -170,14 +170,14 @@ fn cluster() -> Command {
 
 fn top() -> Command {
     let about = "Show live statistics: operations, latency by phase, cores, volumes and hot keys";
-    beside(Command::new("top").about(about))
+    with_server_options(Command::new("top").about(about))
         .arg(switch("once", "Print one second of statistics and exit"))
         .arg(switch("json", "Like --once, but print JSON"))
 }
 
 fn backup() -> Command {
     let about = "Back up a running or stopped store to a directory that `stria serve --data` can start from. The backup includes every object acknowledged before it began. Exit codes: 0 complete; 1 failed; 3 incomplete, because of read errors or because this cluster node stores only part of the data";
-    beside(Command::new("backup").about(about))
+    with_server_options(Command::new("backup").about(about))
         .arg(arg!(<FOLDER> "Destination directory; must be new or empty"))
         .arg(
             Arg::new("rate")
@@ -200,7 +200,7 @@ fn inspect() -> Command {
 fn fsck() -> Command {
     let about = "Verify the index, data and checksums of a stopped store. Exit codes: 0 clean; 1 the check failed to run; 2 corruption that --repair can fix; 3 corruption that it cannot fix";
     let accept = "Make this PG (or `all`) writable again although it has lost acknowledged writes; repeat for several PGs";
-    beside(Command::new("fsck").about(about))
+    with_server_options(Command::new("fsck").about(about))
         .arg(switch(
             "repair",
             "Rewrite corrupt volume headers and index data where the correct content is known",
@@ -216,7 +216,7 @@ fn fsck() -> Command {
 
 fn replace_volume() -> Command {
     let about = "Report the data lost with a failed volume of a stopped store, and optionally replace the volume. Exit codes: 0 replaced, or nothing lost; 1 failed; 3 data is lost and nothing was changed";
-    beside(Command::new("replace-volume").about(about))
+    with_server_options(Command::new("replace-volume").about(about))
         .arg(
             arg!(<NUMBER> "Volume number, as shown in error messages and in the file name")
                 .value_parser(clap::value_parser!(u16)),
@@ -226,7 +226,7 @@ fn replace_volume() -> Command {
 
 fn rebuild_index() -> Command {
     let about = "Rebuild the index of a stopped store from valid checkpoints and the log. Exit codes: 0 complete; 1 failed; 3 objects may be missing";
-    beside(Command::new("rebuild-index").about(about))
+    with_server_options(Command::new("rebuild-index").about(about))
         .arg(switch("from-log", "Ignore checkpoints and use only the log"))
         .arg(switch("dry-run", "Report the result without writing anything"))
 }
@@ -236,8 +236,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_called_otherwise_elsewhere_is_named() {
-        let said = |args: &[&str]| {
+    fn foreign_flags_get_a_suggestion() {
+        let text = |args: &[&str]| {
             let error = command().try_get_matches_from(args).expect_err("is refused");
             advise(error, args[1]).to_string()
         };
@@ -247,8 +247,8 @@ mod tests {
             (&["stria", "fsck", "/srv/stria"], "'--data /srv/stria'"),
             (&["stria", "serve", "--lisen", "x"], "'--listen'"),
         ] {
-            let said = said(args);
-            assert!(said.contains(wanted) && !said.contains("preset"), "{args:?}: {said}");
+            let text = text(args);
+            assert!(text.contains(wanted) && !text.contains("preset"), "{args:?}: {text}");
         }
     }
 }

@@ -26,8 +26,8 @@ use crate::{
         self, DataDir, DataDirError, INCOMPLETE, StoreRecord, open_meta,
         volumes::{OpenError, VolumePath, open_disk},
     },
-    host::env::{RealDisk, RealEnv},
-    server::{ServeError, kept_store, read_store},
+    host::env::{FileDisk, LinuxEnv},
+    server::{ServeError, load_store, read_store},
 };
 
 /// Memory for the I/O buffers of a command, in bytes; little is enough, because bodies are read a piece at a time.
@@ -63,10 +63,10 @@ impl Opened {
     ///
     /// # Errors
     /// If store.json cannot be written.
-    pub fn unsettle(&self) -> Result<(), ServeError> {
+    pub fn require_all_volumes(&self) -> Result<(), ServeError> {
         match (&self.directory, &self.record) {
             (Some(directory), Some(record)) if record.settled_cores.is_some() => {
-                Ok(directory.keep_store(&StoreRecord { settled_cores: None, ..record.clone() })?)
+                Ok(directory.write_store(&StoreRecord { settled_cores: None, ..record.clone() })?)
             }
             _ => Ok(()),
         }
@@ -107,7 +107,7 @@ pub fn hold_volumes(data: &Path) -> Result<Opened, ServeError> {
         return Err(ServeError::NoStore(data.to_owned()));
     }
     let directory = DataDir::hold(data)?;
-    let (record, paths) = kept_store(&directory)?;
+    let (record, paths) = load_store(&directory)?;
     let buckets = BTreeMap::new();
     Ok(Opened { directory: Some(directory), record: Some(record), paths, buckets, served_by: None })
 }
@@ -116,7 +116,7 @@ pub fn hold_volumes(data: &Path) -> Result<Opened, ServeError> {
 ///
 /// # Errors
 /// When nothing at `path` holds a store, or the store cannot be read.
-pub fn look(path: &Path) -> Result<Opened, ServeError> {
+pub fn open_read_only(path: &Path) -> Result<Opened, ServeError> {
     let kind = std::fs::metadata(path).map(|found| found.file_type());
     if kind.is_ok_and(|kind| kind.is_file() || kind.is_block_device()) {
         let volume =
@@ -152,14 +152,14 @@ fn buckets(meta: &Path) -> Result<BTreeMap<u64, String>, ServeError> {
 /// # Errors
 /// Errors of `work`, or when the reactor cannot start.
 pub fn on_core<T: 'static, F: Future<Output = Result<T, OpenError>> + 'static>(
-    work: impl FnOnce(RealEnv) -> F + 'static,
+    work: impl FnOnce(LinuxEnv) -> F + 'static,
 ) -> Result<T, ServeError> {
     let done: Rc<RefCell<Option<Result<T, OpenError>>>> = Rc::default();
     let result = done.clone();
     let core = CoreConfig::new(CoreId(0));
     let core = CoreConfig { slab: SlabConfig { budget_bytes: SLAB_BYTES, ..core.slab }, ..core };
     run(core, async move |core| {
-        let worked = work(RealEnv::new(core)).await;
+        let worked = work(LinuxEnv::new(core)).await;
         *result.borrow_mut() = Some(worked);
     })
     .map_err(ServeError::Reactor)?;
@@ -171,7 +171,10 @@ pub fn on_core<T: 'static, F: Future<Output = Result<T, OpenError>> + 'static>(
 ///
 /// # Errors
 /// The error of the first volume that cannot be opened.
-pub async fn open_disks(env: &RealEnv, paths: &[VolumePath]) -> Result<Vec<(VolumeId, RealDisk)>, OpenError> {
+pub async fn open_disks(
+    env: &LinuxEnv,
+    paths: &[VolumePath],
+) -> Result<Vec<(VolumeId, FileDisk)>, OpenError> {
     let mut disks = Vec::new();
     for path in paths {
         disks.push((path.id, open_disk(env, path).await?));
@@ -185,9 +188,9 @@ pub async fn open_disks(env: &RealEnv, paths: &[VolumePath]) -> Result<Vec<(Volu
 /// # Errors
 /// Store errors. The store is then unchanged, or recovers as after a crash.
 pub async fn write_index(
-    env: &RealEnv,
+    env: &LinuxEnv,
     pg_count: u16,
-    disks: Vec<(VolumeId, RealDisk)>,
+    disks: Vec<(VolumeId, FileDisk)>,
     replayed: Replayed,
     accepted: &[u16],
 ) -> Result<(), OpenError> {

@@ -27,7 +27,7 @@ pub struct Options {
 pub fn rebuild_index(config: &Config, options: Options) -> Result<RebuildReport, ServeError> {
     let opened = hold(&config.data)?;
     if !options.is_dry {
-        opened.unsettle()?;
+        opened.require_all_volumes()?;
     }
     let (uuid, paths) = (opened.uuid(), opened.paths.clone());
     let pg_count = opened.record.as_ref().map_or(0, |record| record.pg_count);

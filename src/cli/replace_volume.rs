@@ -18,8 +18,8 @@ use crate::{
         StoreRecord, VolumeRecord,
         volumes::{OpenError, VolumePath, open_disk},
     },
-    host::env::RealEnv,
-    server::{ServeError, cluster, geometry_of_kept},
+    host::env::LinuxEnv,
+    server::{ServeError, cluster, existing_geometry},
 };
 
 /// Maximum number of objects that are listed by name; further ones are only counted.
@@ -71,7 +71,7 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     if others.is_empty() {
         return Err(ServeError::AllMissing(lost.path.display().to_string()));
     }
-    let geometry = geometry_of_kept(&others)?;
+    let geometry = existing_geometry(&others)?;
     let (uuid, buckets, path) = (opened.uuid(), opened.buckets.clone(), lost.path.clone());
     let found = on_core(async move |env| look(&env, uuid, &lost, &others, &buckets).await)?;
     let Some(mut loss) = found else { return Ok(None) };
@@ -93,14 +93,14 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     let mut record = record.clone();
     record.volumes[usize::from(number)] = VolumeRecord { path: name.clone(), base_bytes: 0, bytes: None };
     // This is the commit point. A crash before it leaves an unreferenced file.
-    directory.keep_store(&record)?;
+    directory.write_store(&record)?;
     loss.replaced_by = Some(name);
     Ok(Some(loss))
 }
 
 /// Finds out what is lost with the volume `lost`, by reading the other volumes; `None` when `lost` can be read.
 async fn look(
-    env: &RealEnv,
+    env: &LinuxEnv,
     uuid: u128,
     lost: &VolumePath,
     others: &[VolumePath],

@@ -30,8 +30,8 @@ pub fn memory_bytes() -> u64 {
 
 /// Returns the default memory budget: a quarter of the available memory, at least 256 MiB, and at
 /// most half.
-pub fn memory_budget(there_is_bytes: u64) -> u64 {
-    match there_is_bytes {
+pub fn memory_budget(available_bytes: u64) -> u64 {
+    match available_bytes {
         0 => BUDGET_BYTES_MIN,
         bytes => (bytes / 4).max(BUDGET_BYTES_MIN).min(bytes / 2),
     }

@@ -25,7 +25,7 @@ pub use cluster::{ClusterConfig, Search};
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
 pub use resolve::{ConfigError, check_variables, flags_command, resolve};
-pub use telemetry::{AuditLog, Format, ObserveConfig, Rotation};
+pub use telemetry::{AuditLog, Format, Rotation, TelemetryConfig};
 pub use values::{parse_duration, parse_size, print_duration};
 
 /// Determines when an acknowledged write is durable (option `sync`).
@@ -145,7 +145,7 @@ pub struct Config {
     /// Maximum number of client connections, over all cores.
     pub connections_max: u32,
     /// Time that in-flight requests get to finish after a shutdown signal, in seconds.
-    pub drain_s: u64,
+    pub shutdown_timeout_s: u64,
     /// Networks of proxies that are trusted to name the client.
     pub trusted_proxies: Vec<Network>,
     /// Private networks on which the OIDC providers of tenants may be.
@@ -180,11 +180,11 @@ pub struct Config {
     pub identities: Vec<IdentityConfig>,
     /// Maximum percentage of core and drive time for log compaction. Checkpoints may take the same
     /// again.
-    pub upkeep_share: u32,
+    pub maintenance_share: u32,
     /// Time within which scrubbing reads every stored byte back, in seconds.
     pub scrub_period_s: u64,
     /// Time between two shallow scrubs, in seconds.
-    pub scrub_light_period_s: u64,
+    pub scrub_shallow_period_s: u64,
     /// Largest share of a drive's time that scrubbing takes, in percent.
     pub scrub_share: u32,
     /// One in this many acknowledged writes is read back from the drive; 0 disables this.
@@ -192,7 +192,7 @@ pub struct Config {
     /// The lowest severity of messages that are logged.
     pub log_level: LogLevel,
     /// Options for metrics and request logs.
-    pub observe: ObserveConfig,
+    pub telemetry: TelemetryConfig,
     /// The cluster options; `None` for a standalone server.
     pub cluster: Option<ClusterConfig>,
 }

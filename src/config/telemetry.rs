@@ -8,7 +8,7 @@ use super::resolve::{ConfigError, Reader};
 
 /// Options for metrics, the request log and the audit log.
 #[derive(Clone, Debug)]
-pub struct ObserveConfig {
+pub struct TelemetryConfig {
     /// The bearer token that `/metrics` requires; `None` if it requires none.
     pub metrics_token: Option<Secret>,
     /// File of the request log, `-` for standard output; `None` without a request log.
@@ -30,7 +30,7 @@ pub enum AuditLog {
     Collector(String),
 }
 
-impl ObserveConfig {
+impl TelemetryConfig {
     /// Whether the request log goes to standard output, which then has nothing else.
     #[must_use]
     pub fn takes_output(&self) -> bool {
@@ -42,8 +42,8 @@ impl ObserveConfig {
 ///
 /// # Errors
 /// The first value that is wrong.
-pub(super) fn read(read: &Reader<'_>) -> Result<ObserveConfig, ConfigError> {
-    Ok(ObserveConfig {
+pub(super) fn read(read: &Reader<'_>) -> Result<TelemetryConfig, ConfigError> {
+    Ok(TelemetryConfig {
         metrics_token: metrics_token(read)?,
         request_log: read.text("request-log").map(|(path, _)| PathBuf::from(path)),
         request_log_format: [Format::Text, Format::Json][read.choice("request-log-format")?.unwrap_or(0)],

@@ -109,7 +109,7 @@ fn keys_that_protect_nothing_are_refused() {
 }
 
 #[test]
-fn what_was_meant_otherwise_is_refused() {
+fn inconsistent_options_are_rejected() {
     let message = |flags: &[&str]| from(flags, &[]).expect_err("is refused").to_string();
     let same = message(&["--listen", ":9000", "--admin-listen", "127.0.0.1:9000"]);
     assert!(same.contains("give another port"), "{same}");
@@ -134,7 +134,7 @@ fn what_was_meant_otherwise_is_refused() {
 #[test]
 fn times_have_units_and_bounds() {
     let config = from(&["--scrub-period", "36h"], &[("STRIA_SCRUB_LIGHT_PERIOD", "90")]).expect("resolves");
-    assert_eq!((config.scrub_period_s, config.scrub_light_period_s), (36 * 3600, 90));
+    assert_eq!((config.scrub_period_s, config.scrub_shallow_period_s), (36 * 3600, 90));
     let message = from(&["--scrub-period", "0s"], &[]).expect_err("is refused").to_string();
     assert!(message.ends_with("give a time from 1s to 365d, such as 12h"), "{message}");
     for (seconds, text) in [(0, "0s"), (90, "90s"), (120, "2m"), (7200, "2h"), (14 * 86_400, "14d")] {
@@ -164,13 +164,13 @@ fn mistakes_in_the_file_name_their_line_and_the_right_spelling() {
         ("[[identity]]\nname = \"a\"\naccess_key = \"b\"\nsecret = \"c\"\n", ["line 1", "secret_key"]),
         ("cores = 1\n[s3]\nbucket_pgs = 3\n", ["line 3", "power of two"]),
     ] {
-        let said = message(text);
-        assert!(wanted.iter().all(|part| said.contains(part)), "{wanted:?}: {said}");
+        let text = message(text);
+        assert!(wanted.iter().all(|part| text.contains(part)), "{wanted:?}: {text}");
     }
 }
 
 #[test]
-fn a_cluster_is_refused_what_would_weaken_it() {
+fn options_that_weaken_a_cluster_are_rejected() {
     let secret = ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef");
     let seeds = ("CLUSTER_SEEDS", "a:7000, b:7000,c:7000");
     let config = from(&["--node-id", "2"], &[secret, seeds]).expect("resolves").cluster.expect("is one");
@@ -196,8 +196,8 @@ fn a_cluster_is_refused_what_would_weaken_it() {
         (&["--node-id", "4", "--seeds", "broadcast:3", "--bootstrap", "true"], &[secret], "--node-id 1"),
         (&["--node-id", "2", "--sync", "periodic"], &[secret, seeds], "sync = always"),
     ] {
-        let said = refused(flags, env);
-        assert!(said.contains(wanted) && !said.contains("too short"), "{said}");
+        let text = refused(flags, env);
+        assert!(text.contains(wanted) && !text.contains("too short"), "{text}");
     }
 }
 
@@ -240,8 +240,8 @@ fn common_variables_of_clusters_are_options_or_refused() {
         ("CLUSTER_ENABLED", "false"),
         ("NODE_API_PORT", "http"),
     ] {
-        let said = with(&[], &[(name, value)]).expect_err("is refused").to_string();
-        assert!(said.starts_with(&format!("{name}={value} is refused")) && said.contains("give "), "{said}");
+        let text = with(&[], &[(name, value)]).expect_err("is refused").to_string();
+        assert!(text.starts_with(&format!("{name}={value} is refused")) && text.contains("give "), "{text}");
         assert!(from(&[], &[(name, value)]).expect("another program's variable").cluster.is_none());
     }
     assert!(
@@ -253,7 +253,7 @@ fn common_variables_of_clusters_are_options_or_refused() {
 }
 
 #[test]
-fn a_token_leads_into_a_cluster_and_the_data_directory_keeps_its_secret() {
+fn join_token_is_replaced_by_the_stored_secret() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let data = folder.path().to_str().expect("UTF-8");
     let (ours, theirs) =

@@ -17,9 +17,9 @@ use stria_sigv4::{StreamError, aws_chunked};
 
 use super::{failure::Failure, input::Input};
 use crate::{
-    conn::rate_limit::Pace,
-    host::{env::RealEnv, phases::Phase},
-    qos::{Hold, Holder, Pool},
+    conn::rate_limit::BandwidthLimit,
+    host::{env::LinuxEnv, phases::Phase},
+    qos::{ConnBudget, MemoryReservation, Pool},
 };
 
 /// Maximum wait for the next byte of a request's body, in milliseconds; after it the request fails.
@@ -37,7 +37,7 @@ enum Frame {
 /// The body of one request, read from its connection.
 pub struct Body<'c> {
     input: &'c mut Input,
-    env: RealEnv,
+    env: LinuxEnv,
     frame: Frame,
     aws: Option<Box<aws_chunked::Decoder>>,
     expects_continue: bool,
@@ -50,7 +50,7 @@ pub struct Body<'c> {
     is_expected: bool,
     /// The memory reservation of a body that [`Body::read_all`] has buffered. It lasts until the
     /// request ends.
-    held: Option<Hold>,
+    held: Option<MemoryReservation>,
     done: bool,
 }
 
@@ -79,7 +79,7 @@ impl Rate {
 
 impl<'c> Body<'c> {
     /// The body of the request with the head `head`. `aws` decodes an aws-chunked payload, and is `None` for any other.
-    pub fn new(input: &'c mut Input, env: RealEnv, head: &Head, aws: Option<aws_chunked::Decoder>) -> Self {
+    pub fn new(input: &'c mut Input, env: LinuxEnv, head: &Head, aws: Option<aws_chunked::Decoder>) -> Self {
         let framing = head.framing();
         let frame = match framing {
             BodyFraming::None | BodyFraming::Length(0) => Frame::End,
@@ -94,7 +94,7 @@ impl<'c> Body<'c> {
         };
         let done = matches!(frame, Frame::End) && aws.is_none();
         if done {
-            input.set_aside();
+            input.release_recv_buffer();
         }
         Self {
             input,
@@ -122,12 +122,12 @@ impl<'c> Body<'c> {
     }
 
     /// Applies an access key's bandwidth limit to the request and its response.
-    pub fn keep_pace(&mut self, pace: Pace) {
+    pub fn apply_bandwidth_limit(&mut self, pace: BandwidthLimit) {
         self.input.pace = Some(pace);
     }
 
     /// The connection that sends the body.
-    pub fn holder(&self) -> &Rc<Holder> {
+    pub fn holder(&self) -> &Rc<ConnBudget> {
         &self.input.holder
     }
 
@@ -146,7 +146,7 @@ impl<'c> Body<'c> {
     /// If the client disconnects, violates the framing, or is too slow. The buffer then returns to
     /// the pool.
     pub async fn fill(&mut self, mut buf: SlabBuf, bytes_max: usize) -> Result<SlabBuf, Failure> {
-        self.announce().await?;
+        self.send_continue().await?;
         buf.set_len(bytes_max);
         let mut at = 0;
         self.check_end()?;
@@ -166,7 +166,7 @@ impl<'c> Body<'c> {
         }
         buf.set_len(at);
         self.input.holder.works();
-        self.input.set_aside();
+        self.input.release_recv_buffer();
         Ok(buf)
     }
 
@@ -175,14 +175,14 @@ impl<'c> Body<'c> {
     /// # Errors
     /// The client went away, broke the framing, or was too slow.
     pub async fn read_some(&mut self, out: &mut [u8]) -> Result<usize, Failure> {
-        self.announce().await?;
+        self.send_continue().await?;
         self.check_end()?;
         let _body = self.env.stopwatch().during(Phase::Body);
         while !self.done {
             let got = self.decode_some(out).await?;
             self.check_end()?;
             if got > 0 {
-                self.input.set_aside();
+                self.input.release_recv_buffer();
                 return Ok(got);
             }
         }
@@ -201,8 +201,8 @@ impl<'c> Body<'c> {
         if left.is_some_and(|bytes| bytes > bytes_max as u64) {
             return Err(S3Error::from(too_large).into());
         }
-        self.make_room(left.unwrap_or(bytes_max as u64)).await?;
-        self.announce().await?;
+        self.reserve_memory(left.unwrap_or(bytes_max as u64)).await?;
+        self.send_continue().await?;
         // Decode directly into the final buffer. Each step consumes at most as many input bytes as
         // the buffer has left, so framing needs spare space.
         let spare =
@@ -223,21 +223,21 @@ impl<'c> Body<'c> {
         // The body may stay in a cache for a long time.
         all.shrink_to_fit();
         self.input.holder.works();
-        self.input.set_aside();
+        self.input.release_recv_buffer();
         // Yield before the caller parses the body. That is slow for a large body, and many bodies
         // may have completed in the same event loop iteration.
         self.input.step().await;
         Ok(all)
     }
 
-    async fn make_room(&mut self, bytes: u64) -> Result<(), Failure> {
+    async fn reserve_memory(&mut self, bytes: u64) -> Result<(), Failure> {
         if bytes == 0 {
             return Ok(());
         }
         let (shares, holder) = (self.input.shares.clone(), self.input.holder.clone());
         self.held = match shares.try_take(&holder, Pool::Bodies, bytes) {
             None => {
-                self.input.set_aside();
+                self.input.release_recv_buffer();
                 shares.take(&self.env, &holder, Pool::Bodies, bytes, false).await
             }
             held => held,
@@ -247,7 +247,7 @@ impl<'c> Body<'c> {
 
     /// Takes the memory reservation of a buffered body. The caller keeps it until the response,
     /// which may be as large, has been sent.
-    pub fn take_held(&mut self) -> Option<Hold> {
+    pub fn take_held(&mut self) -> Option<MemoryReservation> {
         self.held.take()
     }
 
@@ -260,7 +260,7 @@ impl<'c> Body<'c> {
             // Send `100 Continue` even for an empty body. botocore requests it for every empty
             // object, and if it gets a final response instead, it misreads the next response on the
             // connection.
-            return self.announce().await.is_ok();
+            return self.send_continue().await.is_ok();
         }
         let Frame::Length(left) = self.frame else { return matches!(self.frame, Frame::End) };
         // After an error, a client that expects `100 Continue` may or may not send its body. The
@@ -276,7 +276,7 @@ impl<'c> Body<'c> {
 
     /// Sends `100 Continue` if the client is waiting for it. Called before the first read or before
     /// the response.
-    async fn announce(&mut self) -> Result<(), Failure> {
+    async fn send_continue(&mut self) -> Result<(), Failure> {
         if std::mem::take(&mut self.expects_continue) && self.input.data().is_empty() {
             let sent = self.input.wire.send(Bytes::new(), Bytes::from_static(CONTINUE)).await;
             sent.map_err(|_| Failure::Gone)?;
@@ -320,7 +320,7 @@ impl<'c> Body<'c> {
         let window = &data[..data.len().min(out.len())];
         let (taken, piece) = unframe(&mut self.frame, window)?;
         let copied = match &mut self.aws {
-            Some(decoder) => uncode(decoder, piece, out),
+            Some(decoder) => decode_aws_chunked(decoder, piece, out),
             None => {
                 out[..piece.len()].copy_from_slice(piece);
                 Ok(piece.len())
@@ -388,7 +388,11 @@ fn unframe<'w>(frame: &mut Frame, window: &'w [u8]) -> Result<(usize, &'w [u8]),
 }
 
 /// Decodes all of the aws-chunked `piece` into `out`, which is at least as long. Returns the number of bytes written to `out`.
-fn uncode(decoder: &mut aws_chunked::Decoder, piece: &[u8], out: &mut [u8]) -> Result<usize, Failure> {
+fn decode_aws_chunked(
+    decoder: &mut aws_chunked::Decoder,
+    piece: &[u8],
+    out: &mut [u8],
+) -> Result<usize, Failure> {
     let (mut taken, mut put) = (0, 0);
     while taken < piece.len() {
         let (used, event) = decoder.decode(&piece[taken..]).map_err(stream_error)?;

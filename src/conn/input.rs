@@ -11,8 +11,8 @@ use stria_runtime::{Core, Elapsed, RecvBuf, SlabBuf};
 
 use super::wire::Wire;
 use crate::{
-    conn::rate_limit::Pace,
-    qos::{Hold, Holder, Shares},
+    conn::rate_limit::BandwidthLimit,
+    qos::{ConnBudget, FairShare, MemoryReservation},
 };
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -31,14 +31,14 @@ const EMPTY_LINE: &[u8] = b"\r\n";
 pub struct Input {
     pub(crate) wire: Wire,
     core: Core,
-    pub(crate) shares: Rc<Shares>,
-    pub(crate) holder: Rc<Holder>,
+    pub(crate) shares: Rc<FairShare>,
+    pub(crate) holder: Rc<ConnBudget>,
     /// Bytes copied from earlier receives: a partial head, or pipelined bytes that follow the
     /// current request.
     carry: Vec<u8>,
     carry_start: usize,
     /// Charges the bytes in `carry` to the client; `None` while there are none.
-    carried: Option<Hold>,
+    carried: Option<MemoryReservation>,
     /// The shared receive buffer, while it has unconsumed bytes. It must be released before waiting
     /// for anything other than more of the same body.
     current: Option<RecvBuf>,
@@ -55,11 +55,11 @@ pub struct Input {
     /// Number of bytes sent in the last response.
     pub(super) sent_bytes: u64,
     /// The bandwidth limit of the current request; `None` if its access key has none.
-    pub(super) pace: Option<Pace>,
+    pub(super) pace: Option<BandwidthLimit>,
 }
 
 /// The reason why no request head was read.
-pub enum NoHead {
+pub enum HeadReadError {
     /// The client closed the connection or stayed idle for too long. No response is sent.
     Closed,
     /// The client stalled in the middle of a head. It receives an error.
@@ -73,8 +73,8 @@ impl Input {
     pub fn new(
         core: Core,
         wire: Wire,
-        shares: Rc<Shares>,
-        holder: Rc<Holder>,
+        shares: Rc<FairShare>,
+        holder: Rc<ConnBudget>,
         peer: Option<IpAddr>,
         is_proxied: bool,
     ) -> Self {
@@ -105,7 +105,7 @@ impl Input {
     /// Sets the client's address: behind a proxy each request may come from another client.
     pub fn set_peer(&mut self, peer: Option<IpAddr>) {
         self.peer = peer;
-        self.shares.belongs_to(&self.holder, peer);
+        self.shares.reassign(&self.holder, peer);
     }
 
     /// Received bytes that are not consumed yet.
@@ -142,16 +142,16 @@ impl Input {
     /// buffer before waiting.
     pub async fn step(&mut self) {
         if self.pace.is_some() {
-            self.keep_pace().await;
+            self.apply_bandwidth_limit().await;
         }
-        if !self.shares.goes_on(&self.core, &self.holder) {
-            self.set_aside();
+        if !self.shares.may_proceed(&self.core, &self.holder) {
+            self.release_recv_buffer();
             self.shares.wait(&self.core, &self.holder).await;
         }
     }
 
-    async fn keep_pace(&mut self) {
-        self.set_aside();
+    async fn apply_bandwidth_limit(&mut self) {
+        self.release_recv_buffer();
         let moved = self.received_bytes + self.sent_bytes;
         if let Some(pace) = &mut self.pace {
             // A client that waits for its own bandwidth limit can be evicted like a slow client.
@@ -164,7 +164,7 @@ impl Input {
     }
 
     /// Charges the remaining bytes of a finished request to its bandwidth limit.
-    pub fn end_pace(&mut self) {
+    pub fn end_bandwidth_limit(&mut self) {
         if let Some(pace) = self.pace.take() {
             pace.end(self.received_bytes + self.sent_bytes);
         }
@@ -172,7 +172,7 @@ impl Input {
 
     /// Releases the shared receive buffer, after copying any unconsumed bytes. There are none if
     /// the request arrived in one piece and without pipelining.
-    pub fn set_aside(&mut self) {
+    pub fn release_recv_buffer(&mut self) {
         if self.current.is_some() {
             self.carry_over();
         }
@@ -289,10 +289,10 @@ impl Input {
     }
 
     /// Waits for the next request head: at most `idle_ms` milliseconds until it begins, then `head_ms` until it is complete.
-    pub async fn head(&mut self, idle_ms: u64, head_ms: u64) -> Result<Head, NoHead> {
+    pub async fn head(&mut self, idle_ms: u64, head_ms: u64) -> Result<Head, HeadReadError> {
         self.holder.waits(self.core.now_ns());
         if !self.drop_unread().await {
-            return Err(NoHead::Closed);
+            return Err(HeadReadError::Closed);
         }
         (self.received_bytes, self.sent_bytes) = (0, 0);
         self.head_begun_ns = self.core.now_ns();
@@ -302,7 +302,7 @@ impl Input {
             if self.data().is_empty() {
                 match self.receive_head(idle_ms).await {
                     Ok(received) if !received.is_empty() => self.current = Some(received),
-                    _ => return Err(NoHead::Closed),
+                    _ => return Err(HeadReadError::Closed),
                 }
                 self.head_begun_ns = self.core.now_ns();
             }
@@ -319,22 +319,22 @@ impl Input {
                     return Ok(head);
                 }
                 Ok(None) => {}
-                Err(error) => return Err(NoHead::Malformed(error)),
+                Err(error) => return Err(HeadReadError::Malformed(error)),
             }
             self.carry_over();
             let deadline_ns = self.head_begun_ns + head_ms * NS_PER_MS;
             let left_ns = deadline_ns.saturating_sub(self.core.now_ns());
             if left_ns == 0 {
-                return Err(NoHead::TimedOut);
+                return Err(HeadReadError::TimedOut);
             }
             match self.receive_head(left_ns.div_ceil(NS_PER_MS)).await {
-                Ok(received) if received.is_empty() => return Err(NoHead::Closed),
+                Ok(received) if received.is_empty() => return Err(HeadReadError::Closed),
                 Ok(received) => {
                     self.carry.extend_from_slice(&received);
                     self.count_carry();
                 }
-                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(NoHead::TimedOut),
-                Err(_) => return Err(NoHead::Closed),
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(HeadReadError::TimedOut),
+                Err(_) => return Err(HeadReadError::Closed),
             }
         }
     }
@@ -354,7 +354,7 @@ impl Input {
 
     fn count_carry(&mut self) {
         self.carried = None;
-        self.carried = Some(self.shares.lend(&self.holder, self.carry.len(), self.core.now_ns()));
+        self.carried = Some(self.shares.charge(&self.holder, self.carry.len(), self.core.now_ns()));
     }
 }
 
@@ -372,16 +372,16 @@ mod tests {
     fn a_head_behind_a_proxy_waits_for_no_turn_of_another_client() {
         const HOUR_NS: u64 = 3_600_000 * NS_PER_MS;
         run(CoreConfig::new(CoreId(0)), async |core| {
-            let shares = Shares::new(Budgets { buffers: 1 << 20, bodies: 1 << 20, lent: 1 << 20 });
+            let shares = FairShare::new(Budgets { buffers: 1 << 20, bodies: 1 << 20, retained: 1 << 20 });
             let [busy, other] = [1, 2].map(|last| {
                 shares.enter(Some([192, 0, 2, last].into()), AbortHandle::default(), core.now_ns())
             });
-            for seat in [&other, &busy] {
-                shares.step(&core, &seat.holder).await;
+            for slot in [&other, &busy] {
+                shares.step(&core, &slot.holder).await;
             }
             busy.holder.worked_ns().set(HOUR_NS);
             core.yield_now().await;
-            assert!(!shares.goes_on(&core, &busy.holder), "it is throttled for as long as it worked");
+            assert!(!shares.may_proceed(&core, &busy.holder), "it is throttled for as long as it worked");
 
             let listener = core.listen(([127, 0, 0, 1], 0).into()).expect("a free port");
             let mut stream = core.connect(listener.local_addr().expect("bound")).await.expect("connected");

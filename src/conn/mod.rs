@@ -39,7 +39,7 @@ use stria_s3::{
 use self::{
     body::Body,
     failure::Failure,
-    input::{Input, NoHead},
+    input::{HeadReadError, Input},
     reply::{Reply, ReplyTo},
     wire::Wire,
 };
@@ -48,7 +48,7 @@ use crate::{
     host::phases::{Phase, Timing},
     telemetry::{
         logs::Entry,
-        metrics::{STATUS_OF_GONE, Served},
+        metrics::{STATUS_CLIENT_CLOSED, Served},
     },
 };
 
@@ -73,7 +73,7 @@ pub enum Outcome {
     Failed(Failure),
     /// The request is answered with an error. Its body was read to the end, so the connection can carry another
     /// request.
-    FailedInOrder(S3Error),
+    FailedKeepAlive(S3Error),
 }
 
 /// Turns requests into responses. It is a type parameter of [`serve`], so calls are static.
@@ -110,10 +110,10 @@ pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCou
     let is_late = count.is_none();
     let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
     let mut peer = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
-    let seat = state.shares.enter(peer, stream.abort_handle(), runtime.now_ns());
+    let slot = state.shares.enter(peer, stream.abort_handle(), runtime.now_ns());
     let is_proxy = peer.is_some_and(|peer| state.shared.proxies.trust(peer));
     if is_proxy {
-        match Box::pin(introduced(&state, &mut stream)).await {
+        match Box::pin(read_proxy_header(&state, &mut stream)).await {
             Ok(client) => peer = client.or(peer),
             Err(_) => return,
         }
@@ -123,7 +123,7 @@ pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCou
         state.counters.handshakes_failed.set(state.counters.handshakes_failed.get() + 1);
         return;
     };
-    let (shares, holder) = (state.shares.clone(), seat.holder.clone());
+    let (shares, holder) = (state.shares.clone(), slot.holder.clone());
     let mut input = Input::new(runtime, wire, shares, holder, peer, is_proxy);
     let mut stop = pin!(state.stop.notified());
     loop {
@@ -142,14 +142,14 @@ pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCou
         if let (true, Some(from), Ok(head)) = (is_proxy, peer, &head) {
             input.set_peer(Some(state.shared.proxies.client_of(head, from)));
         }
-        if matches!(head, Err(NoHead::Closed)) {
+        if matches!(head, Err(HeadReadError::Closed)) {
             break;
         }
         input.step().await;
         let timing = Timing::begun(input.head_begun_ns);
-        let answered = Box::pin(answer::<H>(&state, &mut input, &head, is_late));
-        let next = state.env.stopwatch().time(timing, seat.holder.worked_ns(), answered).await;
-        input.end_pace();
+        let responding = Box::pin(respond::<H>(&state, &mut input, &head, is_late));
+        let next = state.env.stopwatch().time(timing, slot.holder.worked_ns(), responding).await;
+        input.end_bandwidth_limit();
         match next {
             Next::Request => {}
             Next::Linger => return input.linger().await,
@@ -161,17 +161,18 @@ pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCou
 
 /// Reads the client address from a trusted proxy's PROXY header; `None` if it reports none. The
 /// idle timeout applies, because proxies may open connections long before they use them.
-async fn introduced(state: &CoreState, stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
-    let introduced = state.env.runtime().timeout(IDLE_TIMEOUT_MS * 1_000_000, proxy::introduced(stream));
-    introduced.await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
+async fn read_proxy_header(state: &CoreState, stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
+    let read_proxy_header =
+        state.env.runtime().timeout(IDLE_TIMEOUT_MS * 1_000_000, proxy::read_proxy_header(stream));
+    read_proxy_header.await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Responds to a request, or to a failure to read its head. `is_late` is true if the connection
 /// arrived during shutdown.
-async fn answer<H: Handler>(
+async fn respond<H: Handler>(
     state: &Rc<CoreState>,
     input: &mut Input,
-    head: &Result<Head, NoHead>,
+    head: &Result<Head, HeadReadError>,
     is_late: bool,
 ) -> Next {
     let error = match head {
@@ -183,9 +184,9 @@ async fn answer<H: Handler>(
             let text = "This node is partitioned from its cluster. Try another node.";
             S3Error::new(ErrorCode::ServiceUnavailable, text)
         }
-        Err(NoHead::Closed) => return Next::Close,
-        Err(NoHead::TimedOut) => ErrorCode::RequestTimeout.into(),
-        Err(NoHead::Malformed(error)) => head_error(error),
+        Err(HeadReadError::Closed) => return Next::Close,
+        Err(HeadReadError::TimedOut) => ErrorCode::RequestTimeout.into(),
+        Err(HeadReadError::Malformed(error)) => head_error(error),
     };
     refuse(state, input, &error).await
 }
@@ -210,13 +211,13 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Ne
         subject: state.logs.subject(),
     };
     let reply = error_reply(&to, error, None, None);
-    let asked = Asked { to: &to, head: None, operation: None, error: Some(error) };
-    if send(&asked, input, reply).await { Next::Linger } else { Next::Close }
+    let record = RequestRecord { to: &to, head: None, operation: None, error: Some(error) };
+    if send(&record, input, reply).await { Next::Linger } else { Next::Close }
 }
 
 /// Serves one request, and returns what to do with the connection.
 async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, head: &Head) -> Next {
-    let _under_way = state.counters.begin();
+    let _in_flight = state.counters.begin();
     let request_id = request_id(state);
     let keep = head.keep_alive() && !state.stopping.get();
     let mut after = if keep { Next::Request } else { Next::Close };
@@ -234,7 +235,7 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
     let mut operation = None;
     let outcome = H::handle(state, input, head, &to, &mut operation).await;
     if holder.take_refusal() {
-        input.set_aside();
+        input.release_recv_buffer();
         // During the delay, the connection can be evicted like that of a slow client.
         holder.waits(state.env.runtime().now_ns());
         // Add jitter: a thousand simultaneous responses would also keep the proxy busy.
@@ -249,8 +250,8 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
             (reply, None)
         }
         Outcome::Failed(Failure::Gone) => {
-            let asked = Asked { to: &to, head: Some(head), operation, error: None };
-            note_end(&asked, input, STATUS_OF_GONE, None);
+            let record = RequestRecord { to: &to, head: Some(head), operation, error: None };
+            record_request(&record, input, STATUS_CLIENT_CLOSED, None);
             return Next::Close;
         }
         Outcome::Failed(Failure::Error(error)) => {
@@ -258,7 +259,7 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
             after = Next::Linger;
             (error_reply(&to, &error, Some(head), operation), Some(error))
         }
-        Outcome::FailedInOrder(error) => (error_reply(&to, &error, Some(head), operation), Some(error)),
+        Outcome::FailedKeepAlive(error) => (error_reply(&to, &error, Some(head), operation), Some(error)),
     };
     if after == Next::Request && state.stopping.get() {
         after = Next::Close;
@@ -268,12 +269,12 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
     if after != Next::Request && !to.close {
         reply.announce_close();
     }
-    let asked = Asked { to: &to, head: Some(head), operation, error: error.as_ref() };
-    if send(&asked, input, reply).await { after } else { Next::Close }
+    let record = RequestRecord { to: &to, head: Some(head), operation, error: error.as_ref() };
+    if send(&record, input, reply).await { after } else { Next::Close }
 }
 
 /// A request and its outcome, for metrics and logs.
-struct Asked<'a> {
+struct RequestRecord<'a> {
     to: &'a ReplyTo<'a>,
     /// The head of the request; `None` when it was malformed.
     head: Option<&'a Head>,
@@ -285,18 +286,18 @@ struct Asked<'a> {
 
 /// Sends the response, then records the request in metrics and logs. Returns whether the response
 /// was sent completely.
-async fn send(asked: &Asked<'_>, input: &mut Input, mut reply: Reply) -> bool {
-    let (status, stopwatch) = (reply.status, asked.to.state.env.stopwatch());
+async fn send(record: &RequestRecord<'_>, input: &mut Input, mut reply: Reply) -> bool {
+    let (status, stopwatch) = (reply.status, record.to.state.env.stopwatch());
     stopwatch.enter(Phase::Send);
     let timing = stopwatch.read();
     // Do not reveal to an unauthorized caller how long authorization took.
-    if asked.to.explains.get() && status != 403 {
+    if record.to.explains.get() && status != 403 {
         reply.add_lines(explanation(&timing).as_bytes());
     }
     let first_byte_ns = timing.total_ns();
-    let is_whole = send_reply(asked.to.state, input, reply).await;
-    note_end(asked, input, status, Some(first_byte_ns));
-    is_whole
+    let is_complete = send_reply(record.to.state, input, reply).await;
+    record_request(record, input, status, Some(first_byte_ns));
+    is_complete
 }
 
 /// Builds the header that reports the duration of each phase before the response, in microseconds.
@@ -310,8 +311,8 @@ fn explanation(timing: &Timing) -> String {
 
 /// Records a finished request in metrics and logs. `first_byte_ns` is the time to the first byte of
 /// the response; `None` if there was no response.
-fn note_end(asked: &Asked<'_>, input: &Input, status: u16, first_byte_ns: Option<u64>) {
-    let Asked { to, head, operation, error } = *asked;
+fn record_request(record: &RequestRecord<'_>, input: &Input, status: u16, first_byte_ns: Option<u64>) {
+    let RequestRecord { to, head, operation, error } = *record;
     let served = Served {
         status,
         timing: to.state.env.stopwatch().read(),
@@ -328,15 +329,15 @@ fn note_end(asked: &Asked<'_>, input: &Input, status: u16, first_byte_ns: Option
 
 async fn send_reply(state: &CoreState, input: &mut Input, mut reply: Reply) -> bool {
     // The client may read slowly, and must not hold a shared receive buffer meanwhile.
-    input.set_aside();
+    input.release_recv_buffer();
     let held = reply.held.take();
     let (head, first, rest) = reply.into_sends();
     // Charge the client for response bytes beyond the reservation. If memory runs short, a client
     // that does not read its response is evicted.
     let excess = held.as_ref().map(|held| (first.len() as u64).saturating_sub(held.bytes()));
-    let _lent = excess
+    let _retained = excess
         .filter(|bytes| *bytes > 0)
-        .map(|bytes| state.shares.lend(&input.holder, bytes as usize, state.env.runtime().now_ns()));
+        .map(|bytes| state.shares.charge(&input.holder, bytes as usize, state.env.runtime().now_ns()));
     let is_counted = rest.as_ref().is_some_and(|rest| rest.is_counted());
     if !send_piece(state, input, head, first, is_counted).await {
         return false;
@@ -373,7 +374,8 @@ async fn send_piece(
     let (runtime, holder) = (state.env.runtime(), input.holder.clone());
     // A larger chunk that has no reservation is in the body cache, which accounts for it.
     let is_small = (1..=SMALL_PIECE_BYTES_MAX).contains(&piece.len());
-    let _lent = (is_small && !is_counted).then(|| state.shares.lend(&holder, piece.len(), runtime.now_ns()));
+    let _retained =
+        (is_small && !is_counted).then(|| state.shares.charge(&holder, piece.len(), runtime.now_ns()));
     holder.waits(runtime.now_ns());
     let bytes = (head.len() + piece.len()) as u64;
     let sent = runtime.timeout(SEND_TIMEOUT_NS, input.wire.send(head, piece)).await;
@@ -435,10 +437,10 @@ pub(crate) fn body_of<'c>(
     head: &Head,
     aws: Option<stria_sigv4::aws_chunked::Decoder>,
 ) -> Body<'c> {
-    if !state.shared.have_all_begun() {
+    if !state.shared.are_all_cores_writable() {
         // Writes may wait a long time for the index to load, and must not hold a shared receive
         // buffer meanwhile.
-        input.set_aside();
+        input.release_recv_buffer();
     }
     Body::new(input, state.env.clone(), head, aws)
 }

@@ -18,8 +18,8 @@ use crate::{
 };
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// All cores together prefetch `1 / ADVANCE` of one second's tokens.
-const ADVANCE: u64 = 16;
+/// All cores together prefetch `1 / PREFETCH_DIVISOR` of one second's tokens.
+const PREFETCH_DIVISOR: u64 = 16;
 
 /// Charges a request to the access key that signed it, and applies the key's bandwidth limit to its
 /// body.
@@ -27,13 +27,13 @@ const ADVANCE: u64 = 16;
 /// # Errors
 /// `SlowDown` if the key is over its request rate, or if the first bytes would be delayed by more
 /// than a second.
-pub async fn admit(
+pub async fn enforce(
     state: &Rc<CoreState>,
     signer: Option<&Identity>,
     body: &mut Body<'_>,
 ) -> Result<(), Failure> {
     let Some((signer, rate)) = signer.and_then(|signer| Some((signer, signer.rate?))) else { return Ok(()) };
-    Box::pin(admit_limited(state, signer.principal.permanent_key(), rate, body)).await
+    Box::pin(enforce_limits(state, signer.principal.permanent_key(), rate, body)).await
 }
 
 /// Charges a request to its access key, without limiting bandwidth.
@@ -45,7 +45,7 @@ pub async fn count(state: &CoreState, signer: &Identity) -> Result<(), S3Error> 
     count_request(state, signer.principal.permanent_key(), per_second).await
 }
 
-async fn admit_limited(
+async fn enforce_limits(
     state: &Rc<CoreState>,
     key: &str,
     rate: Rate,
@@ -55,47 +55,47 @@ async fn admit_limited(
         count_request(state, key, per_second).await?;
     }
     if let Some(per_second) = rate.bytes {
-        let pace = Pace { state: state.clone(), key: key.into(), per_second, moved: 0 };
-        pace.pay(SECOND_NS).await.map_err(slow_down)?;
-        body.keep_pace(pace);
+        let pace = BandwidthLimit { state: state.clone(), key: key.into(), per_second, moved: 0 };
+        pace.refill(SECOND_NS).await.map_err(slow_down)?;
+        body.apply_bandwidth_limit(pace);
     }
     Ok(())
 }
 
 async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> Result<(), S3Error> {
     let now_ns = state.env.mono_ns();
-    let wait_ns = state.rates.with(key, |purse| {
-        if purse.requests > 0 {
-            purse.requests -= 1;
+    let wait_ns = state.rates.with(key, |tokens| {
+        if tokens.requests > 0 {
+            tokens.requests -= 1;
             return Some(0);
         }
-        Some(purse.empty_until_ns.saturating_sub(now_ns)).filter(|wait_ns| *wait_ns > 0)
+        Some(tokens.empty_until_ns.saturating_sub(now_ns)).filter(|wait_ns| *wait_ns > 0)
     });
     match wait_ns {
         Some(0) => return Ok(()),
         Some(wait_ns) => return Err(slow_down(wait_ns)),
         None => {}
     }
-    let (limit, most) = (format!("requests/{key}").into(), advance(state, per_second));
-    let given = ask(state, TokenRequest { limit, per_second, least: 1, most, wait_ns_max: 0 }).await;
-    state.rates.with(key, |purse| match given.count.checked_sub(1) {
+    let (limit, most) = (format!("requests/{key}").into(), prefetch(state, per_second));
+    let given = request_tokens(state, TokenRequest { limit, per_second, least: 1, most, wait_ns_max: 0 }).await;
+    state.rates.with(key, |tokens| match given.count.checked_sub(1) {
         Some(more) => {
-            purse.requests += more;
+            tokens.requests += more;
             Ok(())
         }
         None => {
-            purse.empty_until_ns = now_ns + given.wait_ns;
+            tokens.empty_until_ns = now_ns + given.wait_ns;
             Err(slow_down(given.wait_ns))
         }
     })
 }
 
 /// Returns the number of tokens that this core prefetches at a time.
-fn advance(state: &CoreState, per_second: NonZeroU64) -> u64 {
-    (per_second.get() / (ADVANCE * u64::from(state.shared.cores))).max(1)
+fn prefetch(state: &CoreState, per_second: NonZeroU64) -> u64 {
+    (per_second.get() / (PREFETCH_DIVISOR * u64::from(state.shared.cores))).max(1)
 }
 
-async fn ask(state: &CoreState, wanted: TokenRequest) -> TokenGrant {
+async fn request_tokens(state: &CoreState, wanted: TokenRequest) -> TokenGrant {
     match state.router.request_limit(LimitRequest::Rate(wanted)).await {
         Ok(LimitResponse::Rate(given)) => given,
         // The coordinator core has stopped, so the server is shutting down.
@@ -111,7 +111,7 @@ fn slow_down(wait_ns: u64) -> S3Error {
 }
 
 /// Applies an access key's bandwidth limit to one request and its response.
-pub struct Pace {
+pub struct BandwidthLimit {
     state: Rc<CoreState>,
     key: Box<str>,
     per_second: NonZeroU64,
@@ -119,13 +119,13 @@ pub struct Pace {
     moved: u64,
 }
 
-impl Pace {
+impl BandwidthLimit {
     /// Charges the bytes transferred since the last call (`moved` is the total), and waits until
     /// more may be transferred.
     pub async fn keep(&mut self, moved: u64) {
         self.count(moved);
         // A transfer that has started is delayed for as long as necessary.
-        let _ = self.pay(u64::MAX).await;
+        let _ = self.refill(u64::MAX).await;
     }
 
     /// Charges the last bytes of a finished request. Later requests wait for any resulting deficit.
@@ -136,18 +136,19 @@ impl Pace {
     fn count(&mut self, moved: u64) {
         let more = i64::try_from(moved - self.moved).unwrap_or(i64::MAX);
         self.moved = moved;
-        self.state.rates.with(&self.key, |purse| purse.bytes = purse.bytes.saturating_sub(more));
+        self.state.rates.with(&self.key, |tokens| tokens.bytes = tokens.bytes.saturating_sub(more));
     }
 
     /// Fetches tokens to cover the deficit, plus a prefetch. If that would take longer than
     /// `wait_ns_max`, returns the wait in nanoseconds as the error.
-    async fn pay(&self, wait_ns_max: u64) -> Result<(), u64> {
-        let advance = advance(&self.state, self.per_second);
+    async fn refill(&self, wait_ns_max: u64) -> Result<(), u64> {
+        let prefetch = prefetch(&self.state, self.per_second);
         // Credit the tokens now, so that other requests of the key can continue while this one
         // waits.
-        let want = self.state.rates.with(&self.key, |purse| {
-            let want = if purse.bytes > 0 { 0 } else { purse.bytes.unsigned_abs().saturating_add(advance) };
-            purse.bytes = purse.bytes.saturating_add_unsigned(want);
+        let want = self.state.rates.with(&self.key, |tokens| {
+            let want =
+                if tokens.bytes > 0 { 0 } else { tokens.bytes.unsigned_abs().saturating_add(prefetch) };
+            tokens.bytes = tokens.bytes.saturating_add_unsigned(want);
             want
         });
         if want == 0 {
@@ -156,9 +157,11 @@ impl Pace {
         let limit = format!("bytes/{}", self.key).into();
         let wanted =
             TokenRequest { limit, per_second: self.per_second, least: want, most: want, wait_ns_max };
-        let given = ask(&self.state, wanted).await;
+        let given = request_tokens(&self.state, wanted).await;
         if given.count == 0 {
-            self.state.rates.with(&self.key, |purse| purse.bytes = purse.bytes.saturating_sub_unsigned(want));
+            self.state
+                .rates
+                .with(&self.key, |tokens| tokens.bytes = tokens.bytes.saturating_sub_unsigned(want));
             return Err(given.wait_ns);
         }
         if given.wait_ns > 0 {

@@ -15,7 +15,7 @@ use stria_http::response::{self, FieldName, FieldValue};
 use super::stream::ObjectStream;
 use crate::{
     context::CoreState,
-    qos::{Hold, Holder},
+    qos::{ConnBudget, MemoryReservation},
     telemetry::logs::Subject,
 };
 
@@ -44,7 +44,7 @@ pub struct Reply {
     /// The body.
     pub body: ReplyBody,
     /// The memory reservation of a generated body; `None` if the body is small or cached.
-    pub held: Option<Hold>,
+    pub held: Option<MemoryReservation>,
 }
 
 impl Reply {
@@ -85,7 +85,7 @@ pub struct ReplyTo<'a> {
     /// The state of the serving core.
     pub state: &'a CoreState,
     /// The connection that receives the response.
-    pub holder: &'a Rc<Holder>,
+    pub holder: &'a Rc<ConnBudget>,
     /// Value of the header `x-amz-request-id`.
     pub request_id: &'a str,
     /// Whether the method is HEAD, so that the response has no body.

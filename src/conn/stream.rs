@@ -26,11 +26,11 @@ use stria_store::{ExtentBody, StoreError, share};
 use crate::{
     context::CoreState,
     host::{
-        env::{PinGuard, RealEnv},
+        env::{LinuxEnv, PinGuard},
         phases::Phase,
     },
     identity::keyring::BodyKeys,
-    qos::{Hold, Holder, Pool},
+    qos::{ConnBudget, MemoryReservation, Pool},
 };
 
 /// Plaintext length of one read from an encrypted body, in bytes: as many complete encryption
@@ -48,7 +48,7 @@ enum Source {
 /// A body stored in extents, with its decryptor if it is encrypted.
 #[derive(Clone)]
 struct Stored {
-    body: BodySource<RealEnv>,
+    body: BodySource<LinuxEnv>,
     opener: Option<Decryptor>,
 }
 
@@ -67,9 +67,9 @@ impl Stored {
 }
 
 /// A chunk that is being read ahead.
-struct Ahead {
+struct ReadAhead {
     piece: Receiver<Result<Bytes, EngineError>>,
-    held: Hold,
+    held: MemoryReservation,
 }
 
 /// A range of an object that is being sent or copied.
@@ -85,16 +85,16 @@ pub struct ObjectStream {
     source_end: u64,
     at: u64,
     end: u64,
-    ahead: Option<Ahead>,
+    ahead: Option<ReadAhead>,
     /// The connection that requested the read or the copy. Buffers are charged to it.
-    client: Rc<Holder>,
+    client: Rc<ConnBudget>,
     /// Whether no chunk has been returned yet.
     is_new: bool,
     /// Whether the consumer has already reserved memory for the chunks.
     is_covered: bool,
     /// The reservation for the buffer of the last chunk; `None` if that chunk has no buffer of its
     /// own.
-    held: Option<Hold>,
+    held: Option<MemoryReservation>,
     _pin: Option<PinGuard>,
 }
 
@@ -104,7 +104,7 @@ impl ObjectStream {
     /// is already decrypted.
     pub fn new(
         state: &Rc<CoreState>,
-        client: &Rc<Holder>,
+        client: &Rc<ConnBudget>,
         locator: &ObjectLocator,
         found: &Found,
         range: Range<u64>,
@@ -147,7 +147,7 @@ impl ObjectStream {
     }
 
     /// The connection that the bytes are for.
-    pub fn client(&self) -> &Rc<Holder> {
+    pub fn client(&self) -> &Rc<ConnBudget> {
         &self.client
     }
 
@@ -209,7 +209,7 @@ impl ObjectStream {
         self.state.env.spawn(async move {
             sender.send(read_waiting(&state, &stored, from, bytes).await);
         });
-        self.ahead = Some(Ahead { piece: receiver, held });
+        self.ahead = Some(ReadAhead { piece: receiver, held });
     }
 
     /// Returns the length of the chunk at offset `at`. Chunks end at multiples of the chunk size
@@ -242,7 +242,7 @@ impl ObjectStream {
     }
 
     /// The whole body, from the cache or read into the cache now; `None` when it is not to be cached.
-    async fn whole(&mut self, body: &BodySource<RealEnv>) -> Result<Option<Bytes>, EngineError> {
+    async fn whole(&mut self, body: &BodySource<LinuxEnv>) -> Result<Option<Bytes>, EngineError> {
         if let Some(whole) = body.cached() {
             // The cache counts the memory of this body, so it does not count as held by the client.
             self.held = None;

@@ -163,12 +163,12 @@ impl Session {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             if std::mem::take(&mut is_first) && received[0] != HANDSHAKE {
-                let mut answer = Vec::with_capacity(512);
-                let mut head = response::Head::new(&mut answer, 400);
+                let mut respond = Vec::with_capacity(512);
+                let mut head = response::Head::new(&mut respond, 400);
                 head.constant("Content-Type", "application/xml");
                 head.close();
                 head.finish_length(SPEAK_TLS.len() as u64);
-                session.stream.send(answer, Bytes::from_static(SPEAK_TLS.as_bytes())).await?;
+                session.stream.send(respond, Bytes::from_static(SPEAK_TLS.as_bytes())).await?;
                 return Err(io::ErrorKind::InvalidData.into());
             }
             let taken = session.take(&received);

@@ -12,7 +12,7 @@ use stria_placement::PgReport;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    identity::oidc::{Reachable, TokenFault},
+    identity::oidc::{Reachable, TokenError},
     telemetry::metrics::{BucketsReport, CoreReport},
 };
 
@@ -43,10 +43,10 @@ pub enum ControlRequest {
         /// The token.
         token: String,
         /// Receives the token's claims, or the reason for rejecting it.
-        reply: oneshot::Sender<Result<Result<Claims, TokenFault>, ControlError>>,
+        reply: oneshot::Sender<Result<Result<Claims, TokenError>, ControlError>>,
     },
     /// Runs a slow, blocking task off the data cores. These tasks run one at a time.
-    Aside(Box<dyn FnOnce() + Send>),
+    RunBlocking(Box<dyn FnOnce() + Send>),
     /// Executes an authorized request of the lock API.
     Lock {
         /// The request.
@@ -55,11 +55,11 @@ pub enum ControlRequest {
         reply: oneshot::Sender<LockResponse>,
     },
     /// Requests the statistics of all cores.
-    Figures(oneshot::Sender<Result<Figures, ControlError>>),
+    ServerStats(oneshot::Sender<Result<ServerStats, ControlError>>),
 }
 
 /// Statistics of the entire server.
-pub struct Figures {
+pub struct ServerStats {
     /// The counters of each responsive core.
     pub cores: Vec<CoreReport>,
     /// The bucket usage on each responsive core.

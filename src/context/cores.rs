@@ -33,21 +33,21 @@ pub enum CoreMessage {
     /// Installs a new metadata snapshot; the core acknowledges it.
     Snapshot(Arc<Snapshot>, oneshot::Sender<()>),
     /// Requests a copy of the core's counters.
-    Report(oneshot::Sender<CoreReport>, Asked),
+    Report(oneshot::Sender<CoreReport>, QueryPermit),
     /// Gives the core new TLS settings for connections to come.
     Tls(Arc<ServerConfig>),
     /// Tells the core to begin a scrub pass.
     Scrub(Pass),
     /// Requests the core's hot keys, and enables hot-key tracking for the next few seconds.
-    HotKeys(oneshot::Sender<Vec<HotKey>>, Asked),
+    HotKeys(oneshot::Sender<Vec<HotKey>>, QueryPermit),
     /// Requests the usage of each bucket on the core.
-    Buckets(oneshot::Sender<BucketsReport>, Asked),
+    Buckets(oneshot::Sender<BucketsReport>, QueryPermit),
     /// Requests the core's known corruptions.
-    Corruption(oneshot::Sender<Vec<Corruption>>, Asked),
+    Corruption(oneshot::Sender<Vec<Corruption>>, QueryPermit),
     /// Flushes the core's log up to and including this frame, and reports the result.
-    FlushThrough(u64, oneshot::Sender<Flushed>, Asked),
+    FlushThrough(u64, oneshot::Sender<Flushed>, QueryPermit),
     /// Begins, renews or ends the backup hold with this id.
-    Quarantine(QuarantineStep, u64, oneshot::Sender<Result<(), BackupHoldError>>),
+    BackupHold(BackupHoldStep, u64, oneshot::Sender<Result<(), BackupHoldError>>),
     /// Requests the image of each of the core's volumes: the ranges that a backup must copy.
     Images(oneshot::Sender<Vec<VolumeImage>>),
     /// Asks the core to authorize a lock request that arrived on the admin port.
@@ -75,7 +75,7 @@ pub struct LockAuthorization {
 /// An operation on a backup hold, which keeps the cores from reusing freed space while a backup
 /// copies their volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QuarantineStep {
+pub enum BackupHoldStep {
     /// Stops reusing freed space.
     Begin,
     /// Extends the hold, which otherwise expires after a few seconds.
@@ -105,7 +105,7 @@ const FLUSH_WAIT: Duration = Duration::from_secs(30);
 
 /// Maximum number of outstanding queries per core, so that monitoring cannot fill the inbox of a
 /// hung core.
-const REPORTS_ASKED_MAX: u32 = 8;
+const QUERIES_MAX: u32 = 8;
 
 /// Maximum number of outstanding flush requests per core. They have their own limit, because many
 /// waiting clients would otherwise make the core look hung.
@@ -115,16 +115,16 @@ const FLUSHING_MAX: u32 = 64;
 const INBOX_RETRY: Duration = Duration::from_millis(1);
 
 /// Counts one query to a core as outstanding until it is dropped.
-pub struct Asked(Arc<AtomicU32>);
+pub struct QueryPermit(Arc<AtomicU32>);
 
-impl Asked {
+impl QueryPermit {
     fn one_more(count: &Arc<AtomicU32>, most: u32) -> Option<Self> {
-        let asked = Self(count.clone());
-        (count.fetch_add(1, Ordering::Relaxed) < most).then_some(asked)
+        let pending = Self(count.clone());
+        (count.fetch_add(1, Ordering::Relaxed) < most).then_some(pending)
     }
 }
 
-impl Drop for Asked {
+impl Drop for QueryPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -132,13 +132,13 @@ impl Drop for Asked {
 
 /// The inbox of one core, and its numbers of outstanding queries.
 #[derive(Clone)]
-struct Reach {
+struct CoreHandle {
     inbox: Inbox<CoreMessage>,
-    asked: Arc<AtomicU32>,
+    pending: Arc<AtomicU32>,
     flushing: Arc<AtomicU32>,
 }
 
-impl Reach {
+impl CoreHandle {
     /// Sends a message to the core. If its inbox is full, waits without blocking the control
     /// thread.
     async fn send(&self, mut message: CoreMessage) {
@@ -149,32 +149,32 @@ impl Reach {
     }
 
     /// Sends a query to the core; `None` if too many are outstanding.
-    fn ask<T>(
+    fn query<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<T>, Asked) -> CoreMessage,
+        request: impl FnOnce(oneshot::Sender<T>, QueryPermit) -> CoreMessage,
     ) -> Option<oneshot::Receiver<T>> {
         let (sender, receiver) = oneshot::channel();
-        let asked = Asked::one_more(&self.asked, REPORTS_ASKED_MAX)?;
-        self.inbox.try_send(question(sender, asked)).is_ok().then_some(receiver)
+        let pending = QueryPermit::one_more(&self.pending, QUERIES_MAX)?;
+        self.inbox.try_send(request(sender, pending)).is_ok().then_some(receiver)
     }
 
     /// Requests a flush through `frame`; `None` if too many flushes are outstanding.
     fn flush_through(&self, frame: u64) -> Option<oneshot::Receiver<Flushed>> {
         let (sender, receiver) = oneshot::channel();
-        let asked = Asked::one_more(&self.flushing, FLUSHING_MAX)?;
-        self.inbox.try_send(CoreMessage::FlushThrough(frame, sender, asked)).is_ok().then_some(receiver)
+        let pending = QueryPermit::one_more(&self.flushing, FLUSHING_MAX)?;
+        self.inbox.try_send(CoreMessage::FlushThrough(frame, sender, pending)).is_ok().then_some(receiver)
     }
 }
 
 /// The control thread's handle to all data cores.
 #[derive(Clone)]
-pub struct Cores(Vec<Reach>);
+pub struct Cores(Vec<CoreHandle>);
 
 impl Cores {
     /// Creates the handle from the cores' inboxes, ordered by core id.
     #[must_use]
     pub fn new(inboxes: Vec<Inbox<CoreMessage>>) -> Self {
-        let reach = |inbox| Reach { inbox, asked: Arc::default(), flushing: Arc::default() };
+        let reach = |inbox| CoreHandle { inbox, pending: Arc::default(), flushing: Arc::default() };
         Self(inboxes.into_iter().map(reach).collect())
     }
 
@@ -195,47 +195,47 @@ impl Cores {
 
     /// Returns the counters of each core that responds within two seconds.
     pub async fn reports(&self) -> Vec<CoreReport> {
-        self.ask_all(CoreMessage::Report).await
+        self.query_all(CoreMessage::Report).await
     }
 
     /// Returns the hot keys of each responsive core, and enables tracking for the next few seconds.
     pub async fn hot_keys(&self) -> Vec<HotKey> {
-        self.ask_all(CoreMessage::HotKeys).await.into_iter().flatten().collect()
+        self.query_all(CoreMessage::HotKeys).await.into_iter().flatten().collect()
     }
 
     /// The bucket usage on each responsive core.
     pub async fn buckets(&self) -> Vec<BucketsReport> {
-        self.ask_all(CoreMessage::Buckets).await
+        self.query_all(CoreMessage::Buckets).await
     }
 
     /// Returns the known corruptions of each responsive core.
-    pub async fn damage(&self) -> Vec<Corruption> {
-        self.ask_all(CoreMessage::Corruption).await.into_iter().flatten().collect()
+    pub async fn corruptions(&self) -> Vec<Corruption> {
+        self.query_all(CoreMessage::Corruption).await.into_iter().flatten().collect()
     }
 
-    async fn ask_all<T>(&self, question: fn(oneshot::Sender<T>, Asked) -> CoreMessage) -> Vec<T> {
+    async fn query_all<T>(&self, request: fn(oneshot::Sender<T>, QueryPermit) -> CoreMessage) -> Vec<T> {
         let deadline = tokio::time::Instant::now() + REPORT_WAIT;
-        let asked: Vec<_> = self.0.iter().filter_map(|core| core.ask(question)).collect();
-        let mut answers = Vec::new();
-        for receiver in asked {
-            if let Ok(Ok(answer)) = tokio::time::timeout_at(deadline, receiver).await {
-                answers.push(answer);
+        let pending: Vec<_> = self.0.iter().filter_map(|core| core.query(request)).collect();
+        let mut responses = Vec::new();
+        for receiver in pending {
+            if let Ok(Ok(response)) = tokio::time::timeout_at(deadline, receiver).await {
+                responses.push(response);
             }
         }
-        answers
+        responses
     }
 
     /// Waits until the log of each listed core is durable through the given frame.
     pub async fn flush_through(&self, frames: &[(CoreId, u64)]) -> Flushed {
         let deadline = tokio::time::Instant::now() + FLUSH_WAIT;
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for (core, frame) in frames {
             let Some(core) = self.0.get(usize::from(core.0)) else { return Flushed::Failed };
-            let Some(answer) = core.flush_through(*frame) else { return Flushed::NotYet };
-            asked.push(answer);
+            let Some(response) = core.flush_through(*frame) else { return Flushed::NotYet };
+            pending.push(response);
         }
-        for answer in asked {
-            match tokio::time::timeout_at(deadline, answer).await {
+        for response in pending {
+            match tokio::time::timeout_at(deadline, response).await {
                 Ok(Ok(Flushed::Durable)) => {}
                 Ok(Ok(other)) => return other,
                 Ok(Err(_)) => return Flushed::Failed,
@@ -256,17 +256,17 @@ impl Cores {
     ///
     /// # Errors
     /// The error of the first core on which it fails.
-    pub async fn quarantine(&self, step: QuarantineStep, id: u64) -> Result<(), BackupHoldError> {
-        let mut asked = Vec::new();
+    pub async fn backup_hold(&self, step: BackupHoldStep, id: u64) -> Result<(), BackupHoldError> {
+        let mut pending = Vec::new();
         for core in &self.0 {
             let (sender, receiver) = oneshot::channel();
-            core.send(CoreMessage::Quarantine(step, id, sender)).await;
-            asked.push(receiver);
+            core.send(CoreMessage::BackupHold(step, id, sender)).await;
+            pending.push(receiver);
         }
         let mut all = Ok(());
-        for answer in asked {
+        for response in pending {
             // A stopped core has no hold.
-            all = all.and(answer.await.unwrap_or(Err(BackupHoldError::Ended)));
+            all = all.and(response.await.unwrap_or(Err(BackupHoldError::Ended)));
         }
         all
     }
@@ -302,7 +302,7 @@ impl Cores {
         for core in &self.0 {
             core.send(CoreMessage::Stop).await;
         }
-        self.reports().await.iter().map(|report| report.under_way).sum()
+        self.reports().await.iter().map(|report| report.in_flight).sum()
     }
 
     /// Tells every core that is stopping not to wait for requests any more.

@@ -42,15 +42,15 @@ use crate::{
         rate_tokens::RateTokens,
     },
     host::{
-        env::{RealEnv, Router},
+        env::{LinuxEnv, Router},
         phases::Phase,
     },
     identity::{
-        Fixed, Identities,
+        Identities, StaticIdentities,
         keyring::Keyring,
         sessions::{Sessions, token_of},
     },
-    qos::{Errand, Holder, Shares},
+    qos::{ConnBudget, FairShare, WorkClass},
     telemetry::{
         logs::{CoreLogs, Writers},
         metrics::Counters,
@@ -59,9 +59,9 @@ use crate::{
 
 /// The caller of a metadata change, with the identity that was used to authorize it.
 #[derive(Clone, Copy)]
-pub struct Asker<'a> {
+pub struct Caller<'a> {
     /// The connection.
-    pub holder: &'a Holder,
+    pub holder: &'a ConnBudget,
     /// The head of the request.
     pub head: &'a Head,
     /// The identity that signed the request; `None` for an anonymous request.
@@ -75,7 +75,7 @@ pub struct Shared {
     /// Base domains of virtual-host style requests and of websites.
     pub route: RouteConfig,
     /// The identities that are fixed at startup.
-    pub identities: Arc<Fixed>,
+    pub identities: Arc<StaticIdentities>,
     /// Whether new buckets have no access control lists and block public access.
     pub buckets_closed: bool,
     /// Keys of encryption at rest.
@@ -94,7 +94,7 @@ pub struct Shared {
     /// closes.
     pub connections: AtomicU32,
     /// Number of cores that may still hold request bodies that other nodes need.
-    pub lending_cores: AtomicU32,
+    pub cores_with_pending_bodies: AtomicU32,
     /// Maximum number of client connections, over all cores.
     pub connections_max: u32,
     /// The queues of the log writer threads.
@@ -104,31 +104,31 @@ pub struct Shared {
     /// Private networks on which the OIDC providers of tenants may be.
     pub oidc_networks: Arc<[stria_iam::Network]>,
     /// Whether a write is durable before it is acknowledged (`sync = always`).
-    pub is_durable_at_once: bool,
+    pub is_sync_always: bool,
     /// Random id of this process, sent in the header `x-amz-id-2`.
     pub host_id: String,
     /// Number of data cores.
     pub cores: u16,
     /// Number of cores that accept writes; it grows only while the server starts.
-    pub cores_begun: AtomicU16,
+    pub cores_writable: AtomicU16,
     /// Whether a shutdown signal has arrived. The server may keep serving for a few seconds.
     pub is_stopping: Arc<AtomicBool>,
     /// Time of the last health check on the S3 port, in milliseconds since 1970; 0 before the
     /// first.
-    pub health_asked_ms: AtomicU64,
+    pub last_health_check_ms: AtomicU64,
     /// The metadata lease.
     pub lease: MetadataLease,
 }
 
 impl Shared {
     /// Whether every core has read its index: until then only reads are served.
-    pub fn have_all_begun(&self) -> bool {
-        self.cores_begun.load(Ordering::Acquire) >= self.cores
+    pub fn are_all_cores_writable(&self) -> bool {
+        self.cores_writable.load(Ordering::Acquire) >= self.cores
     }
 }
 
 /// Maximum pause between two control thread requests of one client, in nanoseconds.
-const REST_NS_MAX: u64 = 200_000_000;
+const PAUSE_NS_MAX: u64 = 200_000_000;
 
 /// The metadata snapshot after a change, or the reason why the change failed.
 pub type Changed = Result<Arc<Snapshot>, ControlError>;
@@ -136,7 +136,7 @@ pub type Changed = Result<Arc<Snapshot>, ControlError>;
 /// One data core's state.
 pub struct CoreState {
     /// Clock, randomness, tasks, buffers and disks of this core.
-    pub env: RealEnv,
+    pub env: LinuxEnv,
     /// Runs calls on the engines of all cores.
     pub router: Router,
     /// State that all cores share.
@@ -164,11 +164,11 @@ pub struct CoreState {
     /// Counts the changes that this core's engine has committed, by their kind.
     pub events: CountingSink,
     /// Runs the core's maintenance, and accepts scrub requests.
-    pub upkeep: Rc<Maintenance<RealEnv>>,
+    pub maintenance: Rc<Maintenance<LinuxEnv>>,
     /// Set when shutdown begins.
     pub stopping: Cell<bool>,
     /// Set when shutdown must not wait for in-flight requests.
-    pub hurries: Cell<bool>,
+    pub is_stopping_now: Cell<bool>,
     /// Set when shutdown has stopped waiting for requests. Object copies in progress then abort.
     pub is_over: Cell<bool>,
     /// Notifies tasks when `stopping` is set, and when a connection ends after that.
@@ -176,7 +176,7 @@ pub struct CoreState {
     /// The rate-limit tokens that this core has prefetched.
     pub rates: RateTokens,
     /// Fair sharing of this core among clients.
-    pub shares: Rc<Shares>,
+    pub shares: Rc<FairShare>,
     /// Number of open connections of this core.
     pub connections: Cell<u32>,
 }
@@ -195,7 +195,7 @@ impl CoreState {
     }
 
     /// Installs a new metadata snapshot for subsequent requests.
-    pub fn take_snapshot(&self, snapshot: Arc<Snapshot>) {
+    pub fn install_snapshot(&self, snapshot: Arc<Snapshot>) {
         if !Arc::ptr_eq(&snapshot.accounts, &self.snapshot.borrow().accounts) {
             let identities = self.identities.borrow().with(snapshot.accounts.clone());
             *self.identities.borrow_mut() = Rc::new(identities);
@@ -231,8 +231,8 @@ impl CoreState {
     /// # Errors
     /// `SlowDown` if too many changes are queued, or if the caller's permissions changed while this
     /// one waited. The client then retries, and is authorized again.
-    pub async fn change(&self, asker: Asker<'_>, command: Command) -> Result<Changed, S3Error> {
-        self.change_by(asker, self.propose(command)).await
+    pub async fn change(&self, caller: Caller<'_>, command: Command) -> Result<Changed, S3Error> {
+        self.change_by(caller, self.propose(command)).await
     }
 
     /// Runs `work`, which changes buckets or accounts, under the same per-client limit and
@@ -242,31 +242,31 @@ impl CoreState {
     /// Those of [`Self::change`] and of `work`.
     pub async fn change_by<T>(
         &self,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
         work: impl Future<Output = Result<T, S3Error>>,
     ) -> Result<T, S3Error> {
-        let judged = async {
-            if !self.knows_still(asker) {
+        let reauthorized = async {
+            if !self.is_still_authorized(caller) {
                 return Err(ErrorCode::SlowDown.into());
             }
             work.await
         };
-        self.in_turn(asker.holder, Errand::Change, judged).await
+        self.with_client_limit(caller.holder, WorkClass::Change, reauthorized).await
     }
 
     /// Runs `work` under the client's concurrency limit for `kind`.
     ///
     /// # Errors
     /// `SlowDown` if too many requests are queued, and the errors of `work`.
-    pub async fn in_turn<T>(
+    pub async fn with_client_limit<T>(
         &self,
-        client: &Holder,
-        kind: Errand,
+        client: &ConnBudget,
+        kind: WorkClass,
         work: impl Future<Output = Result<T, S3Error>>,
     ) -> Result<T, S3Error> {
-        let under_way = self.shares.turn(&self.env, client, kind).await;
-        let _under_way = under_way.ok_or(ErrorCode::SlowDown)?;
-        if kind == Errand::Change {
+        let in_flight = self.shares.turn(&self.env, client, kind).await;
+        let _in_flight = in_flight.ok_or(ErrorCode::SlowDown)?;
+        if kind == WorkClass::Change {
             self.counters.bucket_changes.set(self.counters.bucket_changes.get() + 1);
         }
         let begun_ns = self.env.mono_ns();
@@ -274,7 +274,7 @@ impl CoreState {
         // If the client has more requests queued, pause for as long as this one took, to leave the
         // control thread and the drive to others.
         if self.shares.has_waiting(client, kind) {
-            self.env.sleep(self.env.mono_ns().saturating_sub(begun_ns).min(REST_NS_MAX)).await;
+            self.env.sleep(self.env.mono_ns().saturating_sub(begun_ns).min(PAUSE_NS_MAX)).await;
         }
         Ok(done)
     }
@@ -285,7 +285,7 @@ impl CoreState {
     /// `SlowDown` if the control queue is full, `InsufficientStorage` if a node's file system is
     /// full, and `InvalidArgument` for a command that cannot be stored.
     pub async fn propose(&self, command: Command) -> Result<Changed, S3Error> {
-        match self.question(|reply| ControlRequest::Change { command, reply }).await? {
+        match self.send_control(|reply| ControlRequest::Change { command, reply }).await? {
             Err(ControlError::Store(MetaStoreError::Full)) => Err(S3Error::new(
                 ErrorCode::InsufficientStorage,
                 "The file system that holds the metadata is full. Free some space. In a cluster, `stria cluster status` shows which node is full.",
@@ -303,7 +303,7 @@ impl CoreState {
     /// # Errors
     /// `SlowDown` if the control queue is full, `ServiceUnavailable` during shutdown.
     pub async fn confirm_unchanged(&self) -> Result<(), S3Error> {
-        self.question(ControlRequest::Propagate).await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
+        self.send_control(ControlRequest::Propagate).await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
     }
 
     /// Sends a request to the control thread under the client's concurrency limit, and waits for
@@ -311,28 +311,28 @@ impl CoreState {
     ///
     /// # Errors
     /// `SlowDown` if too many requests are queued.
-    pub async fn ask_control<T>(
+    pub async fn call_control<T>(
         &self,
-        client: &Holder,
-        kind: Errand,
-        question: impl FnOnce(oneshot::Sender<Result<T, ControlError>>) -> ControlRequest,
+        client: &ConnBudget,
+        kind: WorkClass,
+        request: impl FnOnce(oneshot::Sender<Result<T, ControlError>>) -> ControlRequest,
     ) -> Result<Result<T, ControlError>, S3Error> {
-        self.in_turn(client, kind, self.question(question)).await
+        self.with_client_limit(client, kind, self.send_control(request)).await
     }
 
-    async fn question<T>(
+    async fn send_control<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<Result<T, ControlError>>) -> ControlRequest,
+        request: impl FnOnce(oneshot::Sender<Result<T, ControlError>>) -> ControlRequest,
     ) -> Result<Result<T, ControlError>, S3Error> {
-        let (reply, answer) = oneshot::channel();
-        self.control.try_send(question(reply)).map_err(|_| ErrorCode::SlowDown)?;
-        Ok(answer.await.unwrap_or(Err(ControlError::Unavailable)))
+        let (reply, response) = oneshot::channel();
+        self.control.try_send(request(reply)).map_err(|_| ErrorCode::SlowDown)?;
+        Ok(response.await.unwrap_or(Err(ControlError::Unavailable)))
     }
 
     /// Whether the caller's key and permissions are unchanged since the request was authorized.
-    pub fn knows_still(&self, asker: Asker<'_>) -> bool {
-        let Some(signer) = asker.signer else { return true };
-        let identities = self.identities_with(token_of(asker.head).as_deref());
+    pub fn is_still_authorized(&self, caller: Caller<'_>) -> bool {
+        let Some(signer) = caller.signer else { return true };
+        let identities = self.identities_with(token_of(caller.head).as_deref());
         let now = identities.by_access_key(&signer.principal.access_key);
         now.is_some_and(|now| std::ptr::eq(now, signer) || now == signer)
     }
@@ -344,10 +344,10 @@ impl CoreState {
     /// error says why the change was refused.
     pub async fn change_meta(
         &self,
-        asker: Asker<'_>,
+        caller: Caller<'_>,
         command: Command,
     ) -> Result<Result<(), MetaError>, S3Error> {
-        let text = match self.change(asker, command).await? {
+        let text = match self.change(caller, command).await? {
             Ok(_) => return Ok(Ok(())),
             Err(ControlError::Refused(refusal)) => return Ok(Err(refusal)),
             Err(ControlError::OutcomeUnknown) => {
@@ -377,15 +377,15 @@ impl CoreState {
     }
 
     /// Waits until every core accepts writes. Returns false after `ns_max` nanoseconds.
-    pub async fn all_begun(&self, ns_max: u64) -> bool {
+    pub async fn wait_until_writable(&self, ns_max: u64) -> bool {
         /// Pause between two checks, in nanoseconds.
-        const REST_NS: u64 = 5_000_000;
+        const POLL_INTERVAL_NS: u64 = 5_000_000;
         let give_up_ns = self.env.mono_ns().saturating_add(ns_max);
-        while !self.shared.have_all_begun() {
+        while !self.shared.are_all_cores_writable() {
             if self.env.mono_ns() >= give_up_ns {
                 return false;
             }
-            self.env.sleep(REST_NS).await;
+            self.env.sleep(POLL_INTERVAL_NS).await;
         }
         true
     }
@@ -393,13 +393,13 @@ impl CoreState {
     /// Begins a graceful shutdown of this core's accept loop and connections.
     pub fn begin_stop(&self) {
         self.stopping.set(true);
-        self.upkeep.end();
+        self.maintenance.end();
         self.stop.notify_all();
     }
 
     /// Makes a shutdown in progress immediate: closes connections and skips the final checkpoint.
     pub fn stop_now(&self) {
-        self.hurries.set(true);
+        self.is_stopping_now.set(true);
         self.router.engine().store().skip_shutdown_checkpoint();
         self.stop.notify_all();
     }

@@ -102,7 +102,7 @@ pub enum DeviceError {
     },
     /// The device has a known signature, such as that of a file system.
     #[error("{path} contains {what}\nhint: if its data is no longer needed, erase the signature with: wipefs --all {path}", path = path.display())]
-    Carries {
+    HasSignature {
         /// Path of the device.
         path: PathBuf,
         /// A description of the signature.
@@ -184,39 +184,39 @@ fn check(path: &Path) -> Result<u64, DeviceError> {
         Err(error) => return Err(failed(error)),
     };
     let bytes = io::Seek::seek(&mut &device, io::SeekFrom::End(0)).map_err(failed)?;
-    match carried(&device, bytes).map_err(failed)? {
+    match identify(&device, bytes).map_err(failed)? {
         None => Ok(bytes),
-        Some(Carried::Volume) => Err(DeviceError::OtherStore { path: path.to_owned() }),
-        Some(Carried::Foreign(what)) => Err(DeviceError::Carries { path: path.to_owned(), what }),
+        Some(Contents::Volume) => Err(DeviceError::OtherStore { path: path.to_owned() }),
+        Some(Contents::Foreign(what)) => Err(DeviceError::HasSignature { path: path.to_owned(), what }),
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Carried {
+enum Contents {
     Volume,
     Foreign(&'static str),
 }
 
 /// Identifies the contents of a device of `bytes` bytes; `None` if it has no known signature.
-fn carried(device: &File, bytes: u64) -> io::Result<Option<Carried>> {
+fn identify(device: &File, bytes: u64) -> io::Result<Option<Contents>> {
     let mut start = vec![0; bytes.min(ZFS_RING.end) as usize];
     device.read_exact_at(&mut start, 0)?;
     let is_at = |at: u64, magic: &[u8]| start.get(at as usize..).is_some_and(|rest| rest.starts_with(magic));
     if [0, 4096].into_iter().any(|at| is_at(at, VOLUME_MAGIC)) {
-        return Ok(Some(Carried::Volume));
+        return Ok(Some(Contents::Volume));
     }
     if let Some(found) = SIGNATURES.iter().find(|known| is_at(known.at, known.bytes)) {
-        return Ok(Some(Carried::Foreign(found.name)));
+        return Ok(Some(Contents::Foreign(found.name)));
     }
     if ZFS_RING.step_by(1024).any(|at| is_at(at, &ZFS_UBERBLOCK)) {
-        return Ok(Some(Carried::Foreign("a member of a ZFS pool")));
+        return Ok(Some(Contents::Foreign("a member of a ZFS pool")));
     }
     for (from_end, align) in RAID_AT_END {
         let Some(at) = bytes.checked_sub(*from_end).map(|at| at / align * align) else { continue };
         let mut magic = [0; 4];
         device.read_exact_at(&mut magic, at)?;
         if magic == *b"\xfc\x4e\x2b\xa9" {
-            return Ok(Some(Carried::Foreign("a member of a RAID")));
+            return Ok(Some(Contents::Foreign("a member of a RAID")));
         }
     }
     Ok(None)
@@ -227,13 +227,13 @@ mod tests {
     use super::*;
 
     /// Identifies a zeroed device of `bytes` bytes with `pieces` written at their offsets.
-    fn with(bytes: u64, pieces: &[(u64, &[u8])]) -> Option<Carried> {
+    fn with(bytes: u64, pieces: &[(u64, &[u8])]) -> Option<Contents> {
         let file = tempfile::tempfile().expect("a file");
         file.set_len(bytes).expect("a length");
         for (at, piece) in pieces {
             file.write_all_at(piece, *at).expect("written");
         }
-        carried(&file, bytes).expect("read")
+        identify(&file, bytes).expect("read")
     }
 
     #[test]
@@ -242,23 +242,23 @@ mod tests {
         assert_eq!(with(4096, &[]), None, "smaller than most signature offsets");
         for known in SIGNATURES {
             let found = with(1 << 20, &[(known.at, known.bytes)]);
-            assert_eq!(found, Some(Carried::Foreign(known.name)), "{}", known.name);
+            assert_eq!(found, Some(Contents::Foreign(known.name)), "{}", known.name);
         }
-        assert_eq!(with(1 << 20, &[(0, VOLUME_MAGIC)]), Some(Carried::Volume));
+        assert_eq!(with(1 << 20, &[(0, VOLUME_MAGIC)]), Some(Contents::Volume));
         assert_eq!(
             with(1 << 20, &[(4096, VOLUME_MAGIC)]),
-            Some(Carried::Volume),
+            Some(Contents::Volume),
             "only the second copy is left"
         );
     }
 
     #[test]
     fn raid_trailer_and_zfs_uberblock_are_detected() {
-        let raid = Some(Carried::Foreign("a member of a RAID"));
+        let raid = Some(Contents::Foreign("a member of a RAID"));
         assert_eq!(with((1 << 20) + 512, &[((1 << 20) - (8 << 10), b"\xfc\x4e\x2b\xa9")]), raid);
         assert_eq!(with(1 << 20, &[((1 << 20) - (64 << 10), b"\xfc\x4e\x2b\xa9")]), raid);
         let zfs = with(1 << 20, &[((128 << 10) + 7 * 1024, &ZFS_UBERBLOCK)]);
-        assert_eq!(zfs, Some(Carried::Foreign("a member of a ZFS pool")));
+        assert_eq!(zfs, Some(Contents::Foreign("a member of a ZFS pool")));
     }
 
     #[test]

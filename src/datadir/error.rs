@@ -35,13 +35,13 @@ pub enum DataDirError {
     },
     /// The root key file is missing, and objects may be encrypted with its keys.
     #[error("{path} is missing, so encrypted objects cannot be read\nhint: restore it from a backup, copy it from another node of the cluster, or set --encryption-keys. To abandon those objects on a standalone server, write a new key: openssl rand -hex 32 > {path}", path = path.display())]
-    KeysGone {
+    KeysMissing {
         /// Path where the file of root keys was.
         path: PathBuf,
     },
     /// The directory has a store, but its metadata database is missing.
     #[error("{} is missing or empty, so no object can be reached\nhint: if it is on a separate file system, mount that; otherwise restore it from a backup", path.display())]
-    MetaGone {
+    MetaMissing {
         /// Path where the database was.
         path: PathBuf,
     },
@@ -78,7 +78,7 @@ pub enum DataDirError {
     },
     /// The data directory holds files that do not belong to a store.
     #[error("{} is not empty and holds no store\nhint: set --data to an empty or new directory", path.display())]
-    NotOurs {
+    NotAStore {
         /// Path of the data directory.
         path: PathBuf,
     },

@@ -98,7 +98,7 @@ pub fn meta_path(data: &Path) -> Result<PathBuf, DataDirError> {
     let folder = data.join(META);
     let file = folder.join(stria_meta::DATA_FILE);
     if data.join("store.json").exists() && !file.metadata().is_ok_and(|found| found.len() > 0) {
-        return Err(DataDirError::MetaGone { path: file });
+        return Err(DataDirError::MetaMissing { path: file });
     }
     Ok(folder)
 }
@@ -109,7 +109,7 @@ pub struct DataDir {
     lock: File,
     /// The identity of the lock file at the time a server last wrote to this directory; `None` if
     /// that server shut down cleanly.
-    unended: Option<String>,
+    unclean_lock_id: Option<String>,
     /// The identity of the lock file that this process holds. It distinguishes a directory from its
     /// copy, whose lock file has the same content but another identity.
     this: String,
@@ -119,7 +119,7 @@ impl Drop for DataDir {
     fn drop(&mut self) {
         // If this write fails, the next start does not know that the server was shut down cleanly, which matters only
         // for copies of the directory. The file is never emptied, so that it keeps its disk block.
-        let _ = write_lock(&self.lock, self.unended.as_deref().unwrap_or("\n"));
+        let _ = write_lock(&self.lock, self.unclean_lock_id.as_deref().unwrap_or("\n"));
     }
 }
 
@@ -169,7 +169,7 @@ impl DataDir {
                 },
             );
         if foreign && !path.join("lock").exists() {
-            return Err(DataDirError::NotOurs { path });
+            return Err(DataDirError::NotAStore { path });
         }
         let lock_path = path.join("lock");
         let mut lock = OpenOptions::new()
@@ -196,10 +196,10 @@ impl DataDir {
         lock.read_to_string(&mut text).map_err(failed("read", &lock_path))?;
         // An earlier server may have left the identity of its lock file in the text: in the line after the process id, or
         // alone.
-        let unended = text.lines().find(|line| line.contains('-')).map(str::to_owned);
-        let holder = format!("{}\n{}", std::process::id(), unended.as_deref().unwrap_or_default());
+        let unclean_lock_id = text.lines().find(|line| line.contains('-')).map(str::to_owned);
+        let holder = format!("{}\n{}", std::process::id(), unclean_lock_id.as_deref().unwrap_or_default());
         write_lock(&lock, &holder).map_err(failed("write", &lock_path))?;
-        Ok(Self { path, lock, unended, this })
+        Ok(Self { path, lock, unclean_lock_id, this })
     }
 
     /// Records in the lock file that a server is now writing to this directory, and its admin
@@ -210,8 +210,8 @@ impl DataDir {
     /// If the lock file cannot be written.
     pub fn begin_serving(&mut self, admin: SocketAddr) -> Result<(), DataDirError> {
         let is_copy = self.is_copy();
-        let unended = self.unended.get_or_insert_with(|| self.this.clone());
-        let holder = format!("{}\n{unended}\n{ADMIN}{admin}", std::process::id());
+        let unclean_lock_id = self.unclean_lock_id.get_or_insert_with(|| self.this.clone());
+        let holder = format!("{}\n{unclean_lock_id}\n{ADMIN}{admin}", std::process::id());
         write_lock(&self.lock, &holder).map_err(failed("write", &self.path.join("lock")))?;
         if is_copy {
             tracing::warn!(
@@ -225,12 +225,12 @@ impl DataDir {
     /// Whether the directory is a copy that was created while a server wrote to the original, or after that server had crashed.
     #[must_use]
     pub fn is_copy(&self) -> bool {
-        self.unended.as_ref().is_some_and(|file| *file != self.this)
+        self.unclean_lock_id.as_ref().is_some_and(|file| *file != self.this)
     }
 
     /// Records a clean shutdown. Copies of the directory made from now on are consistent.
     pub fn end_serving(&mut self) {
-        self.unended = None;
+        self.unclean_lock_id = None;
     }
 
     /// Absolute path of the data directory.
@@ -260,11 +260,11 @@ impl DataDir {
     ///
     /// # Errors
     /// When store.json cannot be written.
-    pub fn keep_store(&self, record: &StoreRecord) -> Result<(), DataDirError> {
+    pub fn write_store(&self, record: &StoreRecord) -> Result<(), DataDirError> {
         if self.store()?.as_ref() == Some(record) {
             return Ok(());
         }
-        self.keep_json("store.json", record)
+        self.write_json("store.json", record)
     }
 
     /// Reads the root credentials from credentials.json. If the file is missing, creates it with
@@ -302,7 +302,7 @@ impl DataDir {
         let text = match fs::read_to_string(&path) {
             Ok(text) => Zeroizing::new(text),
             Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() && first.is_none() => {
-                return Err(DataDirError::KeysGone { path });
+                return Err(DataDirError::KeysMissing { path });
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() => {
                 let text = Zeroizing::new(format!("{}\n", &*first.unwrap_or_default()));
@@ -318,7 +318,7 @@ impl DataDir {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn keep_secret(&self, name: &str, text: &str) -> Result<(), DataDirError> {
+    pub fn write_secret(&self, name: &str, text: &str) -> Result<(), DataDirError> {
         self.replace(name, text.as_bytes())
     }
 
@@ -326,7 +326,7 @@ impl DataDir {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn keep_json(&self, name: &str, record: &impl Serialize) -> Result<(), DataDirError> {
+    pub fn write_json(&self, name: &str, record: &impl Serialize) -> Result<(), DataDirError> {
         let bytes = serde_json::to_vec_pretty(record).expect("a record of plain fields encodes");
         self.replace(name, &bytes)
     }
@@ -508,7 +508,7 @@ mod tests {
     fn a_directory_with_other_files_is_refused() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         fs::write(directory.path().join("thesis.tex"), "x").expect("writes");
-        assert!(matches!(DataDir::hold(directory.path()), Err(DataDirError::NotOurs { .. })));
+        assert!(matches!(DataDir::hold(directory.path()), Err(DataDirError::NotAStore { .. })));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use stria_store::{FlushMethod, Geometry, StoreConfig, StoreError, SyncPolicy};
 
 use crate::{
     config::{self, Config},
-    host::env::{DiskOptions, RealDisk, RealEnv, Router},
+    host::env::{DiskOptions, FileDisk, LinuxEnv, Router},
 };
 
 /// Number of log bytes per core after which a checkpoint is due: about a second of replay.
@@ -40,9 +40,9 @@ impl VolumePath {
         self.new.is_some()
     }
 
-    async fn open(&self, env: &RealEnv) -> io::Result<RealDisk> {
+    async fn open(&self, env: &LinuxEnv) -> io::Result<FileDisk> {
         let options = DiskOptions { create: self.is_new() && self.bytes.is_none(), durable: None };
-        let disk = RealDisk::open(env, &self.path, options).await?;
+        let disk = FileDisk::open(env, &self.path, options).await?;
         Ok(match self.bytes {
             Some(bytes) => disk.slice(self.base_bytes, bytes),
             None => disk,
@@ -178,7 +178,7 @@ impl StoreFiles {
         router: &Router,
         config: &Config,
         memory: StoreMemory,
-    ) -> Result<Opened<RealEnv>, OpenError> {
+    ) -> Result<Opened<LinuxEnv>, OpenError> {
         // A cluster node cannot serve reads early: it must join the cluster first, which needs a
         // fully loaded store.
         let allow_early_reads = config.cluster.is_none();
@@ -212,7 +212,7 @@ impl StoreFiles {
                 flush_method: FlushMethod::Flush,
                 checkpoint_log_bytes: CHECKPOINT_LOG_BYTES,
                 index_bytes_max: memory.index,
-                maintenance_share_percent: config.upkeep_share,
+                maintenance_share_percent: config.maintenance_share,
             },
             checkpoint_share: CHECKPOINT_LOG_SHARE,
         }
@@ -221,13 +221,13 @@ impl StoreFiles {
 
 /// Opens the volumes of the store on one core.
 struct VolumePaths<'a> {
-    env: &'a RealEnv,
+    env: &'a LinuxEnv,
     cores: u16,
     paths: &'a [VolumePath],
 }
 
-impl Drives<RealDisk> for VolumePaths<'_> {
-    async fn open(&self, volume: VolumeId) -> io::Result<RealDisk> {
+impl Drives<FileDisk> for VolumePaths<'_> {
+    async fn open(&self, volume: VolumeId) -> io::Result<FileDisk> {
         let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;
         let disk = path.open(self.env).await?;
         if !path.is_new() && path.bytes.is_none() && volume.owner(self.cores) == self.env.core() {
@@ -243,7 +243,7 @@ impl Drives<RealDisk> for VolumePaths<'_> {
 ///
 /// # Errors
 /// [`OpenError::Volume`].
-pub async fn open_disk(env: &RealEnv, path: &VolumePath) -> Result<RealDisk, OpenError> {
+pub async fn open_disk(env: &LinuxEnv, path: &VolumePath) -> Result<FileDisk, OpenError> {
     path.open(env).await.map_err(|error| OpenError::Volume { path: path.path.clone(), error })
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::health;
 use crate::{
-    auth::{admit_call, caller::CallerContext},
+    auth::{authenticate_api_call, caller::CallerContext},
     conn::{
         ConnectionInput, Outcome, body_of, rate_limit,
         reply::{ReplyTo, field},
@@ -72,7 +72,7 @@ pub async fn authorize(
         return Err(S3Error::new(ErrorCode::AccessDenied, text));
     }
     let identities = state.identities_with(token_of(head).as_deref());
-    let (signer, _) = admit_call(state, &identities, head, SERVICE)?;
+    let (signer, _) = authenticate_api_call(state, &identities, head, SERVICE)?;
     to.iter().for_each(|to| to.note(|subject| subject.signed_by(signer)));
     rate_limit::count(state, signer).await?;
     let (principal, budget) = (&signer.principal, &Budget::default());

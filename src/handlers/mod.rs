@@ -36,7 +36,7 @@ use crate::{
     context::CoreState,
     host::phases::Phase,
     identity::sessions::token_of,
-    qos::{Hold, Pool},
+    qos::{MemoryReservation, Pool},
 };
 
 /// An upload id as clients see it: 32 hex digits.
@@ -103,7 +103,7 @@ async fn handle(
     let identities = state.identities_with(token_of(sent).as_deref());
     state.env.stopwatch().enter(Phase::Auth);
     let refusal = |failure| bucket::head_bucket::with_region(failure, &route, bucket.as_deref());
-    let (signer, payload, aws) = match auth::admit(state, &identities, sent, &route) {
+    let (signer, payload, aws) = match auth::authenticate(state, &identities, sent, &route) {
         Ok(admitted) => admitted,
         Err(error) => return refused(&mut body_of(state, input, head, None), refusal(error.into())).await,
     };
@@ -140,7 +140,7 @@ async fn handle(
 async fn refused(body: &mut Body<'_>, failure: Failure) -> Outcome {
     match failure {
         Failure::Gone => Outcome::Failed(Failure::Gone),
-        Failure::Error(error) if body.drain().await => Outcome::FailedInOrder(error),
+        Failure::Error(error) if body.drain().await => Outcome::FailedKeepAlive(error),
         failure => Outcome::Failed(failure),
     }
 }
@@ -151,22 +151,25 @@ async fn wait_for_index(request: &Request<'_>) -> Result<(), Failure> {
     /// Maximum wait for the index, in nanoseconds: shorter than the time after which common clients give up.
     const NS_MAX: u64 = 30_000_000_000;
     let is_read = matches!(request.head.method(), Method::Get | Method::Head);
-    if is_read || request.state.shared.have_all_begun() || request.state.all_begun(NS_MAX).await {
+    if is_read
+        || request.state.shared.are_all_cores_writable()
+        || request.state.wait_until_writable(NS_MAX).await
+    {
         return Ok(());
     }
     Err(store_error(&StoreError::Starting).into())
 }
 
 async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    rate_limit::admit(request.state, request.signer, body).await?;
+    rate_limit::enforce(request.state, request.signer, body).await?;
     // Authorize before validating, so that error messages reveal nothing to unauthorized callers.
-    auth::authorise(request)?;
+    auth::authorize(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
     stria_s3::minio::check_headers(request.head, request.route.op())?;
     let explains = request.signer.is_some() && request.head.get("x-stria-explain") == Some(b"1");
     request.to.explains.set(explains);
     wait_for_index(request).await?;
-    let held = room_for_listing(request).await?;
+    let held = reserve_listing_memory(request).await?;
     let mut reply = run(request, body).await?;
     reply.held = held;
     Ok(reply)
@@ -174,7 +177,7 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
 
 /// Reserves memory for a listing before it is built, because a client could request many listings
 /// and read none of them. Returns `None` for other operations.
-async fn room_for_listing(request: &Request<'_>) -> Result<Option<Hold>, Failure> {
+async fn reserve_listing_memory(request: &Request<'_>) -> Result<Option<MemoryReservation>, Failure> {
     /// Memory that is reserved for a listing, in bytes. Most listings are shorter; the rest of a longer one is counted
     /// when it is sent.
     const BYTES: u64 = 256 << 10;

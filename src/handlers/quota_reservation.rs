@@ -24,22 +24,22 @@ use crate::{
 
 /// Delay before rechecking a quota that seems exhausted, in nanoseconds. The parts of a deleted
 /// object are freed shortly after it.
-const SECOND_LOOK_NS: u64 = 50_000_000;
+const RECHECK_DELAY_NS: u64 = 50_000_000;
 /// Retry delay while a quota change propagates to all cores, in nanoseconds.
-const NEWS_NS: u64 = 1_000_000;
+const PROPAGATION_RETRY_NS: u64 = 1_000_000;
 /// Time limit for a reservation that keeps losing to other writes, in nanoseconds.
 const WAIT_NS_MAX: u64 = 10_000_000_000;
 
 /// Quota reserved for a write. Dropping it releases the reservation, unless the write has
 /// committed.
-pub struct Room {
+pub struct QuotaReservation {
     state: Rc<CoreState>,
     locator: ObjectLocator,
     id: ReservationId,
     is_spent: bool,
 }
 
-impl Room {
+impl QuotaReservation {
     /// Reserves quota for a write that adds `amount`; `None` in a bucket without quotas.
     ///
     /// # Errors
@@ -53,7 +53,7 @@ impl Room {
             return Ok(None);
         }
         // The rest is boxed, so that writes without quotas do not carry its state.
-        let id = Box::pin(promised(state, locator, amount, None)).await?;
+        let id = Box::pin(reserve(state, locator, amount, None)).await?;
         Ok(id.map(|id| Self { state: state.clone(), locator: locator.clone(), id, is_spent: false }))
     }
 
@@ -63,7 +63,7 @@ impl Room {
     /// As [`QuotaReservation::get`].
     pub async fn grow(&self, bytes: u64) -> Result<(), Failure> {
         let more = Amount { bytes, objects: 0 };
-        Box::pin(promised(&self.state, &self.locator, more, Some(self.id))).await.map(drop)
+        Box::pin(reserve(&self.state, &self.locator, more, Some(self.id))).await.map(drop)
     }
 
     /// Returns the id by which the engine call refers to the reservation.
@@ -79,7 +79,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for QuotaReservation {
     fn drop(&mut self) {
         if self.is_spent {
             return;
@@ -93,7 +93,7 @@ impl Drop for Room {
     }
 }
 
-async fn promised(
+async fn reserve(
     state: &CoreState,
     locator: &ObjectLocator,
     amount: Amount,
@@ -120,9 +120,9 @@ async fn promised(
             }
             LimitResponse::Quota(QuotaOutcome::Exceeded(_)) => {
                 seems_full = true;
-                state.env.sleep(SECOND_LOOK_NS).await;
+                state.env.sleep(RECHECK_DELAY_NS).await;
             }
-            LimitResponse::Quota(QuotaOutcome::Unavailable) => state.env.sleep(NEWS_NS).await,
+            LimitResponse::Quota(QuotaOutcome::Unavailable) => state.env.sleep(PROPAGATION_RETRY_NS).await,
             LimitResponse::Rate(_) => unreachable!("a quota request gets a quota response"),
         }
     }
@@ -141,7 +141,7 @@ fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
 }
 
 /// Collects the usage of each bucket from every core.
-pub async fn ask_use(router: &Router) -> Vec<BucketUsage> {
+pub async fn collect_usage(router: &Router) -> Vec<BucketUsage> {
     let used = join_all(router.cores().map(|core| router.run_on(core, GetBucketUsage))).await;
     used.into_iter().flatten().flatten().collect()
 }

@@ -22,14 +22,14 @@ const LSN: &str = "x-stria-lsn";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// Id of the process that gave the receipt.
-    pub life: String,
+    pub process_id: String,
     /// Cores that may have written for the request, and for each the number of the last frame that its log had then.
     pub frames: Vec<(CoreId, u64)>,
 }
 
 impl fmt::Display for Receipt {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.life)?;
+        out.write_str(&self.process_id)?;
         self.frames.iter().try_for_each(|(core, frame)| write!(out, "-{}.{frame}", core.0))
     }
 }
@@ -38,13 +38,13 @@ impl Receipt {
     /// Parses the text of a receipt; `None` when the text is malformed.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (life, frames) = text.split_once('-')?;
+        let (process_id, frames) = text.split_once('-')?;
         let frame = |part: &str| {
             let (core, frame) = part.split_once('.')?;
             Some((CoreId(core.parse().ok()?), frame.parse().ok()?))
         };
         let frames: Option<Vec<_>> = frames.split('-').map(frame).collect();
-        frames.map(|frames| Self { life: life.to_owned(), frames })
+        frames.map(|frames| Self { process_id: process_id.to_owned(), frames })
     }
 }
 
@@ -59,8 +59,8 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
         return reply.add_lines(format!("{DURABLE}: quorum\r\n").as_bytes());
     }
     let frames = cores.into_iter().map(|core| (core, state.router.last_written_frame(core))).collect();
-    let receipt = Receipt { life: state.shared.host_id.clone(), frames };
-    let durable = if state.shared.is_durable_at_once { "local" } else { "none" };
+    let receipt = Receipt { process_id: state.shared.host_id.clone(), frames };
+    let durable = if state.shared.is_sync_always { "local" } else { "none" };
     let mut lines = String::with_capacity(96);
     write!(lines, "{DURABLE}: {durable}\r\n{LSN}: {receipt}\r\n").expect("a string takes all");
     reply.add_lines(lines.as_bytes());
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn a_token_comes_back_and_anything_else_is_none() {
         let receipt =
-            Receipt { life: "00ff".to_owned(), frames: vec![(CoreId(0), 7), (CoreId(12), u64::MAX)] };
+            Receipt { process_id: "00ff".to_owned(), frames: vec![(CoreId(0), 7), (CoreId(12), u64::MAX)] };
         assert_eq!(receipt.to_string(), "00ff-0.7-12.18446744073709551615");
         assert_eq!(Receipt::parse(&receipt.to_string()), Some(receipt));
         for text in ["", "00ff", "00ff-", "00ff-1", "00ff-1.", "00ff-1.2-", "00ff-70000.1", "00ff-1.-2"] {

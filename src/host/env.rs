@@ -8,25 +8,25 @@ use stria_base::CoreId;
 use stria_env::{Disk, Durability, Env, disk::BLOCK_BYTES, sync::Semaphore};
 use stria_runtime::{Core, File, MeshPort, OpenOptions, SlabBuf};
 
-use crate::host::{net::RealNet, phases::Stopwatch};
+use crate::host::{net::TcpNet, phases::Stopwatch};
 
 /// Percentage of a file system that volumes leave free. A full file system slows every allocation,
 /// and the operator needs free space to recover.
 const RESERVE_PERCENT: u64 = 5;
 
 /// Runs calls on the engines of all cores.
-pub type Router = stria_pg::Router<RealEnv>;
+pub type Router = stria_pg::Router<LinuxEnv>;
 /// Keeps the space of an object pinned until it is dropped.
-pub type PinGuard = stria_pg::PinGuard<RealEnv>;
+pub type PinGuard = stria_pg::PinGuard<LinuxEnv>;
 
 /// One core's clock, randomness, tasks, buffers and disks.
 #[derive(Clone)]
-pub struct RealEnv {
+pub struct LinuxEnv {
     core: Core,
     stopwatch: Stopwatch,
 }
 
-impl RealEnv {
+impl LinuxEnv {
     /// Creates the environment of `core`.
     #[must_use]
     pub fn new(core: Core) -> Self {
@@ -46,10 +46,10 @@ impl RealEnv {
     }
 }
 
-impl Env for RealEnv {
+impl Env for LinuxEnv {
     type Buf = SlabBuf;
-    type Disk = RealDisk;
-    type Net = RealNet;
+    type Disk = FileDisk;
+    type Net = TcpNet;
     type Port<M: Send + 'static> = MeshPort<M>;
 
     fn core(&self) -> CoreId {
@@ -123,7 +123,7 @@ struct Volume {
 
 /// A volume: a file, a block device, or a slice of a device.
 #[derive(Clone)]
-pub struct RealDisk(Rc<Volume>, Slice);
+pub struct FileDisk(Rc<Volume>, Slice);
 
 /// The byte range of a device that a volume occupies.
 #[derive(Clone, Copy)]
@@ -150,13 +150,13 @@ impl Slice {
     }
 }
 
-impl RealDisk {
+impl FileDisk {
     /// Opens a volume and probes its direct I/O and flush support. May block, so call it only at
     /// startup.
     ///
     /// # Errors
     /// If the file cannot be opened or inspected.
-    pub async fn open(env: &RealEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
+    pub async fn open(env: &LinuxEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
         let core = &env.core;
         let open =
             |direct| core.open_file(path, OpenOptions { direct, create: options.create, read_only: false });
@@ -229,7 +229,7 @@ impl RealDisk {
 
 /// Maps an exceeded quota or file size limit to `StorageFull`, since both stop a volume from
 /// growing.
-fn full_for_us(error: io::Error) -> io::Error {
+fn as_storage_full(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
             io::Error::new(io::ErrorKind::StorageFull, error)
@@ -286,7 +286,7 @@ fn check_range(offset: u64, bytes: usize) {
     );
 }
 
-impl Disk for RealDisk {
+impl Disk for FileDisk {
     type Buf = SlabBuf;
 
     fn read(&self, offset: u64, buf: SlabBuf) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
@@ -342,7 +342,7 @@ impl Disk for RealDisk {
                 // A failed allocation keeps what it got, possibly all remaining space. Truncating
                 // releases it.
                 volume.file.truncate(from)?;
-                return reserved.map_err(full_for_us);
+                return reserved.map_err(as_storage_full);
             }
             volume.len_bytes.set(bytes);
             Ok(())
@@ -379,10 +379,10 @@ mod tests {
     use super::*;
     use stria_runtime::{Backend, CoreConfig, run};
 
-    fn on_each_backend<F: Future<Output = ()>>(test: impl Fn(RealEnv) -> F) {
+    fn on_each_backend<F: Future<Output = ()>>(test: impl Fn(LinuxEnv) -> F) {
         for backend in [Backend::Auto, Backend::Epoll] {
             let config = CoreConfig { backend, ..CoreConfig::new(CoreId(0)) };
-            run(config, async |core| test(RealEnv::new(core)).await).expect("the core runs");
+            run(config, async |core| test(LinuxEnv::new(core)).await).expect("the core runs");
         }
     }
 
@@ -398,7 +398,7 @@ mod tests {
         on_each_backend(|env| {
             let path = path.clone();
             async move {
-                let disk = RealDisk::open(&env, &path, NEW).await.expect("opened");
+                let disk = FileDisk::open(&env, &path, NEW).await.expect("opened");
                 assert_eq!(disk.len_bytes(), 0);
                 disk.grow(3 << 20).await.expect("grown");
                 disk.grow(1 << 20).await.expect("never shrinks");
@@ -410,7 +410,7 @@ mod tests {
                 }
                 disk.flush().await.expect("flushed");
                 drop(disk);
-                let disk = RealDisk::open(&env, &path, NEW).await.expect("opened again");
+                let disk = FileDisk::open(&env, &path, NEW).await.expect("opened again");
                 assert_eq!(disk.len_bytes(), 3 << 20);
                 let (read, buf) = disk.read(4_096, env.buf(1 << 20).expect("room")).await;
                 read.expect("read");
@@ -430,7 +430,7 @@ mod tests {
         on_each_backend(|env| {
             let path = path.clone();
             async move {
-                let disk = RealDisk::open(&env, &path, NEW).await.expect("opened");
+                let disk = FileDisk::open(&env, &path, NEW).await.expect("opened");
                 let max = disk.len_bytes_max();
                 let (free, total) = disk.0.file.file_system_bytes().expect("known");
                 assert!(max <= free && max + total / 21 <= free.max(total / 21) && max % BLOCK_BYTES == 0);
@@ -452,7 +452,7 @@ mod tests {
             async move {
                 for method in [DurableMethod::Dsync, DurableMethod::WriteFlush] {
                     let options = DiskOptions { durable: Some(method), ..NEW };
-                    let disk = RealDisk::open(&env, &path, options).await.expect("opened");
+                    let disk = FileDisk::open(&env, &path, options).await.expect("opened");
                     assert_eq!(disk.durable_method(), method);
                     disk.grow(1 << 20).await.expect("grown");
                     let mut buf = env.buf(4_096).expect("room");

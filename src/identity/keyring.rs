@@ -156,13 +156,13 @@ impl Keyring {
 }
 
 /// The encryption key of a new body.
-pub struct Sealing {
+pub struct BodyEncryption {
     /// The encryption method and the wrapped key, for the row.
     pub seal: KeyEnvelope,
     key: DataKey,
 }
 
-impl Sealing {
+impl BodyEncryption {
     /// Makes a new random key, and encrypts (wraps) it with the key `kek`.
     pub fn new(method: Method, kek: &Kek) -> Self {
         let key = DataKey::random();
@@ -331,7 +331,7 @@ mod tests {
         let keyring = Keyring { roots, ..Keyring::default() };
         let method = Method::Bucket { root: keyring.current().expect("there is one") };
         let kek = |bucket| keyring.kek(&method, BucketId(bucket)).expect("the root key is here");
-        let sealing = Sealing::new(method.clone(), &kek(1));
+        let sealing = BodyEncryption::new(method.clone(), &kek(1));
         let sealed = Bytes::from(seal_whole(&mut sealing.sealer(), b"text".to_vec()));
         let keys = BodyKeys::of(&sealing.seal, kek(1)).expect("its own");
         assert_eq!(keys.open_whole(&sealed, 4).expect("whole"), &b"text"[..]);

@@ -24,7 +24,7 @@ use crate::config::IdentityConfig;
 /// The identities that are fixed at startup: the operator first, then those of the configuration
 /// file. Shared by all cores.
 #[derive(Debug)]
-pub struct Fixed {
+pub struct StaticIdentities {
     all: Vec<Identity>,
     by_access_key: BTreeMap<Box<str>, usize>,
     /// For each canonical id, the index in `all` of the first identity that has it: identities of one account may share an id.
@@ -33,7 +33,7 @@ pub struct Fixed {
     show_names: bool,
 }
 
-impl Fixed {
+impl StaticIdentities {
     /// Builds the set from the operator (`root`, with the canonical id `root_id`) and the
     /// `[[identity]]` tables of the configuration file. A table with the operator's access key
     /// describes the operator. Responses include display names only if `show_names` is set.
@@ -103,7 +103,7 @@ impl Fixed {
 /// One core's current view of all identities.
 #[derive(Clone, Debug)]
 pub struct Identities {
-    fixed: Arc<Fixed>,
+    fixed: Arc<StaticIdentities>,
     accounts: Arc<Accounts>,
     /// The identity of the request's temporary credentials, and their session token.
     session: Option<Arc<(Identity, Box<[u8]>)>>,
@@ -114,7 +114,7 @@ pub struct Identities {
 impl Identities {
     /// Joins the identities that are fixed with those of the accounts.
     #[must_use]
-    pub fn new(fixed: Arc<Fixed>, accounts: Arc<Accounts>) -> Self {
+    pub fn new(fixed: Arc<StaticIdentities>, accounts: Arc<Accounts>) -> Self {
         Self { fixed, accounts, session: None, has_invalid_token: false }
     }
 

@@ -48,7 +48,7 @@ pub fn keep(
         }
     }
     if kept != before {
-        directory.keep_json(FILE, &kept)?;
+        directory.write_json(FILE, &kept)?;
     }
     Ok(root_id)
 }

@@ -30,9 +30,9 @@ use stria_env::{
 };
 use stria_runtime::AbortHandle;
 
-use crate::host::env::RealEnv;
-pub use slots::Errand;
-use slots::Place;
+use crate::host::env::LinuxEnv;
+use slots::QueueEntry;
+pub use slots::WorkClass;
 
 mod scheduler;
 mod slots;
@@ -43,7 +43,7 @@ const SHARE: u64 = 8;
 /// while others wait for memory.
 const STALE_NS: u64 = 2_000_000_000;
 /// Minimum time between two eviction scans, in nanoseconds.
-const RELIEF_INTERVAL_NS: u64 = 20_000_000;
+const EVICTION_INTERVAL_NS: u64 = 20_000_000;
 /// Maximum wait for memory, in nanoseconds.
 const WAIT_NS_MAX: u64 = 30_000_000_000;
 /// At the connection limit, one in this many idle connections is evicted in a batch, because each
@@ -63,7 +63,7 @@ pub enum Pool {
     /// Small buffers that a client keeps alive: unread responses, incomplete heads and pipelined
     /// bytes. They are accounted after the fact and never refused. Above the budget, the slowest
     /// connections of the largest holder are evicted.
-    Lent,
+    Retained,
 }
 
 const POOLS: usize = 3;
@@ -76,7 +76,7 @@ pub struct Budgets {
     /// Size of [`Pool::Bodies`].
     pub bodies: u64,
     /// Size of [`Pool::Retained`].
-    pub lent: u64,
+    pub retained: u64,
 }
 
 struct PoolUse {
@@ -84,24 +84,24 @@ struct PoolUse {
     used_bytes: Cell<u64>,
     waiting: RefCell<VecDeque<Waiting>>,
     /// Time of the last eviction scan, in nanoseconds.
-    relieved_ns: Cell<u64>,
+    last_scan_ns: Cell<u64>,
 }
 
 struct Waiting {
-    holder: Rc<Holder>,
+    holder: Rc<ConnBudget>,
     bytes: u64,
-    sender: Sender<Hold>,
+    sender: Sender<MemoryReservation>,
 }
 
 /// The memory that one client holds, and its connections.
 #[derive(Default)]
 struct Client {
     held_bytes: [Cell<u64>; POOLS],
-    holders: RefCell<Vec<Rc<Holder>>>,
+    holders: RefCell<Vec<Rc<ConnBudget>>>,
     /// Connections that wait for their next step, in FIFO order.
-    queue: RefCell<VecDeque<Place>>,
+    queue: RefCell<VecDeque<QueueEntry>>,
     /// The client's requests in flight on the control thread, indexed by [`WorkClass`].
-    under_way: [Cell<u32>; 2],
+    in_flight: [Cell<u32>; 2],
     /// The client's requests that wait to be sent to the control thread, indexed by [`WorkClass`].
     waiting: [Cell<u32>; 2],
     /// The event loop iteration of the client's last step, the time of its first step in that
@@ -111,11 +111,11 @@ struct Client {
     worked_ns: Rc<Cell<u64>>,
     /// The client is throttled until this time, in nanoseconds, because its last steps took long.
     /// Applies only while other clients are active.
-    rests_until_ns: Cell<u64>,
+    throttled_until_ns: Cell<u64>,
 }
 
 /// The memory accounting of one connection, and the handle that evicts it.
-pub struct Holder {
+pub struct ConnBudget {
     client: RefCell<(IpAddr, Rc<Client>)>,
     /// Index of the connection in `Client::holders`.
     nth: Cell<usize>,
@@ -126,7 +126,7 @@ pub struct Holder {
     breaker: AbortHandle,
 }
 
-impl Holder {
+impl ConnBudget {
     /// Returns and clears the flag that the last request was rejected because its client had too
     /// many requests queued.
     pub fn take_refusal(&self) -> bool {
@@ -161,7 +161,7 @@ impl Holder {
 }
 
 /// Tracks and limits the memory, connections and CPU time that each client uses on one core.
-pub struct Shares {
+pub struct FairShare {
     pools: [PoolUse; POOLS],
     clients: RefCell<BTreeMap<IpAddr, Rc<Client>>>,
     /// The client that took the last step (see [`FairShare::step`]).
@@ -169,47 +169,47 @@ pub struct Shares {
     /// Until this time, in nanoseconds, several clients count as active and must take turns.
     mixed_until_ns: Cell<u64>,
     /// Number of connections evicted to free memory or connection slots.
-    pub gave_way: Cell<u64>,
+    pub evicted: Cell<u64>,
     /// Each connection in lingering close holds a clone, so the reference count gives their number.
     pub lingering: Rc<()>,
 }
 
-/// Registers a connection with [`Shares`] until it is dropped.
-pub struct Seat {
-    shares: Rc<Shares>,
+/// Registers a connection with [`FairShare`] until it is dropped.
+pub struct ConnSlot {
+    shares: Rc<FairShare>,
     /// The connection that is registered.
-    pub holder: Rc<Holder>,
+    pub holder: Rc<ConnBudget>,
 }
 
-impl Drop for Seat {
+impl Drop for ConnSlot {
     fn drop(&mut self) {
         self.shares.leave(&self.holder);
     }
 }
 
 /// Memory reserved in a pool for a connection. Dropping it releases the memory.
-pub struct Hold {
-    shares: Rc<Shares>,
-    holder: Rc<Holder>,
+pub struct MemoryReservation {
+    shares: Rc<FairShare>,
+    holder: Rc<ConnBudget>,
     pool: Pool,
     bytes: u64,
 }
 
-impl Hold {
+impl MemoryReservation {
     /// Number of bytes that are reserved.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 }
 
-impl Drop for Hold {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.shares.add(&self.holder, self.pool, self.bytes.wrapping_neg());
         self.shares.serve_waiting(self.pool);
     }
 }
 
-impl Shares {
+impl FairShare {
     /// Creates the accounting of a core with these pool sizes.
     #[must_use]
     pub fn new(budgets: Budgets) -> Rc<Self> {
@@ -217,14 +217,14 @@ impl Shares {
             budget_bytes,
             used_bytes: Cell::new(0),
             waiting: RefCell::default(),
-            relieved_ns: Cell::new(0),
+            last_scan_ns: Cell::new(0),
         };
         Rc::new(Self {
-            pools: [budgets.buffers, budgets.bodies, budgets.lent].map(pool),
+            pools: [budgets.buffers, budgets.bodies, budgets.retained].map(pool),
             clients: RefCell::default(),
             latest: Cell::new(None),
             mixed_until_ns: Cell::new(0),
-            gave_way: Cell::new(0),
+            evicted: Cell::new(0),
             lingering: Rc::default(),
         })
     }
@@ -232,10 +232,10 @@ impl Shares {
     /// Registers a connection from `address`. It starts out as waiting for the client since
     /// `now_ns`.
     #[must_use]
-    pub fn enter(self: &Rc<Self>, address: Option<IpAddr>, breaker: AbortHandle, now_ns: u64) -> Seat {
+    pub fn enter(self: &Rc<Self>, address: Option<IpAddr>, breaker: AbortHandle, now_ns: u64) -> ConnSlot {
         let key = client_of(address);
         let client = self.clients.borrow_mut().entry(key).or_default().clone();
-        let holder = Rc::new(Holder {
+        let holder = Rc::new(ConnBudget {
             nth: Cell::new(client.holders.borrow().len()),
             client: RefCell::new((key, client.clone())),
             held_bytes: Default::default(),
@@ -244,10 +244,10 @@ impl Shares {
             breaker,
         });
         client.holders.borrow_mut().push(holder.clone());
-        Seat { shares: self.clone(), holder }
+        ConnSlot { shares: self.clone(), holder }
     }
 
-    fn leave(&self, holder: &Rc<Holder>) {
+    fn leave(&self, holder: &Rc<ConnBudget>) {
         let (key, client) = holder.client.borrow().clone();
         let mut holders = client.holders.borrow_mut();
         holders.swap_remove(holder.nth.get());
@@ -261,7 +261,7 @@ impl Shares {
 
     /// Reassigns a connection to the client at `address`. Behind a proxy, each request can come
     /// from a different client.
-    pub fn belongs_to(&self, holder: &Rc<Holder>, address: Option<IpAddr>) {
+    pub fn reassign(&self, holder: &Rc<ConnBudget>, address: Option<IpAddr>) {
         let key = client_of(address);
         if holder.client.borrow().0 == key {
             return;
@@ -279,7 +279,7 @@ impl Shares {
 
     /// Adds `bytes` to the usage of the pool, the connection and the client. To subtract, pass the
     /// two's complement.
-    fn add(&self, holder: &Holder, pool: Pool, bytes: u64) {
+    fn add(&self, holder: &ConnBudget, pool: Pool, bytes: u64) {
         let sums = [
             &self.pools[pool as usize].used_bytes,
             &holder.held_bytes[pool as usize],
@@ -290,12 +290,12 @@ impl Shares {
         }
     }
 
-    fn hold(self: &Rc<Self>, holder: &Rc<Holder>, pool: Pool, bytes: u64) -> Hold {
+    fn hold(self: &Rc<Self>, holder: &Rc<ConnBudget>, pool: Pool, bytes: u64) -> MemoryReservation {
         self.add(holder, pool, bytes);
-        Hold { shares: self.clone(), holder: holder.clone(), pool, bytes }
+        MemoryReservation { shares: self.clone(), holder: holder.clone(), pool, bytes }
     }
 
-    fn may_take(&self, holder: &Holder, pool: Pool, bytes: u64) -> bool {
+    fn may_take(&self, holder: &ConnBudget, pool: Pool, bytes: u64) -> bool {
         let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[pool as usize];
         // An unused pool grants any amount. Otherwise a request for more than the fair share would
         // never be granted.
@@ -308,13 +308,23 @@ impl Shares {
 
     /// Reserves memory in a pool without waiting; `None` if it is not available.
     #[must_use]
-    pub fn try_take(self: &Rc<Self>, holder: &Rc<Holder>, pool: Pool, bytes: u64) -> Option<Hold> {
+    pub fn try_take(
+        self: &Rc<Self>,
+        holder: &Rc<ConnBudget>,
+        pool: Pool,
+        bytes: u64,
+    ) -> Option<MemoryReservation> {
         self.may_take(holder, pool, bytes).then(|| self.hold(holder, pool, bytes))
     }
 
     /// Reserves memory for optional work, such as reading ahead; `None` unless at least half of the pool stays free.
     #[must_use]
-    pub fn take_spare(self: &Rc<Self>, holder: &Rc<Holder>, pool: Pool, bytes: u64) -> Option<Hold> {
+    pub fn take_spare(
+        self: &Rc<Self>,
+        holder: &Rc<ConnBudget>,
+        pool: Pool,
+        bytes: u64,
+    ) -> Option<MemoryReservation> {
         let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[pool as usize];
         (2 * (used_bytes.get() + bytes) <= *budget_bytes).then(|| self.hold(holder, pool, bytes))
     }
@@ -323,17 +333,17 @@ impl Shares {
     /// immediately if `is_new_work` is set and the client is the pool's largest holder.
     pub async fn take(
         self: &Rc<Self>,
-        env: &RealEnv,
-        holder: &Rc<Holder>,
+        env: &LinuxEnv,
+        holder: &Rc<ConnBudget>,
         pool: Pool,
         bytes: u64,
         is_new_work: bool,
-    ) -> Option<Hold> {
+    ) -> Option<MemoryReservation> {
         if let Some(hold) = self.try_take(holder, pool, bytes) {
             return Some(hold);
         }
-        self.relieve(pool, bytes, env.mono_ns());
-        if is_new_work && self.is_heaviest(holder, pool) {
+        self.evict_stalled(pool, bytes, env.mono_ns());
+        if is_new_work && self.is_largest_holder(holder, pool) {
             return None;
         }
         let (sender, mut receiver) = oneshot();
@@ -341,9 +351,9 @@ impl Shares {
         self.pools[pool as usize].waiting.borrow_mut().push_back(waiting);
         let give_up_ns = env.mono_ns() + WAIT_NS_MAX;
         while env.mono_ns() < give_up_ns {
-            match race(&mut receiver, env.sleep(RELIEF_INTERVAL_NS)).await {
+            match race(&mut receiver, env.sleep(EVICTION_INTERVAL_NS)).await {
                 Either::First(hold) => return hold,
-                Either::Second(()) => self.relieve(pool, bytes, env.mono_ns()),
+                Either::Second(()) => self.evict_stalled(pool, bytes, env.mono_ns()),
             }
         }
         None
@@ -351,11 +361,11 @@ impl Shares {
 
     /// Waits until an I/O buffer has been released. A reservation does not guarantee a free buffer
     /// of the right size, so this also evicts stalled connections until `bytes` are free.
-    pub async fn buf_returned(&self, env: &RealEnv, bytes: u64) {
+    pub async fn buf_returned(&self, env: &LinuxEnv, bytes: u64) {
         let mut returned = pin!(env.buf_returned());
         loop {
-            self.relieve(Pool::Buffers, bytes, env.mono_ns());
-            if let Either::First(()) = race(returned.as_mut(), env.sleep(RELIEF_INTERVAL_NS)).await {
+            self.evict_stalled(Pool::Buffers, bytes, env.mono_ns());
+            if let Either::First(()) = race(returned.as_mut(), env.sleep(EVICTION_INTERVAL_NS)).await {
                 return;
             }
         }
@@ -363,11 +373,11 @@ impl Shares {
 
     /// Charges `bytes` that are already allocated to a connection, in [`Pool::Retained`].
     #[must_use]
-    pub fn lend(self: &Rc<Self>, holder: &Rc<Holder>, bytes: usize, now_ns: u64) -> Hold {
-        let hold = self.hold(holder, Pool::Lent, bytes as u64);
-        let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[Pool::Lent as usize];
+    pub fn charge(self: &Rc<Self>, holder: &Rc<ConnBudget>, bytes: usize, now_ns: u64) -> MemoryReservation {
+        let hold = self.hold(holder, Pool::Retained, bytes as u64);
+        let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[Pool::Retained as usize];
         if let Some(excess) = used_bytes.get().checked_sub(*budget_bytes) {
-            self.relieve(Pool::Lent, excess, now_ns);
+            self.evict_stalled(Pool::Retained, excess, now_ns);
         }
         hold
     }
@@ -388,7 +398,7 @@ impl Shares {
         }
     }
 
-    fn is_heaviest(&self, holder: &Holder, pool: Pool) -> bool {
+    fn is_largest_holder(&self, holder: &ConnBudget, pool: Pool) -> bool {
         let most = self.clients.borrow().values().map(|client| client.held_bytes[pool as usize].get()).max();
         let held = holder.client.borrow().1.held_bytes[pool as usize].get();
         held > 0 && most.is_none_or(|most| held >= most)
@@ -396,18 +406,18 @@ impl Shares {
 
     /// Evicts connections until `bytes` are freed. Only connections stalled for at least `STALE_NS`
     /// qualify. The largest holders lose theirs first, longest stall first.
-    fn relieve(&self, pool: Pool, bytes: u64, now_ns: u64) {
-        let relieved_ns = &self.pools[pool as usize].relieved_ns;
-        if now_ns < relieved_ns.get() + RELIEF_INTERVAL_NS {
+    fn evict_stalled(&self, pool: Pool, bytes: u64, now_ns: u64) {
+        let last_scan_ns = &self.pools[pool as usize].last_scan_ns;
+        if now_ns < last_scan_ns.get() + EVICTION_INTERVAL_NS {
             return;
         }
-        relieved_ns.set(now_ns);
+        last_scan_ns.set(now_ns);
         let clients = self.clients.borrow();
         let held = |bytes: &[Cell<u64>; POOLS]| bytes[pool as usize].get();
-        let mut stale: Vec<(u64, Rc<Holder>)> = Vec::new();
+        let mut stale: Vec<(u64, Rc<ConnBudget>)> = Vec::new();
         for client in clients.values().filter(|client| held(&client.held_bytes) > 0) {
             let holders = client.holders.borrow();
-            let is_stale = |holder: &&Rc<Holder>| {
+            let is_stale = |holder: &&Rc<ConnBudget>| {
                 held(&holder.held_bytes) > 0 && holder.waits_since_ns.get().saturating_add(STALE_NS) <= now_ns
             };
             stale.extend(
@@ -422,7 +432,7 @@ impl Shares {
             }
             freed += held(&holder.held_bytes);
             holder.cut();
-            self.gave_way.set(self.gave_way.get() + 1);
+            self.evicted.set(self.evicted.get() + 1);
         }
     }
 
@@ -431,7 +441,7 @@ impl Shares {
     pub fn shed(&self) -> bool {
         let clients = self.clients.borrow();
         let most = clients.values().map(|client| client.holders.borrow().len()).max().unwrap_or(0);
-        let mut idle: Vec<Rc<Holder>> = Vec::new();
+        let mut idle: Vec<Rc<ConnBudget>> = Vec::new();
         for client in clients.values() {
             let holders = client.holders.borrow();
             if holders.len() == most {
@@ -444,7 +454,7 @@ impl Shares {
         let count = idle.len().div_ceil(SHED_ONE_IN);
         idle.select_nth_unstable_by_key(count - 1, |holder| holder.waits_since_ns.get());
         idle[..count].iter().for_each(|holder| holder.cut());
-        self.gave_way.set(self.gave_way.get() + count as u64);
+        self.evicted.set(self.evicted.get() + count as u64);
         true
     }
 }
@@ -463,24 +473,24 @@ mod tests {
 
     const BUDGET: u64 = 900;
 
-    pub(super) fn shares() -> Rc<Shares> {
-        Shares::new(Budgets { buffers: BUDGET, bodies: BUDGET, lent: BUDGET })
+    pub(super) fn shares() -> Rc<FairShare> {
+        FairShare::new(Budgets { buffers: BUDGET, bodies: BUDGET, retained: BUDGET })
     }
 
-    pub(super) fn enter(shares: &Rc<Shares>, address: &str, now_ns: u64) -> Seat {
+    pub(super) fn enter(shares: &Rc<FairShare>, address: &str, now_ns: u64) -> ConnSlot {
         shares.enter(Some(address.parse().expect("an address")), AbortHandle::default(), now_ns)
     }
 
-    fn take_all(shares: &Rc<Shares>, seat: &Seat, bytes: u64) -> Vec<Hold> {
-        std::iter::from_fn(|| shares.try_take(&seat.holder, Pool::Buffers, bytes)).collect()
+    fn take_all(shares: &Rc<FairShare>, slot: &ConnSlot, bytes: u64) -> Vec<MemoryReservation> {
+        std::iter::from_fn(|| shares.try_take(&slot.holder, Pool::Buffers, bytes)).collect()
     }
 
-    fn is_cut(seat: &Seat) -> bool {
-        seat.holder.waits_since_ns.get() == NEVER
+    fn is_cut(slot: &ConnSlot) -> bool {
+        slot.holder.waits_since_ns.get() == NEVER
     }
 
-    pub(super) fn on_core(test: impl AsyncFnOnce(RealEnv)) {
-        run(CoreConfig::new(CoreId(0)), async |core| test(RealEnv::new(core)).await).expect("the core runs");
+    pub(super) fn on_core(test: impl AsyncFnOnce(LinuxEnv)) {
+        run(CoreConfig::new(CoreId(0)), async |core| test(LinuxEnv::new(core)).await).expect("the core runs");
     }
 
     #[test]
@@ -499,13 +509,13 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_free_goes_to_who_may_have_it() {
+    fn released_memory_goes_to_waiters_within_their_share() {
         let shares = shares();
         let (heavy, light) = (enter(&shares, "2001:db8::1", 0), enter(&shares, "2001:db8:0:1::1", 0));
         let mut held = take_all(&shares, &heavy, 10);
-        let wait = |seat: &Seat, bytes| {
+        let wait = |slot: &ConnSlot, bytes| {
             let (sender, receiver) = oneshot();
-            let waiting = Waiting { holder: seat.holder.clone(), bytes, sender };
+            let waiting = Waiting { holder: slot.holder.clone(), bytes, sender };
             shares.pools[Pool::Buffers as usize].waiting.borrow_mut().push_back(waiting);
             receiver
         };
@@ -525,16 +535,16 @@ mod tests {
         let light = enter(&shares, "192.0.2.2", 3);
         let heavy = [3, 1, 2].map(|since_ns| enter(&shares, "192.0.2.1", since_ns));
         let _held = [&light, &heavy[0], &heavy[1], &heavy[2]]
-            .map(|seat| shares.try_take(&seat.holder, Pool::Buffers, 100).expect("room"));
-        shares.relieve(Pool::Buffers, 100, STALE_NS);
+            .map(|slot| shares.try_take(&slot.holder, Pool::Buffers, 100).expect("room"));
+        shares.evict_stalled(Pool::Buffers, 100, STALE_NS);
         assert!(!heavy.iter().any(is_cut), "none has waited long enough");
-        shares.relieve(Pool::Buffers, 100, 2 * STALE_NS);
+        shares.evict_stalled(Pool::Buffers, 100, 2 * STALE_NS);
         assert_eq!([&light, &heavy[0], &heavy[1], &heavy[2]].map(is_cut), [false, false, true, false]);
         let many = ["192.0.2.3", "192.0.2.4"].map(|address| enter(&shares, address, 2 * STALE_NS));
         let _each =
-            many.each_ref().map(|seat| shares.try_take(&seat.holder, Pool::Buffers, 100).expect("room"));
-        heavy.iter().for_each(|seat| seat.holder.works());
-        shares.relieve(Pool::Buffers, 300, 4 * STALE_NS);
+            many.each_ref().map(|slot| shares.try_take(&slot.holder, Pool::Buffers, 100).expect("room"));
+        heavy.iter().for_each(|slot| slot.holder.works());
+        shares.evict_stalled(Pool::Buffers, 300, 4 * STALE_NS);
         assert!(
             many.iter().all(is_cut) && is_cut(&light),
             "clients that hold little each, when no other one waits"

@@ -6,7 +6,7 @@
 
 use stria_runtime::Core;
 
-use super::{Client, Holder, Shares, slots::Queued};
+use super::{Client, ConnBudget, FairShare, slots::QueuePosition};
 
 /// A client's time slice per turn while other clients are active, in nanoseconds. It covers about
 /// ten small requests, which keeps both the scheduling overhead and the added latency low.
@@ -20,22 +20,22 @@ const TURN_NS_ALONE: u64 = 500_000;
 /// A client counts as active for this long after its last step, in nanoseconds.
 const ACTIVE_NS: u64 = 1_000_000_000;
 
-impl Shares {
+impl FairShare {
     /// Waits until the connection may take its next step: receive data, start a request, transfer a
     /// chunk of a body, or continue a long computation.
     ///
     /// Each client gets a short time slice per event loop iteration, and a shorter one when several
     /// are active. A client with a thousand busy connections thus delays others by one slice, not
     /// by a thousand steps.
-    pub async fn step(&self, core: &Core, holder: &Holder) {
-        if !self.goes_on(core, holder) {
+    pub async fn step(&self, core: &Core, holder: &ConnBudget) {
+        if !self.may_proceed(core, holder) {
             self.wait(core, holder).await;
         }
     }
 
     /// Returns whether the connection may take its next step immediately. If not, release any
     /// shared buffers and call [`FairShare::wait`].
-    pub fn goes_on(&self, core: &Core, holder: &Holder) -> bool {
+    pub fn may_proceed(&self, core: &Core, holder: &ConnBudget) -> bool {
         let (key, client) = holder.client.borrow().clone();
         if self.latest.replace(Some(key)).is_some_and(|latest| latest != key) {
             self.mixed_until_ns.set(core.now_ns() + ACTIVE_NS);
@@ -44,14 +44,14 @@ impl Shares {
     }
 
     /// Waits for the connection's next step after [`FairShare::may_proceed`] has returned false.
-    pub async fn wait(&self, core: &Core, holder: &Holder) {
+    pub async fn wait(&self, core: &Core, holder: &ConnBudget) {
         let client = holder.client.borrow().1.clone();
         // A client's connections run in FIFO order. Otherwise a busy connection would starve the
         // others.
-        let place = Queued::last(client);
+        let place = QueuePosition::last(client);
         place.first().await;
         while !self.may_step(&place.client, core.turns(), core.now_ns()) {
-            match place.client.rests_until_ns.get().saturating_sub(core.now_ns()) {
+            match place.client.throttled_until_ns.get().saturating_sub(core.now_ns()) {
                 0 => core.yield_now().await,
                 rest_ns => core.sleep(rest_ns).await,
             }
@@ -66,10 +66,10 @@ impl Shares {
         if is_first {
             let worked_ns = client.worked_ns.take();
             if !is_alone && worked_ns > TURN_NS {
-                client.rests_until_ns.set(now_ns + worked_ns);
+                client.throttled_until_ns.set(now_ns + worked_ns);
             }
         }
-        if !is_alone && now_ns < client.rests_until_ns.get() {
+        if !is_alone && now_ns < client.throttled_until_ns.get() {
             return false;
         }
         let may = is_first || (steps < steps_max && now_ns < since_ns + ns_max);
@@ -90,7 +90,7 @@ mod tests {
 
     use super::*;
     use crate::qos::{
-        Seat,
+        ConnSlot,
         tests::{enter, shares},
     };
 
@@ -98,7 +98,8 @@ mod tests {
     fn active_clients_take_turns() {
         let shares = shares();
         let (first, other) = (enter(&shares, "192.0.2.1", 0), enter(&shares, "192.0.2.2", 0));
-        let may = |seat: &Seat, turn, now_ns| shares.may_step(&seat.holder.client.borrow().1, turn, now_ns);
+        let may =
+            |slot: &ConnSlot, turn, now_ns| shares.may_step(&slot.holder.client.borrow().1, turn, now_ns);
         assert!(may(&first, 1, 0) && may(&first, 1, TURN_NS_ALONE - 1), "alone");
         assert!(!may(&first, 1, TURN_NS_ALONE), "calls of other cores wait for the next turn");
         shares.mixed_until_ns.set(ACTIVE_NS);
@@ -114,7 +115,7 @@ mod tests {
         assert!(!may(&first, 5, ACTIVE_NS) && !may(&first, 6, ACTIVE_NS + 5 * TURN_NS - 1), "it rests");
         assert!(may(&first, 7, ACTIVE_NS + 5 * TURN_NS), "as long as it worked");
         let client = first.holder.client.borrow().1.clone();
-        let [one, two, three] = [(); 3].map(|()| Queued::last(client.clone()));
+        let [one, two, three] = [(); 3].map(|()| QueuePosition::last(client.clone()));
         drop(two);
         let mut context = Context::from_waker(Waker::noop());
         let mut waits = pin!(three.first());

@@ -12,12 +12,12 @@ use std::{
 
 use stria_env::Env;
 
-use super::{Client, Holder, RELIEF_INTERVAL_NS, Shares, WAIT_NS_MAX};
-use crate::host::env::RealEnv;
+use super::{Client, ConnBudget, EVICTION_INTERVAL_NS, FairShare, WAIT_NS_MAX};
+use crate::host::env::LinuxEnv;
 
 /// Maximum number of requests per [`WorkClass`] that one client may have in flight from one core to
 /// the control thread.
-const UNDER_WAY_MAX: u32 = 4;
+const IN_FLIGHT_MAX: u32 = 4;
 /// Maximum number of requests per [`WorkClass`] that one client may have queued on a core. Each one
 /// keeps its snapshot of the bucket in memory, including all configuration documents.
 const WAITING_MAX: u32 = 32;
@@ -26,7 +26,7 @@ const WAITING_MAX: u32 = 32;
 /// because an unauthorized client can cause expensive work but no changes, and must not delay the
 /// changes of others at the same address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Errand {
+pub enum WorkClass {
     /// A change to buckets, accounts or settings. Changes are committed one at a time.
     Change,
     /// Expensive work, such as key derivation.
@@ -34,23 +34,23 @@ pub enum Errand {
 }
 
 /// A connection's position in its client's queue. Dropping it leaves the queue.
-pub struct Queued {
+pub struct QueuePosition {
     pub(super) client: Rc<Client>,
     number: u64,
 }
 
 /// An entry in a client's queue.
-pub(super) struct Place {
+pub(super) struct QueueEntry {
     number: u64,
     /// Wakes the connection when it reaches the front; `None` before the first poll.
     waker: Option<Waker>,
 }
 
-impl Queued {
+impl QueuePosition {
     /// Puts a connection at the end of its client's queue.
     pub(super) fn last(client: Rc<Client>) -> Self {
         let number = client.queue.borrow().back().map_or(0, |last| last.number + 1);
-        client.queue.borrow_mut().push_back(Place { number, waker: None });
+        client.queue.borrow_mut().push_back(QueueEntry { number, waker: None });
         Self { client, number }
     }
 
@@ -74,7 +74,7 @@ impl Queued {
     }
 }
 
-impl Drop for Queued {
+impl Drop for QueuePosition {
     fn drop(&mut self) {
         let nth = self.nth();
         let mut queue = self.client.queue.borrow_mut();
@@ -89,14 +89,14 @@ impl Drop for Queued {
 pub struct Counted {
     client: Rc<Client>,
     counts: Counts,
-    kind: Errand,
+    kind: WorkClass,
 }
 
 /// Selects the counters that a [`Counted`] changes.
 type Counts = fn(&Client) -> &[Cell<u32>; 2];
 
 impl Counted {
-    pub(super) fn one(client: &Rc<Client>, counts: Counts, kind: Errand) -> Self {
+    pub(super) fn one(client: &Rc<Client>, counts: Counts, kind: WorkClass) -> Self {
         let count = &counts(client)[kind as usize];
         count.set(count.get() + 1);
         Self { client: client.clone(), counts, kind }
@@ -110,19 +110,19 @@ impl Drop for Counted {
     }
 }
 
-impl Shares {
+impl FairShare {
     /// Whether the client may queue another bucket change. Check this before reading the request
     /// body: configuration documents are large, and rejected clients retry.
-    pub fn may_change(&self, holder: &Holder) -> bool {
-        self.may_wait(holder, Errand::Change)
+    pub fn may_change(&self, holder: &ConnBudget) -> bool {
+        self.may_wait(holder, WorkClass::Change)
     }
 
     /// Whether the client has other requests of this kind queued.
-    pub fn has_waiting(&self, holder: &Holder, kind: Errand) -> bool {
+    pub fn has_waiting(&self, holder: &ConnBudget, kind: WorkClass) -> bool {
         holder.client.borrow().1.waiting[kind as usize].get() > 0
     }
 
-    fn may_wait(&self, holder: &Holder, kind: Errand) -> bool {
+    fn may_wait(&self, holder: &ConnBudget, kind: WorkClass) -> bool {
         let may = holder.client.borrow().1.waiting[kind as usize].get() < WAITING_MAX;
         holder.is_refused.set(!may);
         may
@@ -130,20 +130,20 @@ impl Shares {
 
     /// Waits until the client may send another request of this kind to the control thread. Returns
     /// `None` after 30 seconds, or if the client has too many requests queued.
-    pub async fn turn(&self, env: &RealEnv, holder: &Holder, kind: Errand) -> Option<Counted> {
+    pub async fn turn(&self, env: &LinuxEnv, holder: &ConnBudget, kind: WorkClass) -> Option<Counted> {
         if !self.may_wait(holder, kind) {
             return None;
         }
         let client = holder.client.borrow().1.clone();
         let _waits = Counted::one(&client, |client| &client.waiting, kind);
         let give_up_ns = env.mono_ns() + WAIT_NS_MAX;
-        while client.under_way[kind as usize].get() >= UNDER_WAY_MAX {
+        while client.in_flight[kind as usize].get() >= IN_FLIGHT_MAX {
             if env.mono_ns() >= give_up_ns {
                 return None;
             }
-            env.sleep(RELIEF_INTERVAL_NS).await;
+            env.sleep(EVICTION_INTERVAL_NS).await;
         }
-        Some(Counted::one(&client, |client| &client.under_way, kind))
+        Some(Counted::one(&client, |client| &client.in_flight, kind))
     }
 }
 
@@ -163,17 +163,17 @@ mod tests {
         on_core(async |env| {
             let shares = shares();
             let (busy, other) = (enter(&shares, "192.0.2.1", 0), enter(&shares, "192.0.2.2", 0));
-            let turn = async |holder: &Holder| shares.turn(&env, holder, Errand::Change).await;
-            let mut under_way = Vec::new();
-            for _ in 0..UNDER_WAY_MAX {
-                under_way.push(turn(&busy.holder).await.expect("the limit is not reached"));
+            let turn = async |holder: &ConnBudget| shares.turn(&env, holder, WorkClass::Change).await;
+            let mut in_flight = Vec::new();
+            for _ in 0..IN_FLIGHT_MAX {
+                in_flight.push(turn(&busy.holder).await.expect("the limit is not reached"));
             }
             let mut waits = pin!(turn(&busy.holder));
             let mut context = Context::from_waker(Waker::noop());
             assert!(waits.as_mut().poll(&mut context).is_pending());
             let mut others = pin!(turn(&other.holder));
             assert!(others.as_mut().poll(&mut context).is_ready(), "another client has turns of its own");
-            under_way.pop();
+            in_flight.pop();
             assert!(waits.await.is_some());
         });
     }

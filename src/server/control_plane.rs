@@ -18,7 +18,7 @@ use super::ServeError;
 use crate::{
     config::Config,
     datadir::{self, DataDir, StoreRecord},
-    identity::{Fixed, keyring::Keyring, owner_ids},
+    identity::{StaticIdentities, keyring::Keyring, owner_ids},
     server::cluster::{
         ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
         node_record::{NodeRecord, record_joined, revert_to_standalone},
@@ -35,9 +35,10 @@ pub(super) fn open(
     credentials: &Credentials,
     keyring: &Arc<Keyring>,
     (store, node): (&StoreRecord, Option<&NodeRecord>),
-) -> Result<(Fixed, MetaStore), ServeError> {
+) -> Result<(StaticIdentities, MetaStore), ServeError> {
     let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
-    let identities = Fixed::new(credentials, root_id, &config.identities, config.owner_display_name);
+    let identities =
+        StaticIdentities::new(credentials, root_id, &config.identities, config.owner_display_name);
     let keyring = keyring.clone();
     let opener = SecretDecryptor::new(move |key| keyring.open_secret(&key.id, &key.sealed));
     let owner_of = |owner: &str| identities.canonical_owner(owner);

@@ -37,17 +37,17 @@ use crate::{
     context::{
         ConnectionCount, CoreState, Shared,
         control::{ControlRequest, ControlSender},
-        cores::{CoreMessage, Flushed, QuarantineStep},
+        cores::{BackupHoldStep, CoreMessage, Flushed},
         rate_tokens::RateTokens,
     },
     datadir::volumes::{OpenError, StoreFiles, VolumePath},
     handlers::{S3Handler, locks},
     host::{
-        env::{RealEnv, Router},
-        net::RealNet,
+        env::{LinuxEnv, Router},
+        net::TcpNet,
     },
     identity::Identities,
-    qos::Shares,
+    qos::FairShare,
     server::{cluster::ShardHandle, lifecycle, memory::MemoryShares},
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
@@ -136,7 +136,7 @@ pub fn run(start: Start) -> std::io::Result<bool> {
 }
 
 async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
-    let env = RealEnv::new(core);
+    let env = LinuxEnv::new(core);
     start.port.bind(env.runtime());
     let Start { config, shared, port, inbox, control, snapshot, ready, tls, shard_handle, .. } = start;
     let router = Router::start(env.clone(), port);
@@ -166,7 +166,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let state = Rc::new(CoreState {
         logs: CoreLogs::new(&env, &shared.logs),
         env: env.clone(),
-        upkeep: Maintenance::new(router.clone()),
+        maintenance: Maintenance::new(router.clone()),
         router,
         shared,
         control,
@@ -180,31 +180,33 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         counters: Counters::default(),
         events,
         stopping: Cell::new(false),
-        hurries: Cell::new(false),
+        is_stopping_now: Cell::new(false),
         is_over: Cell::new(false),
         stop: Notify::default(),
         rates: RateTokens::default(),
-        shares: Shares::new(shares.budgets()),
+        shares: FairShare::new(shares.budgets()),
         connections: Cell::new(0),
     });
     let first = state.snapshot.borrow().clone();
-    state.take_snapshot(first);
+    state.install_snapshot(first);
     let (fresh, is_fresh) = oneshot();
-    env.spawn(take_messages(state.clone(), inbox, fresh));
-    let (starting, drain_ns) = (state.clone(), config.drain_s * 1_000_000_000);
+    env.spawn(handle_messages(state.clone(), inbox, fresh));
+    let (starting, timeout_ns) = (state.clone(), config.shutdown_timeout_s * 1_000_000_000);
     env.spawn(async move {
-        if tell_ready(&starting, beginning, how, ready).await && starting.all_begun(u64::MAX).await {
-            begin_upkeep(&starting, config, stats);
+        if report_ready(&starting, beginning, how, ready).await
+            && starting.wait_until_writable(u64::MAX).await
+        {
+            start_background_tasks(&starting, config, stats);
         }
     });
     if is_in_cluster {
         // Wait for the first snapshot from the control thread. It includes the changes that other
         // nodes have made since this node joined.
         is_fresh.await;
-        state.shared.lending_cores.fetch_add(1, Ordering::Relaxed);
+        state.shared.cores_with_pending_bodies.fetch_add(1, Ordering::Relaxed);
     }
     accept(&state, &listener).await;
-    match race(end(&state, drain_ns), turn_away(&state, &listener)).await {
+    match race(end(&state, timeout_ns), reject_new_connections(&state, &listener)).await {
         Either::First(is_durable) => is_durable,
         Either::Second(never) => match never {},
     }
@@ -214,11 +216,11 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
 /// `record_bytes_max` bytes of recent records for replicas.
 fn joining(
     (ShardHandle { identity, incarnation, .. }, links): (ShardHandle, InboxReceiver<OwnedFd>),
-    env: &RealEnv,
+    env: &LinuxEnv,
     config: &Config,
     log_bytes_max: usize,
     snapshot: &Snapshot,
-) -> ClusterJoin<RealEnv> {
+) -> ClusterJoin<LinuxEnv> {
     let backfill_bytes_per_s =
         config.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.rebalance_bytes_per_s);
     let me = ClusterOptions {
@@ -228,18 +230,18 @@ fn joining(
         log_bytes_max,
         backfill_bytes_per_s: (backfill_bytes_per_s / u64::from(config.cores)).max(1),
     };
-    ClusterJoin { me, net: RealNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
+    ClusterJoin { me, net: TcpNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
 }
 
 /// Starts the core's background tasks.
-fn begin_upkeep(state: &Rc<CoreState>, config: Arc<Config>, stats: Option<LocalStats>) {
-    state.upkeep.start(scrubbing(&config));
+fn start_background_tasks(state: &Rc<CoreState>, config: Arc<Config>, stats: Option<LocalStats>) {
+    state.maintenance.start(scrubbing(&config));
     if let Some(stats) = stats {
         state.env.spawn(publish_stats(state.clone(), stats));
-        state.env.spawn(give_up_when_useless(state.clone()));
+        state.env.spawn(stop_on_fatal_state(state.clone()));
         state.env.spawn(report_to_map(state.clone()));
     }
-    state.upkeep.scheduler().add(lifecycle::LifecycleJob::new(state.clone(), &config));
+    state.maintenance.scheduler().add(lifecycle::LifecycleJob::new(state.clone(), &config));
 }
 
 /// The options of scrubbing, in the form that the store takes.
@@ -247,7 +249,7 @@ fn scrubbing(config: &Config) -> ScrubConfig {
     const NS_PER_S: u64 = 1_000_000_000;
     ScrubConfig {
         deep_ns: config.scrub_period_s * NS_PER_S,
-        shallow_ns: config.scrub_light_period_s * NS_PER_S,
+        shallow_ns: config.scrub_shallow_period_s * NS_PER_S,
         share_percent: config.scrub_share,
         read_back_one_in: config.scrub_readback,
     }
@@ -268,7 +270,7 @@ async fn open_core(
     config: &Config,
     shared: &Arc<Shared>,
     store: StoreFiles,
-    state: (Arc<Snapshot>, Option<ClusterJoin<RealEnv>>, ControlSender),
+    state: (Arc<Snapshot>, Option<ClusterJoin<LinuxEnv>>, ControlSender),
     shares: MemoryShares,
 ) -> Result<OpenCore<impl Future<Output = Result<ReplayReport, OpenError>> + use<>>, OpenError> {
     let (env, named) = (router.env(), |error| OpenError::of(error, &store.volumes));
@@ -304,7 +306,7 @@ async fn open_core(
 /// those that accept writes.
 async fn begin_writes(
     router: Router,
-    (snapshot, joining, control): (Arc<Snapshot>, Option<ClusterJoin<RealEnv>>, ControlSender),
+    (snapshot, joining, control): (Arc<Snapshot>, Option<ClusterJoin<LinuxEnv>>, ControlSender),
     shared: Arc<Shared>,
     volumes: Vec<VolumePath>,
 ) -> Result<ReplayReport, OpenError> {
@@ -323,13 +325,13 @@ async fn begin_writes(
         let (command, reply) = (Command::SkipBucketIds { last }, tokio::sync::oneshot::channel().0);
         let _ = control.send(ControlRequest::Change { command, reply }).await;
     }
-    shared.cores_begun.fetch_add(1, Ordering::Release);
+    shared.cores_writable.fetch_add(1, Ordering::Release);
     Ok(report)
 }
 
 /// Reports that this core is ready. If the index loads within `SOON_NS`, the report includes the
 /// load statistics. Returns whether the core accepts writes.
-async fn tell_ready(
+async fn report_ready(
     state: &CoreState,
     beginning: Option<impl Future<Output = Result<ReplayReport, OpenError>>>,
     mut how: Ready,
@@ -358,7 +360,7 @@ async fn tell_ready(
     };
     match begun {
         Ok(report) => {
-            tell_of_runs(state, &report);
+            log_index_load(state, &report);
             true
         }
         Err(OpenError::OtherCore) => false,
@@ -373,7 +375,7 @@ async fn tell_ready(
     }
 }
 
-fn tell_of_runs(state: &CoreState, report: &ReplayReport) {
+fn log_index_load(state: &CoreState, report: &ReplayReport) {
     let core = state.env.core().0;
     if report.corrupt_checkpoints + report.corrupt_logs > 0 {
         tracing::warn!(
@@ -384,18 +386,18 @@ fn tell_of_runs(state: &CoreState, report: &ReplayReport) {
     }
     let ms = report.ns / 1_000_000;
     tracing::info!(core, rows = report.run_rows, ms, "loaded the index");
-    if state.shared.have_all_begun() {
+    if state.shared.are_all_cores_writable() {
         tracing::info!("the index is loaded on all cores; accepting writes");
     }
 }
 
 /// Handles messages from the control thread. Signals `fresh` when the first snapshot arrives.
-async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, fresh: Sender<()>) {
+async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, fresh: Sender<()>) {
     let mut fresh = Some(fresh);
     loop {
         match inbox.recv().await {
             CoreMessage::Snapshot(snapshot, taken) => {
-                state.take_snapshot(snapshot);
+                state.install_snapshot(snapshot);
                 if let Some(fresh) = fresh.take() {
                     fresh.send(());
                 }
@@ -411,7 +413,7 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
                 let _ = reply.send(state.report_buckets());
             }
             CoreMessage::Tls(settings) => *state.tls.borrow_mut() = Some(settings),
-            CoreMessage::Scrub(pass) => state.upkeep.request_scrub(pass),
+            CoreMessage::Scrub(pass) => state.maintenance.request_scrub(pass),
             CoreMessage::Corruption(reply, _asked) => {
                 let _ = reply.send(state.router.engine().store().corruptions());
             }
@@ -422,13 +424,13 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
                     drop(asked);
                 });
             }
-            CoreMessage::Quarantine(step, id, reply) => {
+            CoreMessage::BackupHold(step, id, reply) => {
                 let store = state.router.engine().store().clone();
                 state.env.spawn(async move {
                     let _ = reply.send(match step {
-                        QuarantineStep::Begin => store.begin_backup_hold(id).await,
-                        QuarantineStep::Renew => store.renew_backup_hold(id),
-                        QuarantineStep::End => store.end_backup_hold(id),
+                        BackupHoldStep::Begin => store.begin_backup_hold(id).await,
+                        BackupHoldStep::Renew => store.renew_backup_hold(id),
+                        BackupHoldStep::End => store.end_backup_hold(id),
                     });
                 });
             }
@@ -447,8 +449,8 @@ async fn take_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>, 
 
 /// Stops the process if this core's log has failed, so that the other nodes take over its PGs. Also
 /// stops it if the node has been removed, since it no longer receives cluster updates.
-async fn give_up_when_useless(state: Rc<CoreState>) {
-    const LOOK_NS: u64 = 500_000_000;
+async fn stop_on_fatal_state(state: Rc<CoreState>) {
+    const POLL_INTERVAL_NS: u64 = 500_000_000;
     let Some(cluster) = state.router.cluster() else { return };
     let core = state.env.core().0;
     let why = loop {
@@ -458,7 +460,7 @@ async fn give_up_when_useless(state: Rc<CoreState>) {
         if cluster.is_removed() {
             break "this node has been removed from the cluster, which has all its objects\nhint: its data directory can be deleted".into();
         }
-        state.env.sleep(LOOK_NS).await;
+        state.env.sleep(POLL_INTERVAL_NS).await;
     };
     let _ = state.control.send(ControlRequest::GiveUp(why)).await;
 }
@@ -483,7 +485,7 @@ async fn report_to_map(state: Rc<CoreState>) {
 }
 
 /// Makes the log durable up to the frame `frame`. When no such frame was written yet, nothing is flushed.
-async fn flush_through(store: &Store<RealEnv>, frame: u64) -> Flushed {
+async fn flush_through(store: &Store<LinuxEnv>, frame: u64) -> Flushed {
     if frame > store.last_written_frame() {
         return Flushed::Never;
     }
@@ -523,7 +525,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
 
 /// Serves connections that arrive during shutdown: health checks report that the server is
 /// stopping, and other requests get 503. Shutdown does not wait for these connections.
-async fn turn_away(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible {
+async fn reject_new_connections(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible {
     loop {
         match listener.accept().await {
             Ok(stream) => state.env.spawn(crate::conn::serve::<S3Handler>(state.clone(), None, stream)),
@@ -534,18 +536,18 @@ async fn turn_away(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible 
 
 /// Waits up to `timeout_ns` for client connections and for uploads through other nodes to finish,
 /// then flushes and seals the log. Returns whether all acknowledged writes are durable.
-async fn end(state: &Rc<CoreState>, drain_ns: u64) -> bool {
-    let (deadline, shared, mut lender) =
-        (state.env.mono_ns() + drain_ns, &state.shared, state.router.cluster());
+async fn end(state: &Rc<CoreState>, timeout_ns: u64) -> bool {
+    let (deadline, shared, mut pending_cluster) =
+        (state.env.mono_ns() + timeout_ns, &state.shared, state.router.cluster());
     loop {
         let ended = state.stop.notified();
-        if lender.take_if(|cluster| !cluster.has_peer_transfers()).is_some() {
-            shared.lending_cores.fetch_sub(1, Ordering::Relaxed);
+        if pending_cluster.take_if(|cluster| !cluster.has_peer_transfers()).is_some() {
+            shared.cores_with_pending_bodies.fetch_sub(1, Ordering::Relaxed);
         }
         // Keep running until the connections of all cores have closed, because they still send
         // calls to this core.
-        let is_over = state.hurries.get() || state.env.mono_ns() >= deadline;
-        let counts = [&shared.connections, &shared.lending_cores];
+        let is_over = state.is_stopping_now.get() || state.env.mono_ns() >= deadline;
+        let counts = [&shared.connections, &shared.cores_with_pending_bodies];
         if counts.iter().all(|count| count.load(Ordering::Relaxed) == 0) || is_over {
             break;
         }
@@ -561,5 +563,5 @@ async fn end(state: &Rc<CoreState>, drain_ns: u64) -> bool {
         );
     }
     // With `sync = always` acknowledged writes are durable even if the log was not sealed: the next start replays them.
-    sealed.is_ok() || state.shared.is_durable_at_once
+    sealed.is_ok() || state.shared.is_sync_always
 }

@@ -14,7 +14,7 @@ use crate::{
         devices::DeviceError,
         volumes::{OpenError, resource_hint},
     },
-    server::{cluster::JoinError, ports::Holder},
+    server::{cluster::JoinError, ports::ListeningProcess},
     telemetry::logs::LogError,
 };
 
@@ -44,7 +44,7 @@ pub enum ServeError {
         #[source]
         error: std::io::Error,
         /// The process that listens there already; `None` when it cannot be found out.
-        holder: Option<Holder>,
+        holder: Option<ListeningProcess>,
     },
     /// A core cannot open its part of the store.
     #[error("core {}: {error}", core.0)]
@@ -130,7 +130,7 @@ impl ServeError {
     /// Whether a restart would fail in the same way, because the cluster rejects this node or their
     /// settings do not match.
     #[must_use]
-    pub fn needs_a_person(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         // A node that started before its cluster was bootstrapped adopts the cluster's keys at its
         // next start.
         let may_pass = |error: &JoinError| {
@@ -145,11 +145,12 @@ impl ServeError {
     }
 }
 
-fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&Holder>) -> String {
+fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&ListeningProcess>) -> String {
     match error.kind() {
         std::io::ErrorKind::AddrInUse => {
-            let process =
-                holder.map(|Holder { pid, name }| format!(" (pid {pid}, {name})")).unwrap_or_default();
+            let process = holder
+                .map(|ListeningProcess { pid, name }| format!(" (pid {pid}, {name})"))
+                .unwrap_or_default();
             format!("\nhint: another program uses the port{process}; stop it, or change --{option}")
         }
         std::io::ErrorKind::PermissionDenied => {

@@ -103,7 +103,7 @@ impl LifecycleJob {
         Self {
             state,
             day_ms: u64::from(config.lifecycle_day_s) * 1000,
-            throttle: Throttle::time_share(config.upkeep_share).with_pause_ns_max(PAUSE_NS_MAX),
+            throttle: Throttle::time_share(config.maintenance_share).with_pause_ns_max(PAUSE_NS_MAX),
             last_passes: BTreeMap::new(),
             idle: None,
         }

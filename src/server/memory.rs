@@ -45,7 +45,7 @@ impl MemoryShares {
         Budgets {
             buffers: ((chunks - others) * CHUNK_BYTES) as u64,
             bodies: self.bodies as u64,
-            lent: self.cache as u64,
+            retained: self.cache as u64,
         }
     }
 

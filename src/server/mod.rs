@@ -28,14 +28,14 @@ use stria_store::{Geometry, StoreError};
 use tokio::sync::mpsc as control_queue;
 
 use crate::{
-    admin::{About, access::RootAccess, startup::Early, volume_watch::Watched},
+    admin::{ServerInfo, access::RootAccess, startup::StartupServer, volume_watch::WatchedFile},
     config::{self, ClusterConfig, Config, IoBackend, machine, tls::CertificateFiles},
     context::{Shared, control::CONTROL_QUEUE, cores::Cores, lease::MetadataLease, proxies::Proxies},
     datadir::{
         self, DataDir, DataDirError, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
         volumes::{OpenError, VolumePath},
     },
-    identity::{Fixed, keyring::Keyring},
+    identity::{StaticIdentities, keyring::Keyring},
     server::{
         banner::Banner,
         cluster::{ShardHandle, node_record::NodeRecord},
@@ -80,10 +80,11 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let tls = certificate.as_mut().map(CertificateFiles::load).transpose()?;
     // A port conflict is the most common mistake, so check for it before writing anything.
     drop(bind("listen", config.listen)?);
-    let admin = Early::start(bind("admin-listen", config.admin_listen)?).map_err(ServeError::Reactor)?;
+    let admin =
+        StartupServer::start(bind("admin-listen", config.admin_listen)?).map_err(ServeError::Reactor)?;
     let links = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
     let mut directory = DataDir::hold(&config.data)?;
-    let logs = Logs::start(&config.observe)?;
+    let logs = Logs::start(&config.telemetry)?;
     let node = begin_as_node(&mut config, &directory)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
@@ -102,16 +103,16 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let lost_keys = keyring.note(&mut record.encryption_keys);
     let shared =
         Arc::new(shared(&config, &logs.writers, identities, keyring, record.pg_count, consensus.lease()));
-    unsettle(&config, &directory, &mut record, &volumes)?;
+    record_core_count_change(&config, &directory, &mut record, &volumes)?;
     directory.begin_serving(admin.address().unwrap_or(config.admin_listen))?;
     let state = (consensus.snapshots().borrow().clone(), tls);
     let cores =
         start_cores(&config, &shared, &record, &volumes, state, (consensus.shard_handle(), links_out))?;
     let ready = wait_ready(&cores.ready, config.cores)?;
     note_settled(&ready, &mut record, config.cores)?;
-    directory.keep_store(&record)?;
-    let watched = Arc::new(Watched::all(&volumes, &directory.meta_path()?));
-    let about = About {
+    directory.write_store(&record)?;
+    let watched = Arc::new(WatchedFile::all(&volumes, &directory.meta_path()?));
+    let about = ServerInfo {
         cluster: consensus.cluster_handle(),
         ..about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone())
     };
@@ -155,7 +156,10 @@ fn announce(moment: ServerEvent, banner: &Banner<'_>, print: &mut dyn FnMut(&str
 }
 
 /// Waits for the cores to end, and checks that the volumes they wrote to are still in place.
-fn end(cores: Vec<thread::JoinHandle<std::io::Result<bool>>>, watched: &[Watched]) -> Result<(), ServeError> {
+fn end(
+    cores: Vec<thread::JoinHandle<std::io::Result<bool>>>,
+    watched: &[WatchedFile],
+) -> Result<(), ServeError> {
     let mut is_durable = true;
     for core in cores {
         match core.join() {
@@ -164,7 +168,7 @@ fn end(cores: Vec<thread::JoinHandle<std::io::Result<bool>>>, watched: &[Watched
         }
     }
     for lost in watched {
-        if let Some(loss) = lost.look() {
+        if let Some(loss) = lost.check() {
             lost.report(&loss);
             is_durable = false;
         }
@@ -189,32 +193,32 @@ fn about(
     (started, mut listen): (Instant, SocketAddr),
     shared: &Shared,
     root: &Credentials,
-    watched: Arc<Vec<Watched>>,
-) -> About {
+    watched: Arc<Vec<WatchedFile>>,
+) -> ServerInfo {
     // Local clients reach a wildcard address through loopback.
     match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
         _ => {}
     }
-    About {
+    ServerInfo {
         started,
         s3: format!("{}://{listen}", if config.tls.is_some() { "https" } else { "http" }),
         name: config.admin_name.clone(),
-        life: shared.host_id.clone(),
+        process_id: shared.host_id.clone(),
         cores: config.cores,
         sync: config.sync.to_string(),
         memory_bytes: config.memory_bytes,
         scrub: (
             config.scrub_period_s,
-            config.scrub_light_period_s,
+            config.scrub_shallow_period_s,
             config.scrub_share,
             config.scrub_readback,
         ),
         is_stopping: shared.is_stopping.clone(),
         is_database_lost: Arc::default(),
         scrub_metadata: Arc::default(),
-        metrics_token: config.observe.metrics_token.clone(),
+        metrics_token: config.telemetry.metrics_token.clone(),
         root: RootAccess::new(root.clone()),
         watched,
         logs: shared.logs.clone(),
@@ -279,7 +283,7 @@ fn begin_as_node(config: &mut Config, directory: &DataDir) -> Result<Option<Node
     let Some(cluster) = &mut config.cluster else { return Ok(node) };
     let mut bundle = None;
     if let Some((secret, of_cluster)) = admitted {
-        directory.keep_secret(SECRET_FILE, &secret.0)?;
+        directory.write_secret(SECRET_FILE, &secret.0)?;
         (cluster.secret, bundle) = (Some(secret), Some(of_cluster));
     }
     let is_weak = stria_peer::secret::is_weak(cluster.secret());
@@ -361,7 +365,7 @@ fn store_record(
     if volumes_kept < paths.len() {
         let geometry = match volumes_kept {
             0 => geometry_for_new(&paths, &folder),
-            _ => geometry_of_kept(&paths[..volumes_kept])?,
+            _ => existing_geometry(&paths[..volumes_kept])?,
         };
         paths[volumes_kept..].iter_mut().for_each(|path| path.new = Some(geometry));
     }
@@ -378,7 +382,7 @@ fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
 }
 
 /// Reads the segment layout of a store's existing volumes. New volumes use the same layout.
-pub(crate) fn geometry_of_kept(kept: &[VolumePath]) -> Result<Geometry, ServeError> {
+pub(crate) fn existing_geometry(kept: &[VolumePath]) -> Result<Geometry, ServeError> {
     let geometry = |volume: &VolumePath| {
         let mut start = [0; 8192];
         let read = std::fs::File::open(&volume.path)?.read_exact_at(&mut start, volume.base_bytes);
@@ -413,7 +417,7 @@ fn volume_paths(record: &StoreRecord, directory: &Path) -> Vec<VolumePath> {
 ///
 /// # Errors
 /// `NoStore` when there is no store, or errors of the directory.
-pub fn kept_store(directory: &DataDir) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
+pub fn load_store(directory: &DataDir) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
     read_store(directory.path())
 }
 
@@ -464,7 +468,7 @@ fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> 
 }
 
 /// If the core count has changed, records durably that rows may be on any volume.
-fn unsettle(
+fn record_core_count_change(
     config: &Config,
     directory: &DataDir,
     record: &mut StoreRecord,
@@ -486,13 +490,13 @@ fn unsettle(
     // would miss them.
     let there = volumes.iter().filter(|volume| !volume.is_new()).count();
     let volumes_there = record.volumes[..there].to_vec();
-    Ok(directory.keep_store(&StoreRecord { volumes: volumes_there, ..record.clone() })?)
+    Ok(directory.write_store(&StoreRecord { volumes: volumes_there, ..record.clone() })?)
 }
 
 fn shared(
     config: &Config,
     logs: &Writers,
-    identities: Fixed,
+    identities: StaticIdentities,
     keyring: Arc<Keyring>,
     pg_count: u16,
     lease: MetadataLease,
@@ -512,17 +516,17 @@ fn shared(
         pg_count,
         bucket_pgs: bucket_pgs(config, pg_count),
         connections: AtomicU32::new(0),
-        lending_cores: AtomicU32::new(0),
+        cores_with_pending_bodies: AtomicU32::new(0),
         connections_max: config.connections_max,
         logs: logs.clone(),
         proxies: Proxies(config.trusted_proxies.clone()),
         oidc_networks: config.oidc_networks.as_slice().into(),
-        is_durable_at_once: config.sync == config::Sync::Always,
+        is_sync_always: config.sync == config::Sync::Always,
         host_id: format!("{:016x}", datadir::random_uuid() as u64),
         cores: config.cores,
-        cores_begun: AtomicU16::new(0),
+        cores_writable: AtomicU16::new(0),
         is_stopping: Arc::default(),
-        health_asked_ms: AtomicU64::new(0),
+        last_health_check_ms: AtomicU64::new(0),
         lease,
     }
 }

@@ -21,7 +21,7 @@ const BIND_RETRY: Duration = Duration::from_millis(10);
 
 /// A process that listens on a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct ListeningProcess {
     /// Process id.
     pub pid: u32,
     /// Name of the process, as the kernel knows it.
@@ -41,8 +41,8 @@ pub fn bind(option: &'static str, address: SocketAddr) -> Result<TcpListener, Se
         };
         let taken = error.kind() == io::ErrorKind::AddrInUse;
         let holder = if taken { holder(address) } else { None };
-        let patience = if holder.is_some() { HOLDER_WAIT } else { BIND_WAIT };
-        if !taken || started.elapsed() >= patience {
+        let timeout = if holder.is_some() { HOLDER_WAIT } else { BIND_WAIT };
+        if !taken || started.elapsed() >= timeout {
             return Err(ServeError::Bind { option, address, error, holder });
         }
         thread::sleep(BIND_RETRY);
@@ -51,7 +51,7 @@ pub fn bind(option: &'static str, address: SocketAddr) -> Result<TcpListener, Se
 
 /// The living process whose listener keeps `address` from being bound; `None` when there is none, or this user may not
 /// see it.
-fn holder(address: SocketAddr) -> Option<Holder> {
+fn holder(address: SocketAddr) -> Option<ListeningProcess> {
     let mut inodes: Vec<String> = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
         let lines = fs::read_to_string(table).unwrap_or_default();
@@ -77,7 +77,7 @@ fn holder(address: SocketAddr) -> Option<Holder> {
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .find(|pid| holds(*pid).is_some())?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    Some(Holder { pid, name: name.trim().to_owned() })
+    Some(ListeningProcess { pid, name: name.trim().to_owned() })
 }
 
 /// The inode in a line of /proc/net/tcp, when the line is of a listener that keeps `address` from being bound; else

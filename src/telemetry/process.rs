@@ -10,7 +10,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Returns the standard Prometheus process metrics, as name, help text, type and value.
 #[must_use]
-pub fn figures() -> Vec<(&'static str, &'static str, &'static str, f64)> {
+pub fn metrics() -> Vec<(&'static str, &'static str, &'static str, f64)> {
     let read = |file: &str| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default();
     let (stat, status) = (read("self/stat"), read("self/status"));
     let stat = |nth: usize| field_of_stat(&stat, nth);
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_says_is_read() {
+    fn proc_files_are_parsed() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 9 0 12345 1000000 321";
         assert_eq!(
             [14, 15, 20, 22, 23].map(|nth| field_of_stat(stat, nth)),
@@ -101,8 +101,8 @@ mod tests {
         let limits =
             "Limit           Soft Limit  Hard Limit  Units\nMax open files  1024        4096        files\n";
         assert_eq!((value_of(limits, "Max open files"), value_of(limits, "Max x")), (Some(1024.0), None));
-        let figures = figures();
-        assert_eq!(figures.len(), 7, "{figures:?}");
-        assert!(figures.iter().all(|(.., value)| *value >= 0.0));
+        let metrics = metrics();
+        assert_eq!(metrics.len(), 7, "{metrics:?}");
+        assert!(metrics.iter().all(|(.., value)| *value >= 0.0));
     }
 }

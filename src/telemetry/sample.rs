@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     hot_keys::HotKey,
-    metrics::{CoreReport, OperationCount, Phases, rooms},
+    metrics::{CoreReport, OperationCount, Phases, volume_spaces},
     process,
 };
 
@@ -29,7 +29,7 @@ pub struct CoreSample {
     /// Number of open connections.
     pub connections: u64,
     /// Number of requests that were being served.
-    pub under_way: u64,
+    pub in_flight: u64,
     /// The counters of each operation, by name.
     pub operations: Vec<(String, OperationCount)>,
     /// How long the phases of requests took.
@@ -42,13 +42,13 @@ pub struct CoreSample {
 /// Makes a sample of what the cores reported.
 #[must_use]
 pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_keys: Vec<HotKey>) -> Sample {
-    let rooms = rooms(reports);
-    let of_core = |core| rooms.iter().filter(move |room| room.core == core);
+    let volume_spaces = volume_spaces(reports);
+    let of_core = |core| volume_spaces.iter().filter(move |room| room.core == core);
     let cores = reports.iter().map(|report| CoreSample {
         core: report.core,
         cpu_s: process::cpu_of_thread(&format!("core-{}", report.core)),
         connections: report.connections,
-        under_way: report.under_way,
+        in_flight: report.in_flight,
         operations: report.operations.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
         phases: report.phases,
         volumes: of_core(report.core).map(|room| (room.volume, room.bytes, room.free_bytes)).collect(),

@@ -208,7 +208,7 @@ fn a_key_that_goes_while_a_document_arrives_deletes_nothing() {
 #[test]
 fn what_waits_is_not_done_for_whoever_lost_his_key() {
     /// Number of changes that one client has under way at the same time on the server's two cores.
-    const UNDER_WAY_MAX: usize = 8;
+    const IN_FLIGHT_MAX: usize = 8;
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -237,7 +237,7 @@ fn what_waits_is_not_done_for_whoever_lost_his_key() {
         sleep(Duration::from_secs(1));
         // What a core had passed on before it learned of the change still ends.
         let more = groups().len() - known;
-        assert!(more <= UNDER_WAY_MAX, "{more} after the key was gone");
+        assert!(more <= IN_FLIGHT_MAX, "{more} after the key was gone");
     });
 }
 

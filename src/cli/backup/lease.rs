@@ -18,7 +18,7 @@ use stria_admin::client::AdminClient;
 use stria_store::{BACKUP_HOLD_TTL_NS, VolumeImage};
 
 use super::BackupError;
-use crate::admin::backup::Begun;
+use crate::admin::backup::BackupStarted;
 
 /// Pause between two renewals.
 const RENEW_PAUSE: Duration = Duration::from_nanos(BACKUP_HOLD_TTL_NS / 5);
@@ -59,8 +59,8 @@ impl Lease {
                 (_, why) => return Err(BackupError::Refused(why)),
             }
         };
-        let begun: Option<Begun> = serde_json::from_str(&begun).ok();
-        let decoded = begun.and_then(|Begun { id, volumes }| {
+        let begun: Option<BackupStarted> = serde_json::from_str(&begun).ok();
+        let decoded = begun.and_then(|BackupStarted { id, volumes }| {
             Some((id, volumes.into_iter().map(|image| image.decode()).collect::<Option<Vec<_>>>()?))
         });
         let (id, images) = decoded.ok_or_else(|| {
@@ -71,13 +71,13 @@ impl Lease {
         })?;
         let (alive, ended) = mpsc::channel::<()>();
         let is_lost = Arc::new(AtomicBool::new(false));
-        let (told, renewing) = (is_lost.clone(), admin.clone());
+        let (lost_flag, renewing) = (is_lost.clone(), admin.clone());
         thread::spawn(move || {
             while ended.recv_timeout(RENEW_PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
                 // A failed renewal is retried later. Only the response to [`Lease::end`] tells for
                 // certain whether the lease held.
                 if let Ok((410, _)) = renewing.request("POST", &format!("/backup/renew?id={id}")) {
-                    told.store(true, Ordering::Relaxed);
+                    lost_flag.store(true, Ordering::Relaxed);
                 }
             }
         });

@@ -78,7 +78,7 @@ fn of(path: &Path) -> impl FnOnce(io::Error) -> BackupError + '_ {
 
 /// A finished backup.
 #[derive(Debug)]
-pub struct Done {
+pub struct BackupReport {
     /// Absolute path of the directory with the backup.
     pub path: PathBuf,
     /// Number of bytes that were read from the volumes.
@@ -95,7 +95,7 @@ pub struct Done {
     pub took: Duration,
 }
 
-impl Done {
+impl BackupReport {
     /// The backup as JSON.
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
@@ -112,7 +112,7 @@ impl Done {
 
     /// Whether the backup has all objects and all their data.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.unreadable_bytes == 0 && self.part.is_none_or(|(stored, all)| stored == all)
     }
 
@@ -150,7 +150,7 @@ impl Done {
 ///
 /// # Errors
 /// See [`BackupError`]. What was copied until then stays, with a note that it is incomplete.
-pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done, BackupError> {
+pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<BackupReport, BackupError> {
     let (begun, data) = (Instant::now(), &config.data);
     if !data.join("store.json").exists() {
         return Err(ServeError::NoStore(data.clone()).into());
@@ -163,7 +163,7 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done,
     let mut copier = Copier::new(rate);
     let part = match DataDir::hold(data) {
         Ok(directory) => {
-            let (_, paths) = server::kept_store(&directory)?;
+            let (_, paths) = server::load_store(&directory)?;
             wait_for_last_writes(&paths)?;
             crate::cli::offline::verified_buckets(data)?;
             let part = copy_meta(&directory.meta_path()?, &target)?;
@@ -184,7 +184,7 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Done,
         Err(error) => return Err(error.into()),
     };
     finish(data, &target)?;
-    Ok(Done {
+    Ok(BackupReport {
         part,
         bytes: copier.bytes,
         unreadable_bytes: copier.unreadable_bytes,

@@ -29,7 +29,7 @@ const ENDPOINT: &str = "http://127.0.0.1:9000";
 
 /// An IAM command failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Trouble {
+pub enum IamError {
     /// The endpoint cannot be reached.
     #[error("{}", unreachable_message(endpoint, error))]
     Unreachable {
@@ -51,16 +51,16 @@ pub enum Trouble {
     },
     /// The arguments are invalid or cannot be applied; the text is the message.
     #[error("{0}")]
-    Asked(String),
+    Usage(String),
 }
 
-impl From<String> for Trouble {
+impl From<String> for IamError {
     fn from(text: String) -> Self {
-        Self::Asked(text)
+        Self::Usage(text)
     }
 }
 
-impl Trouble {
+impl IamError {
     /// Whether the server answered with this error code.
     #[must_use]
     pub fn is(&self, wanted: &str) -> bool {
@@ -125,7 +125,7 @@ impl Signing {
     /// Returns the first credentials found in the flags, the environment or the data directory
     /// `data`. An incomplete pair is an error, because falling back would run the command as root
     /// instead of as the intended user.
-    fn find(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>, data: &str) -> Result<Self, Trouble> {
+    fn find(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>, data: &str) -> Result<Self, IamError> {
         let flag = |name: &str| flags.get_one::<String>(name).cloned();
         let secret = flag("secret-key").or_else(|| env("AWS_SECRET_ACCESS_KEY"));
         let (access_key, session_token, source) = match flag("access-key") {
@@ -137,13 +137,13 @@ impl Signing {
                 return Ok(Self { access_key, secret_key: Secret(secret_key), session_token, source });
             }
             (Some(_), None) => {
-                return Err(Trouble::Asked(format!(
+                return Err(IamError::Usage(format!(
                     "the access key from {source} has no secret key\nhint: pass --secret-key or set AWS_SECRET_ACCESS_KEY"
                 )));
             }
             (None, Some(_)) => {
                 let text = "a secret key is set, but no access key\nhint: pass --access-key or set AWS_ACCESS_KEY_ID";
-                return Err(Trouble::Asked(text.to_owned()));
+                return Err(IamError::Usage(text.to_owned()));
             }
             (None, None) => {}
         }
@@ -204,7 +204,7 @@ impl Client {
     ///
     /// # Errors
     /// If there are no credentials.
-    pub fn new(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, Trouble> {
+    pub fn new(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, IamError> {
         let env = |name: &str| env(name).filter(|value| !value.is_empty());
         let data = flags.get_one::<String>("data").cloned().or_else(|| env("STRIA_DATA"));
         let data = data.unwrap_or_else(|| "stria-data".to_owned());
@@ -217,7 +217,7 @@ impl Client {
     ///
     /// # Errors
     /// If the server is unreachable or returns an error.
-    pub fn ask(&self, action: &str, fields: &[(&str, &str)]) -> Result<Value, Trouble> {
+    pub fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<Value, IamError> {
         let account = self.account.iter().map(|id| ("AccountId", id.as_str()));
         let mut form = format!("Action={action}&Version={VERSION}").into_bytes();
         for (name, value) in fields.iter().copied().chain(account) {
@@ -236,19 +236,19 @@ impl Client {
         let error = if answer["Error"].is_object() { take(&mut answer, "Error") } else { answer };
         let (code, message) = (text(&error, "Code"), text(&error, "Message"));
         let message = if code.is_empty() { status.to_string() } else { message.to_owned() };
-        Err(Trouble::Refused { code: code.to_owned(), message, origin: self.signing.source })
+        Err(IamError::Refused { code: code.to_owned(), message, origin: self.signing.source })
     }
 
     /// Calls a list action, following pagination. Returns the items of `list`.
     ///
     /// # Errors
-    /// The first error of [`Client::ask`].
-    pub fn list(&self, action: &str, fields: &[(&str, &str)], list: &str) -> Result<Vec<Value>, Trouble> {
+    /// The first error of [`Client::call`].
+    pub fn list(&self, action: &str, fields: &[(&str, &str)], list: &str) -> Result<Vec<Value>, IamError> {
         let (mut all, mut marker) = (Vec::new(), String::new());
         loop {
             let next = ("Marker", marker.as_str());
             let fields: Vec<(&str, &str)> = fields.iter().copied().chain([next]).collect();
-            let mut page = self.ask(action, &fields)?;
+            let mut page = self.call(action, &fields)?;
             if let Value::Array(items) = take(&mut page, list) {
                 all.extend(items);
             }
@@ -260,8 +260,8 @@ impl Client {
     }
 
     /// Sends a form. Returns status and body of the response.
-    fn send(&self, form: &[u8]) -> Result<(u16, Vec<u8>), Trouble> {
-        let unreachable = |error| Trouble::Unreachable { endpoint: self.endpoint.clone(), error };
+    fn send(&self, form: &[u8]) -> Result<(u16, Vec<u8>), IamError> {
+        let unreachable = |error| IamError::Unreachable { endpoint: self.endpoint.clone(), error };
         let host = self.endpoint.split("://").nth(1).unwrap_or_default();
         let kind = "application/x-www-form-urlencoded; charset=utf-8";
         let headers =
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_become_values() {
+    fn xml_responses_become_json() {
         let body = "<?xml version=\"1.0\"?><R xmlns=\"x\"><AResult><Users><member><Name>a &amp; b</Name></member><member><Name>c</Name></member></Users><Tags></Tags></AResult></R>";
         let wanted = json!({"AResult": {"Users": [{"Name": "a & b"}, {"Name": "c"}], "Tags": ""}});
         assert_eq!(read(body.as_bytes()), Some(wanted));

@@ -8,7 +8,7 @@ use stria_http::percent::{Plus, decode};
 use stria_iam::Policy;
 
 use super::{
-    client::{Client, Trouble, text},
+    client::{Client, IamError, text},
     given,
     permissions::Allowed,
     policy,
@@ -19,14 +19,14 @@ pub const CAN: &str = "can";
 
 /// A user, group or role.
 #[derive(Clone, Copy)]
-pub struct Holder<'a> {
+pub struct IamEntity<'a> {
     /// `User`, `Group` or `Role`, as operations of the API name it.
     pub kind: &'static str,
     /// Name of the user, group or role.
     pub name: &'a str,
 }
 
-impl<'a> Holder<'a> {
+impl<'a> IamEntity<'a> {
     /// The user with this name.
     #[must_use]
     pub fn user(name: &'a str) -> Self {
@@ -68,15 +68,15 @@ impl<'a> Holder<'a> {
     /// Calls an action on the entity. `{}` in `action` is replaced by the entity's kind.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
-    pub fn ask(&self, client: &Client, action: &str, fields: &[(&str, &str)]) -> Result<Value, Trouble> {
+    /// Those of [`Client::call`].
+    pub fn call(&self, client: &Client, action: &str, fields: &[(&str, &str)]) -> Result<Value, IamError> {
         let parameter = format!("{}Name", self.kind);
         let fields: Vec<_> =
             [(parameter.as_str(), self.name)].into_iter().chain(fields.iter().copied()).collect();
-        client.ask(&action.replace("{}", self.kind), &fields)
+        client.call(&action.replace("{}", self.kind), &fields)
     }
 
-    fn list(&self, client: &Client, action: &str, list: &str) -> Result<Vec<Value>, Trouble> {
+    fn list(&self, client: &Client, action: &str, list: &str) -> Result<Vec<Value>, IamError> {
         let parameter = format!("{}Name", self.kind);
         client.list(&action.replace("{}", self.kind), &[(&parameter, self.name)], list)
     }
@@ -84,8 +84,8 @@ impl<'a> Holder<'a> {
     /// Returns the names of the entity's inline policies, and the ARNs of its attached policies.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
-    pub fn policies(&self, client: &Client) -> Result<(Vec<String>, Vec<String>), Trouble> {
+    /// Those of [`Client::call`].
+    pub fn policies(&self, client: &Client) -> Result<(Vec<String>, Vec<String>), IamError> {
         let inline = self.list(client, "List{}Policies", "PolicyNames")?;
         let attached = self.list(client, "ListAttached{}Policies", "AttachedPolicies")?;
         let inline = inline.iter().filter_map(Value::as_str).map(str::to_owned).collect();
@@ -95,14 +95,14 @@ impl<'a> Holder<'a> {
     /// Deletes the entity's inline policies and detaches all others.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
-    pub fn take_all(&self, client: &Client) -> Result<(), Trouble> {
+    /// Those of [`Client::call`].
+    pub fn remove_all_policies(&self, client: &Client) -> Result<(), IamError> {
         let (inline, attached) = self.policies(client)?;
         for name in inline {
-            self.ask(client, "Delete{}Policy", &[("PolicyName", &name)])?;
+            self.call(client, "Delete{}Policy", &[("PolicyName", &name)])?;
         }
         for arn in attached {
-            self.ask(client, "Detach{}Policy", &[("PolicyArn", &arn)])?;
+            self.call(client, "Detach{}Policy", &[("PolicyArn", &arn)])?;
         }
         Ok(())
     }
@@ -110,14 +110,14 @@ impl<'a> Holder<'a> {
     /// Returns the document of an inline policy.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
-    pub fn document(&self, client: &Client, name: &str) -> Result<String, Trouble> {
-        let found = self.ask(client, "Get{}Policy", &[("PolicyName", name)])?;
+    /// Those of [`Client::call`].
+    pub fn document(&self, client: &Client, name: &str) -> Result<String, IamError> {
+        let found = self.call(client, "Get{}Policy", &[("PolicyName", name)])?;
         Ok(plain(text(&found, "PolicyDocument")))
     }
 
     /// Returns the permissions granted by `allow`; empty if the entity does not exist.
-    fn allowed(&self, client: &Client) -> Result<Allowed, Trouble> {
+    fn allowed(&self, client: &Client) -> Result<Allowed, IamError> {
         match self.document(client, CAN) {
             Ok(document) => Ok(Allowed::read(&document)),
             Err(error) if error.is("NoSuchEntity") => Ok(Allowed::default()),
@@ -125,18 +125,18 @@ impl<'a> Holder<'a> {
         }
     }
 
-    fn put_allowed(&self, client: &Client, allowed: &Allowed) -> Result<(), Trouble> {
+    fn put_allowed(&self, client: &Client, allowed: &Allowed) -> Result<(), IamError> {
         let document = allowed.document();
         let fields = [("PolicyName", CAN), ("PolicyDocument", document.as_str())];
-        self.ask(client, "Put{}Policy", &fields).map(drop)
+        self.call(client, "Put{}Policy", &fields).map(drop)
     }
 
     /// Grants permissions in the syntax of [`Allowed::parse`]. With `only`, they replace those
     /// granted earlier. Returns the new permissions in the same syntax.
     ///
     /// # Errors
-    /// If the syntax is invalid, and those of [`Client::ask`].
-    pub fn allow(&self, client: &Client, words: &str, only: bool) -> Result<String, Trouble> {
+    /// If the syntax is invalid, and those of [`Client::call`].
+    pub fn allow(&self, client: &Client, words: &str, only: bool) -> Result<String, IamError> {
         let new = Allowed::parse(words)?;
         let mut all = if only { Allowed::default() } else { self.allowed(client)? };
         all.rights.extend(new.rights.iter().cloned());
@@ -147,21 +147,21 @@ impl<'a> Holder<'a> {
     /// Revokes permissions that [`IamEntity::allow`] granted, and returns them.
     ///
     /// # Errors
-    /// If one of them was not granted in this way, and those of [`Client::ask`]. Nothing is revoked
+    /// If one of them was not granted in this way, and those of [`Client::call`]. Nothing is revoked
     /// then.
-    pub fn disallow(&self, client: &Client, words: &str) -> Result<String, Trouble> {
+    pub fn disallow(&self, client: &Client, words: &str) -> Result<String, IamError> {
         let (gone, mut all) = (Allowed::parse(words)?, self.allowed(client)?);
         if let Some(unknown) = gone.rights.iter().find(|right| !all.rights.contains(right)) {
-            self.ask(client, "Get{}", &[])?;
+            self.call(client, "Get{}", &[])?;
             let given = if all.rights.is_empty() { "nothing".to_owned() } else { all.words() };
-            return Err(Trouble::Asked(format!(
+            return Err(IamError::Usage(format!(
                 "{} was not granted {unknown} by `allow`, only {given}\nhint: `stria policy why` shows which policy allows an action",
                 self.words()
             )));
         }
         all.rights.retain(|right| !gone.rights.contains(right));
         if all.is_empty() {
-            self.ask(client, "Delete{}Policy", &[("PolicyName", CAN)])?;
+            self.call(client, "Delete{}Policy", &[("PolicyName", CAN)])?;
         } else {
             self.put_allowed(client, &all)?;
         }
@@ -177,19 +177,19 @@ pub fn plain(text: &str) -> String {
 }
 
 /// The permissions from the flags of `add`, validated before the entity is created.
-pub struct Rights {
+pub struct InitialPermissions {
     /// ARNs of policies to attach.
     attached: Vec<String>,
     /// Names and documents of inline policies.
     inline: Vec<(String, String)>,
 }
 
-impl Rights {
+impl InitialPermissions {
     /// Reads the options.
     ///
     /// # Errors
     /// The first right or policy that is not understood or does not exist.
-    pub fn given(client: &Client, flags: &ArgMatches) -> Result<Self, Trouble> {
+    pub fn given(client: &Client, flags: &ArgMatches) -> Result<Self, IamError> {
         let all = |name: &str| flags.get_many::<String>(name).into_iter().flatten().map(String::as_str);
         let attached = all("policy").map(|name| policy::arn(client, name)).collect::<Result<_, _>>()?;
         let mut inline: Vec<(String, String)> = Vec::new();
@@ -198,7 +198,7 @@ impl Rights {
             // The second of two policies with one name would replace the first.
             let is_taken = inline.iter().any(|(known, _)| known.eq_ignore_ascii_case(&name));
             if is_taken || name.eq_ignore_ascii_case(CAN) {
-                return Err(Trouble::Asked(format!(
+                return Err(IamError::Usage(format!(
                     "{file}: another policy is already named {name}\nhint: rename the file"
                 )));
             }
@@ -220,13 +220,13 @@ impl Rights {
     /// Grants the permissions to an entity.
     ///
     /// # Errors
-    /// Those of [`Client::ask`].
-    pub fn give(&self, client: &Client, to: Holder<'_>) -> Result<(), Trouble> {
+    /// Those of [`Client::call`].
+    pub fn give(&self, client: &Client, to: IamEntity<'_>) -> Result<(), IamError> {
         for arn in &self.attached {
-            to.ask(client, "Attach{}Policy", &[("PolicyArn", arn)])?;
+            to.call(client, "Attach{}Policy", &[("PolicyArn", arn)])?;
         }
         for (name, document) in &self.inline {
-            to.ask(client, "Put{}Policy", &[("PolicyName", name), ("PolicyDocument", document)])?;
+            to.call(client, "Put{}Policy", &[("PolicyName", name), ("PolicyDocument", document)])?;
         }
         Ok(())
     }
@@ -244,7 +244,7 @@ impl Rights {
 ///
 /// # Errors
 /// If the document is invalid.
-pub fn check(file: &str, document: &str) -> Result<(), Trouble> {
+pub fn check(file: &str, document: &str) -> Result<(), IamError> {
     let checked = Policy::parse_identity(document.as_bytes());
-    checked.map(drop).map_err(|error| Trouble::Asked(format!("{file} is not a valid policy: {error}")))
+    checked.map(drop).map_err(|error| IamError::Usage(format!("{file} is not a valid policy: {error}")))
 }

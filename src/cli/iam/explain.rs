@@ -8,17 +8,18 @@ use serde_json::{Value, json};
 use stria_s3::Scope;
 
 use super::{
-    Said, actions,
-    client::{Client, Trouble, text},
-    entity::{CAN, Holder},
-    given, key, needed,
-    permissions::{self, Right},
+    Output, actions,
+    client::{Client, IamError, text},
+    entity::{CAN, IamEntity},
+    given, key,
+    permissions::{self, Permission},
+    required,
     user::{groups, state},
 };
 
 /// The principal whose request is simulated.
 #[derive(Default)]
-struct Asker {
+struct Caller {
     /// `User`, `Group` or `Role`; `Root` for the root user of the account.
     kind: &'static str,
     /// The name of the user, group or role. For an access key, the name of its user.
@@ -33,22 +34,22 @@ struct Asker {
     notes: Vec<String>,
 }
 
-impl Asker {
+impl Caller {
     /// Looks up the caller that the flags select.
-    fn find(client: &Client, flags: &ArgMatches) -> Result<Self, Trouble> {
+    fn find(client: &Client, flags: &ArgMatches) -> Result<Self, IamError> {
         if let Some(id) = given(flags, "key") {
             return Self::of_key(client, id);
         }
-        let holder = Holder::given(flags).ok_or_else(|| {
+        let holder = IamEntity::given(flags).ok_or_else(|| {
             "no caller specified\nhint: pass --user NAME, --group NAME, --role NAME or --key ACCESS-KEY"
                 .to_owned()
         })?;
         Self::of(client, holder)
     }
 
-    fn of(client: &Client, holder: Holder<'_>) -> Result<Self, Trouble> {
-        let Holder { kind, name } = holder;
-        let entity = holder.ask(client, "Get{}", &[])?[kind].clone();
+    fn of(client: &Client, holder: IamEntity<'_>) -> Result<Self, IamError> {
+        let IamEntity { kind, name } = holder;
+        let entity = holder.call(client, "Get{}", &[])?[kind].clone();
         let off = |group: &str| {
             format!(
                 "Group {group} is disabled, so its policies do not apply. To change that: stria group enable {group}"
@@ -71,24 +72,24 @@ impl Asker {
     }
 
     /// Looks up the caller that signs with this access key.
-    fn of_key(client: &Client, id: &str) -> Result<Self, Trouble> {
+    fn of_key(client: &Client, id: &str) -> Result<Self, IamError> {
         let key = key::find(client, id)?;
-        let mut asker = match text(&key, "UserName") {
+        let mut caller = match text(&key, "UserName") {
             "" => Self { kind: "Root", ..Self::default() },
-            name => Self::of(client, Holder::user(name))?,
+            name => Self::of(client, IamEntity::user(name))?,
         };
         match text(&key, "Status") {
             "Active" => {}
-            "Expired" => asker.obstacles.push(format!(
+            "Expired" => caller.obstacles.push(format!(
                 "Access key {id} expired at {}. To create another: stria key add",
                 text(&key, "ExpirationDate")
             )),
-            _ => asker
+            _ => caller
                 .obstacles
                 .push(format!("Access key {id} is disabled. To change that: stria key enable {id}")),
         }
-        asker.key = Some(id.to_owned());
-        Ok(asker)
+        caller.key = Some(id.to_owned());
+        Ok(caller)
     }
 
     /// Describes the caller, capitalized for the start of a sentence.
@@ -110,16 +111,16 @@ impl Asker {
 }
 
 /// The action and resource to simulate.
-struct Wish {
+struct SimulatedRequest {
     action: String,
     /// The resource in short form, such as `docs/k`; `*` for all.
     resource: String,
     arn: String,
 }
 
-impl Wish {
-    fn given(flags: &ArgMatches) -> Result<Self, Trouble> {
-        let (action, resource) = (actions::action(needed(flags, "action")), given(flags, "resource"));
+impl SimulatedRequest {
+    fn given(flags: &ArgMatches) -> Result<Self, IamError> {
+        let (action, resource) = (actions::action(required(flags, "action")), given(flags, "resource"));
         let resource = resource.unwrap_or("*").to_owned();
         let is_of_s3 = action.starts_with("s3:");
         if resource == "*" || (resource.starts_with("arn:") && !resource.starts_with("arn:aws:s3:::")) {
@@ -128,7 +129,7 @@ impl Wish {
         if !is_of_s3 {
             let text =
                 format!("{action} does not apply to buckets\nhint: pass an ARN to --resource, or omit it");
-            return Err(Trouble::Asked(text));
+            return Err(IamError::Usage(text));
         }
         let (bucket, object) = permissions::place(&resource)?;
         let text = match actions::scope(&action) {
@@ -146,7 +147,7 @@ impl Wish {
                 return Ok(Self { action, resource, arn });
             }
         };
-        Err(Trouble::Asked(text))
+        Err(IamError::Usage(text))
     }
 }
 
@@ -154,13 +155,13 @@ impl Wish {
 ///
 /// # Errors
 /// If the caller or the resource is missing or unknown.
-pub fn why(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let wish = Wish::given(flags)?;
-    let asker = Asker::find(client, flags)?;
+pub fn why(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let request = SimulatedRequest::given(flags)?;
+    let caller = Caller::find(client, flags)?;
     let mut fields = vec![
-        asker.parameter(),
-        ("ActionNames.member.1".to_owned(), wish.action.clone()),
-        ("ResourceArns.member.1".to_owned(), wish.arn.clone()),
+        caller.parameter(),
+        ("ActionNames.member.1".to_owned(), request.action.clone()),
+        ("ResourceArns.member.1".to_owned(), request.arn.clone()),
     ];
     for (at, fact) in flags.get_many::<String>("context").into_iter().flatten().enumerate() {
         let (key, value) =
@@ -171,26 +172,27 @@ pub fn why(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     }
     let fields: Vec<(&str, &str)> =
         fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let answer = client.ask("SimulatePrincipalPolicy", &fields)?;
+    let answer = client.call("SimulatePrincipalPolicy", &fields)?;
     let mut found = answer["EvaluationResults"][0].clone();
     let is_allowed = text(&found, "EvalDecision") == "allowed";
-    let may = if is_allowed && asker.obstacles.is_empty() { "may" } else { "may not" };
-    let mut lines = vec![format!("{} {may} do {} with {}.", asker.words(), wish.action, wish.resource)];
-    lines.extend(asker.obstacles.iter().cloned());
+    let may = if is_allowed && caller.obstacles.is_empty() { "may" } else { "may not" };
+    let mut lines =
+        vec![format!("{} {may} do {} with {}.", caller.words(), request.action, request.resource)];
+    lines.extend(caller.obstacles.iter().cloned());
     if is_allowed && may == "may not" {
         lines.push("The policies would allow it.".to_owned());
     } else {
-        lines.extend(reasons(&asker, &wish, &found));
+        lines.extend(reasons(&caller, &request, &found));
     }
     if let Some(found) = found.as_object_mut() {
         found.insert("IsAllowed".to_owned(), json!(may == "may"));
-        found.insert("Obstacles".to_owned(), json!(asker.obstacles));
+        found.insert("Obstacles".to_owned(), json!(caller.obstacles));
     }
-    Ok(Said::new(lines, found))
+    Ok(Output::new(lines, found))
 }
 
 /// Explains which statement decides, and how to change the result.
-fn reasons(asker: &Asker, wish: &Wish, found: &Value) -> Vec<String> {
+fn reasons(caller: &Caller, request: &SimulatedRequest, found: &Value) -> Vec<String> {
     let (mut lines, decision) = (Vec::new(), text(found, "EvalDecision"));
     for statement in found["MatchedStatements"].as_array().into_iter().flatten() {
         let says = if decision == "allowed" { "allows" } else { "denies" };
@@ -204,24 +206,24 @@ fn reasons(asker: &Asker, wish: &Wish, found: &Value) -> Vec<String> {
         let all = missing.join(", ");
         lines.push(format!("The policies also depend on {all}; set it with --context {first}=VALUE."));
     }
-    lines.extend(asker.notes.iter().cloned());
+    lines.extend(caller.notes.iter().cloned());
     let first = &found["MatchedStatements"][0];
     match decision {
         "allowed" if first.is_null() => {}
-        "allowed" => lines.push(format!("To change that: {}", remedy(asker, first))),
+        "allowed" => lines.push(format!("To change that: {}", remedy(caller, first))),
         "explicitDeny" => lines.push(format!(
             "An explicit deny overrides every allow. To change that: {}",
-            remedy(asker, first)
+            remedy(caller, first)
         )),
-        _ => lines.push(lack(asker, wish, found)),
+        _ => lines.push(missing_permission(caller, request, found)),
     }
     lines
 }
 
 /// Which permission is missing, and how to give it.
-fn lack(asker: &Asker, wish: &Wish, found: &Value) -> String {
-    let Asker { kind, name, arn, .. } = asker;
-    let Wish { action, resource, .. } = wish;
+fn missing_permission(caller: &Caller, request: &SimulatedRequest, found: &Value) -> String {
+    let Caller { kind, name, arn, .. } = caller;
+    let SimulatedRequest { action, resource, .. } = request;
     if text(&found["PermissionsBoundaryDecisionDetail"], "AllowedByPermissionsBoundary") == "false" {
         return "The permissions boundary does not allow it, and no policy can exceed the boundary."
             .to_owned();
@@ -282,19 +284,19 @@ fn source(statement: &Value) -> String {
 }
 
 /// Returns the command that removes or changes the policy of a statement.
-fn remedy(asker: &Asker, statement: &Value) -> String {
+fn remedy(caller: &Caller, statement: &Value) -> String {
     let (name, holder) = (text(statement, "PolicyName"), text(statement, "HolderName"));
     match text(statement, "HolderType") {
         "bucket" => format!("aws s3api put-bucket-policy --bucket {holder} --policy file://FILE"),
         "boundary" => {
-            let kind = asker.kind.to_lowercase();
+            let kind = caller.kind.to_lowercase();
             format!("aws iam delete-{kind}-permissions-boundary --{kind}-name {holder}")
         }
         "key" => format!("stria key remove {holder}, and create another with stria key add"),
         "root" => "use an access key of a user: stria user add NAME --can read:BUCKET".to_owned(),
         kind if name == CAN => {
             let statement = serde_json::from_str(text(statement, "Statement")).unwrap_or_default();
-            match Right::of_statement(&statement) {
+            match Permission::of_statement(&statement) {
                 Some(right) => format!("stria {kind} disallow {holder} {right}"),
                 None => format!("stria {kind} disallow {holder} PERMISSIONS"),
             }

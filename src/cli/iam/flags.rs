@@ -69,7 +69,7 @@ fn rights() -> [Arg; 3] {
 }
 
 /// The options that name a user, a group or a role.
-fn whose() -> [Arg; 3] {
+fn entity_flags() -> [Arg; 3] {
     [
         text("user", "NAME", "Apply to this user"),
         text("group", "NAME", "Apply to this group").conflicts_with("user"),
@@ -78,7 +78,7 @@ fn whose() -> [Arg; 3] {
 }
 
 /// The subcommands that grant and revoke permissions in the short syntax.
-fn rights_in_words(name: fn() -> Arg) -> [Command; 2] {
+fn permission_commands(name: fn() -> Arg) -> [Command; 2] {
     let rights = || arg!(<PERMISSIONS> "Permissions, such as read:docs,write:docs/in");
     [
         Command::new("allow")
@@ -101,7 +101,7 @@ fn user() -> Command {
         .arg(name())
         .args(rights())
         .arg(many("group", "NAME", "Add the user to this group"));
-    let [allow, disallow] = rights_in_words(name);
+    let [allow, disallow] = permission_commands(name);
     noun(
         "user",
         "Manage users",
@@ -121,7 +121,7 @@ fn user() -> Command {
 fn group() -> Command {
     let name: fn() -> Arg = || arg!(<NAME> "Name of the group");
     let users = || arg!(<USER> ... "Names of users");
-    let [allow, disallow] = rights_in_words(name);
+    let [allow, disallow] = permission_commands(name);
     noun(
         "group",
         "Manage groups of users that share permissions",
@@ -147,7 +147,7 @@ fn policy() -> Command {
     let why = Command::new("why")
         .about("Explain whether a request would be allowed, and by which policy statement")
         .after_help("Example:\n  stria policy why --user ann --action GetObject --resource docs/k")
-        .args(whose())
+        .args(entity_flags())
         .arg(
             text("key", "KEY", "Evaluate for this access key, including its expiry and its own policy")
                 .conflicts_with_all(["user", "group", "role"]),
@@ -171,7 +171,7 @@ fn policy() -> Command {
         "Manage and explain policies",
         vec![
             Command::new("list").about("List the policies that can be attached"),
-            Command::new("show").about("Show the document of a policy").arg(name()).args(whose()),
+            Command::new("show").about("Show the document of a policy").arg(name()).args(entity_flags()),
             Command::new("put")
                 .about("Create a managed policy, or update it wherever it is attached")
                 .arg(name())
@@ -180,11 +180,11 @@ fn policy() -> Command {
             Command::new("attach")
                 .about("Attach a policy to a user, group or role")
                 .arg(name())
-                .args(whose()),
+                .args(entity_flags()),
             Command::new("detach")
                 .about("Detach a policy from a user, group or role")
                 .arg(name())
-                .args(whose()),
+                .args(entity_flags()),
             why,
         ],
     )

@@ -5,12 +5,12 @@ use clap::ArgMatches;
 use serde_json::json;
 
 use super::{
-    Said,
-    client::{Client, Trouble, text},
+    Output,
+    client::{Client, IamError, text},
     confirm,
-    entity::{Holder, Rights},
-    needed,
+    entity::{IamEntity, InitialPermissions},
     policy::name_of,
+    required,
     user::{allow, date, disallow, set_enabled, state},
 };
 use crate::cli::table::Table;
@@ -19,26 +19,28 @@ use crate::cli::table::Table;
 ///
 /// # Errors
 /// The reason why the group was not created, found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
     match verb {
         "add" => add(client, flags),
         "list" => list(client),
-        "show" => show(client, needed(flags, "NAME")),
-        "allow" => allow(client, Holder::group(needed(flags, "NAME")), flags),
-        "disallow" => disallow(client, Holder::group(needed(flags, "NAME")), flags),
+        "show" => show(client, required(flags, "NAME")),
+        "allow" => allow(client, IamEntity::group(required(flags, "NAME")), flags),
+        "disallow" => disallow(client, IamEntity::group(required(flags, "NAME")), flags),
         "remove" => remove(client, flags),
-        "enable" | "disable" => set_enabled(client, Holder::group(needed(flags, "NAME")), verb == "enable"),
+        "enable" | "disable" => {
+            set_enabled(client, IamEntity::group(required(flags, "NAME")), verb == "enable")
+        }
         verb => set_members(client, flags, verb == "join"),
     }
 }
 
-fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let (name, rights) = (needed(flags, "NAME"), Rights::given(client, flags)?);
-    client.ask("CreateGroup", &[("GroupName", name)])?;
-    if let Err(error) = rights.give(client, Holder::group(name)) {
-        let taken = Holder::group(name).take_all(client);
-        let undone = taken.and_then(|()| client.ask("DeleteGroup", &[("GroupName", name)]));
-        return Err(Trouble::Asked(match undone {
+fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let (name, rights) = (required(flags, "NAME"), InitialPermissions::given(client, flags)?);
+    client.call("CreateGroup", &[("GroupName", name)])?;
+    if let Err(error) = rights.give(client, IamEntity::group(name)) {
+        let taken = IamEntity::group(name).remove_all_policies(client);
+        let undone = taken.and_then(|()| client.call("DeleteGroup", &[("GroupName", name)]));
+        return Err(IamError::Usage(match undone {
             Ok(_) => format!("{error}\nnote: group {name} was not created"),
             Err(_) => {
                 format!(
@@ -57,10 +59,10 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
             format!("Next, add users: stria group join {name} USER"),
         ],
     };
-    Ok(Said::new(lines, json!({"group": name})))
+    Ok(Output::new(lines, json!({"group": name})))
 }
 
-fn list(client: &Client) -> Result<Said, Trouble> {
+fn list(client: &Client) -> Result<Output, IamError> {
     let mut table = Table::new("groups", &["name", "state", "made", "arn"]);
     for group in client.list("ListGroups", &[], "Groups")? {
         table.push(vec![
@@ -74,57 +76,60 @@ fn list(client: &Client) -> Result<Said, Trouble> {
     if table.is_empty() {
         lines.push("To create one: stria group add NAME --can read:BUCKET".to_owned());
     }
-    Ok(Said::new(lines, table.to_json()))
+    Ok(Output::new(lines, table.to_json()))
 }
 
 /// Names of the users of a group.
-fn members(client: &Client, name: &str) -> Result<Vec<String>, Trouble> {
+fn members(client: &Client, name: &str) -> Result<Vec<String>, IamError> {
     let users = client.list("GetGroup", &[("GroupName", name)], "Users")?;
     Ok(users.iter().map(|user| text(user, "UserName").to_owned()).collect())
 }
 
-fn show(client: &Client, name: &str) -> Result<Said, Trouble> {
-    let group = Holder::group(name).ask(client, "Get{}", &[])?["Group"].clone();
-    let (users, (inline, attached)) = (members(client, name)?, Holder::group(name).policies(client)?);
+fn show(client: &Client, name: &str) -> Result<Output, IamError> {
+    let group = IamEntity::group(name).call(client, "Get{}", &[])?["Group"].clone();
+    let (users, (inline, attached)) = (members(client, name)?, IamEntity::group(name).policies(client)?);
     let policies: Vec<String> = inline.into_iter().chain(attached.iter().map(|arn| name_of(arn))).collect();
-    let said = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    let output = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     let lines = vec![
         format!("group {name}, {}", state(&group)),
-        format!("  users     {}", said(&users)),
-        format!("  policies  {}", said(&policies)),
+        format!("  users     {}", output(&users)),
+        format!("  policies  {}", output(&policies)),
     ];
-    Ok(Said::new(lines, json!({"name": name, "state": state(&group), "users": users, "policies": policies})))
+    Ok(Output::new(
+        lines,
+        json!({"name": name, "state": state(&group), "users": users, "policies": policies}),
+    ))
 }
 
-fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<Said, Trouble> {
-    let group = needed(flags, "NAME");
+fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<Output, IamError> {
+    let group = required(flags, "NAME");
     let users: Vec<&str> =
         flags.get_many::<String>("USER").into_iter().flatten().map(String::as_str).collect();
     // All names are checked first, so that a wrong one changes nothing.
     let known = members(client, group)?;
     for user in &users {
         if is_member {
-            client.ask("GetUser", &[("UserName", user)])?;
+            client.call("GetUser", &[("UserName", user)])?;
         } else if !known.iter().any(|known| known.eq_ignore_ascii_case(user)) {
-            return Err(Trouble::Asked(format!(
+            return Err(IamError::Usage(format!(
                 "{user} is not in group {group}, so nothing was changed\nhint: `stria group show {group}` lists its users"
             )));
         }
     }
     for user in &users {
         let action = if is_member { "AddUserToGroup" } else { "RemoveUserFromGroup" };
-        client.ask(action, &[("GroupName", group), ("UserName", user)])?;
+        client.call(action, &[("GroupName", group), ("UserName", user)])?;
     }
     let names = users.join(", ");
     let line = match is_member {
         true => format!("Added {names} to group {group}."),
         false => format!("Removed {names} from group {group}."),
     };
-    Ok(Said::new(vec![line], json!({"group": group, "users": members(client, group)?})))
+    Ok(Output::new(vec![line], json!({"group": group, "users": members(client, group)?})))
 }
 
-fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let name = needed(flags, "NAME");
+fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
     let users = members(client, name)?;
     let rest = if users.is_empty() {
         String::new()
@@ -133,11 +138,11 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     };
     confirm(flags, &format!("This removes group {name}{rest}"))?;
     for user in &users {
-        client.ask("RemoveUserFromGroup", &[("GroupName", name), ("UserName", user)])?;
+        client.call("RemoveUserFromGroup", &[("GroupName", name), ("UserName", user)])?;
     }
-    Holder::group(name).take_all(client)?;
-    client.ask("DeleteGroup", &[("GroupName", name)])?;
-    Ok(Said::new(
+    IamEntity::group(name).remove_all_policies(client)?;
+    client.call("DeleteGroup", &[("GroupName", name)])?;
+    Ok(Output::new(
         vec![format!("Removed group {name}. Its users still exist.")],
         json!({"removed": name, "users": users}),
     ))

@@ -9,12 +9,13 @@ use clap::ArgMatches;
 use serde_json::{Value, json};
 
 use super::{
-    Said,
-    client::{Client, Trouble, text},
-    given, key_lines, needed,
-    permissions::{Allowed, Right},
+    Output,
+    client::{Client, IamError, text},
+    given, key_lines,
+    permissions::{Allowed, Permission},
     policy,
     quota::{count, size},
+    required,
     user::date,
 };
 use crate::{cli::table::Table, config::parse_duration};
@@ -23,17 +24,17 @@ use crate::{cli::table::Table, config::parse_duration};
 ///
 /// # Errors
 /// The reason why the access key was not created, found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
     match verb {
         "add" => add(client, flags),
         "list" => list(client, given(flags, "user")),
-        "remove" => remove(client, needed(flags, "KEY")),
+        "remove" => remove(client, required(flags, "KEY")),
         "limit" => limit(client, flags),
-        verb => set_active(client, needed(flags, "KEY"), verb == "enable"),
+        verb => set_active(client, required(flags, "KEY"), verb == "enable"),
     }
 }
 
-fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
+fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
     let mut fields = Vec::new();
     let life = given(flags, "for").map(|text| {
         // Require a unit: a bare number would mean seconds, but users usually mean days.
@@ -59,7 +60,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     ] {
         fields.extend(value.map(|value| (name, value)));
     }
-    let made = client.ask("CreateAccessKey", &fields)?["AccessKey"].clone();
+    let made = client.call("CreateAccessKey", &fields)?["AccessKey"].clone();
     let end = text(&made, "ExpirationDate").replace('T', " ").replace(".000Z", " UTC");
     let id = text(&made, "AccessKeyId");
     let name = text(&made, "UserName");
@@ -73,7 +74,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     }];
     lines.extend(key_lines(client, &made));
     let idle: Vec<String> =
-        rights.rights.iter().filter(|it| is_idle(client, id, it)).map(Right::to_string).collect();
+        rights.rights.iter().filter(|it| is_idle(client, id, it)).map(Permission::to_string).collect();
     if !idle.is_empty() {
         let idle = idle.join(",");
         lines.push(format!(
@@ -81,43 +82,43 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         ));
     }
     lines.push(format!("To revoke the key: stria key remove {id}"));
-    Ok(Said::new(
+    Ok(Output::new(
         lines,
         json!({"access_key": id, "secret_key": made["SecretAccessKey"], "user": made["UserName"], "expires": made["ExpirationDate"], "without_effect": idle}),
     ))
 }
 
 /// Name of the user who gets a new access key; `None` for the root user.
-fn owner<'f>(client: &Client, flags: &'f ArgMatches) -> Result<Option<&'f str>, Trouble> {
+fn owner<'f>(client: &Client, flags: &'f ArgMatches) -> Result<Option<&'f str>, IamError> {
     let user = given(flags, "user");
     if user.is_some() {
         return Ok(user);
     }
     if !flags.get_flag("root") {
         let text = "no owner specified for the key\nhint: pass --user NAME, or --root for the root user, which has full access to the account";
-        return Err(Trouble::Asked(text.to_owned()));
+        return Err(IamError::Usage(text.to_owned()));
     }
     // Without a user name, the API creates a key for the caller.
-    if !text(&client.ask("GetCallerIdentity", &[])?, "Arn").ends_with(":root") {
+    if !text(&client.call("GetCallerIdentity", &[])?, "Arn").ends_with(":root") {
         let text = "only the root user can create keys for the root user\nhint: use root's access key, or pass --user NAME";
-        return Err(Trouble::Asked(text.to_owned()));
+        return Err(IamError::Usage(text.to_owned()));
     }
     Ok(None)
 }
 
 /// Whether a permission in a key's policy has no effect because the key's user lacks it. Returns
 /// `false` if the caller may not run the simulation.
-fn is_idle(client: &Client, id: &str, right: &Right) -> bool {
+fn is_idle(client: &Client, id: &str, right: &Permission) -> bool {
     let (actions, resource) = right.reach();
     let names: Vec<String> = (1..=actions.len()).map(|nth| format!("ActionNames.member.{nth}")).collect();
     let mut fields = vec![("AccessKeyId", id), ("ResourceArns.member.1", resource.as_str())];
     fields.extend(names.iter().map(String::as_str).zip(actions.iter().copied()));
-    let judged = client.list("SimulatePrincipalPolicy", &fields, "EvaluationResults");
-    judged.is_ok_and(|all| all.iter().all(|one| text(one, "EvalDecision") != "allowed"))
+    let results = client.list("SimulatePrincipalPolicy", &fields, "EvaluationResults");
+    results.is_ok_and(|all| all.iter().all(|one| text(one, "EvalDecision") != "allowed"))
 }
 
 /// Lists the access keys of these users. An empty name means the caller.
-pub fn table(client: &Client, users: &[String]) -> Result<Table, Trouble> {
+pub fn table(client: &Client, users: &[String]) -> Result<Table, IamError> {
     let columns = &[
         "key",
         "user",
@@ -156,7 +157,7 @@ pub fn table(client: &Client, users: &[String]) -> Result<Table, Trouble> {
 }
 
 /// Returns the names of all possible key owners. An empty name means the caller.
-fn everybody(client: &Client) -> Result<Vec<String>, Trouble> {
+fn key_owners(client: &Client) -> Result<Vec<String>, IamError> {
     let users = client.list("ListUsers", &[], "Users")?;
     Ok([String::new()]
         .into_iter()
@@ -164,17 +165,17 @@ fn everybody(client: &Client) -> Result<Vec<String>, Trouble> {
         .collect())
 }
 
-fn list(client: &Client, user: Option<&str>) -> Result<Said, Trouble> {
+fn list(client: &Client, user: Option<&str>) -> Result<Output, IamError> {
     let users = match user {
         Some(name) => vec![name.to_owned()],
-        None => everybody(client)?,
+        None => key_owners(client)?,
     };
     let table = table(client, &users)?;
-    Ok(Said::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+    Ok(Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
 }
 
 /// Returns the access keys of a user, or of the caller if the name is empty.
-fn keys_of(client: &Client, user: &str) -> Result<Vec<Value>, Trouble> {
+fn keys_of(client: &Client, user: &str) -> Result<Vec<Value>, IamError> {
     match client.list("ListAccessKeys", &[("UserName", user)], "AccessKeyMetadata") {
         // An assumed role has no access keys.
         Err(error) if user.is_empty() && error.is("ValidationError") => Ok(Vec::new()),
@@ -185,45 +186,45 @@ fn keys_of(client: &Client, user: &str) -> Result<Vec<Value>, Trouble> {
 /// Finds an access key by searching the keys of all users.
 ///
 /// # Errors
-/// If there is no such key, and those of [`Client::ask`].
-pub fn find(client: &Client, id: &str) -> Result<Value, Trouble> {
-    for user in everybody(client)? {
+/// If there is no such key, and those of [`Client::call`].
+pub fn find(client: &Client, id: &str) -> Result<Value, IamError> {
+    for user in key_owners(client)? {
         if let Some(key) = keys_of(client, &user)?.into_iter().find(|key| text(key, "AccessKeyId") == id) {
             return Ok(key);
         }
     }
-    Err(Trouble::Asked(format!("there is no access key {id}\nhint: `stria key list` shows all keys")))
+    Err(IamError::Usage(format!("there is no access key {id}\nhint: `stria key list` shows all keys")))
 }
 
 /// Calls an action on an access key, after looking up its user, which the API requires.
-fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Result<(), Trouble> {
+fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Result<(), IamError> {
     let key = find(client, id)?;
     let named = [("AccessKeyId", id), ("UserName", text(&key, "UserName"))];
     let fields: Vec<(&str, &str)> = named.into_iter().chain(more.iter().copied()).collect();
-    client.ask(action, &fields).map(drop)
+    client.call(action, &fields).map(drop)
 }
 
-fn remove(client: &Client, id: &str) -> Result<Said, Trouble> {
+fn remove(client: &Client, id: &str) -> Result<Output, IamError> {
     change(client, "DeleteAccessKey", id, &[])?;
-    Ok(Said::new(vec![format!("Removed access key {id}.")], json!({"removed": id})))
+    Ok(Output::new(vec![format!("Removed access key {id}.")], json!({"removed": id})))
 }
 
-fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Said, Trouble> {
+fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Output, IamError> {
     let status = if is_active { "Active" } else { "Inactive" };
     change(client, "UpdateAccessKey", id, &[("Status", status)])?;
     let line = match is_active {
         true => format!("Access key {id} works again."),
         false => format!("Disabled access key {id}. To undo that: stria key enable {id}"),
     };
-    Ok(Said::new(vec![line], json!({"access_key": id, "state": status.to_lowercase()})))
+    Ok(Output::new(vec![line], json!({"access_key": id, "state": status.to_lowercase()})))
 }
 
-fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let id = needed(flags, "KEY");
+fn limit(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let id = required(flags, "KEY");
     if given(flags, "requests").or_else(|| given(flags, "bytes")).is_none() {
         let text =
             "no limit specified\nhint: pass --requests 100, --bytes 10M or both; `none` removes a limit";
-        return Err(Trouble::Asked(text.to_owned()));
+        return Err(IamError::Usage(text.to_owned()));
     }
     let key = find(client, id)?;
     let before = |name: &str| text(&key, name).parse::<u64>().ok();
@@ -234,7 +235,7 @@ fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
         ("RequestsPerSecond", &requests.to_string()),
         ("BytesPerSecond", &bytes.to_string()),
     ];
-    client.ask("PutAccessKeyLimit", &fields)?;
+    client.call("PutAccessKeyLimit", &fields)?;
     let words = [
         (requests > 0).then(|| format!("{requests} requests")),
         (bytes > 0).then(|| stria_base::units::print_size(bytes)),
@@ -247,7 +248,7 @@ fn limit(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
             words.join(" and ")
         ),
     };
-    Ok(Said::new(
+    Ok(Output::new(
         vec![line],
         json!({"access_key": id, "requests_per_second": requests, "bytes_per_second": bytes}),
     ))

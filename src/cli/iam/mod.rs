@@ -23,15 +23,15 @@ use clap::ArgMatches;
 use serde_json::Value;
 
 use self::client::Client;
-pub use self::client::Trouble;
+pub use self::client::IamError;
 
 /// The output of a command, as text and as JSON.
-pub struct Said {
+pub struct Output {
     text: String,
     json: Value,
 }
 
-impl Said {
+impl Output {
     /// Combines the text lines and the JSON value of a command's output.
     #[must_use]
     pub fn new(lines: Vec<String>, json: Value) -> Self {
@@ -46,7 +46,7 @@ impl Said {
 ///
 /// # Panics
 /// When `matches` come from another command line than that of [`flags::commands`].
-pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, Trouble> {
+pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, IamError> {
     let (verb, flags) = matches.subcommand().expect("clap demands a verb");
     let mut client = Client::new(flags, &|name| std::env::var(name).ok())?;
     if let Some(wanted) = given(flags, "in-account") {
@@ -60,12 +60,12 @@ pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, Trouble> {
         "quota" => quota::run,
         _ => account::run,
     };
-    let said = run(&client, verb, flags)?;
-    Ok(if flags.get_flag("json") { format!("{:#}", said.json) } else { said.text })
+    let output = run(&client, verb, flags)?;
+    Ok(if flags.get_flag("json") { format!("{:#}", output.json) } else { output.text })
 }
 
 /// The value of an argument that has to be there.
-fn needed<'f>(flags: &'f ArgMatches, name: &str) -> &'f str {
+fn required<'f>(flags: &'f ArgMatches, name: &str) -> &'f str {
     flags.get_one::<String>(name).map(String::as_str).expect("clap demands it")
 }
 
@@ -75,17 +75,19 @@ fn given<'f>(flags: &'f ArgMatches, name: &str) -> Option<&'f str> {
 }
 
 /// Prompts for confirmation of an irreversible action, unless `--yes` is set.
-fn confirm(flags: &ArgMatches, what_goes: &str) -> Result<(), Trouble> {
+fn confirm(flags: &ArgMatches, what_goes: &str) -> Result<(), IamError> {
     if flags.get_flag("yes") {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Trouble::Asked(format!("{what_goes}. Nothing was changed\nhint: pass --yes to confirm")));
+        return Err(IamError::Usage(format!(
+            "{what_goes}. Nothing was changed\nhint: pass --yes to confirm"
+        )));
     }
     let _ = write!(std::io::stderr(), "{what_goes}. Continue? [y/N] ");
     let mut answer = String::new();
     let is_yes = std::io::stdin().read_line(&mut answer).is_ok() && answer.trim().eq_ignore_ascii_case("y");
-    if is_yes { Ok(()) } else { Err(Trouble::Asked("nothing was changed".to_owned())) }
+    if is_yes { Ok(()) } else { Err(IamError::Usage("nothing was changed".to_owned())) }
 }
 
 /// Returns instructions for using a new access key. This is the only time that its secret is shown.

@@ -13,7 +13,7 @@ const S3_ARN: &str = "arn:aws:s3:::";
 
 /// A verb of the short syntax, such as `read`.
 #[derive(Debug, PartialEq)]
-struct Word {
+struct Verb {
     name: &'static str,
     /// The actions on objects that the word means.
     actions: &'static [&'static str],
@@ -23,8 +23,8 @@ struct Word {
 
 /// All verbs. None of them allows managing the bucket itself, such as deleting it or changing its
 /// policy.
-static WORDS: [Word; 4] = [
-    Word {
+static WORDS: [Verb; 4] = [
+    Verb {
         name: "read",
         actions: &[
             "s3:GetObject",
@@ -36,7 +36,7 @@ static WORDS: [Word; 4] = [
         ],
         listing: &["s3:ListBucket"],
     },
-    Word {
+    Verb {
         name: "write",
         actions: &[
             "s3:PutObject",
@@ -46,8 +46,8 @@ static WORDS: [Word; 4] = [
         ],
         listing: &[],
     },
-    Word { name: "delete", actions: &["s3:DeleteObject"], listing: &[] },
-    Word {
+    Verb { name: "delete", actions: &["s3:DeleteObject"], listing: &[] },
+    Verb {
         name: "all",
         actions: &[
             "s3:GetObject",
@@ -97,21 +97,21 @@ pub fn arn(bucket: &str, key: &str) -> String {
 
 /// One permission, such as `read:docs/in`: a verb, and the bucket or folder that it applies to.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Right {
-    word: &'static Word,
+pub struct Permission {
+    word: &'static Verb,
     bucket: String,
     /// Key of the folder, or of a single object, without a slash at its end; empty for the whole bucket.
     folder: String,
 }
 
-impl fmt::Display for Right {
+impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let slash = if self.folder.is_empty() { "" } else { "/" };
         write!(f, "{}:{}{slash}{}", self.word.name, self.bucket, self.folder)
     }
 }
 
-impl Right {
+impl Permission {
     fn parse(text: &str) -> Result<Self, String> {
         let wanted = text.split_once(':').filter(|(_, place)| !place.is_empty());
         let wanted = wanted.and_then(|(name, place)| Some((WORDS.iter().find(|it| it.name == name)?, place)));
@@ -168,7 +168,7 @@ impl Right {
 #[derive(Default)]
 pub struct Allowed {
     /// The permissions.
-    pub rights: Vec<Right>,
+    pub rights: Vec<Permission>,
     /// Statements that were added to the policy by other means.
     others: Vec<Value>,
 }
@@ -180,7 +180,7 @@ impl Allowed {
     /// The first invalid permission, with a hint.
     pub fn parse(words: &str) -> Result<Self, String> {
         let words = words.split(',').map(str::trim).filter(|word| !word.is_empty());
-        let rights = words.map(Right::parse).collect::<Result<Vec<_>, _>>()?;
+        let rights = words.map(Permission::parse).collect::<Result<Vec<_>, _>>()?;
         if rights.is_empty() {
             return Err("no permission specified\nhint: use a permission such as read:BUCKET".to_owned());
         }
@@ -196,8 +196,8 @@ impl Allowed {
             Value::Null => Vec::new(),
             one => vec![one.clone()],
         };
-        let rights: Vec<Right> = all.iter().filter_map(Right::of_statement).collect();
-        let known: Vec<Value> = rights.iter().flat_map(Right::statements).collect();
+        let rights: Vec<Permission> = all.iter().filter_map(Permission::of_statement).collect();
+        let known: Vec<Value> = rights.iter().flat_map(Permission::statements).collect();
         Self { rights, others: all.into_iter().filter(|it| !known.contains(it)).collect() }
     }
 
@@ -210,14 +210,16 @@ impl Allowed {
     /// The rights as [`Allowed::parse`] reads them.
     #[must_use]
     pub fn words(&self) -> String {
-        self.rights.iter().map(Right::to_string).collect::<Vec<_>>().join(",")
+        self.rights.iter().map(Permission::to_string).collect::<Vec<_>>().join(",")
     }
 
     /// The document of the policy that allows this.
     #[must_use]
     pub fn document(&self) -> String {
         let mut all: Vec<Value> = Vec::new();
-        for statement in self.rights.iter().flat_map(Right::statements).chain(self.others.iter().cloned()) {
+        for statement in
+            self.rights.iter().flat_map(Permission::statements).chain(self.others.iter().cloned())
+        {
             // Rights for the same bucket have statements in common.
             if !all.contains(&statement) {
                 all.push(statement);
@@ -230,7 +232,7 @@ impl Allowed {
 /// The word that allows this action, such as `s3:GetObject`, and little else; `None` when none does.
 #[must_use]
 pub fn word_for(action: &str) -> Option<&'static str> {
-    let allows = |word: &&Word| word.actions.contains(&action) || word.listing.contains(&action);
+    let allows = |word: &&Verb| word.actions.contains(&action) || word.listing.contains(&action);
     WORDS.iter().filter(|word| word.name != "all").find(allows).map(|word| word.name)
 }
 

@@ -5,9 +5,9 @@ use clap::ArgMatches;
 use serde_json::{Value, json};
 
 use super::{
-    Said,
-    client::{Client, Trouble, text},
-    entity::Holder,
+    Output,
+    client::{Client, IamError, text},
+    entity::IamEntity,
     given, permissions,
 };
 use crate::{cli::table::Table, config::parse_size};
@@ -16,7 +16,7 @@ use crate::{cli::table::Table, config::parse_size};
 ///
 /// # Errors
 /// The reason why the quota was not found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
     if verb == "list" {
         return Ok(shown(&client.list("ListQuotas", &[], "Quotas")?));
     }
@@ -28,9 +28,9 @@ pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trou
     }
 }
 
-fn remove(client: &Client, target: &str) -> Result<Said, Trouble> {
-    client.ask("DeleteQuota", &[("Resource", target)])?;
-    Ok(Said::new(vec![format!("{} no longer has a quota.", name(target))], json!({"removed": target})))
+fn remove(client: &Client, target: &str) -> Result<Output, IamError> {
+    client.call("DeleteQuota", &[("Resource", target)])?;
+    Ok(Output::new(vec![format!("{} no longer has a quota.", name(target))], json!({"removed": target})))
 }
 
 /// Applies a size flag to the limit `before`: `none` removes the limit, and an omitted flag keeps
@@ -38,7 +38,7 @@ fn remove(client: &Client, target: &str) -> Result<Said, Trouble> {
 ///
 /// # Errors
 /// If the value is not a size.
-pub fn size(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, Trouble> {
+pub fn size(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, IamError> {
     limit(flags, option, before, "bytes, such as 10M or 2G", &parse_size)
 }
 
@@ -46,7 +46,7 @@ pub fn size(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Opt
 ///
 /// # Errors
 /// If the value is not a number.
-pub fn count(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, Trouble> {
+pub fn count(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, IamError> {
     limit(flags, option, before, "a number, such as 500 or 1M", &parse_count)
 }
 
@@ -56,13 +56,13 @@ fn limit(
     before: Option<u64>,
     wanted: &str,
     read: &dyn Fn(&str) -> Option<u64>,
-) -> Result<Option<u64>, Trouble> {
+) -> Result<Option<u64>, IamError> {
     match given(flags, option) {
         None => Ok(before),
         Some("none") => Ok(None),
         Some(text) => match read(text) {
             Some(number) => Ok(Some(number)),
-            None => Err(Trouble::Asked(format!(
+            None => Err(IamError::Usage(format!(
                 "invalid value '{text}' for --{option}\nhint: use {wanted}; `none` removes the limit"
             ))),
         },
@@ -82,23 +82,23 @@ fn parse_count(text: &str) -> Option<u64> {
 }
 
 /// ARN of what the options name.
-fn resource(client: &Client, flags: &ArgMatches) -> Result<String, Trouble> {
+fn resource(client: &Client, flags: &ArgMatches) -> Result<String, IamError> {
     if let Some(name) = given(flags, "BUCKET") {
         return match permissions::place(name)? {
             (bucket, "") => Ok(permissions::arn(bucket, "")),
-            _ => Err(Trouble::Asked(format!("{name} is not a bucket; quotas apply only to whole buckets"))),
+            _ => Err(IamError::Usage(format!("{name} is not a bucket; quotas apply only to whole buckets"))),
         };
     }
     if let Some(user) = given(flags, "user") {
-        let user = Holder::user(user).ask(client, "GetUser", &[])?;
+        let user = IamEntity::user(user).call(client, "GetUser", &[])?;
         return Ok(text(&user["User"], "Arn").to_owned());
     }
     if !flags.get_flag("account") {
-        return Err(Trouble::Asked(
+        return Err(IamError::Usage(
             "no quota specified\nhint: pass BUCKET, --user NAME or --account".to_owned(),
         ));
     }
-    let caller = client.ask("GetCallerIdentity", &[])?;
+    let caller = client.call("GetCallerIdentity", &[])?;
     Ok(format!("arn:aws:iam::{}:root", text(&caller, "Account")))
 }
 
@@ -114,15 +114,15 @@ fn name(arn: &str) -> String {
 }
 
 /// The quota of a bucket, user or account, by its ARN; null when it has none.
-fn find(client: &Client, target: &str) -> Result<Value, Trouble> {
-    match client.ask("GetQuota", &[("Resource", target)]) {
+fn find(client: &Client, target: &str) -> Result<Value, IamError> {
+    match client.call("GetQuota", &[("Resource", target)]) {
         Ok(answer) => Ok(answer["Quota"].clone()),
         Err(error) if error.is("NoSuchEntity") => Ok(Value::Null),
         Err(error) => Err(error),
     }
 }
 
-fn show(client: &Client, target: &str) -> Result<Said, Trouble> {
+fn show(client: &Client, target: &str) -> Result<Output, IamError> {
     let found = find(client, target)?;
     if !found.is_null() {
         return Ok(shown(&[found]));
@@ -133,13 +133,13 @@ fn show(client: &Client, target: &str) -> Result<Said, Trouble> {
         _ => "--account".to_owned(),
     };
     let line = format!("No quota limits {}. To set one: stria quota set {option} --bytes 10G", name(target));
-    Ok(Said::new(vec![line], json!([])))
+    Ok(Output::new(vec![line], json!([])))
 }
 
-fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Said, Trouble> {
+fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Output, IamError> {
     if given(flags, "bytes").or_else(|| given(flags, "objects")).is_none() {
         let text = "no limit specified\nhint: pass --bytes 10G, --objects 1M or both; `none` removes a limit";
-        return Err(Trouble::Asked(text.to_owned()));
+        return Err(IamError::Usage(text.to_owned()));
     }
     let before = find(client, target)?;
     let before = |field: &str| text(&before, field).parse::<u64>().ok();
@@ -152,22 +152,22 @@ fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Said, Troubl
     let numbers = numbers.map(|(name, number)| (name, number.map(|number| number.to_string())));
     let mut fields = vec![("Resource", target)];
     fields.extend(numbers.iter().filter_map(|(name, number)| Some((*name, number.as_deref()?))));
-    client.ask("PutQuota", &fields)?;
+    client.call("PutQuota", &fields)?;
     let most = [bytes.map(stria_base::units::print_size), objects.map(|number| format!("{number} objects"))];
     let most: Vec<String> = most.into_iter().flatten().collect();
     let lines = vec![
         format!("{} may hold up to {}. Existing data is kept.", name(target), most.join(" and ")),
         "To see how much is used: stria quota list".to_owned(),
     ];
-    Ok(Said::new(lines, json!({"resource": target, "bytes": bytes, "objects": objects})))
+    Ok(Output::new(lines, json!({"resource": target, "bytes": bytes, "objects": objects})))
 }
 
-fn shown(quotas: &[Value]) -> Said {
+fn shown(quotas: &[Value]) -> Output {
     let mut table = Table::new("quotas", &["of", "used_bytes", "max_bytes", "used_objects", "max_objects"]);
     for quota in quotas {
         let number = |field: &str| json!(text(quota, field).parse::<u64>().ok());
         let numbers = ["UsedBytes", "MaxBytes", "UsedObjects", "MaxObjects"].map(number);
         table.push([json!(name(text(quota, "Resource")))].into_iter().chain(numbers).collect());
     }
-    Said::new(vec![table.to_text().trim_end().to_owned()], table.to_json())
+    Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json())
 }

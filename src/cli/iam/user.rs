@@ -5,12 +5,13 @@ use clap::ArgMatches;
 use serde_json::{Value, json};
 
 use super::{
-    Said,
-    client::{Client, Trouble, text},
+    Output,
+    client::{Client, IamError, text},
     confirm,
-    entity::{Holder, Rights},
-    key_lines, needed,
+    entity::{IamEntity, InitialPermissions},
+    key_lines,
     policy::name_of,
+    required,
 };
 use crate::cli::table::Table;
 
@@ -18,37 +19,37 @@ use crate::cli::table::Table;
 ///
 /// # Errors
 /// The reason why the user was not created, found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Said, Trouble> {
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
     match verb {
         "add" => add(client, flags),
         "list" => list(client),
-        "show" => show(client, needed(flags, "NAME")),
-        "allow" => allow(client, Holder::user(needed(flags, "NAME")), flags),
-        "disallow" => disallow(client, Holder::user(needed(flags, "NAME")), flags),
+        "show" => show(client, required(flags, "NAME")),
+        "allow" => allow(client, IamEntity::user(required(flags, "NAME")), flags),
+        "disallow" => disallow(client, IamEntity::user(required(flags, "NAME")), flags),
         "remove" => remove(client, flags),
-        verb => set_enabled(client, Holder::user(needed(flags, "NAME")), verb == "enable"),
+        verb => set_enabled(client, IamEntity::user(required(flags, "NAME")), verb == "enable"),
     }
 }
 
-fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let name = needed(flags, "NAME");
-    let (rights, user) = (Rights::given(client, flags)?, Holder::user(name));
+fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
+    let (rights, user) = (InitialPermissions::given(client, flags)?, IamEntity::user(name));
     let groups: Vec<&String> = flags.get_many::<String>("group").into_iter().flatten().collect();
     for group in &groups {
-        client.ask("GetGroup", &[("GroupName", group), ("MaxItems", "1")])?;
+        client.call("GetGroup", &[("GroupName", group), ("MaxItems", "1")])?;
     }
-    client.ask("CreateUser", &[("UserName", name)])?;
+    client.call("CreateUser", &[("UserName", name)])?;
     let give = || {
         rights.give(client, user)?;
         for group in &groups {
-            client.ask("AddUserToGroup", &[("GroupName", group), ("UserName", name)])?;
+            client.call("AddUserToGroup", &[("GroupName", group), ("UserName", name)])?;
         }
-        client.ask("CreateAccessKey", &[("UserName", name)])
+        client.call("CreateAccessKey", &[("UserName", name)])
     };
     let made = match give() {
         Ok(made) => made["AccessKey"].clone(),
         Err(error) => {
-            let text = match take_away(client, name) {
+            let text = match delete_with_dependents(client, name) {
                 Ok(()) => format!("{error}\nnote: user {name} was not created"),
                 Err(_) => {
                     format!(
@@ -56,7 +57,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
                     )
                 }
             };
-            return Err(Trouble::Asked(text));
+            return Err(IamError::Usage(text));
         }
     };
     let mut lines = vec![match (rights.are_none(), groups.first()) {
@@ -70,13 +71,13 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
     } else {
         format!("Next, check the permissions: stria policy why --user {name} --action GetObject --resource BUCKET/KEY")
     });
-    Ok(Said::new(
+    Ok(Output::new(
         lines,
         json!({"user": name, "access_key": made["AccessKeyId"], "secret_key": made["SecretAccessKey"]}),
     ))
 }
 
-fn list(client: &Client) -> Result<Said, Trouble> {
+fn list(client: &Client) -> Result<Output, IamError> {
     let mut table = Table::new("users", &["name", "state", "made", "arn"]);
     for user in client.list("ListUsers", &[], "Users")? {
         table.push(vec![
@@ -90,7 +91,7 @@ fn list(client: &Client) -> Result<Said, Trouble> {
     if table.is_empty() {
         lines.push("To create one: stria user add NAME --can read:BUCKET".to_owned());
     }
-    Ok(Said::new(lines, table.to_json()))
+    Ok(Output::new(lines, table.to_json()))
 }
 
 /// Whether a user or group is `enabled` or `disabled`.
@@ -104,18 +105,18 @@ pub fn date(made: &Value) -> &str {
 }
 
 /// The groups to which a user belongs.
-pub fn groups(client: &Client, name: &str) -> Result<Vec<Value>, Trouble> {
+pub fn groups(client: &Client, name: &str) -> Result<Vec<Value>, IamError> {
     client.list("ListGroupsForUser", &[("UserName", name)], "Groups")
 }
 
-fn show(client: &Client, name: &str) -> Result<Said, Trouble> {
-    let user = client.ask("GetUser", &[("UserName", name)])?["User"].clone();
+fn show(client: &Client, name: &str) -> Result<Output, IamError> {
+    let user = client.call("GetUser", &[("UserName", name)])?["User"].clone();
     let name = text(&user, "UserName");
     let groups = groups(client, name)?;
     let names: Vec<&str> = groups.iter().map(|group| text(group, "GroupName")).collect();
     let mut policies = Table::new("policies", &["name", "from", "state"]);
-    let holders = groups.iter().map(|group| (Holder::group(text(group, "GroupName")), state(group)));
-    for (holder, state) in [(Holder::user(name), "enabled")].into_iter().chain(holders) {
+    let holders = groups.iter().map(|group| (IamEntity::group(text(group, "GroupName")), state(group)));
+    for (holder, state) in [(IamEntity::user(name), "enabled")].into_iter().chain(holders) {
         let (inline, attached) = holder.policies(client)?;
         for policy in inline.into_iter().chain(attached.iter().map(|arn| name_of(arn))) {
             policies.push(vec![json!(policy), json!(holder.words()), json!(state)]);
@@ -137,67 +138,68 @@ fn show(client: &Client, name: &str) -> Result<Said, Trouble> {
         "name": name, "arn": user["Arn"], "state": state(&user), "made": user["CreateDate"], "groups": names,
         "boundary": user["PermissionsBoundary"]["PermissionsBoundaryArn"], "policies": policies.to_json(), "keys": keys.to_json(),
     });
-    Ok(Said::new(lines, json))
+    Ok(Output::new(lines, json))
 }
 
 /// Grants permissions to a user or group.
-pub fn allow(client: &Client, holder: Holder<'_>, flags: &ArgMatches) -> Result<Said, Trouble> {
+pub fn allow(client: &Client, holder: IamEntity<'_>, flags: &ArgMatches) -> Result<Output, IamError> {
     let only = flags.get_flag("only");
-    let rights = holder.allow(client, needed(flags, "PERMISSIONS"), only)?;
+    let rights = holder.allow(client, required(flags, "PERMISSIONS"), only)?;
     let rest = if only { ", replacing what `allow` granted before" } else { "" };
     let lines = vec![
         format!("{} {} now has {rights}{rest}.", holder.kind, holder.name),
         format!("To undo that: stria {} disallow {} {rights}", holder.kind.to_lowercase(), holder.name),
     ];
-    Ok(Said::new(lines, json!({"name": holder.name, "allowed": rights})))
+    Ok(Output::new(lines, json!({"name": holder.name, "allowed": rights})))
 }
 
 /// Revokes permissions that [`allow`] granted to a user or group.
-pub fn disallow(client: &Client, holder: Holder<'_>, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let rights = holder.disallow(client, needed(flags, "PERMISSIONS"))?;
+pub fn disallow(client: &Client, holder: IamEntity<'_>, flags: &ArgMatches) -> Result<Output, IamError> {
+    let rights = holder.disallow(client, required(flags, "PERMISSIONS"))?;
     let line = format!(
         "{} {} no longer has {rights}, unless another policy grants it: stria {} show {1}",
         holder.kind,
         holder.name,
         holder.kind.to_lowercase()
     );
-    Ok(Said::new(vec![line], json!({"name": holder.name, "disallowed": rights})))
+    Ok(Output::new(vec![line], json!({"name": holder.name, "disallowed": rights})))
 }
 
-fn remove(client: &Client, flags: &ArgMatches) -> Result<Said, Trouble> {
-    let name = needed(flags, "NAME");
+fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
     let keys = client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")?;
-    let (groups, (inline, attached)) = (groups(client, name)?, Holder::user(name).policies(client)?);
+    let (groups, (inline, attached)) = (groups(client, name)?, IamEntity::user(name).policies(client)?);
     let mut goes = vec![format!("This removes user {name}")];
     goes.extend(keys.iter().map(|key| format!("access key {}", text(key, "AccessKeyId"))));
     goes.extend(inline.iter().map(|policy| format!("the policy {policy}")));
     goes.extend(attached.iter().map(|arn| format!("the use of policy {}", name_of(arn))));
     goes.extend(groups.iter().map(|group| format!("the membership in {}", text(group, "GroupName"))));
     confirm(flags, &goes.join(", "))?;
-    take_away(client, name)?;
+    delete_with_dependents(client, name)?;
     let lines = vec![format!("Removed user {name}. Its objects belong to the account and are kept.")];
-    Ok(Said::new(
+    Ok(Output::new(
         lines,
         json!({"removed": name, "keys": keys.iter().map(|key| &key["AccessKeyId"]).collect::<Vec<_>>()}),
     ))
 }
 
 /// Removes a user, after removing its keys, policies and memberships as the API requires.
-fn take_away(client: &Client, name: &str) -> Result<(), Trouble> {
+fn delete_with_dependents(client: &Client, name: &str) -> Result<(), IamError> {
     for key in client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")? {
-        client.ask("DeleteAccessKey", &[("UserName", name), ("AccessKeyId", text(&key, "AccessKeyId"))])?;
+        client.call("DeleteAccessKey", &[("UserName", name), ("AccessKeyId", text(&key, "AccessKeyId"))])?;
     }
     for group in groups(client, name)? {
-        client.ask("RemoveUserFromGroup", &[("UserName", name), ("GroupName", text(&group, "GroupName"))])?;
+        client
+            .call("RemoveUserFromGroup", &[("UserName", name), ("GroupName", text(&group, "GroupName"))])?;
     }
-    Holder::user(name).take_all(client)?;
-    client.ask("DeleteUser", &[("UserName", name)])?;
+    IamEntity::user(name).remove_all_policies(client)?;
+    client.call("DeleteUser", &[("UserName", name)])?;
     Ok(())
 }
 
 /// Disables or enables a user or group.
-pub fn set_enabled(client: &Client, holder: Holder<'_>, is_enabled: bool) -> Result<Said, Trouble> {
-    holder.ask(client, if is_enabled { "Enable{}" } else { "Disable{}" }, &[])?;
+pub fn set_enabled(client: &Client, holder: IamEntity<'_>, is_enabled: bool) -> Result<Output, IamError> {
+    holder.call(client, if is_enabled { "Enable{}" } else { "Disable{}" }, &[])?;
     let name = holder.name;
     let line = match (holder.kind, is_enabled) {
         ("Group", true) => format!("Enabled group {name}: its policies apply again."),
@@ -213,5 +215,8 @@ pub fn set_enabled(client: &Client, holder: Holder<'_>, is_enabled: bool) -> Res
             )
         }
     };
-    Ok(Said::new(vec![line], json!({"name": name, "state": if is_enabled { "enabled" } else { "disabled" }})))
+    Ok(Output::new(
+        vec![line],
+        json!({"name": name, "state": if is_enabled { "enabled" } else { "disabled" }}),
+    ))
 }

@@ -115,9 +115,9 @@ mod tests {
         });
         let mut terminal = Terminal::new(TestBackend::new(80, 24)).expect("a terminal");
         terminal.draw(|frame| draw(frame, &tables)).expect("drawn");
-        let said = terminal.backend().to_string();
+        let text = terminal.backend().to_string();
         for name in names {
-            assert!(said.contains(name) && said.contains(&name.to_uppercase()), "{name} in\n{said}");
+            assert!(text.contains(name) && text.contains(&name.to_uppercase()), "{name} in\n{text}");
         }
     }
 }

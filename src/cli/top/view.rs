@@ -127,7 +127,7 @@ fn cores(before: &Sample, after: &Sample, seconds: f64) -> Table {
             json!(core.core),
             cpu.map_or(Value::Null, |(now, then)| rounded(100.0 * (now - then).max(0.0) / seconds)),
             rounded(requests(core).saturating_sub(then.map_or(0, requests)) as f64 / seconds),
-            json!(core.under_way),
+            json!(core.in_flight),
             json!(core.connections),
         ]);
     }

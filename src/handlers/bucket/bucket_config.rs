@@ -199,7 +199,7 @@ pub async fn set(
         return request.state.confirm_unchanged().await;
     }
     let command = Command::SetConfig { bucket: bucket.name.clone(), id: bucket.bucket_id(), config, value };
-    request.state.change(request.asker(), command).await?.map(drop).map_err(|error| match error {
+    request.state.change(request.caller(), command).await?.map(drop).map_err(|error| match error {
         ControlError::Refused(MetaError::TooManyConfigs) => ErrorCode::TooManyConfigurations.into(),
         ControlError::Refused(MetaError::Conflict(conflict)) => conflict_error(conflict),
         ControlError::Refused(_) => {

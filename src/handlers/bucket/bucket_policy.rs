@@ -9,7 +9,7 @@ use stria_s3::{ErrorCode, Op, S3Error, config::settings::POLICY, response::polic
 
 use super::bucket_config;
 use crate::{
-    auth::{Target, conditions::Facts, request::Request, required_access},
+    auth::{Target, conditions::ConditionContext, request::Request, required_access},
     conn::{body::Body, failure::Failure, reply::Reply},
     handlers::object::store_body::read_document,
 };
@@ -52,8 +52,8 @@ pub async fn bucket_policy(request: &Request<'_>, body: &mut Body<'_>) -> Result
 /// Checks a new policy and returns its stored form, with the unique IDs of the principals it names.
 fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<String, S3Error> {
     let policy = Policy::parse(&document, &bucket.name).map_err(|error| malformed(&error))?;
-    if let Some(nobody) = policy.principals().find(|principal| !request.identities.know(principal)) {
-        return Err(malformed(&PolicyError::Principal(nobody.to_string().into())));
+    if let Some(unknown) = policy.principals().find(|principal| !request.identities.know(principal)) {
+        return Err(malformed(&PolicyError::Principal(unknown.to_string().into())));
     }
     if policy.is_public() && bucket.settings.public_access.block_public_policy {
         let message = "The policy is public, and BlockPublicPolicy of the bucket's public access block refuses those. \
@@ -65,7 +65,12 @@ fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<St
         want: required_access::of(Op::PutBucketPolicy),
         key: None,
         is_version: false,
-        context: &Facts { request, bucket: Some(bucket), target: &Target::BUCKET, has_body_values: true },
+        context: &ConditionContext {
+            request,
+            bucket: Some(bucket),
+            target: &Target::BUCKET,
+            has_body_values: true,
+        },
     };
     let locks_out = would_reveal(&policy, request.principal(), &bucket.view(), &ask) == Verdict::Denied;
     if locks_out && request.head.get(CONFIRM_HEADER) != Some(b"true") {

@@ -46,7 +46,7 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
             .into());
     }
     if let Some(bucket) = request.named_bucket {
-        return make_again(request, bucket, &wanted, &region).await;
+        return recreate(request, bucket, &wanted, &region).await;
     }
     if name == RESERVED_BUCKET {
         let message =
@@ -64,12 +64,12 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         creator: maker(request),
         now_ms: state.now_ms(),
     };
-    match state.change(request.asker(), create).await? {
+    match state.change(request.caller(), create).await? {
         Ok(snapshot) => state.router.engine().bucket_created(snapshot.buckets[&name].bucket_id()),
         // Another request created the bucket meanwhile.
         Err(ControlError::Refused(MetaError::BucketExists { .. })) => {
             let bucket = request.bucket_named(&name)?;
-            return make_again(request, &bucket, &wanted, &region).await;
+            return recreate(request, &bucket, &wanted, &region).await;
         }
         Err(error) => return Err(refusal(&name, &error).into()),
     }
@@ -137,7 +137,7 @@ fn list_of(request: &Request<'_>, owner: &str) -> Result<Option<stria_bucket::Ac
 
 /// Handles a request to create a bucket that exists already. In us-east-1 the request of the bucket's owner succeeds, and its
 /// access control list replaces the bucket's, if the caller may do that.
-async fn make_again(
+async fn recreate(
     request: &Request<'_>,
     bucket: &Bucket,
     wanted: &CreateBucket,

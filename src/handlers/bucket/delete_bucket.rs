@@ -26,7 +26,7 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     // Check first without blocking writes, so that a failing attempt to delete a non-empty bucket
     // does not disturb writers.
     let is_gone = is_empty(state, bucket.bucket_id(), false).await?
-        && state.change_by(request.asker(), delete(state, bucket)).await?;
+        && state.change_by(request.caller(), delete(state, bucket)).await?;
     if !is_gone && request.head.get(minio::FORCE_DELETE).is_some_and(minio::is_enabled) {
         return Err(minio::force_delete_error().into());
     }
@@ -44,7 +44,7 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
 async fn delete(state: &Rc<CoreState>, bucket: &Bucket) -> Result<bool, S3Error> {
     let (name, id, begun_ns) = (bucket.name.clone(), bucket.bucket_id(), state.env.mono_ns());
     check(state.propose(Command::BeginDeletion { name: name.clone(), id }).await?)?;
-    let mut begun = Begun { state: state.clone(), name: name.clone(), id, has_ended: false };
+    let mut begun = PendingDeletion { state: state.clone(), name: name.clone(), id, has_ended: false };
     let is_gone = is_empty(state, id, true).await?;
     if state.env.mono_ns() - begun_ns > DELETION_NS_MAX {
         return Err(ErrorCode::ServiceUnavailable.into());
@@ -78,14 +78,14 @@ fn check(changed: Changed) -> Result<(), S3Error> {
 }
 
 /// A deletion in progress. If it is abandoned for any reason, the bucket accepts writes again.
-struct Begun {
+struct PendingDeletion {
     state: Rc<CoreState>,
     name: String,
     id: BucketId,
     has_ended: bool,
 }
 
-impl Drop for Begun {
+impl Drop for PendingDeletion {
     fn drop(&mut self) {
         if self.has_ended {
             return;

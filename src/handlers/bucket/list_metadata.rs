@@ -55,7 +55,7 @@ async fn of_object(
 ) -> Result<ListedMetadata, Failure> {
     // Policy evaluation does not yield, so other connections get a turn between objects.
     request.state.env.runtime().yield_now().await;
-    let lookup = Lookup { locator: request.place_of(bucket, key), version, body: false };
+    let lookup = Lookup { locator: request.locator_of(bucket, key), version, body: false };
     let meta = match request.state.call(lookup.locator.pg, lookup).await {
         Ok(found) => found.meta,
         Err(EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => {

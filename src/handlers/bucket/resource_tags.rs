@@ -14,7 +14,7 @@ use stria_s3::{
 
 use super::bucket_config;
 use crate::{
-    auth::{Target, check, check_terms, request::Request, required_access},
+    auth::{Target, check, check_owner_and_payer, request::Request, required_access},
     conn::{body::Body, failure::Failure, reply::Reply},
     handlers::object::store_body::read_document,
 };
@@ -25,7 +25,7 @@ const CONFIG: &str = "tagging";
 /// Lists, adds or removes tags of a bucket.
 pub async fn resource_tags(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let (op, bucket) = (request.route.op(), request.bucket()?);
-    check_terms(request, bucket, control::ACCOUNT_HEADER)?;
+    check_owner_and_payer(request, bucket, control::ACCOUNT_HEADER)?;
     let named = match op {
         Op::TagResource => control::parse_tags(&read_document(request, body).await?)?,
         Op::UntagResource => control::parse_tag_keys(request.route.query)?,

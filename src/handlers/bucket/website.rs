@@ -143,7 +143,7 @@ async fn object(request: &Request<'_>, key: &str, error_status: Option<u16>) -> 
         None => GetObject::parse(&route, request.head, true)?,
         Some(_) => GetObject::default(),
     };
-    auth::authorise(request)?;
+    auth::authorize(request)?;
     let bucket = request.bucket()?;
     let (found, pin) = auth::find(request, bucket, !request.to.is_head).await?;
     if let Some(location) = found.meta.header(ContentHeader::WebsiteRedirect)
@@ -160,7 +160,7 @@ async fn is_readable(request: &Request<'_>, key: &str) -> bool {
     let request = &Request { route: &route, ..*request };
     let Ok(bucket) = request.bucket() else { return false };
     check_key(Some(key)).is_ok()
-        && auth::authorise(request).is_ok()
+        && auth::authorize(request).is_ok()
         && auth::find(request, bucket, false).await.is_ok()
 }
 

@@ -40,7 +40,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         return None;
     }
     let is_live = head.path() == b"/minio/health/live";
-    state.shared.health_asked_ms.store(state.now_ms(), Ordering::Relaxed);
+    state.shared.last_health_check_ms.store(state.now_ms(), Ordering::Relaxed);
     let is_stopping = state.stopping.get() || state.shared.is_stopping.load(Ordering::Relaxed);
     let store = state.router.engine().store().stats();
     let (status, word) = match () {
@@ -50,7 +50,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if clock::is_wrong() => (503, "wrong clock"),
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),
-        () if !state.shared.have_all_begun() => (503, "starting"),
+        () if !state.shared.are_all_cores_writable() => (503, "starting"),
         () => minio::cluster_failure(&state.snapshot.borrow().cluster, head).unwrap_or((200, "ok")),
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))

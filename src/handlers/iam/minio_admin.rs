@@ -31,13 +31,13 @@ use crate::{
         rate_limit,
         reply::{Reply, ReplyTo},
     },
-    context::{Asker, CoreState, control::ControlRequest},
+    context::{Caller, CoreState, control::ControlRequest},
     datadir::random_text,
     handlers::{health, object::store_body::read_admin_call, refused},
     host::phases::Phase,
     identity::sessions::token_of,
-    qos::Errand,
-    telemetry::metrics::{bucket_sums, rooms},
+    qos::WorkClass,
+    telemetry::metrics::{bucket_sums, volume_spaces},
 };
 
 /// The reason why a call failed.
@@ -110,7 +110,7 @@ pub async fn handle(
     *operation = Some(Op::QueryApi);
     state.env.stopwatch().enter(Phase::Work);
     let (peer, tls_version) = (input.peer(), input.wire.tls_version());
-    let asked = Asked { state, head, to, peer, tls_version, budget: &Budget::default() };
+    let asked = AdminRequest { state, head, to, peer, tls_version, budget: &Budget::default() };
     let mut body = body_of(state, input, head, None);
     let reply = match asked.answer(&mut body).await {
         Ok(reply) => reply,
@@ -122,7 +122,7 @@ pub async fn handle(
 }
 
 /// One request to the admin API.
-struct Asked<'a> {
+struct AdminRequest<'a> {
     state: &'a Rc<CoreState>,
     head: &'a Head,
     to: &'a ReplyTo<'a>,
@@ -131,13 +131,13 @@ struct Asked<'a> {
     budget: &'a Budget,
 }
 
-impl Asked<'_> {
+impl AdminRequest<'_> {
     async fn answer(&self, body: &mut Body<'_>) -> Result<Reply, Refused> {
         // Every signed request counts against its key's rate, also one that is then refused.
         let identities = self.state.identities_with(token_of(self.head).as_deref());
-        let (signer, _) = auth::admit_call(self.state, &identities, self.head, "s3")?;
+        let (signer, _) = auth::authenticate_api_call(self.state, &identities, self.head, "s3")?;
         self.to.note(|subject| subject.signed_by(signer));
-        rate_limit::admit(self.state, Some(signer), body).await?;
+        rate_limit::enforce(self.state, Some(signer), body).await?;
         drop(identities);
         let (secret, payload, needs) =
             self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
@@ -147,11 +147,11 @@ impl Asked<'_> {
             Needs::ServerStats => figures = self.figures().await?,
             Needs::Body => {
                 *text = read_admin_call(payload, body).await?;
-                self.to.note(|subject| subject.says(&text));
+                self.to.note(|subject| subject.record_body(&text));
             }
             Needs::SealedBody => {
                 let (secret, sealed) = (secret.clone(), read_admin_call(payload, body).await?);
-                text = self.aside(move || open(&secret, &sealed)).await??;
+                text = self.run_blocking(move || open(&secret, &sealed)).await??;
             }
         }
         // That may have been slow, so authorize again in case the caller's key or permissions were
@@ -166,7 +166,7 @@ impl Asked<'_> {
             Response::JsonText(text) => self.json(200, text.into_bytes()),
             Response::Sealed(value) => {
                 let text = Zeroizing::new(value.to_string());
-                let sealed = self.aside(move || seal(&secret, text.as_bytes())).await?;
+                let sealed = self.run_blocking(move || seal(&secret, text.as_bytes())).await?;
                 self.to.bytes(200, Some("application/octet-stream"), sealed.into(), |_| {})
             }
         };
@@ -177,8 +177,8 @@ impl Asked<'_> {
             }
             return Ok(reply);
         };
-        let asker = Asker { holder: self.to.holder, head: self.head, signer: Some(&signer) };
-        match self.state.change_meta(asker, command).await? {
+        let caller = Caller { holder: self.to.holder, head: self.head, signer: Some(&signer) };
+        match self.state.change_meta(caller, command).await? {
             Ok(()) => Ok(reply),
             Err(MetaError::Account(refusal)) => Err(ApiError::from(refusal).into()),
             Err(why) => Err(ApiError::new(Code::Internal, why.to_string()).into()),
@@ -202,7 +202,7 @@ impl Asked<'_> {
         let query = Query::new(head.query());
         let identities = state.identities_with(token_of(head).as_deref());
         let identities = &*identities;
-        let (signer, payload) = auth::admit_call(state, identities, head, "s3")?;
+        let (signer, payload) = auth::authenticate_api_call(state, identities, head, "s3")?;
         let path = String::from_utf8_lossy(&head.path()[PREFIX.len()..]);
         to.note(|subject| {
             subject.signed_by(signer);
@@ -231,20 +231,21 @@ impl Asked<'_> {
     }
 
     /// Runs slow work on a blocking thread.
-    async fn aside<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, S3Error> {
-        let done = self.state.ask_control(self.to.holder, Errand::Work, |reply| {
-            ControlRequest::Aside(Box::new(move || drop(reply.send(Ok(work())))))
+        let done = self.state.call_control(self.to.holder, WorkClass::Work, |reply| {
+            ControlRequest::RunBlocking(Box::new(move || drop(reply.send(Ok(work())))))
         });
         done.await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
     }
 
     async fn figures(&self) -> Result<ServerStats, S3Error> {
-        let found = self.state.ask_control(self.to.holder, Errand::Work, ControlRequest::Figures).await?;
+        let found =
+            self.state.call_control(self.to.holder, WorkClass::Work, ControlRequest::ServerStats).await?;
         let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;
-        let volumes = rooms(&found.cores).into_iter().map(|room| VolumeStats {
+        let volumes = volume_spaces(&found.cores).into_iter().map(|room| VolumeStats {
             core: room.core,
             number: room.volume,
             total_bytes: room.bytes,

@@ -22,10 +22,10 @@ use crate::{
     datadir::random_text,
     handlers::object::store_body::read_form,
     identity::{
-        oidc::{Reachable, TokenFault},
+        oidc::{Reachable, TokenError},
         sessions::token_of,
     },
-    qos::Errand,
+    qos::WorkClass,
 };
 
 /// The result of a request: a response, an IAM or STS error (inner), or an S3 error (outer).
@@ -36,16 +36,16 @@ pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Rep
     let sent_body = read_form(body).await?;
     // The Query protocol allows parameters in the URL as well as in the body.
     let form = [request.head.query(), &sent_body].join(&b'&');
-    request.to.note(|subject| subject.asks(&Query::new(&form)));
+    request.to.note(|subject| subject.record_action(&Query::new(&form)));
     // The body may have been slow to arrive, so use the current identities in case the key was
     // revoked.
     let identities = request.state.identities_with(token_of(request.head).as_deref());
     let outcome = if is_web_identity(&form) {
-        visit(&Request { identities: &identities, ..*request }, &form).await?
+        assume_role_with_web_identity(&Request { identities: &identities, ..*request }, &form).await?
     } else {
-        let signer = auth::admit_query_api(request.state, &identities, request.head, &sent_body)?;
+        let signer = auth::authenticate_query_api(request.state, &identities, request.head, &sent_body)?;
         request.to.note(|subject| subject.signed_by(signer));
-        rate_limit::admit(request.state, Some(signer), body).await?;
+        rate_limit::enforce(request.state, Some(signer), body).await?;
         answer(&Request { signer: Some(signer), identities: &identities, ..*request }, &form).await?
     };
     let (mut out, id) = (Vec::with_capacity(1024), request.to.request_id);
@@ -74,7 +74,7 @@ impl Buckets for BucketsNow<'_> {
 }
 
 /// Parses the request in `form` on behalf of `principal`, and passes it to `ask`.
-fn with_asked<T>(
+fn with_parsed_request<T>(
     request: &Request<'_>,
     form: &[u8],
     principal: &Principal,
@@ -99,7 +99,7 @@ fn with_asked<T>(
 
 /// Executes the request in `form`, and returns the response after its change has taken effect.
 async fn answer(request: &Request<'_>, form: &[u8]) -> Outcome {
-    let plan = match with_asked(request, form, &request.signer()?.principal, plan) {
+    let plan = match with_parsed_request(request, form, &request.signer()?.principal, plan) {
         Ok(plan) => plan,
         Err(error) => return Ok(Err(error)),
     };
@@ -114,7 +114,7 @@ async fn answer(request: &Request<'_>, form: &[u8]) -> Outcome {
 
 /// Makes a change, durable and known to every core.
 pub async fn change(request: &Request<'_>, command: Command) -> Result<Result<(), ApiError>, Failure> {
-    match request.state.change_meta(request.asker(), command).await? {
+    match request.state.change_meta(request.caller(), command).await? {
         Ok(()) => Ok(Ok(())),
         Err(MetaError::Account(refusal)) => Ok(Err(refusal.into())),
         Err(MetaError::NoSuchBucket) => {
@@ -125,7 +125,7 @@ pub async fn change(request: &Request<'_>, command: Command) -> Result<Result<()
 }
 
 /// Handles AssumeRoleWithWebIdentity: exchanges an OIDC token for the credentials of a role.
-async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
+async fn assume_role_with_web_identity(request: &Request<'_>, form: &[u8]) -> Outcome {
     let accounts: &Accounts = request.identities.accounts();
     let visitor = match WebIdentityLogin::read(form, accounts) {
         Ok(visitor) => visitor,
@@ -140,7 +140,7 @@ async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
     };
     let verify = |reply| ControlRequest::Verify { provider: provider.clone(), reachable, token, reply };
     let refused = |code, text| Ok(Err(ApiError::new(code, text)));
-    match request.state.ask_control(request.to.holder, Errand::Work, verify).await? {
+    match request.state.call_control(request.to.holder, WorkClass::Work, verify).await? {
         Ok(Ok(claims)) => {
             // The provider may have been slow, so check the role's current trust policy.
             let identities = request.state.identities_with(None);
@@ -155,14 +155,16 @@ async fn visit(request: &Request<'_>, form: &[u8]) -> Outcome {
                 }
                 Err(error) => return Ok(Err(error)),
             };
-            Ok(with_asked(request, form, &Principal::default(), |asked| visitor.admit(asked, &claims)))
+            Ok(with_parsed_request(request, form, &Principal::default(), |asked| {
+                visitor.admit(asked, &claims)
+            }))
         }
-        Ok(Err(TokenFault::Invalid(text))) => refused(Code::InvalidIdentityToken, text),
-        Ok(Err(TokenFault::Expired)) => {
+        Ok(Err(TokenError::Invalid(text))) => refused(Code::InvalidIdentityToken, text),
+        Ok(Err(TokenError::Expired)) => {
             refused(Code::ExpiredTokenException, "Token expired: the token is too old.".to_owned())
         }
-        Ok(Err(TokenFault::Unreachable(text))) => refused(Code::IdpCommunicationError, text),
-        Ok(Err(TokenFault::Busy)) => Err(ErrorCode::SlowDown.into()),
+        Ok(Err(TokenError::Unreachable(text))) => refused(Code::IdpCommunicationError, text),
+        Ok(Err(TokenError::Busy)) => Err(ErrorCode::SlowDown.into()),
         Err(_) => Err(ErrorCode::ServiceUnavailable.into()),
     }
 }

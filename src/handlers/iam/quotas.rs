@@ -10,7 +10,7 @@ use stria_meta::{Bucket, Command, Snapshot};
 
 use super::query_api::change;
 use crate::{
-    auth::request::Request, conn::failure::Failure, handlers::quota_reservation::ask_use,
+    auth::request::Request, conn::failure::Failure, handlers::quota_reservation::collect_usage,
     telemetry::metrics::usage::used,
 };
 
@@ -70,7 +70,7 @@ async fn quotas(
     if wanted.is_empty() {
         return Vec::new();
     }
-    let sums = used(snapshot, ask_use(&request.state.router).await.iter());
+    let sums = used(snapshot, collect_usage(&request.state.router).await.iter());
     let one = |(arn, limit): (&std::sync::Arc<str>, &stria_base::Amount)| {
         let sum = sums.get(arn).copied().unwrap_or_default();
         QuotaUse {

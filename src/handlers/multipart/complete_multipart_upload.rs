@@ -27,14 +27,14 @@ use crate::{
     handlers::{
         acl,
         object::{
-            new_object::Made,
+            new_object::CreatedObject,
             object_lock,
             object_meta::{
                 checksum_type, parse_etag, stored_checksum, wire_algorithm, wire_checksum, write_condition,
             },
             store_body::read_xml,
         },
-        quota_reservation::Room,
+        quota_reservation::QuotaReservation,
     },
 };
 
@@ -64,19 +64,19 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     assembled.meta.lock = object_lock::of_new(request, bucket, assembled.meta.lock);
     let meta = assembled.meta.clone();
     // The object's bytes were already charged to the quota as parts.
-    let room = Room::get(state, &upload.locator, Amount { bytes: 0, objects: 1 }).await?;
+    let room = QuotaReservation::get(state, &upload.locator, Amount { bytes: 0, objects: 1 }).await?;
     let complete = CompleteUpload {
         upload: upload.clone(),
         parts: assembled.picked,
         meta: assembled.meta,
         condition: write_condition(&wanted.conditions),
         mode: bucket.settings.versioning,
-        reservation: room.as_ref().map(Room::id),
+        reservation: room.as_ref().map(QuotaReservation::id),
     };
     match state.call(pg, complete).await {
         Ok(written) => {
-            Room::spent(room);
-            Ok(answer(&Made::new(request, bucket, meta, &written, None), request))
+            QuotaReservation::spent(room);
+            Ok(answer(&CreatedObject::new(request, bucket, meta, &written, None), request))
         }
         // Another request completed the upload after the parts were listed.
         Err(EngineError::NoSuchUpload) => completed_before(request, bucket, &upload, &wanted).await,
@@ -84,7 +84,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     }
 }
 
-fn answer(made: &Made<'_>, request: &Request<'_>) -> Reply {
+fn answer(made: &CreatedObject<'_>, request: &Request<'_>) -> Reply {
     let (bucket, key) = (request.route.bucket(), request.route.key());
     let (location, etag) = (request.location_of(key), made.etag());
     let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
@@ -121,7 +121,7 @@ async fn completed_before(
         Some(parts) if parts.id == upload.id && may_use_upload(request, bucket, &found.meta) => {
             let (version, modified_ms) = (found.meta.version, found.meta.modified_ms);
             let written = Written { hlc: found.hlc, modified_ms, version };
-            Ok(answer(&Made::new(request, bucket, found.meta, &written, None), request))
+            Ok(answer(&CreatedObject::new(request, bucket, found.meta, &written, None), request))
         }
         _ => Err(missing().into()),
     }

@@ -32,10 +32,10 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
     put_content(&mut meta, &wanted.content)?;
     meta.acl = acl::of_upload(request, bucket)?;
     meta.lock = object_lock::asked(request, bucket)?;
-    let sealing = encryption::of_write(request, bucket, wanted.encryption.as_ref())?;
+    let encryption_key = encryption::of_write(request, bucket, wanted.encryption.as_ref())?;
     // This data key encrypts no body. It only serves to check that parts and reads use the same
     // SSE-C key.
-    meta.seal = encryption::stored(sealing.as_ref());
+    meta.seal = encryption::stored(encryption_key.as_ref());
     let seal = meta.seal.clone();
     // A checksum with an empty value only names the algorithm; the parts and CompleteMultipartUpload compute the checksums.
     meta.checksum = wanted.checksum.map(|(algorithm, kind)| StoredChecksum {

@@ -23,7 +23,7 @@ use crate::{
             object_meta::{stored_checksum, wire_algorithm, wire_checksum},
             store_body::{Destination, from_request, payload_sha256},
         },
-        quota_reservation::Room,
+        quota_reservation::QuotaReservation,
     },
 };
 
@@ -39,23 +39,24 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let asked = asked_algorithm(&started);
     check_algorithm(asked, wanted.checksums.algorithm())?;
     let default = asked.unwrap_or(Algorithm::Crc64Nvme);
-    let sealing = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
+    let encryption_key = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
     let mut hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), default);
     if asked.is_none() {
         // The checksum of the whole object will be its CRC64NVME, which follows from those of the parts.
         hasher = hasher.with_crc64nvme();
     }
-    let destination = Destination { locator: &upload.locator, sealing: sealing.as_ref(), is_part: true };
+    let destination =
+        Destination { locator: &upload.locator, encryption_key: encryption_key.as_ref(), is_part: true };
     let stored = from_request(state, &destination, body, hasher, length).await?;
     let mut meta = ObjectMeta::new(length, stored.digests.md5);
-    meta.seal = encryption::stored(sealing.as_ref());
+    meta.seal = encryption::stored(encryption_key.as_ref());
     meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
     meta.crc64nvme = stored.digests.crc64nvme;
     let (etag, checksum) = (meta.etag.to_string(), meta.checksum.as_ref().and_then(wire_checksum));
-    let room = stored.room.as_ref().map(Room::id);
+    let room = stored.room.as_ref().map(QuotaReservation::id);
     let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     state.call(pg, put).await?;
-    Room::spent(stored.room);
+    QuotaReservation::spent(stored.room);
     Ok(to.empty(200, |out| {
         field(out, "ETag", format!("\"{etag}\"").as_bytes());
         if let Some((checksum, _)) = checksum {

@@ -24,7 +24,7 @@ use crate::{
             store_body::{Destination, from_object},
             versions,
         },
-        quota_reservation::Room,
+        quota_reservation::QuotaReservation,
     },
 };
 
@@ -36,7 +36,7 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     let upload = request.upload(bucket, &wanted.upload_id).await?;
     let pg = upload.locator.pg;
     let started = state.call(pg, FindUpload { upload: upload.clone() }).await?;
-    let sealing = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
+    let encryption_key = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
     let (source_bucket, source_place, found, (pin, keys)) =
         find_source(request, &wanted.source, &wanted.source_conditions, wanted.source_key.as_ref()).await?;
     let (start, end) = match wanted.range {
@@ -52,16 +52,17 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     let algorithm = asked_algorithm(&started).unwrap_or(Algorithm::Crc64Nvme);
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, start..end, pin, keys);
     let (hasher, bytes) = (plain_hasher(algorithm), end - start);
-    let destination = Destination { locator: &upload.locator, sealing: sealing.as_ref(), is_part: true };
+    let destination =
+        Destination { locator: &upload.locator, encryption_key: encryption_key.as_ref(), is_part: true };
     let stored = from_object(state, &destination, &mut source, hasher, bytes).await?;
     let mut meta = ObjectMeta::new(end - start, stored.digests.md5);
-    meta.seal = encryption::stored(sealing.as_ref());
+    meta.seal = encryption::stored(encryption_key.as_ref());
     meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
     let (etag, checksum) = (meta.etag.to_string(), meta.checksum.as_ref().and_then(wire_checksum));
-    let room = stored.room.as_ref().map(Room::id);
+    let room = stored.room.as_ref().map(QuotaReservation::id);
     let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     let written = state.call(pg, put).await?;
-    Room::spent(stored.room);
+    QuotaReservation::spent(stored.room);
     let mut out = Vec::with_capacity(512);
     let result = CopyResult {
         etag: &etag,

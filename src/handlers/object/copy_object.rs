@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     auth::{
-        Target, check, check_terms, check_write, look_up,
+        Target, check, check_owner_and_payer, check_write, look_up,
         request::{Request, name_key},
         required_access,
     },
@@ -71,7 +71,8 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let algorithm = wanted.checksum_algorithm.unwrap_or_else(|| source_algorithm(&found.meta));
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys);
     let hasher = plain_hasher(algorithm);
-    let destination = Destination { locator: &locator, sealing: object.sealing.as_ref(), is_part: false };
+    let destination =
+        Destination { locator: &locator, encryption_key: object.encryption_key.as_ref(), is_part: false };
     let stored = from_object(state, &destination, &mut source, hasher, size).await?;
     let made = object.put(locator, stored, size, write_condition(&wanted.conditions)).await?;
     let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
@@ -121,8 +122,8 @@ pub async fn find_source(
         required_access::READ,
         &Target { key: Some(&source.key), version, ..Target::BUCKET },
     )?;
-    check_terms(request, &bucket, "x-amz-source-expected-bucket-owner")?;
-    let locator = request.place_of(&bucket, &source.key);
+    check_owner_and_payer(request, &bucket, "x-amz-source-expected-bucket-owner")?;
+    let locator = request.locator_of(&bucket, &source.key);
     let lookup = Lookup { locator: locator.clone(), version, body: true };
     let (mut found, pin) = match look_up(request, &bucket, lookup, required_access::READ).await? {
         Err(EngineError::IsDeleteMarker { named: true, .. }) => {

@@ -55,7 +55,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             Ok((version, condition, object_lock::bypasses(request, bucket, &target)))
         });
         waiting.push(checked.map(|(version, condition, bypass)| {
-            let locator = request.place_of(bucket, &entry.key);
+            let locator = request.locator_of(bucket, &entry.key);
             let call = Deletion::new(request, bucket, locator, (version, condition), bypass);
             let (sender, receiver) = oneshot();
             let state = request.state.clone();

@@ -20,7 +20,7 @@ use stria_sse::{Kek, KeyEnvelope, Method};
 use crate::{
     auth::request::Request,
     conn::{failure::Failure, reply::field},
-    identity::keyring::{BodyKeys, KMS_KEY_DEFAULT, Sealing},
+    identity::keyring::{BodyEncryption, BodyKeys, KMS_KEY_DEFAULT},
 };
 
 fn invalid(message: &'static str) -> S3Error {
@@ -36,7 +36,7 @@ pub fn of_write(
     request: &Request<'_>,
     bucket: &Bucket,
     asked: Option<&Encryption>,
-) -> Result<Option<Sealing>, S3Error> {
+) -> Result<Option<BodyEncryption>, S3Error> {
     let by_default = match (asked, &bucket.settings.encryption) {
         (None, Some(DefaultEncryption::Server)) => Some(Encryption::Server),
         (None, Some(DefaultEncryption::Kms { key, by_bucket })) => {
@@ -59,11 +59,11 @@ pub fn of_write(
         }
         Encryption::Client(key) => {
             check_client_keys(request, bucket)?;
-            return Ok(Some(Sealing::new(Method::Client, &Kek::of_client(&key.key))));
+            return Ok(Some(BodyEncryption::new(Method::Client, &Kek::of_client(&key.key))));
         }
     };
     let kek = keyring.kek(&method, bucket.bucket_id()).ok_or_else(no_root_key)?;
-    Ok(Some(Sealing::new(method, &kek)))
+    Ok(Some(BodyEncryption::new(method, &kek)))
 }
 
 /// How a part is encrypted: by the method of its upload, with a data key of its own. `None` when the upload is not encrypted.
@@ -75,7 +75,7 @@ pub fn of_part(
     bucket: &Bucket,
     upload: &ObjectMeta,
     key: Option<&ClientKey>,
-) -> Result<Option<Sealing>, Failure> {
+) -> Result<Option<BodyEncryption>, Failure> {
     let keys = keys_of(request, bucket, upload, key).map_err(|refused| match refused {
         Refused::NoKey => invalid(
             "The multipart upload initiate requested encryption. Subsequent part requests must include the appropriate encryption parameters.",
@@ -88,7 +88,7 @@ pub fn of_part(
         ),
         Refused::Other(error) => error,
     })?;
-    Ok(keys.map(|(seal, keys)| Sealing::new(seal.method, keys.kek())))
+    Ok(keys.map(|(seal, keys)| BodyEncryption::new(seal.method, keys.kek())))
 }
 
 /// The keys that decrypt an object; `None` when it is not encrypted. A small body in `found` is decrypted here.
@@ -199,8 +199,8 @@ fn check_client_keys(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Err
 }
 
 /// Encodes the encryption method and the wrapped key for the row of an object, upload or part.
-pub fn stored(sealing: Option<&Sealing>) -> Box<[u8]> {
-    sealing.map(|sealing| sealing.seal.encode()).unwrap_or_default()
+pub fn stored(encryption_key: Option<&BodyEncryption>) -> Box<[u8]> {
+    encryption_key.map(|encryption_key| encryption_key.seal.encode()).unwrap_or_default()
 }
 
 /// Writes the headers that say how an object, an upload or a part is encrypted.

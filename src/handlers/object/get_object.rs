@@ -14,7 +14,7 @@ use stria_s3::{
 
 use super::{
     encryption,
-    lifecycle::{Ruled, write_expiry},
+    lifecycle::{RuleMatcher, write_expiry},
     object_lock,
     object_meta::{checksum_type, etag_text, object_state, wire_checksum, write_object_headers},
     versions,
@@ -92,10 +92,10 @@ pub async fn send_object(
         }
         _ => None,
     };
-    let ruled = Ruled::of(bucket, &found.meta);
+    let matcher = RuleMatcher::of(bucket, &found.meta);
     // `x-amz-expiration` is sent for current objects only, and a version that was requested by its id may not be the current
     // one.
-    let ruled = ruled.filter(|_| matches!(request.version_id(), Ok(None)));
+    let matcher = matcher.filter(|_| matches!(request.version_id(), Ok(None)));
     let has_own =
         length == found.meta.size && found.meta.parts.as_ref().is_none_or(|_| wanted.part_number.is_none());
     let status = if selected.status == 200 { status } else { selected.status };
@@ -110,7 +110,7 @@ pub async fn send_object(
         encryption::write(out, &found.meta.seal, wanted.key.as_ref());
         object_lock::write(out, request, bucket, &found.meta);
         versions::write_id(out, bucket, found.meta.version);
-        write_expiry(out, request, ruled.as_ref(), found.meta.modified_ms);
+        write_expiry(out, request, matcher.as_ref(), found.meta.modified_ms);
         if selected.status == 206 && length > 0 {
             out.content_range(selected.start, selected.end - 1, found.meta.size);
         }

@@ -22,13 +22,13 @@ use crate::{auth::request::Request, conn::reply::field};
 const MINIMUM: (&str, &str) = ("x-amz-transition-default-minimum-object-size", "all_storage_classes_128K");
 
 /// A bucket's lifecycle rules, with the size and tags of the object to match against them.
-pub struct Ruled<'b> {
+pub struct RuleMatcher<'b> {
     rules: &'b Lifecycle,
     bytes: u64,
     tags: TagSet,
 }
 
-impl<'b> Ruled<'b> {
+impl<'b> RuleMatcher<'b> {
     /// The rules for an object with the metadata `meta`; `None` in a bucket without lifecycle rules.
     pub fn of(bucket: &'b Bucket, meta: &ObjectMeta) -> Option<Self> {
         let rules = bucket.settings.lifecycle.as_ref()?;
@@ -40,10 +40,10 @@ impl<'b> Ruled<'b> {
 pub fn write_expiry(
     out: &mut response::Head<'_>,
     request: &Request<'_>,
-    ruled: Option<&Ruled<'_>>,
+    matcher: Option<&RuleMatcher<'_>>,
     modified_ms: u64,
 ) {
-    let Some(Ruled { rules, bytes, tags }) = ruled else { return };
+    let Some(RuleMatcher { rules, bytes, tags }) = matcher else { return };
     let subject = Subject {
         key: request.route.key().as_bytes(),
         bytes: *bytes,

@@ -22,7 +22,7 @@ use stria_store::NewBody;
 
 use super::{
     encryption,
-    lifecycle::{Ruled, write_expiry},
+    lifecycle::{RuleMatcher, write_expiry},
     object_lock,
     object_meta::{etag_text, stored_checksum},
     store_body::StoredBody,
@@ -30,8 +30,8 @@ use super::{
 use crate::{
     auth::request::{Request, name_key},
     conn::{failure::Failure, reply::field, version_id::print_version},
-    handlers::{acl, quota_reservation::Room},
-    identity::keyring::Sealing,
+    handlers::{acl, quota_reservation::QuotaReservation},
+    identity::keyring::BodyEncryption,
 };
 
 /// An object that is being created: everything except its data.
@@ -40,13 +40,13 @@ pub struct NewObject<'r> {
     bucket: &'r Bucket,
     meta: ObjectMeta,
     /// How the body of the object is encrypted; `None` when it is not.
-    pub sealing: Option<Sealing>,
+    pub encryption_key: Option<BodyEncryption>,
     /// The client's own encryption key (SSE-C); `None` when the client sent none.
     key: Option<&'r ClientKey>,
 }
 
 /// An object that was written, as the response describes it.
-pub struct Made<'r> {
+pub struct CreatedObject<'r> {
     request: &'r Request<'r>,
     bucket: &'r Bucket,
     key: Option<&'r ClientKey>,
@@ -70,9 +70,9 @@ impl<'r> NewObject<'r> {
     ) -> Result<Self, S3Error> {
         meta.acl = acl::of_write(request, bucket)?;
         meta.lock = object_lock::of_new(request, bucket, object_lock::asked(request, bucket)?);
-        let sealing = encryption::of_write(request, bucket, asked)?;
-        meta.seal = encryption::stored(sealing.as_ref());
-        Ok(Self { request, bucket, meta, sealing, key: encryption::client_key(asked) })
+        let encryption_key = encryption::of_write(request, bucket, asked)?;
+        meta.seal = encryption::stored(encryption_key.as_ref());
+        Ok(Self { request, bucket, meta, encryption_key, key: encryption::client_key(asked) })
     }
 
     /// Placement group, bucket and key of the object.
@@ -91,7 +91,7 @@ impl<'r> NewObject<'r> {
         stored: StoredBody,
         bytes: u64,
         condition: WriteCondition,
-    ) -> Result<Made<'r>, Failure> {
+    ) -> Result<CreatedObject<'r>, Failure> {
         let Self { request, bucket, mut meta, key, .. } = self;
         meta.size = bytes;
         meta.etag.md5 = stored.digests.md5;
@@ -99,11 +99,11 @@ impl<'r> NewObject<'r> {
         let written =
             put_in(request, bucket, locator, meta.clone(), (stored.body, stored.room), condition).await;
         let written = written.map_err(|error| name_key(error.into(), request.route.key()))?;
-        Ok(Made::new(request, bucket, meta, &written, key))
+        Ok(CreatedObject::new(request, bucket, meta, &written, key))
     }
 }
 
-impl<'r> Made<'r> {
+impl<'r> CreatedObject<'r> {
     /// Describes an object that was written with the metadata `meta`.
     pub fn new(
         request: &'r Request<'r>,
@@ -129,8 +129,8 @@ impl<'r> Made<'r> {
             field(out, "x-amz-version-id", print_version(version).as_bytes());
         }
         encryption::write(out, &self.meta.seal, self.key);
-        let ruled = Ruled::of(self.bucket, &self.meta);
-        write_expiry(out, self.request, ruled.as_ref(), self.meta.modified_ms);
+        let matcher = RuleMatcher::of(self.bucket, &self.meta);
+        write_expiry(out, self.request, matcher.as_ref(), self.meta.modified_ms);
     }
 }
 
@@ -140,10 +140,10 @@ async fn put_in(
     bucket: &Bucket,
     locator: ObjectLocator,
     meta: ObjectMeta,
-    (body, promised): (NewBody, Option<Room>),
+    (body, reserve): (NewBody, Option<QuotaReservation>),
     condition: WriteCondition,
 ) -> Result<Written, EngineError> {
-    let (state, pg, room) = (request.state, locator.pg, promised.as_ref().map(Room::id));
+    let (state, pg, room) = (request.state, locator.pg, reserve.as_ref().map(QuotaReservation::id));
     // Versioning may have been enabled while the body was arriving. The owning core checks too, but
     // its node may not have the change yet.
     let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
@@ -157,6 +157,6 @@ async fn put_in(
                 .await?
         }
     };
-    Room::spent(promised);
+    QuotaReservation::spent(reserve);
     Ok(written)
 }

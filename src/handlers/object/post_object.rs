@@ -35,7 +35,7 @@ use crate::{
         rate_limit,
         reply::{Reply, field},
     },
-    qos::Holder,
+    qos::ConnBudget,
 };
 
 /// Names of form fields that mean the same as the request header with that name.
@@ -62,7 +62,7 @@ struct FilePieces<'b, 'c> {
 }
 
 impl Pieces for FilePieces<'_, '_> {
-    fn holder(&self) -> &Rc<Holder> {
+    fn holder(&self) -> &Rc<ConnBudget> {
         self.body.holder()
     }
 
@@ -93,8 +93,8 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     // The fields may have been slow to arrive, so use the current identities in case the key was
     // revoked.
     let identities = request.state.identities_with(form.get("x-amz-security-token"));
-    let signer = auth::admit_form(request.state, &identities, &form)?;
-    rate_limit::admit(request.state, signer, body).await?;
+    let signer = auth::authenticate_form(request.state, &identities, &form)?;
+    rate_limit::enforce(request.state, signer, body).await?;
     let bounds = bounds(request, &form, &key)?;
     let head = as_head(request.head, &form)?;
     let document = form.get("tagging");
@@ -115,7 +115,7 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     };
     let bucket = request.bucket()?;
     auth::check_write(request, bucket)?;
-    auth::check_terms(request, bucket, "x-amz-expected-bucket-owner")?;
+    auth::check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")?;
     stria_s3::request::check_unsupported(&head)?;
     let mut meta = ObjectMeta::new(0, [0; 16]);
     put_content(&mut meta, &Content::parse(&head)?)?;
@@ -128,7 +128,8 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let hasher = BodyHasher::new(RequestChecksums::parse(&head, false)?, None, Algorithm::Crc64Nvme);
     let bounds = bounds.map_or((0, PUT_BYTES_MAX), |(min, max)| (min, max.min(PUT_BYTES_MAX)));
     let pieces = FilePieces { body, file, first: Some(first) };
-    let to = Destination { locator: &locator, sealing: object.sealing.as_ref(), is_part: false };
+    let to =
+        Destination { locator: &locator, encryption_key: object.encryption_key.as_ref(), is_part: false };
     let (stored, bytes) = from_pieces(request.state, &to, pieces, hasher, bounds).await?;
     let made = object.put(locator, stored, bytes, WriteCondition::Always).await?;
     Ok(answer(request, &form, &key, made.etag().text(), |out| made.write(out)))

@@ -24,10 +24,10 @@ use crate::{
     auth::request::Request,
     conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
     context::CoreState,
-    handlers::quota_reservation::Room,
-    host::{env::RealEnv, phases::Phase},
-    identity::keyring::{Sealing, seal_whole},
-    qos::{Hold, Holder, Pool},
+    handlers::quota_reservation::QuotaReservation,
+    host::{env::LinuxEnv, phases::Phase},
+    identity::keyring::{BodyEncryption, seal_whole},
+    qos::{ConnBudget, MemoryReservation, Pool},
 };
 
 /// Number of bytes that are written to disk at once.
@@ -44,7 +44,7 @@ pub struct StoredBody {
     /// Digests of the body, for ETag and checksum.
     pub digests: BodyDigests,
     /// The write's quota reservation; `None` in a bucket without quotas.
-    pub room: Option<Room>,
+    pub room: Option<QuotaReservation>,
 }
 
 /// The object or part that a body is stored for.
@@ -52,7 +52,7 @@ pub struct Destination<'a> {
     /// Placement group, bucket and key of the object.
     pub locator: &'a ObjectLocator,
     /// How the body is encrypted; `None` when it is not.
-    pub sealing: Option<&'a Sealing>,
+    pub encryption_key: Option<&'a BodyEncryption>,
     /// Whether the body is a part of an upload, and no object yet.
     pub is_part: bool,
 }
@@ -60,7 +60,7 @@ pub struct Destination<'a> {
 impl Destination<'_> {
     /// Number of bytes that a body of `length` bytes has when it is stored.
     fn stored_bytes(&self, length: u64) -> u64 {
-        if self.sealing.is_some() { encrypted_bytes(length) } else { length }
+        if self.encryption_key.is_some() { encrypted_bytes(length) } else { length }
     }
 
     /// Whether a body of `length` bytes is small enough to be stored inline in the log.
@@ -69,9 +69,9 @@ impl Destination<'_> {
     }
 
     /// Reserves quota for a body of `length` bytes.
-    async fn room(&self, state: &Rc<CoreState>, length: u64) -> Result<Option<Room>, Failure> {
+    async fn room(&self, state: &Rc<CoreState>, length: u64) -> Result<Option<QuotaReservation>, Failure> {
         let amount = Amount { bytes: self.stored_bytes(length), objects: u64::from(!self.is_part) };
-        Room::get(state, self.locator, amount).await
+        QuotaReservation::get(state, self.locator, amount).await
     }
 }
 
@@ -99,7 +99,7 @@ pub async fn from_request(
         let bytes = body.read_all(INLINE_BYTES_MAX as usize, ErrorCode::EntityTooLarge).await?;
         hasher.update(&bytes);
         let digests = hasher.finish(&|name| body.trailer(name))?;
-        return Ok(small(state, bytes, digests, to.sealing, room));
+        return Ok(small(state, bytes, digests, to.encryption_key, room));
     }
     let mut sink = Sink::new(state, to, Some(length));
     sink.held = Some(hold(state, body.holder(), PIECE_BYTES).await?);
@@ -107,7 +107,7 @@ pub async fn from_request(
         let mut left = length;
         while left > 0 {
             let buf = sink.buffer(left).await?;
-            let room = sink.room_in(&buf);
+            let room = sink.plaintext_capacity(&buf);
             let buf = body.fill(buf, room).await?;
             left = left.checked_sub(buf.len() as u64).ok_or(ErrorCode::IncompleteBody)?;
             if buf.len() < room && left > 0 {
@@ -132,21 +132,24 @@ fn small(
     state: &CoreState,
     bytes: Vec<u8>,
     digests: BodyDigests,
-    sealing: Option<&Sealing>,
-    room: Option<Room>,
+    encryption_key: Option<&BodyEncryption>,
+    room: Option<QuotaReservation>,
 ) -> StoredBody {
-    let bytes = match sealing {
-        Some(sealing) if !bytes.is_empty() => seal_whole(&mut sealing.sealer(), bytes),
+    let bytes = match encryption_key {
+        Some(encryption_key) if !bytes.is_empty() => seal_whole(&mut encryption_key.sealer(), bytes),
         _ => bytes,
     };
     let id = new_data_id(&state.env);
     let body = if bytes.is_empty() { NewBody::None } else { NewBody::Inline { id, bytes: bytes.into() } };
-    StoredBody { body, digests: shown(digests, sealing), room }
+    StoredBody { body, digests: shown(digests, encryption_key), room }
 }
 
-/// The digests that clients may see: the MD5 of some encrypted bodies is replaced (see `Sealing::etag`).
-fn shown(digests: BodyDigests, sealing: Option<&Sealing>) -> BodyDigests {
-    BodyDigests { md5: sealing.map_or(digests.md5, |sealing| sealing.etag(digests.md5)), ..digests }
+/// The digests that clients may see: the MD5 of some encrypted bodies is replaced (see `BodyEncryption::etag`).
+fn shown(digests: BodyDigests, encryption_key: Option<&BodyEncryption>) -> BodyDigests {
+    BodyDigests {
+        md5: encryption_key.map_or(digests.md5, |encryption_key| encryption_key.etag(digests.md5)),
+        ..digests
+    }
 }
 
 /// Reads the end of a body's framing (last chunk, trailers), which may still be missing when the whole payload was read.
@@ -160,7 +163,11 @@ async fn finish_framing(body: &mut Body<'_>) -> Result<(), Failure> {
 }
 
 /// Reserves memory for the bytes that a client sends. New work is rejected at the limit of the memory budget.
-async fn hold(state: &CoreState, client: &Rc<Holder>, bytes: usize) -> Result<Hold, Failure> {
+async fn hold(
+    state: &CoreState,
+    client: &Rc<ConnBudget>,
+    bytes: usize,
+) -> Result<MemoryReservation, Failure> {
     let held = state.shares.take(&state.env, client, Pool::Buffers, bytes as u64, true).await;
     held.ok_or_else(|| store_error(&StoreError::NoBuffer).into())
 }
@@ -168,7 +175,7 @@ async fn hold(state: &CoreState, client: &Rc<Holder>, bytes: usize) -> Result<Ho
 /// A source of a body whose length is not known before its end.
 pub trait Pieces {
     /// The connection that sends the body.
-    fn holder(&self) -> &Rc<Holder>;
+    fn holder(&self) -> &Rc<ConnBudget>;
     /// Appends the next bytes of the body to `out`; false at the end of the body.
     async fn next(&mut self, out: &mut Vec<u8>) -> Result<bool, Failure>;
 }
@@ -194,7 +201,7 @@ pub async fn from_pieces(
         let room = to.room(state, bytes).await?;
         hasher.update(&held);
         let digests = hasher.finish(&|_| None)?;
-        return Ok((small(state, held, digests, to.sealing, room), bytes));
+        return Ok((small(state, held, digests, to.encryption_key, room), bytes));
     }
     let room = to.room(state, 0).await?;
     let mut sink = Sink::new(state, to, None);
@@ -208,7 +215,7 @@ pub async fn from_pieces(
                 more = pieces.next(&mut held).await?;
             }
             let mut buf = sink.buffer(PIECE_BYTES as u64).await?;
-            let take = held.len().min(PIECE_BYTES).min(sink.room_in(&buf));
+            let take = held.len().min(PIECE_BYTES).min(sink.plaintext_capacity(&buf));
             bytes += take as u64;
             check_length(bytes, 0, max)?;
             if let Some(room) = &room {
@@ -264,7 +271,7 @@ pub async fn from_object(
         }
         hasher.update(&bytes);
         let digests = hasher.finish(&|_| None)?;
-        return Ok(small(state, bytes, digests, to.sealing, room));
+        return Ok(small(state, bytes, digests, to.encryption_key, room));
     }
     let mut sink = Sink::new(state, to, Some(length));
     // Reserve memory for both the read and the write buffer at once. Copies that each held only one
@@ -280,7 +287,7 @@ pub async fn from_object(
             }
             state.shares.step(state.env.runtime(), source.client()).await;
             let mut buf = sink.buffer(left).await?;
-            let want = (sink.room_in(&buf) as u64).min(left) as usize;
+            let want = (sink.plaintext_capacity(&buf) as u64).min(left) as usize;
             buf.set_len(want);
             let mut at = 0;
             while at < want {
@@ -322,23 +329,29 @@ async fn hash(state: &CoreState, hasher: &mut BodyHasher, buf: SlabBuf) -> SlabB
 /// A large body on its way to the drives: buffers for it, and its encryption.
 struct Sink<'a> {
     state: &'a Rc<CoreState>,
-    sealing: Option<&'a Sealing>,
-    fan: BodySink<RealEnv>,
+    encryption_key: Option<&'a BodyEncryption>,
+    fan: BodySink<LinuxEnv>,
     /// Encrypts what is written; `None` for a body that is not encrypted.
     sealer: Option<Encryptor>,
     /// Memory reserved for the buffer that is being filled; `None` before the first one.
-    held: Option<Hold>,
+    held: Option<MemoryReservation>,
 }
 
 impl<'a> Sink<'a> {
     /// Begins a body of `length` bytes before encryption; `None` when that is unknown.
     fn new(state: &'a Rc<CoreState>, to: &Destination<'a>, length: Option<u64>) -> Self {
         let fan = BodySink::new(&state.router, to.locator.pg, length.map(|length| to.stored_bytes(length)));
-        Self { state, sealing: to.sealing, fan, sealer: to.sealing.map(Sealing::sealer), held: None }
+        Self {
+            state,
+            encryption_key: to.encryption_key,
+            fan,
+            sealer: to.encryption_key.map(BodyEncryption::sealer),
+            held: None,
+        }
     }
 
     /// Number of bytes of the body, before encryption, that fit into a buffer.
-    fn room_in(&self, buf: &SlabBuf) -> usize {
+    fn plaintext_capacity(&self, buf: &SlabBuf) -> usize {
         match (&self.sealer, buf.capacity()) {
             (None, bytes) => bytes,
             // An encrypted buffer has whole chunks, unless the body is shorter than one chunk.
@@ -374,8 +387,12 @@ impl<'a> Sink<'a> {
     }
 
     /// Makes the body durable, so that a row may reference it.
-    async fn stored(self, digests: BodyDigests, room: Option<Room>) -> Result<StoredBody, Failure> {
-        let digests = shown(digests, self.sealing);
+    async fn stored(
+        self,
+        digests: BodyDigests,
+        room: Option<QuotaReservation>,
+    ) -> Result<StoredBody, Failure> {
+        let digests = shown(digests, self.encryption_key);
         let _storage = self.state.env.stopwatch().during(Phase::Storage);
         let body = NewBody::Extents(Box::new(self.fan.finish().await?));
         Ok(StoredBody { body, digests, room })
@@ -394,7 +411,7 @@ pub async fn read_xml(
     bytes_max: usize,
 ) -> Result<Vec<u8>, Failure> {
     let xml = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
-    if !request.state.knows_still(request.asker()) {
+    if !request.state.is_still_authorized(request.caller()) {
         return Err(ErrorCode::SlowDown.into());
     }
     check_signed(request.payload, &xml)?;

@@ -151,7 +151,7 @@ fn row<'r>(
 /// version.
 async fn null_of(request: &Request<'_>, bucket: &Bucket, key: &str) -> Result<Option<VersionId>, Failure> {
     let lookup =
-        Lookup { locator: request.place_of(bucket, key), version: VersionSelector::Null, body: false };
+        Lookup { locator: request.locator_of(bucket, key), version: VersionSelector::Null, body: false };
     match request.state.call(lookup.locator.pg, lookup).await {
         Ok(found) => {
             let plain = VersionId::of_plain(found.hlc);

@@ -22,17 +22,17 @@ use stria_peer::identity::{self, Identity};
 use stria_rpc::{Reader, Receiver, Sender, Writer, frame::preamble};
 use stria_runtime::{InboxReceiver, SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
-use crate::host::env::RealEnv;
+use crate::host::env::LinuxEnv;
 
 /// Time limit for a peer to authenticate, in nanoseconds.
-const PROOF_NS_MAX: u64 = 5_000_000_000;
+const HANDSHAKE_TIMEOUT_NS: u64 = 5_000_000_000;
 /// Bytes encrypted per step. It is small because no memory budget covers the encrypted copy.
 const SLICE_BYTES: usize = 128 << 10;
 
 type Link = (Sender<SlabBuf>, Receiver<SlabBuf>);
 
 struct Shared {
-    env: RealEnv,
+    env: LinuxEnv,
     /// This node's TLS identity, also used to verify peers; `None` disables TLS.
     identity: Option<Identity>,
     /// Authenticated connections that wait for [`Net::accept`].
@@ -42,12 +42,12 @@ struct Shared {
 
 /// One core's connections to other nodes.
 #[derive(Clone)]
-pub struct RealNet(Rc<Shared>);
+pub struct TcpNet(Rc<Shared>);
 
-impl RealNet {
+impl TcpNet {
     /// Creates the network of a core. Inbound connections arrive through `connections`.
     #[must_use]
-    pub fn new(env: &RealEnv, identity: Option<Identity>, connections: InboxReceiver<OwnedFd>) -> Self {
+    pub fn new(env: &LinuxEnv, identity: Option<Identity>, connections: InboxReceiver<OwnedFd>) -> Self {
         let (waiting, changed) = (RefCell::default(), Notify::default());
         let shared = Rc::new(Shared { env: env.clone(), identity, waiting, changed });
         env.runtime().spawn(shared.clone().adopt_all(connections));
@@ -67,9 +67,10 @@ impl Shared {
             let Ok(stream) = self.env.runtime().adopt(connection) else { continue };
             let shared = self.clone();
             self.env.runtime().spawn(async move {
-                let greeted = shared.env.runtime().timeout(PROOF_NS_MAX, shared.greet(stream)).await;
+                let authenticated =
+                    shared.env.runtime().timeout(HANDSHAKE_TIMEOUT_NS, shared.authenticate(stream)).await;
                 // Dropping the stream disconnects a peer that failed to authenticate.
-                if let Ok(Ok(link)) = greeted {
+                if let Ok(Ok(link)) = authenticated {
                     shared.waiting.borrow_mut().push_back(link);
                     shared.changed.notify_all();
                 }
@@ -78,7 +79,7 @@ impl Shared {
     }
 
     /// Authenticates the peer of an inbound connection.
-    async fn greet(&self, stream: TcpStream) -> io::Result<Link> {
+    async fn authenticate(&self, stream: TcpStream) -> io::Result<Link> {
         let Some(identity) = &self.identity else { return Ok(plain(&self.env, stream)) };
         let session = ServerConnection::new(identity.server.clone()).map_err(io::Error::other)?;
         secure(&self.env, stream, session.into()).await
@@ -97,7 +98,7 @@ impl Shared {
     }
 }
 
-impl Net for RealNet {
+impl Net for TcpNet {
     type Buf = SlabBuf;
     type Sender = Sender<SlabBuf>;
     type Receiver = Receiver<SlabBuf>;
@@ -125,13 +126,13 @@ impl Net for RealNet {
     }
 }
 
-fn plain(env: &RealEnv, stream: TcpStream) -> Link {
+fn plain(env: &LinuxEnv, stream: TcpStream) -> Link {
     let (sender, receiver) = stream.into_halves();
     stria_rpc::open(env, TcpReader(receiver), TcpWriter(sender))
 }
 
 /// Performs the TLS handshake and wraps the connection for RPC.
-async fn secure(env: &RealEnv, mut stream: TcpStream, mut session: Connection) -> io::Result<Link> {
+async fn secure(env: &LinuxEnv, mut stream: TcpStream, mut session: Connection) -> io::Result<Link> {
     session.set_buffer_limit(None);
     // The other end may send its first frame together with the end of its handshake.
     let mut plain = BytesMut::new();

@@ -22,8 +22,8 @@ use stria_rpc::frame::{
 };
 use stria_runtime::{Backend, CoreConfig, Inbox, InboxReceiver, inbox, run};
 
-use super::RealNet;
-use crate::host::env::RealEnv;
+use super::TcpNet;
+use crate::host::env::LinuxEnv;
 
 const MS: u64 = 1_000_000;
 
@@ -35,7 +35,7 @@ fn address(test: u8) -> SocketAddr {
 
 /// Hands each connection to the core in its preamble, like a node's listener. With TLS, it first
 /// checks the proof of the secret.
-fn hand_on(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&Identity>) {
+fn dispatch_connections(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&Identity>) {
     while let Ok((mut stream, _)) = listener.accept() {
         let mut bytes = [0; PREAMBLE_BYTES];
         let core = stream.read_exact(&mut bytes).ok().and_then(|()| parse_preamble(&bytes));
@@ -52,11 +52,11 @@ fn hand_on(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&I
     }
 }
 
-/// Named instead of a core to end [`hand_on`].
+/// Named instead of a core to end [`dispatch_connections`].
 const END: u16 = u16::MAX;
 
 /// Runs `main` on each core of a node, once per back end and once under TLS.
-fn on_cores(test: u8, cores: u16, main: impl AsyncFn(RealEnv, RealNet, SocketAddr) + Sync) {
+fn on_cores(test: u8, cores: u16, main: impl AsyncFn(LinuxEnv, TcpNet, SocketAddr) + Sync) {
     let (main, node) = (&main, address(test));
     let secret = Secret("0123456789abcdef0123456789abcdef".into());
     for (backend, is_secure) in [(Backend::Auto, false), (Backend::Epoll, false), (Backend::Auto, true)] {
@@ -64,15 +64,15 @@ fn on_cores(test: u8, cores: u16, main: impl AsyncFn(RealEnv, RealNet, SocketAdd
         let (inboxes, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| inbox(16)).unzip();
         let listener = TcpListener::bind(node).expect("a free address");
         std::thread::scope(|scope| {
-            let judge = identity.clone();
-            scope.spawn(move || hand_on(&listener, &inboxes, judge.as_ref()));
+            let verifier = identity.clone();
+            scope.spawn(move || dispatch_connections(&listener, &inboxes, verifier.as_ref()));
             let run_core = |(core, connections): (u16, InboxReceiver<OwnedFd>)| {
                 let identity = identity.clone();
                 scope.spawn(move || {
                     let config = CoreConfig { backend, ..CoreConfig::new(CoreId(core)) };
                     let ran = run(config, async move |core| {
-                        let env = RealEnv::new(core.clone());
-                        let net = RealNet::new(&env, identity, connections);
+                        let env = LinuxEnv::new(core.clone());
+                        let net = TcpNet::new(&env, identity, connections);
                         let ended = core.timeout(60_000 * MS, main(env, net, node)).await;
                         ended.expect("it ends in a minute");
                     });
@@ -97,7 +97,7 @@ fn frame(number: u32) -> Frame {
 
 /// Sends and receives frames over one end of a link, and then counts it as done.
 fn exchange(
-    env: &RealEnv,
+    env: &LinuxEnv,
     (sender, mut receiver): (impl LinkSender, impl LinkReceiver),
     done: &Rc<Cell<u32>>,
 ) {
@@ -182,7 +182,7 @@ fn send_raw(node: SocketAddr, bytes: Vec<u8>) {
 }
 
 #[test]
-fn what_is_no_frame_ends_the_link_behind_the_frames_before() {
+fn invalid_frame_closes_the_connection_after_earlier_frames() {
     on_cores(3, 1, async |_env, net, node| {
         if net.is_secure() {
             return;
@@ -214,7 +214,7 @@ fn what_is_no_frame_ends_the_link_behind_the_frames_before() {
 }
 
 #[test]
-fn who_names_no_core_is_cut_off() {
+fn preamble_without_a_valid_core_is_rejected() {
     on_cores(4, 1, async |env, net, node| {
         let is_cut_off = match net.connect(node, CoreId(7)).await {
             Ok((_sender, mut receiver)) => receiver.recv().await.is_err(),

@@ -56,7 +56,7 @@ const ALGORITHMS: [Algorithm; 9] = [
 
 /// The reason for rejecting a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TokenFault {
+pub enum TokenError {
     /// The token is malformed or its signature is wrong; the text says which.
     Invalid(String),
     /// The token has expired.
@@ -68,15 +68,15 @@ pub enum TokenFault {
 }
 
 /// The result of the last fetch from a provider; `keys` is `None` if it failed.
-struct Known {
+struct FetchedKeys {
     keys: Option<JwkSet>,
     fetched: Instant,
 }
 
 /// The cached keys of one provider. At most one fetch is in flight; only this provider's tokens
 /// wait for it.
-struct Source {
-    known: Mutex<Option<Known>>,
+struct ProviderKeys {
+    known: Mutex<Option<FetchedKeys>>,
     free: Semaphore,
     /// Size of the cached key set, bytes of JSON.
     key_bytes: AtomicUsize,
@@ -86,7 +86,7 @@ struct CacheEntry {
     /// Dangles once the provider has been changed or deleted. It keeps the provider's address in
     /// memory from being reused, so that address identifies the entry.
     provider: Weak<Provider>,
-    source: Arc<Source>,
+    source: Arc<ProviderKeys>,
     last_used: Instant,
 }
 
@@ -96,10 +96,10 @@ struct KeyCache(BTreeMap<usize, CacheEntry>);
 
 impl KeyCache {
     /// Returns the entry of `provider`, after evicting deleted and least recently used providers.
-    fn source(&mut self, provider: &Arc<Provider>) -> Arc<Source> {
+    fn source(&mut self, provider: &Arc<Provider>) -> Arc<ProviderKeys> {
         let entry = self.0.entry(Arc::as_ptr(provider).addr()).or_insert_with(|| {
             let (known, free) = (Mutex::default(), Semaphore::new(WAITING_MAX));
-            let source = Arc::new(Source { known, free, key_bytes: AtomicUsize::new(0) });
+            let source = Arc::new(ProviderKeys { known, free, key_bytes: AtomicUsize::new(0) });
             CacheEntry { provider: Arc::downgrade(provider), source, last_used: Instant::now() }
         });
         entry.last_used = Instant::now();
@@ -133,37 +133,39 @@ impl Verifier {
         provider: &Arc<Provider>,
         reachable: Reachable,
         token: &str,
-    ) -> Result<Claims, TokenFault> {
-        let header = decode_header(token).map_err(|error| fault(error.kind()))?;
+    ) -> Result<Claims, TokenError> {
+        let header = decode_header(token).map_err(|error| token_error(error.kind()))?;
         if !ALGORITHMS.contains(&header.alg) {
-            return Err(TokenFault::Invalid(format!(
+            return Err(TokenError::Invalid(format!(
                 "The signature algorithm {:?} is not supported.",
                 header.alg
             )));
         }
         let source = self.0.lock().await.source(provider);
-        let _one = source.free.try_acquire().map_err(|_| TokenFault::Busy)?;
+        let _one = source.free.try_acquire().map_err(|_| TokenError::Busy)?;
         let key = source.key(&provider.url, reachable, header.kid.as_deref()).await?;
-        let key = DecodingKey::from_jwk(&key).map_err(|error| fault(error.kind()))?;
+        let key = DecodingKey::from_jwk(&key).map_err(|error| token_error(error.kind()))?;
         let mut wanted = Validation::new(header.alg);
         wanted.validate_nbf = true;
         wanted.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
         wanted.validate_aud = false;
         let issuer = provider.url.trim_end_matches('/');
         wanted.set_issuer(&[issuer, &format!("{issuer}/")]);
-        decode::<Claims>(token, &key, &wanted).map(|data| data.claims).map_err(|error| fault(error.kind()))
+        decode::<Claims>(token, &key, &wanted)
+            .map(|data| data.claims)
+            .map_err(|error| token_error(error.kind()))
     }
 }
 
-impl Source {
+impl ProviderKeys {
     /// The provider's key with this id; without an id, its only key.
-    async fn key(&self, url: &str, reachable: Reachable, id: Option<&str>) -> Result<Jwk, TokenFault> {
+    async fn key(&self, url: &str, reachable: Reachable, id: Option<&str>) -> Result<Jwk, TokenError> {
         let pick = |keys: &JwkSet| match id {
             Some(id) => keys.find(id).cloned(),
             None => keys.keys.first().filter(|_| keys.keys.len() == 1).cloned(),
         };
         let mut known = self.known.lock().await;
-        if let Some(Known { keys, fetched }) = &*known {
+        if let Some(FetchedKeys { keys, fetched }) = &*known {
             let found = keys.as_ref().and_then(pick);
             let age_max = if found.is_some() { KEYS_AGE_MAX } else { KEYS_AGE_MIN };
             if fetched.elapsed() < age_max {
@@ -185,24 +187,24 @@ impl Source {
         }
         let found = keys.as_ref().map(pick);
         let found = found.map_err(|_| unreachable_now(url)).and_then(|key| key.ok_or_else(unknown_key));
-        *known = Some(Known { keys: keys.ok(), fetched: Instant::now() });
+        *known = Some(FetchedKeys { keys: keys.ok(), fetched: Instant::now() });
         found
     }
 }
 
-fn unreachable_now(url: &str) -> TokenFault {
-    TokenFault::Unreachable(format!("{url} cannot be reached, or is not an OpenID Connect provider."))
+fn unreachable_now(url: &str) -> TokenError {
+    TokenError::Unreachable(format!("{url} cannot be reached, or is not an OpenID Connect provider."))
 }
 
-fn unknown_key() -> TokenFault {
-    TokenFault::Invalid("The token's signing key is not among the provider's keys.".to_owned())
+fn unknown_key() -> TokenError {
+    TokenError::Invalid("The token's signing key is not among the provider's keys.".to_owned())
 }
 
-fn fault(kind: &ErrorKind) -> TokenFault {
+fn token_error(kind: &ErrorKind) -> TokenError {
     match kind {
-        ErrorKind::ExpiredSignature => TokenFault::Expired,
-        ErrorKind::InvalidSignature => TokenFault::Invalid("The token's signature is wrong.".to_owned()),
-        other => TokenFault::Invalid(format!("The token is not valid: {other:?}")),
+        ErrorKind::ExpiredSignature => TokenError::Expired,
+        ErrorKind::InvalidSignature => TokenError::Invalid("The token's signature is wrong.".to_owned()),
+        other => TokenError::Invalid(format!("The token is not valid: {other:?}")),
     }
 }
 

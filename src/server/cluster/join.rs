@@ -54,7 +54,7 @@ pub fn read_bundle(
 pub fn write_bundle(directory: &DataDir, bundle: &JoinBundle) -> Result<(), DataDirError> {
     for name in SHARED_FILES {
         if let Some(text) = bundle.files.get(name) {
-            directory.keep_secret(name, text)?;
+            directory.write_secret(name, text)?;
         }
     }
     Ok(())

@@ -113,7 +113,7 @@ pub fn start_incarnation(
         record.boot_ids.remove(1);
     }
     record.boot_ids.push(datadir::random_uuid() as u64);
-    directory.keep_json(NODE_FILE, &record)?;
+    directory.write_json(NODE_FILE, &record)?;
     Ok(Some(record))
 }
 
@@ -123,7 +123,7 @@ pub fn start_incarnation(
 /// If the file cannot be written.
 pub fn record_joined(directory: &DataDir, mut record: NodeRecord) -> Result<(), DataDirError> {
     record.boot_ids.drain(..record.boot_ids.len() - 1);
-    directory.keep_json(NODE_FILE, &record)
+    directory.write_json(NODE_FILE, &record)
 }
 
 /// Makes a data directory standalone again after it failed to bootstrap a cluster.

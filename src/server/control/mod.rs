@@ -23,12 +23,12 @@ use crate::{
     admin::{
         cluster::ClusterHandle,
         locks::execute_for_core,
-        volume_watch::{self, Watched},
+        volume_watch::{self, WatchedFile},
     },
     config::tls::{self, CertificateFiles},
     context::{
         Shared,
-        control::{ControlRequest, Figures},
+        control::{ControlRequest, ServerStats},
         cores::Cores,
     },
     identity::oidc::Verifier,
@@ -73,9 +73,9 @@ pub struct Control<C> {
     /// The bound admin port.
     pub admin: StdListener,
     /// The server-wide state that the admin port reports in addition to the cores' counters.
-    pub about: crate::admin::About,
+    pub about: crate::admin::ServerInfo,
     /// The volume files and devices that are watched for removal.
-    pub watched: Arc<Vec<Watched>>,
+    pub watched: Arc<Vec<WatchedFile>>,
     /// The state shared by all cores.
     pub shared: Arc<Shared>,
 }
@@ -170,7 +170,7 @@ impl<C: Consensus + 'static> Control<C> {
 /// during this time, so that a load balancer can route around the node. Zero for a standalone
 /// server or without a load balancer.
 fn shutdown_grace(shared: &Shared, is_in_cluster: bool) -> Duration {
-    let checked_at = Duration::from_millis(shared.health_asked_ms.load(Ordering::Relaxed));
+    let checked_at = Duration::from_millis(shared.last_health_check_ms.load(Ordering::Relaxed));
     let now = Duration::from_millis(stria_peer::clock::now_ms());
     if is_in_cluster && now < checked_at + HEALTH_CHECK_INTERVAL_MAX {
         LOAD_BALANCER_GRACE
@@ -238,7 +238,7 @@ fn dispatch<C: Consensus + 'static>(
                 let _ = reply.send(Ok(verifier.verify(&provider, reachable, &token).await));
             });
         }
-        ControlRequest::Aside(work) => {
+        ControlRequest::RunBlocking(work) => {
             tokio::spawn(async {
                 let _permit = BLOCKING_TASK_LOCK.acquire().await;
                 // If the task panics, the requester sees its reply channel close.
@@ -249,12 +249,12 @@ fn dispatch<C: Consensus + 'static>(
             let cluster = cluster.cloned();
             tokio::spawn(async move { drop(reply.send(execute_for_core(&request, cluster.as_ref()).await)) });
         }
-        ControlRequest::Figures(reply) => {
+        ControlRequest::ServerStats(reply) => {
             let cores = changes.cores().clone();
             tokio::spawn(async move {
                 let (reports, buckets) = (cores.reports().await, cores.buckets().await);
                 let uptime_s = process::uptime_s().unwrap_or_default();
-                let _ = reply.send(Ok(Figures { cores: reports, buckets, uptime_s }));
+                let _ = reply.send(Ok(ServerStats { cores: reports, buckets, uptime_s }));
             });
         }
     }

@@ -15,9 +15,9 @@ use super::writer::Target;
 use crate::config::tls::client;
 
 /// Maximum wait for a response of the collector.
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A batch is dropped after retrying for this long, so that later batches can proceed.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The initial and the maximum retry delay. The delay doubles with each retry.
 const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(15)];
 
@@ -32,7 +32,7 @@ impl Collector {
     /// store.
     #[must_use]
     pub fn new(url: String) -> Self {
-        Self { url, agent: client(ANSWER_WAIT) }
+        Self { url, agent: client(REQUEST_TIMEOUT) }
     }
 
     /// Sends one batch. The outer error is retryable; the inner one is permanent.
@@ -50,7 +50,7 @@ impl Collector {
 
 impl Target for Collector {
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        let (give_up, [mut pause, pause_max]) = (Instant::now() + PATIENCE, PAUSES);
+        let (give_up, [mut pause, pause_max]) = (Instant::now() + RETRY_TIMEOUT, PAUSES);
         loop {
             match self.send(lines) {
                 Ok(settled) => return settled,

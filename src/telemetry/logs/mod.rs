@@ -23,8 +23,8 @@ pub use self::{
     writer::{Batch, Target, Writer},
 };
 use crate::{
-    config::{AuditLog, Format, ObserveConfig, Rotation},
-    host::{env::RealEnv, phases::Phase},
+    config::{AuditLog, Format, Rotation, TelemetryConfig},
+    host::{env::LinuxEnv, phases::Phase},
     telemetry::metrics::Served,
 };
 
@@ -95,7 +95,7 @@ impl Subject {
     }
 
     /// Records the action of an IAM or STS request, and the user that it applies to.
-    pub fn asks(&mut self, form: &Query<'_>) {
+    pub fn record_action(&mut self, form: &Query<'_>) {
         self.action = parameter(form, "Action");
         self.user = parameter(form, "UserName").or_else(|| parameter(form, "GroupName"));
         self.only_reads = self.action.as_ref().is_some_and(|action| {
@@ -121,7 +121,7 @@ impl Subject {
 
     /// Records the body of a MinIO admin call, which identifies its target. Bodies with secrets are
     /// encrypted and never reach this function.
-    pub fn says(&mut self, body: &[u8]) {
+    pub fn record_body(&mut self, body: &[u8]) {
         self.about = Some(String::from_utf8_lossy(&body[..body.len().min(ABOUT_BYTES_MAX)]).into_owned());
     }
 }
@@ -221,19 +221,19 @@ impl Entry<'_> {
 
 /// One core's buffer for a log. It passes batches of lines to the log's thread.
 #[derive(Clone)]
-struct Lines(Rc<Gathering>);
+struct Lines(Rc<LineBuffer>);
 
-struct Gathering {
-    env: RealEnv,
+struct LineBuffer {
+    env: LinuxEnv,
     format: Format,
     writer: Writer,
     batch: RefCell<Batch>,
 }
 
 impl Lines {
-    fn new(env: &RealEnv, writer: &Writer) -> Self {
+    fn new(env: &LinuxEnv, writer: &Writer) -> Self {
         let (env, writer, batch) = (env.clone(), writer.clone(), RefCell::default());
-        Self(Rc::new(Gathering { env, format: writer.format(), writer, batch }))
+        Self(Rc::new(LineBuffer { env, format: writer.format(), writer, batch }))
     }
 
     fn write(&self, entry: &Entry<'_>) {
@@ -294,7 +294,7 @@ impl Logs {
     ///
     /// # Errors
     /// When a file cannot be opened.
-    pub fn start(config: &ObserveConfig) -> Result<Self, LogError> {
+    pub fn start(config: &TelemetryConfig) -> Result<Self, LogError> {
         let mut logs = Self::default();
         let open = |option, path: &PathBuf, rotation| match LogFile::open(path, rotation) {
             Ok(file) => Ok(Box::new(file) as Box<dyn Target>),
@@ -359,7 +359,7 @@ pub struct CoreLogs {
 impl CoreLogs {
     /// Creates the log buffers of the core of `env`.
     #[must_use]
-    pub fn new(env: &RealEnv, writers: &Writers) -> Self {
+    pub fn new(env: &LinuxEnv, writers: &Writers) -> Self {
         let lines = |writer: &Option<Writer>| writer.as_ref().map(|writer| Lines::new(env, writer));
         Self { requests: lines(&writers.requests), audit: lines(&writers.audit) }
     }

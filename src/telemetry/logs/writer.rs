@@ -21,7 +21,7 @@ const BATCHES_MAX: usize = 128;
 /// The interval at which the thread checks for a reopen or stop request.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum time between two warnings about the same log.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum time that the end of the process waits for the last lines to be written.
 const END_WAIT: Duration = Duration::from_secs(5);
 
@@ -80,7 +80,7 @@ impl Writer {
         let (queue, batches) = sync_channel(BATCHES_MAX);
         let state = Arc::<State>::default();
         let thread =
-            Thread { name, target, batches, state: state.clone(), complained: None, dropped_said: 0 };
+            Thread { name, target, batches, state: state.clone(), warned_at: None, dropped_reported: 0 };
         let thread = thread::Builder::new().name(name.replace(' ', "-")).spawn(move || thread.run())?;
         Ok((Self { name, format, queue, state }, thread))
     }
@@ -140,9 +140,9 @@ struct Thread {
     batches: Receiver<Batch>,
     state: Arc<State>,
     /// The time of the last warning, if any.
-    complained: Option<Instant>,
+    warned_at: Option<Instant>,
     /// Number of dropped lines that warnings have already reported.
-    dropped_said: u64,
+    dropped_reported: u64,
 }
 
 impl Thread {
@@ -171,13 +171,13 @@ impl Thread {
             self.state.dropped.fetch_add(batch.lines, Ordering::Relaxed);
         }
         let dropped = self.state.dropped.load(Ordering::Relaxed);
-        let is_time = self.complained.is_none_or(|then| then.elapsed() >= COMPLAINT_INTERVAL);
-        if dropped > self.dropped_said && is_time {
+        let is_time = self.warned_at.is_none_or(|then| then.elapsed() >= WARNING_INTERVAL);
+        if dropped > self.dropped_reported && is_time {
             let why =
                 written.err().map_or("the destination is too slow".to_owned(), |error| error.to_string());
-            let lines = dropped - std::mem::replace(&mut self.dropped_said, dropped);
+            let lines = dropped - std::mem::replace(&mut self.dropped_reported, dropped);
             tracing::warn!("the {} lacks {lines} lines: {why}", self.name);
-            self.complained = Some(Instant::now());
+            self.warned_at = Some(Instant::now());
         }
     }
 }

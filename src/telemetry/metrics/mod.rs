@@ -28,7 +28,7 @@ pub use self::{
     histogram::Histogram,
     node::{buckets, node},
     page::prometheus,
-    usage::{VolumeRoom, bucket_sums, rooms},
+    usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
 use crate::{
     host::phases::{Phase, Timing},
@@ -37,12 +37,12 @@ use crate::{
 };
 
 /// The status recorded when the client disconnects before the response, as in nginx.
-pub const STATUS_OF_GONE: u16 = 499;
+pub const STATUS_CLIENT_CLOSED: u16 = 499;
 
 /// The outcome of a finished request.
 #[derive(Clone, Copy, Debug)]
 pub struct Served {
-    /// HTTP status of the response, or [`STATUS_OF_GONE`].
+    /// HTTP status of the response, or [`STATUS_CLIENT_CLOSED`].
     pub status: u16,
     /// Time from the first byte of the head to the end of the response, by phase.
     pub timing: Timing,
@@ -65,7 +65,7 @@ pub struct Counters {
     /// Number of requests that named no S3 operation.
     pub unrouted: Cell<u64>,
     /// Number of requests that are being served.
-    pub under_way: Cell<u64>,
+    pub in_flight: Cell<u64>,
     /// Number of connections accepted since the start.
     pub accepted: Cell<u64>,
     /// Number of connections refused at the limit of connections.
@@ -123,9 +123,9 @@ impl OperationCount {
 }
 
 /// Counts one request as being served until this value is dropped.
-pub struct UnderWay<'c>(&'c Cell<u64>);
+pub struct InFlight<'c>(&'c Cell<u64>);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -133,9 +133,9 @@ impl Drop for UnderWay<'_> {
 
 impl Counters {
     /// Counts a request that begins to be served.
-    pub fn begin(&self) -> UnderWay<'_> {
-        self.under_way.set(self.under_way.get() + 1);
-        UnderWay(&self.under_way)
+    pub fn begin(&self) -> InFlight<'_> {
+        self.in_flight.set(self.in_flight.get() + 1);
+        InFlight(&self.in_flight)
     }
 
     /// Counts one request that is over; `operation` is `None` when the request named no S3 operation.
@@ -149,7 +149,7 @@ impl Counters {
         match served.status {
             0..400 => count.ok += 1,
             503 | 507 => count.slowed += 1,
-            STATUS_OF_GONE => count.gone += 1,
+            STATUS_CLIENT_CLOSED => count.gone += 1,
             400..500 => count.client_errors += 1,
             _ => count.server_errors += 1,
         }
@@ -177,7 +177,7 @@ pub struct CoreReport {
     /// Number of requests that named no S3 operation.
     pub unrouted: u64,
     /// Number of requests that are being served.
-    pub under_way: u64,
+    pub in_flight: u64,
     /// Number of open connections.
     pub connections: u64,
     /// Number of connections accepted since the start.
@@ -185,7 +185,7 @@ pub struct CoreReport {
     /// Number of connections refused at the limit of connections.
     pub refused: u64,
     /// Number of connections evicted to free memory or connection slots.
-    pub gave_way: u64,
+    pub evicted: u64,
     /// Number of connections whose TLS handshake failed.
     pub handshakes_failed: u64,
     /// Body cache statistics: bytes in use, hits and misses.

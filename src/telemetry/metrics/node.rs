@@ -22,7 +22,7 @@ pub fn node(out: &mut String, memory_bytes: u64, file_systems: &[(&Path, (u64, u
     let name = "stria_memory_budget_bytes";
     begin(out, name, "Memory budget of the process.", "gauge");
     let _ = writeln!(out, "{name} {memory_bytes}");
-    for (name, help, kind, value) in process::figures() {
+    for (name, help, kind, value) in process::metrics() {
         begin(out, name, help, kind);
         let _ = writeln!(out, "{name} {value}");
     }
@@ -36,7 +36,7 @@ pub fn node(out: &mut String, memory_bytes: u64, file_systems: &[(&Path, (u64, u
         );
         let _ = writeln!(out, "{name} {}", log.dropped());
     }
-    let rooms: Vec<_> =
+    let volume_spaces: Vec<_> =
         file_systems.iter().map(|(path, room)| (label(&path.to_string_lossy()), *room)).collect();
     let metrics: [(_, _, fn((u64, u64)) -> u64); 2] = [
         ("stria_file_system_bytes", "Size of the file system with this file of the store.", |(_, all)| all),
@@ -48,7 +48,7 @@ pub fn node(out: &mut String, memory_bytes: u64, file_systems: &[(&Path, (u64, u
     ];
     for (name, help, value) in metrics {
         begin(out, name, help, "gauge");
-        for (path, room) in &rooms {
+        for (path, room) in &volume_spaces {
             let _ = writeln!(out, "{name}{{path=\"{path}\"}} {}", value(*room));
         }
     }

@@ -8,14 +8,14 @@ use std::{collections::BTreeMap, fmt::Write};
 use stria_engine::{calls::CallKind, events::EventKind};
 use stria_store::CorruptionKind;
 
-use super::{CoreReport, Histogram, OperationCount, Phases, VolumeRoom, rooms};
+use super::{CoreReport, Histogram, OperationCount, Phases, VolumeSpace, volume_spaces};
 use crate::{host::phases::Phase, server::lifecycle::LifecycleAction};
 
 /// One metric: its name, help text and kind, and the function that takes its value from a core's report.
 type Metric = (&'static str, &'static str, &'static str, fn(&CoreReport) -> f64);
 
 const METRICS: &[Metric] = &[
-    ("stria_requests_under_way", "Requests being served.", "gauge", |r| r.under_way as f64),
+    ("stria_requests_under_way", "Requests being served.", "gauge", |r| r.in_flight as f64),
     ("stria_connections", "Connections open.", "gauge", |r| r.connections as f64),
     ("stria_connections_accepted_total", "Connections accepted.", "counter", |r| r.accepted as f64),
     ("stria_connections_refused_total", "Connections closed at the limit.", "counter", |r| r.refused as f64),
@@ -23,7 +23,7 @@ const METRICS: &[Metric] = &[
         "stria_connections_gave_way_total",
         "Connections cut off because others needed what they held.",
         "counter",
-        |r| r.gave_way as f64,
+        |r| r.evicted as f64,
     ),
     ("stria_tls_handshakes_failed_total", "Connections whose TLS handshake failed.", "counter", |r| {
         r.handshakes_failed as f64
@@ -256,7 +256,7 @@ pub fn prometheus(reports: &[CoreReport]) -> String {
 }
 
 fn volumes(out: &mut String, reports: &[CoreReport]) {
-    let metrics: [(_, _, fn(&VolumeRoom) -> u64); 2] = [
+    let metrics: [(_, _, fn(&VolumeSpace) -> u64); 2] = [
         (
             "stria_volume_bytes",
             "Size of the volume, with its share of what files on the same file system can still grow by.",
@@ -264,10 +264,10 @@ fn volumes(out: &mut String, reports: &[CoreReport]) {
         ),
         ("stria_volume_free_bytes", "Bytes of it that are free.", |room| room.free_bytes),
     ];
-    let rooms = rooms(reports);
+    let volume_spaces = volume_spaces(reports);
     for (name, help, value) in metrics {
         begin(out, name, help, "gauge");
-        for room in &rooms {
+        for room in &volume_spaces {
             let (core, number) = (room.core, room.volume);
             let _ = writeln!(out, "{name}{{core=\"{core}\",volume=\"{number}\"}} {}", value(room));
         }

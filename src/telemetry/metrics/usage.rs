@@ -10,7 +10,7 @@ use stria_store::VolumeUsage;
 use super::{BucketsReport, CoreReport};
 
 /// The size and free space of a volume.
-pub struct VolumeRoom {
+pub struct VolumeSpace {
     /// Id of the core that owns the volume.
     pub core: u16,
     /// Number of the volume.
@@ -23,13 +23,13 @@ pub struct VolumeRoom {
 
 /// Returns the size and free space of all volumes. File volumes usually share one file system, so
 /// each is credited an equal part of its free space, which keeps the sums correct.
-pub fn rooms(reports: &[CoreReport]) -> Vec<VolumeRoom> {
+pub fn volume_spaces(reports: &[CoreReport]) -> Vec<VolumeSpace> {
     let all = || reports.iter().flat_map(|report| report.volumes.iter().map(|volume| (report.core, volume)));
     let growing = all().filter(|(_, volume)| volume.growable_bytes > 0).count().max(1) as u64;
     let room = |(core, volume): (u16, &VolumeUsage)| {
         let share = volume.growable_bytes / growing;
         let (bytes, free_bytes) = (volume.total_bytes + share, volume.free_bytes + share);
-        VolumeRoom { core, volume: volume.volume.0, bytes, free_bytes }
+        VolumeSpace { core, volume: volume.volume.0, bytes, free_bytes }
     };
     all().map(room).collect()
 }

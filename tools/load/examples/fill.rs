@@ -17,8 +17,8 @@ use stria::{
         DataDir,
         volumes::{StoreFiles, StoreMemory, VolumePath},
     },
-    host::env::{RealEnv, Router},
-    server::kept_store,
+    host::env::{LinuxEnv, Router},
+    server::load_store,
 };
 use stria_base::{BucketId, ids::pg_of};
 use stria_engine::{
@@ -60,7 +60,7 @@ fn main() {
     let flags = command.get_matches_from(std::iter::once("fill".to_owned()).chain(flags.iter().cloned()));
     let config = config::resolve(&flags, &|_| None).unwrap_or_else(|error| panic!("{error}"));
     let directory = DataDir::hold(&config.data).unwrap_or_else(|error| panic!("{error}"));
-    let (record, volumes) = kept_store(&directory).unwrap_or_else(|error| panic!("{error}"));
+    let (record, volumes) = load_store(&directory).unwrap_or_else(|error| panic!("{error}"));
     let meta = stria::datadir::open_meta(&directory.meta_path().expect("a new store"))
         .unwrap_or_else(|error| panic!("{error}"));
     let found = meta.snapshot().buckets.get(bucket.as_str()).cloned().expect("the bucket exists");
@@ -78,7 +78,7 @@ fn main() {
     let fill = |port: MeshPort<RouterMessage>| {
         let job = job.clone();
         thread::Builder::new()
-            .spawn(move || run(CoreConfig::new(port.core()), move |core| fill(RealEnv::new(core), job, port)))
+            .spawn(move || run(CoreConfig::new(port.core()), move |core| fill(LinuxEnv::new(core), job, port)))
     };
     let running: Vec<_> = mesh(job.config.cores, 1024).into_iter().map(fill).collect();
     for core in running {
@@ -86,7 +86,7 @@ fn main() {
     }
 }
 
-async fn fill(env: RealEnv, job: Job, port: MeshPort<RouterMessage>) {
+async fn fill(env: LinuxEnv, job: Job, port: MeshPort<RouterMessage>) {
     let router = Router::start(env.clone(), port);
     let store =
         StoreFiles { identity: job.identity, volumes: job.volumes.clone(), allow_missing_volumes: false };
@@ -119,7 +119,7 @@ async fn fill(env: RealEnv, job: Job, port: MeshPort<RouterMessage>) {
 }
 
 /// The write of the next object whose PG this core owns, or `None` when no object is left.
-fn next_of(env: &RealEnv, job: &Job, next: &Cell<u64>) -> Option<PutObject> {
+fn next_of(env: &LinuxEnv, job: &Job, next: &Cell<u64>) -> Option<PutObject> {
     loop {
         let nth = next.replace(next.get() + 1);
         if nth >= job.objects.end {
