@@ -8,7 +8,7 @@ x-node: &node
   image: stria
   build: ..
   restart: unless-stopped
-  # Longer than --drain: Docker kills after ten seconds otherwise.
+  # Longer than --shutdown-timeout: Docker kills after ten seconds otherwise.
   stop_grace_period: 60s
   # Permits io_uring, which newer versions of Docker refuse.
   security_opt: ["seccomp=seccomp.json", "no-new-privileges=true"]

@@ -1,21 +1,33 @@
-//! Decides which requests the admin port accepts.
+//! Access control of the admin port, as axum middleware.
 //!
-//! Requests from the server's own machine are trusted. From anywhere else, only health checks and
-//! `/metrics` need no signature of root. A request that a proxy has forwarded is not local, even
-//! if the proxy is. Runs on the control thread.
+//! Requests from the server's own machine are trusted. Remote requests need root's signature, except
+//! for health checks and `/metrics`. A request that a proxy has forwarded is remote, even if the
+//! proxy is local.
+//!
+//! Two checks keep web pages in a local browser out. The `Host` check defeats DNS rebinding, and
+//! [`ADMIN_HEADER`] defeats cross-site requests. Runs on the control thread.
 
 use std::{
     collections::BTreeMap,
+    net::{Ipv4Addr, Ipv6Addr},
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use hyper::{HeaderMap, Request};
-use stria_base::Credentials;
+use axum::{
+    Extension,
+    extract::{Request, State},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    middleware::Next,
+    response::Response,
+};
+use stria_admin::ADMIN_HEADER;
+use stria_base::{Credentials, Secret};
 use stria_sigv4::{OneKey, Verified};
+use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
-use super::signature::signer;
+use super::{RootSignature, Shared, cluster::Client, signature::signer, text};
 
 /// Paths that load balancers and Prometheus request.
 const PUBLIC_PATHS: [&str; 3] = ["/health", "/cluster/health", "/metrics"];
@@ -26,15 +38,93 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256\n";
 
 /// The error message for a replayed request.
-pub const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
+const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
+
+/// Applies the checks that every request must pass, and records root's signature for the handlers.
+pub(super) async fn authorize(State(state): Shared, mut request: Request, next: Next) -> Response {
+    let host = request.headers().get(header::HOST);
+    if !host.is_none_or(|host| is_own_host(host.as_bytes(), state.info.name.as_deref())) {
+        let message =
+            "unexpected Host header\nhint: use an IP address, localhost, or the name in --admin-listen";
+        return text(StatusCode::MISDIRECTED_REQUEST, message);
+    }
+    let (signed, is_forwarded) = (state.info.root.verify(&request), is_forwarded(request.headers()));
+    let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
+    client.is_near &= !is_forwarded;
+    if !client.is_near && signed.is_none() && !is_public(request.uri().path()) {
+        return text(StatusCode::FORBIDDEN, UNSIGNED);
+    }
+    request.extensions_mut().insert(RootSignature(signed));
+    next.run(request).await
+}
+
+/// Rejects a command whose signature was used before.
+pub(super) async fn reject_replay(
+    State(state): Shared,
+    Extension(RootSignature(signed)): Extension<RootSignature>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if state.info.root.is_replay(signed.as_ref()).await {
+        return text(StatusCode::CONFLICT, REPLAYED);
+    }
+    next.run(request).await
+}
+
+/// Requires the metrics token, if one is configured, unless root has signed the request.
+pub(super) async fn require_metrics_token(
+    State(state): Shared,
+    Extension(RootSignature(signed)): Extension<RootSignature>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if signed.is_some() || has_token(request.headers(), state.info.metrics_token.as_ref()) {
+        return next.run(request).await;
+    }
+    let message = "missing or wrong metrics token\nhint: send the value of --metrics-token as `Authorization: Bearer TOKEN`";
+    let mut response = text(StatusCode::UNAUTHORIZED, message);
+    response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    response
+}
+
+/// Requires [`ADMIN_HEADER`], which a web page cannot send to another origin.
+pub(super) async fn require_admin_header(request: Request, next: Next) -> Response {
+    if !request.headers().contains_key(ADMIN_HEADER) {
+        return text(StatusCode::FORBIDDEN, &format!("this request needs the header {ADMIN_HEADER}"));
+    }
+    next.run(request).await
+}
+
+/// Whether a request has the expected bearer token, if there is one. The comparison takes constant
+/// time for a given length.
+fn has_token(headers: &HeaderMap, wanted: Option<&Secret>) -> bool {
+    let Some(Secret(wanted)) = wanted else { return true };
+    let given = headers.get("authorization").map(|value| value.as_bytes().split_at_checked("Bearer ".len()));
+    given.flatten().is_some_and(|(scheme, token)| {
+        scheme.eq_ignore_ascii_case(b"Bearer ") && token.ct_eq(wanted.as_bytes()).into()
+    })
+}
+
+/// Whether a `Host` header cannot be an attacker's domain: it is an IP address, a name without a dot
+/// (`localhost` or a container), or the configured `name` of the admin port.
+fn is_own_host(host: &[u8], name: Option<&str>) -> bool {
+    let Ok(host) = str::from_utf8(host) else { return false };
+    if let Some((address, _)) = host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        return address.parse::<Ipv6Addr>().is_ok();
+    }
+    let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
+    host.parse::<Ipv4Addr>().is_ok()
+        || !host.contains('.')
+        || name.is_some_and(|name| name.eq_ignore_ascii_case(host))
+}
 
 /// Whether `path` may be requested from other machines without a signature.
-pub fn is_public(path: &str) -> bool {
+fn is_public(path: &str) -> bool {
     PUBLIC_PATHS.contains(&path)
 }
 
 /// Whether the headers show that a proxy has forwarded the request.
-pub fn is_forwarded(headers: &HeaderMap) -> bool {
+fn is_forwarded(headers: &HeaderMap) -> bool {
     headers
         .keys()
         .map(|name| name.as_str())
@@ -67,5 +157,28 @@ impl RootAccess {
         let mut used = self.used.lock().await;
         used.retain(|_, used_at| used_at.elapsed() < SIGNATURE_LIFETIME);
         used.insert(signed.seed_signature.to_vec(), Instant::now()).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_own_host;
+
+    #[test]
+    fn hosts_that_allow_dns_rebinding_are_rejected() {
+        for host in
+            ["127.0.0.1", "127.0.0.1:8080", "[::1]:8080", "[::1]", "localhost:8080", "stria", "Ops.Example:1"]
+        {
+            assert!(is_own_host(host.as_bytes(), Some("ops.example")), "{host}");
+        }
+        for host in [
+            "rebound.evil.example",
+            "rebound.evil.example:8080",
+            "127.0.0.1.evil.example",
+            "[x.y]",
+            "localhost.",
+        ] {
+            assert!(!is_own_host(host.as_bytes(), Some("ops.example")), "{host}");
+        }
     }
 }

@@ -5,12 +5,16 @@
 //! no hold behind. No object data passes through this port: the command reads the volumes itself.
 //! Runs on the control thread.
 
-use hyper::StatusCode;
+use axum::{
+    extract::State,
+    http::{StatusCode, Uri},
+    response::Response,
+};
 use serde::{Deserialize, Serialize};
 use stria_http::base64;
 use stria_store::{BackupHoldError, VolumeImage};
 
-use super::TEXT;
+use super::{Shared, json, text};
 use crate::{
     context::cores::{BackupHoldStep, Cores},
     datadir::random_uuid,
@@ -53,18 +57,19 @@ impl Image {
     }
 }
 
-fn refused(why: BackupHoldError) -> (StatusCode, &'static str, String) {
+fn refused(why: BackupHoldError) -> Response {
     let status = match why {
         // The server is still starting. `stria backup` repeats its request after this status.
         BackupHoldError::Starting => StatusCode::SERVICE_UNAVAILABLE,
         BackupHoldError::Busy | BackupHoldError::VolumeMissing => StatusCode::CONFLICT,
         BackupHoldError::Ended => StatusCode::GONE,
     };
-    (status, TEXT, why.to_string())
+    text(status, &why.to_string())
 }
 
 /// Handles `POST /backup`: begins a backup hold on every core.
-pub async fn begin(cores: &Cores) -> (StatusCode, &'static str, String) {
+pub(super) async fn begin(State(state): Shared) -> Response {
+    let cores = &state.queries.cores;
     let id = random_uuid() as u64;
     if let Err(why) = cores.backup_hold(BackupHoldStep::Begin, id).await {
         // Roll back. Cores without a hold return an error, which does not matter.
@@ -73,25 +78,25 @@ pub async fn begin(cores: &Cores) -> (StatusCode, &'static str, String) {
     }
     tracing::info!("backup started; freed space is not reused until it ends");
     let volumes = cores.images().await.iter().map(Image::from).collect();
-    let text = serde_json::to_string(&BackupStarted { id, volumes }).expect("numbers and texts encode");
-    (StatusCode::OK, "application/json", text)
+    json(StatusCode::OK, &BackupStarted { id, volumes })
 }
 
-/// Handles `POST /backup/renew?id=...` and `POST /backup/end?id=...`.
-pub async fn update_hold(
-    cores: &Cores,
-    step: BackupHoldStep,
-    query: Option<&str>,
-) -> (StatusCode, &'static str, String) {
-    let Some(id) = query.and_then(|query| query.strip_prefix("id=")?.parse().ok()) else {
-        return (
-            StatusCode::BAD_REQUEST,
-            TEXT,
-            "give the id that POST /backup answered: ?id=...\n".to_owned(),
-        );
+/// Handles `POST /backup/renew?id=ID`.
+pub(super) async fn renew(State(state): Shared, uri: Uri) -> Response {
+    update_hold(&state.queries.cores, BackupHoldStep::Renew, &uri).await
+}
+
+/// Handles `POST /backup/end?id=ID`.
+pub(super) async fn end(State(state): Shared, uri: Uri) -> Response {
+    update_hold(&state.queries.cores, BackupHoldStep::End, &uri).await
+}
+
+async fn update_hold(cores: &Cores, step: BackupHoldStep, uri: &Uri) -> Response {
+    let Some(id) = uri.query().and_then(|query| query.strip_prefix("id=")?.parse().ok()) else {
+        return text(StatusCode::BAD_REQUEST, "expected ?id=ID, with the id that POST /backup returned");
     };
     match cores.backup_hold(step, id).await {
-        Ok(()) => (StatusCode::OK, TEXT, "the backup hold was not interrupted\n".to_owned()),
+        Ok(()) => text(StatusCode::OK, "the backup hold was not interrupted"),
         Err(why) => refused(why),
     }
 }

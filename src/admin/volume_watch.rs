@@ -6,7 +6,6 @@
 //! thread and on blocking threads, which may hang on a drive.
 
 use std::{
-    fmt,
     fs::{File, Metadata, OpenOptions},
     io,
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},

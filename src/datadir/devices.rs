@@ -5,7 +5,6 @@
 //! It may block, so call it only at startup.
 
 use std::{
-    fmt,
     fs::{File, OpenOptions},
     io,
     os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt},

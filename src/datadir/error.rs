@@ -1,7 +1,7 @@
 //! Errors of the data directory.
 
 use std::{
-    fmt, io,
+    io,
     net::SocketAddr,
     path::{Path, PathBuf},
 };

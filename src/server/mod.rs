@@ -28,7 +28,9 @@ use stria_store::{Geometry, StoreError};
 use tokio::sync::mpsc as control_queue;
 
 use crate::{
-    admin::{ServerInfo, access::RootAccess, startup::StartupServer, volume_watch::WatchedFile},
+    admin::{
+        ScrubSettings, ServerInfo, access::RootAccess, startup::StartupServer, volume_watch::WatchedFile,
+    },
     config::{self, ClusterConfig, Config, IoBackend, machine, tls::CertificateFiles},
     context::{Shared, control::CONTROL_QUEUE, cores::Cores, lease::MetadataLease, proxies::Proxies},
     datadir::{
@@ -209,12 +211,12 @@ fn about(
         cores: config.cores,
         sync: config.sync.to_string(),
         memory_bytes: config.memory_bytes,
-        scrub: (
-            config.scrub_period_s,
-            config.scrub_shallow_period_s,
-            config.scrub_share,
-            config.scrub_readback,
-        ),
+        scrub: ScrubSettings {
+            period_seconds: config.scrub_period_s,
+            shallow_period_seconds: config.scrub_shallow_period_s,
+            share_percent: config.scrub_share,
+            readback_one_in: config.scrub_readback,
+        },
         is_stopping: shared.is_stopping.clone(),
         is_database_lost: Arc::default(),
         scrub_metadata: Arc::default(),

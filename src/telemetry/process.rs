@@ -3,6 +3,7 @@
 //! A value that the kernel does not provide is omitted, never reported as zero. Runs on the control
 //! thread.
 
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
 use std::{fs, path::PathBuf};
 
 /// `USER_HZ`, the unit of CPU times in /proc. It is the same on all supported architectures.
@@ -10,7 +11,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Returns the standard Prometheus process metrics, as name, help text, type and value.
 #[must_use]
-pub fn metrics() -> Vec<(&'static str, &'static str, &'static str, f64)> {
+pub fn metrics() -> Vec<(&'static str, &'static str, MetricType, f64)> {
     let read = |file: &str| fs::read_to_string(format!("/proc/{file}")).unwrap_or_default();
     let (stat, status) = (read("self/stat"), read("self/status"));
     let stat = |nth: usize| field_of_stat(&stat, nth);
@@ -23,23 +24,23 @@ pub fn metrics() -> Vec<(&'static str, &'static str, &'static str, f64)> {
         (
             "process_cpu_seconds_total",
             "CPU time used by the process.",
-            "counter",
+            Counter,
             cpu_ticks.map(|n| n / TICKS_PER_SECOND),
         ),
         (
             "process_resident_memory_bytes",
             "Resident memory size.",
-            "gauge",
+            Gauge,
             resident_kib.map(|kib| kib * 1024.0),
         ),
-        ("process_virtual_memory_bytes", "Virtual memory size.", "gauge", stat(23)),
-        ("process_threads", "Threads.", "gauge", stat(20)),
-        ("process_open_fds", "Open file descriptors.", "gauge", files),
-        ("process_max_fds", "Limit of open file descriptors.", "gauge", files_max),
+        ("process_virtual_memory_bytes", "Virtual memory size.", Gauge, stat(23)),
+        ("process_threads", "Number of threads.", Gauge, stat(20)),
+        ("process_open_fds", "Open file descriptors.", Gauge, files),
+        ("process_max_fds", "Limit of open file descriptors.", Gauge, files_max),
         (
             "process_start_time_seconds",
             "Start time of the process, as a Unix timestamp.",
-            "gauge",
+            Gauge,
             boot_s.zip(stat(22)).map(|(boot_s, ticks)| boot_s + ticks / TICKS_PER_SECOND),
         ),
     ];

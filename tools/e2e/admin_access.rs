@@ -71,7 +71,8 @@ fn other_machines_need_a_signature_for_all_but_health_and_metrics() {
     assert_eq!(send(remote, &requests.recv().expect("overheard")), 409, "a replay");
 
     let backup = folder.path().join("backup");
-    for words in [&["scrub", "--light"][..], &["top", "--json"], &["backup", backup.to_str().expect("UTF-8")]]
+    for words in
+        [&["scrub", "--shallow"][..], &["top", "--json"], &["backup", backup.to_str().expect("UTF-8")]]
     {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
         command

@@ -178,11 +178,11 @@ fn who_ends_in_order_hands_over_and_who_is_cut_off_says_so() {
 
     three.signal("STOP");
     let health = || get("/-/health").send_to(one.ports.s3);
-    wait_for("the cut", || (health().text() == "cut off\n").then_some(()));
+    wait_for("the cut", || (health().text() == "partitioned\n").then_some(()));
     assert_eq!(health().status, 503);
     // What others decided since is not known here, such as that a key is no longer valid.
     let refused = get("/").send_to(one.ports.s3).expect(503).text();
-    assert!(refused.contains("cut off from its cluster"), "{refused}");
+    assert!(refused.contains("partitioned from its cluster"), "{refused}");
     three.signal("CONT");
     wait_for("the end of the cut", || (health().status == 200).then_some(()));
     assert_eq!(get("/bucket/key").send_to(one.ports.s3).expect(200).text(), "some bytes");

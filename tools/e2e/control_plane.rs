@@ -57,7 +57,7 @@ fn stria(words: &[&str], data: &Path) -> (Option<i32>, String) {
 fn start_scrub(server: &Server) {
     let mut connection = Connection::open_to(server.ports.admin);
     connection
-        .write(b"POST /scrub/light HTTP/1.1\r\nhost: x\r\nx-stria-admin: 1\r\ncontent-length: 0\r\n\r\n");
+        .write(b"POST /scrub/shallow HTTP/1.1\r\nhost: x\r\nx-stria-admin: 1\r\ncontent-length: 0\r\n\r\n");
     connection.answer("POST").expect(202);
 }
 

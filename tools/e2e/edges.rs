@@ -153,7 +153,7 @@ fn health_names_a_core_that_hangs() {
     let server = Server::start(folder.path());
     let ask = || admin(server.ports, "/health");
     let well = ask().expect(200).text();
-    assert!(well.contains("\"status\":\"ok\"") && well.contains("\"cores_not_answering\":[]"), "{well}");
+    assert!(well.contains("\"status\":\"ok\"") && well.contains("\"cores_not_responding\":[]"), "{well}");
     let Some(hung) = Hung::core(&server, 1) else {
         writeln!(std::io::stderr(), "SKIPPED: nobody may be traced here, so no core can be made to hang")
             .expect("stderr");
@@ -162,7 +162,7 @@ fn health_names_a_core_that_hangs() {
     for _ in 0..3 {
         let sick = ask().expect(503).text();
         assert!(
-            sick.contains("\"status\":\"failing\"") && sick.contains("\"cores_not_answering\":[1]"),
+            sick.contains("\"status\":\"failing\"") && sick.contains("\"cores_not_responding\":[1]"),
             "{sick}"
         );
     }

@@ -151,7 +151,7 @@ fn listings_that_nobody_reads_stay_within_the_budget() {
     wait_for("eviction", || {
         let resident = rss_mib(&server);
         assert!(resident < 256, "{resident} MiB with a budget of 256");
-        (metric(&server, "stria_connections_gave_way_total") > 0.0).then_some(())
+        (metric(&server, "stria_connections_evicted_total") > 0.0).then_some(())
     });
     neighbour(&server, &get("/hub?max-keys=1")).expect(200);
 }

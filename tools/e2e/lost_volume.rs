@@ -76,7 +76,7 @@ fn buckets_do_not_change_once_their_database_vanished() {
     let server = filled(folder.path());
     let port = server.ports.s3;
     fs::rename(server.data().join("meta"), folder.path().join("away")).expect("moved");
-    wait_for(server.ports, "\"database_of_buckets_lost\":true");
+    wait_for(server.ports, "\"metadata_lost\":true");
     put("/lost-too", "").send_to(port).expect(503);
     put("/lost/more", "x").send_to(port).expect(200);
     let log = stopped(server, folder.path());

@@ -41,7 +41,7 @@ fn under_way(server: &Server) -> usize {
     let metrics = admin(server.ports, "/metrics").expect(200).text();
     let of_core = |line: &str| {
         let (name, count) = line.rsplit_once(' ')?;
-        name.starts_with("stria_requests_under_way{").then(|| count.parse::<usize>().expect("a number"))
+        name.starts_with("stria_requests_in_flight{").then(|| count.parse::<usize>().expect("a number"))
     };
     metrics.lines().filter_map(of_core).sum()
 }
@@ -82,7 +82,7 @@ fn a_stop_says_what_it_waits_for_and_turns_load_balancers_away() {
 fn a_second_signal_does_not_wait_and_loses_nothing() {
     let folder = tempfile::tempdir().expect("a directory");
     let (data, log) = (folder.path().join("data"), folder.path().join("log"));
-    let mut server = Server::start_logged_with(&data, &log, &["--drain", "1h"]);
+    let mut server = Server::start_logged_with(&data, &log, &["--shutdown-timeout", "1h"]);
     put("/kept", "").send_to(server.ports.s3).expect(200);
     for nth in 0..50 {
         put(&format!("/kept/{nth}"), body(40_000, nth)).send_to(server.ports.s3).expect(200);
@@ -150,7 +150,7 @@ fn a_stop_lets_copies_end_and_loses_none() {
 fn a_stop_ends_copies_that_take_too_long() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = body(COPIED_BYTES, 1);
-    let mut server = Server::start_with(folder.path(), &["--drain", "0s"]);
+    let mut server = Server::start_with(folder.path(), &["--shutdown-timeout", "0s"]);
     put("/kept", "").send_to(server.ports.s3).expect(200);
     put("/kept/from", data.clone()).send_to(server.ports.s3).expect(200);
     let (mut copies, _) = copies_under_way(&server, 24, 12);
@@ -188,7 +188,7 @@ fn commands_find_the_server_of_their_data_directory() {
     let port = format!("127.0.0.1:{}", server.ports.admin);
     assert!(said.contains(&port) && said.contains("state           ok"), "{said}");
     assert!(said.contains("cores           2\n"), "{said}");
-    let (code, said) = stria(&["scrub", "--light", "--data", data]);
+    let (code, said) = stria(&["scrub", "--shallow", "--data", data]);
     assert!(code == 0 && said.contains("scrub core 1") && !said.contains('{'), "{said}");
     let (code, said) = stria(&["scrub", "--json", "--data", data]);
     assert!(code == 0 && said.contains("\"cores\": ["), "{said}");

@@ -11,7 +11,7 @@ use std::{
 
 use crate::{client::*, server::Server};
 
-const FAST: [&str; 6] = ["--scrub-period", "1s", "--scrub-light-period", "1s", "--scrub-share", "100"];
+const FAST: [&str; 6] = ["--scrub-period", "1s", "--scrub-shallow-period", "1s", "--scrub-share", "100"];
 const FOUND_SECONDS_MAX: u64 = 120;
 
 /// The volumes of a data directory.
@@ -75,7 +75,7 @@ fn wait_for(server: &Server, wanted: impl Fn(&str) -> bool) -> String {
 
 fn has(said: &str, kind: &str, repaired: bool) -> bool {
     let page: serde_json::Value = serde_json::from_str(said).expect("JSON");
-    let damage = page["damage"].as_array().expect("a list");
+    let damage = page["corruptions"].as_array().expect("a list");
     damage.iter().any(|one| one["kind"] == kind && one["repaired"] == repaired)
 }
 
@@ -108,7 +108,7 @@ fn hurt_bodies_are_found_named_and_never_served() {
     let metrics = get("/metrics").send_to(server.ports.admin).expect(200).text();
     let found: f64 = metrics
         .lines()
-        .filter(|line| line.starts_with("stria_damage_found_total") && line.contains("kind=\"body\""))
+        .filter(|line| line.starts_with("stria_corruptions_found_total") && line.contains("kind=\"body\""))
         .map(|line| line.rsplit(' ').next().and_then(|n| n.parse::<f64>().ok()).expect("a number"))
         .sum();
     assert_eq!(found, 2.0);
@@ -139,14 +139,14 @@ fn copies_and_runs_are_repaired() {
     }
     let (run, at) = places(folder.path(), b"STRIARUN").swap_remove(0);
     flip_at(&run, at + 70);
-    let said = stria(&["scrub", "--light", "--admin-listen", &admin]);
+    let said = stria(&["scrub", "--shallow", "--admin-listen", &admin]);
     assert!(said.contains("light pass begun"), "{said}");
     for kind in ["superblock", "map", "manifest", "run"] {
         wait_for(&server, |said| has(said, kind, true));
     }
     // The checkpoint that replaces the damaged run may still be being written.
     std::thread::sleep(Duration::from_secs(2));
-    stria(&["scrub", "--light", "--admin-listen", &admin]);
+    stria(&["scrub", "--shallow", "--admin-listen", &admin]);
     wait_for(&server, |said| said.contains("\"damage\":[]"));
     server.stop();
     let said = stria(&["fsck", "--data", folder.path().to_str().expect("UTF-8")]);

@@ -9,7 +9,7 @@ mod copier;
 mod lease;
 
 use std::{
-    fmt, fs, io,
+    fs, io,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };

@@ -1,7 +1,7 @@
 //! A blocking client of the IAM API on the S3 port. It signs every request, and converts XML
 //! responses to JSON values.
 
-use std::{fmt, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use clap::ArgMatches;
 use serde_json::{Map, Value};

@@ -46,7 +46,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
     let (status, word) = match () {
         () if is_live => (200, "ok"),
         () if is_stopping => (503, "stopping"),
-        () if !state.shared.lease.is_worth_waiting_for() => (503, "cut off"),
+        () if !state.shared.lease.is_worth_waiting_for() => (503, "partitioned"),
         () if clock::is_wrong() => (503, "wrong clock"),
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),

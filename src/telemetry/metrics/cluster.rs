@@ -1,13 +1,11 @@
 //! The cluster metrics on `/metrics`, derived from the same status as `/cluster/status`.
 
-use std::fmt::Write;
-
 use stria_admin::cluster::{ClusterStatus, NodeStatus};
 
-use super::page::begin;
+use super::Exposition;
 
 /// Appends the cluster-wide and per-node gauges.
-pub fn cluster(out: &mut String, status: &ClusterStatus) {
+pub fn cluster(out: &mut Exposition, status: &ClusterStatus) {
     for (name, help, value) in [
         (
             "stria_cluster_has_leader",
@@ -30,13 +28,12 @@ pub fn cluster(out: &mut String, status: &ClusterStatus) {
             status.replicas_missing,
         ),
     ] {
-        begin(out, name, help, "gauge");
-        let _ = writeln!(out, "{name} {value}");
+        out.gauge(name, help).add(&[], value);
     }
-    let mut per_node = |name: &str, help: &str, value: fn(&NodeStatus) -> Option<f64>| {
-        begin(out, name, help, "gauge");
+    let mut per_node = |name: &str, help: &'static str, value: fn(&NodeStatus) -> Option<f64>| {
+        let family = out.gauge(name, help);
         for (node, value) in status.nodes.iter().filter_map(|node| Some((node.node, value(node)?))) {
-            let _ = writeln!(out, "{name}{{node=\"{node}\"}} {value}");
+            family.add(&[("node", &node)], value);
         }
     };
     per_node("stria_cluster_node_up", "1 if the node is up.", |node| Some(node.is_up.into()));

@@ -4,40 +4,23 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The upper bounds of the buckets, in nanoseconds and as Prometheus labels in seconds. An
-/// additional bucket holds larger values.
-const BOUNDS: [(u64, &str); 18] = [
-    (100_000, "0.0001"),
-    (250_000, "0.00025"),
-    (600_000, "0.0006"),
-    (1_000_000, "0.001"),
-    (2_500_000, "0.0025"),
-    (6_000_000, "0.006"),
-    (10_000_000, "0.01"),
-    (25_000_000, "0.025"),
-    (60_000_000, "0.06"),
-    (100_000_000, "0.1"),
-    (250_000_000, "0.25"),
-    (600_000_000, "0.6"),
-    (1_000_000_000, "1"),
-    (2_500_000_000, "2.5"),
-    (6_000_000_000, "6"),
-    (10_000_000_000, "10"),
-    (25_000_000_000, "25"),
-    (60_000_000_000, "60"),
+/// The upper bounds of the buckets, in microseconds. An additional bucket holds larger values.
+const BOUNDS_US: [u64; 18] = [
+    100, 250, 600, 1_000, 2_500, 6_000, 10_000, 25_000, 60_000, 100_000, 250_000, 600_000, 1_000_000,
+    2_500_000, 6_000_000, 10_000_000, 25_000_000, 60_000_000,
 ];
 
 /// The number of durations in each bucket, and their sum.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Histogram {
-    counts: [u64; BOUNDS.len() + 1],
+    counts: [u64; BOUNDS_US.len() + 1],
     sum_ns: u64,
 }
 
 impl Histogram {
     /// Records a duration in nanoseconds.
     pub fn record(&mut self, ns: u64) {
-        self.counts[BOUNDS.partition_point(|(bound, _)| *bound < ns)] += 1;
+        self.counts[BOUNDS_US.partition_point(|bound| bound * 1_000 < ns)] += 1;
         self.sum_ns += ns;
     }
 
@@ -60,8 +43,8 @@ impl Histogram {
     pub fn quantile(&self, of: f64) -> Option<f64> {
         let wanted = of * self.count() as f64;
         let (mut below, mut from_ns) = (0.0, 0.0);
-        for ((bound_ns, _), count) in BOUNDS.iter().zip(self.counts) {
-            let (bound_ns, count) = (*bound_ns as f64, count as f64);
+        for (bound_us, count) in BOUNDS_US.iter().zip(self.counts) {
+            let (bound_ns, count) = (*bound_us as f64 * 1e3, count as f64);
             if count > 0.0 && below + count >= wanted {
                 return Some((from_ns + (bound_ns - from_ns) * (wanted - below) / count) / 1e9);
             }
@@ -82,13 +65,12 @@ impl Histogram {
         self.sum_ns as f64 / 1e9
     }
 
-    /// For each bound, in seconds as metrics name it, how many times lie at or below it. The last bound is infinite.
-    pub fn up_to_bounds(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let names = BOUNDS.iter().map(|(_, name)| *name).chain(["+Inf"]);
-        names.zip(self.counts).scan(0, |sum, (name, count)| {
-            *sum += count;
-            Some((name, *sum))
-        })
+    /// Returns each bucket's upper bound in seconds and its own (not cumulative) count. The last
+    /// bound is infinite.
+    #[must_use]
+    pub fn buckets(&self) -> Vec<(f64, u64)> {
+        let bounds = BOUNDS_US.iter().map(|bound| *bound as f64 / 1e6).chain([f64::INFINITY]);
+        bounds.zip(self.counts).collect()
     }
 }
 
@@ -97,23 +79,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_counts_up_to_its_bound_and_above() {
+    fn durations_fall_into_inclusive_buckets() {
         let mut times = Histogram::default();
         for ns in [0, 100_000, 100_001, 61_000_000_000] {
             times.record(ns);
         }
         let mut twice = times;
         twice.add(&times);
-        let counts: Vec<_> = twice.up_to_bounds().collect();
-        assert_eq!((counts[0], counts[1], counts[17]), (("0.0001", 4), ("0.00025", 6), ("60", 6)));
-        assert_eq!((counts[18], twice.count()), (("+Inf", 8), 8));
+        let counts = twice.buckets();
+        assert_eq!((counts[0], counts[1], counts[17]), ((0.0001, 4), (0.00025, 2), (60.0, 0)));
+        assert_eq!((counts[18], twice.count()), ((f64::INFINITY, 2), 8));
         assert!((twice.sum_seconds() - 122.000_400_002).abs() < 1e-9);
         let later = twice.since(&times);
         assert_eq!((later.quantile(0.5), later.quantile(0.99)), (Some(0.0001), Some(60.0)));
         assert_eq!(later.quantile(0.25), Some(0.00005), "times are spread evenly between two bounds");
         assert_eq!(Histogram::default().quantile(0.5), None);
-        for (bound, name) in BOUNDS {
-            assert_eq!(name.parse::<f64>().map(|seconds| (seconds * 1e9).round() as u64), Ok(bound));
-        }
     }
 }

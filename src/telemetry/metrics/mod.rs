@@ -4,9 +4,10 @@
 //! message. There are deliberately no counters per key or per client.
 
 mod cluster;
+mod cores;
+pub mod exposition;
 mod histogram;
 mod node;
-mod page;
 pub mod usage;
 
 use std::{
@@ -25,9 +26,10 @@ use stria_store::{StoreStats, VolumeUsage};
 
 pub use self::{
     cluster::cluster,
+    cores::cores,
+    exposition::Exposition,
     histogram::Histogram,
     node::{buckets, node},
-    page::prometheus,
     usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
 use crate::{

@@ -77,8 +77,9 @@ fn main() {
     };
     let fill = |port: MeshPort<RouterMessage>| {
         let job = job.clone();
-        thread::Builder::new()
-            .spawn(move || run(CoreConfig::new(port.core()), move |core| fill(LinuxEnv::new(core), job, port)))
+        thread::Builder::new().spawn(move || {
+            run(CoreConfig::new(port.core()), move |core| fill(LinuxEnv::new(core), job, port))
+        })
     };
     let running: Vec<_> = mesh(job.config.cores, 1024).into_iter().map(fill).collect();
     for core in running {

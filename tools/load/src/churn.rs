@@ -58,7 +58,7 @@ impl Counters {
         Ok(Self {
             volume_bytes: sum("stria_volume_bytes"),
             free_bytes: sum("stria_volume_free_bytes"),
-            cleaned: sum("stria_log_segments_cleaned_total"),
+            cleaned: sum("stria_log_segments_compacted_total"),
             relocated_bytes: sum("stria_log_relocated_bytes_total"),
             checkpoint_bytes: sum("stria_checkpoint_bytes_total"),
         })
