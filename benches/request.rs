@@ -9,7 +9,6 @@ use std::{borrow::Cow, hint::black_box, sync::Arc};
 use criterion::Criterion;
 use stria::{
     config::Format,
-    host::{env::LinuxEnv, phases::Phase},
     identity::{Identities, StaticIdentities},
     telemetry::{
         logs::{CoreLogs, Entry, Target, Writer, Writers},
@@ -21,6 +20,7 @@ use stria_accounts::{
 };
 use stria_base::{CoreId, Credentials, Secret};
 use stria_bucket::{AuthzRequest, BucketView, Decision, Needs, Permission, RequiredAccess, Settings, decide};
+use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::Head;
 use stria_iam::{Action, Context, Key};
 use stria_runtime::{CoreConfig, run};

@@ -1,8 +1,20 @@
-//! Stria: an S3-compatible object store, one pinned thread per core, every acknowledged object durable.
+//! Stria, an S3-compatible object store with one pinned thread per core.
 //!
-//! This crate connects the S3 protocol with the storage engine: options, data directory, connections, handlers, the control
-//! thread. Invariant: no code below `handlers` knows S3's XML or headers. It is a library, so that end-to-end tests can start
-//! the server in their own process.
+//! This crate is the server and its command line. It is a library so that end-to-end tests can
+//! start the server in their own process. Each module imports only from those listed after it:
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`cli`] | the subcommands of `stria` |
+//! | [`server`] | startup, shutdown, the data cores and the control thread |
+//! | [`admin`] | the admin port: health, metrics and operator commands |
+//! | [`handlers`] | the S3, IAM and STS operations |
+//! | [`auth`] | authentication and authorization of requests |
+//! | [`conn`] | client connections: accepting, TLS, request and response bodies |
+//! | [`context`] | the per-core state that requests use |
+//! | [`identity`] | credentials, session tokens and encryption keys |
+//! | [`telemetry`] | metrics, logs and the audit log |
+//! | [`config`] | options from flags, environment variables and the configuration file |
 
 #![expect(
     clippy::disallowed_methods,
@@ -15,11 +27,8 @@ pub mod cli;
 pub mod config;
 pub mod conn;
 pub mod context;
-pub mod datadir;
 pub mod handlers;
-pub mod host;
 pub mod identity;
-pub mod qos;
 pub mod server;
 pub mod telemetry;
 

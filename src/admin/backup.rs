@@ -11,14 +11,12 @@ use axum::{
     response::Response,
 };
 use serde::{Deserialize, Serialize};
+use stria_datadir::random_uuid;
 use stria_http::base64;
 use stria_store::{BackupHoldError, VolumeImage};
 
 use super::{Shared, json, text};
-use crate::{
-    context::cores::{BackupHoldStep, Cores},
-    datadir::random_uuid,
-};
+use crate::context::cores::{BackupHoldStep, Cores};
 
 /// The response to `POST /backup`.
 #[derive(Debug, Serialize, Deserialize)]

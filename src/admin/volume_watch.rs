@@ -18,8 +18,9 @@ use std::{
 };
 
 use stria_base::VolumeId;
+use stria_datadir::volumes::VolumePath;
 
-use crate::{context::cores::Cores, datadir::volumes::VolumePath};
+use crate::context::cores::Cores;
 
 /// Pause between two checks of the files. A file that is not found by two checks in a row is lost.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

@@ -19,6 +19,7 @@ use stria_engine::{
     calls::{FindUpload, Found, Lookup, UploadLocator},
     object::{ObjectMeta, VersionSelector},
 };
+use stria_host::env::PinGuard;
 use stria_http::Head;
 use stria_iam::{
     AccessRequest,
@@ -34,7 +35,6 @@ use self::{caller::CallerContext, conditions::ConditionContext};
 use crate::{
     auth::request::{Request, name_key, requested_version},
     conn::failure::Failure,
-    host::env::PinGuard,
     identity::Identities,
 };
 pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, authenticate_query_api};

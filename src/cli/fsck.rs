@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::keys;
+use stria_host::env::LinuxEnv;
 use stria_store::{
     BodyRef, CopyState, CorruptionKind, Extent, ExtentBody, PgState, RecoveredPg, ReplayReport, StoreError,
     VolumeHead, Volumes, read_extents, read_head, read_inline, repair_header, replay,
@@ -14,8 +16,6 @@ use stria_store::{
 use crate::{
     cli::offline::{self, Progress, name_of, on_core, open_disks, write_index},
     config::Config,
-    datadir::volumes::{OpenError, VolumePath},
-    host::env::LinuxEnv,
     server::{ServeError, cluster},
 };
 

@@ -8,17 +8,17 @@ use std::{cell::RefCell, fmt::Write, net::SocketAddr, rc::Rc};
 
 use stria_admin::client::{self, AdminClient};
 use stria_base::{CoreId, Credentials, units::print_size};
+use stria_datadir::{
+    DataDir, DataDirError, open_meta, read_credentials,
+    volumes::{VolumePath, open_disk},
+};
+use stria_host::env::LinuxEnv;
 use stria_runtime::{CoreConfig, run};
 use stria_store::{VolumeHead, read_head};
 
 use crate::{
     cli::offline,
     config::{Config, print_duration},
-    datadir::{
-        DataDir, DataDirError, open_meta, read_credentials,
-        volumes::{VolumePath, open_disk},
-    },
-    host::env::LinuxEnv,
     server::{ServeError, load_store},
 };
 

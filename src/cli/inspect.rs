@@ -7,7 +7,9 @@ use std::{collections::BTreeMap, path::Path};
 
 use serde_json::{Value, json};
 use stria_base::{BucketId, VolumeId};
+use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{codec, keys};
+use stria_host::{disk::FileDisk, env::LinuxEnv};
 use stria_node::hex;
 use stria_store::{
     BodyRef, CopyState, LogEntry, RowView, Segment, StoreError, VolumeHead, each_frame, probe_volume,
@@ -19,8 +21,6 @@ use crate::{
         offline::{self, Opened, name_of, on_core, open_disks},
         table::Table,
     },
-    datadir::volumes::{OpenError, VolumePath},
-    host::env::{FileDisk, LinuxEnv},
     server::ServeError,
 };
 

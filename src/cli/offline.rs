@@ -14,21 +14,19 @@ use std::{
 };
 
 use stria_base::{BucketId, CoreId, VolumeId};
+use stria_datadir::{
+    DataDir, DataDirError, INCOMPLETE, StoreRecord, open_meta,
+    volumes::{OpenError, VolumePath, open_disk},
+};
 use stria_engine::keys;
+use stria_host::{disk::FileDisk, env::LinuxEnv};
 use stria_meta::MetaStore;
 use stria_runtime::{CoreConfig, SlabConfig, run};
 use stria_store::{
     FlushMethod, MigrationPhase, PgState, Replayed, Store, StoreConfig, StoreError, SyncPolicy, Volumes,
 };
 
-use crate::{
-    datadir::{
-        self, DataDir, DataDirError, INCOMPLETE, StoreRecord, open_meta,
-        volumes::{OpenError, VolumePath, open_disk},
-    },
-    host::env::{FileDisk, LinuxEnv},
-    server::{ServeError, load_store, read_store},
-};
+use crate::server::{ServeError, load_store, read_store};
 
 /// Memory for the I/O buffers of a command, in bytes; little is enough, because bodies are read a piece at a time.
 const SLAB_BYTES: usize = 64 << 20;
@@ -89,7 +87,7 @@ pub fn hold(data: &Path) -> Result<Opened, ServeError> {
 /// # Errors
 /// When the metadata store is missing or corrupt.
 pub fn verified_buckets(data: &Path) -> Result<BTreeMap<u64, String>, ServeError> {
-    let meta = datadir::meta_path(data)?;
+    let meta = stria_datadir::meta_path(data)?;
     MetaStore::verify_pages(&meta)?;
     buckets(&meta)
 }
@@ -135,7 +133,7 @@ pub fn open_read_only(path: &Path) -> Result<Opened, ServeError> {
     match hold(path) {
         Err(ServeError::DataDir(DataDirError::Held { pid, .. })) => {
             let (record, paths) = read_store(path)?;
-            let buckets = buckets(&datadir::meta_path(path)?)?;
+            let buckets = buckets(&stria_datadir::meta_path(path)?)?;
             Ok(Opened { directory: None, record: Some(record), paths, buckets, served_by: Some(pid) })
         }
         held => held,

@@ -7,18 +7,18 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use stria_base::{CoreId, VolumeId, ids::pg_in_bucket};
+use stria_datadir::{
+    StoreRecord, VolumeRecord,
+    volumes::{OpenError, VolumePath, open_disk},
+};
 use stria_engine::keys;
+use stria_host::env::LinuxEnv;
 use stria_meta::MetaStore;
 use stria_store::{BodyRef, VolumeIdentity, format_volume, replay};
 
 use crate::{
     cli::offline::{self, name_of, on_core, open_disks},
     config::Config,
-    datadir::{
-        StoreRecord, VolumeRecord,
-        volumes::{OpenError, VolumePath, open_disk},
-    },
-    host::env::LinuxEnv,
     server::{ServeError, cluster, existing_geometry},
 };
 
@@ -76,7 +76,7 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     let found = on_core(async move |env| look(&env, uuid, &lost, &others, &buckets).await)?;
     let Some(mut loss) = found else { return Ok(None) };
     loss.path = path;
-    note_groups(&mut loss, record, number, &crate::datadir::open_meta(&directory.meta_path()?)?);
+    note_groups(&mut loss, record, number, &stria_datadir::open_meta(&directory.meta_path()?)?);
     if !accepts {
         return Ok(Some(loss));
     }

@@ -5,6 +5,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
 use stria_base::Secret;
+use stria_datadir::SECRET_FILE;
 use stria_peer::{Discovery, token::JoinToken};
 use stria_placement::NodeId;
 
@@ -12,7 +13,6 @@ use super::{
     Sync,
     resolve::{ConfigError, DEFAULT, Reader},
 };
-use crate::datadir::SECRET_FILE;
 
 /// The smallest cluster that tolerates a node failure.
 const NODES_MIN: usize = 3;

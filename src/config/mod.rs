@@ -10,6 +10,7 @@ mod identity;
 pub mod machine;
 mod markdown;
 mod resolve;
+mod store;
 pub mod table;
 mod telemetry;
 pub mod tls;

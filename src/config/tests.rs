@@ -1,9 +1,9 @@
 //! Tests of option precedence, validation and error messages.
 
+use stria_datadir::SECRET_FILE;
 use stria_peer::token::JoinToken;
 
 use super::*;
-use crate::datadir::SECRET_FILE;
 
 fn from(flags: &[&str], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let command = flags_command(clap::Command::new("stria").no_binary_name(true), None);

@@ -7,11 +7,12 @@
 
 use std::path::Path;
 
+use stria_datadir::SECRET_FILE;
+
 use super::{
     resolve::{ConfigError, Raw, Values},
     table::OPTIONS,
 };
-use crate::datadir::SECRET_FILE;
 
 /// The effect of a variable.
 pub(super) enum Effect {

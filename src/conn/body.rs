@@ -10,17 +10,15 @@ use std::{io, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::limits::{BODY_BYTES_PER_SECOND_MIN, BODY_RATE_WINDOW_MS};
+use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::{BodyFraming, Head, Method, chunked};
+use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::{StreamError, aws_chunked};
 
 use super::{failure::Failure, input::Input};
-use crate::{
-    conn::rate_limit::BandwidthLimit,
-    host::{env::LinuxEnv, phases::Phase},
-    qos::{ConnBudget, MemoryReservation, Pool},
-};
+use crate::conn::rate_limit::BandwidthLimit;
 
 /// Maximum wait for the next byte of a request's body, in milliseconds; after it the request fails.
 const STALL_TIMEOUT_MS: u64 = 30_000;

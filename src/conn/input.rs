@@ -7,13 +7,11 @@
 use std::{io, net::IpAddr, rc::Rc};
 
 use stria_http::{Head, HeadError};
+use stria_qos::{ConnBudget, FairShare, MemoryReservation};
 use stria_runtime::{Core, Elapsed, RecvBuf, SlabBuf};
 
 use super::wire::Wire;
-use crate::{
-    conn::rate_limit::BandwidthLimit,
-    qos::{ConnBudget, FairShare, MemoryReservation},
-};
+use crate::conn::rate_limit::BandwidthLimit;
 
 const NS_PER_MS: u64 = 1_000_000;
 /// Limits of a lingering close: the total time and the idle time between receives, in milliseconds,
@@ -364,7 +362,7 @@ mod tests {
     use stria_base::CoreId;
     use stria_runtime::{AbortHandle, CoreConfig, run};
 
-    use crate::qos::Budgets;
+    use stria_qos::Budgets;
 
     /// Regression test: behind a proxy, a request was throttled on behalf of the previous request's
     /// client.

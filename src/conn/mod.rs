@@ -29,6 +29,7 @@ use stria_env::{
     Env,
     sync::{Either, race},
 };
+use stria_host::phases::{Phase, Timing};
 use stria_http::{Head, HeadError, Method};
 use stria_runtime::TcpStream;
 use stria_s3::{
@@ -45,7 +46,6 @@ use self::{
 };
 use crate::{
     context::{ConnectionCount, CoreState},
-    host::phases::{Phase, Timing},
     telemetry::{
         logs::Entry,
         metrics::{STATUS_CLIENT_CLOSED, Served},

@@ -11,13 +11,10 @@ use std::{
 use bytes::Bytes;
 use stria_bucket::cors;
 use stria_http::response::{self, FieldName, FieldValue};
+use stria_qos::{ConnBudget, MemoryReservation};
 
 use super::stream::ObjectStream;
-use crate::{
-    context::CoreState,
-    qos::{ConnBudget, MemoryReservation},
-    telemetry::logs::Subject,
-};
+use crate::{context::CoreState, telemetry::logs::Subject};
 
 /// Typical length of a response head, in bytes.
 const HEAD_BYTES_TYPICAL: usize = 512;

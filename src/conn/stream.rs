@@ -19,19 +19,16 @@ use stria_env::{
     Env,
     sync::{Receiver, oneshot},
 };
+use stria_host::{
+    env::{LinuxEnv, PinGuard},
+    phases::Phase,
+};
 use stria_pg::{BodySource, READ_CHUNK_BYTES};
+use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_sse::{CHUNK_BYTES, CorruptChunk, Decryptor, PLAIN_BYTES, TAG_BYTES};
 use stria_store::{ExtentBody, StoreError, share};
 
-use crate::{
-    context::CoreState,
-    host::{
-        env::{LinuxEnv, PinGuard},
-        phases::Phase,
-    },
-    identity::keyring::BodyKeys,
-    qos::{ConnBudget, MemoryReservation, Pool},
-};
+use crate::{context::CoreState, identity::keyring::BodyKeys};
 
 /// Plaintext length of one read from an encrypted body, in bytes: as many complete encryption
 /// chunks as fit in a buffer.

@@ -25,10 +25,15 @@ use stria_accounts::Identity;
 use stria_base::PgId;
 use stria_engine::{EngineError, Operation, events::CountingSink};
 use stria_env::{Env, sync::Notify};
+use stria_host::{
+    env::{LinuxEnv, Router},
+    phases::Phase,
+};
 use stria_http::{Head, date::DateCache};
 use stria_md5lanes::Md5Lanes;
 use stria_meta::{Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot};
 use stria_node::Maintenance;
+use stria_qos::{ConnBudget, FairShare, WorkClass};
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, RouteConfig, S3Error};
 use stria_sigv4::KeyCache;
@@ -41,16 +46,11 @@ use crate::{
         proxies::Proxies,
         rate_tokens::RateTokens,
     },
-    host::{
-        env::{LinuxEnv, Router},
-        phases::Phase,
-    },
     identity::{
         Identities, StaticIdentities,
         keyring::Keyring,
         sessions::{Sessions, token_of},
     },
-    qos::{ConnBudget, FairShare, WorkClass},
     telemetry::{
         logs::{CoreLogs, Writers},
         metrics::Counters,

@@ -17,8 +17,10 @@ pub mod receipt;
 use std::rc::Rc;
 
 use stria_engine::keys::UploadId;
+use stria_host::phases::Phase;
 use stria_http::{Head, Method};
 use stria_iam::Budget;
+use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, Op, S3Error, State};
 use stria_store::StoreError;
 
@@ -34,9 +36,7 @@ use crate::{
         reply::{Reply, ReplyTo},
     },
     context::CoreState,
-    host::phases::Phase,
     identity::sessions::token_of,
-    qos::{MemoryReservation, Pool},
 };
 
 /// An upload id as clients see it: 32 hex digits.

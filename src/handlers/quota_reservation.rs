@@ -13,14 +13,11 @@ use stria_engine::{
     quota::{GetBucketUsage, QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
 use stria_env::{Env, sync::join_all};
+use stria_host::{env::Router, phases::Phase};
 use stria_pg::limits::{LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
 use stria_s3::{ErrorCode, S3Error};
 
-use crate::{
-    conn::failure::Failure,
-    context::CoreState,
-    host::{env::Router, phases::Phase},
-};
+use crate::{conn::failure::Failure, context::CoreState};
 
 /// Delay before rechecking a quota that seems exhausted, in nanoseconds. The parts of a deleted
 /// object are freed shortly after it.

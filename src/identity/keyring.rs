@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use stria_accounts::TemporaryKey;
 use stria_base::BucketId;
+use stria_datadir::{DataDir, DataDirError};
 use stria_engine::{EngineError, object::ObjectMeta};
 use stria_http::base64;
 use stria_iam::kms_key_name;
@@ -15,11 +16,7 @@ use stria_sse::{
 };
 use zeroize::Zeroizing;
 
-use crate::{
-    admin::signature::now_unix_s,
-    config::Config,
-    datadir::{DataDir, DataDirError},
-};
+use crate::config::Config;
 
 /// The key derivation context for session tokens.
 const SESSION: &[&[u8]] = &[b"session"];
@@ -118,7 +115,7 @@ impl Keyring {
             return None;
         }
         let key: TemporaryKey = serde_json::from_str(&Self::open_text(keys, SESSION, token)?).ok()?;
-        let issued_ms = key.issued_ms.min(now_unix_s() * 1_000 + CLOCK_SKEW_MS_MAX);
+        let issued_ms = key.issued_ms.min(stria_peer::clock::now_ms() + CLOCK_SKEW_MS_MAX);
         (key.expires_ms <= issued_ms + SESSION_MS_MAX).then_some(key)
     }
 
@@ -315,7 +312,7 @@ mod tests {
 
     #[test]
     fn tokens_that_outlive_the_longest_session_are_refused() {
-        let (keyring, now_ms) = (keyring_of(&["42"]), now_unix_s() * 1_000);
+        let (keyring, now_ms) = (keyring_of(&["42"]), stria_peer::clock::now_ms());
         let opens = |issued_ms, expires_ms| {
             let token = keyring.seal_session(&session(issued_ms, expires_ms)).expect("there is a root key");
             keyring.open_session(token.as_bytes()).is_some()

@@ -7,11 +7,9 @@
 use std::collections::BTreeMap;
 
 use stria_base::Credentials;
+use stria_datadir::{DataDir, DataDirError, read_json};
 
-use crate::{
-    config::{IdentityConfig, canonical_id_of},
-    datadir::{DataDir, DataDirError, read_json},
-};
+use crate::config::{IdentityConfig, canonical_id_of};
 
 const FILE: &str = "owners.json";
 /// The name under which the id of root is kept; no identity has an empty name.

@@ -7,6 +7,7 @@ use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Durati
 use stria_accounts::{Change, SecretDecryptor};
 use stria_base::Credentials;
 use stria_control::bootstrap::BootstrapError;
+use stria_datadir::{DataDir, StoreRecord};
 use stria_meta::{
     Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
 };
@@ -17,7 +18,6 @@ use stria_s3::config::settings::compile;
 use super::ServeError;
 use crate::{
     config::Config,
-    datadir::{self, DataDir, StoreRecord},
     identity::{StaticIdentities, keyring::Keyring, owner_ids},
     server::cluster::{
         ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
@@ -60,7 +60,7 @@ pub(super) fn open(
             open_existing().inspect_err(|_| drop(revert_to_standalone(directory)))?
         }
         Some(node) if has_served => {
-            let path = directory.path().join(datadir::META);
+            let path = directory.path().join(stria_datadir::META);
             open_or_recover(&path, || open(&path, node.last_joined()))?
         }
         _ => open_existing()?,
@@ -162,7 +162,7 @@ pub(super) fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Res
 }
 
 fn create_account(canonical_id: &str) -> Command {
-    let account = format!("{:012}", datadir::random_uuid() % 900_000_000_000 + 100_000_000_000);
+    let account = format!("{:012}", stria_datadir::random_uuid() % 900_000_000_000 + 100_000_000_000);
     let now_ms = clock::now_ms();
     let change = Change::CreateAccount {
         name: "main".into(),
@@ -178,7 +178,7 @@ mod tests {
     use stria_base::BucketState;
 
     use super::*;
-    use crate::datadir::open_meta;
+    use stria_datadir::open_meta;
 
     #[test]
     fn startup_reopens_buckets_whose_deletion_was_interrupted() {

@@ -17,10 +17,15 @@ use std::{
 
 use rustls::ServerConfig;
 use stria_base::CoreId;
+use stria_datadir::volumes::{OpenError, StoreFiles, VolumePath};
 use stria_engine::{Engine, EngineConfig, events::CountingSink};
 use stria_env::{
     Env,
     sync::{Either, Notify, Sender, oneshot, race},
+};
+use stria_host::{
+    env::{LinuxEnv, Router},
+    net::TcpNet,
 };
 use stria_http::date::DateCache;
 use stria_md5lanes::Md5Lanes;
@@ -28,6 +33,7 @@ use stria_meta::{Command, Snapshot};
 use stria_node::{ClusterJoin, Maintenance};
 use stria_peer::LocalStats;
 use stria_pg::{ClusterOptions, RouterMessage};
+use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
 use stria_store::{FlushMethod, ReplayReport, ScrubConfig, Store};
@@ -40,14 +46,8 @@ use crate::{
         cores::{BackupHoldStep, CoreMessage, Flushed},
         rate_tokens::RateTokens,
     },
-    datadir::volumes::{OpenError, StoreFiles, VolumePath},
     handlers::{S3Handler, locks},
-    host::{
-        env::{LinuxEnv, Router},
-        net::TcpNet,
-    },
     identity::Identities,
-    qos::FairShare,
     server::{cluster::ShardHandle, lifecycle, memory::MemoryShares},
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
@@ -274,7 +274,7 @@ async fn open_core(
     shares: MemoryShares,
 ) -> Result<OpenCore<impl Future<Output = Result<ReplayReport, OpenError>> + use<>>, OpenError> {
     let (env, named) = (router.env(), |error| OpenError::of(error, &store.volumes));
-    let opened = store.open(router, config, shares.of_store()).await?;
+    let opened = store.open(router, config.store_options(shares.store_index_bytes())).await?;
     let engine_config = EngineConfig { cache_bytes_max: shares.cache, index_bytes_max: shares.index };
     let events = CountingSink::default();
     router.attach(Engine::new(opened.store, opened.volumes, engine_config, Box::new(events.clone())));

@@ -4,16 +4,16 @@ use std::net::SocketAddr;
 
 use stria_base::CoreId;
 use stria_control::bootstrap::BootstrapError;
+use stria_datadir::{
+    DataDirError,
+    devices::DeviceError,
+    volumes::{OpenError, resource_hint},
+};
 use stria_meta::MetaStoreError;
 use stria_peer::join::RedeemError;
 
 use crate::{
     config::tls::TlsError,
-    datadir::{
-        DataDirError,
-        devices::DeviceError,
-        volumes::{OpenError, resource_hint},
-    },
     server::{cluster::JoinError, ports::ListeningProcess},
     telemetry::logs::LogError,
 };

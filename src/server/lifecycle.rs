@@ -33,6 +33,7 @@ use crate::{
     config::Config,
     context::CoreState,
     handlers::{stored_class, wire_class},
+    telemetry::metrics::lifecycle::{ActionCounts, LifecycleAction},
 };
 
 /// Interval at which the job checks whether rules are due, in nanoseconds.
@@ -41,42 +42,6 @@ const POLL_INTERVAL_NS: u64 = 250_000_000;
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// The number of versions or uploads evaluated per step.
 const PAGE_ENTRIES: usize = 256;
-
-/// An action that a lifecycle rule performed on an object, version or upload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LifecycleAction {
-    /// An object expired.
-    Expired,
-    /// A noncurrent version was deleted.
-    Noncurrent,
-    /// A delete marker without older versions was deleted.
-    Marker,
-    /// An upload was aborted.
-    Upload,
-    /// A version was transitioned to another storage class.
-    Moved,
-}
-
-impl LifecycleAction {
-    /// All actions, in the order of [`ActionCounts`].
-    pub const ALL: [Self; 5] = [Self::Expired, Self::Noncurrent, Self::Marker, Self::Upload, Self::Moved];
-
-    /// The label of the action in metrics.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Expired => "expired",
-            Self::Noncurrent => "noncurrent",
-            Self::Marker => "marker",
-            Self::Upload => "upload",
-            Self::Moved => "moved",
-        }
-    }
-}
-
-/// The number of times that each [`LifecycleAction`] was performed, in the order of
-/// [`LifecycleAction::ALL`].
-pub type ActionCounts = [u64; LifecycleAction::ALL.len()];
 
 /// The rules last applied to a bucket, and the time range (in milliseconds since 1970) in which
 /// they need not be applied again.

@@ -2,9 +2,8 @@
 //!
 //! The result depends only on the options, and never changes.
 
+use stria_qos::Budgets;
 use stria_runtime::{CHUNK_BYTES, RecvBufferConfig};
-
-use crate::{datadir::volumes::StoreMemory, qos::Budgets};
 
 /// Memory that an idle server needs, in bytes: code, tables and empty caches.
 const CODE_BYTES: u64 = 48 << 20;
@@ -30,10 +29,10 @@ pub struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// Returns the store's memory limits. Index paging starts an eighth below the limit at which
+    /// Returns the store's index memory limit. Index paging starts an eighth below the limit at which
     /// writes that add rows are rejected.
-    pub(crate) fn of_store(&self) -> StoreMemory {
-        StoreMemory { index: (self.index - self.index / 8) as u64 }
+    pub(crate) fn store_index_bytes(&self) -> u64 {
+        (self.index - self.index / 8) as u64
     }
 
     /// Returns the sizes of the pools that clients share. A quarter of the I/O buffers is reserved

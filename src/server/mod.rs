@@ -21,6 +21,10 @@ use std::{
 
 use rustls::ServerConfig;
 use stria_base::{CoreId, Credentials, VolumeId};
+use stria_datadir::{
+    DataDir, DataDirError, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
+    volumes::{OpenError, VolumePath},
+};
 use stria_meta::Consensus;
 use stria_runtime::{InboxReceiver, inbox, mesh};
 use stria_s3::RouteConfig;
@@ -33,10 +37,6 @@ use crate::{
     },
     config::{self, ClusterConfig, Config, IoBackend, machine, tls::CertificateFiles},
     context::{Shared, control::CONTROL_QUEUE, cores::Cores, lease::MetadataLease, proxies::Proxies},
-    datadir::{
-        self, DataDir, DataDirError, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
-        volumes::{OpenError, VolumePath},
-    },
     identity::{StaticIdentities, keyring::Keyring},
     server::{
         banner::Banner,
@@ -314,7 +314,7 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
         return Ok((Credentials { access_key: access_key.clone(), secret_key: secret_key.clone() }, false));
     }
     let of_cluster = |cluster: &ClusterConfig| stria_peer::secret::root_credentials(cluster.secret());
-    let first = || config.cluster.as_ref().map_or_else(datadir::random_credentials, of_cluster);
+    let first = || config.cluster.as_ref().map_or_else(stria_datadir::random_credentials, of_cluster);
     let (credentials, are_made) = directory.credentials(first)?;
     // Credentials without a store come from a start that failed before it printed them, so they
     // count as new.
@@ -336,7 +336,8 @@ fn store_record(
         }
         None => StoreRecord {
             format: STORE_FORMAT,
-            uuid: node.map_or_else(|| format!("{:032x}", datadir::random_uuid()), |node| node.store.clone()),
+            uuid: node
+                .map_or_else(|| format!("{:032x}", stria_datadir::random_uuid()), |node| node.store.clone()),
             pg_count: config.pg_count,
             volumes: devices::divide(&config.devices, config.cores)?,
             settled_cores: None,
@@ -356,8 +357,8 @@ fn store_record(
         record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
     }
     let folder = directory.path().join("volumes");
-    for path in [folder.clone(), directory.path().join(datadir::META)] {
-        datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
+    for path in [folder.clone(), directory.path().join(stria_datadir::META)] {
+        stria_datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
             doing: "create the directory",
             path,
             error,
@@ -428,7 +429,8 @@ pub fn load_store(directory: &DataDir) -> Result<(StoreRecord, Vec<VolumePath>),
 /// # Errors
 /// `NoStore` when there is no store, or errors of the directory.
 pub fn read_store(directory: &Path) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
-    let record = datadir::read_store(directory)?.ok_or_else(|| ServeError::NoStore(directory.to_owned()))?;
+    let record =
+        stria_datadir::read_store(directory)?.ok_or_else(|| ServeError::NoStore(directory.to_owned()))?;
     let paths = volume_paths(&record, directory);
     Ok((record, paths))
 }
@@ -457,7 +459,8 @@ fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> 
     }
     let devices: Vec<_> =
         record.volumes.iter().filter(|volume| volume.bytes.is_some()).map(|v| &v.path).collect();
-    let same = |device: &Path| devices.iter().any(|known| datadir::same_file(device, known).unwrap_or(false));
+    let same =
+        |device: &Path| devices.iter().any(|known| stria_datadir::same_file(device, known).unwrap_or(false));
     if config.devices.iter().any(|device| !same(device)) {
         let made_with = if devices.is_empty() {
             "files in the data directory".to_owned()
@@ -524,7 +527,7 @@ fn shared(
         proxies: Proxies(config.trusted_proxies.clone()),
         oidc_networks: config.oidc_networks.as_slice().into(),
         is_sync_always: config.sync == config::Sync::Always,
-        host_id: format!("{:016x}", datadir::random_uuid() as u64),
+        host_id: format!("{:016x}", stria_datadir::random_uuid() as u64),
         cores: config.cores,
         cores_writable: AtomicU16::new(0),
         is_stopping: Arc::default(),

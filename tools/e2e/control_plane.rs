@@ -115,7 +115,7 @@ fn a_node_whose_state_differs_from_the_majority_recovers() {
     let data = one.data().to_owned();
     one.stop();
     // The change has valid checksums, as after an error in memory.
-    let mut meta = stria::datadir::open_meta(&data.join("meta")).expect("opens");
+    let mut meta = stria_datadir::open_meta(&data.join("meta")).expect("opens");
     let id = meta.snapshot().buckets["photos"].bucket_id();
     let value = Some("<TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet>".to_owned());
     let tag = stria_meta::Command::SetConfig { bucket: "photos".into(), id, config: "tagging".into(), value };

@@ -11,10 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_datadir::volumes::VolumePath;
 use stria_store::VolumeImage;
 
 use super::{BackupError, lease::Lease, of};
-use crate::{cli::offline::Progress, datadir::volumes::VolumePath};
+use crate::cli::offline::Progress;
 
 /// Number of bytes that are read at once.
 const PIECE_BYTES: usize = 1 << 20;

@@ -16,16 +16,15 @@ use std::{
 
 use stria_admin::client::AdminError;
 use stria_base::units::print_size;
+use stria_datadir::{
+    DataDir, DataDirError, INCOMPLETE, SECRET_FILE, StoreRecord, VolumeRecord, open_meta, volumes::VolumePath,
+};
 use stria_store::VolumeImage;
 
 use self::{copier::Copier, lease::Lease};
 use crate::{
     cli::info,
     config::Config,
-    datadir::{
-        self, DataDir, DataDirError, INCOMPLETE, SECRET_FILE, StoreRecord, VolumeRecord, open_meta,
-        volumes::VolumePath,
-    },
     server::{self, ServeError, cluster, wait_for_last_writes},
 };
 
@@ -176,7 +175,7 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Backu
             let (lease, images) = Lease::begin(info::connect(admin, config))?;
             // Copy the metadata after taking the volume images, so that it has every bucket with
             // rows in the images, unless the bucket has been deleted since.
-            let part = copy_meta(&datadir::meta_path(data)?, &target)?;
+            let part = copy_meta(&stria_datadir::meta_path(data)?, &target)?;
             copy(data, &target, &images, &mut copier, Some(&lease))?;
             lease.end()?;
             part
@@ -213,7 +212,7 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
 /// Creates the destination with its incomplete marker. Only the owner may access it, because it
 /// will contain keys.
 fn begin(target: &Path) -> Result<PathBuf, BackupError> {
-    datadir::create_private_dir(target).map_err(of(target))?;
+    stria_datadir::create_private_dir(target).map_err(of(target))?;
     let target = target.canonicalize().map_err(of(target))?;
     if target.join(INCOMPLETE).exists() {
         return Err(DataDirError::Incomplete { path: target }.into());
@@ -222,7 +221,7 @@ fn begin(target: &Path) -> Result<PathBuf, BackupError> {
         return Err(BackupError::NotEmpty(target));
     }
     for folder in ["meta", "volumes"] {
-        datadir::create_private_dir(&target.join(folder)).map_err(of(&target))?;
+        stria_datadir::create_private_dir(&target.join(folder)).map_err(of(&target))?;
     }
     fs::write(target.join(INCOMPLETE), "").map_err(of(&target))?;
     Ok(target)
@@ -277,7 +276,7 @@ fn volume_record(number: u16) -> VolumeRecord {
 /// Turns the copied files into a store that can be served: writes store.json and removes the note that the backup is
 /// incomplete.
 fn finish(data: &Path, target: &Path) -> Result<(), BackupError> {
-    let record = datadir::read_store(data)?.ok_or_else(|| ServeError::NoStore(data.to_owned()))?;
+    let record = stria_datadir::read_store(data)?.ok_or_else(|| ServeError::NoStore(data.to_owned()))?;
     let volumes = (0..record.volumes.len()).map(|number| volume_record(number as u16)).collect();
     let bytes = serde_json::to_vec_pretty(&StoreRecord { volumes, ..record }).expect("plain fields encode");
     let sync = |path: &Path| fs::File::open(path).and_then(|file| file.sync_all()).map_err(of(path));

@@ -7,6 +7,7 @@ use clap::ArgMatches;
 use serde_json::{Map, Value};
 use stria_admin::client;
 use stria_base::Secret;
+use stria_datadir::{DataDir, DataDirError, read_credentials};
 use stria_http::percent::{Keep, encode};
 use stria_s3::{
     checksum::{Algorithm, Hasher},
@@ -15,10 +16,7 @@ use stria_s3::{
 use stria_sigv4::sign::{Request, Signer};
 use ureq::Agent;
 
-use crate::{
-    config::tls,
-    datadir::{DataDir, DataDirError, read_credentials},
-};
+use crate::config::tls;
 
 /// Maximum wait for a response.
 const WAIT: Duration = Duration::from_secs(30);

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use stria_host::phases::Phase;
+
 use crate::{
     cli::table::Table,
-    host::phases::Phase,
     telemetry::{
         hot_keys::HotKey,
         metrics::{Histogram, OperationCount, Phases},

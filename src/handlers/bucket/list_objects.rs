@@ -7,6 +7,7 @@ use stria_engine::{
     list::{ListEntry, ListQuery, merge},
     object::VersionSelector,
 };
+use stria_host::phases::Phase;
 use stria_meta::Bucket;
 use stria_s3::{
     checksum::EtagText,
@@ -23,7 +24,6 @@ use crate::{
     auth::{Owners, request::Request},
     conn::{failure::Failure, reply::Reply},
     handlers::object::object_meta::{checksum_type, wire_algorithm, wire_class},
-    host::phases::Phase,
 };
 
 /// Approximate length of the XML of one listed object, in bytes.

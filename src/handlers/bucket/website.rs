@@ -7,6 +7,7 @@ use std::{borrow::Cow, rc::Rc};
 
 use stria_bucket::website::{MOVED_STATUS, Redirect, Website, WebsiteRequest};
 use stria_engine::object::ContentHeader;
+use stria_host::phases::Phase;
 use stria_http::{
     Head, Method, Query,
     percent::{Plus, decode},
@@ -29,7 +30,6 @@ use crate::{
     },
     context::CoreState,
     handlers::{object::get_object::send_object, refused},
-    host::phases::Phase,
 };
 
 /// Handles one visit to a website and returns its response.

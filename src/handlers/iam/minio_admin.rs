@@ -8,6 +8,8 @@ use std::{net::IpAddr, rc::Rc};
 
 use stria_accounts::{Identity, Quota};
 use stria_bucket::authorize::owns;
+use stria_datadir::random_text;
+use stria_host::phases::Phase;
 use stria_http::{Head, Method, Query};
 use stria_iam::Budget;
 use stria_madmin::{
@@ -16,6 +18,7 @@ use stria_madmin::{
 };
 use stria_meta::{Command, MetaError};
 use stria_placement::NodeState;
+use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, Op, S3Error};
 use stria_sigv4::PayloadMode;
 use zeroize::Zeroizing;
@@ -32,11 +35,8 @@ use crate::{
         reply::{Reply, ReplyTo},
     },
     context::{Caller, CoreState, control::ControlRequest},
-    datadir::random_text,
     handlers::{health, object::store_body::read_admin_call, refused},
-    host::phases::Phase,
     identity::sessions::token_of,
-    qos::WorkClass,
     telemetry::metrics::{bucket_sums, volume_spaces},
 };
 

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use stria_accounts::{Accounts, Identity};
+use stria_datadir::random_text;
 use stria_http::Query;
 use stria_iam::Principal;
 use stria_iam_api::{
@@ -12,6 +13,7 @@ use stria_iam_api::{
     write_response,
 };
 use stria_meta::{Command, MetaError, Snapshot};
+use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, config::settings::POLICY};
 
 use super::quotas;
@@ -19,13 +21,11 @@ use crate::{
     auth::{self, request::Request},
     conn::{body::Body, failure::Failure, rate_limit, reply::Reply},
     context::control::ControlRequest,
-    datadir::random_text,
     handlers::object::store_body::read_form,
     identity::{
         oidc::{Reachable, TokenError},
         sessions::token_of,
     },
-    qos::WorkClass,
 };
 
 /// The result of a request: a response, an IAM or STS error (inner), or an S3 error (outer).

@@ -7,6 +7,7 @@ use stria_engine::{
     calls::{Found, Lookup, ObjectLocator},
     object::ObjectMeta,
 };
+use stria_host::env::PinGuard;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, S3Error,
@@ -33,7 +34,6 @@ use crate::{
         required_access,
     },
     conn::{failure::Failure, reply::Reply, stream::ObjectStream, version_id::parse_version},
-    host::env::PinGuard,
     identity::keyring::BodyKeys,
 };
 

@@ -4,6 +4,7 @@ use stria_engine::{
     calls::{FindPart, Found, FoundBody},
     object::{ObjectMeta, PartTable},
 };
+use stria_host::env::PinGuard;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, S3Error,
@@ -26,7 +27,6 @@ use crate::{
         reply::{Reply, ReplyBody, field},
         stream::ObjectStream,
     },
-    host::env::PinGuard,
 };
 
 /// The range `start..end` of the object that is sent, and how the response describes it.

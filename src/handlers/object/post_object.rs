@@ -11,6 +11,7 @@ use stria_http::{
     Head,
     percent::{Keep, encode},
 };
+use stria_qos::ConnBudget;
 use stria_s3::{
     ErrorCode, Route, S3Error,
     checksum::{Algorithm, BodyHasher, RequestChecksums},
@@ -35,7 +36,6 @@ use crate::{
         rate_limit,
         reply::{Reply, field},
     },
-    qos::ConnBudget,
 };
 
 /// Names of form fields that mean the same as the request header with that name.

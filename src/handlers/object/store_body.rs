@@ -10,7 +10,9 @@ use bytes::Bytes;
 use stria_base::{Amount, KIB, limits::INLINE_BYTES_MAX};
 use stria_engine::calls::ObjectLocator;
 use stria_env::Env;
+use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_pg::{BodySink, new_data_id};
+use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_runtime::SlabBuf;
 use stria_s3::{
     ErrorCode, S3Error,
@@ -25,9 +27,7 @@ use crate::{
     conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
     context::CoreState,
     handlers::quota_reservation::QuotaReservation,
-    host::{env::LinuxEnv, phases::Phase},
     identity::keyring::{BodyEncryption, seal_whole},
-    qos::{ConnBudget, MemoryReservation, Pool},
 };
 
 /// Number of bytes that are written to disk at once.

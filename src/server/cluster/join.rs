@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Credentials, Secret, hash::hash64};
+use stria_datadir::{DataDir, DataDirError, read_credentials, read_file};
 use stria_peer::{identity::Identity, join::JoinBundle, secret};
 use stria_pg::PROTOCOL_VERSION;
 use stria_sse::RootKeys;
@@ -14,11 +15,7 @@ use tokio::runtime::Builder;
 use zeroize::Zeroizing;
 
 use super::{JoinError, block_on_and_shut_down};
-use crate::{
-    config::ClusterConfig,
-    datadir::{DataDir, DataDirError, read_credentials, read_file},
-    server::ServeError,
-};
+use crate::{config::ClusterConfig, server::ServeError};
 
 const CREDENTIALS_FILE: &str = "credentials.json";
 const KEYS_FILE: &str = "encryption.keys";

@@ -49,8 +49,7 @@ use self::{
     node_record::NodeRecord,
 };
 use crate::{
-    admin::cluster::ClusterHandle, config::ClusterConfig, context::lease::MetadataLease, datadir,
-    server::ServeError,
+    admin::cluster::ClusterHandle, config::ClusterConfig, context::lease::MetadataLease, server::ServeError,
 };
 
 /// The values that a data core needs in order to replicate PGs with other nodes.
@@ -129,7 +128,7 @@ impl ClusterNode {
             seeds: config.seeds.clone(),
             discovery: config.search.as_ref().map(|search| search.method.clone()),
             protocol_version: PROTOCOL_VERSION,
-            process_id: datadir::random_uuid() as u64,
+            process_id: stria_datadir::random_uuid() as u64,
             bundle,
         };
         let peer_thread = PeerThread::spawn(local.clone(), options, listener, supervisor, meta_path)

@@ -8,15 +8,12 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use stria_datadir::{DataDir, DataDirError};
 use stria_peer::secret;
 use stria_placement::NodeId;
 
 use super::{JoinError, join::DerivedKeyIds};
-use crate::{
-    config::ClusterConfig,
-    datadir::{self, DataDir, DataDirError},
-    server::ServeError,
-};
+use crate::{config::ClusterConfig, server::ServeError};
 
 /// The file's name. Backups omit it, so that a restored copy cannot impersonate the node.
 pub const NODE_FILE: &str = "node.json";
@@ -63,7 +60,7 @@ impl NodeRecord {
             return Err(JoinError::WeakSecret.into());
         }
         // A fresh id distinguishes a restored backup that starts a new cluster from the original node.
-        let store = format!("{:032x}", datadir::random_uuid());
+        let store = format!("{:032x}", stria_datadir::random_uuid());
         Ok(Self {
             node: config.node,
             incarnation: 1,
@@ -83,7 +80,7 @@ pub fn start_incarnation(
     directory: &DataDir,
     config: Option<&ClusterConfig>,
 ) -> Result<Option<NodeRecord>, ServeError> {
-    let stored: Option<NodeRecord> = datadir::read_json(&directory.path().join(NODE_FILE))?;
+    let stored: Option<NodeRecord> = stria_datadir::read_json(&directory.path().join(NODE_FILE))?;
     let Some(config) = config else {
         return stored.map_or(Ok(None), |stored| Err(JoinError::MissingClusterOptions(stored.node).into()));
     };
@@ -112,7 +109,7 @@ pub fn start_incarnation(
     if record.boot_ids.len() >= BOOT_IDS_MAX {
         record.boot_ids.remove(1);
     }
-    record.boot_ids.push(datadir::random_uuid() as u64);
+    record.boot_ids.push(stria_datadir::random_uuid() as u64);
     directory.write_json(NODE_FILE, &record)?;
     Ok(Some(record))
 }
@@ -139,7 +136,7 @@ pub fn revert_to_standalone(directory: &DataDir) -> Result<(), DataDirError> {
 /// # Errors
 /// If the file cannot be read.
 pub fn read_node_id(directory: &Path) -> Result<Option<NodeId>, DataDirError> {
-    Ok(datadir::read_json::<NodeRecord>(&directory.join(NODE_FILE))?.map(|record| record.node))
+    Ok(stria_datadir::read_json::<NodeRecord>(&directory.join(NODE_FILE))?.map(|record| record.node))
 }
 
 /// Checks that an offline repair may discard data from this data directory.

@@ -139,7 +139,8 @@ mod tests {
     use stria_meta::{MetaError, SingleNode};
 
     use super::*;
-    use crate::{context::cores::CoreMessage, datadir::open_meta};
+    use crate::context::cores::CoreMessage;
+    use stria_datadir::open_meta;
 
     #[tokio::test]
     async fn responses_and_rejections_wait_for_the_cores() {

@@ -13,6 +13,7 @@ use std::{cell::RefCell, net::IpAddr, path::PathBuf, rc::Rc, thread::JoinHandle}
 
 use stria_accounts::Identity;
 use stria_env::Env;
+use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::{Head, Method, Query};
 use stria_s3::{Op, Route, S3Error, Scope};
 
@@ -24,7 +25,6 @@ pub use self::{
 };
 use crate::{
     config::{AuditLog, Format, Rotation, TelemetryConfig},
-    host::{env::LinuxEnv, phases::Phase},
     telemetry::metrics::Served,
 };
 
@@ -387,7 +387,7 @@ mod tests {
     use stria_s3::ErrorCode;
 
     use super::*;
-    use crate::host::phases::Timing;
+    use stria_host::phases::Timing;
 
     /// Log collectors parse these field names.
     #[test]

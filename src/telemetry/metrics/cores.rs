@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use stria_engine::{calls::CallKind, events::EventKind};
+use stria_host::phases::Phase;
 use stria_store::CorruptionKind;
 
 use super::{
@@ -17,7 +18,7 @@ use super::{
     },
     volume_spaces,
 };
-use crate::{host::phases::Phase, server::lifecycle::Deed};
+use crate::telemetry::metrics::lifecycle::LifecycleAction;
 
 /// A per-core metric: its name, help text and type, and the function that reads it from a report.
 type Metric = (&'static str, &'static str, MetricType, fn(&CoreReport) -> f64);
@@ -279,7 +280,7 @@ pub fn cores(out: &mut Exposition, reports: &[CoreReport]) {
     let events = out.counter("stria_events_total", "Committed changes to objects, by kind.");
     by_kind(events, reports, EventKind::ALL.map(EventKind::name), |r| r.events);
     let lifecycle = out.counter("stria_lifecycle_total", "Actions taken by lifecycle rules, by kind.");
-    by_kind(lifecycle, reports, Deed::ALL.map(Deed::name), |r| r.lifecycle);
+    by_kind(lifecycle, reports, LifecycleAction::ALL.map(LifecycleAction::name), |r| r.lifecycle);
     volumes(out, reports);
     outcomes(out, reports);
     requests(out, reports);

@@ -7,6 +7,7 @@ mod cluster;
 mod cores;
 pub mod exposition;
 mod histogram;
+pub mod lifecycle;
 mod node;
 pub mod usage;
 
@@ -18,6 +19,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use stria_engine::{BucketUsage, calls::CallKind, events::EventKind};
+use stria_host::phases::{Phase, Timing};
 use stria_meta::Snapshot;
 use stria_pg::ReplicationLag;
 use stria_runtime::CoreStats;
@@ -32,10 +34,9 @@ pub use self::{
     node::{buckets, node},
     usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
-use crate::{
-    host::phases::{Phase, Timing},
-    server::lifecycle::{ActionCounts, LifecycleAction},
-    telemetry::hot_keys::HotKeys,
+use crate::telemetry::{
+    hot_keys::HotKeys,
+    metrics::lifecycle::{ActionCounts, LifecycleAction},
 };
 
 /// The status recorded when the client disconnects before the response, as in nginx.

@@ -13,14 +13,13 @@ use std::{cell::Cell, ops::Range, rc::Rc, thread};
 use bytes::Bytes;
 use stria::{
     config::{self, Config},
-    datadir::{
-        DataDir,
-        volumes::{StoreFiles, StoreMemory, VolumePath},
-    },
-    host::env::{LinuxEnv, Router},
     server::load_store,
 };
 use stria_base::{BucketId, ids::pg_of};
+use stria_datadir::{
+    DataDir,
+    volumes::{StoreFiles, VolumePath},
+};
 use stria_engine::{
     Engine, EngineConfig, ObjectMeta,
     calls::{ObjectLocator, Operation, PutObject},
@@ -28,6 +27,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
+use stria_host::env::{LinuxEnv, Router};
 use stria_pg::{RouterMessage, new_data_id};
 use stria_runtime::{CoreConfig, MeshPort, mesh, run};
 use stria_store::NewBody;
@@ -61,7 +61,7 @@ fn main() {
     let config = config::resolve(&flags, &|_| None).unwrap_or_else(|error| panic!("{error}"));
     let directory = DataDir::hold(&config.data).unwrap_or_else(|error| panic!("{error}"));
     let (record, volumes) = load_store(&directory).unwrap_or_else(|error| panic!("{error}"));
-    let meta = stria::datadir::open_meta(&directory.meta_path().expect("a new store"))
+    let meta = stria_datadir::open_meta(&directory.meta_path().expect("a new store"))
         .unwrap_or_else(|error| panic!("{error}"));
     let found = meta.snapshot().buckets.get(bucket.as_str()).cloned().expect("the bucket exists");
     let job = Job {
@@ -92,7 +92,7 @@ async fn fill(env: LinuxEnv, job: Job, port: MeshPort<RouterMessage>) {
     let store =
         StoreFiles { identity: job.identity, volumes: job.volumes.clone(), allow_missing_volumes: false };
     let index = job.config.index_bytes / u64::from(job.config.cores);
-    let opened = store.open(&router, &job.config, StoreMemory { index }).await;
+    let opened = store.open(&router, job.config.store_options(index)).await;
     let opened = opened.unwrap_or_else(|error| panic!("{error}"));
     stria_node::begin(&router, &opened.store, None).await.unwrap_or_else(|error| panic!("{error}"));
     let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: usize::MAX };

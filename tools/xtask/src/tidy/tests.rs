@@ -146,3 +146,16 @@ fn an_import_from_a_higher_layer_is_named() {
         "a layer without files"
     );
 }
+
+#[test]
+fn root_package_rejects_unlisted_folders_and_many_top_level_files() {
+    let metadata =
+        r#"{"packages": [{"manifest_path": "/top/Cargo.toml", "metadata": {"module-layers": ["low"]}}]}"#;
+    let found = |paths: &[&str]| {
+        let tree: Vec<_> = ["src/low/a.rs"].iter().chain(paths).flat_map(|path| file(path, "")).collect();
+        module_layers::check(metadata, "/top", &tree).len()
+    };
+    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs"]), 0);
+    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs", "src/d.rs"]), 1);
+    assert_eq!(found(&["src/other/a.rs", "src/other/b.rs"]), 1);
+}

@@ -4,13 +4,12 @@ use std::{io, os::unix::fs::MetadataExt, path::PathBuf};
 
 use stria_base::{MIB, VolumeId};
 use stria_env::Env;
+use stria_host::{
+    disk::{DiskOptions, FileDisk},
+    env::{LinuxEnv, Router},
+};
 use stria_node::{Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError};
 use stria_store::{FlushMethod, Geometry, StoreConfig, StoreError, SyncPolicy};
-
-use crate::{
-    config::{self, Config},
-    host::env::{DiskOptions, FileDisk, LinuxEnv, Router},
-};
 
 /// Number of log bytes per core after which a checkpoint is due: about a second of replay.
 const CHECKPOINT_LOG_BYTES: u64 = 256 * MIB;
@@ -136,7 +135,8 @@ fn volume_hint(error: &io::Error) -> String {
 }
 
 /// Returns a `hint:` line for an exhausted resource, or an empty string for other errors.
-pub(crate) fn resource_hint(error: &io::Error) -> &'static str {
+#[must_use]
+pub fn resource_hint(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => {
             "\nhint: raise the open file limit (`ulimit -n`, LimitNOFILE), or lower --cores: each core opens every volume"
@@ -151,11 +151,21 @@ pub(crate) fn resource_hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// Memory that the store of one core may take, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct StoreMemory {
-    /// Memory for index rows.
-    pub index: u64,
+/// The settings with which a core opens its store.
+#[derive(Clone, Copy)]
+pub struct StoreOptions {
+    /// Number of data cores.
+    pub cores: u16,
+    /// How writes are made durable.
+    pub flush: FlushChoice,
+    /// When writes are made durable.
+    pub sync: SyncPolicy,
+    /// Share of the disk time that maintenance may use, in percent.
+    pub maintenance_share_percent: u32,
+    /// Memory for the index of one core, in bytes.
+    pub index_bytes_max: u64,
+    /// Whether reads may be served while the index is still loading.
+    pub allow_early_reads: bool,
 }
 
 /// The files of a store, as its cores open them.
@@ -173,46 +183,27 @@ impl StoreFiles {
     ///
     /// # Errors
     /// See [`OpenError`].
-    pub async fn open(
-        &self,
-        router: &Router,
-        config: &Config,
-        memory: StoreMemory,
-    ) -> Result<Opened<LinuxEnv>, OpenError> {
-        // A cluster node cannot serve reads early: it must join the cluster first, which needs a
-        // fully loaded store.
-        let allow_early_reads = config.cluster.is_none();
-        let drives = VolumePaths { env: router.env(), cores: config.cores, paths: &self.volumes };
-        let opened = stria_node::open(router, &self.plan(config, memory), &drives, allow_early_reads).await;
+    pub async fn open(&self, router: &Router, options: StoreOptions) -> Result<Opened<LinuxEnv>, OpenError> {
+        let drives = VolumePaths { env: router.env(), cores: options.cores, paths: &self.volumes };
+        let opened = stria_node::open(router, &self.plan(options), &drives, options.allow_early_reads).await;
         opened.map_err(|error| OpenError::of(error, &self.volumes))
     }
 
-    fn plan(&self, config: &Config, memory: StoreMemory) -> Plan {
+    fn plan(&self, options: StoreOptions) -> Plan {
         let (store_uuid, pg_count) = self.identity;
-        let flush = match config.flush_method {
-            config::FlushMethod::Fdatasync => FlushChoice::Fixed(FlushMethod::Flush),
-            config::FlushMethod::Dsync => FlushChoice::Fixed(FlushMethod::Durable),
-            config::FlushMethod::Auto => FlushChoice::Fastest,
-        };
-        let sync = match config.sync {
-            config::Sync::Always => SyncPolicy::Always,
-            config::Sync::Threshold { bytes } => SyncPolicy::Threshold { bytes },
-            config::Sync::Periodic { ms } => SyncPolicy::Periodic { ms },
-            config::Sync::None => SyncPolicy::None,
-        };
         Plan {
             store_uuid,
             volumes: self.volumes.iter().map(VolumePath::planned).collect(),
             allow_missing_volumes: self.allow_missing_volumes,
-            flush,
+            flush: options.flush,
             config: StoreConfig {
-                cores: config.cores,
+                cores: options.cores,
                 pg_count,
-                sync,
+                sync: options.sync,
                 flush_method: FlushMethod::Flush,
                 checkpoint_log_bytes: CHECKPOINT_LOG_BYTES,
-                index_bytes_max: memory.index,
-                maintenance_share_percent: config.maintenance_share,
+                index_bytes_max: options.index_bytes_max,
+                maintenance_share_percent: options.maintenance_share_percent,
             },
             checkpoint_share: CHECKPOINT_LOG_SHARE,
         }

@@ -12,6 +12,11 @@
 //! Nothing is written to the directory before its lock is held. The functions here may block, so
 //! data cores call them only at startup.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this crate runs at startup, where blocking file I/O is allowed"
+)]
+
 pub mod devices;
 mod error;
 pub mod volumes;

@@ -23,7 +23,7 @@ use stria_rpc::frame::{
 use stria_runtime::{Backend, CoreConfig, Inbox, InboxReceiver, inbox, run};
 
 use super::TcpNet;
-use crate::host::env::LinuxEnv;
+use crate::env::LinuxEnv;
 
 const MS: u64 = 1_000_000;
 

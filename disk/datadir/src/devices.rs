@@ -13,7 +13,7 @@ use std::{
 
 use stria_base::units::print_size;
 
-use crate::datadir::{VolumeRecord, same_file};
+use crate::{VolumeRecord, same_file};
 
 /// Slice sizes are multiples of this many bytes. A slice then holds an integral number of segments
 /// and starts on an erase block boundary, whatever the erase block size.

@@ -22,7 +22,7 @@ use stria_peer::identity::{self, Identity};
 use stria_rpc::{Reader, Receiver, Sender, Writer, frame::preamble};
 use stria_runtime::{InboxReceiver, SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
-use crate::host::env::LinuxEnv;
+use crate::env::LinuxEnv;
 
 /// Time limit for a peer to authenticate, in nanoseconds.
 const HANDSHAKE_TIMEOUT_NS: u64 = 5_000_000_000;

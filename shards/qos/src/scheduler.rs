@@ -6,7 +6,7 @@
 
 use stria_runtime::Core;
 
-use super::{Client, ConnBudget, FairShare, slots::QueuePosition};
+use crate::{Client, ConnBudget, FairShare, slots::QueuePosition};
 
 /// A client's time slice per turn while other clients are active, in nanoseconds. It covers about
 /// ten small requests, which keeps both the scheduling overhead and the added latency low.
@@ -89,7 +89,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::qos::{
+    use crate::{
         ConnSlot,
         tests::{enter, shares},
     };

@@ -12,8 +12,7 @@ use std::{
 
 use stria_env::Env;
 
-use super::{Client, ConnBudget, EVICTION_INTERVAL_NS, FairShare, WAIT_NS_MAX};
-use crate::host::env::LinuxEnv;
+use crate::{Client, ConnBudget, EVICTION_INTERVAL_NS, FairShare, WAIT_NS_MAX};
 
 /// Maximum number of requests per [`WorkClass`] that one client may have in flight from one core to
 /// the control thread.
@@ -130,7 +129,7 @@ impl FairShare {
 
     /// Waits until the client may send another request of this kind to the control thread. Returns
     /// `None` after 30 seconds, or if the client has too many requests queued.
-    pub async fn turn(&self, env: &LinuxEnv, holder: &ConnBudget, kind: WorkClass) -> Option<Counted> {
+    pub async fn turn(&self, env: &impl Env, holder: &ConnBudget, kind: WorkClass) -> Option<Counted> {
         if !self.may_wait(holder, kind) {
             return None;
         }
@@ -156,7 +155,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::qos::tests::{enter, on_core, shares};
+    use crate::tests::{enter, on_core, shares};
 
     #[test]
     fn changes_of_one_client_wait_for_each_other_only() {

@@ -1,89 +1,17 @@
-//! Implements `Env` for a data core on Linux: clock, randomness, tasks, buffers and disks.
+//! Implements `Disk` for files and block devices.
 //!
-//! This module adds one decision to `stria-runtime`: how writes become durable. It is created once per
-//! volume, when the volume is opened. A [`LinuxEnv`] belongs to one core.
+//! How writes become durable is decided once per volume, when the volume is opened.
 
 use std::{cell::Cell, fmt::Write, future::Future, io, os::unix::fs::MetadataExt, path::Path, rc::Rc};
-use stria_base::CoreId;
-use stria_env::{Disk, Durability, Env, disk::BLOCK_BYTES, sync::Semaphore};
-use stria_runtime::{Core, File, MeshPort, OpenOptions, SlabBuf};
 
-use crate::host::{net::TcpNet, phases::Stopwatch};
+use stria_env::{Disk, Durability, Env, disk::BLOCK_BYTES, sync::Semaphore};
+use stria_runtime::{Core, File, OpenOptions, SlabBuf};
+
+use crate::env::LinuxEnv;
 
 /// Percentage of a file system that volumes leave free. A full file system slows every allocation,
 /// and the operator needs free space to recover.
 const RESERVE_PERCENT: u64 = 5;
-
-/// Runs calls on the engines of all cores.
-pub type Router = stria_pg::Router<LinuxEnv>;
-/// Keeps the space of an object pinned until it is dropped.
-pub type PinGuard = stria_pg::PinGuard<LinuxEnv>;
-
-/// One core's clock, randomness, tasks, buffers and disks.
-#[derive(Clone)]
-pub struct LinuxEnv {
-    core: Core,
-    stopwatch: Stopwatch,
-}
-
-impl LinuxEnv {
-    /// Creates the environment of `core`.
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { stopwatch: Stopwatch::new(core.clone()), core }
-    }
-
-    /// Returns the core's runtime, for sockets and counters, which `Env` does not provide.
-    #[must_use]
-    pub fn runtime(&self) -> &Core {
-        &self.core
-    }
-
-    /// Returns the stopwatch that attributes time to the phases of the current request.
-    #[must_use]
-    pub fn stopwatch(&self) -> &Stopwatch {
-        &self.stopwatch
-    }
-}
-
-impl Env for LinuxEnv {
-    type Buf = SlabBuf;
-    type Disk = FileDisk;
-    type Net = TcpNet;
-    type Port<M: Send + 'static> = MeshPort<M>;
-
-    fn core(&self) -> CoreId {
-        self.core.id()
-    }
-
-    fn mono_ns(&self) -> u64 {
-        self.core.mono_ns()
-    }
-
-    fn wall_ms(&self) -> u64 {
-        stria_peer::clock::now_ms()
-    }
-
-    fn random(&self) -> u64 {
-        self.core.random()
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.core.spawn(task);
-    }
-
-    fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static {
-        self.core.sleep(ns)
-    }
-
-    fn buf(&self, bytes: usize) -> Option<SlabBuf> {
-        self.core.buf(bytes)
-    }
-
-    fn buf_returned(&self) -> impl Future<Output = ()> + 'static {
-        self.core.buf_returned()
-    }
-}
 
 /// How a volume is opened.
 #[derive(Clone, Copy, Debug)]
@@ -157,7 +85,7 @@ impl FileDisk {
     /// # Errors
     /// If the file cannot be opened or inspected.
     pub async fn open(env: &LinuxEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
-        let core = &env.core;
+        let core = env.runtime();
         let open =
             |direct| core.open_file(path, OpenOptions { direct, create: options.create, read_only: false });
         let (file, caching) = match open(true) {
@@ -377,6 +305,7 @@ impl Disk for FileDisk {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stria_base::CoreId;
     use stria_runtime::{Backend, CoreConfig, run};
 
     fn on_each_backend<F: Future<Output = ()>>(test: impl Fn(LinuxEnv) -> F) {
@@ -387,7 +316,7 @@ mod tests {
     }
 
     fn scratch(name: &str) -> std::path::PathBuf {
-        std::env::temp_dir().join(format!("stria-real-env-{}-{name}", std::process::id()))
+        std::env::temp_dir().join(format!("stria-file-disk-{}-{name}", std::process::id()))
     }
 
     const NEW: DiskOptions = DiskOptions { create: true, durable: None };

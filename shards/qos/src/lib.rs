@@ -30,7 +30,6 @@ use stria_env::{
 };
 use stria_runtime::AbortHandle;
 
-use crate::host::env::LinuxEnv;
 use slots::QueueEntry;
 pub use slots::WorkClass;
 
@@ -333,7 +332,7 @@ impl FairShare {
     /// immediately if `is_new_work` is set and the client is the pool's largest holder.
     pub async fn take(
         self: &Rc<Self>,
-        env: &LinuxEnv,
+        env: &impl Env,
         holder: &Rc<ConnBudget>,
         pool: Pool,
         bytes: u64,
@@ -361,7 +360,7 @@ impl FairShare {
 
     /// Waits until an I/O buffer has been released. A reservation does not guarantee a free buffer
     /// of the right size, so this also evicts stalled connections until `bytes` are free.
-    pub async fn buf_returned(&self, env: &LinuxEnv, bytes: u64) {
+    pub async fn buf_returned(&self, env: &impl Env, bytes: u64) {
         let mut returned = pin!(env.buf_returned());
         loop {
             self.evict_stalled(Pool::Buffers, bytes, env.mono_ns());
@@ -467,6 +466,7 @@ mod tests {
         pin::pin,
         task::{Context, Poll, Waker},
     };
+    use stria_host::env::LinuxEnv;
 
     use stria_base::CoreId;
     use stria_runtime::{CoreConfig, run};

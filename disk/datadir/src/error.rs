@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::STORE_FORMAT;
+use crate::STORE_FORMAT;
 
 /// The data directory cannot be used. Where a remedy is known, the message ends with a `hint:`
 /// line.

@@ -1,0 +1,9 @@
+//! The Linux implementation of `stria-env`: clock, tasks, disks and network of a data core.
+//!
+//! Code below the server is generic over `Env`. The server runs it on [`env::LinuxEnv`], and the
+//! simulator runs the same code on its own implementation.
+
+pub mod disk;
+pub mod env;
+pub mod net;
+pub mod phases;
