@@ -37,16 +37,15 @@ fn a_preset_only_fills_in_for_sync() {
 
 #[test]
 fn wrong_values_name_their_source_and_the_remedy() {
-    let message =
-        |flags: &[&str], env: &[(&str, &str)]| from(flags, env).expect_err("is refused").to_string();
+    let message = |flags: &[&str], env: &[(&str, &str)]| from(flags, env).expect_err("invalid").to_string();
     assert_eq!(
         message(&[], &[("STRIA_MEMORY", "1M")]),
-        "memory = '1M' (from STRIA_MEMORY) is not valid: give a size from 256 MiB to 1024 TiB"
+        "memory = '1M' (from STRIA_MEMORY) is not valid\nhint: use a size from 256 MiB to 1024 TiB"
     );
-    assert!(message(&["--listen", "nowhere"], &[]).contains("give host:port"));
+    assert!(message(&["--listen", "nowhere"], &[]).contains("use host:port"));
     assert!(message(&["--pg-count", "100"], &[]).contains("power of two"));
     assert!(message(&["--sync", "often"], &[]).contains("always, threshold, periodic, none"));
-    assert!(message(&["--root-access-key", "x"], &[]).contains("go together"));
+    assert!(message(&["--root-access-key", "x"], &[]).contains("only one of"));
 }
 
 #[test]
@@ -54,7 +53,7 @@ fn a_misspelt_key_of_the_file_names_the_nearest_option() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let file = directory.path().join("stria.toml");
     std::fs::write(&file, "lisen = \"x\"\n").expect("writes");
-    let error = from(&["--config", file.to_str().expect("UTF-8")], &[]).expect_err("is refused");
+    let error = from(&["--config", file.to_str().expect("UTF-8")], &[]).expect_err("invalid");
     assert!(error.to_string().contains("did you mean 'listen'"), "{error}");
 }
 
@@ -73,9 +72,9 @@ fn keys_of_the_file_may_stand_in_tables() {
     .expect("resolves");
     assert!(!config.buckets_closed && !config.owner_display_name && config.ssec_over_http);
     assert_eq!((config.pg_count, &config.region[..], config.lifecycle_day_s), (64, "eu-west-9", 10));
-    let error = read("[s3]\nregoin = \"x\"\n").expect_err("is refused");
+    let error = read("[s3]\nregoin = \"x\"\n").expect_err("invalid");
     assert!(error.to_string().contains("'s3.regoin'") && error.to_string().contains("'region'"), "{error}");
-    assert!(read("[identity]\nname = \"x\"\n").expect_err("is refused").to_string().contains("[[identity]]"));
+    assert!(read("[identity]\nname = \"x\"\n").expect_err("invalid").to_string().contains("[[identity]]"));
     assert!(read("[lifecycle]\nday_seconds = 0\n").is_err());
 }
 
@@ -103,29 +102,29 @@ fn keys_that_protect_nothing_are_refused() {
         ("a/b", "long-enough", "root-access-key"),
     ] {
         let given = [("STRIA_ROOT_ACCESS_KEY", access_key), ("STRIA_ROOT_SECRET_KEY", secret_key)];
-        let message = from(&[], &given).expect_err("is refused").to_string();
+        let message = from(&[], &given).expect_err("invalid").to_string();
         assert!(message.starts_with(option) && !message.contains("'short'"), "{message}");
     }
 }
 
 #[test]
 fn inconsistent_options_are_rejected() {
-    let message = |flags: &[&str]| from(flags, &[]).expect_err("is refused").to_string();
+    let message = |flags: &[&str]| from(flags, &[]).expect_err("invalid").to_string();
     let same = message(&["--listen", ":9000", "--admin-listen", "127.0.0.1:9000"]);
-    assert!(same.contains("give another port"), "{same}");
+    assert!(same.contains("choose another port"), "{same}");
     assert!(from(&["--listen", "127.0.0.2:9000", "--admin-listen", "127.0.0.1:9000"], &[]).is_ok());
     let directory = tempfile::tempdir().expect("a temporary directory");
     let file = directory.path().join("stria.toml");
     let flags = ["--config", file.to_str().expect("UTF-8")];
     std::fs::write(&file, "listen = [\"127.0.0.1:1\", \"127.0.0.1:2\"]\n").expect("writes");
-    assert!(message(&flags).contains("give one value"));
+    assert!(message(&flags).contains("use a single value"));
     std::fs::write(&file, "cores = 1\npin = \n").expect("writes");
     assert!(message(&flags).contains("line 2"), "{}", message(&flags));
     std::fs::write(&file, "zebra = 1\n").expect("writes");
     assert!(message(&flags).contains("`stria options`"));
     let check =
         |name: &str| check_variables(std::iter::once(name.to_owned())).map_err(|error| error.to_string());
-    assert!(check("STRIA_LISTN").expect_err("is refused").contains("did you mean 'STRIA_LISTEN'"));
+    assert!(check("STRIA_LISTN").expect_err("invalid").contains("did you mean 'STRIA_LISTEN'"));
     for other in ["STRIA_LISTEN", "STRIA_CONFIG", "STRIA_SERVICE_HOST", "STRIA_PORT_9000_TCP", "LISTN"] {
         assert_eq!(check(other), Ok(()), "{other}");
     }
@@ -135,8 +134,8 @@ fn inconsistent_options_are_rejected() {
 fn times_have_units_and_bounds() {
     let config = from(&["--scrub-period", "36h"], &[("STRIA_SCRUB_LIGHT_PERIOD", "90")]).expect("resolves");
     assert_eq!((config.scrub_period_s, config.scrub_shallow_period_s), (36 * 3600, 90));
-    let message = from(&["--scrub-period", "0s"], &[]).expect_err("is refused").to_string();
-    assert!(message.ends_with("give a time from 1s to 365d, such as 12h"), "{message}");
+    let message = from(&["--scrub-period", "0s"], &[]).expect_err("invalid").to_string();
+    assert!(message.ends_with("use a duration from 1s to 365d, such as 12h"), "{message}");
     for (seconds, text) in [(0, "0s"), (90, "90s"), (120, "2m"), (7200, "2h"), (14 * 86_400, "14d")] {
         assert_eq!((print_duration(seconds).as_str(), parse_duration(text)), (text, Some(seconds)));
     }
@@ -153,7 +152,7 @@ fn mistakes_in_the_file_name_their_line_and_the_right_spelling() {
     let message = |text: &str| {
         std::fs::write(&file, text).expect("writes");
         let flags = ["--config", file.to_str().expect("UTF-8")];
-        from(&flags, &[]).expect_err("is refused").to_string()
+        from(&flags, &[]).expect_err("invalid").to_string()
     };
     for (text, wanted) in [
         ("cores = 1\nregion = eu-west-1\n", ["line 2", "region = \"eu-west-1\""]),
@@ -176,8 +175,7 @@ fn options_that_weaken_a_cluster_are_rejected() {
     let config = from(&["--node-id", "2"], &[secret, seeds]).expect("resolves").cluster.expect("is one");
     assert_eq!((config.node.0, config.seeds), (2, vec!["a:7000".into(), "b:7000".into(), "c:7000".into()]));
     assert!(from(&[], &[("NODE_ID", "x")]).expect("another program's variable").cluster.is_none());
-    let refused =
-        |flags: &[&str], env: &[(&str, &str)]| from(flags, env).expect_err("is refused").to_string();
+    let refused = |flags: &[&str], env: &[(&str, &str)]| from(flags, env).expect_err("invalid").to_string();
     for (flags, env, wanted) in [
         (&["--node-id", "2"][..], &[secret][..], "--seeds"),
         (&[], &[secret, seeds], "--node-id"),
@@ -192,7 +190,7 @@ fn options_that_weaken_a_cluster_are_rejected() {
         (&["--node-id", "2", "--seeds", "all:7000"], &[secret], "dns:3:NAME"),
         (&["--node-id", "2", "--seeds", "broadcast:2"], &[secret], "broadcast:3"),
         (&["--node-id", "2", "--seeds", "broadcast:3,a:1"], &[secret], "broadcast:3"),
-        (&["--node-id", "2", "--seeds", "broadcast:3"], &[secret], "give 0.0.0.0:7000"),
+        (&["--node-id", "2", "--seeds", "broadcast:3"], &[secret], "use 0.0.0.0:7000"),
         (&["--node-id", "4", "--seeds", "broadcast:3", "--bootstrap", "true"], &[secret], "--node-id 1"),
         (&["--node-id", "2", "--sync", "periodic"], &[secret, seeds], "sync = always"),
     ] {
@@ -240,15 +238,15 @@ fn common_variables_of_clusters_are_options_or_refused() {
         ("CLUSTER_ENABLED", "false"),
         ("NODE_API_PORT", "http"),
     ] {
-        let text = with(&[], &[(name, value)]).expect_err("is refused").to_string();
-        assert!(text.starts_with(&format!("{name}={value} is refused")) && text.contains("give "), "{text}");
+        let text = with(&[], &[(name, value)]).expect_err("invalid").to_string();
+        assert!(
+            text.starts_with(&format!("{name}={value} is not supported")) && text.contains("hint: "),
+            "{text}"
+        );
         assert!(from(&[], &[(name, value)]).expect("another program's variable").cluster.is_none());
     }
     assert!(
-        from(&[], &[("CLUSTER_ENABLED", "true")])
-            .expect_err("is refused")
-            .to_string()
-            .contains("CLUSTER_SEEDS")
+        from(&[], &[("CLUSTER_ENABLED", "true")]).expect_err("invalid").to_string().contains("CLUSTER_SEEDS")
     );
 }
 
@@ -268,15 +266,13 @@ fn join_token_is_replaced_by_the_stored_secret() {
     };
     let config = with(&[], &near).expect("resolves").expect("is one");
     assert_eq!((config.seeds, config.secret), (vec!["127.0.0.1:7001".to_owned()], None));
-    let refused = |flags: &[&str], token: &str| with(flags, token).expect_err("is refused").to_string();
+    let refused = |flags: &[&str], token: &str| with(flags, token).expect_err("invalid").to_string();
     let listen = ["--node-listen", "0.0.0.0:7000"];
-    assert!(refused(&[], &far).contains("give 0.0.0.0:7000") && with(&listen, &far).is_ok());
-    assert!(refused(&["--bootstrap", "true"], &near).contains("leave it out"));
+    assert!(refused(&[], &far).contains("use 0.0.0.0:7000") && with(&listen, &far).is_ok());
+    assert!(refused(&["--bootstrap", "true"], &near).contains("remove it"));
     let cut = refused(&[], &near[..near.len() - 3]);
-    assert!(cut.contains("copy all") && !cut.contains(&near[..20]), "{cut}");
-    assert!(
-        from(&[], &[("CLUSTER_TOKEN", &near)]).expect_err("is refused").to_string().contains("--node-id")
-    );
+    assert!(cut.contains("copy the whole output") && !cut.contains(&near[..20]), "{cut}");
+    assert!(from(&[], &[("CLUSTER_TOKEN", &near)]).expect_err("invalid").to_string().contains("--node-id"));
 
     std::fs::write(folder.path().join(SECRET_FILE), ours).expect("written");
     for token in ["", &near] {
@@ -286,7 +282,7 @@ fn join_token_is_replaced_by_the_stored_secret() {
     }
     assert!(with(&["--cluster-secret", ours], "").is_ok());
     assert!(refused(&["--cluster-secret", &theirs], "").contains("delete cluster.secret"));
-    assert!(refused(&[], &token(&theirs, "127.0.0.1:7001")).contains("of another cluster"));
+    assert!(refused(&[], &token(&theirs, "127.0.0.1:7001")).contains("belongs to another cluster"));
     assert!(from(&["--data", data], &[]).expect("a command beside the server").cluster.is_none());
 }
 

@@ -77,7 +77,8 @@ async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> 
         None => {}
     }
     let (limit, most) = (format!("requests/{key}").into(), prefetch(state, per_second));
-    let given = request_tokens(state, TokenRequest { limit, per_second, least: 1, most, wait_ns_max: 0 }).await;
+    let given =
+        request_tokens(state, TokenRequest { limit, per_second, least: 1, most, wait_ns_max: 0 }).await;
     state.rates.with(key, |tokens| match given.count.checked_sub(1) {
         Some(more) => {
             tokens.requests += more;

@@ -38,7 +38,7 @@ impl CoreState {
             calls: self.router.call_counts(),
             bucket_changes: counters.bucket_changes.get(),
             events: self.events.counts(),
-            lifecycle: std::array::from_fn(|deed| counters.lifecycle[deed].get()),
+            lifecycle: std::array::from_fn(|action| counters.lifecycle[action].get()),
             runtime: runtime.stats(),
             store: self.router.engine().store().stats(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),

@@ -5,10 +5,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    os::{
-        fd::OwnedFd,
-        unix::fs::{FileExt, PermissionsExt},
-    },
+    os::{fd::OwnedFd, unix::fs::PermissionsExt},
     path::Path,
     sync::{
         Arc,
@@ -20,7 +17,7 @@ use std::{
 };
 
 use rustls::ServerConfig;
-use stria_base::{CoreId, Credentials, VolumeId};
+use stria_base::{CoreId, Credentials};
 use stria_datadir::{
     DataDir, DataDirError, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
     volumes::{OpenError, VolumePath},
@@ -28,7 +25,6 @@ use stria_datadir::{
 use stria_meta::Consensus;
 use stria_runtime::{InboxReceiver, inbox, mesh};
 use stria_s3::RouteConfig;
-use stria_store::{Geometry, StoreError};
 use tokio::sync::mpsc as control_queue;
 
 use crate::{
@@ -45,6 +41,7 @@ use crate::{
         data_core::{Ready, Start},
         memory::MemoryShares,
         ports::bind,
+        store_layout::{geometry_for_new, volume_paths},
     },
     telemetry::logs::{Logs, Writers},
 };
@@ -58,8 +55,11 @@ mod error;
 pub mod lifecycle;
 pub mod memory;
 pub mod ports;
+mod store_layout;
 
 pub use error::ServeError;
+pub(crate) use store_layout::existing_geometry;
+pub use store_layout::{load_store, read_store};
 
 /// Maximum number of messages from one core that wait at another core.
 const MESH_CAPACITY: usize = 1024;
@@ -372,66 +372,6 @@ fn store_record(
         };
         paths[volumes_kept..].iter_mut().for_each(|path| path.new = Some(geometry));
     }
-    Ok((record, paths))
-}
-
-/// Chooses the segment layout of a new store from the size of its device or file system.
-fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
-    let of_file_system = || {
-        let folder = std::fs::File::open(folder).ok()?;
-        stria_runtime::file_system_bytes(&folder).ok().map(|(_, total)| total / paths.len() as u64)
-    };
-    paths[0].bytes.or_else(of_file_system).map_or_else(Geometry::default, Geometry::for_room)
-}
-
-/// Reads the segment layout of a store's existing volumes. New volumes use the same layout.
-pub(crate) fn existing_geometry(kept: &[VolumePath]) -> Result<Geometry, ServeError> {
-    let geometry = |volume: &VolumePath| {
-        let mut start = [0; 8192];
-        let read = std::fs::File::open(&volume.path)?.read_exact_at(&mut start, volume.base_bytes);
-        read.map(|()| stria_store::geometry_of(&start))
-    };
-    let mut found = kept.iter().map(|volume| (volume, geometry(volume)));
-    let known = found.clone().find_map(|(_, geometry)| geometry.ok().flatten());
-    if let Some(geometry) = known {
-        return Ok(geometry);
-    }
-    let (volume, read) = found.next().expect("a store has a volume");
-    let error = match read {
-        Err(error) => OpenError::Volume { path: volume.path.clone(), error },
-        Ok(_) => OpenError::Store(StoreError::NotAVolume { volume: volume.id }),
-    };
-    Err(ServeError::Core { core: CoreId(0), error })
-}
-
-/// Number, path and place of every volume of a store, as needed to open them.
-fn volume_paths(record: &StoreRecord, directory: &Path) -> Vec<VolumePath> {
-    let paths = record.volumes.iter().enumerate().map(|(i, volume)| VolumePath {
-        id: VolumeId(i as u16),
-        path: if volume.path.is_absolute() { volume.path.clone() } else { directory.join(&volume.path) },
-        base_bytes: volume.base_bytes,
-        bytes: volume.bytes,
-        new: None,
-    });
-    paths.collect()
-}
-
-/// Record and volumes of the store in a data directory.
-///
-/// # Errors
-/// `NoStore` when there is no store, or errors of the directory.
-pub fn load_store(directory: &DataDir) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
-    read_store(directory.path())
-}
-
-/// Record and volumes of the store in a data directory that another process may serve.
-///
-/// # Errors
-/// `NoStore` when there is no store, or errors of the directory.
-pub fn read_store(directory: &Path) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
-    let record =
-        stria_datadir::read_store(directory)?.ok_or_else(|| ServeError::NoStore(directory.to_owned()))?;
-    let paths = volume_paths(&record, directory);
     Ok((record, paths))
 }
 

@@ -139,7 +139,7 @@ fn a_backup_that_was_broken_off_is_no_store() {
     slow.kill().expect("killed");
     slow.wait().expect("ended");
     let said = refused(&mut command(Ports::free(), &copy));
-    assert!(said.contains("is a backup that was broken off; delete it"), "{said}");
+    assert!(said.contains("is an incomplete backup"), "{said}");
     write_all(server.ports.s3, 2);
     read_all(server.ports.s3, 2);
     server.stop();
@@ -219,7 +219,7 @@ fn a_copy_has_each_bucket_as_before_or_as_after_a_change() {
     assert_eq!(code, 0, "{said}");
     server.stop();
     let logged = std::fs::read_to_string(&log).expect("the log");
-    assert_eq!(logged.matches("a backup begins").count(), 1, "{logged}");
+    assert_eq!(logged.matches("backup started").count(), 1, "{logged}");
     let (code, said) = run(&mut stria(&["fsck"], &copy));
     assert_eq!(code, 0, "{said}");
     let copied = Server::start(&copy);

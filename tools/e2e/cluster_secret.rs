@@ -50,7 +50,7 @@ fn a_weak_secret_founds_no_cluster_but_an_existing_one_runs_and_grows() {
 
     drop(nodes.start_three());
     let _existing = start_three_with(&nodes, WEAK_SECRET);
-    assert!(fs::read_to_string(data("1.log")).expect("a log").contains("can be guessed offline"));
+    assert!(fs::read_to_string(data("1.log")).expect("a log").contains("could be guessed offline"));
     Server::start_with(&data("4"), &flags_with(&nodes, 4, WEAK_SECRET).each_ref().map(String::as_str));
 }
 

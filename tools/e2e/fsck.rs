@@ -46,7 +46,7 @@ fn a_flipped_bit_is_found_named_and_never_served() {
     assert!(!held && text.contains("another process"), "{text}");
     server.stop();
     let (sound, text) = fsck(folder.path());
-    assert!(sound && text.contains("3 objects") && text.contains("damage          none"), "{text}");
+    assert!(sound && text.contains("3 objects") && text.contains("corruption      none"), "{text}");
     flip(folder.path(), &body(500_000, 500_000)[200_000..200_100]);
     flip(folder.path(), &body(2_000, 2_000)[1_000..1_100]);
     let (sound, text) = fsck(folder.path());

@@ -94,12 +94,12 @@ fn sigterm_lets_a_request_in_flight_end() {
     get("/flight/key").send_to(server.ports.s3).expect(200).expect_body(&data);
 }
 
-/// Checks what a start that failed has printed: one line, which contains `cause`.
+/// Checks that a failed start printed one error and at most one hint, which mention `cause`.
 #[track_caller]
-fn one_line(said: &str, cause: &str) {
+fn one_error(said: &str, cause: &str) {
     let lines: Vec<&str> = said.lines().filter(|line| !line.trim().is_empty()).collect();
-    assert_eq!(lines.len(), 1, "{said}");
-    assert!(lines[0].starts_with("stria: ") && lines[0].contains(cause), "{said}");
+    assert!(lines.len() <= 2 && lines[1..].iter().all(|line| line.starts_with("hint: ")), "{said}");
+    assert!(lines[0].starts_with("error: ") && said.contains(cause), "{said}");
 }
 
 #[test]
@@ -107,10 +107,10 @@ fn a_taken_port() {
     let folder = tempfile::tempdir().expect("a directory");
     let ports = Ports::free();
     let taken = std::net::TcpListener::bind(("127.0.0.1", ports.s3)).expect("the port");
-    one_line(&refused(&mut command(ports, folder.path())), "--listen");
+    one_error(&refused(&mut command(ports, folder.path())), "--listen");
     drop(taken);
     let taken = std::net::TcpListener::bind(("127.0.0.1", ports.admin)).expect("the port");
-    one_line(&refused(&mut command(ports, folder.path())), "--admin-listen");
+    one_error(&refused(&mut command(ports, folder.path())), "--admin-listen");
     drop(taken);
     assert!(std::fs::read_dir(folder.path()).expect("a directory").next().is_none(), "nothing was written");
 }
@@ -119,7 +119,7 @@ fn a_taken_port() {
 fn a_second_server_on_one_directory() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
-    one_line(&refused(&mut command(Ports::free(), folder.path())), &folder.path().display().to_string());
+    one_error(&refused(&mut command(Ports::free(), folder.path())), &folder.path().display().to_string());
     put("/alive", "").send_to(server.ports.s3).expect(200);
 }
 
@@ -127,9 +127,9 @@ fn a_second_server_on_one_directory() {
 fn a_directory_that_cannot_be_written() {
     // The test may run as root, who may write everywhere, so the directory is a path below a file.
     let file = tempfile::NamedTempFile::new().expect("a file");
-    one_line(&refused(&mut command(Ports::free(), &file.path().join("data"))), "data");
+    one_error(&refused(&mut command(Ports::free(), &file.path().join("data"))), "data");
     let on_proc = Path::new("/proc/stria-data");
-    one_line(&refused(&mut command(Ports::free(), on_proc)), "/proc/stria-data");
+    one_error(&refused(&mut command(Ports::free(), on_proc)), "/proc/stria-data");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn options_that_are_none() {
         start.arg("serve").arg("--data").arg(folder.path()).args([flag, value]);
         start.args(["--listen", &format!("127.0.0.1:{}", ports.s3)]);
         start.args(["--admin-listen", &format!("127.0.0.1:{}", ports.admin)]);
-        one_line(&refused(start.stdout(std::process::Stdio::null())), &flag[2..]);
+        one_error(&refused(start.stdout(std::process::Stdio::null())), &flag[2..]);
     }
 }
 

@@ -67,7 +67,7 @@ fn a_volume_that_vanishes_is_noticed_within_seconds() {
     assert!(statuses.iter().all(|status| [200, 503].contains(status)), "{statuses:?}");
     let log = stopped(server, folder.path());
     assert!(log.contains("volume 1 (") && log.contains("the file was removed"), "{log}");
-    assert!(log.contains("may be missing after the next start"), "{log}");
+    assert!(log.contains("the latest writes may not be durable"), "{log}");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn buckets_do_not_change_once_their_database_vanished() {
     put("/lost-too", "").send_to(port).expect(503);
     put("/lost/more", "x").send_to(port).expect(200);
     let log = stopped(server, folder.path());
-    assert!(log.contains("the database of buckets ("), "{log}");
+    assert!(log.contains("the metadata database ("), "{log}");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_copy_made_while_the_server_wrote_is_told_from_the_original() {
     let said = || fs::read_to_string(&log).expect("the log");
     assert!(!said().contains("is a copy"), "{}", said());
     Server::start_logged(&live, &log).stop();
-    assert!(said().contains("is a copy made while a server wrote the original"), "{}", said());
+    assert!(said().contains("was copied while its server was running"), "{}", said());
     copy(&later);
     Server::start_logged(&later, &log).stop();
     assert!(!said().contains("is a copy"), "made of a stopped server: {}", said());

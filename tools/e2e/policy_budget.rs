@@ -12,7 +12,7 @@ use crate::{
     users::{do_all, iam},
 };
 
-const EXHAUSTED: &str = "more work than one request may";
+const EXHAUSTED: &str = "exceeds the work limit of one request";
 
 /// Fails if the server's resident memory has ever exceeded its budget.
 fn assert_within_memory_budget(server: &Server) {

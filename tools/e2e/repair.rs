@@ -71,9 +71,9 @@ fn copies_of_the_header_are_written_again() {
     let (code, said) = stria(folder.path(), &["fsck"]);
     assert!(code == 2 && said.contains("superblock at offset 4096"), "{code} {said}");
     let (code, said) = stria(folder.path(), &["fsck", "--repair"]);
-    assert!(code == 0 && said.contains("copies written again"), "{code} {said}");
+    assert!(code == 0 && said.contains("header copies"), "{code} {said}");
     let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 0 && said.contains("damage          none"), "{code} {said}");
+    assert!(code == 0 && said.contains("corruption      none"), "{code} {said}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "copies");
 }
@@ -87,7 +87,7 @@ fn damaged_runs_come_from_the_log() {
     let (code, said) = stria(folder.path(), &["fsck"]);
     assert!(code == 2 && said.contains("runs of 3 placement groups"), "{code} {said}");
     let (code, said) = stria(folder.path(), &["fsck", "--repair"]);
-    assert!(code == 0 && said.contains("the index was written anew"), "{code} {said}");
+    assert!(code == 0 && said.contains("rebuilt the index"), "{code} {said}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "runs");
     server.stop();
@@ -131,7 +131,7 @@ fn a_lost_frame_is_named_and_its_loss_accepted() {
     let (volume, at) = places(folder.path(), &body(500, 1)[100..200]).swap_remove(0);
     flip_at(&volume, at);
     let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 3 && said.contains("acknowledged changes that are lost: "), "{code} {said}");
+    assert!(code == 3 && said.contains("sequence numbers of lost writes: "), "{code} {said}");
     let server = Server::start(folder.path());
     let answers: Vec<Answer> =
         (0..KEYS).map(|i| put(&format!("/lost/new-{i}"), "x").send_to(server.ports.s3)).collect();
@@ -169,7 +169,9 @@ fn every_structure_can_be_looked_at() {
     let (extents, _) = inspect(folder.path(), &["extents"]);
     let place = &rows[0]["offset"];
     let extents = extents["extents in use"].as_array().expect("extents").clone();
-    assert!(extents.iter().any(|extent| &extent["offset"] == place && extent["named_by"] == "looked/key-8"));
+    assert!(
+        extents.iter().any(|extent| &extent["offset"] == place && extent["referenced_by"] == "looked/key-8")
+    );
     for what in ["map", "runs", "manifest"] {
         assert!(!inspect(folder.path(), &[what]).0.to_string().is_empty());
     }

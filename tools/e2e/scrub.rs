@@ -140,7 +140,7 @@ fn copies_and_runs_are_repaired() {
     let (run, at) = places(folder.path(), b"STRIARUN").swap_remove(0);
     flip_at(&run, at + 70);
     let said = stria(&["scrub", "--shallow", "--admin-listen", &admin]);
-    assert!(said.contains("light pass begun"), "{said}");
+    assert!(said.contains("started"), "{said}");
     for kind in ["superblock", "map", "manifest", "run"] {
         wait_for(&server, |said| has(said, kind, true));
     }
@@ -150,7 +150,7 @@ fn copies_and_runs_are_repaired() {
     wait_for(&server, |said| said.contains("\"damage\":[]"));
     server.stop();
     let said = stria(&["fsck", "--data", folder.path().to_str().expect("UTF-8")]);
-    assert!(said.contains("damage          none"), "{said}");
+    assert!(said.contains("corruption      none"), "{said}");
 }
 
 #[test]

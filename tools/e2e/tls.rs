@@ -151,10 +151,10 @@ fn what_does_not_fit_is_refused_at_the_start() {
     let data = folder.path().join("data");
     std::fs::copy(format!("{FIXTURES}/second.key"), folder.path().join("key.pem")).expect("copied");
     let said = server::refused_with(&data, &flags(folder.path()));
-    assert!(said.contains("cannot be used with its key") && said.contains("--tls-key"), "{said}");
+    assert!(said.contains("with its key") && said.contains("--tls-key"), "{said}");
     std::fs::write(folder.path().join("key.pem"), "nothing").expect("written");
     let said = server::refused_with(&data, &flags(folder.path()));
     assert!(said.contains("is not a private key"), "{said}");
     let said = server::refused_with(&data, &flags(folder.path())[..2]);
-    assert!(said.contains("tls-cert and tls-key go together"), "{said}");
+    assert!(said.contains("only one of tls-cert and tls-key is set"), "{said}");
 }

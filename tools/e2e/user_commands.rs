@@ -106,7 +106,10 @@ fn somebody_who_may_read_one_bucket() {
     put("/docs?policy", deny).send_to(server.ports.s3).expect(204);
     let said =
         shell.run(&["policy", "why", "--user", "ann", "--action", "PutObject", "--resource", "docs/in/new"]);
-    assert!(said.contains("The policy of bucket docs denies it") && said.contains("A denial wins"), "{said}");
+    assert!(
+        said.contains("The policy of bucket docs denies it") && said.contains("An explicit deny overrides"),
+        "{said}"
+    );
     shell.send(ann, put("/docs/in/new", "x")).expect_error(403, "AccessDenied");
 }
 
@@ -209,7 +212,7 @@ fn what_was_allowed_is_taken_back_one_by_one() {
     let shell = Shell { server: &server };
     let ann = shell.key(&["user", "add", "ann", "--can", "read:docs,read:other"]);
     let said = shell.run(&["user", "allow", "ann", "all:s3://docs"]);
-    let (_, advice) = said.trim().rsplit_once("To take it back: stria ").expect("a remedy");
+    let (_, advice) = said.trim().rsplit_once("To undo that: stria ").expect("a remedy");
     shell.send(ann, put("/docs/k", "x")).expect(200);
     // Who may do everything with the objects cannot give himself more, or remove the bucket.
     for refused in [put("/docs?policy", "{}"), get("/docs?policy"), delete("/docs")] {
@@ -299,7 +302,7 @@ fn the_server_and_its_credentials_are_found_or_asked_for() {
     }
     let https = format!("https://127.0.0.1:{}", server.ports.s3);
     let said = shell.fail(&["user", "list", "--endpoint", &https]);
-    assert!(said.contains("does not speak https"), "{said}");
+    assert!(said.contains("does not use HTTPS"), "{said}");
 }
 
 #[test]
@@ -337,7 +340,7 @@ fn mistakes_name_their_remedy() {
         (&["key", "add"], "--root"),
         (&["user", "add", "ann", "--can", "read:Docs"], "no bucket can be called"),
         (&["policy", "why", "--user", "ann", "--action", "GetObject", "--resource", "docs"], "docs/KEY"),
-        (&["policy", "remove", "readonly"], "comes with the server"),
+        (&["policy", "remove", "readonly"], "is built in"),
         (&["user", "list", "--in-account", "nobody"], "stria account list"),
         (&["quota", "set"], "BUCKET"),
         (&["user", "list", "--endpoint", "http://127.0.0.1:1"], "stria serve"),

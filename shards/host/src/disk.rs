@@ -4,7 +4,7 @@
 
 use std::{cell::Cell, fmt::Write, future::Future, io, os::unix::fs::MetadataExt, path::Path, rc::Rc};
 
-use stria_env::{Disk, Durability, Env, disk::BLOCK_BYTES, sync::Semaphore};
+use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::Semaphore};
 use stria_runtime::{Core, File, OpenOptions, SlabBuf};
 
 use crate::env::LinuxEnv;
@@ -306,6 +306,7 @@ impl Disk for FileDisk {
 mod tests {
     use super::*;
     use stria_base::CoreId;
+    use stria_env::Env;
     use stria_runtime::{Backend, CoreConfig, run};
 
     fn on_each_backend<F: Future<Output = ()>>(test: impl Fn(LinuxEnv) -> F) {

@@ -141,10 +141,10 @@ impl AdminRequest<'_> {
         drop(identities);
         let (secret, payload, needs) =
             self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
-        let (mut text, mut figures) = (Zeroizing::<Vec<u8>>::default(), ServerStats::default());
+        let (mut text, mut stats) = (Zeroizing::<Vec<u8>>::default(), ServerStats::default());
         match needs {
             Needs::Nothing => {}
-            Needs::ServerStats => figures = self.figures().await?,
+            Needs::ServerStats => stats = self.stats().await?,
             Needs::Body => {
                 *text = read_admin_call(payload, body).await?;
                 self.to.note(|subject| subject.record_body(&text));
@@ -157,7 +157,7 @@ impl AdminRequest<'_> {
         // That may have been slow, so authorize again in case the caller's key or permissions were
         // revoked.
         let (signer, Plan { command, quota, response: answer }) =
-            self.admitted(|signer, _, call| Ok((signer.clone(), call.plan(&text, &figures)?)))?;
+            self.admitted(|signer, _, call| Ok((signer.clone(), call.plan(&text, &stats)?)))?;
         // Build the response before making the change, because nothing may fail after it.
         let reply = match answer {
             Response::Done => self.json(200, Vec::new()),
@@ -241,7 +241,7 @@ impl AdminRequest<'_> {
         done.await?.map_err(|_| ErrorCode::ServiceUnavailable.into())
     }
 
-    async fn figures(&self) -> Result<ServerStats, S3Error> {
+    async fn stats(&self) -> Result<ServerStats, S3Error> {
         let found =
             self.state.call_control(self.to.holder, WorkClass::Work, ControlRequest::ServerStats).await?;
         let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;

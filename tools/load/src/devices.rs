@@ -220,8 +220,8 @@ fn refused(options: &Options, home: &Path, devices: &[&Loop], cause: &str) -> io
     let paths: Vec<&Path> = devices.iter().map(|device| device.path.as_path()).collect();
     let setup = setup(options, &home.join("other"), &paths)?;
     let said = says(&setup)?;
-    demand(said.lines().count() == 1 && said.starts_with("stria: ") && said.contains(cause), || {
-        format!("instead of one line about '{cause}' the server said: {said}")
+    demand(said.lines().count() <= 2 && said.starts_with("error: ") && said.contains(cause), || {
+        format!("instead of one error about '{cause}' the server said: {said}")
     })?;
     let after = devices.iter().map(|device| device.witness()).collect::<io::Result<Vec<_>>>()?;
     demand(before == after, || format!("a device refused for '{cause}' was written to"))
@@ -252,7 +252,7 @@ fn refusals(options: &Options, home: &Path, used: &Loop, sector_bytes: u32) -> i
     let small = Loop::new(home, "small", SMALL_BYTES, sector_bytes)?;
     refused(options, home, &[&small], "needs at least 256 MiB")?;
     let device = Loop::new(home, "c", DEVICE_BYTES, sector_bytes)?;
-    refused(options, home, &[&device, &device], "given twice")?;
+    refused(options, home, &[&device, &device], "listed twice")?;
     let mut count = 3;
     let gpt = u64::from(sector_bytes);
     let marks: [(u64, &[u8], &str); 3] =
