@@ -1,5 +1,5 @@
-//! Cleaning the log: a damaged segment can be cleaned without losing what is sound in it or forgetting the
-//! damage, and a full volume can always be emptied.
+//! Log compaction. A corrupt segment can be compacted without losing its valid rows or the record
+//! of the corruption, and a full volume can always be emptied.
 
 use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId, VolumeId};
@@ -64,25 +64,25 @@ fn bodies(machine: &Machine, node: &Node) -> Vec<bool> {
     KEYS.iter().enumerate().map(read).collect()
 }
 
-/// A former bug: a log segment with a flipped bit was never freed, and nothing that the log wrote after it either, so
-/// one bad byte filled up a server's disks.
+/// Regression: a log segment with a flipped bit was never freed, and nothing that the log wrote
+/// after it either, so one bad byte filled up a server's disks.
 #[test]
-fn a_hurt_segment_is_cleaned_and_its_damage_stays_known() {
+fn a_corrupt_segment_is_compacted_and_its_corruption_stays_known() {
     for index_bytes_max in [0, u64::MAX] {
         let (machine, config) = (machine(100), StoreConfig { index_bytes_max, ..config(1) });
-        let up = || run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+        let up = || run(&machine, node::open(machine.clone(), config)).expect("the node starts");
         let node = up();
         put_together(&machine, &node);
         crash_behind_checkpoint(&machine, &node);
         let node = up();
-        // The log goes on in another segment, so the one in which it ended may be cleaned now.
+        // The log continues in another segment, so the one in which it ended may be compacted now.
         put(&machine, &node, 1, b"next", 9).expect("no faults");
-        let (BodyRef::Inline(hurt), segment) = place_of(&machine, &node, b"b") else {
+        let (BodyRef::Inline(corrupted), segment) = place_of(&machine, &node, b"b") else {
             panic!("it is inline")
         };
-        let byte = machine.disks[0].peek(hurt.offset + 7, 1)[0];
-        machine.disks[0].poke(hurt.offset + 7, &[byte ^ 1]);
-        assert!(clean_oldest(&machine, &node), "rot does not keep a segment");
+        let byte = machine.disks[0].peek(corrupted.offset + 7, 1)[0];
+        machine.disks[0].poke(corrupted.offset + 7, &[byte ^ 1]);
+        assert!(compact_oldest(&machine, &node), "corruption must not prevent compaction");
         let damage: Vec<_> =
             node.stores[0].corruptions().iter().map(|found| (found.kind, found.is_repaired)).collect();
         assert_eq!(damage, [(CorruptionKind::Body, false), (CorruptionKind::Log, true)]);
@@ -99,11 +99,11 @@ fn a_hurt_segment_is_cleaned_and_its_damage_stays_known() {
     }
 }
 
-/// A damaged run had the deletion of a key, and an older run still has the row. Only the log hides that row now, so
-/// cleaning must not lose the deletion. A log that goes back to the first write can replace the damaged run, and is not
-/// cleaned before a new run is written.
+/// A corrupt run held the deletion of a key, and an older run still has the row. Only the log hides
+/// that row now, so compaction must keep the deletion. A log that reaches back to the first write
+/// can replace the corrupt run, and is not compacted until a new run is written.
 #[test]
-fn a_deletion_that_a_hurt_run_lacks_survives_cleaning() {
+fn a_deletion_missing_from_a_corrupt_run_survives_compaction() {
     const LEFT: [bool; 4] = [true, false, true, true];
     for is_log_whole in [true, false] {
         let machine = machine(100);
@@ -112,7 +112,7 @@ fn a_deletion_that_a_hurt_run_lacks_survives_cleaning() {
         put_together(&machine, &node);
         if !is_log_whole {
             node = restart(&machine, &node);
-            assert!(clean_oldest(&machine, &node));
+            assert!(compact_oldest(&machine, &node));
         }
         checkpoint(&machine, &node);
         let older = node.stores[0].checkpoint_extents().1;
@@ -120,11 +120,11 @@ fn a_deletion_that_a_hurt_run_lacks_survives_cleaning() {
         checkpoint(&machine, &node);
         let mut runs = node.stores[0].checkpoint_extents().1;
         runs.retain(|run| run.0 == PG && !older.contains(run));
-        let [(_, hurt)] = runs[..] else { panic!("the deletion is in a run of its own: {runs:?}") };
-        machine.disks[0].poke(hurt.offset + 100, &[machine.disks[0].peek(hurt.offset + 100, 1)[0] ^ 1]);
+        let [(_, corrupted)] = runs[..] else { panic!("the deletion is in a run of its own: {runs:?}") };
+        machine.disks[0].poke(corrupted.offset + 100, &[machine.disks[0].peek(corrupted.offset + 100, 1)[0] ^ 1]);
         node = restart(&machine, &node);
         for has_checkpoint in [false, true] {
-            assert_eq!(clean_oldest(&machine, &node), has_checkpoint || !is_log_whole);
+            assert_eq!(compact_oldest(&machine, &node), has_checkpoint || !is_log_whole);
             assert_eq!((keys(&node), node.needs_repair(PG)), (LEFT, !is_log_whole));
             cut(&machine);
             node = up(&machine, 1);
@@ -135,14 +135,14 @@ fn a_deletion_that_a_hurt_run_lacks_survives_cleaning() {
     }
 }
 
-/// Writes a checkpoint and cuts the power, so that the next start has nothing to replay. After a crash the log goes on
-/// in another segment, after an orderly stop in the one where it ended.
+/// Writes a checkpoint and cuts the power, so that the next startup has nothing to replay. After a
+/// crash the log continues in another segment, after a clean stop in the one where it ended.
 fn crash_behind_checkpoint(machine: &Machine, node: &Node) {
     checkpoint(machine, node);
     cut(machine);
 }
 
-/// Crashes the node and starts it again; its log goes on in another segment.
+/// Crashes the node and starts it again; its log continues in another segment.
 fn restart(machine: &Machine, node: &Node) -> Node {
     crash_behind_checkpoint(machine, node);
     let node = up(machine, 1);
@@ -150,22 +150,22 @@ fn restart(machine: &Machine, node: &Node) -> Node {
     node
 }
 
-/// Cleans the oldest segment of the log. Returns whether it was freed.
-fn clean_oldest(machine: &Machine, node: &Node) -> bool {
-    let cleaning = node.clone();
-    run(machine, async move { cleaning.clean_eagerly(0, 0, None).await }).expect("no faults")
+/// Compacts the oldest segment of the log. Returns whether it was freed.
+fn compact_oldest(machine: &Machine, node: &Node) -> bool {
+    let compacting = node.clone();
+    run(machine, async move { compacting.compact_eagerly(0, 0, None).await }).expect("no faults")
 }
 
-/// A former bug: cleaning passed over a row that a change was about to replace. The change was taken back meanwhile, and the segment was freed with
-/// the row in it, which was current again.
+/// Regression: compaction skipped a row that a pending change was about to replace. The change was
+/// then rolled back, and the segment was freed although the row in it was current again.
 #[test]
-fn a_row_that_is_current_again_leaves_the_segment_too() {
+fn a_row_revived_by_a_rollback_is_rewritten() {
     let mut cleaned = 0;
     for delay_ns in (0..60).map(|nth| nth * 10_000) {
         let machine = machine(100);
         let node = up(&machine, 1);
         put_together(&machine, &node);
-        // Cleaning takes a while behind the row.
+        // These rows keep compaction busy after it has passed the row under test.
         for number in 0..100_u8 {
             let body =
                 NewBody::Inline { id: DataId(100 + u128::from(number)), bytes: Bytes::from(vec![7; 30_000]) };
@@ -182,33 +182,33 @@ fn a_row_that_is_current_again_leaves_the_segment_too() {
             store.roll_back(PG, kept).await.expect("no faults");
             store.advance(PG, u64::MAX);
         });
-        let cleaning = node.clone();
-        // Cleaning that meets a change which is taken back may give up, and is tried again.
-        if matches!(run(&machine, async move { cleaning.clean_eagerly(0, 0, None).await }), Ok(true)) {
-            assert_ne!(place_of(&machine, &node, b"b").1, segment, "taken back after {delay_ns} ns");
+        let compacting = node.clone();
+        // Compaction may fail when it meets a rollback, and is then retried.
+        if matches!(run(&machine, async move { compacting.compact_eagerly(0, 0, None).await }), Ok(true)) {
+            assert_ne!(place_of(&machine, &node, b"b").1, segment, "rolled back after {delay_ns} ns");
             cleaned += 1;
         }
     }
     assert!(cleaned > 1, "the segment was freed {cleaned} times");
 }
 
-/// A former bug: every start took another segment for the log. On a full volume, a few starts left segments with next
-/// to nothing in them and no room to clean any, and deletions were refused for ever.
+/// Regression: every restart used another log segment. On a full volume, a few restarts left nearly
+/// empty segments and no space to compact them, so deletions were rejected forever.
 #[test]
-fn starts_of_a_full_store_leave_room_for_deletions() {
+fn restarts_of_a_full_store_leave_space_for_deletions() {
     let machine = machine(7);
-    let up = || run(&machine, node::open(machine.clone(), config(1))).expect("the node comes up");
+    let up = || run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
     let mut node = up();
     let mut written: u16 = 0;
     while let Ok(()) = put_numbered(&machine, &node, written) {
         written += 1;
     }
-    for life in 0..10 {
-        // The node runs so briefly that cleaning and checkpoints get no turn, and every start leaves
-        // something in the log.
-        commit(&machine, &node, Change::Delete { key: u16::to_be_bytes(life).into() })
-            .unwrap_or_else(|error| panic!("life {life}: {error}"));
-        if life % 2 == 0 {
+    for boot in 0..10 {
+        // The node runs too briefly for compaction or a checkpoint, and every boot adds something
+        // to the log.
+        commit(&machine, &node, Change::Delete { key: u16::to_be_bytes(boot).into() })
+            .unwrap_or_else(|error| panic!("life {boot}: {error}"));
+        if boot % 2 == 0 {
             stop(&machine, &node)
         } else {
             cut(&machine)
@@ -222,7 +222,7 @@ fn starts_of_a_full_store_leave_room_for_deletions() {
     assert!(put_numbered(&machine, &node, 0).is_ok(), "space returns");
 }
 
-/// Runs cleaning and checkpoints, then writes a row in a frame of its own.
+/// Runs compaction and checkpoints, then writes a row in a frame of its own.
 fn put_numbered(machine: &Machine, node: &Node, number: u16) -> Result<(), StoreError> {
     change(machine, node, numbered(number))
 }
@@ -236,10 +236,10 @@ fn delete(machine: &Machine, node: &Node, number: u16) -> Result<(), StoreError>
     change(machine, node, Change::Delete { key: number.to_be_bytes().into() })
 }
 
-/// Runs cleaning and checkpoints, then commits a change.
+/// Runs compaction and checkpoints, then commits a change.
 pub(crate) fn change(machine: &Machine, node: &Node, change: Change) -> Result<(), StoreError> {
     let tidying = node.clone();
-    run(machine, async move { tidying.tidy_up().await })?;
+    run(machine, async move { tidying.run_maintenance().await })?;
     commit(machine, node, change)
 }
 
@@ -248,14 +248,14 @@ fn commit(machine: &Machine, node: &Node, change: Change) -> Result<(), StoreErr
     run(machine, async move { store.commit(PG, vec![change])?.wait().await.map(drop) })
 }
 
-/// A former bug: a power cut had left old frames after the end of the log. They came back when the log went on in that
-/// place and one of its new frames was damaged.
+/// Regression: a power cut had left old frames after the end of the log. They came back when the
+/// log went on in that place and one of its new frames was corrupt.
 #[test]
-fn what_a_cut_left_behind_stays_away() {
+fn frames_of_a_torn_tail_are_never_replayed() {
     const STALE: [&[u8]; 6] = [b"stale-0", b"stale-1", b"stale-2", b"stale-3", b"stale-4", b"stale-5"];
     let (large, config) = (machine(100), StoreConfig { sync: SyncPolicy::None, ..config(1) });
     let up =
-        |machine: &Machine| run(machine, node::open(machine.clone(), config)).expect("the node comes up");
+        |machine: &Machine| run(machine, node::open(machine.clone(), config)).expect("the node starts");
     let flush = |machine: &Machine, node: &Node| {
         let store = node.stores[0].clone();
         run(machine, async move { store.flush().await }).expect("no faults");
@@ -264,12 +264,13 @@ fn what_a_cut_left_behind_stays_away() {
     put(&large, &node, 0, b"kept", 1).expect("no faults");
     flush(&large, &node);
     STALE.iter().for_each(|key| put(&large, &node, 0, key, 2).expect("no faults"));
-    // Of the frames with the keys in `STALE` only the first is lost, but the log ends there, and none of the others
-    // counts.
+    // Only the first frame with a key in `STALE` is lost. The log ends there, so the later frames
+    // are discarded too.
     let first = frame_of(&large, STALE[0]);
     flush_without_node(&large);
     large.disks[0].poke(first, &[0; 4096]);
-    // The drive has no room for another segment, so the log has to go on in the one where it ended.
+    // The drive has no space for another segment, so the log has to continue in the one where it
+    // ended.
     let full = SimDisk::of_image(large.world.clone(), 0, large.disks[0].image(), (4 + 3 * 2) * MIB, None);
     let small = Machine { disks: vec![full], ..large };
     let node = up(&small);
@@ -279,7 +280,7 @@ fn what_a_cut_left_behind_stays_away() {
         commit(&small, &node, Change::Delete { key: (*key).into() }).expect("no faults");
         flush(&small, &node);
     }
-    assert_eq!(frame_of(&small, b"next-0"), first, "the log goes on where it ended");
+    assert_eq!(frame_of(&small, b"next-0"), first, "the log resumes where it ended");
     cut(&small);
     small.disks[0].poke(first + 70, &[0xff; 8]);
     let node = up(&small);
@@ -295,17 +296,17 @@ fn flush_without_node(machine: &Machine) {
     run(machine, async move { disk.flush().await }).expect("no faults");
 }
 
-/// Offset of the frame that contains a key. The key must lie in the first 4 KiB of the frame.
+/// Offset of the frame that contains a key. The key must be in the first 4 KiB of the frame.
 fn frame_of(machine: &Machine, key: &[u8]) -> u64 {
     let log = machine.disks[0].peek(4 * MIB, 2 << 20);
     let at = log.windows(key.len()).position(|bytes| bytes == key).expect("it was written");
     4 * MIB + at as u64 / 4096 * 4096
 }
 
-/// The last frame of a sealed segment is damaged. No later frame in that segment proves that it was durable, but
-/// the log went on in another segment, which proves it, too.
+/// The last frame of a sealed segment is corrupt. No later frame in that segment proves that it was
+/// durable, but the log went on in another segment, which proves it, too.
 #[test]
-fn rot_at_the_end_of_a_sealed_segment_is_no_torn_write() {
+fn corruption_at_the_end_of_a_sealed_segment_is_not_a_torn_write() {
     let machine = machine(100);
     let node = up(&machine, 1);
     let place = |number: u16| place_of(&machine, &node, &number.to_be_bytes());
@@ -318,16 +319,16 @@ fn rot_at_the_end_of_a_sealed_segment_is_no_torn_write() {
     let BodyRef::Inline(InlineRef { offset, .. }) = place(last - 1).0 else { panic!("it is inline") };
     machine.disks[0].poke(offset, &[machine.disks[0].peek(offset, 1)[0] ^ 1]);
     cut(&machine);
-    assert!(up(&machine, 1).needs_repair(PG), "an acknowledged row is gone and nobody says so");
+    assert!(up(&machine, 1).needs_repair(PG), "an acknowledged row was lost silently");
 }
 
-/// The log uses a segment for the second time, and a power cut loses the first of its two new frames there. An old
-/// frame from the first use lies in that place. It must not count as the lost frame: the second new frame would then
-/// seem to prove that durable data was damaged.
+/// The log reuses a segment, and a power cut loses the first of its two new frames. A stale frame
+/// from the earlier use remains at that offset. It must not be mistaken for the lost frame, or the
+/// second frame would seem to prove that durable data is corrupt.
 #[test]
-fn what_a_segment_held_before_stays_away() {
+fn frames_from_an_earlier_use_of_a_segment_are_ignored() {
     let (machine, config) = (machine(100), StoreConfig { sync: SyncPolicy::None, ..config(1) });
-    let up = || run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+    let up = || run(&machine, node::open(machine.clone(), config)).expect("the node starts");
     let node = up();
     put(&machine, &node, 0, b"k", 1).expect("no faults");
     let segment = place_of(&machine, &node, b"k").1;
@@ -336,7 +337,7 @@ fn what_a_segment_held_before_stays_away() {
     let before = machine.disks[0].peek(start, 4096);
     let node = up();
     commit(&machine, &node, numbered(0)).expect("no faults");
-    assert!(clean_oldest(&machine, &node));
+    assert!(compact_oldest(&machine, &node));
     let mut last: u16 = 0;
     while place_of(&machine, &node, &last.to_be_bytes()).1 != segment {
         last += 1;
@@ -346,54 +347,57 @@ fn what_a_segment_held_before_stays_away() {
     flush_without_node(&machine);
     machine.disks[0].poke(start, &before);
     let node = up();
-    assert!(!node.needs_repair(PG), "a torn write passes for rot");
+    assert!(!node.needs_repair(PG), "a torn write was reported as corruption");
     let is_there = |number: u16| node.stores[0].row(PG, &number.to_be_bytes(), |row| row.is_some());
     assert_eq!([last - 1, last, last + 1].map(is_there), [true, false, false]);
 }
 
-/// Cleaning and checkpoints pause to keep to their share of the time, but not while space is short.
+/// Compaction and checkpoints pause to keep to their share of the time, but not while space is
+/// short.
 #[test]
-fn upkeep_keeps_to_its_share() {
+fn maintenance_keeps_to_its_share() {
     for (segments, rests) in [(100, true), (7, false)] {
         let (machine, config) =
             (machine(segments), StoreConfig { maintenance_share_percent: 20, ..config(1) });
-        let node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+        let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
         for number in 0..600 {
-            // The same twenty keys are overwritten again and again, so most of the log can be cleaned.
+            // The same twenty keys are overwritten again and again, so most of the log can be
+            // compacted.
             if put_numbered(&machine, &node, number % 20).is_err() {
                 break;
             }
         }
         let stats = node.stores[0].stats();
         assert!(stats.compacted_segments > 0 && stats.checkpoints.count > 0, "{stats:?}");
-        let upkeep = stats.maintenance;
-        assert_eq!(upkeep.throttled_ns >= 3 * upkeep.busy_ns, rests, "{segments} segments: {upkeep:?}");
+        let maintenance = stats.maintenance;
+        assert_eq!(maintenance.throttled_ns >= 3 * maintenance.busy_ns, rests, "{segments} segments: {maintenance:?}");
     }
 }
 
-/// A former bug: small objects that are written one at a time lie in frames of their own. Cleaning rewrote each into
-/// such a frame again, so it gained no space, the log still looked half empty, and cleaning never ended.
+/// Regression: small objects that are written one at a time are in frames of their own. Compaction
+/// rewrote each into such a frame again, so it gained no space, the log still looked half empty,
+/// and compaction never ended.
 #[test]
-fn cleaning_small_rows_ends() {
+fn compaction_of_small_rows_terminates() {
     let machine = machine(100);
-    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node comes up");
+    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
     for number in 0..3_000u16 {
         let body = NewBody::Inline { id: DataId(number.into()), bytes: Bytes::from(vec![7; 50]) };
         let put = Change::Put { key: number.to_be_bytes().into(), meta: Box::default(), body };
         commit(&machine, &node, put).expect("no faults");
     }
-    tidy_up(&machine, &node);
+    run_maintenance(&machine, &node);
     let stats = node.stores[0].stats();
     assert!(stats.log_segments <= 5 && stats.relocated_bytes < 1 << 20, "{stats:?}");
     assert_eq!(stats.rows, 3_000);
 }
 
-/// On a volume full of small rows, with nothing in the log that cleaning could drop, deletions one at a time and in any
-/// order find room to the end.
+/// On a volume full of small rows, with nothing in the log that compaction could drop, deletions
+/// one at a time and in any order find space to the end.
 #[test]
 fn a_log_full_of_live_rows_can_be_emptied() {
     let machine = machine(7);
-    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node comes up");
+    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
     let mut written: u16 = 0;
     let put = |number: u16| {
         let body = NewBody::Inline { id: DataId(number.into()), bytes: Bytes::from(vec![7; 3_000]) };
@@ -411,16 +415,17 @@ fn a_log_full_of_live_rows_can_be_emptied() {
     assert_eq!(node.stores[0].stats().rows, 0);
 }
 
-/// A former bug: cleaning took the oldest segment first. On a large volume full of small rows that gained nothing,
-/// while segments full of deletions had to wait. After two such segments no more deletions were possible.
+/// Regression: compaction took the oldest segment first. On a large volume full of small rows that
+/// gained nothing, while segments full of deletions had to wait. After two such segments no more
+/// deletions were possible.
 #[test]
-fn a_large_log_of_live_rows_can_be_emptied_and_told_from_itself() {
+fn a_large_log_of_live_rows_can_be_emptied_and_rebuilt_without_runs() {
     Rows { machine: &machine(70), meta_bytes: 0, body_bytes: 4_000, together: 1 }.fill_and_empty();
 }
 
-/// A former bug: when rows have hardly any body, their runs take as much space as the log. All runs with many outdated
-/// rows were merged at once, for which a full volume has no room, so none ever was. The runs grew until no checkpoint
-/// could be written and no log segment freed.
+/// Regression: when rows have hardly any body, their runs take as much space as the log. All runs
+/// with many outdated rows were merged at once, for which a full volume has no space, so none ever
+/// was. The runs grew until no checkpoint could be written and no log segment freed.
 #[test]
 fn a_volume_of_bodiless_rows_can_be_emptied() {
     Rows { machine: &machine(30), meta_bytes: 300, body_bytes: 20, together: 5 }.fill_and_empty();
@@ -440,14 +445,14 @@ impl Rows<'_> {
 
     fn fill_and_empty(&self) {
         let config = StoreConfig { pg_count: Self::PGS, ..config(1) };
-        let up = || run(self.machine, node::open(self.machine.clone(), config)).expect("the node comes up");
+        let up = || run(self.machine, node::open(self.machine.clone(), config)).expect("the node starts");
         let node = up();
         let written = self.fill(&node);
         let half = written / self.together / 2 * self.together;
         self.delete(&node, written, 0..half);
         cut(self.machine);
-        // The index is rebuilt from the log alone, which must still have every deletion, whether cleaning has
-        // moved it or not.
+        // The index is rebuilt from the log alone, which must still have every deletion, whether
+        // compaction has moved it or not.
         let (env, disks) = (node.envs[0].clone(), vec![(VolumeId(0), self.machine.disks[0].reopened())]);
         let rebuilt = run(self.machine, async move { rebuild(&env, node::STORE_UUID, disks, false).await });
         assert_eq!(rebuilt.expect("no faults").1.rows, u64::from(written - half));
@@ -484,7 +489,7 @@ impl Rows<'_> {
                 Err(error) => panic!("{error}"),
             }
             if written % (20 * Self::TOGETHER) == 0 {
-                tidy_up(self.machine, node);
+                run_maintenance(self.machine, node);
             }
         }
     }
@@ -493,10 +498,10 @@ impl Rows<'_> {
     fn delete(&self, node: &Node, written: u32, which: std::ops::Range<u32>) {
         let groups = u64::from(written / self.together);
         for nth in which.step_by(self.together as usize) {
-            // Steps of a prime number that does not divide `groups` come to every group once.
+            // A prime stride that does not divide `groups` visits every group once.
             let first = (u64::from(nth / self.together) * 7_919 % groups) as u32 * self.together;
             if nth % (100 * self.together) == 0 {
-                tidy_up(self.machine, node);
+                run_maintenance(self.machine, node);
             }
             let delete = |number: u32| Change::Delete { key: number.to_be_bytes().into() };
             let deletes = (first..first + self.together).map(delete).collect();
@@ -507,34 +512,34 @@ impl Rows<'_> {
     }
 }
 
-fn tidy_up(machine: &Machine, node: &Node) {
+fn run_maintenance(machine: &Machine, node: &Node) {
     let tidying = node.clone();
-    run(machine, async move { tidying.tidy_up().await }).expect("no faults");
+    run(machine, async move { tidying.run_maintenance().await }).expect("no faults");
 }
 
-/// A former bug: a full volume with nothing to clean in its log was rewritten again and again for as long as it was
-/// full.
+/// Regression: a full volume with nothing to compact in its log was rewritten again and again for
+/// as long as it was full.
 #[test]
 fn a_full_volume_of_live_rows_is_left_alone() {
     let machine = machine(7);
-    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node comes up");
+    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
     let mut written = 0;
     while let Ok(()) = put_numbered(&machine, &node, written) {
         written += 1;
     }
     let before = node.stores[0].stats().compacted_segments;
-    let upkeep = node.clone();
+    let maintenance = node.clone();
     run(&machine, async move {
         for _ in 0..200 {
-            upkeep.clean(0).await?;
-            if upkeep.stores[0].checkpoint_due() {
-                upkeep.stores[0].checkpoint().await?;
+            maintenance.compact(0).await?;
+            if maintenance.stores[0].checkpoint_due() {
+                maintenance.stores[0].checkpoint().await?;
             }
-            upkeep.envs[0].sleep(250_000_000).await;
+            maintenance.envs[0].sleep(250_000_000).await;
         }
         Ok::<_, StoreError>(())
     })
     .expect("no faults");
     let cleaned = node.stores[0].stats().compacted_segments - before;
-    assert!(cleaned <= 4, "{cleaned} segments were cleaned of a volume nobody writes to");
+    assert!(cleaned <= 4, "{cleaned} segments of an idle volume were compacted");
 }

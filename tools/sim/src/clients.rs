@@ -1,7 +1,7 @@
-//! Clients of the store: random writes and reads, each checked against the model.
+//! Store clients that issue random writes and reads, and check each against the model.
 //!
-//! Invariant: a change is judged, sequenced and noted in the model without an await in between, as in the engine. Run
-//! on simulated cores.
+//! Invariant: as in the engine, there is no await between checking a change, sequencing it and
+//! recording it in the model. The clients run on simulated cores.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,15 +26,15 @@ use crate::{
     world::{Rng, SimEnv, World},
 };
 
-/// What the tasks of a node share from one start to the next crash or stop.
-pub struct Life {
+/// The state that a node's tasks share during one boot, from startup to the next crash or shutdown.
+pub struct Boot {
     /// The node that the clients use.
     pub node: Node,
-    /// What the store has promised.
+    /// The reference model of the store.
     pub model: Rc<RefCell<Model>>,
     /// The options of the simulation.
     pub plan: Plan,
-    /// How many operations the clients have still to begin.
+    /// The number of operations that the clients have yet to start.
     pub ops_left: Cell<u64>,
     /// How many clients have not ended yet.
     pub running: Cell<u32>,
@@ -42,15 +42,15 @@ pub struct Life {
     pub frames: RefCell<BTreeMap<Key, (u64, u64)>>,
     /// For each core, the highest number of a log frame that was acknowledged.
     pub frame_high: RefCell<BTreeMap<u16, u64>>,
-    /// Numbers of the bodies that were damaged on the drive on purpose.
-    pub hurt_bodies: BTreeSet<u64>,
+    /// Numbers of the bodies that were corrupt on the drive on purpose.
+    pub corrupt_bodies: BTreeSet<u64>,
 }
 
 pub(crate) fn row_key(key: u16) -> Box<[u8]> {
     Box::new(key.to_be_bytes())
 }
 
-impl Life {
+impl Boot {
     pub(crate) fn world(&self) -> &Rc<World> {
         self.node.envs[0].world()
     }
@@ -83,8 +83,8 @@ impl Life {
         self.store(core).resolve(pg, &keys).await
     }
 
-    /// Commits `changes` of rows that are held in memory, and waits until they are acknowledged. The model is told of
-    /// both; `modelled` are the same changes for the model.
+    /// Commits `changes` to held rows and waits for the acknowledgement. Both events are recorded
+    /// in the model, for which `modelled` describes the same changes.
     async fn commit(
         &self,
         core: u16,
@@ -134,7 +134,7 @@ impl Life {
         let (value, row) = match self.see(core, key).await {
             Ok(Some(seen)) => seen,
             Ok(None) => return,
-            Err(error) => return self.excuse_row(&error),
+            Err(error) => return self.assert_row_error_explained(&error),
         };
         let store = self.store(core);
         match &row.body {
@@ -144,14 +144,14 @@ impl Life {
                     assert_eq!(bytes.len(), value.bytes as usize);
                     assert!(is_body(value.body, 0, &bytes), "wrong bytes served for {key:?}");
                 }
-                Err(error) => self.excuse(key, value, &error),
+                Err(error) => self.assert_explained(key, value, &error),
             },
             BodyRef::Extents(extents) => {
                 assert_eq!(extents.bytes, u64::from(value.bytes));
                 store.pin(extents.id);
                 let reader = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
                 if let Err(error) = self.read_body(reader, value, extents).await {
-                    self.excuse(key, value, &error);
+                    self.assert_explained(key, value, &error);
                 }
                 store.unpin(extents.id);
             }
@@ -171,7 +171,7 @@ impl Life {
     }
 
     /// Checks that the simulated faults explain why a row could not be read.
-    pub(crate) fn excuse_row(&self, error: &StoreError) {
+    pub(crate) fn assert_row_error_explained(&self, error: &StoreError) {
         let excused = match error {
             StoreError::NoBuffer => self.plan.refuse_buffers > 0,
             StoreError::Io { .. } => self.plan.faults.read_error_one_in > 0,
@@ -181,14 +181,14 @@ impl Life {
     }
 
     /// Checks that the simulated faults explain why a body could not be read.
-    fn excuse(&self, key: Key, value: Value, error: &StoreError) {
+    fn assert_explained(&self, key: Key, value: Value, error: &StoreError) {
         let excused = match error {
             StoreError::NoBuffer => self.plan.refuse_buffers > 0,
             StoreError::Io { .. } => self.plan.faults.read_error_one_in > 0,
             StoreError::Corrupt { .. } => {
-                self.hurt_bodies.contains(&value.body)
+                self.corrupt_bodies.contains(&value.body)
                     || self.node.needs_repair(key.0)
-                    || self.model.borrow().lax_bodies.contains(&value.body)
+                    || self.model.borrow().unflushed_bodies.contains(&value.body)
             }
             _ => false,
         };
@@ -254,7 +254,7 @@ impl Life {
         let expected = self.rng(|rng| rng.chance(3, 4)).then_some(total);
         let mut writer = BodyWriter::new(volumes.clone(), DataId(u128::from(value.body)), expected);
         writer.add_extents(store.allocate(total).await?.extents);
-        self.model.borrow_mut().lax_bodies.extend(self.is_lax().then_some(value.body));
+        self.model.borrow_mut().unflushed_bodies.extend(self.has_relaxed_sync().then_some(value.body));
         let gives_up = self.rng(|rng| rng.chance(1, 20));
         let mut at = 0;
         while at < total {
@@ -285,11 +285,12 @@ impl Life {
     }
 
     /// Whether a row can be durable before its body is, as with all sync policies but `Always`.
-    fn is_lax(&self) -> bool {
+    fn has_relaxed_sync(&self) -> bool {
         self.plan.sync != stria_store::SyncPolicy::Always
     }
 
-    /// The newest body of a key, if it lies in extents, and a value with a new number that has this body.
+    /// The newest body of a key, if it is in extents, and a value with a new number that has this
+    /// body.
     fn renamed_body(&self, core: u16, (pg, key): Key) -> Option<(Value, NewBody)> {
         let (mut value, body) = self.store(core).newest(pg, &row_key(key), |row, _| {
             row.and_then(|row| match row.body() {
@@ -385,10 +386,10 @@ impl Life {
         Ok(found)
     }
 
-    /// Like [`Life::rows_of`], but panics if a read fails.
+    /// Like [`Boot::rows_of`], but panics if a read fails.
     pub(crate) fn rows_now(self: &Rc<Self>, pg: PgId) -> BTreeMap<Key, Value> {
-        let life = self.clone();
-        let rows = self.world().run(async move { life.rows_of(pg).await }).expect("reading ends");
+        let boot = self.clone();
+        let rows = self.world().run(async move { boot.rows_of(pg).await }).expect("reading ends");
         rows.unwrap_or_else(|error| panic!("rows of PG {}: {error}", pg.0))
     }
 
@@ -411,13 +412,13 @@ impl Life {
         let pg = self.rng(|rng| *rng.pick(&pgs));
         let before = self.store(core).published_seq(pg);
         match self.rows_of(pg).await {
-            // Scanning a paged PG takes a while, and the model knows only the rows of one instant, so the scan counts
-            // only if nothing was published meanwhile.
+            // Scanning a paged PG takes time, and the model describes a single instant. The scan is
+            // therefore checked only if nothing was published meanwhile.
             Ok(rows) if self.store(core).published_seq(pg) == before => {
                 self.model.borrow().scanned(core, pg, &rows);
             }
             Ok(_) => {}
-            Err(error) => self.excuse_row(&error),
+            Err(error) => self.assert_row_error_explained(&error),
         }
     }
 
@@ -427,7 +428,7 @@ impl Life {
         while self.ops_left.get() > 0 {
             self.ops_left.set(self.ops_left.get() - 1);
             let pause = self.rng(|rng| if rng.chance(1, 30) { 150_000_000 } else { rng.below(2_000_000) });
-            self.node.envs[usize::from(core)].sleep(pause * self.plan.calm).await;
+            self.node.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
             let done = match self.rng(|rng| rng.below(100)) {
                 0..=44 => self.put(core).await,
                 45..=54 => self.delete(core).await,
@@ -446,13 +447,13 @@ impl Life {
                 }
             };
             if let Err(error) = done {
-                self.excuse_write(core, &error);
+                self.assert_write_error_explained(core, &error);
             }
         }
         self.running.set(self.running.get() - 1);
     }
 
-    fn excuse_write(&self, core: u16, error: &StoreError) {
+    fn assert_write_error_explained(&self, core: u16, error: &StoreError) {
         let faults = &self.plan.faults;
         let faulty = faults.write_error_one_in > 0 || faults.flush_error_one_in > 0;
         let hard_to_read = faults.read_error_one_in > 0;
@@ -468,11 +469,11 @@ impl Life {
         assert!(excused, "a write on core {core} failed: {error}");
     }
 
-    /// Writes checkpoints, due or not, for as long as the node lives.
+    /// Writes checkpoints, due or not, until the node stops.
     pub async fn checkpoints(self: Rc<Self>) {
         loop {
             let pause = self.rng(|rng| rng.between(100_000, 20_000_000));
-            self.node.envs[0].sleep(pause * self.plan.calm).await;
+            self.node.envs[0].sleep(pause * self.plan.pause_factor).await;
             let core = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
             if self.rng(|rng| rng.chance(1, 2)) {
                 self.node.exchange_progress(core).await;
@@ -486,12 +487,12 @@ impl Life {
             match store.checkpoint().await {
                 Ok(_) => oplog::record(self.world().now_ns(), "checkpoint written", [core as u64, 0, 0, 0]),
                 Err(StoreError::Failed) if store.is_stopping() => {}
-                Err(error) => self.excuse_write(core as u16, &error),
+                Err(error) => self.assert_write_error_explained(core as u16, &error),
             }
         }
     }
 
-    /// Brings a PG back into memory now and then, whether there is room or not.
+    /// Brings a PG back into memory now and then, whether there is space or not.
     async fn page_in(&self) {
         let pgs = (0..self.plan.pg_count).map(PgId);
         let mut paged = pgs.filter(|pg| !self.node.store_of(*pg).is_resident(*pg));
@@ -505,40 +506,40 @@ impl Life {
                 oplog::record(self.world().now_ns(), "in memory again", [core.0.into(), pg.0.into(), 0, 0])
             }
             Ok(false) => {}
-            Err(StoreError::Corrupt { .. }) if !self.hurt_bodies.is_empty() => {}
-            Err(error) => self.excuse_write(core.0, &error),
+            Err(StoreError::Corrupt { .. }) if !self.corrupt_bodies.is_empty() => {}
+            Err(error) => self.assert_write_error_explained(core.0, &error),
         }
     }
 
-    /// Cleans the log, and gives freed space back to the cores that own it, for as long as the node lives.
+    /// Compacts the log, and gives freed space back to the cores that own it, until the node stops.
     pub async fn housekeeping(self: Rc<Self>) {
         loop {
             let pause = self.rng(|rng| rng.between(500_000, 30_000_000));
-            self.node.envs[0].sleep(pause * self.plan.calm).await;
+            self.node.envs[0].sleep(pause * self.plan.pause_factor).await;
             self.node.exchange_frees().await;
             self.page_in().await;
-            if !self.plan.cleans {
+            if !self.plan.compacts {
                 continue;
             }
             let core = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
             let pick = self.rng(|rng| rng.below(8)) as usize;
-            let cleaned = match self.plan.cleans_eagerly {
-                true if pick < 4 => self.node.clean_eagerly(core, pick, self.plan.cleans_only).await,
+            let cleaned = match self.plan.compacts_eagerly {
+                true if pick < 4 => self.node.compact_eagerly(core, pick, self.plan.compacts_only).await,
                 true if pick == 4 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
                     self.node.stores[core].defragment_any(any).await
                 }
-                _ => self.node.clean(core).await,
+                _ => self.node.compact(core).await,
             };
             match cleaned {
-                Ok(true) => oplog::record(self.world().now_ns(), "cleaned a segment", [core as u64, 0, 0, 0]),
+                Ok(true) => oplog::record(self.world().now_ns(), "compacted a segment", [core as u64, 0, 0, 0]),
                 Ok(false) => {}
                 Err(StoreError::Corrupt { .. })
-                    if !self.hurt_bodies.is_empty() || self.plan.faults.read_error_one_in > 0 => {}
+                    if !self.corrupt_bodies.is_empty() || self.plan.faults.read_error_one_in > 0 => {}
                 Err(StoreError::Io { .. }) if self.plan.faults.read_error_one_in > 0 => {}
                 // A log that is being shut down takes no rewritten rows either.
                 Err(StoreError::Failed) if self.node.stores.iter().any(stria_store::Store::is_stopping) => {}
-                Err(error) => self.excuse_write(core as u16, &error),
+                Err(error) => self.assert_write_error_explained(core as u16, &error),
             }
         }
     }

@@ -285,7 +285,7 @@ impl Nodes {
         for there in all.filter(|there| *there != here) {
             let ways = [(there, here), (here, there)];
             for (from, to) in ways.into_iter().take(1 + usize::from(both_ways)) {
-                if is_cut { self.network.cut(from, to) } else { self.network.mend(from, to) }
+                if is_cut { self.network.cut(from, to) } else { self.network.heal(from, to) }
             }
         }
     }

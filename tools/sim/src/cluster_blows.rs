@@ -218,7 +218,7 @@ impl Blows {
             self.strike(node, blow, self.duration()).await;
         };
         join_all((0..FLURRY_BLOWS).map(strike)).await;
-        ways.for_each(|(from, to)| self.nodes.network.mend(from, to));
+        ways.for_each(|(from, to)| self.nodes.network.heal(from, to));
         self.nodes.slow_metadata(false);
         is_over.set(true);
     }

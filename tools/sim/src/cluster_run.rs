@@ -248,7 +248,7 @@ async fn storm(nodes: Rc<Nodes>, plan: Plan, blows: u64) -> u64 {
         }
     }
     clients.are_over.set(true);
-    nodes.network.calm();
+    nodes.network.heal_all();
     drop(struck);
     // Each client has a reference to them until it has ended. A write that it gave up may still change rows.
     while Rc::strong_count(&clients) > 1 || clients.are_calling() {

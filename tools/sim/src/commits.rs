@@ -1,6 +1,7 @@
-//! Holds commits back, and takes them back: what a quorum of other nodes will do to a placement group, done at random.
+//! Delays and rolls back commits at random, as replication does to a placement group.
 //!
-//! Invariant: whatever is held back is let go within a second, so nobody waits for ever. Runs on the simulator's thread.
+//! Every delayed record is released within a second, so no client waits forever. Runs on the
+//! simulator's thread.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,8 +14,8 @@ use stria_store::StoreError;
 
 use crate::{model::Model, node::Node, oplog, world::World};
 
-/// Holds the records of one random PG back after the other, and lets them commit one by one, or all at once, or late. With a
-/// `model`, which then hears of it, some of them are taken back instead.
+/// Repeatedly picks a random PG and delays its commits, then releases them one by one, all at once,
+/// or late. If `model` is given, some records are rolled back instead, and the model is updated.
 pub async fn defer_commits(node: Node, world: Rc<World>, pg_count: u16, model: Option<Rc<RefCell<Model>>>) {
     loop {
         let pg = PgId(world.rng(|rng| rng.below(u64::from(pg_count))) as u16);
@@ -29,10 +30,10 @@ pub async fn defer_commits(node: Node, world: Rc<World>, pg_count: u16, model: O
         node.envs[0].sleep(world.rng(|rng| rng.between(1_000, 200_000_000))).await;
         if let Some(model) = model.as_ref().filter(|_| world.rng(|rng| rng.chance(1, 2))) {
             let (core, kept) = (pg.owner(node.cores()).0, upto + world.rng(|rng| rng.below(3)));
-            model.borrow_mut().begin_taking_back(core, pg, kept);
+            model.borrow_mut().begin_rollback(core, pg, kept);
             let is_over = Rc::new(Cell::new(false));
             if world.rng(|rng| rng.chance(1, 2)) {
-                // Whoever lets commits go meanwhile speaks of the next epoch.
+                // Any commit limit that is set meanwhile refers to the next epoch.
                 let (store, env, is_over) = (store.clone(), node.envs[0].clone(), is_over.clone());
                 let soon = world.rng(|rng| rng.between(1, 300_000));
                 world.spawn(async move {
@@ -42,18 +43,18 @@ pub async fn defer_commits(node: Node, world: Rc<World>, pg_count: u16, model: O
                     }
                 });
             }
-            let taken_back = store.roll_back(pg, kept).await;
+            let rolled_back = store.roll_back(pg, kept).await;
             is_over.set(true);
-            match taken_back {
-                Ok(()) => model.borrow_mut().taken_back(core),
-                Err(StoreError::Full { .. }) => model.borrow_mut().nothing_taken_back(core),
+            match rolled_back {
+                Ok(()) => model.borrow_mut().rolled_back(core),
+                Err(StoreError::Full { .. }) => model.borrow_mut().cancel_rollback(core),
                 Err(StoreError::Failed) => return,
-                Err(error) => panic!("records were not taken back: {error}"),
+                Err(error) => panic!("the rollback failed: {error}"),
             }
-            oplog::record(world.now_ns(), "took records back", [u64::from(core), u64::from(pg.0), 0, kept]);
+            oplog::record(world.now_ns(), "rolled back records", [u64::from(core), u64::from(pg.0), 0, kept]);
         }
         store.advance(pg, u64::MAX);
-        oplog::record(world.now_ns(), "let commits go", [0, u64::from(pg.0), 0, steps]);
+        oplog::record(world.now_ns(), "released commits", [0, u64::from(pg.0), 0, steps]);
         node.envs[0].sleep(world.rng(|rng| rng.between(1_000, 50_000_000))).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Rows that are copied from another node, at the store of the node that gets them.
+//! Backfill, as seen by the store of the node that receives the rows.
 
 use bytes::Bytes;
 use stria_base::{DataId, Hlc, PgId};
@@ -36,7 +36,7 @@ async fn has_body(node: &Node, number: u64) -> Result<bool, StoreError> {
     Ok(is_body(number, 0, &node.stores[0].read_inline(&inline).await?))
 }
 
-/// Begins to copy the rows of [`PG`], and gets these.
+/// Starts a backfill of [`PG`] and receives these rows.
 fn begin_to_copy(machine: &Machine, node: &Node, rows: Vec<(Change, Hlc)>) {
     let store = node.stores[0].clone();
     let copied = async move {
@@ -47,27 +47,29 @@ fn begin_to_copy(machine: &Machine, node: &Node, rows: Vec<(Change, Hlc)>) {
 }
 
 #[test]
-fn a_copy_that_brought_no_row_yet_goes_on_after_a_restart() {
+fn a_backfill_without_rows_is_still_incomplete_after_a_restart() {
     let machine = machine(100);
     let node = up(&machine, 1);
     put(&machine, &node, PG.0, b"old", 1).expect("no faults");
     begin_to_copy(&machine, &node, Vec::new());
-    // The log has nothing behind the copy that would flush it.
+    // Nothing follows the backfill in the log that would flush it.
     put(&machine, &node, 1, b"next", 2).expect("no faults");
     cut(&machine);
     assert!(up(&machine, 1).stores[0].is_incomplete(PG), "rows are missing, and the node does not know");
 }
 
-/// A copy that is broken off and begun again may bring a row twice with the same number, the second time as it has become meanwhile.
+/// A restarted backfill may deliver a row twice with the same sequence number, the second time with
+/// newer contents.
 #[test]
-fn cleaning_does_not_bring_back_what_a_copy_replaced() {
+fn compaction_does_not_resurrect_rows_replaced_by_backfill() {
     let mut cleaned = 0;
     for delay_ns in (0..60).map(|nth| nth * 10_000) {
         let machine = machine(100);
         let node = up(&machine, 1);
         begin_to_copy(&machine, &node, vec![row(1)]);
         cut(&machine);
-        // The log goes on in another segment, so the one with the row may be cleaned once a checkpoint covers it.
+        // The log continues in another segment, so the one with the row may be compacted once a
+        // checkpoint covers it.
         let node = up(&machine, 1);
         put(&machine, &node, 1, b"next", 2).expect("no faults");
         checkpoint(&machine, &node);
@@ -77,7 +79,7 @@ fn cleaning_does_not_bring_back_what_a_copy_replaced() {
             store.backfill_rows(PG, REACHED, vec![row(3)]).await.expect("no faults");
         });
         let test = async move {
-            let is_clean = node.clean_eagerly(0, 0, None).await?;
+            let is_clean = node.compact_eagerly(0, 0, None).await?;
             node.envs[0].sleep(1_000_000_000).await;
             Ok::<_, StoreError>((is_clean, has_body(&node, 3).await?))
         };
@@ -88,9 +90,10 @@ fn cleaning_does_not_bring_back_what_a_copy_replaced() {
     assert!(cleaned > 1, "the segment was freed {cleaned} times");
 }
 
-/// A node may delete what it has copied, or copy from another node, after a checkpoint and a restart.
+/// After a checkpoint and a restart, a node may delete backfilled rows or backfill from another
+/// node.
 #[test]
-fn a_restart_knows_the_numbers_of_copied_rows() {
+fn sequence_numbers_of_backfilled_rows_survive_a_restart() {
     let machine = machine(100);
     let node = up(&machine, 1);
     begin_to_copy(&machine, &node, vec![row(1)]);
@@ -106,9 +109,9 @@ fn a_restart_knows_the_numbers_of_copied_rows() {
         .expect("no faults");
 }
 
-/// A node that gave rows away, or still copies them, is stopped for maintenance.
+/// A node with a removed or partly backfilled PG is shut down for maintenance.
 #[test]
-fn an_orderly_stop_does_not_forget_that_rows_are_missing() {
+fn a_pg_stays_incomplete_across_a_clean_shutdown() {
     for checkpoints in 0..3 {
         let machine = machine(100);
         let node = up(&machine, 1);
@@ -129,7 +132,7 @@ fn an_orderly_stop_does_not_forget_that_rows_are_missing() {
 }
 
 #[test]
-fn a_copy_of_a_node_serves_alone() {
+fn a_restored_node_serves_alone() {
     let machine = machine(100);
     let node = up(&machine, 1);
     let store = node.stores[0].clone();
@@ -144,7 +147,7 @@ fn a_copy_of_a_node_serves_alone() {
 }
 
 #[test]
-fn a_copy_of_a_node_founds_a_cluster_with_what_it_has() {
+fn a_restored_node_bootstraps_a_cluster_with_its_rows() {
     let machine = machine(100);
     let cores = machine.cores();
     let node = up(&machine, cores);

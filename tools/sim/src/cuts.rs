@@ -1,6 +1,7 @@
-//! Crashes in the middle of what several cores do together, and of bodies that are still being written.
+//! Times crashes so that they interrupt multi-core operations and body writes, and counts these
+//! interruptions.
 //!
-//! Invariant: a count says what was certainly interrupted, and may miss some. Runs on the simulator's thread.
+//! The counts are lower bounds. Runs on the simulator's thread.
 
 use std::{
     cell::{Cell, RefCell},
@@ -14,9 +15,9 @@ use stria_pg::RouterMessage;
 
 use crate::world::World;
 
-/// How often crashes interrupted what cannot be done in one step.
+/// The number of crashes that interrupted each kind of multi-step operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cuts {
+pub struct Interruptions {
     /// Crashes while bodies were partly written.
     pub bodies: u64,
     /// Starts that ended after some cores had received another core's part of an exchange, and before all had.
@@ -30,10 +31,10 @@ pub struct Cuts {
     /// Failures of one core while a body was partly written for which it was needed.
     pub lone_bodies: u64,
     /// Failures of one core after some cores had moved their rows out of a segment, and before it was free.
-    pub lone_cleanings: u64,
+    pub lone_compactions: u64,
 }
 
-impl Cuts {
+impl Interruptions {
     /// Adds other counts.
     pub fn add(&mut self, other: &Self) {
         self.bodies += other.bodies;
@@ -42,36 +43,37 @@ impl Cuts {
         self.frees += other.frees;
         self.lone_starts += other.lone_starts;
         self.lone_bodies += other.lone_bodies;
-        self.lone_cleanings += other.lone_cleanings;
+        self.lone_compactions += other.lone_compactions;
     }
 }
 
-/// What the cores of a node are in the middle of, as the messages between them show.
+/// Tracks the multi-core operations in progress, by observing the messages between cores.
 #[derive(Default)]
 pub struct Traffic {
     cores: Cell<u16>,
     /// Number of parts of exchanges that have arrived since the node began to start.
     parts: Cell<u64>,
-    /// For each core that cleans a segment, how many cores have moved their rows out of it for certain.
+    /// For each core that compacts a segment, how many cores have moved their rows out of it for
+    /// certain.
     moved: RefCell<BTreeMap<CoreId, u16>>,
     /// For each body that is being written, the core that writes it and the one that owns its placement group.
     bodies: RefCell<Vec<[CoreId; 2]>>,
-    /// What the failure of one core has interrupted since the last crash.
-    lone: Cell<Option<Cuts>>,
+    /// The operations that a single-core failure has interrupted since the last crash.
+    lone: Cell<Option<Interruptions>>,
 }
 
 impl Traffic {
-    /// Begins anew, for a node of this many cores that starts.
+    /// Resets the state for a node that starts with this many cores.
     pub fn restart(&self, cores: u16) {
         self.cores.set(cores);
         self.parts.set(0);
         self.moved.borrow_mut().clear();
     }
 
-    /// Takes note of a message that has arrived.
+    /// Records the arrival of a message.
     pub fn arrived(&self, from: CoreId, to: CoreId, message: &RouterMessage) {
         // The cores move their rows one after the other.
-        let (cleans, moved) = match message {
+        let (compacts, moved) = match message {
             RouterMessage::ExchangePart(_) => return self.parts.set(self.parts.get() + 1),
             RouterMessage::Call { call, .. } if matches!(**call, Call::Relocate(_)) => (from, to.0),
             RouterMessage::Reply { reply, .. } if matches!(**reply, Reply::Relocate(Ok(()))) => {
@@ -79,21 +81,21 @@ impl Traffic {
             }
             _ => return,
         };
-        self.moved.borrow_mut().entry(cleans).and_modify(|before| *before = moved);
+        self.moved.borrow_mut().entry(compacts).and_modify(|before| *before = moved);
     }
 
-    /// Takes note that `core` begins to clean a segment, or that it has ended.
-    pub fn cleans(&self, core: CoreId, is_cleaning: bool) {
+    /// Records that `core` has started or finished compacting a segment.
+    pub fn compacts(&self, core: CoreId, is_compacting: bool) {
         let mut moved = self.moved.borrow_mut();
-        if is_cleaning {
+        if is_compacting {
             moved.insert(core, 0)
         } else {
             moved.remove(&core)
         };
     }
 
-    /// Counts a body that is being written, until the answer is dropped. `cores` are the core that writes it and the one that owns its
-    /// placement group.
+    /// Tracks a body write until the returned guard is dropped. `cores` are the writing core and
+    /// the owner of the placement group.
     #[must_use]
     pub fn writing(self: &Rc<Self>, cores: [CoreId; 2]) -> Writing {
         self.bodies.borrow_mut().push(cores);
@@ -106,53 +108,55 @@ impl Traffic {
         !self.bodies.borrow().is_empty()
     }
 
-    /// The cores that a body needs which is being written.
+    /// The cores involved in some body write in progress.
     #[must_use]
     pub fn writers(&self) -> Option<[CoreId; 2]> {
         self.bodies.borrow().first().copied()
     }
 
-    /// Takes note that one core fails while a node starts, or right after the start.
+    /// Records that one core failed during or just after startup.
     pub fn failed_in_start(&self, is_starting: bool) {
-        self.lone.set(Some(Cuts { lone_starts: u64::from(is_starting), ..Cuts::default() }));
+        self.lone.set(Some(Interruptions { lone_starts: u64::from(is_starting), ..Interruptions::default() }));
     }
 
-    /// Takes note that one core of a running node fails.
+    /// Records that one core of a running node failed.
     pub fn failed(&self, core: CoreId) {
         let now = self.now();
         let is_needed = self.bodies.borrow().iter().any(|cores| cores.contains(&core));
-        let (lone_bodies, lone_cleanings) = (u64::from(is_needed), now.moves | now.frees);
-        self.lone.set(Some(Cuts { lone_bodies, lone_cleanings, ..Cuts::default() }));
-        self.cleans(core, false);
+        let (lone_bodies, lone_compactions) = (u64::from(is_needed), now.moves | now.frees);
+        self.lone.set(Some(Interruptions { lone_bodies, lone_compactions, ..Interruptions::default() }));
+        self.compacts(core, false);
     }
 
-    /// What a crash of the whole node interrupts now, or what the failure of one core has interrupted before.
+    /// The operations that a crash of the node would interrupt now, or that an earlier single-core
+    /// failure interrupted.
     #[must_use]
-    pub fn crash(&self) -> Cuts {
+    pub fn crash(&self) -> Interruptions {
         self.lone.take().unwrap_or_else(|| self.now())
     }
 
     #[must_use]
-    fn now(&self) -> Cuts {
+    fn now(&self) -> Interruptions {
         let cores = self.cores.get();
         // Each core sends one part to each in an exchange.
         let is_exchanging = !self.parts.get().is_multiple_of(u64::from(cores).pow(2).max(1));
-        let mut now = Cuts {
+        let mut now = Interruptions {
             bodies: u64::from(self.is_writing()),
             exchanges: u64::from(is_exchanging),
-            ..Cuts::default()
+            ..Interruptions::default()
         };
-        for (cleans, moved) in &*self.moved.borrow() {
-            // The last core moves its own rows without a message, so nobody sees when it has.
-            let is_unclear = cleans.0 + 1 == cores && moved + 1 == cores;
+        for (compacts, moved) in &*self.moved.borrow() {
+            // The last core rewrites its own rows without a message, so its completion cannot be
+            // observed.
+            let is_unclear = compacts.0 + 1 == cores && moved + 1 == cores;
             now.moves |= u64::from((1..cores).contains(moved) && !is_unclear);
             now.frees |= u64::from(*moved == cores);
         }
         now
     }
 
-    /// Runs on into the middle of a start that has begun: for some steps, or until some messages of the exchanges between the cores have
-    /// arrived.
+    /// Advances into the middle of a startup: by some steps, or until some of the exchange messages
+    /// between cores have arrived.
     pub fn run_into_start(&self, world: &World) {
         const STEPS_MAX: u64 = 20_000;
         let (steps, parts) = world.rng(|rng| (rng.between(1, 1_500), rng.between(1, 28)));
@@ -161,7 +165,8 @@ impl Traffic {
         world.run_until(|| world.steps() >= limit || (is_aimed && self.parts.get() >= parts));
     }
 
-    /// Runs on until a crash would interrupt one of those things, which is chosen at random; gives up after some time.
+    /// Advances until a crash would interrupt a randomly chosen kind of operation, or until a
+    /// timeout.
     pub fn run_into_one(&self, world: &World) {
         const STEPS_MAX: u64 = 5_000;
         let wanted = world.rng(|rng| rng.below(3));

@@ -1,8 +1,7 @@
-//! Checks reads of a store that has started but not read its runs yet: they must show what the store shows
-//! afterwards.
+//! Checks reads that are served while a store is still loading its runs.
 //!
-//! Invariant: what was read before, while and after the runs are read is the same, but for what was damaged. Runs on
-//! the simulator's thread.
+//! Invariant: reads before, during and after loading return the same rows, except in corrupt PGs.
+//! Runs on the simulator's thread.
 
 use std::{
     cell::RefCell,
@@ -52,8 +51,8 @@ pub async fn begin(
     }
     let report = done.borrow_mut().take().expect("it is done")?;
     let after = all_rows(store).await;
-    // Damaged PGs are not compared: the rows they are left with may be older than those that were read
-    // before.
+    // Corrupt PGs are not compared: the rows they are left with may be older than those that were
+    // read before.
     let is_active = |pg: &&PgId| store.pg_state(**pg) == PgState::Active;
     for (pg, seen) in std::iter::once(&before).chain(&meanwhile).flatten().filter(|(pg, _)| is_active(pg)) {
         assert!(seen.is_none() || *seen == after[pg], "PG {}: {seen:?} became {:?}", pg.0, after[pg]);

@@ -9,14 +9,14 @@ use crate::{
     world::SimEnv,
 };
 
-/// Before a start has read its runs, it already shows changes in the log instead of older rows in runs, rows that
-/// cleaning has moved, and no deleted keys.
+/// Before a start has read its runs, it already shows changes in the log instead of older rows in
+/// runs, rows that compaction has moved, and no deleted keys.
 #[test]
-fn reads_before_the_runs_are_read_show_what_is_there() {
+fn reads_during_loading_return_the_current_rows() {
     for index_bytes_max in [0, u64::MAX] {
         let machine = Machine { starts: Starts::Early, ..machine(100) };
         let config = StoreConfig { index_bytes_max, ..config(1) };
-        let mut node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+        let mut node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
         for (key, number) in [(&b"kept"[..], 1), (b"changed", 2), (b"gone", 3)] {
             put(&machine, &node, 0, key, number).expect("no faults");
         }
@@ -29,10 +29,10 @@ fn reads_before_the_runs_are_read_show_what_is_there() {
             store.commit(PgId(0), vec![Change::Delete { key: (*b"gone").into() }])?.wait().await
         })
         .expect("no faults");
-        let cleaning = node.clone();
-        run(&machine, async move { cleaning.clean_eagerly(0, 0, None).await }).expect("no faults");
+        let compacting = node.clone();
+        run(&machine, async move { compacting.compact_eagerly(0, 0, None).await }).expect("no faults");
         cut(&machine);
-        node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+        node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
         for (key, body) in
             [(&b"kept"[..], Some(1)), (b"changed", Some(4)), (b"gone", None), (b"new", Some(5))]
         {
@@ -41,13 +41,13 @@ fn reads_before_the_runs_are_read_show_what_is_there() {
     }
 }
 
-/// A former bug: a request held a row since before the runs were read, and the key was deleted meanwhile. The row came
-/// back when its placement group was paged, that is, left to its runs.
+/// Regression: a request held a row since before the runs were read, and the key was deleted
+/// meanwhile. The row came back when its placement group was paged, that is, paged out.
 #[test]
 fn a_row_held_since_the_start_does_not_come_back() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 100_000, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
     put(&machine, &node, 0, b"k", 1).expect("no faults");
     stop(&machine, &node);
     let (env, disk) = (SimEnv::new(machine.world.clone(), 0), machine.disks[0].reopened());
@@ -92,5 +92,5 @@ fn a_row_held_since_the_start_does_not_come_back() {
     let trimming = store.clone();
     let last = Change::Put { key: (*b"last").into(), meta: Box::default(), body: NewBody::None };
     run(&machine, async move { trimming.commit(PgId(0), vec![last])?.wait().await }).expect("no faults");
-    assert!(!store.is_resident(PgId(0)) && !is_there(&store), "nobody holds it any more");
+    assert!(!store.is_resident(PgId(0)) && !is_there(&store), "the row is no longer held");
 }

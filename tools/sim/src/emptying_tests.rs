@@ -1,5 +1,5 @@
-//! Emptying extent segments: free space in pieces becomes free segments, and bodies that are moved stay what
-//! they are.
+//! Defragmentation: fragmented free space becomes free segments, and moved bodies keep their
+//! contents.
 
 use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId};
@@ -37,8 +37,8 @@ fn delete(machine: &Machine, node: &Node, number: u64) {
         .expect("deletions always find room");
 }
 
-/// A former bug: a full volume refused new objects until a whole segment was free. When objects were deleted here and
-/// there that never happened, however many they were.
+/// Regression: a full volume refused new objects until a whole segment was free. When objects were
+/// deleted here and there that never happened, however many they were.
 #[test]
 fn space_of_deleted_bodies_is_used_again() {
     let machine = machine(60);
@@ -49,8 +49,8 @@ fn space_of_deleted_bodies_is_used_again() {
     assert!(again >= written / 3, "{again} of {written}");
 }
 
-/// A former bug: small objects are stored in the log, which needs whole segments. A volume with a third of its space
-/// free, but in pieces, refused them.
+/// Regression: small objects are stored in the log, which needs whole segments. A volume with a
+/// third of its space free, but in pieces, refused them.
 #[test]
 fn pieces_of_free_space_become_whole_segments() {
     let machine = machine(60);
@@ -71,19 +71,19 @@ fn pieces_of_free_space_become_whole_segments() {
     assert!(left.all(|number| read_back(&machine, &node, PG, number)));
 }
 
-/// A change of an object's tags writes a row that names the body's place anew. Such changes must go together
-/// with emptying, which moves the body, whichever comes first and however close they are.
+/// Updating an object's tags writes a row that references the body's extents again. This must be
+/// safe against a concurrent move of the body, in either order and at any distance.
 #[test]
 fn a_body_moves_between_changes_of_its_row() {
     for seed in 0..10 {
         let machine = machine_of(seed, 20);
         let node = up(&machine, 1);
-        put_large(&machine, &node, 0).expect("there is room");
+        put_large(&machine, &node, 0).expect("there is space");
         let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
-        let (emptying, resting) = (store.clone(), env.clone());
+        let (defragmenting, resting) = (store.clone(), env.clone());
         env.spawn(async move {
             for pick in 0..200 {
-                match emptying.defragment_any(pick).await {
+                match defragmenting.defragment_any(pick).await {
                     // The bodies at the end of this test may fill the volume already.
                     Ok(_) | Err(StoreError::Full { .. }) => {}
                     Err(error) => panic!("no faults: {error}"),
@@ -118,13 +118,13 @@ fn a_body_moves_between_changes_of_its_row() {
     }
 }
 
-/// A former bug: a deep scrub pass rests between two pieces of a body, of a nearly empty store for days, and the space of a deleted
-/// body came back only afterwards.
+/// Regression: a deep scrub pauses between two pieces of a body, for days on a nearly empty store.
+/// The space of a deleted body was freed only after the pause.
 #[test]
-fn a_resting_scrub_pass_keeps_no_space() {
+fn a_paused_scrub_pins_no_space() {
     let machine = machine(20);
     let node = up(&machine, 1);
-    put_large(&machine, &node, 1).expect("there is room");
+    put_large(&machine, &node, 1).expect("there is space");
     let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
     store.configure_scrub(ScrubConfig { deep_ns: 30 * DAY_NS, ..ScrubConfig::default() });
     let scrubbing = store.clone();
@@ -135,14 +135,15 @@ fn a_resting_scrub_pass_keeps_no_space() {
     assert_eq!(space::used_bytes(&node, machine.segment_log2), 0);
 }
 
-/// A former bug: the pace of a deep scrub pass follows from the space in use on the core's volumes. After a start with more cores, the
-/// new core's volume has next to nothing, all its bodies lie elsewhere, and its first pass took years.
+/// Regression: a deep scrub is paced by the space used on the core's own volumes. After a restart
+/// with more cores, a new core's volume is nearly empty and all its bodies are elsewhere, so its
+/// first pass took years.
 #[test]
 fn a_scrub_pass_over_bodies_elsewhere_ends_in_time() {
     let machine = machine(30);
     let node = up(&machine, 1);
     for number in 0..8 {
-        put_large_in(&machine, &node, PgId(1), number).expect("there is room");
+        put_large_in(&machine, &node, PgId(1), number).expect("there is space");
     }
     cut(&machine);
     let node = up(&machine, 2);
@@ -159,11 +160,11 @@ fn a_deep_scrub_pass_finds_damaged_bodies_in_all_placement_groups() {
     let node = up(&machine, 1);
     let (store, disk) = (node.stores[0].clone(), &machine.disks[0]);
     for pg in 0..4 {
-        put_large_in(&machine, &node, PgId(pg), pg.into()).expect("there is room");
+        put_large_in(&machine, &node, PgId(pg), pg.into()).expect("there is space");
         let offset =
             store.row(PgId(pg), &u64::from(pg).to_be_bytes(), |row| match row.map(|row| row.body()) {
                 Some(BodyRef::Extents(body)) => body.extents[0].offset,
-                other => panic!("the body lies in extents: {other:?}"),
+                other => panic!("the body must be in extents: {other:?}"),
             });
         disk.poke(offset, &[disk.peek(offset, 1)[0] ^ 1]);
     }
@@ -175,8 +176,8 @@ fn a_deep_scrub_pass_finds_damaged_bodies_in_all_placement_groups() {
     assert_eq!(found, [Some(0), Some(1), Some(2), Some(3)]);
 }
 
-/// A former bug: a client that read a multipart object slowly got a part of it. Another part was moved after the client had
-/// learned where it lies, and its old space was given out again.
+/// Regression: a client that read a multipart object slowly got a part of it. Another part was
+/// moved after the client had learned where it is, and its old space was allocated again.
 #[test]
 fn a_part_can_be_read_to_its_end_while_it_moves() {
     let machine = machine(20);
@@ -211,8 +212,8 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         ))
     })
     .expect("no faults");
-    let emptying = node.stores[0].clone();
-    run(&machine, async move { emptying.defragment_any(0).await }).expect("no faults");
+    let defragmenting = node.stores[0].clone();
+    run(&machine, async move { defragmenting.defragment_any(0).await }).expect("no faults");
     assert!(fill(&machine, &node, 1) > 10);
     let there = run(&machine, async move {
         let there = BodySource::new(&reading, body, PG, Vec::new).read_range(0, 500_000).await;
@@ -222,34 +223,35 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
     assert!(is_body(1, 0, &there.expect("nothing is given out again while it is read")));
 }
 
-/// A former bug: after the number of cores had changed, the log of another core still had a copy of a row. The copy
-/// named the old place of a body that had been moved since, and the store did not open.
+/// Regression: after the number of cores had changed, the log of another core still had a copy of a
+/// row. The copy named the old place of a body that had been moved since, and the store did not
+/// open.
 #[test]
-fn a_body_stays_while_another_log_may_name_its_place() {
+fn a_body_is_not_moved_while_another_log_may_reference_it() {
     const MOVING: PgId = PgId(1);
     let machine = machine(30);
     let node = up(&machine, 1);
-    put_large_in(&machine, &node, MOVING, 7).expect("there is room");
+    put_large_in(&machine, &node, MOVING, 7).expect("there is space");
     cut(&machine);
     // Its row goes to the log of the second core, its body stays on the first volume.
     let node = up(&machine, 2);
-    // The log of the first core goes on in another segment.
-    put_large(&machine, &node, 8).expect("there is room");
-    let cleaning = node.clone();
+    // The log of the first core continues in another segment.
+    put_large(&machine, &node, 8).expect("there is space");
+    let compacting = node.clone();
     run(&machine, async move {
-        cleaning.tidy_up().await?;
+        compacting.run_maintenance().await?;
         for _ in 0..4 {
-            cleaning.clean_eagerly(0, 0, None).await?;
+            compacting.compact_eagerly(0, 0, None).await?;
         }
         Ok::<_, StoreError>(())
     })
     .expect("no faults");
     cut(&machine);
     let node = up(&machine, 1);
-    let emptying = node.stores[0].clone();
+    let defragmenting = node.stores[0].clone();
     run(&machine, async move {
         for pick in 0..8 {
-            emptying.defragment_any(pick).await?;
+            defragmenting.defragment_any(pick).await?;
         }
         Ok::<_, StoreError>(())
     })

@@ -1,8 +1,8 @@
-//! Calls and bodies of the engine's clients, each through any core: bodies that are sent slowly or given up in the middle, and
-//! bodies that are read while their objects are replaced.
+//! Engine calls and body transfers through a random core. This includes slow and aborted uploads,
+//! and reads that race with overwrites.
 //!
-//! Invariant: a client reaches the engine as the server does, through the router of the core that it is connected to. Run on simulated
-//! cores.
+//! As in the server, a client reaches the engine through the router of the core that it is
+//! connected to. The clients run on simulated cores.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -18,7 +18,7 @@ use stria_pg::{BodySink, BodySource, PinGuard, Router};
 use stria_store::{ExtentBody, NewBody};
 
 use crate::{
-    engine_clients::{EngineLife, Object, object_of},
+    engine_clients::{EngineBoot, Object, object_of},
     value::{fill_body, is_body},
     world::{SimEnv, Visit},
 };
@@ -59,12 +59,12 @@ impl Opened {
     }
 }
 
-impl EngineLife {
-    /// Connects a client with any core that has not failed: the client reaches the engines through its router, and ends when the core
-    /// fails before the other half of the answer is dropped.
+impl EngineBoot {
+    /// Connects a client to a random live core. The client uses that core's router, and is killed
+    /// if the core fails while the returned guard is alive.
     pub(crate) async fn connect(&self) -> (Router<SimEnv>, Visit) {
-        let living: Vec<usize> = self.node.living().collect();
-        let router = self.node.routers[self.rng(|rng| *rng.pick(&living))].clone();
+        let live_cores: Vec<usize> = self.node.live_cores().collect();
+        let router = self.node.routers[self.rng(|rng| *rng.pick(&live_cores))].clone();
         let visit = self.world().visit(router.env().core()).await;
         (router, visit)
     }
@@ -75,7 +75,7 @@ impl EngineLife {
         O: Operation<Output = Result<T, EngineError>>,
     {
         let (router, _connected) = self.connect().await;
-        self.hear(router.call(pg, operation)).await
+        self.await_response(router.call(pg, operation)).await
     }
 
     /// Runs a call on the core `core`.
@@ -84,12 +84,12 @@ impl EngineLife {
         O: Operation<Output = Result<T, EngineError>>,
     {
         let (router, _connected) = self.connect().await;
-        self.hear(router.call_core(core, operation)).await
+        self.await_response(router.call_core(core, operation)).await
     }
 
-    /// Waits for the answer of a call. A client that learns that a core has failed does not know what became of the call, and goes on
-    /// no more.
-    async fn hear<T>(&self, call: impl Future<Output = Result<T, EngineError>>) -> Result<T, EngineError> {
+    /// Waits for the result of a call. If a core has failed, the outcome is unknown and the client
+    /// stops.
+    async fn await_response<T>(&self, call: impl Future<Output = Result<T, EngineError>>) -> Result<T, EngineError> {
         let answer = {
             let _waiting = Waiting::new(&self.waiting);
             call.await
@@ -145,7 +145,7 @@ impl EngineLife {
             let mut buf = env.buf(piece as usize).expect("none is refused");
             fill_body(body, at, &mut buf);
             at += piece;
-            let pushed = self.hear(fan.push(buf)).await;
+            let pushed = self.await_response(fan.push(buf)).await;
             pushed.unwrap_or_else(|error| panic!("sending body {body}: {error}"));
             if pause_ns_max > 0 {
                 env.sleep(self.rng(|rng| rng.below(pause_ns_max))).await;
@@ -163,7 +163,7 @@ impl EngineLife {
         let locator = self.locator(bucket, key);
         let (router, _connected) = self.connect().await;
         let lookup = Lookup { locator: locator.clone(), version, body: true };
-        let found = self.hear(router.call(locator.pg, lookup)).await?;
+        let found = self.await_response(router.call(locator.pg, lookup)).await?;
         let _pin = stria_pg::PinGuard::for_lookup(&router, locator.pg, &found);
         Ok(Opened { object: object_of(&found.meta), body: found.body, router, locator, _pin })
     }
@@ -174,20 +174,20 @@ impl EngineLife {
         let _connected = self.world().visit(router.env().core()).await;
         let FoundBody::Parts = body else {
             let (_, number, bytes) = object.parts[0];
-            self.judge_body(&router, body, (number, bytes), pause_ns_max).await;
+            self.check_body(&router, body, (number, bytes), pause_ns_max).await;
             return object;
         };
-        let id = object.upload.expect("only multipart objects lie in parts");
+        let id = object.upload.expect("only multipart objects have parts");
         for (number, body, bytes) in &object.parts {
             let call = FindPart { locator: locator.clone(), id, number: *number };
-            let part = self.hear(router.call(locator.pg, call)).await;
+            let part = self.await_response(router.call(locator.pg, call)).await;
             let part = part.unwrap_or_else(|error| panic!("part {number} of {:?}: {error}", locator.key));
-            self.judge_body(&router, part.body, (*body, *bytes), pause_ns_max).await;
+            self.check_body(&router, part.body, (*body, *bytes), pause_ns_max).await;
         }
         object
     }
 
-    async fn judge_body(
+    async fn check_body(
         &self,
         router: &Router<SimEnv>,
         found: FoundBody,
@@ -225,11 +225,11 @@ impl EngineLife {
 
     /// Reads an object slowly, while others may replace or delete it.
     pub(crate) fn read_slowly(self: &Rc<Self>, opened: Opened) {
-        let (life, pause_ns_max) = (self.clone(), 2_000_000 * self.plan.calm);
+        let (boot, pause_ns_max) = (self.clone(), 2_000_000 * self.plan.pause_factor);
         self.slow_readers.set(self.slow_readers.get() + 1);
         self.world().spawn(async move {
-            life.read(opened, pause_ns_max).await;
-            life.slow_readers.set(life.slow_readers.get() - 1);
+            boot.read(opened, pause_ns_max).await;
+            boot.slow_readers.set(boot.slow_readers.get() - 1);
         });
     }
 }

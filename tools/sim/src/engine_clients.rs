@@ -1,7 +1,7 @@
-//! Clients of the engine: every answer is compared with what the model says it has to be.
+//! Engine clients, which check every response against the model.
 //!
-//! Invariant: while a client writes to a key, no other client does; parts that come late race only with the
-//! CompleteMultipartUpload of their own upload. Run on simulated cores.
+//! Invariant: only one client writes to a key at a time. A late part races only with the
+//! CompleteMultipartUpload of its own upload. The clients run on simulated cores.
 
 use std::{
     cell::{Cell, RefCell},
@@ -39,35 +39,36 @@ use crate::{
 pub struct Object {
     /// The number of the object, which is also its ETag.
     pub id: u64,
-    /// The object's parts: number of the part, number of its body, bytes. An object that was put in one
-    /// piece has one part with number 0.
+    /// The object's parts: number of the part, number of its body, in bytes. An object that was put
+    /// in one piece has one part with number 0.
     pub parts: Vec<(u16, u64, u32)>,
     /// The multipart upload that made the object, if one did.
     pub upload: Option<UploadId>,
 }
 
-/// What the tasks of a node with engines share from one start to the next crash.
-pub struct EngineLife {
+/// The state that the tasks of an engine node share during one boot.
+pub struct EngineBoot {
     /// The node that the clients use.
     pub node: Node,
     /// An engine on each core.
     pub engines: Vec<Engine<SimEnv>>,
     /// The events that the engines have reported.
     pub sink: CollectingSink,
-    /// What the engines have promised.
+    /// The reference model of the engines.
     pub model: Rc<RefCell<EngineModel>>,
     /// The options of the simulation.
     pub plan: Plan,
-    /// How many operations the clients have still to begin.
+    /// The number of operations that the clients have yet to start.
     pub ops_left: Cell<u64>,
     /// How many clients have not ended yet.
     pub running: Cell<u32>,
     /// How many objects are being read while others may replace them.
     pub slow_readers: Cell<u32>,
-    /// How many calls of clients have no answer yet.
+    /// The number of client calls in flight.
     pub waiting: Cell<u32>,
-    /// Whether the next core whose background work begins a round cleans a segment, worth it or not.
-    pub wants_cleaning: Cell<bool>,
+    /// Whether the next core whose background work begins a round compacts a segment, worth it or
+    /// not.
+    pub wants_compaction: Cell<bool>,
 }
 
 pub(crate) fn meta_of(object: &Object) -> ObjectMeta {
@@ -100,7 +101,7 @@ fn etag_of(object: &Object) -> Etag {
     meta_of(object).etag
 }
 
-impl EngineLife {
+impl EngineBoot {
     pub(crate) fn world(&self) -> &Rc<World> {
         self.node.envs[0].world()
     }
@@ -383,7 +384,7 @@ impl EngineLife {
         while self.ops_left.get() > 0 {
             self.ops_left.set(self.ops_left.get() - 1);
             let pause = self.rng(|rng| rng.below(1_500_000));
-            self.node.envs[usize::from(core)].sleep(pause * self.plan.calm).await;
+            self.node.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
             let what = self.rng(|rng| rng.below(13));
             if what >= 10 {
                 self.version_step(core).await;
@@ -415,24 +416,24 @@ impl EngineLife {
         self.running.set(self.running.get() - 1);
     }
 
-    /// The background work of one core: cleans its log, and gives freed space back to the cores that own it, for as long as the core
-    /// lives.
+    /// The background work of one core: compacts its log, and gives freed space back to the cores
+    /// that own it, for as long as the core lives.
     pub async fn housekeeping(self: Rc<Self>, core: u16) {
         let (env, core) = (&self.node.envs[usize::from(core)], usize::from(core));
         loop {
             let pause = self.rng(|rng| rng.between(500_000, 10_000_000));
-            env.sleep(pause * self.plan.calm * u64::from(self.node.cores())).await;
+            env.sleep(pause * self.plan.pause_factor * u64::from(self.node.cores())).await;
             release_foreign_extents(&self.node.routers[core]).await;
             let cleaned = match self.rng(|rng| rng.below(8)) as usize {
-                pick if self.wants_cleaning.take() => self.node.clean_eagerly(core, pick, None).await,
+                pick if self.wants_compaction.take() => self.node.compact_eagerly(core, pick, None).await,
                 0 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
                     self.node.stores[core].defragment_any(any).await
                 }
-                pick @ 1..=3 if self.plan.cleans_eagerly => {
-                    self.node.clean_eagerly(core, pick, self.plan.cleans_only).await
+                pick @ 1..=3 if self.plan.compacts_eagerly => {
+                    self.node.compact_eagerly(core, pick, self.plan.compacts_only).await
                 }
-                _ => self.node.clean(core).await,
+                _ => self.node.compact(core).await,
             };
             cleaned.unwrap_or_else(|error| panic!("cleaning: {error}"));
             self.node.exchange_progress(core).await;

@@ -24,7 +24,7 @@ use stria_store::{ScrubConfig, SyncPolicy};
 
 use crate::{
     commits,
-    engine_clients::{EngineLife, Object},
+    engine_clients::{EngineBoot, Object},
     engine_versions::VersionModel,
     failures,
     node::{self, Machine, Starts},
@@ -41,7 +41,8 @@ pub const BUCKETS: [BucketId; 2] = [BucketId(7), BucketId(8)];
 pub const KEYS: [&str; 10] =
     ["a", "a/", "a/b", "a/b/c", "a/c", "b/x", "b/y/z", "c", "long/er/key", "z\u{ff}"];
 
-/// How a calm node scrubs: so often that its passes come between calls.
+/// The scrub configuration of a lightly loaded node. Passes are frequent enough to interleave with
+/// calls.
 const SCRUBBING: ScrubConfig = ScrubConfig {
     deep_ns: 20_000_000_000,
     shallow_ns: 5_000_000_000,
@@ -49,7 +50,7 @@ const SCRUBBING: ScrubConfig = ScrubConfig {
     read_back_one_in: 4,
 };
 
-/// What must be found of each key.
+/// The expected state of each key.
 #[derive(Default)]
 pub struct EngineModel {
     /// The objects that were acknowledged.
@@ -58,7 +59,7 @@ pub struct EngineModel {
     pub in_flight: BTreeMap<(BucketId, usize), Vec<Option<Object>>>,
     /// How many calls have begun for each key.
     pub begun: BTreeMap<(BucketId, usize), u64>,
-    /// What must be found in the bucket with versions.
+    /// The expected state of the versioned bucket.
     pub versions: VersionModel,
     /// The last number that was given to an object or body.
     pub next_id: u64,
@@ -69,7 +70,7 @@ pub struct EngineModel {
 }
 
 impl EngineModel {
-    /// Notes that a call for a key begins.
+    /// Records that a call for a key begins.
     pub fn begin(&mut self, at: (BucketId, usize)) {
         self.in_flight.insert(at, Vec::new());
         *self.begun.entry(at).or_insert(0) += 1;
@@ -81,7 +82,7 @@ impl EngineModel {
         self.begun.get(&at).copied().unwrap_or(0)
     }
 
-    /// Keys for which no call is under way, with the number of their calls so far.
+    /// Keys for which no call is in flight, with the number of their calls so far.
     #[must_use]
     pub fn quiet_keys(&self) -> BTreeSet<((BucketId, usize), u64)> {
         let keys = BUCKETS.into_iter().flat_map(|bucket| (0..KEYS.len()).map(move |key| (bucket, key)));
@@ -93,7 +94,7 @@ impl EngineModel {
 /// Runs one seed with about `ops` operations.
 ///
 /// # Panics
-/// When a promise is broken.
+/// If an invariant is violated.
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
     let world = World::new(seed ^ 0x656e_6769_6e65);
@@ -102,7 +103,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     plan.disk_bytes = 1 << 30;
     plan.faults = crate::world::Faults::default();
     plan.refuse_buffers = 0;
-    plan.calm = world.rng(|rng| *rng.pick(&[1, 1, 30, 1_000]));
+    plan.pause_factor = world.rng(|rng| *rng.pick(&[1, 1, 30, 1_000]));
     oplog::describe(&format!("{plan:?}"));
     let disks = (0..CORES_MAX).map(|i| SimDisk::new(world.clone(), u64::from(i), plan.disk_bytes)).collect();
     let machine = Machine {
@@ -118,14 +119,14 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let model: Rc<RefCell<EngineModel>> = Rc::default();
     let mut outcome = Outcome::default();
     let mut cores = plan.cores;
-    for life in 0..plan.lives {
+    for boot in 0..plan.boots {
         while machine.world.rng(|rng| rng.chance(1, 4)) {
             failures::interrupt_start(&machine, plan.config(cores));
             go_down(&machine, &plan, &mut outcome);
         }
         let up = bring_up(&machine, &plan, cores, &model);
         check_restart(&up);
-        live(&machine, &plan, &up, life + 1 == plan.lives);
+        live(&machine, &plan, &up, boot + 1 == plan.boots);
         go_down(&machine, &plan, &mut outcome);
         for stats in up.node.stores.iter().map(|store| store.stats()) {
             outcome.cleaned += stats.compacted_segments;
@@ -142,7 +143,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     outcome
 }
 
-fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<EngineModel>>) -> Rc<EngineLife> {
+fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<EngineModel>>) -> Rc<EngineBoot> {
     oplog::record(machine.world.now_ns(), "up", [0, 0, 0, u64::from(cores)]);
     let cache_bytes_max = machine.world.rng(|rng| *rng.pick(&[0, 10_000, 1_000_000]));
     let config = EngineConfig { cache_bytes_max, index_bytes_max: 1 << 30 };
@@ -151,11 +152,11 @@ fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<Engin
     let engine = move |store, volumes| Engine::new(store, volumes, config, Box::new(seen.clone()));
     let opening = node::open_with(machine.clone(), plan.config(cores), engine);
     let node = machine.world.run(opening).expect("opening ends");
-    let node = node.unwrap_or_else(|error| panic!("the node does not come up: {error}"));
+    let node = node.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
     space::check(&machine.world, &node, plan);
     let engines: Vec<Engine<SimEnv>> = node.routers.iter().map(|router| router.engine().clone()).collect();
     model.borrow_mut().events = 0;
-    let life = Rc::new(EngineLife {
+    let boot = Rc::new(EngineBoot {
         node,
         engines,
         sink,
@@ -165,9 +166,9 @@ fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<Engin
         running: Cell::new(0),
         slow_readers: Cell::new(0),
         waiting: Cell::new(0),
-        wants_cleaning: Cell::new(false),
+        wants_compaction: Cell::new(false),
     });
-    let sweeping = life.clone();
+    let sweeping = boot.clone();
     let swept = machine.world.run(async move {
         for engine in &sweeping.engines {
             engine.sweep().await?;
@@ -177,14 +178,14 @@ fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<Engin
     if let Err(error) = swept.expect("sweeping ends") {
         panic!("sweeping failed: {error}");
     }
-    life
+    boot
 }
 
 /// Checks after a restart that each key has what was acknowledged or what a write in flight would have left.
 /// From then on, what was found counts as acknowledged.
-fn check_restart(life: &Rc<EngineLife>) {
-    let checking = life.clone();
-    let found = life.world().run(async move {
+fn check_restart(boot: &Rc<EngineBoot>) {
+    let checking = boot.clone();
+    let found = boot.world().run(async move {
         let mut found = BTreeMap::new();
         for bucket in BUCKETS {
             for key in 0..KEYS.len() {
@@ -196,7 +197,7 @@ fn check_restart(life: &Rc<EngineLife>) {
         found
     });
     let found = found.expect("looking up ends");
-    let mut model = life.model.borrow_mut();
+    let mut model = boot.model.borrow_mut();
     for bucket in BUCKETS {
         for (key, name) in KEYS.iter().enumerate() {
             let (there, promised) = (found.get(&(bucket, key)), model.objects.get(&(bucket, key)));
@@ -211,66 +212,67 @@ fn check_restart(life: &Rc<EngineLife>) {
     model.objects = found;
     model.in_flight.clear();
     drop(model);
-    life.world().run(life.clone().check_versions_after_restart()).expect("looking ends");
-    check_orphans(life);
+    boot.world().run(boot.clone().check_versions_after_restart()).expect("looking ends");
+    check_orphans(boot);
 }
 
-fn check_orphans(life: &Rc<EngineLife>) {
-    let checking = life.clone();
-    life.world().run(async move { checking.check_orphans().await }).expect("reading ends");
+fn check_orphans(boot: &Rc<EngineBoot>) {
+    let checking = boot.clone();
+    boot.world().run(async move { checking.check_orphans().await }).expect("reading ends");
 }
 
-fn live(machine: &Machine, plan: &Plan, life: &Rc<EngineLife>, last: bool) {
+fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
     let world = &machine.world;
-    for core in 0..life.node.cores() {
+    for core in 0..boot.node.cores() {
         for _ in 0..plan.clients {
-            world.spawn(life.clone().client(core));
+            world.spawn(boot.clone().client(core));
         }
     }
-    // The product's own background work rests so long that only calm nodes get to it.
-    if plan.calm > 1 && world.rng(|rng| rng.chance(1, 2)) {
-        for router in &life.node.routers {
+    // The product's own background jobs poll so rarely that they only get to run on a lightly
+    // loaded node.
+    if plan.pause_factor > 1 && world.rng(|rng| rng.chance(1, 2)) {
+        for router in &boot.node.routers {
             Maintenance::new(router.clone()).start(SCRUBBING);
         }
     } else {
-        for core in 0..life.node.cores() {
-            life.node.envs[usize::from(core)].spawn(life.clone().housekeeping(core));
+        for core in 0..boot.node.cores() {
+            boot.node.envs[usize::from(core)].spawn(boot.clone().housekeeping(core));
         }
     }
     if plan.holds_commits {
-        world.spawn(commits::defer_commits(life.node.clone(), world.clone(), plan.pg_count, None));
+        world.spawn(commits::defer_commits(boot.node.clone(), world.clone(), plan.pg_count, None));
     }
     let limit = if last || world.rng(|rng| rng.chance(1, 4)) {
         20_000_000
     } else {
         world.rng(|rng| rng.between(20, 110 * plan.ops))
     };
-    let (until, all_done) = (world.steps() + limit, || life.ops_left.get() == 0 && life.running.get() == 0);
+    let (until, all_done) = (world.steps() + limit, || boot.ops_left.get() == 0 && boot.running.get() == 0);
     world.run_until(|| world.steps() >= until || all_done());
-    assert!(all_done() || limit < 20_000_000, "stuck: clients wait for something that never comes");
+    assert!(all_done() || limit < 20_000_000, "deadlock: clients never finish");
     if !all_done() && world.rng(|rng| rng.chance(1, 2)) {
-        life.wants_cleaning.set(true);
+        boot.wants_compaction.set(true);
         machine.traffic.run_into_one(world);
-        if life.node.cores() > 1 && world.rng(|rng| rng.chance(2, 3)) {
-            failures::fail_beside_clients(machine, life);
+        if boot.node.cores() > 1 && world.rng(|rng| rng.chance(2, 3)) {
+            failures::fail_beside_clients(machine, boot);
         }
     }
-    check_events(life);
-    let damage: Vec<_> = life.node.stores.iter().flat_map(|store| store.corruptions()).collect();
-    assert!(damage.is_empty(), "scrubbing found what nobody hurt: {damage:?}");
+    check_events(boot);
+    let damage: Vec<_> = boot.node.stores.iter().flat_map(|store| store.corruptions()).collect();
+    assert!(damage.is_empty(), "scrub found corruption that was not injected: {damage:?}");
     if world.failed().is_none() && all_done() {
-        let is_busy = || machine.traffic.is_writing() || life.slow_readers.get() > 0;
+        let is_busy = || machine.traffic.is_writing() || boot.slow_readers.get() > 0;
         world.run_until(|| !is_busy());
-        // The engine removes parts of replaced objects after it has answered, and late parts may still be
-        // under way, so the check waits: a second when records are held back.
+        // The engine removes parts of replaced objects after it has answered, and late parts may
+        // still be in flight, so the check waits: a second when records are delayed.
         let (env, wait_ns) =
-            (life.node.envs[0].clone(), if plan.holds_commits { 1_000_000_000 } else { 100_000_000 });
+            (boot.node.envs[0].clone(), if plan.holds_commits { 1_000_000_000 } else { 100_000_000 });
         world.run(async move { env.sleep(wait_ns).await }).expect("time passes");
-        check_orphans(life);
-        space::check(world, &life.node, plan);
+        check_orphans(boot);
+        space::check(world, &boot.node, plan);
     }
     if last {
-        let purging = life.clone();
+        let purging = boot.clone();
         world.run(async move { purge(&purging).await }).expect("purging ends");
     }
 }
@@ -291,19 +293,19 @@ fn go_down(machine: &Machine, plan: &Plan, outcome: &mut Outcome) {
 }
 
 /// Checks that there is one event for each acknowledged write, and otherwise only for writes in flight.
-fn check_events(life: &EngineLife) {
-    let events = life.sink.take();
+fn check_events(boot: &EngineBoot) {
+    let events = boot.sink.take();
     let mut stamps = BTreeSet::new();
     for event in &events {
         let (StorageEvent::ObjectCreated { bucket, hlc, key, .. }
         | StorageEvent::ObjectDeleted { bucket, hlc, key, .. }) = event
         else {
-            panic!("an event nobody caused: {event:?}");
+            panic!("an unexpected event: {event:?}");
         };
         assert!(stamps.insert((*bucket, key.clone(), *hlc)), "an event twice: {event:?}");
     }
-    let owed = life.model.borrow().events;
-    let running = u64::from(life.running.get());
+    let owed = boot.model.borrow().events;
+    let running = u64::from(boot.running.get());
     let count = events.len() as u64;
     assert!(
         (owed..=owed + running).contains(&count),
@@ -311,28 +313,28 @@ fn check_events(life: &EngineLife) {
     );
 }
 
-/// Deletes one bucket for good: refused while it has objects, complete afterwards.
-async fn purge(life: &Rc<EngineLife>) {
+/// Deletes one bucket. This must fail while it has objects, and must leave no rows afterwards.
+async fn purge(boot: &Rc<EngineBoot>) {
     let bucket = BUCKETS[1];
-    let holds = life.model.borrow().objects.keys().any(|(b, _)| *b == bucket);
+    let holds = boot.model.borrow().objects.keys().any(|(b, _)| *b == bucket);
     let [deleting, gone] = [BucketState::Deleting, BucketState::Gone].map(|state| {
         let mut states = BucketStates::default();
         states.set(bucket, state);
         Arc::new(states)
     });
     let mut empty = true;
-    for engine in &life.engines {
+    for engine in &boot.engines {
         assert!(engine.set_bucket_states(&deleting).is_empty(), "no bucket is gone yet");
         let call = IsEmpty { bucket, is_final: true };
         empty &= call.run(engine).await.unwrap_or_else(|error| panic!("looking into a bucket: {error}"));
     }
     assert_eq!(empty, !holds, "whether a bucket is empty");
-    for engine in &life.engines {
+    for engine in &boot.engines {
         assert_eq!(engine.set_bucket_states(&gone), [bucket]);
         engine.purge(bucket).await.unwrap_or_else(|error| panic!("purging: {error}"));
     }
-    life.model.borrow_mut().objects.retain(|(b, _), _| *b != bucket);
-    for engine in &life.engines {
+    boot.model.borrow_mut().objects.retain(|(b, _), _| *b != bucket);
+    for engine in &boot.engines {
         for pg in engine.store().pgs() {
             let scan = engine.store().scan_rows(pg, std::ops::Bound::Unbounded, |key, _| {
                 assert!(!key.starts_with(&bucket.0.to_be_bytes()), "a purged bucket still has rows");
@@ -343,7 +345,7 @@ async fn purge(life: &Rc<EngineLife>) {
     }
 }
 
-impl EngineLife {
+impl EngineBoot {
     /// Lists a bucket over all cores, page by page.
     pub(crate) async fn list_all(&self, query: &list::ListQuery) -> Vec<(Vec<u8>, bool)> {
         let mut query = query.clone();

@@ -19,7 +19,7 @@ use stria_engine::{
 };
 
 use crate::{
-    engine_clients::{EngineLife, Object, meta_of},
+    engine_clients::{EngineBoot, Object, meta_of},
     engine_run::KEYS,
     oplog,
 };
@@ -31,7 +31,7 @@ const KEYS_USED: u64 = 5;
 
 /// A version as the model knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct ModelVersion {
     /// The version's id, once the engine has given it one and the client knows it.
     id: Option<VersionId>,
     is_null: bool,
@@ -42,13 +42,13 @@ pub struct Kept {
 /// A version as it is listed: its id, whether it is the null version, whether it is a delete marker.
 type Listed = (VersionId, bool, bool);
 
-/// What must be found in the bucket.
+/// The expected state of the bucket.
 #[derive(Default)]
 pub struct VersionModel {
     /// The versions of each key, newest first.
-    keys: BTreeMap<usize, Vec<Kept>>,
+    keys: BTreeMap<usize, Vec<ModelVersion>>,
     /// For keys that are being changed, the versions that the change leaves.
-    in_flight: BTreeMap<usize, Vec<Kept>>,
+    in_flight: BTreeMap<usize, Vec<ModelVersion>>,
     /// How many changes of each key have begun. A listing takes several steps, and counts only for keys that
     /// no change has touched meanwhile.
     begun: BTreeMap<usize, u64>,
@@ -57,13 +57,13 @@ pub struct VersionModel {
 }
 
 impl VersionModel {
-    fn versions(&self, key: usize) -> Vec<Kept> {
+    fn versions(&self, key: usize) -> Vec<ModelVersion> {
         self.keys.get(&key).cloned().unwrap_or_default()
     }
 }
 
-fn is_listed_as(kept: &[Kept], listed: &[Listed]) -> bool {
-    let same = |(kept, (id, is_null, is_marker)): (&Kept, &Listed)| {
+fn is_listed_as(kept: &[ModelVersion], listed: &[Listed]) -> bool {
+    let same = |(kept, (id, is_null, is_marker)): (&ModelVersion, &Listed)| {
         kept.id.is_none_or(|known| known == *id)
             && kept.is_null == *is_null
             && kept.object.is_none() == *is_marker
@@ -72,16 +72,16 @@ fn is_listed_as(kept: &[Kept], listed: &[Listed]) -> bool {
 }
 
 /// The versions of a key after an object, or a delete marker, was added to them.
-fn with_newest(mut versions: Vec<Kept>, object: Option<Object>, mode: Versioning) -> Vec<Kept> {
+fn with_newest(mut versions: Vec<ModelVersion>, object: Option<Object>, mode: Versioning) -> Vec<ModelVersion> {
     let is_null = mode != Versioning::Enabled;
     if is_null {
         versions.retain(|kept| !kept.is_null);
     }
-    versions.insert(0, Kept { id: None, is_null, object });
+    versions.insert(0, ModelVersion { id: None, is_null, object });
     versions
 }
 
-impl EngineLife {
+impl EngineBoot {
     /// Does one random operation on the bucket.
     pub(crate) async fn version_step(&self, core: u16) {
         let (key, what) = self.rng(|rng| (rng.below(KEYS_USED) as usize, rng.below(10)));
@@ -122,18 +122,18 @@ impl EngineLife {
         mode
     }
 
-    fn announce_versions(&self, key: usize, after: &[Kept]) {
+    fn announce_versions(&self, key: usize, after: &[ModelVersion]) {
         self.model.borrow_mut().versions.in_flight.insert(key, after.to_vec());
     }
 
-    fn acknowledge_versions(&self, key: usize, after: Vec<Kept>, events: u64) {
+    fn acknowledge_versions(&self, key: usize, after: Vec<ModelVersion>, events: u64) {
         let mut model = self.model.borrow_mut();
         model.versions.keys.insert(key, after);
         model.acked += 1;
         model.events += events;
     }
 
-    async fn put_new_version(&self, key: usize, versions: Vec<Kept>) {
+    async fn put_new_version(&self, key: usize, versions: Vec<ModelVersion>) {
         let locator = self.locator(BUCKET, key);
         let pg = locator.pg;
         let bytes = self.random_bytes();
@@ -155,7 +155,7 @@ impl EngineLife {
         self.acknowledge_versions(key, after, 1);
     }
 
-    async fn put_delete_marker(&self, key: usize, versions: Vec<Kept>) {
+    async fn put_delete_marker(&self, key: usize, versions: Vec<ModelVersion>) {
         let locator = self.locator(BUCKET, key);
         let pg = locator.pg;
         let mode = match self.mode(key) {
@@ -180,13 +180,13 @@ impl EngineLife {
         self.acknowledge_versions(key, after, 1);
     }
 
-    async fn delete_one_version(&self, key: usize, mut versions: Vec<Kept>) {
+    async fn delete_one_version(&self, key: usize, mut versions: Vec<ModelVersion>) {
         let locator = self.locator(BUCKET, key);
         let pg = locator.pg;
         let nth = self.rng(|rng| rng.below(versions.len() as u64 + 1)) as usize;
         let gone = (nth < versions.len()).then(|| versions.remove(nth));
         let version = match &gone {
-            Some(Kept { is_null: false, id: Some(id), .. }) => VersionSelector::Id(*id),
+            Some(ModelVersion { is_null: false, id: Some(id), .. }) => VersionSelector::Id(*id),
             Some(_) => VersionSelector::Null,
             None => VersionSelector::Id(VersionId(1)),
         };
@@ -210,19 +210,19 @@ impl EngineLife {
 
     /// Looks up every version of a key, by its id or as the null version, and the current one, and checks
     /// them.
-    async fn look_at_versions(&self, key: usize, versions: &[Kept]) {
-        self.judge_version(key, VersionSelector::Current, versions.first()).await;
+    async fn look_at_versions(&self, key: usize, versions: &[ModelVersion]) {
+        self.check_version(key, VersionSelector::Current, versions.first()).await;
         for kept in versions {
             match (kept.is_null, kept.id) {
-                (true, _) => self.judge_version(key, VersionSelector::Null, Some(kept)).await,
-                (false, Some(id)) => self.judge_version(key, VersionSelector::Id(id), Some(kept)).await,
+                (true, _) => self.check_version(key, VersionSelector::Null, Some(kept)).await,
+                (false, Some(id)) => self.check_version(key, VersionSelector::Id(id), Some(kept)).await,
                 (false, None) => {}
             }
         }
     }
 
     /// Whether the engine has the same null version as `versions`. True if `versions` has none.
-    async fn null_is_of(&self, key: usize, versions: &[Kept]) -> bool {
+    async fn null_is_of(&self, key: usize, versions: &[ModelVersion]) -> bool {
         let Some(null) = versions.iter().find(|kept| kept.is_null) else { return true };
         let found = self.lookup_version(BUCKET, key, VersionSelector::Null).await;
         match &null.object {
@@ -231,7 +231,7 @@ impl EngineLife {
         }
     }
 
-    async fn judge_version(&self, key: usize, version: VersionSelector, kept: Option<&Kept>) {
+    async fn check_version(&self, key: usize, version: VersionSelector, kept: Option<&ModelVersion>) {
         let found = self.lookup_version(BUCKET, key, version).await;
         let right = match (&found, kept.map(|kept| &kept.object)) {
             (Ok(found), Some(Some(object))) => found == object,
@@ -281,16 +281,16 @@ impl EngineLife {
     }
 
     async fn check_version_listing(&self) {
-        let still = |life: &Self| {
-            let model = &life.model.borrow().versions;
+        let still = |boot: &Self| {
+            let model = &boot.model.borrow().versions;
             let is_still = |key: &usize| !model.in_flight.contains_key(key);
             let begun = |key: usize| model.begun.get(&key).copied().unwrap_or(0);
             let kept = |key| (key, (model.versions(key), begun(key)));
             (0..KEYS_USED as usize).filter(is_still).map(kept).collect()
         };
-        let before: BTreeMap<usize, (Vec<Kept>, u64)> = still(self);
+        let before: BTreeMap<usize, (Vec<ModelVersion>, u64)> = still(self);
         let (found, odd) = self.list_versions().await;
-        let after: BTreeMap<usize, (Vec<Kept>, u64)> = still(self);
+        let after: BTreeMap<usize, (Vec<ModelVersion>, u64)> = still(self);
         for (key, (versions, _)) in before.iter().filter(|(key, versions)| after.get(key) == Some(versions)) {
             let listed = found.get(key).map_or(&[][..], Vec::as_slice);
             assert!(!odd.contains(key), "not the first of {:?} is called the latest", KEYS[*key]);
@@ -309,7 +309,7 @@ impl EngineLife {
                 let model = &self.model.borrow().versions;
                 (model.versions(key), model.in_flight.get(&key).cloned())
             };
-            let is_done = |after: &Vec<Kept>| is_listed_as(after, &listed);
+            let is_done = |after: &Vec<ModelVersion>| is_listed_as(after, &listed);
             let mut there = match then {
                 // A listing shows a null version like the one that it replaced, so its content is compared,
                 // too.

@@ -82,10 +82,11 @@ fn key(node: &crate::node::Node, mode: Versioning) -> Key {
     Key { engine: Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink), mode }
 }
 
-/// The machine's clock is far ahead once, as with a dead battery, and right again later. A former bug: all later
-/// objects were dated after that jump, so they expired late, and clients took them for newer than they were.
+/// The machine's clock is far ahead once, as with a dead battery, and right again later.
+/// Regression: all later objects were dated after that jump, so they expired late, and clients took
+/// them for newer than they were.
 #[test]
-fn a_clock_that_was_ahead_once_dates_only_what_was_written_then() {
+fn a_clock_jump_does_not_affect_later_modification_times() {
     const AHEAD_MS: i64 = 400 * 24 * 3_600_000;
     for mode in MODES {
         let machine = machine(100);
@@ -107,7 +108,7 @@ fn a_clock_that_was_ahead_once_dates_only_what_was_written_then() {
 }
 
 #[test]
-fn a_version_goes_only_where_it_was_seen() {
+fn a_version_expires_only_in_the_state_that_the_rule_saw() {
     let machine = machine(100);
     let key = key(&up(&machine, 1), Versioning::Enabled);
     run(&machine, async move {
@@ -134,7 +135,7 @@ fn a_version_goes_only_where_it_was_seen() {
 }
 
 #[test]
-fn the_object_of_a_key_without_versions_goes_for_good() {
+fn an_unversioned_object_is_removed_permanently() {
     let machine = machine(100);
     let key = key(&up(&machine, 1), Versioning::Off);
     run(&machine, async move {
@@ -150,7 +151,7 @@ fn the_object_of_a_key_without_versions_goes_for_good() {
 
 /// A rule removes an object while a client replaces it. Whichever comes first, the client's new object stays.
 #[test]
-fn a_put_beside_it_wins() {
+fn a_concurrent_put_wins_over_expiration() {
     let mut outcomes = [0; 2];
     for seed in 0..300 {
         let machine = machine_of(seed, 100);

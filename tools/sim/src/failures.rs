@@ -1,7 +1,7 @@
-//! Failures of one core of a node while the others go on.
+//! Fails one core of a node while the others continue.
 //!
-//! Invariant: no other core waits for ever for the one that has failed. What was acknowledged is checked after the next start, as
-//! after any crash. Runs on the simulator's thread.
+//! Invariant: no core waits forever for the failed one. Acknowledged writes are checked after the
+//! next startup, as after any crash. Runs on the simulator's thread.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -10,13 +10,14 @@ use stria_pg::Router;
 use stria_store::StoreConfig;
 
 use crate::{
-    engine_clients::EngineLife,
+    engine_clients::EngineBoot,
     node::{self, Machine, Starting},
     oplog,
     world::SimEnv,
 };
 
-/// More polls of tasks than the other cores need to hear of a failure, and to end what they do.
+/// An upper bound on the task polls that the other cores need to notice a failure and finish their
+/// work.
 const STEPS_MAX: u64 = 1_000_000;
 
 /// Begins to start the node, and stops in the middle, where the whole machine may crash. Often one core has failed before.
@@ -46,33 +47,34 @@ fn fail_one_of(machine: &Machine, mut starting: Vec<Starting>) {
     assert!(are_over.get(), "a core that starts waits for one that has failed");
 }
 
-/// Lets one core of a running node fail. Its clients lose their connections; those of the other cores go on for a while.
-pub fn fail_beside_clients(machine: &Machine, life: &EngineLife) {
+/// Lets one core of a running node fail. Its clients lose their connections; those of the other
+/// cores continue for a while.
+pub fn fail_beside_clients(machine: &Machine, boot: &EngineBoot) {
     const STEPS_TO_CALL_MAX: u64 = 2_000;
     let world = &machine.world;
     let limit = world.steps() + STEPS_TO_CALL_MAX;
-    world.run_until(|| life.waiting.get() > 0 || world.steps() >= limit);
+    world.run_until(|| boot.waiting.get() > 0 || world.steps() >= limit);
     let cores = match machine.traffic.writers() {
         Some(cores) if world.rng(|rng| rng.chance(3, 4)) => cores.to_vec(),
-        _ => life.node.routers[0].cores().collect(),
+        _ => boot.node.routers[0].cores().collect(),
     };
     let core = world.rng(|rng| *rng.pick(&cores));
     machine.traffic.failed(core);
-    fail(machine, &life.node.routers[usize::from(core.0)]);
+    fail(machine, &boot.node.routers[usize::from(core.0)]);
     // The others clean their logs, in which the failed core may still have rows, and write checkpoints.
-    life.wants_cleaning.set(true);
+    boot.wants_compaction.set(true);
     let most = world.rng(|rng| *rng.pick(&[2_000, 20_000]));
     let until = world.steps() + world.rng(|rng| rng.between(1, most));
     world.run_until(|| world.steps() >= until);
     if world.rng(|rng| rng.chance(1, 2)) {
-        life.ops_left.set(0);
+        boot.ops_left.set(0);
         let limit = world.steps() + STEPS_MAX;
-        world.run_until(|| life.waiting.get() == 0 || world.steps() >= limit);
-        assert_eq!(life.waiting.get(), 0, "calls wait for a core that has failed");
+        world.run_until(|| boot.waiting.get() == 0 || world.steps() >= limit);
+        assert_eq!(boot.waiting.get(), 0, "calls wait for a core that has failed");
     }
 }
 
-/// Ends all tasks of a core. The others hear of it as of any core that ends.
+/// Kills all tasks of a core. The other cores are notified as for any core that exits.
 fn fail(machine: &Machine, router: &Router<SimEnv>) {
     let (core, router) = (router.env().core(), router.clone());
     oplog::record(machine.world.now_ns(), "one core failed", [u64::from(core.0), 0, 0, 0]);

@@ -1,9 +1,11 @@
-//! The deterministic simulator: it runs the product's own code on a simulated clock, simulated drives and a
-//! scheduler that follows from a seed.
+//! The deterministic simulator. It runs the product's own code with a simulated clock, drives and
+//! network, under a scheduler that is driven by a seed.
 //!
-//! Invariant: the same seed always gives the same events. `world` is the simulated machine; the other modules
-//! run nodes on it and check them. Deliberately absent: product code; nothing in the product knows that it is
-//! simulated.
+//! `world` is the simulated machine. `store`, `engine` and the cluster modules are workloads that
+//! run nodes on it and check them against models. `regressions` holds directed tests.
+//!
+//! Invariant: the same seed always produces the same events. The product contains no code that is
+//! specific to simulation.
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,6 +1,6 @@
-//! The simulator's command line: it simulates many seeds and reports the first broken promise.
+//! The simulator's command line. It runs many seeds and reports the first invariant violation.
 //!
-//! Invariant: exits 0 only when every seed asked for ran and kept every promise.
+//! It exits with 0 only if every requested seed ran without a violation.
 
 #![allow(
     clippy::disallowed_methods,
@@ -11,7 +11,7 @@
 use std::{ops::Range, process::ExitCode, time::Instant};
 
 use stria_sim::{
-    crash::{self, Extent},
+    crash::{self, SearchBounds},
     faults, oplog,
     seeds::{OPS_DEFAULT, Workload, run_many},
 };
@@ -41,7 +41,7 @@ The table of single faults: every kind in every structure on a volume, and what 
 
 /// Parses the arguments that follow `--crash-states`, which say how many states are tried. `None` when they
 /// are not understood.
-fn extent(arguments: &[String]) -> Option<Extent> {
+fn bounds(arguments: &[String]) -> Option<SearchBounds> {
     let (size, options) = arguments.split_first()?;
     let (length_max, tears, every) = match size.as_str() {
         "short" => (2, 1, 1),
@@ -49,38 +49,38 @@ fn extent(arguments: &[String]) -> Option<Extent> {
         "full" => (4, 16, 1),
         _ => return None,
     };
-    let mut extent = Extent { length_max, tears, every, part: (1, 1), jobs: 1 };
+    let mut bounds = SearchBounds { length_max, tears, every, part: (1, 1), jobs: 1 };
     for option in options.chunks(2) {
         let [name, value] = option else { return None };
         match name.as_str() {
-            "--jobs" => extent.jobs = value.parse().ok()?,
+            "--jobs" => bounds.jobs = value.parse().ok()?,
             "--part" => {
                 let (part, parts) = value.split_once('/')?;
-                extent.part = (part.parse().ok()?, parts.parse().ok()?);
+                bounds.part = (part.parse().ok()?, parts.parse().ok()?);
             }
             _ => return None,
         }
     }
-    let (part, parts) = extent.part;
-    (1..=parts).contains(&part).then_some(extent)
+    let (part, parts) = bounds.part;
+    (1..=parts).contains(&part).then_some(bounds)
 }
 
 /// Tries the states that power cuts can leave, and prints how many there were.
 fn crash_states(arguments: &[String]) -> ExitCode {
-    let Some(extent) = extent(arguments) else {
+    let Some(bounds) = bounds(arguments) else {
         eprint!("{CRASH_HELP}");
         return ExitCode::from(2);
     };
     let start = Instant::now();
-    let tally = crash::run(extent);
+    let tally = crash::run(bounds);
     let seconds = start.elapsed().as_secs_f64();
     println!(
-        "{} sequences, {} states reached, {} of them different and judged, {} starts, {seconds:.1} s, {:.0} states/s",
+        "{} sequences, {} states reached, {} of them distinct and checked, {} starts, {seconds:.1} s, {:.0} states/s",
         tally.sequences,
         tally.reached,
-        tally.judged,
+        tally.checked,
         tally.recoveries,
-        tally.judged as f64 / seconds
+        tally.checked as f64 / seconds
     );
     ExitCode::SUCCESS
 }
@@ -143,7 +143,7 @@ fn main() -> ExitCode {
         let seconds = start.elapsed().as_secs_f64();
         let simulated = sum.simulated_ns as f64 / 1e9;
         println!(
-            "{}: {count} seeds in {seconds:.1} s ({:.1} seeds/s), {simulated:.0} s simulated ({:.0} x), {} writes acknowledged, {} crashes, {} torn tails, {} segments cleaned, {} checkpoints, {} restarts from runs, cut in the middle: {} bodies, {} exchanges between cores, {} segments that some cores had left, {} that all had left, one core failed alone: in {} starts, beside {} bodies, beside {} cleanings, trace {:016x}",
+            "{}: {count} seeds in {seconds:.1} s ({:.1} seeds/s), {simulated:.0} s simulated ({:.0} x), {} writes acknowledged, {} crashes, {} torn tails, {} segments compacted, {} checkpoints, {} restarts from runs, cut in the middle: {} bodies, {} exchanges between cores, {} segments that some cores had left, {} that all had left, one core failed alone: in {} starts, beside {} bodies, beside {} compactions, trace {:016x}",
             workload.name(),
             count as f64 / seconds,
             simulated / seconds,
@@ -159,7 +159,7 @@ fn main() -> ExitCode {
             sum.cuts.frees,
             sum.cuts.lone_starts,
             sum.cuts.lone_bodies,
-            sum.cuts.lone_cleanings,
+            sum.cuts.lone_compactions,
             sum.trace
         );
     }

@@ -1,8 +1,8 @@
-//! The reference model: what the store promised.
+//! The reference model of the store's durability guarantees.
 //!
-//! Invariant: per core, what survives is what was there when the node came up plus a prefix of the records
-//! sequenced since, in their order; the prefix holds at least every record that was acknowledged or seen by
-//! a reader (unless the sync policy says otherwise and the power was cut). Runs on the simulator's thread.
+//! Invariant: on each core, a crash leaves the rows from startup plus a prefix of the records
+//! sequenced since. The prefix includes every record that was acknowledged or read, unless the
+//! power was cut under a relaxed sync policy. Runs on the simulator's thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,26 +18,27 @@ pub type Key = (PgId, u16);
 pub struct Record {
     /// The rows that the record writes; `None` deletes the row.
     pub changes: Vec<(Key, Option<Value>)>,
-    /// Whether the caller was told that the record is durable.
+    /// Whether the record was acknowledged.
     pub acked: bool,
-    /// The number of the record in its PG.
+    /// The sequence number of the record in its PG.
     pub pg_seq: u64,
 }
 
-/// What one core promised since the node came up.
+/// The records that one core has sequenced since startup.
 #[derive(Debug, Default)]
 pub struct CoreModel {
     records: Vec<Record>,
     /// How many of the records, from the first on, must be there after any crash.
     sure: usize,
-    /// Of how many records, from the first on, readers must see what they did to a PG.
+    /// For each PG, the length of the prefix of records that must be visible to readers.
     shown: BTreeMap<PgId, usize>,
-    /// The PG whose records above a number are being taken back: a crash may leave all of them or none.
+    /// The PG whose records above a number are being rolled back: a crash may leave all of them or
+    /// none.
     leaving: Option<(PgId, u64)>,
 }
 
 impl CoreModel {
-    /// Drops the records that are being taken back.
+    /// Drops the records that are being rolled back.
     fn drop_leaving(&mut self) {
         let Some((pg, kept)) = self.leaving.take() else { return };
         for record in self.records.iter_mut().filter(|record| record.pg_seq > kept) {
@@ -46,52 +47,54 @@ impl CoreModel {
     }
 }
 
-/// What all cores of the node have promised.
+/// The model of all cores of a node.
 #[derive(Debug, Default)]
 pub struct Model {
     base: BTreeMap<Key, Value>,
     cores: Vec<CoreModel>,
-    /// Highest time stamp (of the hybrid clock) seen in each PG.
+    /// Highest timestamp (of the hybrid clock) seen in each PG.
     hlc: BTreeMap<PgId, Hlc>,
     /// Bodies a power cut may have taken although their rows are there (sync other than `always`).
-    pub lax_bodies: BTreeSet<u64>,
+    pub unflushed_bodies: BTreeSet<u64>,
     next_id: u64,
     /// Number of records that were acknowledged in the whole simulation.
     pub acked: u64,
-    /// Whether records of some PGs are held back: then an acknowledged record says nothing of those before it in other PGs.
+    /// Whether commits of some PGs are delayed. An acknowledged record then implies nothing about
+    /// earlier records of other PGs.
     pub is_held_back: bool,
 }
 
 impl Model {
-    /// A number for a value or a body, never given out before.
+    /// A number for a value or a body, never allocated before.
     pub fn next_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
-    /// Notes that a record was sequenced on `core`. Returns its index among the records of that core.
+    /// Records that a record was sequenced on `core`. Returns its index among the records of that
+    /// core.
     pub fn sequenced(&mut self, core: u16, pg_seq: u64, changes: Vec<(Key, Option<Value>)>) -> usize {
         let core = &mut self.cores[usize::from(core)];
         core.records.push(Record { changes, acked: false, pg_seq });
         core.records.len() - 1
     }
 
-    /// Notes that the records of `pg` above the number `kept` are being taken back on `core`.
-    pub fn begin_taking_back(&mut self, core: u16, pg: PgId, kept: u64) {
+    /// Records that the records of `pg` above the number `kept` are being rolled back on `core`.
+    pub fn begin_rollback(&mut self, core: u16, pg: PgId, kept: u64) {
         self.cores[usize::from(core)].leaving = Some((pg, kept));
     }
 
-    /// Notes that the records that were being taken back on `core` are gone for good.
-    pub fn taken_back(&mut self, core: u16) {
+    /// Records that the rollback on `core` is durable.
+    pub fn rolled_back(&mut self, core: u16) {
         self.cores[usize::from(core)].drop_leaving();
     }
 
-    /// Notes that no record is being taken back on `core` after all.
-    pub fn nothing_taken_back(&mut self, core: u16) {
+    /// Records that no record is being rolled back on `core` after all.
+    pub fn cancel_rollback(&mut self, core: u16) {
         self.cores[usize::from(core)].leaving = None;
     }
 
-    /// Notes that the caller was told that record `index` of `core` is durable.
+    /// Records that record `index` of `core` was acknowledged.
     pub fn acknowledged(&mut self, core: u16, index: usize) {
         self.acked += 1;
         let core = &mut self.cores[usize::from(core)];
@@ -102,14 +105,14 @@ impl Model {
         *shown = (*shown).max(index + 1);
     }
 
-    /// Of how many records of a core readers must see what they did to `pg`.
+    /// The length of the prefix of a core's records that must be visible in `pg`.
     fn shown(&self, core: usize, pg: PgId) -> usize {
         let core = &self.cores[core];
         if self.is_held_back { core.shown.get(&pg).copied().unwrap_or(0) } else { core.sure }
     }
 
-    /// Checks that a reader may see `value` at `key`: it must be what the promised records leave, or what a
-    /// later one leaves, which then counts as promised, too.
+    /// Checks that a reader may see `value` at `key`. It must result from the required prefix or
+    /// from a later record, which then becomes required too.
     pub fn observed(&mut self, core: u16, key: Key, value: Option<Value>, what: &str) {
         let (base, shown) = (self.base.get(&key).copied(), self.shown(usize::from(core), key.0));
         let model = &mut self.cores[usize::from(core)];
@@ -130,20 +133,20 @@ impl Model {
         }
     }
 
-    /// Notes the stamp of a visible row of `pg`.
+    /// Notes the timestamp of a visible row of `pg`.
     pub fn stamp(&mut self, pg: PgId, hlc: Hlc) {
         let high = self.hlc.entry(pg).or_default();
         *high = (*high).max(hlc);
     }
 
-    /// The highest stamp seen of `pg`.
+    /// The highest timestamp seen of `pg`.
     #[must_use]
     pub fn stamp_high(&self, pg: PgId) -> Hlc {
         self.hlc.get(&pg).copied().unwrap_or_default()
     }
 
-    /// Forgets all stamps, because after a power cut without `sync = always` those of lost rows may come
-    /// again.
+    /// Forgets all timestamps, because after a power cut without `sync = always` those of lost rows
+    /// may come again.
     pub fn forget_stamps(&mut self) {
         self.hlc.clear();
     }
@@ -161,8 +164,8 @@ impl Model {
         let before = self.cores.len() as u16;
         for index in 0..self.cores.len() {
             let mine = |key: &Key| key.0.owner(before).0 == index as u16;
-            let is_whole = self.fits(&self.cores[index], &found, self.cores[index].sure, &mine).is_ok();
-            if !is_whole {
+            let is_complete = self.fits(&self.cores[index], &found, self.cores[index].sure, &mine).is_ok();
+            if !is_complete {
                 self.cores[index].drop_leaving();
             }
         }
@@ -171,7 +174,7 @@ impl Model {
             let least = match end {
                 End::Crash => model.sure,
                 End::MayLoseSuffix => 0,
-                End::Orderly => model.records.len(),
+                End::CleanShutdown => model.records.len(),
             };
             if let Err(difference) = self.fits(model, &found, least, &mine) {
                 panic!(
@@ -237,7 +240,7 @@ impl Model {
     }
 }
 
-/// How the node ended before a restart, and what must have survived.
+/// The way in which the node stopped, which determines the records that must survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// Everything promised survives.
@@ -245,5 +248,5 @@ pub enum End {
     /// The latest of the promised records may be gone.
     MayLoseSuffix,
     /// Everything sequenced survives.
-    Orderly,
+    CleanShutdown,
 }

@@ -53,11 +53,11 @@ pub struct Machine {
     pub disks: Vec<SimDisk>,
     /// How many of the drives have a volume, from the first on.
     pub formatted: Rc<std::cell::Cell<usize>>,
-    /// Binary logarithm of the size of a segment in bytes.
+    /// The base-2 logarithm of the size of a segment in bytes.
     pub segment_log2: u32,
     /// When a node on this machine begins to serve reads.
     pub starts: Starts,
-    /// What the cores of the node are in the middle of.
+    /// The multi-core operations in progress.
     pub traffic: Rc<Traffic>,
     /// How each core joins those of other nodes; `None` for a node that is alone.
     pub joining: Option<Rc<dyn Fn(&SimEnv) -> ClusterJoin<SimEnv>>>,
@@ -82,9 +82,9 @@ pub struct Node {
     pub stores: Vec<Store<SimEnv>>,
     /// How each core reaches the others.
     pub routers: Vec<Router<SimEnv>>,
-    /// What the replay of all logs found, added up.
+    /// The combined replay report of all cores.
     pub report: ReplayReport,
-    /// What the cores are in the middle of.
+    /// The multi-core operations in progress.
     pub traffic: Rc<Traffic>,
 }
 
@@ -124,7 +124,7 @@ impl Node {
     }
 
     /// The cores that have not failed.
-    pub fn living(&self) -> impl Iterator<Item = usize> {
+    pub fn live_cores(&self) -> impl Iterator<Item = usize> {
         let failed = self.envs[0].world().failed().map(|core| usize::from(core.0));
         (0..self.stores.len()).filter(move |core| failed != Some(*core))
     }
@@ -141,22 +141,23 @@ impl Node {
         sync_migration_phase(&self.routers[core]).await;
     }
 
-    /// Runs checkpoints and cleaning on all cores until neither finds anything to do.
+    /// Runs checkpoints and compaction on all cores until neither finds anything to do.
     ///
     /// # Errors
     /// An error of any core.
     ///
     /// # Panics
     /// When this never comes to an end.
-    pub async fn tidy_up(&self) -> Result<(), StoreError> {
-        // Each core needs at most three rounds until all its rows are home, and one more for each segment
-        // that it can free.
+    pub async fn run_maintenance(&self) -> Result<(), StoreError> {
+        // Each core needs at most three rounds to migrate its rows, plus one for each segment that
+        // it can free.
         for _ in 0..256 {
             let mut idle = true;
             for core in 0..self.stores.len() {
                 self.exchange_progress(core).await;
-                // A checkpoint may be due in between, because rows that cleaning rewrites count as changed.
-                idle &= !self.clean(core).await?;
+                // A checkpoint may be due in between, because rows that compaction rewrites count
+                // as changed.
+                idle &= !self.compact(core).await?;
                 if self.stores[core].checkpoint_due() {
                     self.stores[core].checkpoint().await?;
                     idle = false;
@@ -166,7 +167,7 @@ impl Node {
                 return Ok(());
             }
         }
-        panic!("upkeep never comes to an end");
+        panic!("maintenance never finishes");
     }
 
     /// Lists rows in memory that name the same space, which must not happen, as a text for the report.
@@ -191,25 +192,25 @@ impl Node {
         format!("{:?}", overlaps.collect::<Vec<_>>())
     }
 
-    /// Cleans one log segment or, if none is worth it, empties extent segments, as the product does. Returns
-    /// whether a segment came free.
+    /// Compacts one log segment or, if none is worth it, empties extent segments, as the product
+    /// does. Returns whether a segment was freed.
     ///
     /// # Errors
     /// An error of any core.
-    pub async fn clean(&self, core: usize) -> Result<bool, StoreError> {
+    pub async fn compact(&self, core: usize) -> Result<bool, StoreError> {
         let owner = &self.stores[core];
         match owner.compaction_candidate() {
-            Some(segment) => self.clean_segment(core, segment).await,
+            Some(segment) => self.run_compaction(core, segment).await,
             None => owner.defragment().await,
         }
     }
 
-    /// Cleans one log segment even if it is not worth it: number `pick` of the oldest ones. With `only`, just
-    /// segments of that volume are considered.
+    /// Compacts one log segment even if it is not worth it: number `pick` of the oldest ones. With
+    /// `only`, just segments of that volume are considered.
     ///
     /// # Errors
     /// An error of any core.
-    pub async fn clean_eagerly(
+    pub async fn compact_eagerly(
         &self,
         core: usize,
         pick: usize,
@@ -218,27 +219,27 @@ impl Node {
         let mut oldest = self.stores[core].oldest_log_segments();
         oldest.retain(|segment| only.is_none_or(|only| segment.volume.0 == only));
         match oldest.get(pick % oldest.len().max(1)) {
-            Some(segment) => self.clean_segment(core, *segment).await,
+            Some(segment) => self.run_compaction(core, *segment).await,
             None => Ok(false),
         }
     }
 
-    async fn clean_segment(&self, core: usize, segment: LogSegment) -> Result<bool, StoreError> {
+    async fn run_compaction(&self, core: usize, segment: LogSegment) -> Result<bool, StoreError> {
         let router = &self.routers[core];
-        self.traffic.cleans(router.env().core(), true);
+        self.traffic.compacts(router.env().core(), true);
         let cleaned = compact_segment(router, segment).await;
-        self.traffic.cleans(router.env().core(), false);
+        self.traffic.compacts(router.env().core(), false);
         match cleaned {
             Ok(()) => Ok(true),
             Err(EngineError::Store(error)) => Err(error),
-            // The segment stays: nobody knows which of its rows the failed core still needs.
+            // The segment is kept, because the failed core may still need rows in it.
             Err(EngineError::Unreachable) if router.env().world().failed().is_some() => Ok(false),
             Err(error) => panic!("no core has failed: {error}"),
         }
     }
 }
 
-/// Longest time that a message between two cores takes, nanoseconds.
+/// Longest time that a message between two cores takes, in nanoseconds.
 const MESSAGE_NS_MAX: u64 = 50_000;
 
 /// Opens the drives of the machine.
@@ -267,14 +268,15 @@ pub struct Starting {
 }
 
 impl Starting {
-    /// Whether the core has neither come up nor failed.
+    /// Whether the core has neither start nor failed.
     pub(crate) fn is_starting(&self) -> bool {
         self.end.is_expected()
     }
 
-    /// Waits for the end of a start during which another core fails. This core may have what it needs, and come up nevertheless.
+    /// Waits for the end of a start during which another core fails. This core may have what it
+    /// needs, and start nevertheless.
     pub(crate) async fn end_beside_failure(self) {
-        match self.end.await.expect("a core that starts says how it went") {
+        match self.end.await.expect("a starting core reports its result") {
             Ok(_) | Err(StartError::OtherCore) => {}
             Err(error) => panic!("only another core has failed: {error}"),
         }
@@ -311,7 +313,7 @@ pub async fn open_with(
     let mut node = Node { traffic: machine.traffic.clone(), ..Node::default() };
     let mut failed = None;
     for core in begin_with(&machine, config, engine) {
-        match core.end.await.expect("a core that starts says how it went") {
+        match core.end.await.expect("a starting core reports its result") {
             Ok(up) => node.add(up),
             Err(StartError::Store(error)) => failed = Some(error),
             Err(StartError::OtherCore) => {}

@@ -1,7 +1,7 @@
-//! Remembers the last operations of a simulation, for the report of a broken promise.
+//! Remembers the last operations of a simulation, for the report of an invariant violation.
 //!
-//! Invariant: recording an operation formats no text and draws no random number, so it does not change the
-//! simulation. Each thread remembers its own.
+//! Recording formats no text and draws no random numbers, so it does not affect the simulation.
+//! Each thread has its own log.
 
 use std::{cell::RefCell, collections::VecDeque};
 

@@ -31,20 +31,20 @@ async fn change(
     Ok(())
 }
 
-/// A former bug: when the index had outgrown its memory once, placement groups that were left to their runs stayed so
-/// until a restart, however much room there was later.
+/// Regression: when the index had outgrown its memory once, placement groups that were paged out
+/// stayed so until a restart, however much space there was later.
 #[test]
-fn what_left_memory_comes_back_when_there_is_room() {
+fn a_paged_pg_is_paged_in_when_memory_is_available() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 200_000, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
     let store = &node.stores[0];
     for first in (0..1_000).step_by(100) {
         run(&machine, change(node.clone(), first..first + 100, Some(&[7; 300]))).expect("no faults");
     }
     checkpoint(&machine, &node);
     run(&machine, change(node.clone(), 0..1, Some(b"a"))).expect("no faults");
-    assert!(!store.is_resident(PG) && store.page_in_candidate().is_none(), "there is no room");
+    assert!(!store.is_resident(PG) && store.page_in_candidate().is_none(), "memory is short");
     run(&machine, change(node.clone(), 100..1_000, None)).expect("no faults");
     checkpoint(&machine, &node);
     checkpoint(&machine, &node);

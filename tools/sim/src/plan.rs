@@ -22,56 +22,56 @@ pub struct Plan {
     pub cores: u16,
     /// Whether the number of cores may change at a restart.
     pub changes_cores: bool,
-    /// Whether crashes often come soon after the number of cores changed, when some cores have moved the
-    /// position of their log and others have not. The node is never stopped in order then.
-    pub cuts_unsettled: bool,
+    /// Whether crashes often occur during a migration between core counts, when only some cores
+    /// have advanced their replay position. The node is then never shut down cleanly.
+    pub crashes_during_migration: bool,
     /// When a commit completes.
     pub sync: SyncPolicy,
-    /// How a frame reaches stable media.
+    /// How a frame is made durable.
     pub flush_method: FlushMethod,
     /// Number of clients on each core.
     pub clients: u16,
-    /// Largest inline body, bytes.
+    /// Largest inline body, in bytes.
     pub inline_bytes_max: u32,
-    /// Largest body in extents, bytes.
+    /// Largest body in extents, in bytes.
     pub extent_bytes_max: u32,
     /// Of 100 puts, how many have their body in extents.
     pub extents_percent: u64,
-    /// Binary logarithm of the size of a segment in bytes.
+    /// The base-2 logarithm of the size of a segment in bytes.
     pub segment_log2: u32,
-    /// Size each drive can grow to, bytes.
+    /// Size each drive can grow to, in bytes.
     pub disk_bytes: u64,
     /// Whether the drives are so small that they may run full.
     pub is_small: bool,
     /// Factor for the pauses between operations. With long pauses, the node does what only an idle one does.
-    pub calm: u64,
-    /// What goes wrong on the drives.
+    pub pause_factor: u64,
+    /// The drive faults to inject.
     pub faults: Faults,
     /// One in this many requests for a buffer is refused; 0 for none.
     pub refuse_buffers: u64,
-    /// How often the node is started; each time it ends with a crash or an orderly stop.
-    pub lives: u32,
+    /// The number of boots. Each ends with a crash or a clean shutdown.
+    pub boots: u32,
     /// Number of operations from each start of the node to its next end.
     pub ops: u64,
     /// Bytes of log after which a checkpoint is due.
     pub checkpoint_log_bytes: u64,
     /// Whether checkpoints are written at all while the node runs.
     pub checkpoints: bool,
-    /// Memory of the index of one core, bytes.
+    /// Memory of the index of one core, in bytes.
     pub index_bytes_max: u64,
-    /// How much of the time cleaning and checkpoints may take, in percent.
+    /// How much of the time compaction and checkpoints may take, in percent.
     pub maintenance_share_percent: u32,
     /// Whether checkpoints are also written when none is due.
     pub checkpoints_eagerly: bool,
-    /// Whether records are held back after they were written, as a quorum of other nodes may do.
+    /// Whether records are delayed after they were written, as a quorum of other nodes may do.
     pub holds_commits: bool,
-    /// Whether the log is cleaned.
-    pub cleans: bool,
-    /// Whether the log is cleaned also when that is not worth it.
-    pub cleans_eagerly: bool,
-    /// With `cleans_eagerly`, only the log of this volume is cleaned when that is not worth it; the other logs
-    /// keep their older records.
-    pub cleans_only: Option<u16>,
+    /// Whether the log is compacted.
+    pub compacts: bool,
+    /// Whether the log is compacted also when that is not worth it.
+    pub compacts_eagerly: bool,
+    /// With `compacts_eagerly`, only the log of this volume is compacted when that is not worth it;
+    /// the other logs keep their older records.
+    pub compacts_only: Option<u16>,
 }
 
 impl Plan {
@@ -86,18 +86,18 @@ impl Plan {
         };
         let is_small = rng.chance(1, 5);
         let disk_segments = if is_small { rng.between(5, 12) } else { 512 };
-        // With small segments, the log needs the next one, and cleaning, after few bytes.
+        // With small segments, the log needs the next one, and compaction, after few bytes.
         let segment_log2 = *rng.pick(&[17, 17, 17, 17, 17, 18, 18, 21]);
         let segment_bytes = 1 << segment_log2;
         let rolls = rng.chance(1, 2);
         let faulty = rng.chance(1, 4);
-        let lives = rng.between(2, 7) as u32;
+        let boots = rng.between(2, 7) as u32;
         let plan = Self {
             pg_count: rng.between(3, 12) as u16,
             keys: *rng.pick(&[6, 20, 60]),
             cores: rng.between(1, u64::from(CORES_MAX) + 1) as u16,
             changes_cores: rng.chance(1, 2),
-            cuts_unsettled: false,
+            crashes_during_migration: false,
             sync,
             flush_method: *rng.pick(&[FlushMethod::Flush, FlushMethod::Durable]),
             clients: rng.between(1, 6) as u16,
@@ -109,19 +109,19 @@ impl Plan {
             segment_log2,
             disk_bytes: 4 * MIB + disk_segments * segment_bytes,
             is_small,
-            calm: *rng.pick(&[1, 1, 1, 30, 1_000]),
+            pause_factor: *rng.pick(&[1, 1, 1, 30, 1_000]),
             faults: if faulty { Self::faults(rng) } else { Faults::default() },
             refuse_buffers: if rng.chance(1, 5) { rng.between(3, 200) } else { 0 },
-            lives,
-            ops: (ops / u64::from(lives)).max(5),
+            boots,
+            ops: (ops / u64::from(boots)).max(5),
             checkpoint_log_bytes: rng.between(segment_bytes / 32, 2 * segment_bytes),
             index_bytes_max: *rng.pick(&[0, 300, 3_000, 30_000, 1 << 30]),
             maintenance_share_percent: *rng.pick(&[100, 100, 50, 5]),
             checkpoints: true,
             checkpoints_eagerly: rng.chance(2, 3),
-            cleans_eagerly: rng.chance(2, 5),
-            cleans_only: rng.chance(1, 2).then(|| rng.below(u64::from(CORES_MAX)) as u16),
-            cleans: is_small || rng.chance(3, 4),
+            compacts_eagerly: rng.chance(2, 5),
+            compacts_only: rng.chance(1, 2).then(|| rng.below(u64::from(CORES_MAX)) as u16),
+            compacts: is_small || rng.chance(3, 4),
             holds_commits: rng.chance(1, 3),
         };
         match rng.below(10) {
@@ -145,24 +145,24 @@ impl Plan {
             segment_log2,
             disk_bytes: 4 * MIB + (512 << segment_log2),
             is_small: false,
-            calm: 1,
+            pause_factor: 1,
             faults: Faults::default(),
-            lives: rng.between(2, 4) as u32,
+            boots: rng.between(2, 4) as u32,
             checkpoints: false,
-            cleans: false,
+            compacts: false,
             ..self
         }
     }
 
-    /// Options with which the number of cores changes again and again, and the node hardly ever has the time to
-    /// bring all rows home. The newest row of a key may be in the runs or the log of any core. Some keys change
-    /// between any two starts, and some do not.
+    /// A plan in which the number of cores changes so often that migrations rarely finish. The
+    /// newest row of a key may be in the runs or the log of any core. Some keys change in every
+    /// boot, and some never do.
     fn settling(self, rng: &mut Rng) -> Self {
-        let lives = rng.between(6, 12) as u32;
+        let boots = rng.between(6, 12) as u32;
         Self {
             cores: CORES_MAX,
             changes_cores: true,
-            cuts_unsettled: true,
+            crashes_during_migration: true,
             keys: *rng.pick(&[20, 60]),
             sync: SyncPolicy::Always,
             inline_bytes_max: 6_000,
@@ -171,11 +171,11 @@ impl Plan {
             disk_bytes: 4 * MIB + (512 << self.segment_log2),
             is_small: false,
             faults: Faults::default(),
-            lives,
-            ops: self.ops * u64::from(self.lives) / u64::from(lives),
+            boots,
+            ops: self.ops * u64::from(self.boots) / u64::from(boots),
             index_bytes_max: *rng.pick(&[0, 0, 300, 1 << 30]),
             checkpoints_eagerly: true,
-            cleans: true,
+            compacts: true,
             ..self
         }
     }
@@ -183,7 +183,7 @@ impl Plan {
     /// Options with which bodies fill drives of a few segments, and the node is started many times, each of
     /// which may take space that is kept for the log.
     fn filling_up(self, rng: &mut Rng) -> Self {
-        let (segment_log2, lives) = (17, rng.between(6, 12) as u32);
+        let (segment_log2, boots) = (17, rng.between(6, 12) as u32);
         Self {
             cores: 1,
             changes_cores: false,
@@ -195,9 +195,9 @@ impl Plan {
             segment_log2,
             disk_bytes: 4 * MIB + (rng.between(5, 8) << segment_log2),
             is_small: true,
-            lives,
-            ops: self.ops * u64::from(self.lives) / u64::from(lives),
-            cleans: rng.chance(1, 3),
+            boots,
+            ops: self.ops * u64::from(self.boots) / u64::from(boots),
+            compacts: rng.chance(1, 3),
             ..self
         }
     }

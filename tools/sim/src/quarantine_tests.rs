@@ -1,4 +1,5 @@
-//! Images of volumes for backups: what they name stays as it is while writes, checkpoints and cleaning go on.
+//! Backup holds: the ranges of a volume image do not change while writes, checkpoints and
+//! compaction continue.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -16,7 +17,7 @@ use crate::{
 const BODIES: std::ops::RangeInclusive<u64> = 1..=12;
 const SMALL: [&[u8]; 3] = [b"one", b"two", b"three"];
 
-fn quarantine(machine: &Machine, node: &Node, id: u64) -> Result<(), BackupHoldError> {
+fn begin_hold(machine: &Machine, node: &Node, id: u64) -> Result<(), BackupHoldError> {
     let store = node.stores[0].clone();
     run(machine, async move { store.begin_backup_hold(id).await })
 }
@@ -36,7 +37,7 @@ fn filled(machine: &Machine) -> Node {
     node
 }
 
-/// Deletes all that is there, writes as much again, and lets upkeep do all it finds.
+/// Deletes all that is there, writes as much again, and lets maintenance do all it finds.
 fn replace_everything(machine: &Machine, node: &Node) {
     for number in BODIES {
         change(machine, node, Change::Delete { key: number.to_be_bytes().into() }).expect("no faults");
@@ -48,8 +49,8 @@ fn replace_everything(machine: &Machine, node: &Node) {
         put(machine, node, 1, SMALL[0], 1_000 + round).expect("no faults");
         if round % 20 == 0 {
             checkpoint(machine, node);
-            let cleaning = node.clone();
-            run(machine, async move { cleaning.clean_eagerly(0, 0, None).await }).expect("no faults");
+            let compacting = node.clone();
+            run(machine, async move { compacting.compact_eagerly(0, 0, None).await }).expect("no faults");
         }
     }
 }
@@ -70,11 +71,11 @@ fn copied(machine: &Machine, image: &VolumeImage) -> Machine {
 }
 
 #[test]
-fn what_an_image_names_stays_while_all_of_it_is_replaced() {
+fn an_image_stays_valid_while_all_data_is_replaced() {
     for is_kept in [true, false] {
         let machine = machine(40);
         let node = filled(&machine);
-        quarantine(&machine, &node, 7).expect("the node is settled");
+        begin_hold(&machine, &node, 7).expect("the node is settled");
         let [image] = &node.stores[0].images()[..] else { panic!("one volume") };
         if !is_kept {
             node.stores[0].end_backup_hold(7).expect("it lasted");
@@ -85,8 +86,8 @@ fn what_an_image_names_stays_while_all_of_it_is_replaced() {
         cut(&machine);
         let node = up(&copy, 1);
         let whole = BODIES.filter(|number| read_back(&copy, &node, PgId(0), *number)).count();
-        // Without a quarantine, new bodies lie where the old ones were.
-        assert_eq!(whole == BODIES.count(), is_kept, "{whole} bodies are whole");
+        // Without a backup hold, new bodies reuse the space of the old ones.
+        assert_eq!(whole == BODIES.count(), is_kept, "{whole} bodies are intact");
         if is_kept {
             assert!(SMALL.iter().all(|key| node.stores[0].row(PgId(1), key, |row| row.is_some())));
             assert!(!node.needs_repair(PgId(0)) && !node.needs_repair(PgId(1)));
@@ -96,20 +97,20 @@ fn what_an_image_names_stays_while_all_of_it_is_replaced() {
 }
 
 #[test]
-fn a_quarantine_without_its_backup_ends_and_gives_the_space_back() {
+fn an_abandoned_backup_hold_expires_and_frees_its_space() {
     let machine = machine(40);
     let node = filled(&machine);
     let store = &node.stores[0];
     let free_bytes = || store.stats().free_bytes;
-    quarantine(&machine, &node, 1).expect("the node is settled");
-    assert_eq!(quarantine(&machine, &node, 2), Err(BackupHoldError::Busy));
+    begin_hold(&machine, &node, 1).expect("the node is settled");
+    assert_eq!(begin_hold(&machine, &node, 2), Err(BackupHoldError::Busy));
     let before = free_bytes();
     for number in BODIES {
         change(&machine, &node, Change::Delete { key: number.to_be_bytes().into() }).expect("no faults");
     }
     assert!(
         free_bytes() <= before && store.expire_backup_hold().is_none(),
-        "deleted bodies are in quarantine"
+        "deleted bodies are held for the backup"
     );
     let env = node.envs[0].clone();
     run(&machine, async move { env.sleep(BACKUP_HOLD_TTL_NS).await });
@@ -121,8 +122,8 @@ fn a_quarantine_without_its_backup_ends_and_gives_the_space_back() {
     );
 }
 
-/// Space that deletions free stays in quarantine during a backup. A full volume must not wait for that until
-/// the backup has ended, so the quarantine ends early.
+/// Space freed during a backup is withheld from reuse. A full volume must not wait for the backup
+/// to finish, so the hold ends early.
 #[test]
 fn a_full_volume_does_not_wait_for_a_backup() {
     let machine = machine(16);
@@ -132,8 +133,8 @@ fn a_full_volume_does_not_wait_for_a_backup() {
         written += 1;
     }
     let tidying = node.clone();
-    run(&machine, async move { tidying.tidy_up().await }).expect("no faults");
-    quarantine(&machine, &node, 1).expect("the node is settled");
+    run(&machine, async move { tidying.run_maintenance().await }).expect("no faults");
+    begin_hold(&machine, &node, 1).expect("the node is settled");
     let mut ended = None;
     for number in 1..=written {
         change(&machine, &node, Change::Delete { key: number.to_be_bytes().into() }).expect("no faults");

@@ -48,7 +48,7 @@ pub(crate) fn config(cores: u16) -> StoreConfig {
 }
 
 pub(crate) fn up(machine: &Machine, cores: u16) -> Node {
-    run(machine, node::open(machine.clone(), config(cores))).expect("the node comes up")
+    run(machine, node::open(machine.clone(), config(cores))).expect("the node starts")
 }
 
 pub(crate) fn run<T: 'static>(machine: &Machine, future: impl Future<Output = T> + 'static) -> T {
@@ -95,7 +95,7 @@ pub(crate) fn put(
     })
 }
 
-/// Puts a row into PG 0 whose body, `number`, lies in extents; the key is the number.
+/// Puts a row into PG 0 whose body, `number`, is in extents; the key is the number.
 pub(crate) fn put_large(machine: &Machine, node: &Node, number: u64) -> Result<(), StoreError> {
     put_large_in(machine, node, PgId(0), number)
 }
@@ -135,8 +135,8 @@ pub(crate) fn read_back(machine: &Machine, node: &Node, pg: PgId, number: u64) -
     run(machine, read).is_ok_and(|bytes| is_body(number, 0, &bytes))
 }
 
-/// A former bug: a start took a segment for the log before it knew which extents are in use. On a full volume, that
-/// segment was full of bodies.
+/// Regression: a start took a segment for the log before it knew which extents are in use. On a
+/// full volume, that segment was full of bodies.
 #[test]
 fn a_full_volume_opens_again_and_again_with_its_bodies() {
     let machine = machine(6);
@@ -168,10 +168,10 @@ fn a_full_volume_opens_again_and_again_with_its_bodies() {
     }
 }
 
-/// A former bug: after the number of cores had changed, a damaged log made only those PGs need repair that belong to
-/// the core which read the log, and not all that had been written to it.
+/// Regression: after the number of cores had changed, a corrupt log made only those PGs need repair
+/// that belong to the core which read the log, and not all that had been written to it.
 #[test]
-fn rot_is_reported_by_the_pgs_new_owner() {
+fn corruption_is_reported_by_the_pgs_new_owner() {
     let machine = machine(100);
     let node = up(&machine, 1);
     put(&machine, &node, 1, b"k", 1).expect("no faults");
@@ -187,10 +187,10 @@ fn rot_is_reported_by_the_pgs_new_owner() {
     assert!(!is_there(&node, 1, b"k") && node.needs_repair(PgId(1)));
 }
 
-/// A former bug: a new device map was written into one slot only. When that slot was damaged, the older map in the
-/// other slot did not have the newest log segment.
+/// Regression: a new device map was written into one slot only. When that slot was corrupt, the
+/// older map in the other slot did not have the newest log segment.
 #[test]
-fn rot_of_either_map_slot_loses_nothing() {
+fn corruption_of_either_map_copy_loses_nothing() {
     for slot in [1u64 << 20, 2 << 20] {
         let machine = machine(100);
         let node = up(&machine, 1);
@@ -203,7 +203,8 @@ fn rot_of_either_map_slot_loses_nothing() {
     }
 }
 
-/// A former bug: every marker that an idle log wrote was followed by another one, ten times a second, for ever.
+/// Regression: every marker that an idle log wrote was followed by another one, ten times a second,
+/// forever.
 #[test]
 fn an_idle_log_writes_one_marker() {
     let machine = machine(100);
@@ -214,7 +215,7 @@ fn an_idle_log_writes_one_marker() {
     assert_eq!(node.stores[0].stats().frames, 2);
 }
 
-/// A former bug: every restart took another segment for the log, also when nothing was written.
+/// Regression: every restart took another segment for the log, also when nothing was written.
 #[test]
 fn restarts_take_no_space() {
     let machine = machine(8);
@@ -223,11 +224,12 @@ fn restarts_take_no_space() {
         stop(&machine, &node);
     }
     let node = up(&machine, 1);
-    put(&machine, &node, 0, b"k", 1).expect("there is room");
+    put(&machine, &node, 0, b"k", 1).expect("there is space");
 }
 
-/// A former bug: when a core took over a volume and emptied its log, the next log on that volume used the same
-/// generations again. Old frames after the end of the new log were then read as part of it.
+/// Regression: when a core took over a volume and emptied its log, the next log on that volume used
+/// the same generations again. Old frames after the end of the new log were then read as part of
+/// it.
 #[test]
 fn an_emptied_log_does_not_repeat_its_generations() {
     let machine = machine(100);
@@ -237,10 +239,10 @@ fn an_emptied_log_does_not_repeat_its_generations() {
     }
     stop(&machine, &node);
     let node = up(&machine, 1);
-    let cleaning = node.clone();
+    let compacting = node.clone();
     let cleaned = run(&machine, async move {
-        cleaning.tidy_up().await?;
-        cleaning.clean_eagerly(0, 0, Some(1)).await
+        compacting.run_maintenance().await?;
+        compacting.compact_eagerly(0, 0, Some(1)).await
     });
     assert!(cleaned.expect("no faults"), "the log of volume 1 is freed");
     stop(&machine, &node);
@@ -252,10 +254,10 @@ fn an_emptied_log_does_not_repeat_its_generations() {
     assert_eq!(node.report.corrupt_logs, 0);
 }
 
-/// A former bug: cleaning chose a log segment without a frame. Meanwhile the log went on, freed that segment itself and
-/// used it again, and the core crashed when cleaning freed it once more.
+/// Regression: compaction chose a log segment without a frame. Meanwhile the log went on, freed
+/// that segment itself and used it again, and the core crashed when compaction freed it once more.
 #[test]
-fn a_segment_freed_while_it_was_cleaned_stays_as_it_is() {
+fn a_segment_freed_during_compaction_is_not_freed_again() {
     let machine = machine(20);
     let node = up(&machine, 1);
     put(&machine, &node, 0, b"before", 1).expect("no faults");
@@ -263,7 +265,7 @@ fn a_segment_freed_while_it_was_cleaned_stays_as_it_is() {
     put(&machine, &node, 0, b"behind", 2).expect("no faults");
     let store = node.stores[0].clone();
     let freed = run(&machine, async move {
-        // Tries to free every segment as cleaning would; the log now lies in one of them.
+        // Tries to free every segment as compaction would; the log now is in one of them.
         for segment in 0..(store.stats().volume_bytes / (2 * MIB)) as u32 {
             let (volume, generation) = (VolumeId(0), 0);
             store
@@ -278,9 +280,9 @@ fn a_segment_freed_while_it_was_cleaned_stays_as_it_is() {
     assert!(is_there(&node, 0, b"before") && is_there(&node, 0, b"behind"));
 }
 
-/// A former bug: a restart read the whole log, also after an orderly stop.
+/// Regression: a restart read the whole log, also after a clean stop.
 #[test]
-fn after_an_orderly_stop_nothing_is_replayed() {
+fn nothing_is_replayed_after_a_clean_shutdown() {
     let machine = machine(100);
     let node = up(&machine, 2);
     for (number, key) in [(1, b"a"), (2, b"b"), (3, b"c")] {
@@ -290,13 +292,13 @@ fn after_an_orderly_stop_nothing_is_replayed() {
     let node = up(&machine, 2);
     assert_eq!((node.report.frames, node.report.run_rows), (0, 3));
     assert!(is_there(&node, 1, b"a") && is_there(&node, 2, b"b") && is_there(&node, 3, b"c"));
-    // With another number of cores, upkeep first brings all rows home. After that and an orderly stop, nothing is
-    // replayed either.
+    // After a change in the number of cores, maintenance first migrates all rows. After that and a
+    // clean shutdown, nothing is replayed either.
     stop(&machine, &node);
     let node = up(&machine, 3);
     assert!(!node.stores.iter().any(stria_store::Store::rows_are_local));
     let settling = node.clone();
-    run(&machine, async move { settling.tidy_up().await }).expect("no faults");
+    run(&machine, async move { settling.run_maintenance().await }).expect("no faults");
     stop(&machine, &node);
     let node = up(&machine, 3);
     assert!(node.stores.iter().all(stria_store::Store::rows_are_local));
@@ -338,23 +340,23 @@ fn a_store_of_format_1_opens_and_one_of_a_newer_format_does_not() {
     assert!(matches!(opened, Err(StoreError::NewerFormat { found: 3, .. })));
 }
 
-/// A former bug: one write error ended the log for good, although the rest of the drive was sound.
+/// Regression: one write error ended the log permanently, although the rest of the drive was sound.
 #[test]
 fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
     for method in [FlushMethod::Durable, FlushMethod::Flush] {
         let machine = machine(20);
         let config = StoreConfig { flush_method: method, ..config(1) };
-        let mut node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+        let mut node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
         put(&machine, &node, 0, b"before", 1).expect("nothing is broken");
         machine.disks[0].break_range(4 * MIB, 2 * MIB);
-        put(&machine, &node, 1, b"behind", 2).expect("the log goes on elsewhere");
+        put(&machine, &node, 1, b"behind", 2).expect("the log continues in another segment");
         assert_eq!(node.stores[0].stats().log_moves, 1, "{method:?}");
         for number in 0..100 {
             put(&machine, &node, 2, b"often", number).expect("the new segment is sound");
         }
         assert_eq!(node.stores[0].stats().log_moves, 1, "{method:?}");
         cut(&machine);
-        node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+        node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
         for (pg, key) in [(0, &b"before"[..]), (1, b"behind"), (2, b"often")] {
             assert!(is_there(&node, pg, key), "{method:?}: {key:?}");
             assert_eq!(node.stores[0].pg_state(PgId(pg)), stria_store::PgState::Active);
@@ -363,7 +365,7 @@ fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
         machine.disks[0].break_range(0, u64::MAX / 2);
         put(&machine, &node, 0, b"never", 3).expect_err("no segment takes it");
         assert!(node.stores[0].is_failed());
-        assert!(is_there(&node, 0, b"before"), "reads go on");
+        assert!(is_there(&node, 0, b"before"), "reads still work");
     }
 }
 
@@ -379,9 +381,9 @@ pub(crate) fn body_of(machine: &Machine, node: &Node, pg: u16, key: &'static [u8
     })
 }
 
-/// A former bug: after the number of cores had changed twice, an old log was replayed over runs that already had newer
-/// rows, which came from the log of another core. The newer rows were only in the runs and not in memory, so nobody
-/// compared the two.
+/// Regression: after two changes of the core count, an old log was replayed over runs with newer
+/// rows from another core's log. The newer rows were paged out, so their sequence numbers were
+/// never compared.
 #[test]
 fn runs_are_not_hidden_by_an_older_log() {
     for starts in [Starts::Whole, Starts::Early] {
@@ -392,7 +394,7 @@ fn runs_are_not_hidden_by_an_older_log() {
 fn older_log_under_newer_runs(machine: &Machine) {
     let up = |cores| {
         let config = StoreConfig { index_bytes_max: 1, ..config(cores) };
-        run(machine, node::open(machine.clone(), config)).expect("the node comes up")
+        run(machine, node::open(machine.clone(), config)).expect("the node starts")
     };
     let node = up(3);
     put(machine, &node, 2, b"k", 1).expect("no faults");
@@ -425,23 +427,23 @@ fn older_log_under_newer_runs(machine: &Machine) {
     .expect("no faults");
     cut(machine);
     let node = up(3);
-    assert!(!node.store_of(PgId(2)).is_resident(PgId(2)), "rows are left to runs");
+    assert!(!node.store_of(PgId(2)).is_resident(PgId(2)), "the PG is paged");
     assert_eq!(body_of(machine, &node, 2, b"k"), Some(3));
     assert_eq!(body_of(machine, &node, 2, b"deleted"), None);
 }
 
-/// A former bug: looking up a key in runs did not keep the space of the runs in use. One checkpoint replaced the runs,
-/// the next one overwrote them, and a slow read found bytes of something else.
+/// Regression: looking up a key in runs did not keep the space of the runs in use. One checkpoint
+/// replaced the runs, the next one overwrote them, and a slow read found bytes of something else.
 #[test]
 fn runs_keep_their_space_while_a_key_is_looked_up() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 0, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node comes up");
+    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
     for number in 0..6 {
         put(&machine, &node, 0, b"k", number).expect("no faults");
         checkpoint(&machine, &node);
     }
-    assert!(!node.stores[0].is_resident(PgId(0)), "rows are left to runs");
+    assert!(!node.stores[0].is_resident(PgId(0)), "the PG is paged");
     machine.disks[0].set_faults(crate::world::Faults { slow_one_in: 4, ..Default::default() });
     let looked_up: Rc<std::cell::Cell<Result<u32, u32>>> = Rc::new(std::cell::Cell::new(Ok(0)));
     let (store, env, counted) = (node.stores[0].clone(), node.envs[0].clone(), looked_up.clone());
@@ -462,7 +464,7 @@ fn runs_keep_their_space_while_a_key_is_looked_up() {
 
 /// Scrubbing verifies every block of a run, also those past the first piece that it reads.
 #[test]
-fn rot_far_inside_a_run_is_found() {
+fn corruption_deep_inside_a_run_is_found() {
     let machine = machine(100);
     let node = up(&machine, 1);
     for number in 0..2_000u64 {
@@ -485,17 +487,18 @@ fn rot_far_inside_a_run_is_found() {
     assert_eq!(found, [stria_store::CorruptionKind::Run]);
 }
 
-/// Scrubbing compares the space in use with what rows name. Space that is taken or freed meanwhile is no damage.
+/// Scrubbing compares the space in use with what rows reference. Space that is taken or freed
+/// meanwhile is no corruption.
 #[test]
-fn space_that_changes_hands_during_a_check_is_no_damage() {
+fn space_reallocated_during_a_check_is_not_corruption() {
     let machine = machine(100);
     let node = up(&machine, 1);
-    (1..4).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    (1..4).for_each(|number| put_large(&machine, &node, number).expect("there is space"));
     let (store, window) = (node.stores[0].clone(), node.stores[0].space_windows()[0]);
     store.begin_space_check(window);
     let looking = store.clone();
     let named = run(&machine, async move { looking.referenced_space(window).await }).expect("no faults");
-    put_large(&machine, &node, 4).expect("there is room");
+    put_large(&machine, &node, 4).expect("there is space");
     let deleting = store.clone();
     run(&machine, async move {
         let delete = Change::Delete { key: 1u64.to_be_bytes().into() };
@@ -506,11 +509,11 @@ fn space_that_changes_hands_during_a_check_is_no_damage() {
     assert_eq!(store.corruptions(), []);
 }
 
-/// A former bug: a manifest was lost, so its PGs needed repair, and some of them had moved to other cores. A new
-/// manifest took its place before those PGs were in the manifests of their new cores. After a power cut in between,
-/// nobody knew that they need repair.
+/// Regression: a manifest was lost, so its PGs needed repair, and some of them had moved to other
+/// cores. A new manifest replaced it before the new owners had recorded those PGs. A power cut in
+/// between lost the fact that they need repair.
 #[test]
-fn a_lost_manifest_is_remembered_until_every_pg_says_so() {
+fn a_lost_manifest_is_remembered_until_every_pg_records_it() {
     let machine = machine(100);
     let node = up(&machine, 2);
     put(&machine, &node, 3, b"k", 1).expect("no faults");
@@ -531,15 +534,16 @@ fn a_lost_manifest_is_remembered_until_every_pg_says_so() {
     assert_eq!((0..4).map(|pg| node.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
     assert!(is_there(&node, 3, b"k") && is_there(&node, 1, b"k"), "what the log had is kept");
     let settling = node.clone();
-    run(&machine, async move { settling.tidy_up().await }).expect("no faults");
+    run(&machine, async move { settling.run_maintenance().await }).expect("no faults");
     cut(&machine);
     let node = up(&machine, 3);
     assert_eq!((0..4).map(|pg| node.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
     assert!(is_there(&node, 3, b"k") && is_there(&node, 1, b"k"), "what the log had is kept");
 }
 
-/// A former bug: a process was killed while copies of the superblock that it had written were still in the drive's
-/// cache. The next process wrote the other copies, and a power cut then left four copies of which no two agreed.
+/// Regression: a process was killed while copies of the superblock that it had written were still
+/// in the drive's cache. The next process wrote the other copies, and a power cut then left four
+/// copies of which no two agreed.
 #[test]
 fn a_power_cut_soon_after_a_kill_leaves_a_superblock() {
     for seed in 0..720 {
@@ -563,9 +567,9 @@ fn a_power_cut_soon_after_a_kill_leaves_a_superblock() {
     }
 }
 
-/// A former bug: a run that replaced all others left out the tombstone of a deleted key, while the log of a core that
-/// does not exist any more still had the row. After a power cut between the writes of the two volumes' superblocks, the
-/// row came back.
+/// Regression: a run that replaced all others omitted the tombstone of a deleted key, while the log
+/// of a core that does not exist any more still had the row. After a power cut between the writes
+/// of the two volumes' superblocks, the row came back.
 #[test]
 fn a_deleted_row_stays_deleted_while_a_log_of_another_core_has_it() {
     let machine = machine(100);

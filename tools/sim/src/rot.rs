@@ -1,8 +1,8 @@
-//! Damages bytes on the drives of a stopped node, and checks the next start: what was acknowledged is there,
-//! or its PG is known to need repair, and no wrong byte is served.
+//! Corrupts the drives of a stopped node and checks the next startup. Every acknowledged write must
+//! be present or its PG marked as needing repair, and no wrong byte may be served.
 //!
-//! Invariant: one fault for each seed, of a kind that the store promises to survive or to report. Runs on the
-//! simulator's thread.
+//! Each seed injects one fault, of a kind that the store guarantees to survive or report. Runs on
+//! the simulator's thread.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use stria_base::{PgId, VolumeId};
 use stria_store::{BodyRef, Extent, StoreError, SyncPolicy};
 
 use crate::{
-    clients::Life,
+    clients::Boot,
     model::{End, Key},
     node::Node,
     plan::CORES_MAX,
@@ -22,8 +22,9 @@ use crate::{
 
 /// Offset of the first segment of a volume.
 const HEADER_BYTES: u64 = 4 << 20;
-/// Offset and length, in bytes, of what may be damaged before the first segment: the four copies of the
-/// superblock, and the two slots of the device map, which stand here twice so that they are chosen as often.
+/// Offset and length, in bytes, of what may be corrupt before the first segment: the four copies of
+/// the superblock, and the two slots of the device map, which stand here twice so that they are
+/// chosen as often.
 pub(crate) const PAGES: [(u64, u64); 8] = [
     (0, 4096),
     (4096, 4096),
@@ -38,22 +39,22 @@ pub(crate) const PAGES: [(u64, u64); 8] = [
 pub(crate) fn run(run: &mut Run, node: Node) {
     let only_log = !run.plan.checkpoints;
     let crash = run.plan.sync == SyncPolicy::Always && (only_log || run.world().rng(|rng| rng.chance(1, 2)));
-    let life = live(run, node);
+    let boot = live(run, node);
     let kind = run
         .world()
         .rng(|rng| if only_log && rng.chance(3, 4) { 0 } else { *rng.pick(&[0, 1, 2, 2, 3, 4, 5]) });
-    let victim = victim(run, &life, crash, kind == 1);
+    let victim = victim(run, &boot, crash, kind == 1);
     if kind > 2 {
-        checkpoint_all(run, &life.node);
+        checkpoint_all(run, &boot.node);
     }
-    let mut end = if !crash && run.shut_down(&life.node) {
+    let mut end = if !crash && run.shut_down(&boot.node) {
         run.world().kill_all();
-        End::Orderly
+        End::CleanShutdown
     } else {
         run.crash()
     };
-    let places: Vec<_> = life.node.stores.iter().map(|store| store.checkpoint_extents()).collect();
-    drop(life);
+    let places: Vec<_> = boot.node.stores.iter().map(|store| store.checkpoint_extents()).collect();
+    drop(boot);
     let changes = run.plan.changes_cores && run.world().rng(|rng| rng.chance(1, 2));
     let cores = if changes {
         run.world().rng(|rng| rng.between(1, u64::from(CORES_MAX) + 1)) as u16
@@ -70,29 +71,31 @@ pub(crate) fn run(run: &mut Run, node: Node) {
         }
         (1, Some(victim)) => {
             flip(run, victim.volume, victim.offset, victim.bytes);
-            run.note("rot in the body of key", u64::from(victim.key.1));
+            run.note("corruption in the body of key", u64::from(victim.key.1));
             let node = run.bring_up(cores, &mut end);
             run.check_restart(&node, end, &BTreeSet::from([victim.body]));
         }
         (_, Some(victim)) => {
             flip(run, victim.volume, victim.offset, victim.bytes);
-            run.note("rot in the log, key", u64::from(victim.key.1));
-            // Damage after the position, where replay begins, makes the PG need repair. Before the position,
-            // the row is in a run as well, and only its body cannot be read.
+            run.note("corruption in the log, key", u64::from(victim.key.1));
+            // Corruption after the position, where replay begins, makes the PG need repair. Before
+            // the position, the row is in a run as well, and only its body cannot be read.
             let node = run.bring_up(cores, &mut end);
-            let hurt = BTreeSet::from([victim.body]);
-            run.check_restart(&node, end, &hurt);
-            stays(run, &node, cores, &hurt);
+            let corrupted = BTreeSet::from([victim.body]);
+            run.check_restart(&node, end, &corrupted);
+            stays(run, &node, cores, &corrupted);
         }
     }
 }
 
-/// A number that no body has. `check_restart` gets it as the damaged body when something else is damaged.
+/// A number that no body has. `check_restart` gets it as the corrupt body when something else is
+/// corrupt.
 const NO_BODY: u64 = u64::MAX;
 
 type Places = (Vec<Extent>, Vec<(PgId, Extent)>);
 
-/// Damages a byte of a run: its rows must come from the log, or the PG must be known to need repair.
+/// Corrupts a byte of a run: its rows must come from the log, or the PG must be known to need
+/// repair.
 fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     let all: Vec<(PgId, Extent)> = places.iter().flat_map(|(_, runs)| runs.iter().copied()).collect();
     if all.is_empty() {
@@ -100,19 +103,19 @@ fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     }
     let (pg, extent) = run.world().rng(|rng| *rng.pick(&all));
     flip(run, extent.volume, extent.offset, extent.bytes);
-    run.note("rot in a run of PG", u64::from(pg.0));
+    run.note("corruption in a run of PG", u64::from(pg.0));
     let node = run.bring_up(cores, end);
-    assert!(node.report.corrupt_checkpoints > 0, "a run of PG {} does not verify and nobody says so", pg.0);
+    assert!(node.report.corrupt_checkpoints > 0, "a run of PG {} is corrupt, but this was not reported", pg.0);
     for other in (0..run.plan.pg_count).map(PgId).filter(|other| *other != pg) {
         assert!(!node.needs_repair(other), "PG {} fell with PG {}", other.0, pg.0);
     }
-    let hurt = BTreeSet::from([NO_BODY]);
-    run.check_restart(&node, *end, &hurt);
-    stays(run, &node, cores, &hurt);
+    let corrupted = BTreeSet::from([NO_BODY]);
+    run.check_restart(&node, *end, &corrupted);
+    stays(run, &node, cores, &corrupted);
 }
 
-/// Damages one copy of a manifest, which must do no harm, or both, after which every PG in it must be known
-/// to need repair.
+/// Corrupts one copy of a manifest, which must do no harm, or both, after which every PG in it must
+/// be known to need repair.
 fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     let all: Vec<&Places> = places.iter().filter(|(copies, _)| copies.len() == 2).collect();
     if all.is_empty() {
@@ -123,7 +126,7 @@ fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     for copy in if both { &copies[..] } else { &copies[..1] } {
         flip(run, copy.volume, copy.offset, copy.bytes);
     }
-    run.note("rot in the manifest of volume", u64::from(copies[0].volume.0));
+    run.note("corruption in the manifest of volume", u64::from(copies[0].volume.0));
     let node = run.bring_up(cores, end);
     assert_eq!(
         node.report.corrupt_checkpoints,
@@ -133,16 +136,16 @@ fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     for (pg, _) in runs {
         assert_eq!(node.needs_repair(*pg), both, "PG {} of the lost manifest", pg.0);
     }
-    let hurt = BTreeSet::from([NO_BODY]);
-    run.check_restart(&node, *end, &hurt);
-    stays(run, &node, cores, &hurt);
+    let corrupted = BTreeSet::from([NO_BODY]);
+    run.check_restart(&node, *end, &corrupted);
+    stays(run, &node, cores, &corrupted);
 }
 
-/// Writes checkpoints on all cores, as many as it takes until all rows are home.
+/// Writes checkpoints on all cores until all rows have migrated.
 pub(crate) fn checkpoint_all(run: &Run, node: &Node) {
     let node = node.clone();
     let written = async move {
-        node.tidy_up().await?;
+        node.run_maintenance().await?;
         for store in &node.stores {
             store.checkpoint().await?;
         }
@@ -150,34 +153,35 @@ pub(crate) fn checkpoint_all(run: &Run, node: &Node) {
     };
     match run.world().run(written).expect("checkpoints end") {
         Ok(()) => {}
-        // On a drive of five segments, half of the space may be runs, and there is no room to write others
-        // beside them.
+        // On a drive of five segments, half of the space may be runs, and there is no space to
+        // write others beside them.
         Err(StoreError::Full { .. }) if run.plan.is_small => {}
-        // Cleaning stops at what was damaged.
+        // Compaction stops at what was corrupt.
         Err(StoreError::Corrupt { .. }) => {}
         Err(error) => panic!("a checkpoint failed: {error}"),
     }
 }
 
-/// Cleans the oldest segments of every log, whether it is worth it or not.
-fn clean_all(run: &Run, node: &Node) {
+/// Compacts the oldest segments of every log, whether it is worth it or not.
+fn compact_all(run: &Run, node: &Node) {
     const SEGMENTS_MAX: usize = 8;
     let node = node.clone();
-    let cleaning = async move {
+    let compacting = async move {
         for core in 0..node.stores.len() {
             for pick in 0..SEGMENTS_MAX {
-                // An error is no fault: a damaged segment stays while a PG that needs repair may lack rows of
-                // it.
-                let _ = node.clean_eagerly(core, pick, None).await;
+                // An error is no fault: a corrupt segment stays while a PG that needs repair may
+                // lack rows of it.
+                let _ = node.compact_eagerly(core, pick, None).await;
             }
         }
     };
-    run.world().run(cleaning).expect("cleaning ends");
+    run.world().run(compacting).expect("cleaning ends");
 }
 
-/// Checks that PGs which need repair still do after cleaning and another restart, with and without a checkpoint before,
-/// and that no row changes. In the other PGs every body must be right, except for `hurt`.
-fn stays(run: &mut Run, node: &Node, cores: u16, hurt: &BTreeSet<u64>) {
+/// Checks that PGs which need repair still do after compaction and another restart, with and
+/// without a checkpoint before, and that no row changes. In the other PGs every body must be right,
+/// except for `corrupted`.
+fn stays(run: &mut Run, node: &Node, cores: u16, corrupted: &BTreeSet<u64>) {
     let pgs = || (0..).map(PgId);
     let state = |run: &Run, node: &Node| -> Vec<_> {
         pgs().take(run.plan.pg_count.into()).map(|pg| (node.needs_repair(pg), rows(run, node, pg))).collect()
@@ -188,17 +192,17 @@ fn stays(run: &mut Run, node: &Node, cores: u16, hurt: &BTreeSet<u64>) {
         if checkpoints {
             checkpoint_all(run, &node);
         }
-        clean_all(run, &node);
+        compact_all(run, &node);
         let mut end = run.crash();
         node = run.bring_up(cores, &mut end);
-        // Until there is a checkpoint, more PGs may need repair after the restart: what a damaged log has
-        // lost may also be rows of PGs that its core owns only now.
+        // Until there is a checkpoint, more PGs may need repair after the restart: what a corrupt
+        // log has lost may also be rows of PGs that its core owns only now.
         let spreads = !checkpoints && run.plan.changes_cores;
         for (pg, (before, after)) in pgs().zip(before.into_iter().zip(state(run, &node))) {
             assert!(before.0 == after.0 || spreads && after.0, "PG {}: needed repair: {}", pg.0, before.0);
             assert_eq!(before.1, after.1, "rows of PG {}", pg.0);
         }
-        run.check_restart(&node, end, hurt);
+        run.check_restart(&node, end, corrupted);
     }
 }
 
@@ -217,16 +221,16 @@ fn rows(run: &Run, node: &Node, pg: PgId) -> Vec<(Box<[u8]>, u64)> {
 }
 
 /// Lets clients do some more operations, and waits until all have ended.
-pub(crate) fn live(run: &mut Run, node: Node) -> Rc<Life> {
-    let mut life = run.new_life(node, BTreeSet::new());
-    life.plan.cleans = false;
-    let life = Rc::new(life);
-    for core in 0..life.node.cores() {
-        run.world().spawn(life.clone().client(core));
+pub(crate) fn live(run: &mut Run, node: Node) -> Rc<Boot> {
+    let mut boot = run.new_boot(node, BTreeSet::new());
+    boot.plan.compacts = false;
+    let boot = Rc::new(boot);
+    for core in 0..boot.node.cores() {
+        run.world().spawn(boot.clone().client(core));
     }
-    let done = run.world().run_until(|| life.ops_left.get() == 0 && life.running.get() == 0);
-    assert!(done, "stuck: clients wait for something that never comes");
-    life
+    let done = run.world().run_until(|| boot.ops_left.get() == 0 && boot.running.get() == 0);
+    assert!(done, "deadlock: clients never finish");
+    boot
 }
 
 pub(crate) struct Victim {
@@ -237,14 +241,14 @@ pub(crate) struct Victim {
     pub(crate) bytes: u32,
 }
 
-/// Chooses an acknowledged write to damage. After a crash, a later frame must prove that the write was
-/// durable, or the damage could be taken for a torn tail.
-pub(crate) fn victim(run: &Run, life: &Rc<Life>, crash: bool, in_extents: bool) -> Option<Victim> {
+/// Chooses an acknowledged write to corrupt. After a crash, a later frame must prove that the write
+/// was durable, or the corruption could be taken for a torn tail.
+pub(crate) fn victim(run: &Run, boot: &Rc<Boot>, crash: bool, in_extents: bool) -> Option<Victim> {
     let mut found = Vec::new();
     for pg in (0..run.plan.pg_count).map(PgId) {
-        for (key, value) in life.rows_now(pg) {
+        for (key, value) in boot.rows_now(pg) {
             let place = if in_extents {
-                match life.row_now(key).map(|row| row.body) {
+                match boot.row_now(key).map(|row| row.body) {
                     Some(BodyRef::Extents(body)) => body
                         .extents
                         .first()
@@ -252,7 +256,7 @@ pub(crate) fn victim(run: &Run, life: &Rc<Life>, crash: bool, in_extents: bool) 
                     _ => None,
                 }
             } else {
-                life.inline_place(key).filter(|_| !crash || is_proven(life, key, value.id))
+                boot.inline_place(key).filter(|_| !crash || is_proven(boot, key, value.id))
             };
             if let Some((volume, offset, bytes)) = place {
                 found.push(Victim { key, body: value.body, volume, offset, bytes });
@@ -277,15 +281,15 @@ fn keep_last_of_segments(found: &mut Vec<Victim>, segment_log2: u32) {
     found.retain(|victim| last[&segment(victim)] == victim.offset);
 }
 
-fn is_proven(life: &Rc<Life>, key: Key, id: u64) -> bool {
-    let core = key.0.owner(life.node.cores()).0;
-    let high = life.frame_high.borrow().get(&core).copied().unwrap_or(0);
-    match life.frames.borrow().get(&key) {
+fn is_proven(boot: &Rc<Boot>, key: Key, id: u64) -> bool {
+    let core = key.0.owner(boot.node.cores()).0;
+    let high = boot.frame_high.borrow().get(&core).copied().unwrap_or(0);
+    match boot.frames.borrow().get(&key) {
         Some((last, frame)) => *last == id && *frame < high,
         // The write is from before the last start. It is proven to be durable if its log has been written to
         // since then.
-        None => life.inline_place(key).is_some_and(|(volume, _, _)| {
-            life.frame_high.borrow().contains_key(&volume.owner(life.node.cores()).0)
+        None => boot.inline_place(key).is_some_and(|(volume, _, _)| {
+            boot.frame_high.borrow().contains_key(&volume.owner(boot.node.cores()).0)
         }),
     }
 }
@@ -298,11 +302,11 @@ pub(crate) fn flip(run: &Run, volume: VolumeId, offset: u64, bytes: u32) {
     disk.poke(at, &[byte]);
 }
 
-/// Damages a copy of the superblock or a slot of the device map. Other copies have the same content, so this
-/// must do no harm.
+/// Corrupts a copy of the superblock or a slot of the device map. Other copies have the same
+/// content, so this must do no harm.
 fn page(run: &Run) {
     let volume = run.world().rng(|rng| rng.below(run.machine.formatted.get() as u64));
     let (offset, bytes) = run.world().rng(|rng| *rng.pick(&PAGES));
-    run.note("rot in the header of volume", volume);
+    run.note("corruption in the header of volume", volume);
     flip(run, VolumeId(volume as u16), offset, bytes as u32);
 }

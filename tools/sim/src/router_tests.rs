@@ -1,5 +1,5 @@
-//! Calls and exchanges between cores over slow rings with room for four messages: each gets its own answer, or the reason why it has
-//! none.
+//! Calls and exchanges between cores, over slow rings that hold four messages. Each call gets its
+//! own response or an error.
 
 use std::{pin::Pin, rc::Rc};
 
@@ -25,7 +25,7 @@ use crate::{
 };
 
 const DELAY_NS_MAX: u64 = 50_000;
-/// Number of messages for which a ring has room.
+/// Number of messages for which a ring has space.
 const RING_MESSAGES: u32 = 4;
 const IS_EMPTY: IsEmpty = IsEmpty { bucket: BucketId(7), is_final: false };
 
@@ -48,7 +48,7 @@ fn calls_for_placement_groups_of_others_come_back() {
         port.send(CoreId(1), RouterMessage::Call { id: 7, pg: Some(mine), call }).await;
         let (_, answer) = port.recv().await;
         assert!(matches!(answer, RouterMessage::Undelivered(7, Undelivered::WrongShard)), "{answer:?}");
-        // The other way round: the answer reaches the caller.
+        // The other way round: the response reaches the caller.
         router.env().clone().spawn(async move {
             let (from, RouterMessage::Call { id: number, .. }) = port.recv().await else {
                 panic!("a call was sent")
@@ -60,7 +60,7 @@ fn calls_for_placement_groups_of_others_come_back() {
 }
 
 #[test]
-fn who_waits_for_a_core_that_ends_is_told() {
+fn pending_calls_fail_when_their_core_exits() {
     let machine = machine(10);
     let (mut ports, routers) = cores(&machine.world, 1, 2);
     let (port, router) = (ports.remove(0), routers[0].clone());
@@ -70,13 +70,14 @@ fn who_waits_for_a_core_that_ends_is_told() {
                 port.recv().await;
             }
             port.send(CoreId(1), RouterMessage::Stopped).await;
-            // An answer that comes after the end is not taken: its number may belong to another call by now.
+            // A response that comes after the end is not taken: its number may belong to another
+            // call by now.
             port.send(CoreId(1), RouterMessage::Undelivered(0, Undelivered::WrongShard)).await;
             loop {
                 port.recv().await;
             }
         });
-        // More calls than the ring has room for: some have not been sent yet when the core ends.
+        // More calls than the ring has space for: some have not been sent yet when the core ends.
         let waiting = join_all((0..10).map(|_| router.run_on(CoreId(0), GetMigrationPhase))).await;
         assert!(waiting.iter().all(|answer| *answer == Err(Undelivered::Unreachable)), "{waiting:?}");
         let now_ns = router.env().mono_ns();
@@ -86,7 +87,7 @@ fn who_waits_for_a_core_that_ends_is_told() {
 }
 
 #[test]
-fn who_waits_for_room_at_a_core_that_ends_is_told() {
+fn calls_blocked_on_a_full_ring_fail_when_their_core_exits() {
     let machine = machine(10);
     let (mut ports, routers) = cores(&machine.world, 1, 2);
     let (port, router) = (ports.remove(0), routers[0].clone());
@@ -122,7 +123,7 @@ fn a_core_that_has_ended_gets_no_answers() {
     });
 }
 
-/// Waits until a call to `core` waits for room or an answer, and returns it.
+/// Waits until a call to `core` waits for space or a response, and returns it.
 async fn begun(router: &Router<SimEnv>, core: CoreId) -> Pin<Box<dyn Future<Output = ()>>> {
     let calling = router.clone();
     let mut call: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
@@ -209,7 +210,7 @@ fn an_exchange_fails_on_all_cores_when_one_has_ended() {
 }
 
 #[test]
-fn rows_are_not_home_while_a_core_that_has_ended_may_have_some_elsewhere() {
+fn migration_does_not_finish_while_a_core_is_down() {
     let machine = machine(50);
     put(&machine, &up(&machine, 1), 1, b"elsewhere", 1).expect("no faults");
     cut(&machine);

@@ -1,5 +1,5 @@
-//! Scrubbing in the simulator: a pass at any time finds no damage where there is none, and finds the damage that
-//! there is.
+//! Scrubbing in the simulator: a pass at any time finds no corruption where there is none, and
+//! finds the corruption that there is.
 //!
 //! Invariant: one fault for each seed. Runs on the simulator's thread.
 
@@ -9,10 +9,10 @@ use stria_base::{VolumeId, units::align_up};
 use stria_env::Env;
 use stria_store::{Corruption, CorruptionKind, Extent, StoreError, SyncPolicy};
 
-use crate::{clients::Life, node::Node, oplog, rot, store_run::Run};
+use crate::{clients::Boot, node::Node, oplog, rot, store_run::Run};
 
-/// A little more than the twelve hours after which scrubbing reports space that is in use and that no row
-/// names.
+/// A little more than the twelve hours after which scrubbing reports space that is in use and that
+/// no row references.
 const LONG_NS: u64 = 13 * 3_600_000_000_000;
 
 impl Node {
@@ -46,7 +46,7 @@ impl Node {
     }
 }
 
-impl Life {
+impl Boot {
     /// Whether everything on the drives must verify, because no faults are simulated and bodies are flushed
     /// before their rows.
     fn is_sound(&self) -> bool {
@@ -55,42 +55,42 @@ impl Life {
         fails == 0 && self.plan.sync == SyncPolicy::Always
     }
 
-    /// Scrubs for as long as the node lives.
+    /// Scrubs until the node stops.
     pub async fn scrubs(self: Rc<Self>) {
         loop {
             // With longer pauses between operations, passes are rarer, too, so that there are about as many.
-            let pause = self.rng(|rng| rng.between(1_000_000, 150_000_000)) * self.plan.calm;
+            let pause = self.rng(|rng| rng.between(1_000_000, 150_000_000)) * self.plan.pause_factor;
             self.node.envs[0].sleep(pause).await;
             oplog::record(self.world().now_ns(), "scrub", [0; 4]);
             // An error comes from a failed read, or because the node ends. The clients check both.
             let _ = self.node.scrub().await;
             let found = self.node.new_damage();
-            assert!(!self.is_sound() || found.is_empty(), "scrubbing found what nobody hurt: {found:?}");
+            assert!(!self.is_sound() || found.is_empty(), "scrub found corruption that was not injected: {found:?}");
         }
     }
 }
 
-/// Damages one thing on a drive while the node runs, and expects the next pass to find it, and to repair it
-/// if that is possible.
+/// Corrupts one thing on a drive while the node runs, and expects the next pass to find it, and to
+/// repair it if that is possible.
 pub(crate) fn run(run: &mut Run, node: Node) {
-    let life = rot::live(run, node);
-    rot::checkpoint_all(run, &life.node);
-    if life.node.stores.iter().any(|store| store.is_failed() || !store.rows_are_local()) || !life.is_sound() {
+    let boot = rot::live(run, node);
+    rot::checkpoint_all(run, &boot.node);
+    if boot.node.stores.iter().any(|store| store.is_failed() || !store.rows_are_local()) || !boot.is_sound() {
         return;
     }
-    pass(run, &life.node);
-    sleep_long(run, &life.node);
-    pass(run, &life.node);
-    let found = life.node.new_damage();
-    assert!(found.is_empty(), "scrubbing found what nobody hurt: {found:?}");
+    pass(run, &boot.node);
+    sleep_long(run, &boot.node);
+    pass(run, &boot.node);
+    let found = boot.node.new_damage();
+    assert!(found.is_empty(), "scrub found corruption that was not injected: {found:?}");
     let kind = run.world().rng(|rng| rng.below(7));
-    let Some((kind, volume, offset)) = hurt(run, &life, kind) else { return };
+    let Some((kind, volume, offset)) = inject_corruption(run, &boot, kind) else { return };
     run.note(kind.name(), offset);
-    pass(run, &life.node);
-    let found = life.node.new_damage();
+    pass(run, &boot.node);
+    let found = boot.node.new_damage();
     assert!(found.iter().any(|one| one.kind == kind && one.volume == volume), "missed {kind:?}: {found:?}");
-    // A damaged run can be written anew only if the rows of its PG are in memory.
-    let is_kept = |one: &Corruption| one.pg.is_none_or(|pg| life.node.store_of(pg).is_resident(pg));
+    // A corrupt run can be written again only if the rows of its PG are in memory.
+    let is_kept = |one: &Corruption| one.pg.is_none_or(|pg| boot.node.store_of(pg).is_resident(pg));
     let repairs = match kind {
         CorruptionKind::Superblock | CorruptionKind::Map | CorruptionKind::Manifest => true,
         CorruptionKind::Run => found.iter().all(is_kept),
@@ -98,16 +98,16 @@ pub(crate) fn run(run: &mut Run, node: Node) {
     };
     let of_kind = |one: &&Corruption| one.kind == kind;
     assert!(found.iter().filter(of_kind).all(|one| one.is_repaired == repairs), "{found:?}");
-    // Nothing more can be checked when space in use counts as free, because the next write may take it, or
-    // when there may be no new run for want of room or of the rows.
+    // Nothing more can be checked when space in use counts as free, because the next write may take
+    // it, or when there may be no new run for lack of space or of the rows.
     if kind == CorruptionKind::SpaceFree || run.plan.is_small || (kind == CorruptionKind::Run && !repairs) {
         return;
     }
-    rot::checkpoint_all(run, &life.node);
-    pass(run, &life.node);
-    let again = life.node.new_damage();
+    rot::checkpoint_all(run, &boot.node);
+    pass(run, &boot.node);
+    let again = boot.node.new_damage();
     assert!(again.is_empty(), "found once more: {again:?}");
-    let open: u64 = life.node.stores.iter().map(|store| store.scrub_stats().open).sum();
+    let open: u64 = boot.node.stores.iter().map(|store| store.scrub_stats().open).sum();
     assert_eq!(open == 0, repairs, "{open} things are damaged after the repair");
 }
 
@@ -125,9 +125,9 @@ fn sleep_long(run: &Run, node: &Node) {
     run.world().run(sleeping).expect("it ends");
 }
 
-/// Damages one thing. Returns what it is and where, or `None` if there is nothing of this kind.
-fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(CorruptionKind, VolumeId, u64)> {
-    let node = &life.node;
+/// Corrupts one thing. Returns what it is and where, or `None` if there is nothing of this kind.
+fn inject_corruption(run: &mut Run, boot: &Rc<Boot>, kind: u64) -> Option<(CorruptionKind, VolumeId, u64)> {
+    let node = &boot.node;
     let volume = VolumeId(run.world().rng(|rng| rng.below(u64::from(node.cores()))) as u16);
     let (manifests, runs) = node.owner_of(volume).checkpoint_extents();
     match kind {
@@ -148,7 +148,7 @@ fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(CorruptionKind, Vo
             Some((kind, extent.volume, extent.offset))
         }
         3 | 4 => {
-            let victim = rot::victim(run, life, false, kind == 3)?;
+            let victim = rot::victim(run, boot, false, kind == 3)?;
             rot::flip(run, victim.volume, victim.offset, victim.bytes);
             Some((CorruptionKind::Body, victim.volume, victim.offset))
         }
@@ -161,7 +161,7 @@ fn hurt(run: &mut Run, life: &Rc<Life>, kind: u64) -> Option<(CorruptionKind, Vo
             Some((CorruptionKind::SpaceLeaked, grant.extents[0].volume, grant.extents[0].offset))
         }
         _ => {
-            let victim = rot::victim(run, life, false, true)?;
+            let victim = rot::victim(run, boot, false, true)?;
             let bytes = align_up(u64::from(victim.bytes), 4096) as u32;
             let extent = Extent { volume: victim.volume, offset: victim.offset, bytes };
             node.owner_of(extent.volume).release(vec![extent]);

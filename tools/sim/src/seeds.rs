@@ -18,7 +18,7 @@ const SEEDS_PER_LINE: u64 = 10_000;
 /// Number of operations in the simulation of one seed, unless the command line asks for another.
 pub const OPS_DEFAULT: u64 = 200;
 
-/// What the simulated clients call.
+/// The layer that the simulated clients exercise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
     /// The store: clients write and read rows and bodies.
@@ -47,7 +47,7 @@ impl Workload {
 /// Runs one seed.
 ///
 /// # Panics
-/// When a promise is broken; [`oplog::report`] then says how to repeat it.
+/// If an invariant is violated. [`oplog::report`] then explains how to reproduce it.
 #[must_use]
 pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
     oplog::begin(format!(
@@ -85,7 +85,7 @@ impl Outcome {
 /// Runs a range of seeds on `jobs` threads; returns the sum of what they did.
 ///
 /// # Panics
-/// At the first broken promise.
+/// At the first invariant violation.
 #[must_use]
 pub fn run_many(workload: Workload, seeds: Range<u64>, ops: u64, jobs: usize) -> Outcome {
     let next = AtomicU64::new(seeds.start);
@@ -108,7 +108,7 @@ pub fn run_many(workload: Workload, seeds: Range<u64>, ops: u64, jobs: usize) ->
         let others: Vec<_> = (1..jobs).map(|_| scope.spawn(work)).collect();
         let mut parts = vec![work()];
         parts
-            .extend(others.into_iter().map(|other| other.join().expect("a broken promise ends the process")));
+            .extend(others.into_iter().map(|other| other.join().expect("a violation aborts the process")));
         for part in parts {
             sum.trace ^= part.trace;
             sum.merge(&part);

@@ -1,6 +1,6 @@
-//! Compares the space that is in use with the space that rows name.
+//! Checks that the allocated space equals the space that rows reference.
 //!
-//! Invariant: looks only while nobody writes. Runs on the simulator's thread.
+//! The check runs only while there are no writes. Runs on the simulator's thread.
 
 use std::rc::Rc;
 
@@ -11,10 +11,10 @@ use crate::{node::Node, plan::Plan, world::World};
 
 /// Nanoseconds after which the messages that are on their way between cores have arrived.
 const ROUND_NS: u64 = 1_000_000;
-/// At most this many rounds pass until upkeep rests when the space is compared.
+/// The maximum number of rounds to wait for maintenance to become idle.
 const ROUNDS_MAX: u32 = 1_000;
 
-/// Checks that the space in use comes to be exactly what rows name once upkeep rests.
+/// Checks that, once maintenance is idle, the allocated space equals the space that rows reference.
 ///
 /// # Panics
 /// When the two differ.
@@ -32,7 +32,7 @@ pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
                 let _ = store.flush().await;
             }
             giving.exchange_frees().await;
-            // Upkeep may have sent freed space on its way to other cores before.
+            // Maintenance may have sent freed space on its way to other cores before.
             giving.envs[0].sleep(ROUND_NS).await;
         };
         world.run(given).expect("it ends");
@@ -44,13 +44,13 @@ pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
             return;
         }
     }
-    assert_eq!(used, named, "bytes of extents in use and bytes that rows name");
+    assert_eq!(used, named, "bytes of extents in use and bytes that rows reference");
 }
 
 /// Bytes of extents taken for bodies.
 pub(crate) fn used_bytes(node: &Node, segment_log2: u32) -> u64 {
-    // Space that a core withholds from use may lie on another core's volume, so only the sums over all cores
-    // are right.
+    // Space that a core withholds from use may be on another core's volume, so only the sums over
+    // all cores are right.
     let (mut taken, mut others) = (0, 0);
     for stats in node.stores.iter().map(stria_store::Store::stats) {
         taken += stats.volume_bytes - stats.free_bytes - (stats.log_segments << segment_log2);
@@ -59,7 +59,7 @@ pub(crate) fn used_bytes(node: &Node, segment_log2: u32) -> u64 {
     taken - others
 }
 
-/// Bytes of extents that rows name, while nobody writes.
+/// The bytes of the extents that rows reference. There must be no concurrent writes.
 pub(crate) fn named_bytes(world: &Rc<World>, node: &Node) -> u64 {
     let stores = node.stores.clone();
     let named = world.run(async move {
@@ -77,5 +77,5 @@ pub(crate) fn named_bytes(world: &Rc<World>, node: &Node) -> u64 {
         }
         Ok::<u64, StoreError>(named)
     });
-    named.expect("reading ends").unwrap_or_else(|error| panic!("space that rows name: {error}"))
+    named.expect("reading ends").unwrap_or_else(|error| panic!("space that rows reference: {error}"))
 }

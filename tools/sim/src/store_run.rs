@@ -1,8 +1,8 @@
-//! Simulates the store with one seed: a node is started again and again, and ended by a shutdown, a kill or a
-//! power cut. After each start, everything that was promised is checked.
+//! The store workload. For one seed, a node is repeatedly started and then shut down, killed or cut
+//! off from power. After each startup, its rows are checked against the model.
 //!
-//! Invariant: all events follow from the seed; any broken promise is a panic, whose report says how to repeat
-//! it. Runs on the simulator's thread.
+//! All events follow from the seed. An invariant violation panics, with a report that explains how
+//! to reproduce it. Runs on the simulator's thread.
 
 use std::{
     cell::{Cell, RefCell},
@@ -15,9 +15,9 @@ use stria_env::Env;
 use stria_store::{BodyRef, MigrationPhase, Store, StoreError, SyncPolicy};
 
 use crate::{
-    clients::Life,
+    clients::Boot,
     commits,
-    cuts::Cuts,
+    cuts::Interruptions,
     failures,
     model::{End, Key, Model},
     node::{self, Machine, Node, Starts},
@@ -31,7 +31,7 @@ use crate::{
 /// More polls of tasks than a node needs for all its operations, so after these something hangs.
 const STEPS_STUCK: u64 = 20_000_000;
 
-/// What happened in a simulation, in numbers.
+/// The statistics of a simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// Hash of everything that happened, in order.
@@ -42,15 +42,15 @@ pub struct Outcome {
     pub crashes: u64,
     /// Number of torn tails that were found at the ends of logs.
     pub torn: u64,
-    /// Number of log segments that were cleaned.
+    /// Number of log segments that were compacted.
     pub cleaned: u64,
     /// Number of checkpoints that were written.
     pub checkpoints: u64,
     /// How many restarts read rows from runs, not only from the log.
     pub from_runs: u64,
-    /// What crashes interrupted.
-    pub cuts: Cuts,
-    /// Simulated time, nanoseconds.
+    /// The operations that crashes interrupted.
+    pub cuts: Interruptions,
+    /// Simulated time, in nanoseconds.
     pub simulated_ns: u64,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Run {
 /// Runs one seed with about `ops` operations.
 ///
 /// # Panics
-/// When a promise is broken.
+/// If an invariant is violated.
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
     let world = World::new(seed);
@@ -85,20 +85,21 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let mut run = Run { machine, plan, model: Rc::default(), outcome: Outcome::default() };
     run.model.borrow_mut().is_held_back = run.plan.holds_commits;
     let mut cores = run.plan.cores;
-    let mut end = End::Orderly;
-    for _ in 0..run.plan.lives {
+    let mut end = End::CleanShutdown;
+    for _ in 0..run.plan.boots {
         let node = run.bring_up(cores, &mut end);
         run.check_restart(&node, end, &BTreeSet::new());
         end = run.live(node);
         if run.plan.changes_cores {
             // Often the first number of cores comes back: then each core has its old log again, and others
             // have newer changes of the same rows.
-            let back = run.plan.cuts_unsettled && run.world().rng(|rng| rng.chance(1, 2));
+            let back = run.plan.crashes_during_migration && run.world().rng(|rng| rng.chance(1, 2));
             let other = run.world().rng(|rng| rng.between(1, u64::from(CORES_MAX) + 1)) as u16;
             cores = if back { run.plan.cores } else { other };
         }
     }
-    // Space that comes back from bodies on the volumes of several other cores needs all cores, after fewer.
+    // Use all cores for the last boot, so that freed space has to be returned to several other
+    // cores.
     if run.plan.changes_cores && run.world().rng(|rng| rng.chance(1, 2)) {
         cores = CORES_MAX;
     }
@@ -132,7 +133,7 @@ impl Run {
         let opened = self.world().run(node::open(self.machine.clone(), config)).expect("opening ends");
         match opened {
             Ok(node) => node,
-            Err(error) => panic!("the node does not come up: {error}"),
+            Err(error) => panic!("the node failed to start: {error}"),
         }
     }
 
@@ -151,19 +152,19 @@ impl Run {
         power
     }
 
-    /// Compares the rows after a start with what was promised, and reads all bodies. Those in `hurt_bodies`
-    /// were damaged on purpose.
-    pub(crate) fn check_restart(&mut self, node: &Node, end: End, hurt_bodies: &BTreeSet<u64>) {
+    /// Compares the rows after a start with what was promised, and reads all bodies. Those in
+    /// `corrupt_bodies` were corrupt on purpose.
+    pub(crate) fn check_restart(&mut self, node: &Node, end: End, corrupt_bodies: &BTreeSet<u64>) {
         self.outcome.torn += node.report.torn;
         self.outcome.from_runs += u64::from(node.report.run_rows > 0);
-        // Even if the log makes up for a damaged run, it is wrong that the run is damaged.
+        // Even if the log makes up for a corrupt run, it is wrong that the run is corrupt.
         let damaged = node.report.corrupt_checkpoints;
-        assert!(!hurt_bodies.is_empty() || damaged == 0, "{damaged} parts of a checkpoint fell to no fault");
-        let life = Rc::new(self.new_life(node.clone(), hurt_bodies.clone()));
+        assert!(!corrupt_bodies.is_empty() || damaged == 0, "{damaged} parts of a checkpoint became corrupt without an injected fault");
+        let boot = Rc::new(self.new_boot(node.clone(), corrupt_bodies.clone()));
         let mut found: BTreeMap<Key, Value> = BTreeMap::new();
         for pg in (0..self.plan.pg_count).map(PgId) {
-            assert!(!hurt_bodies.is_empty() || !node.needs_repair(pg), "PG {} fell to no fault", pg.0);
-            found.append(&mut life.rows_now(pg));
+            assert!(!corrupt_bodies.is_empty() || !node.needs_repair(pg), "PG {} became corrupt without an injected fault", pg.0);
+            found.append(&mut boot.rows_now(pg));
         }
         if end == End::MayLoseSuffix {
             self.model.borrow_mut().forget_stamps();
@@ -174,7 +175,7 @@ impl Run {
         let cores = node.cores();
         let reading = async move {
             for key in keys {
-                life.read(key.0.owner(cores).0, key).await;
+                boot.read(key.0.owner(cores).0, key).await;
             }
         };
         self.world().run(reading).expect("reading ends");
@@ -194,8 +195,8 @@ impl Run {
         }
     }
 
-    pub(crate) fn new_life(&self, node: Node, hurt_bodies: BTreeSet<u64>) -> Life {
-        Life {
+    pub(crate) fn new_boot(&self, node: Node, corrupt_bodies: BTreeSet<u64>) -> Boot {
+        Boot {
             node,
             model: self.model.clone(),
             plan: self.plan.clone(),
@@ -203,75 +204,76 @@ impl Run {
             running: Cell::new(0),
             frames: RefCell::default(),
             frame_high: RefCell::default(),
-            hurt_bodies,
+            corrupt_bodies,
         }
     }
 
-    fn start(&self, node: Node) -> Rc<Life> {
-        let life = Rc::new(self.new_life(node, BTreeSet::new()));
+    fn start(&self, node: Node) -> Rc<Boot> {
+        let boot = Rc::new(self.new_boot(node, BTreeSet::new()));
         for disk in &self.machine.disks {
             disk.set_faults(self.plan.faults);
         }
-        for (core, env) in life.node.envs.iter().enumerate() {
+        for (core, env) in boot.node.envs.iter().enumerate() {
             env.refuse_buffers(self.plan.refuse_buffers);
             for _ in 0..self.plan.clients {
-                self.world().spawn(life.clone().client(core as u16));
+                self.world().spawn(boot.clone().client(core as u16));
             }
         }
-        self.world().spawn(life.clone().housekeeping());
+        self.world().spawn(boot.clone().housekeeping());
         if self.plan.holds_commits {
-            // Under another policy a power cut may lose what took records back, and they return.
+            // Under a relaxed sync policy, a power cut may lose an epoch record and revive the
+            // records that it rolled back.
             let model = Some(self.model.clone()).filter(|_| self.plan.sync == SyncPolicy::Always);
-            let (node, world) = (life.node.clone(), self.world().clone());
+            let (node, world) = (boot.node.clone(), self.world().clone());
             self.world().spawn(commits::defer_commits(node, world, self.plan.pg_count, model));
         }
         if self.plan.checkpoints {
-            self.world().spawn(life.clone().checkpoints());
+            self.world().spawn(boot.clone().checkpoints());
         }
-        self.world().spawn(life.clone().scrubs());
-        life
+        self.world().spawn(boot.clone().scrubs());
+        boot
     }
 
-    /// Lets clients and upkeep use the node until it stops or crashes. Returns how it ended.
+    /// Lets clients and maintenance use the node until it stops or crashes. Returns how it ended.
     fn live(&mut self, node: Node) -> End {
-        let life = self.start(node);
+        let boot = self.start(node);
         let world = self.world().clone();
-        let crashes = self.plan.cuts_unsettled || world.rng(|rng| rng.chance(3, 4));
+        let crashes = self.plan.crashes_during_migration || world.rng(|rng| rng.chance(3, 4));
         let most = world.rng(|rng| rng.between(10, 60 * self.plan.ops));
         let limit = world.steps() + if crashes { most } else { STEPS_STUCK };
-        let all_done = || life.ops_left.get() == 0 && life.running.get() == 0;
+        let all_done = || boot.ops_left.get() == 0 && boot.running.get() == 0;
         world.run_until(|| world.steps() >= limit || all_done());
         let is_aimed = crashes && world.rng(|rng| rng.chance(1, 2));
-        if is_aimed && self.plan.cuts_unsettled {
-            self.run_to_unsettled(&life.node);
+        if is_aimed && self.plan.crashes_during_migration {
+            self.run_into_migration(&boot.node);
         } else if is_aimed && !all_done() && world.rng(|rng| rng.chance(1, 2)) {
             self.machine.traffic.run_into_one(&world);
         } else if is_aimed {
             self.run_to_header_write();
         }
-        assert!(crashes || all_done(), "stuck: clients wait for something that never comes");
-        let stats = life.node.stores.iter().map(|store| store.stats());
+        assert!(crashes || all_done(), "deadlock: clients never finish");
+        let stats = boot.node.stores.iter().map(|store| store.stats());
         for stats in stats {
             self.outcome.cleaned += stats.compacted_segments;
             self.outcome.checkpoints += stats.checkpoints.count;
         }
         if all_done() && !is_aimed {
-            space::check(&world, &life.node, &self.plan);
+            space::check(&world, &boot.node, &self.plan);
             // A shutdown writes a checkpoint.
             let stops = self.plan.checkpoints && world.rng(|rng| rng.chance(1, 2));
-            if stops && self.shut_down(&life.node) {
+            if stops && self.shut_down(&boot.node) {
                 self.note("shut down", 0);
                 self.go_down();
-                return End::Orderly;
+                return End::CleanShutdown;
             }
         }
         let end = self.crash();
-        drop(life);
+        drop(boot);
         end
     }
 
-    /// Runs on into the middle of writing a superblock or a device map, where the order of writes matters
-    /// most to a power cut.
+    /// Advances into the middle of writing a superblock or a device map, where the order of writes
+    /// matters most to a power cut.
     fn run_to_header_write(&self) {
         const STEPS_MAX: u64 = 5_000;
         let world = self.world();
@@ -287,9 +289,9 @@ impl Run {
         world.run_until(|| world.steps() >= limit);
     }
 
-    /// Runs on until a random number of cores have moved the positions of their logs after the number of
-    /// cores changed.
-    fn run_to_unsettled(&self, node: &Node) {
+    /// Advances until a random number of cores have moved the positions of their logs after the
+    /// number of cores changed.
+    fn run_into_migration(&self, node: &Node) {
         const STEPS_MAX: u64 = 20_000;
         let world = self.world();
         let moved = || {
@@ -326,8 +328,8 @@ impl Run {
         self.world().run(stopping).expect("shutting down ends")
     }
 
-    /// Starts the node a last time. Then either everything is deleted, and all space must come back, or
-    /// something on the drives is damaged.
+    /// Starts the node a last time. Then either everything is deleted, and all space must come
+    /// back, or something on the drives is corrupt.
     fn finish(&mut self, cores: u16, mut end: End) {
         self.plan.faults = Faults::default();
         self.plan.refuse_buffers = 0;
@@ -343,27 +345,27 @@ impl Run {
 
     fn empty(&mut self, node: Node) {
         self.note("deleting everything", 0);
-        let life = Rc::new(self.new_life(node, BTreeSet::new()));
-        let emptying = {
-            let life = life.clone();
-            async move { life.delete_everything().await }
+        let boot = Rc::new(self.new_boot(node, BTreeSet::new()));
+        let defragmenting = {
+            let boot = boot.clone();
+            async move { boot.delete_everything().await }
         };
-        match self.world().run(emptying).expect("deleting ends") {
+        match self.world().run(defragmenting).expect("deleting ends") {
             Ok(()) => {}
             Err(error) => panic!("deleting everything failed: {error}"),
         }
-        let used = space::used_bytes(&life.node, self.plan.segment_log2);
-        let named = space::named_bytes(self.world(), &life.node);
+        let used = space::used_bytes(&boot.node, self.plan.segment_log2);
+        let named = space::named_bytes(self.world(), &boot.node);
         assert_eq!((used, named), (0, 0), "bytes of extents in use and named after deleting everything");
-        for store in &life.node.stores {
+        for store in &boot.node.stores {
             let stats = store.stats();
             assert_eq!(
                 (stats.rows, stats.live_log_bytes),
                 (0, 0),
                 "rows and bytes after deleting everything"
             );
-            // A log is not cleaned before a checkpoint is due. After that it has the open segment and the one
-            // before.
+            // A log is not compacted before a checkpoint is due. After that it has the open segment
+            // and the one before.
             let until_due = self.plan.checkpoint_log_bytes >> self.plan.segment_log2;
             let most = (until_due + 2).max(4) * self.machine.disks.len() as u64;
             assert!(stats.log_segments <= most, "{} log segments hold nothing", stats.log_segments);
@@ -371,16 +373,16 @@ impl Run {
     }
 }
 
-impl Life {
+impl Boot {
     async fn delete_everything(&self) -> Result<(), StoreError> {
         for pg in (0..self.plan.pg_count).map(PgId) {
             let keys: Vec<Key> = self.rows_of(pg).await?.into_keys().collect();
             for key in keys {
-                self.delete_patiently(key).await?;
+                self.delete_with_retries(key).await?;
             }
         }
         // The space that the last deletions free comes back only with the next flush.
-        self.tidy_patiently().await?;
+        self.maintain_with_retries().await?;
         for store in &self.node.stores {
             store.flush().await?;
         }
@@ -388,14 +390,14 @@ impl Life {
         Ok(())
     }
 
-    /// Deletes a key. On a full volume this may have to wait until the log is cleaned.
-    async fn delete_patiently(&self, key: Key) -> Result<(), StoreError> {
+    /// Deletes a key. On a full volume this may have to wait until the log is compacted.
+    async fn delete_with_retries(&self, key: Key) -> Result<(), StoreError> {
         for _ in 0..30 {
             match self.delete_key(key).await {
                 Err(StoreError::Full { .. }) => {}
                 done => return done,
             }
-            match self.tidy_patiently().await {
+            match self.maintain_with_retries().await {
                 Err(StoreError::Full { .. }) => {}
                 done => done?,
             }
@@ -404,10 +406,11 @@ impl Life {
         Err(StoreError::Full { volume: VolumeId(0) })
     }
 
-    /// Runs upkeep to its end. If it finds no room, it is tried again later, as in the product.
-    async fn tidy_patiently(&self) -> Result<(), StoreError> {
+    /// Runs maintenance to its end. If it finds no space, it is tried again later, as in the
+    /// product.
+    async fn maintain_with_retries(&self) -> Result<(), StoreError> {
         for _ in 0..5 {
-            match self.node.tidy_up().await {
+            match self.node.run_maintenance().await {
                 Err(StoreError::Full { .. }) => self.node.envs[0].sleep(6_000_000_000).await,
                 done => return done,
             }
@@ -415,7 +418,7 @@ impl Life {
         Err(StoreError::Full { volume: VolumeId(0) })
     }
 
-    /// Volume, offset and length of a visible row's body, if it lies in a log.
+    /// Volume, offset and length of a visible row's body, if it is in a log.
     pub(crate) fn inline_place(self: &Rc<Self>, key: Key) -> Option<(VolumeId, u64, u32)> {
         match self.row_now(key)?.body {
             BodyRef::Inline(inline) => Some((inline.volume, inline.offset, inline.bytes)),

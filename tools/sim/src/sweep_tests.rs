@@ -1,5 +1,5 @@
-//! An interrupted deletion may leave rows of parts that belong to nothing. The next start removes them, but
-//! must not remove others.
+//! An interrupted deletion may leave rows of parts that belong to nothing. The next startup removes
+//! them, but must not remove others.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -20,8 +20,8 @@ fn outlives(object: Box<[u8]>) -> bool {
     let node = up(&machine, 1);
     let (store, pg, bucket) = (node.stores[0].clone(), PgId(0), BucketId(7));
     let part = keys::part(bucket, UploadId(1), 1);
-    let of_nobody = codec::encode(&ObjectMeta::new(0, [0; 16]));
-    let rows = [(keys::object(bucket, b"key"), object), (part.clone(), of_nobody)];
+    let orphan = codec::encode(&ObjectMeta::new(0, [0; 16]));
+    let rows = [(keys::object(bucket, b"key"), object), (part.clone(), orphan)];
     let swept = async move {
         for (key, meta) in rows {
             let _held = store.resolve(pg, std::slice::from_ref(&key)).await?;

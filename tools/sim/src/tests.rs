@@ -6,20 +6,20 @@ use crate::{
 };
 
 #[test]
-fn promises_hold_over_a_few_seeds() {
+fn invariants_hold_over_a_few_seeds() {
     for workload in Workload::ALL {
         let sum = run_many(workload, 0..20, 100, 1);
         assert!(sum.acked > 250 && sum.crashes > 20, "the workload does little: {sum:?}");
     }
 }
 
-/// A former bug: after a power cut in the second half of writing a superblock, the next start first wrote
-/// over the copies that still agreed. A power cut in that start left no two copies alike, and the volume was
-/// refused.
+/// Regression: after a power cut in the second half of writing a superblock, the next startup first
+/// wrote over the copies that still agreed. A power cut in that start left no two copies alike, and
+/// the volume was refused.
 #[test]
-fn what_cuts_leave_of_single_operations_comes_up_again() {
+fn every_crash_state_of_a_single_operation_recovers() {
     let tally = crash::run(Extent { length_max: 1, tears: 1, every: 1, part: (1, 1), jobs: 1 });
-    assert!(tally.judged > 300, "few states: {tally:?}");
+    assert!(tally.checked > 300, "few states: {tally:?}");
 }
 
 #[test]

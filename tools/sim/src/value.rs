@@ -1,8 +1,8 @@
-//! What the simulated clients store: values that can be recognised when they are read, and bodies that can be
-//! computed from a number.
+//! What the simulated clients store: values that can be recognised when they are read, and bodies
+//! that can be computed from a number.
 //!
-//! Invariant: a value's metadata decodes to the value, and its body can be made again from its number, so
-//! that any byte read back can be judged. Runs on the simulator's thread.
+//! Invariant: a value's metadata decodes to the value, and its body can be made again from its
+//! number, so that any byte read back can be checked. Runs on the simulator's thread.
 
 /// A row's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub struct Value {
     pub body: u64,
     /// Bytes of the body.
     pub bytes: u32,
-    /// Whether the body lies in extents.
+    /// Whether the body is in extents.
     pub in_extents: bool,
 }
 

@@ -256,7 +256,7 @@ impl Place {
     /// Runs the simulator's own tests, or one of them, because some bugs need a case that only one in thousands of seeds has. Those
     /// that run seeds take minutes, and seeds were tried before.
     fn tests(&self, only: Option<&str>) -> Option<Caught> {
-        let seeds = ["tests::promises_hold_over_a_few_seeds", "tests::a_seed_is_one_trace"];
+        let seeds = ["tests::invariants_hold_over_a_few_seeds", "tests::a_seed_is_one_trace"];
         let skipped = seeds.into_iter().flat_map(|name| ["--skip", name]);
         failed_test("test", self.cargo("test").args(["--lib", "--"]).args(skipped).args(only))
     }

@@ -1,8 +1,8 @@
-//! Judges one state that a power cut can leave: a start must find what was promised, also when the power is cut
-//! again in the middle of that start, and a write after it must last.
+//! Checks one disk state that a power cut can leave. Recovery must find all acknowledged writes,
+//! even if the power is cut again during recovery, and a later write must be durable.
 //!
-//! Invariant: the node is started by the product's own code and nothing else; any broken promise is a panic.
-//! Runs on the thread of the simulated machine.
+//! The node is started only by the product's own code, and any violation panics. Runs on the thread
+//! of the simulated machine.
 
 use std::{collections::BTreeMap, ops::ControlFlow, rc::Rc};
 
@@ -11,7 +11,7 @@ use stria_store::{BodyRef, Change, Store, StoreConfig, read_extents};
 
 use super::{
     ops::{Rows, inline},
-    states::{each_fate, left},
+    states::{each_outcome, left},
 };
 use crate::{
     clients::row_key,
@@ -21,9 +21,9 @@ use crate::{
     world::{DiskImage, Recorder, Rng, SimDisk, SimEnv, Snapshot, World},
 };
 
-/// Size each drive can grow to, bytes.
+/// Size each drive can grow to, in bytes.
 const DISK_BYTES: u64 = (4 << 20) + (64 << SEGMENT_LOG2);
-/// Binary logarithm of the size of a segment in bytes: the smallest that is allowed.
+/// The base-2 logarithm of the size of a segment in bytes: the smallest that is allowed.
 const SEGMENT_LOG2: u32 = 17;
 /// The key that is written after a recovery.
 const PROBE: Key = (PgId(0), 8);
@@ -53,15 +53,15 @@ pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Re
 /// Starts a node.
 ///
 /// # Panics
-/// When it does not come up, or finds damage.
+/// When it does not start, or finds corruption.
 #[must_use]
 pub fn up(machine: &Machine, config: StoreConfig) -> Node {
     let opened = machine.world.run(node::open(machine.clone(), config)).expect("opening ends");
-    let node = opened.unwrap_or_else(|error| panic!("the node does not come up: {error}"));
+    let node = opened.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
     let (rot, damaged) = (node.report.corrupt_logs, node.report.corrupt_checkpoints);
     assert!(
         rot == 0 && damaged == 0,
-        "{rot} rotten logs, {damaged} damaged parts of checkpoints by no fault"
+        "{rot} corrupt logs and {damaged} corrupt checkpoint parts without an injected fault"
     );
     node
 }
@@ -74,7 +74,7 @@ pub async fn rows(node: &Node) -> Rows {
     let (mut found, mut bodies) = (Rows::new(), Vec::new());
     for store in &node.stores {
         for pg in store.pgs() {
-            assert!(!node.needs_repair(pg), "PG {} fell to no fault", pg.0);
+            assert!(!node.needs_repair(pg), "PG {} became corrupt without an injected fault", pg.0);
             store.scan(pg, std::ops::Bound::Unbounded, |key, row| {
                 let key = u16::from_be_bytes(key.try_into().expect("our keys have two bytes"));
                 let value =
@@ -102,7 +102,7 @@ pub async fn rows(node: &Node) -> Rows {
     found
 }
 
-/// The highest stamp of a core's visible rows.
+/// The highest timestamp of a core's visible rows.
 fn stamp_high(store: &Store<SimEnv>) -> Hlc {
     let mut high = Hlc(0);
     for pg in store.pgs() {
@@ -119,12 +119,12 @@ fn rows_of(world: &Rc<World>, node: &Node) -> Rows {
     world.run(async move { rows(&node).await }).expect("reading ends")
 }
 
-/// Judges the drives that a power cut has left. The rows found must be those of one of `states`. Returns how
-/// many starts it took.
+/// Checks the drives left by a power cut: the recovered rows must equal one of `states`. Returns
+/// the number of startups performed.
 ///
 /// # Panics
-/// When a promise is broken.
-pub fn judge(
+/// If a durability guarantee is violated.
+pub fn check(
     world: &Rc<World>,
     config: StoreConfig,
     disks: Vec<DiskImage>,
@@ -176,10 +176,10 @@ fn machine_for(world: &Rc<World>, disks: Vec<DiskImage>, recorder: &Rc<Recorder>
 /// Chooses one of the states that a power cut can leave of a snapshot.
 fn one_of(cut: &Snapshot, rng: &mut Rng) -> Vec<DiskImage> {
     let (mut seen, mut chosen) = (0, Vec::new());
-    each_fate(&cut.loose, 1, rng.bits(), |fates| {
+    each_outcome(&cut.loose, 1, rng.bits(), |outcomes| {
         seen += 1;
         if rng.chance(1, seen) {
-            chosen = fates.to_vec();
+            chosen = outcomes.to_vec();
         }
     });
     left(cut, &chosen)

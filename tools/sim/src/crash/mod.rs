@@ -1,15 +1,15 @@
-//! Tries every state that a power cut can leave: after all short sequences of operations, with a cut at every
-//! moment that matters and every choice of what the drives had written. A node is started on each state.
+//! Exhaustive crash testing. For every short sequence of operations, this cuts the power at every
+//! relevant moment, with every combination of surviving writes, and starts a node on the result.
 //!
-//! Invariant: the power is cut only during the last operation of a sequence, because earlier cuts belong to a
-//! shorter sequence; states with the same content are judged once. Runs on threads that share nothing but which
-//! states were seen.
+//! The power is cut only during the last operation, because earlier cuts belong to a shorter
+//! sequence. Identical states are checked once. The threads share only the set of states already
+//! seen.
 
-mod judge;
+mod check;
 mod ops;
 mod states;
 
-pub(crate) use self::{judge::machine, ops::inline};
+pub(crate) use self::{check::machine, ops::inline};
 
 use std::{
     cell::RefCell,
@@ -24,7 +24,7 @@ use std::{
 use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
 
 use self::{
-    ops::{Driver, Op, Promises},
+    ops::{Driver, Op, Expectations},
     states::Hasher,
 };
 use crate::{
@@ -32,9 +32,9 @@ use crate::{
     world::{DiskImage, Recorder, SimDisk, Snapshot, World},
 };
 
-/// How many sequences and states are tried.
+/// The bounds of the search.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent {
+pub struct SearchBounds {
     /// Number of operations in the longest sequences.
     pub length_max: u32,
     /// How often each unflushed write is torn at random, so that some of its sectors are there and some not.
@@ -48,7 +48,7 @@ pub struct Extent {
     pub jobs: usize,
 }
 
-/// What was tried, in numbers.
+/// Statistics of the search.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     /// Number of sequences of operations that were run.
@@ -56,7 +56,7 @@ pub struct Tally {
     /// Number of states that power cuts can leave; equal states count each time.
     pub reached: u64,
     /// Number of distinct states; a node was started on each, and what it served was checked.
-    pub judged: u64,
+    pub checked: u64,
     /// How often a node was started on a state that a power cut can leave.
     pub recoveries: u64,
 }
@@ -65,7 +65,7 @@ impl Tally {
     fn add(&mut self, other: Self) {
         self.sequences += other.sequences;
         self.reached += other.reached;
-        self.judged += other.judged;
+        self.checked += other.checked;
         self.recoveries += other.recoveries;
     }
 }
@@ -73,7 +73,7 @@ impl Tally {
 /// The nodes that are tried: number of cores, and how a frame becomes durable.
 const SETUPS: [(u16, FlushMethod); 3] =
     [(1, FlushMethod::Flush), (1, FlushMethod::Durable), (2, FlushMethod::Flush)];
-/// Progress is printed each time this many states were judged.
+/// Progress is printed each time this many states were checked.
 const STATES_PER_LINE: u64 = 1_000_000;
 /// Number of sets into which the hashes of the seen states are divided, so that threads seldom wait for each
 /// other.
@@ -91,54 +91,54 @@ fn config(cores: u16, flush_method: FlushMethod) -> StoreConfig {
     }
 }
 
-/// What threads share.
+/// The state shared by all threads.
 struct Shared {
     next: AtomicUsize,
-    judged: AtomicU64,
+    checked: AtomicU64,
     seen: Vec<Mutex<HashSet<u64>>>,
 }
 
-/// Tries power cuts in all sequences of up to `extent.length_max` operations.
+/// Tries power cuts in all sequences of up to `bounds.length_max` operations.
 ///
 /// # Panics
-/// At the first broken promise.
+/// At the first invariant violation.
 #[must_use]
-pub fn run(extent: Extent) -> Tally {
-    let work: Vec<(usize, Vec<Op>)> = work(extent);
+pub fn run(bounds: SearchBounds) -> Tally {
+    let work: Vec<(usize, Vec<Op>)> = work(bounds);
     let shared = Shared {
         next: AtomicUsize::new(0),
-        judged: AtomicU64::new(0),
+        checked: AtomicU64::new(0),
         seen: (0..SHARDS).map(|_| Mutex::default()).collect(),
     };
     let one = || {
         let mut tally = Tally::default();
         let bases: Vec<_> = SETUPS.iter().map(|(cores, method)| Base::new(config(*cores, *method))).collect();
         while let Some((setup, sequence)) = work.get(shared.next.fetch_add(1, Ordering::Relaxed)) {
-            tally.add(bases[*setup].look_at(sequence, extent.tears, &shared));
+            tally.add(bases[*setup].check_sequence(sequence, bounds.tears, &shared));
         }
         tally
     };
     let mut sum = Tally::default();
     std::thread::scope(|scope| {
-        let others: Vec<_> = (1..extent.jobs).map(|_| scope.spawn(one)).collect();
+        let others: Vec<_> = (1..bounds.jobs).map(|_| scope.spawn(one)).collect();
         sum.add(one());
         for other in others {
-            sum.add(other.join().expect("a broken promise ends the process"));
+            sum.add(other.join().expect("a violation aborts the process"));
         }
     });
     sum
 }
 
 /// Every sequence with every setup, the short ones first.
-fn work(extent: Extent) -> Vec<(usize, Vec<Op>)> {
+fn work(bounds: SearchBounds) -> Vec<(usize, Vec<Op>)> {
     let mut all = Vec::new();
     let mut longest = vec![Vec::new()];
-    for length in 1..=extent.length_max {
+    for length in 1..=bounds.length_max {
         let longer = longest.iter().flat_map(|sequence: &Vec<Op>| {
             Op::ALL.iter().map(move |op| [sequence.as_slice(), &[*op]].concat())
         });
         longest = longer.collect();
-        let every = if length == extent.length_max { extent.every } else { 1 };
+        let every = if length == bounds.length_max { bounds.every } else { 1 };
         // The choice is shifted by one for each beginning of a sequence, so that every operation comes last
         // somewhere.
         let chosen = |nth: usize| (nth + nth / Op::ALL.len()).is_multiple_of(every);
@@ -146,7 +146,7 @@ fn work(extent: Extent) -> Vec<(usize, Vec<Op>)> {
             all.extend((0..SETUPS.len()).map(|setup| (setup, sequence.clone())));
         }
     }
-    let (part, parts) = extent.part;
+    let (part, parts) = bounds.part;
     let from = all.len() * (part - 1) / parts;
     all.truncate(all.len() * part / parts);
     all.split_off(from)
@@ -156,39 +156,40 @@ fn work(extent: Extent) -> Vec<(usize, Vec<Op>)> {
 struct Base {
     config: StoreConfig,
     disks: Vec<DiskImage>,
-    promises: Promises,
-    /// The simulated machine on which sequences run. What they leave is judged on another one, `judging`.
+    expectations: Expectations,
+    /// The simulated machine that runs the sequences. The resulting states are checked on a second
+    /// one, `checking`.
     world: Rc<World>,
-    judging: Rc<World>,
+    checking: Rc<World>,
 }
 
 impl Base {
     fn new(config: StoreConfig) -> Self {
-        let (world, judging) = (World::new(1), World::new(2));
+        let (world, checking) = (World::new(1), World::new(2));
         let recorder = Recorder::new();
         let empty = vec![DiskImage::default(); usize::from(config.cores)];
-        let machine = judge::machine(&world, empty, Some(&recorder));
-        let node = judge::up(&machine, config);
-        let promises: Rc<RefCell<Promises>> = Rc::default();
-        let driver = Driver { node, promises: promises.clone(), recorder };
+        let machine = check::machine(&world, empty, Some(&recorder));
+        let node = check::up(&machine, config);
+        let expectations: Rc<RefCell<Expectations>> = Rc::default();
+        let driver = Driver { node, expectations: expectations.clone(), recorder };
         world.run(driver.prepare()).expect("preparing ends");
         world.kill_all();
         let disks = machine.disks.iter().map(SimDisk::image).collect();
-        let promises = promises.take();
-        Self { config, disks, promises, world, judging }
+        let expectations = expectations.take();
+        Self { config, disks, expectations, world, checking }
     }
 
-    /// Runs a sequence, and judges what power cuts during its last operation can leave.
-    fn look_at(&self, sequence: &[Op], tears: u64, shared: &Shared) -> Tally {
+    /// Runs a sequence, and checks all states that a power cut during its last operation can leave.
+    fn check_sequence(&self, sequence: &[Op], tears: u64, shared: &Shared) -> Tally {
         let name = format!("{} cores, {:?}, {sequence:?}", self.config.cores, self.config.flush_method);
         oplog::begin(format!("stria-sim --crash-states: {name}"));
         self.world.restart(7, 0);
         let recorder = Recorder::new();
-        let machine = judge::machine(&self.world, self.disks.clone(), Some(&recorder));
-        let start = self.promises.clone();
+        let machine = check::machine(&self.world, self.disks.clone(), Some(&recorder));
+        let start = self.expectations.clone();
         let mut driver = Driver {
-            node: judge::up(&machine, self.config),
-            promises: Rc::new(RefCell::new(start)),
+            node: check::up(&machine, self.config),
+            expectations: Rc::new(RefCell::new(start)),
             recorder: recorder.clone(),
         };
         driver.mark();
@@ -199,47 +200,47 @@ impl Base {
         }
         recorder.snap();
         let snapshots = recorder.take();
-        let promises = driver.promises.clone();
+        let expectations = driver.expectations.clone();
         drop(driver);
         self.world.kill_all();
         let mut tally = Tally { sequences: 1, ..Tally::default() };
         for (nth, snapshot) in snapshots.iter().enumerate() {
-            tally.add(self.look_into(snapshot, &promises.borrow(), tears, shared, (&name, nth)));
+            tally.add(self.check_snapshot(snapshot, &expectations.borrow(), tears, shared, (&name, nth)));
         }
         tally
     }
 
-    /// Judges every state that a power cut at one moment can leave.
-    fn look_into(
+    /// Checks every state that a power cut at one moment can leave.
+    fn check_snapshot(
         &self,
         snapshot: &Snapshot,
-        promises: &Promises,
+        expectations: &Expectations,
         tears: u64,
         shared: &Shared,
         (name, nth): (&str, usize),
     ) -> Tally {
         let mut tally = Tally::default();
         let (acked, issued) = snapshot.mark;
-        let allowed = &promises.states[acked..=issued];
+        let allowed = &expectations.states[acked..=issued];
         let hasher = Hasher::new(snapshot);
-        states::each_fate(&snapshot.loose, tears, nth as u64, |fates| {
+        states::each_outcome(&snapshot.loose, tears, nth as u64, |outcomes| {
             tally.reached += 1;
-            let disks = states::left(snapshot, fates);
-            // Drives with the same content are another state if other rows are promised.
+            let disks = states::left(snapshot, outcomes);
+            // Identical drive contents are a different state if different rows are expected.
             let promised = (acked as u64) << 32 | issued as u64;
-            let hash = hasher.hash(snapshot, fates, &disks) ^ promised.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let hash = hasher.hash(snapshot, outcomes, &disks) ^ promised.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let mut seen = shared.seen[hash as usize % SHARDS].lock().expect("no one panics holding it");
             if !seen.insert(hash) {
                 return;
             }
             drop(seen);
-            let number = shared.judged.fetch_add(1, Ordering::Relaxed);
+            let number = shared.checked.fetch_add(1, Ordering::Relaxed);
             if number > 0 && number.is_multiple_of(STATES_PER_LINE) {
                 eprintln!("{number} different states, at {name}");
             }
-            oplog::begin(format!("state {number}: {name}, cut {nth}, {fates:?}"));
-            tally.judged += 1;
-            tally.recoveries += judge::judge(&self.judging, self.config, disks, allowed, hash);
+            oplog::begin(format!("state {number}: {name}, cut {nth}, {outcomes:?}"));
+            tally.checked += 1;
+            tally.recoveries += check::check(&self.checking, self.config, disks, allowed, hash);
         });
         tally
     }
@@ -267,5 +268,5 @@ fn step(driver: Driver, machine: &crate::node::Machine, config: StoreConfig, op:
     }
     world.kill_all();
     machine.disks.iter().for_each(SimDisk::process_kill);
-    Driver { node: judge::up(machine, config), ..driver }
+    Driver { node: check::up(machine, config), ..driver }
 }

@@ -45,15 +45,15 @@ pub enum Op {
     Read,
     /// Every core writes a checkpoint.
     Checkpoint,
-    /// So much is written that the log goes on in another segment.
+    /// So much is written that the log continues in another segment.
     Roll,
-    /// The oldest segment of the log is cleaned.
+    /// The oldest segment of the log is compacted.
     Clean,
     /// Nothing happens for a while, and the log writes a marker.
     Idle,
     /// The log is flushed.
     Flush,
-    /// The node is stopped in order and started again.
+    /// The node is shut down cleanly and started again.
     Restart,
     /// The process is killed and started again.
     Kill,
@@ -83,7 +83,7 @@ impl Op {
     ];
 }
 
-/// Keys by what they are for; those of one PG lie on one core.
+/// Keys by what they are for; those of one PG are on one core.
 const INLINE: Key = (PgId(0), 0);
 const NEW: Key = (PgId(0), 2);
 const EXTENT: Key = (PgId(1), 1);
@@ -98,9 +98,9 @@ const FILL_BYTES: u32 = 70_000;
 /// Rows at one instant.
 pub type Rows = BTreeMap<Key, Value>;
 
-/// The rows that are promised, and those that may be there.
+/// The row sets that recovery may produce.
 #[derive(Clone)]
-pub struct Promises {
+pub struct Expectations {
     /// The rows after each record; the first entry is from before any record.
     pub states: Vec<Rc<Rows>>,
     /// How many records were acknowledged: their changes must survive any crash.
@@ -108,28 +108,28 @@ pub struct Promises {
     next_id: u64,
 }
 
-impl Default for Promises {
+impl Default for Expectations {
     fn default() -> Self {
         Self { states: vec![Rc::default()], acked: 0, next_id: 0 }
     }
 }
 
-/// A node that is up, and what it promised.
+/// A running node and its expected state.
 #[derive(Clone)]
 pub struct Driver {
     /// The node.
     pub node: Node,
-    /// What the node has promised its callers so far.
-    pub promises: Rc<RefCell<Promises>>,
-    /// Takes the snapshots, and is told what is promised at each moment.
+    /// The writes that the node has sequenced and acknowledged so far.
+    pub expectations: Rc<RefCell<Expectations>>,
+    /// Takes the snapshots, each tagged with the writes acknowledged at that moment.
     pub recorder: Rc<Recorder>,
 }
 
 impl Driver {
-    /// Tells the recorder what is promised.
+    /// Passes the current number of acknowledged and issued records to the recorder.
     pub fn mark(&self) {
-        let promises = self.promises.borrow();
-        self.recorder.set_mark((promises.acked, promises.states.len() - 1));
+        let expectations = self.expectations.borrow();
+        self.recorder.set_mark((expectations.acked, expectations.states.len() - 1));
     }
 
     /// Makes rows to begin with: some in a checkpoint, some in the log after that checkpoint.
@@ -155,8 +155,8 @@ impl Driver {
             Op::Delete => self.commit(INLINE.0, vec![(INLINE, None)]).await,
             Op::DeleteMissing => self.commit(MISSING.0, vec![(MISSING, None)]).await,
             Op::Read => {
-                let found = super::judge::rows(&self.node).await;
-                let promised = self.promises.borrow().states.last().cloned().expect("there is a first");
+                let found = super::check::rows(&self.node).await;
+                let promised = self.expectations.borrow().states.last().cloned().expect("there is a first");
                 assert_eq!(found, *promised, "what is read");
             }
             Op::Checkpoint => self.checkpoint().await,
@@ -167,7 +167,7 @@ impl Driver {
             }
             Op::Clean => {
                 self.node.exchange_frees().await;
-                self.node.clean_eagerly(0, 0, None).await.expect("there are no faults");
+                self.node.compact_eagerly(0, 0, None).await.expect("there are no faults");
             }
             Op::Idle => self.node.envs[0].sleep(250_000_000).await,
             Op::Flush => {
@@ -187,9 +187,9 @@ impl Driver {
     }
 
     fn value(&self, bytes: u32, in_extents: bool) -> Value {
-        let mut promises = self.promises.borrow_mut();
-        promises.next_id += 1;
-        let id = promises.next_id;
+        let mut expectations = self.expectations.borrow_mut();
+        expectations.next_id += 1;
+        let id = expectations.next_id;
         Value { id, body: id, bytes, in_extents }
     }
 
@@ -224,7 +224,7 @@ impl Driver {
         let (env, volumes) = (&self.node.envs[core], self.node.volumes[core].clone());
         let id = DataId(u128::from(value.body));
         let mut writer = BodyWriter::new(volumes, id, Some(u64::from(bytes)));
-        writer.add_extents(store.allocate(u64::from(bytes)).await.expect("there is room").extents);
+        writer.add_extents(store.allocate(u64::from(bytes)).await.expect("there is space").extents);
         let mut buf = env.buf(bytes as usize).expect("none is refused");
         fill_body(value.body, 0, &mut buf);
         writer.push(buf).await.expect("there are no faults");
@@ -257,7 +257,7 @@ impl Driver {
     }
 
     fn sequence(&self, pg: PgId, changes: Vec<(Key, Option<(Value, NewBody)>)>) -> Commit {
-        let mut rows: Rows = (**self.promises.borrow().states.last().expect("there is a first")).clone();
+        let mut rows: Rows = (**self.expectations.borrow().states.last().expect("there is a first")).clone();
         let mut list = Vec::with_capacity(changes.len());
         for (key, put) in changes {
             list.push(match put {
@@ -272,14 +272,14 @@ impl Driver {
             });
         }
         let commit = self.node.store_of(pg).commit(pg, list).expect("nothing is refused");
-        self.promises.borrow_mut().states.push(Rc::new(rows));
+        self.expectations.borrow_mut().states.push(Rc::new(rows));
         self.mark();
         commit
     }
 
     async fn acknowledged(&self, commit: Commit) {
         commit.wait().await.expect("there are no faults");
-        self.promises.borrow_mut().acked += 1;
+        self.expectations.borrow_mut().acked += 1;
         self.mark();
     }
 }

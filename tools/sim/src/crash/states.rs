@@ -1,8 +1,9 @@
-//! What a power cut can leave of a snapshot.
+//! Enumerates the disk states that a power cut can leave, given a snapshot.
 //!
-//! Invariant: when there are few unflushed writes, every subset of them is tried; else the first ones, all
-//! but one, and random subsets. Each write is also torn at sectors, while the other writes are all there,
-//! all gone, or there up to this one. The code has no side effects.
+//! With few unflushed writes, every subset is tried. Otherwise it tries all prefixes, all subsets
+//! that omit one write, and random subsets. Each write is also torn at sector boundaries, while the
+//! other writes all survive, are all lost, or survive up to that write. This module has no side
+//! effects.
 
 use std::rc::Rc;
 
@@ -13,13 +14,13 @@ const SUBSETS_WRITES_MAX: usize = 10;
 /// If there are more than `SUBSETS_WRITES_MAX` unflushed writes, this many random subsets are tried.
 const SUBSETS_CHOSEN: u64 = 256;
 
-/// What a power cut leaves of one unflushed write.
+/// The outcome of one unflushed write after a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteOutcome {
     /// Nothing of the write is there.
     Lost,
     /// All of the write is there.
-    Whole,
+    Complete,
     /// Only the write's first sectors are there, as many as this number.
     First(usize),
     /// The write's first sectors are missing, as many as this number; all others are there.
@@ -28,11 +29,11 @@ pub enum Fate {
     Scattered(u64),
 }
 
-impl Fate {
+impl WriteOutcome {
     fn keeps(self, sector: usize) -> bool {
         match self {
             Self::Lost => false,
-            Self::Whole => true,
+            Self::Complete => true,
             Self::First(count) => sector < count,
             Self::Last(count) => sector >= count,
             Self::Scattered(seed) => Rng::new(seed ^ (sector as u64) << 32).chance(1, 2),
@@ -40,65 +41,65 @@ impl Fate {
     }
 }
 
-/// Calls `each` with every combination of fates that is tried for the unflushed writes `loose`. `tears` is
-/// how often each write is torn at random.
-pub fn each_fate(loose: &[Loose], tears: u64, seed: u64, mut each: impl FnMut(&[Fate])) {
+/// Calls `each` with every combination of outcomes to try for the unflushed writes `loose`. `tears`
+/// is the number of random tears per write.
+pub fn each_outcome(loose: &[Loose], tears: u64, seed: u64, mut each: impl FnMut(&[WriteOutcome])) {
     let count = loose.len();
-    let mut fates = vec![Fate::Lost; count];
+    let mut outcomes = vec![WriteOutcome::Lost; count];
     if count <= SUBSETS_WRITES_MAX {
         for subset in 0..1u64 << count {
-            for (nth, fate) in fates.iter_mut().enumerate() {
-                *fate = if subset >> nth & 1 == 1 { Fate::Whole } else { Fate::Lost };
+            for (nth, outcome) in outcomes.iter_mut().enumerate() {
+                *outcome = if subset >> nth & 1 == 1 { WriteOutcome::Complete } else { WriteOutcome::Lost };
             }
-            each(&fates);
+            each(&outcomes);
         }
     } else {
-        chosen_subsets(&mut fates, seed, &mut each);
+        chosen_subsets(&mut outcomes, seed, &mut each);
     }
     let mut rng = Rng::new(seed);
     for torn in 0..count {
         let sectors = loose[torn].pages.len() * PAGE_BYTES / SECTOR_BYTES;
         let mut kinds =
-            vec![Fate::First(1), Fate::First(sectors - 1), Fate::First(sectors / 2), Fate::Last(1)];
-        kinds.extend((0..tears).map(|_| Fate::Scattered(rng.bits())));
+            vec![WriteOutcome::First(1), WriteOutcome::First(sectors - 1), WriteOutcome::First(sectors / 2), WriteOutcome::Last(1)];
+        kinds.extend((0..tears).map(|_| WriteOutcome::Scattered(rng.bits())));
         // The other writes are all gone, or those before this one are there, or all are.
         for there in [0, torn, count] {
-            fates[..there].fill(Fate::Whole);
-            fates[there..].fill(Fate::Lost);
+            outcomes[..there].fill(WriteOutcome::Complete);
+            outcomes[there..].fill(WriteOutcome::Lost);
             for kind in &kinds {
-                fates[torn] = *kind;
-                each(&fates);
+                outcomes[torn] = *kind;
+                each(&outcomes);
             }
         }
     }
 }
 
-fn chosen_subsets(fates: &mut [Fate], seed: u64, each: &mut impl FnMut(&[Fate])) {
+fn chosen_subsets(outcomes: &mut [WriteOutcome], seed: u64, each: &mut impl FnMut(&[WriteOutcome])) {
     let mut rng = Rng::new(seed);
-    for there in 0..=fates.len() {
-        fates[..there].fill(Fate::Whole);
-        fates[there..].fill(Fate::Lost);
-        each(fates);
+    for there in 0..=outcomes.len() {
+        outcomes[..there].fill(WriteOutcome::Complete);
+        outcomes[there..].fill(WriteOutcome::Lost);
+        each(outcomes);
     }
-    for lost in 0..fates.len() {
-        fates.fill(Fate::Whole);
-        fates[lost] = Fate::Lost;
-        each(fates);
+    for lost in 0..outcomes.len() {
+        outcomes.fill(WriteOutcome::Complete);
+        outcomes[lost] = WriteOutcome::Lost;
+        each(outcomes);
     }
     for _ in 0..SUBSETS_CHOSEN {
-        for fate in &mut *fates {
-            *fate = if rng.chance(1, 2) { Fate::Whole } else { Fate::Lost };
+        for outcome in &mut *outcomes {
+            *outcome = if rng.chance(1, 2) { WriteOutcome::Complete } else { WriteOutcome::Lost };
         }
-        each(fates);
+        each(outcomes);
     }
 }
 
-/// What the drives hold after a power cut, when the unflushed writes of the snapshot have these fates.
+/// The drive contents after a power cut, given the outcome of each unflushed write in the snapshot.
 #[must_use]
-pub fn left(snapshot: &Snapshot, fates: &[Fate]) -> Vec<DiskImage> {
+pub fn left(snapshot: &Snapshot, outcomes: &[WriteOutcome]) -> Vec<DiskImage> {
     let mut disks = snapshot.disks.clone();
-    for (write, fate) in snapshot.loose.iter().zip(fates) {
-        if *fate == Fate::Lost {
+    for (write, outcome) in snapshot.loose.iter().zip(outcomes) {
+        if *outcome == WriteOutcome::Lost {
             continue;
         }
         let pages = &mut disks[write.disk].pages;
@@ -108,20 +109,20 @@ pub fn left(snapshot: &Snapshot, fates: &[Fate]) -> Vec<DiskImage> {
         }
         for (nth, page) in write.pages.iter().enumerate() {
             let slot = &mut pages[write.first_page + nth];
-            *slot = Some(after(slot.as_ref(), page, nth, *fate));
+            *slot = Some(after(slot.as_ref(), page, nth, *outcome));
         }
     }
     disks
 }
 
-/// What page `nth` of a write holds after the cut; `old` is what it held before.
-fn after(old: Option<&Page>, new: &Page, nth: usize, fate: Fate) -> Page {
-    if fate == Fate::Whole {
+/// The contents of page `nth` of a write after the power cut. `old` is its previous contents.
+fn after(old: Option<&Page>, new: &Page, nth: usize, outcome: WriteOutcome) -> Page {
+    if outcome == WriteOutcome::Complete {
         return new.clone();
     }
     let mut page = old.map_or([0; PAGE_BYTES], |old| **old);
     for sector in 0..PAGE_BYTES / SECTOR_BYTES {
-        if fate.keeps(nth * PAGE_BYTES / SECTOR_BYTES + sector) {
+        if outcome.keeps(nth * PAGE_BYTES / SECTOR_BYTES + sector) {
             let bytes = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
             page[bytes.clone()].copy_from_slice(&new[bytes]);
         }
@@ -160,12 +161,12 @@ impl Hasher {
         Self { base }
     }
 
-    /// The hash of `disks`, which [`left`] made of this snapshot and these fates.
+    /// The hash of `disks`, which [`left`] built from this snapshot and these outcomes.
     #[must_use]
-    pub fn hash(&self, snapshot: &Snapshot, fates: &[Fate], disks: &[DiskImage]) -> u64 {
+    pub fn hash(&self, snapshot: &Snapshot, outcomes: &[WriteOutcome], disks: &[DiskImage]) -> u64 {
         let mut touched: Vec<(usize, usize)> = Vec::new();
-        for (write, fate) in snapshot.loose.iter().zip(fates) {
-            if *fate != Fate::Lost {
+        for (write, outcome) in snapshot.loose.iter().zip(outcomes) {
+            if *outcome != WriteOutcome::Lost {
                 touched.extend((0..write.pages.len()).map(|nth| (write.disk, write.first_page + nth)));
             }
         }

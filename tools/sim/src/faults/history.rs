@@ -21,9 +21,9 @@ use crate::{
     value::{Value, fill_body},
 };
 
-/// What may be found of each key.
+/// The values that each key may have after recovery.
 #[derive(Default)]
-pub struct Promised {
+pub struct Expected {
     /// Numbers of the values that a key may have: that of its last acknowledged write, and those of later
     /// writes that failed; `None` stands for no row.
     pub now: BTreeMap<Key, BTreeSet<Option<u64>>>,
@@ -49,8 +49,8 @@ const GONE: Key = (PgId(1), 5);
 pub struct History {
     /// The node.
     pub node: Node,
-    /// What must be found after the next start.
-    pub promised: Rc<RefCell<Promised>>,
+    /// The expected state after the next startup.
+    pub promised: Rc<RefCell<Expected>>,
 }
 
 impl History {
@@ -66,15 +66,16 @@ impl History {
         }
     }
 
-    /// Writes new values, a checkpoint, and more values after it. Faults of writes strike during this.
-    pub async fn go_on(self) {
+    /// Writes new values, a checkpoint, and further values. Write faults are injected during this
+    /// phase.
+    pub async fn continue_writing(self) {
         self.put(OLD_INLINE, 9_010).await;
         self.put_extents(OLD_EXTENTS, 20_010).await;
         self.commit(GONE, None).await;
         self.checkpoint().await;
         self.put(NEW_INLINE, 9_110).await;
         self.put_extents(NEW_EXTENTS, 20_110).await;
-        // These writes make the log go on in another segment, which is noted in the device map.
+        // These writes make the log continue in another segment, which is noted in the device map.
         for _ in 0..2 {
             self.put(LAST, 70_000).await;
         }

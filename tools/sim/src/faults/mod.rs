@@ -1,8 +1,8 @@
-//! Tries one fault at a time, of every kind, in every structure on a volume: the store must make up for it,
-//! report it or refuse to start.
+//! The fault matrix: injects each kind of fault into each on-disk structure, one at a time. The
+//! store must tolerate the fault, report it, or refuse to start.
 //!
-//! Invariant: no fault may make the store serve wrong bytes, bring back what was replaced, or lose what was
-//! acknowledged without reporting it; if one does, the tool panics. Runs on the simulator's thread.
+//! Invariant: no fault makes the store serve wrong bytes, resurrect overwritten data, or silently
+//! lose an acknowledged write. A violation panics. Runs on the simulator's thread.
 
 mod history;
 mod places;
@@ -13,8 +13,8 @@ use stria_base::PgId;
 use stria_store::{BodyRef, FlushMethod, StoreConfig, StoreError, SyncPolicy, read_extents};
 
 use self::{
-    history::{History, Promised},
-    places::Place,
+    history::{History, Expected},
+    places::Structure,
 };
 use crate::{
     crash::machine,
@@ -50,13 +50,13 @@ const KINDS: [(Kind, &str); 9] = [
 
 /// How many bits of each structure are flipped, one at a time.
 const FLIPS: u64 = 24;
-/// How many writes to one structure are struck at most, one at a time.
+/// The maximum number of writes to one structure that get a fault, one at a time.
 const WRITES_MAX: u64 = 8;
 
-/// What became of a fault.
+/// The effect of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    MadeUpFor,
+    Tolerated,
     ReadError,
     NeedsRepair,
     WriteError,
@@ -66,7 +66,7 @@ enum Outcome {
 impl Outcome {
     fn letter(self) -> char {
         match self {
-            Self::MadeUpFor => 'C',
+            Self::Tolerated => 'C',
             Self::ReadError => 'E',
             Self::NeedsRepair => 'R',
             Self::WriteError => 'W',
@@ -87,12 +87,12 @@ fn config() -> StoreConfig {
     }
 }
 
-/// What the history leaves when nothing goes wrong, and an older state of the drive.
-struct Sound {
-    places: Vec<Place>,
+/// The fault-free result of the history, and an older image of the drive.
+struct Baseline {
+    places: Vec<Structure>,
     image: DiskImage,
     older: DiskImage,
-    promised: Promised,
+    promised: Expected,
 }
 
 /// The whole table, as text for docs/reliability.md.
@@ -101,18 +101,18 @@ struct Sound {
 /// At a fault that is neither made up for nor reported.
 #[must_use]
 pub fn table() -> String {
-    let sound = sound();
+    let baseline = baseline();
     let mut text = String::from("| structure |");
     for (_, name) in KINDS {
         let _ = write!(text, " {name} |");
     }
     text.push_str("\n|---|");
     text.push_str(&"---|".repeat(KINDS.len()));
-    for nth in 0..sound.places.len() {
-        let _ = write!(text, "\n| {} |", sound.places[nth].name);
+    for nth in 0..baseline.places.len() {
+        let _ = write!(text, "\n| {} |", baseline.places[nth].name);
         for (kind, _) in KINDS {
             let letters: Vec<String> =
-                cell(&sound, nth, kind).into_iter().map(|outcome| outcome.letter().to_string()).collect();
+                cell(&baseline, nth, kind).into_iter().map(|outcome| outcome.letter().to_string()).collect();
             let _ = write!(text, " {} |", letters.join(" "));
         }
     }
@@ -136,20 +136,20 @@ fn begun() -> (Machine, History, DiskImage) {
     (machine, history, older)
 }
 
-fn go_on(machine: &Machine, history: &History) {
+fn continue_writing(machine: &Machine, history: &History) {
     let running = history.clone();
-    machine.world.run(running.go_on()).expect("the history ends");
+    machine.world.run(running.continue_writing()).expect("the history ends");
 }
 
-fn sound() -> Sound {
+fn baseline() -> Baseline {
     let (machine, history, older) = begun();
-    go_on(&machine, &history);
+    continue_writing(&machine, &history);
     let places = places::all(&history.node, &machine.disks[0]);
     let promised = history.promised.take();
     assert_eq!(promised.failed, 0, "nothing fails without a fault");
     drop(history);
     let image = end(&machine);
-    Sound { places, image, older, promised }
+    Baseline { places, image, older, promised }
 }
 
 /// Kills the process, and returns what the drive holds when everything that it wrote is durable.
@@ -166,8 +166,8 @@ fn end(machine: &Machine) -> DiskImage {
 }
 
 /// Everything that one kind of fault in one structure leads to.
-fn cell(sound: &Sound, nth: usize, kind: Kind) -> BTreeSet<Outcome> {
-    let place = &sound.places[nth];
+fn cell(baseline: &Baseline, nth: usize, kind: Kind) -> BTreeSet<Outcome> {
+    let place = &baseline.places[nth];
     oplog::begin(format!("stria-sim --faults: {kind:?} in {}", place.name));
     let mut outcomes = BTreeSet::new();
     match kind {
@@ -179,26 +179,26 @@ fn cell(sound: &Sound, nth: usize, kind: Kind) -> BTreeSet<Outcome> {
                 // byte.
                 let at = place.bytes.start + flip * (bytes - 1) / (FLIPS - 1);
                 let bit = 1 << rng.below(8);
-                outcomes.insert(at_rest(sound, |disk| disk.poke(at, &[disk.peek(at, 1)[0] ^ bit])));
+                outcomes.insert(at_rest(baseline, |disk| disk.poke(at, &[disk.peek(at, 1)[0] ^ bit])));
             }
         }
         Kind::Zeros => {
-            outcomes.insert(at_rest(sound, |disk| replace(disk, place, |byte, _| *byte = 0)));
+            outcomes.insert(at_rest(baseline, |disk| replace(disk, place, |byte, _| *byte = 0)));
         }
         Kind::Garbage => {
             let mut rng = Rng::new(nth as u64);
-            outcomes.insert(at_rest(sound, |disk| replace(disk, place, |byte, _| *byte = rng.bits() as u8)));
+            outcomes.insert(at_rest(baseline, |disk| replace(disk, place, |byte, _| *byte = rng.bits() as u8)));
         }
         Kind::Stale => {
-            let older = machine(&World::new(1), vec![sound.older.clone()], None).disks[0].clone();
-            outcomes.insert(at_rest(sound, |disk| {
+            let older = machine(&World::new(1), vec![baseline.older.clone()], None).disks[0].clone();
+            outcomes.insert(at_rest(baseline, |disk| {
                 replace(disk, place, |byte, at| *byte = older.peek(at, 1)[0]);
             }));
         }
         Kind::Misdirected => {
-            let is_elsewhere = |other: &&Place| other.pages().start != place.pages().start;
-            for other in sound.places.iter().filter(is_elsewhere) {
-                outcomes.insert(at_rest(sound, |disk| {
+            let is_elsewhere = |other: &&Structure| other.pages().start != place.pages().start;
+            for other in baseline.places.iter().filter(is_elsewhere) {
+                outcomes.insert(at_rest(baseline, |disk| {
                     let from = other.bytes.start / PAGE_BYTES as u64 * PAGE_BYTES as u64;
                     let page = disk.peek(from, PAGE_BYTES);
                     disk.poke((place.pages().start * PAGE_BYTES) as u64, &page);
@@ -206,20 +206,20 @@ fn cell(sound: &Sound, nth: usize, kind: Kind) -> BTreeSet<Outcome> {
             }
         }
         Kind::Operation(Injected::FailRead) => {
-            outcomes.insert(at_rest(sound, |disk| disk.inject(Injected::FailRead, place.pages(), 0)));
+            outcomes.insert(at_rest(baseline, |disk| disk.inject(Injected::FailRead, place.pages(), 0)));
         }
         Kind::Operation(fault) => {
             for passes in 0..WRITES_MAX {
-                let Some(outcome) = struck(place, fault, passes) else { break };
+                let Some(outcome) = with_write_fault(place, fault, passes) else { break };
                 outcomes.insert(outcome);
             }
         }
     }
-    assert!(!outcomes.is_empty(), "{kind:?} strikes nothing in {}", place.name);
+    assert!(!outcomes.is_empty(), "{kind:?} has no effect on {}", place.name);
     outcomes
 }
 
-fn replace(disk: &SimDisk, place: &Place, mut with: impl FnMut(&mut u8, u64)) {
+fn replace(disk: &SimDisk, place: &Structure, mut with: impl FnMut(&mut u8, u64)) {
     let mut bytes = disk.peek(place.bytes.start, (place.bytes.end - place.bytes.start) as usize);
     for (byte, at) in bytes.iter_mut().zip(place.bytes.start..) {
         with(byte, at);
@@ -227,34 +227,34 @@ fn replace(disk: &SimDisk, place: &Place, mut with: impl FnMut(&mut u8, u64)) {
     disk.poke(place.bytes.start, &bytes);
 }
 
-/// Damages a stopped drive with `hurt`, and returns what becomes of the fault when a node starts.
-fn at_rest(sound: &Sound, hurt: impl FnOnce(&SimDisk)) -> Outcome {
-    let machine = machine(&World::new(3), vec![sound.image.clone()], None);
-    hurt(&machine.disks[0]);
-    judge(&machine, &sound.promised)
+/// Applies `corrupt` to the drive of a stopped node, starts the node, and returns the effect.
+fn at_rest(baseline: &Baseline, corrupt: impl FnOnce(&SimDisk)) -> Outcome {
+    let machine = machine(&World::new(3), vec![baseline.image.clone()], None);
+    corrupt(&machine.disks[0]);
+    check(&machine, &baseline.promised)
 }
 
-/// Strikes a write to `place` while the store runs, after `passes` writes there went well. Returns what
-/// becomes of the fault, or `None` when there is no such write.
-fn struck(place: &Place, fault: Injected, passes: u64) -> Option<Outcome> {
+/// Injects a fault into a write to `place`, after `passes` successful writes there. Returns the
+/// effect, or `None` if there is no such write.
+fn with_write_fault(place: &Structure, fault: Injected, passes: u64) -> Option<Outcome> {
     let (machine, history, _) = begun();
     machine.disks[0].inject(fault, place.pages(), passes);
-    go_on(&machine, &history);
+    continue_writing(&machine, &history);
     if machine.disks[0].is_armed() {
         return None;
     }
     let History { node, promised } = history;
     drop(node);
     let image = end(&machine);
-    let promised: Rc<RefCell<Promised>> = promised;
+    let promised: Rc<RefCell<Expected>> = promised;
     let machine = self::machine(&World::new(3), vec![image], None);
-    let outcome = judge(&machine, &promised.borrow());
+    let outcome = check(&machine, &promised.borrow());
     let failed = promised.borrow().failed > 0;
     Some(if failed { outcome.max(Outcome::WriteError) } else { outcome })
 }
 
-/// Starts a node, reads everything, and returns what became of the fault.
-fn judge(machine: &Machine, promised: &Promised) -> Outcome {
+/// Starts a node, reads everything, and returns the effect of the fault.
+fn check(machine: &Machine, promised: &Expected) -> Outcome {
     let node = match open(machine) {
         Ok(node) => node,
         // The start is refused, with a message about the volume and what to do.
@@ -267,18 +267,18 @@ fn judge(machine: &Machine, promised: &Promised) -> Outcome {
         let node = node.clone();
         machine.world.run(async move { read_all(&node).await }).expect("reading ends")
     };
-    let mut outcome = found.iter().map(|(_, _, read)| *read).max().unwrap_or(Outcome::MadeUpFor);
+    let mut outcome = found.iter().map(|(_, _, read)| *read).max().unwrap_or(Outcome::Tolerated);
     for pg in (0..config().pg_count).map(PgId) {
         if node.needs_repair(pg) {
             outcome = outcome.max(Outcome::NeedsRepair);
         }
     }
     for (key, value, _) in &found {
-        assert_eq!(promised.ever.get(&value.id), Some(&(*key, *value)), "a row nobody wrote");
+        assert_eq!(promised.ever.get(&value.id), Some(&(*key, *value)), "a row that was never written");
     }
     for (key, allowed) in promised.now.iter().filter(|(key, _)| !node.needs_repair(key.0)) {
         let there = found.iter().find(|(of, _, _)| of == key).map(|(_, value, _)| value.id);
-        assert!(allowed.contains(&there), "{key:?} is {there:?}, promised {allowed:?}, and nothing says so");
+        assert!(allowed.contains(&there), "{key:?} is {there:?}, promised {allowed:?}, and no loss is reported");
     }
     outcome
 }
@@ -310,7 +310,7 @@ async fn read_all(node: &Node) -> Vec<(Key, Value, Outcome)> {
             Ok(bytes) => {
                 let right = bytes.len() == value.bytes as usize && is_body(value.body, 0, &bytes);
                 assert!(right, "wrong bytes served of {key:?}");
-                Outcome::MadeUpFor
+                Outcome::Tolerated
             }
             Err(StoreError::Corrupt { .. } | StoreError::Io { .. }) => Outcome::ReadError,
             Err(error) => panic!("reading {key:?}: {error}"),

@@ -1,7 +1,7 @@
-//! Where each structure lies on the volume that `history` has written.
+//! Locates each on-disk structure on the volume that `history` wrote.
 //!
-//! Invariant: places come from the store itself or from the format's fixed offsets, so each holds what its
-//! name says. Nothing is written.
+//! The locations come from the store itself or from fixed offsets of the format. Nothing is
+//! written.
 
 use std::ops::Range;
 
@@ -15,22 +15,22 @@ use crate::{
     world::{PAGE_BYTES, SimDisk},
 };
 
-/// A structure on the volume that faults strike, such as a superblock copy or a frame of the log.
+/// An on-disk structure that faults are injected into, such as a superblock copy or a log frame.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct Structure {
     /// The name of the structure in the printed table.
     pub name: &'static str,
-    /// Where it lies on the volume, as a range of bytes.
+    /// Where it is on the volume, as a range of bytes.
     pub bytes: Range<u64>,
 }
 
-impl Place {
+impl Structure {
     fn new(name: &'static str, bytes: Range<u64>) -> Self {
         assert!(!bytes.is_empty(), "{name} has no bytes");
         Self { name, bytes }
     }
 
-    /// The numbers of the pages that the structure lies in.
+    /// The numbers of the pages that the structure is in.
     #[must_use]
     pub fn pages(&self) -> Range<usize> {
         let page = PAGE_BYTES as u64;
@@ -65,9 +65,9 @@ fn frame_start(disk: &SimDisk, inside: u64) -> u64 {
     at
 }
 
-/// All structures of the volume, after [`super::history::History::go_on`].
+/// All structures of the volume, after [`super::history::History::continue_writing`].
 #[must_use]
-pub fn all(node: &Node, disk: &SimDisk) -> Vec<Place> {
+pub fn all(node: &Node, disk: &SimDisk) -> Vec<Structure> {
     const SLOTS: [u64; 2] = [1 << 20, 2 << 20];
     const MAP_BYTES: u64 = 64 + 4 * 16;
     let (manifest, runs) = node.stores[0].checkpoint_extents();
@@ -80,21 +80,21 @@ pub fn all(node: &Node, disk: &SimDisk) -> Vec<Place> {
         copy.offset..copy.offset + u64::from(copy.bytes)
     };
     vec![
-        Place::new("superblock copy 0", 0..4096),
-        Place::new("superblock copy 1", 4096..8192),
-        Place::new("superblock copy 2", (4 << 20) - 8192..(4 << 20) - 4096),
-        Place::new("superblock copy 3", (4 << 20) - 4096..4 << 20),
-        Place::new("device map slot 0", SLOTS[0]..SLOTS[0] + MAP_BYTES),
-        Place::new("device map slot 1", SLOTS[1]..SLOTS[1] + MAP_BYTES),
-        Place::new("manifest copy 0", copy(0)),
-        Place::new("manifest copy 1", copy(1)),
-        Place::new("run, first block", run_start..run_start + 4096),
-        Place::new("run, index", run_end - 4096..run_end),
-        Place::new("frame header", frame..frame + 64),
-        Place::new("frame payload", frame + 64..body.start),
-        Place::new("inline body, behind the checkpoint", body),
-        Place::new("inline body, below it", inline_of(node, OLD_INLINE)),
-        Place::new("extents body, behind the checkpoint", extents_of(node, NEW_EXTENTS)),
-        Place::new("extents body, below it", extents_of(node, OLD_EXTENTS)),
+        Structure::new("superblock copy 0", 0..4096),
+        Structure::new("superblock copy 1", 4096..8192),
+        Structure::new("superblock copy 2", (4 << 20) - 8192..(4 << 20) - 4096),
+        Structure::new("superblock copy 3", (4 << 20) - 4096..4 << 20),
+        Structure::new("device map slot 0", SLOTS[0]..SLOTS[0] + MAP_BYTES),
+        Structure::new("device map slot 1", SLOTS[1]..SLOTS[1] + MAP_BYTES),
+        Structure::new("manifest copy 0", copy(0)),
+        Structure::new("manifest copy 1", copy(1)),
+        Structure::new("run, first block", run_start..run_start + 4096),
+        Structure::new("run, index", run_end - 4096..run_end),
+        Structure::new("frame header", frame..frame + 64),
+        Structure::new("frame payload", frame + 64..body.start),
+        Structure::new("inline body, behind the checkpoint", body),
+        Structure::new("inline body, below it", inline_of(node, OLD_INLINE)),
+        Structure::new("extents body, behind the checkpoint", extents_of(node, NEW_EXTENTS)),
+        Structure::new("extents body, below it", extents_of(node, OLD_EXTENTS)),
     ]
 }

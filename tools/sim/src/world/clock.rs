@@ -3,7 +3,7 @@
 /// How the clocks of a node differ from those of the simulation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    /// Thousandths by which the clock for durations is faster.
+    /// The drift of the monotonic clock, in thousandths.
     pub faster_permille: i64,
     /// Milliseconds by which the wall clock is ahead.
     pub ahead_ms: i64,
@@ -14,13 +14,13 @@ impl Clock {
         1_000_u64.checked_add_signed(self.faster_permille).expect("a clock goes forward")
     }
 
-    /// What the clock for durations shows at a simulated time, nanoseconds.
+    /// The reading of the node's monotonic clock at a simulated time, in nanoseconds.
     #[must_use]
     pub fn shown(self, now_ns: u64) -> u64 {
         now_ns * self.permille() / 1_000
     }
 
-    /// The simulated time at which the clock for durations shows `shown_ns`, nanoseconds.
+    /// The simulated time at which the node's monotonic clock reads `shown_ns`.
     #[must_use]
     pub fn real(self, shown_ns: u64) -> u64 {
         (shown_ns * 1_000).div_ceil(self.permille())

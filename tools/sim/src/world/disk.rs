@@ -24,17 +24,18 @@ use super::{
 pub const SECTOR_BYTES: usize = 512;
 /// Offset and length of every read and write are multiples of this.
 pub const PAGE_BYTES: usize = BLOCK_BYTES as usize;
-/// Superblocks and device maps lie below this offset.
+/// Superblocks and device maps are below this offset.
 const HEADER_BYTES: u64 = 4 << 20;
 /// The two superblock copies that are written first.
 const FIRST_COPIES_BYTES: u64 = 8192;
 
-/// What may go wrong on a drive while the node runs, and how often.
+/// The random faults of a drive, and their rates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// One in this many writes fails; 0 for none.
     pub write_error_one_in: u64,
-    /// One in this many flushes fails; 0 for none. What it covered is kept or lost at random, but can be read.
+    /// One in this many flushes fails; 0 for none. The writes that it covered stay readable, but
+    /// are durable only at random.
     pub flush_error_one_in: u64,
     /// One in this many reads fails, and succeeds when repeated; 0 for none.
     pub read_error_one_in: u64,
@@ -44,23 +45,24 @@ pub struct Faults {
     pub slow_times: u64,
 }
 
-/// A page of content, shared by the medium, writes on their way to it, and copies of it, so that it is copied once.
+/// A page of content, shared by the disk, writes on their way to it, and copies of it, so that it
+/// is copied once.
 pub type Page = Rc<[u8; PAGE_BYTES]>;
 
-/// One thing that goes wrong at one place.
+/// A fault injected at a specific location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Injected {
-    /// The write is said to have succeeded and never happens.
+    /// The write reports success but never happens.
     LoseWrite,
     /// The write fails.
     FailWrite,
-    /// The write is said to have succeeded; its first half happens.
+    /// The write reports success, but only its first half happens.
     HalveWrite,
     /// Every read fails.
     FailRead,
 }
 
-/// A fault that has yet to strike: on which pages, and after how many writes to them.
+/// A pending injected fault: its pages, and the number of writes to let pass first.
 #[derive(Clone)]
 pub(super) struct Target {
     fault: Injected,
@@ -83,7 +85,7 @@ pub struct SimDisk {
 pub(super) struct MediaRef(Rc<RefCell<Media>>);
 
 impl MediaRef {
-    /// What is durable, and the unflushed writes: first page and pages.
+    /// The durable contents, and the unflushed writes as (first page, pages).
     pub(super) fn state(&self) -> (DiskImage, impl Iterator<Item = (usize, Vec<Page>)>) {
         let media = self.0.borrow();
         let image = DiskImage { pages: media.pages.clone(), len_bytes: media.len_bytes };
@@ -142,7 +144,7 @@ impl SimDisk {
         Self { recorder, ..disk }
     }
 
-    /// What is durable now.
+    /// The current durable contents.
     #[must_use]
     pub fn image(&self) -> DiskImage {
         MediaRef(self.media.clone()).state().0
@@ -161,8 +163,8 @@ impl SimDisk {
         Self { seen_failed, ..self.clone() }
     }
 
-    /// Kills the process, while the machine goes on: completed writes stay in the cache, those in flight are written or
-    /// not, and those that a failed flush gave up are gone.
+    /// Kills the process, while the machine continues: completed writes stay in the cache, those in
+    /// flight are written or not, and those that a failed flush gave up are gone.
     pub fn process_kill(&self) {
         let mut media = self.media.borrow_mut();
         let unflushed = std::mem::take(&mut media.unflushed);
@@ -177,12 +179,13 @@ impl SimDisk {
         });
     }
 
-    /// From now on `fault` strikes every read of `pages`, or one write to them, after `passes` writes went well.
+    /// Applies `fault` to every read of `pages`, or to one write to them after `passes` successful
+    /// writes.
     pub fn inject(&self, fault: Injected, pages: std::ops::Range<usize>, passes: u64) {
         self.media.borrow_mut().target = Some(Target { fault, pages, passes });
     }
 
-    /// Whether the injected fault has not struck yet.
+    /// Whether the injected fault is still pending.
     #[must_use]
     pub fn is_armed(&self) -> bool {
         self.media.borrow().target.is_some()
@@ -197,7 +200,7 @@ impl SimDisk {
             .is_some_and(|target| target.fault == Injected::FailRead && target.hits(offset, bytes))
     }
 
-    /// The injected fault that strikes a write of `bytes` at `offset`, if any.
+    /// The injected fault that applies to a write of `bytes` at `offset`, if any.
     fn write_fault(&self, offset: u64, bytes: usize) -> Option<Injected> {
         let mut media = self.media.borrow_mut();
         let target = media.target.as_mut()?;
@@ -211,8 +214,8 @@ impl SimDisk {
         media.target.take().map(|target| target.fault)
     }
 
-    /// Ends write `number` as the fault that strikes it says.
-    fn strike(&self, number: u64, fault: Injected) -> io::Result<()> {
+    /// Completes write `number` with the given fault.
+    fn complete_with_fault(&self, number: u64, fault: Injected) -> io::Result<()> {
         let mut media = self.media.borrow_mut();
         let at = media.unflushed.iter().position(|write| write.number == number);
         let mut write = media.unflushed.remove(at.expect("a write stays unflushed until it completes"));
@@ -230,7 +233,7 @@ impl SimDisk {
         if fault == Injected::FailWrite { Err(error()) } else { Ok(()) }
     }
 
-    /// Sets what may go wrong from now on.
+    /// Sets the fault rates from now on.
     pub fn set_faults(&self, faults: Faults) {
         self.media.borrow_mut().faults = faults;
     }
@@ -273,17 +276,17 @@ impl SimDisk {
             // The drive may well have taken the latest writes first.
             let latest = rng.below(unflushed.len().max(1) as u64) as usize;
             for (nth, write) in unflushed.into_iter().enumerate() {
-                let fate = match general {
+                let outcome = match general {
                     2 => rng.below(3),
                     3 => u64::from(nth >= latest),
                     _ => general,
                 };
-                survive(&mut media, &write, fate, rng);
+                survive(&mut media, &write, outcome, rng);
             }
         });
     }
 
-    /// Bytes as they lie on the media now. For tests and checks, without delay.
+    /// Bytes as they are on the media now. For tests and checks, without delay.
     #[must_use]
     pub fn peek(&self, offset: u64, bytes: usize) -> Vec<u8> {
         let mut out = vec![0; bytes];
@@ -291,7 +294,7 @@ impl SimDisk {
         out
     }
 
-    /// Changes bytes at rest: rot.
+    /// Overwrites durable bytes, to simulate corruption.
     pub fn poke(&self, offset: u64, bytes: &[u8]) {
         let (mut media, mut at) = (self.media.borrow_mut(), 0);
         while at < bytes.len() {
@@ -310,7 +313,7 @@ impl SimDisk {
         })
     }
 
-    fn strikes(&self, one_in: impl Fn(&Faults) -> u64) -> bool {
+    fn fault_occurs(&self, one_in: impl Fn(&Faults) -> u64) -> bool {
         let n = one_in(&self.media.borrow().faults);
         n > 0 && self.world.rng(|rng| rng.chance(1, n))
     }
@@ -339,7 +342,7 @@ impl SimDisk {
                 write.is_given_up = true;
             }
         }
-        // Every descriptor of a file hears of a failed write-back once (errseq of Linux).
+        // Each descriptor of a file reports a failed write-back once, as with Linux's errseq.
         media.failed_flushes += 1;
     }
 }
@@ -364,7 +367,7 @@ impl Disk for SimDisk {
         let at_ns = disk.world.now_ns() + disk.latency_ns();
         async move {
             disk.world.sleep_until(at_ns).await;
-            if disk.strikes(|faults| faults.read_error_one_in) || disk.read_fails(offset, buf.len()) {
+            if disk.fault_occurs(|faults| faults.read_error_one_in) || disk.read_fails(offset, buf.len()) {
                 return (Err(error()), buf);
             }
             let media = disk.media.borrow();
@@ -400,10 +403,10 @@ impl Disk for SimDisk {
         async move {
             disk.world.sleep_until(at_ns).await;
             if let Some(fault) = disk.write_fault(offset, buf.len()) {
-                return (disk.strike(number, fault), buf);
+                return (disk.complete_with_fault(number, fault), buf);
             }
             let is_broken = disk.is_broken(offset, buf.len() as u64);
-            if is_broken || disk.strikes(|faults| faults.write_error_one_in) {
+            if is_broken || disk.fault_occurs(|faults| faults.write_error_one_in) {
                 disk.failed_write(number);
                 return (Err(error()), buf);
             }
@@ -436,7 +439,7 @@ impl Disk for SimDisk {
         let at_ns = disk.world.now_ns() + disk.latency_ns() * 4;
         async move {
             disk.world.sleep_until(at_ns).await;
-            if disk.strikes(|faults| faults.flush_error_one_in) {
+            if disk.fault_occurs(|faults| faults.flush_error_one_in) {
                 disk.failed_flush(&covered);
             }
             let failed = disk.media.borrow().failed_flushes;

@@ -37,7 +37,7 @@ pub struct SimBuf {
 const BUFFERS_KEPT_MAX: usize = 16;
 
 thread_local! {
-    /// Returned buffers by the binary logarithm of their capacity.
+    /// Returned buffers by the the base-2 logarithm of their capacity.
     static RETURNED: RefCell<[Vec<Vec<u8>>; 64]> = const { RefCell::new([const { Vec::new() }; 64]) };
 }
 

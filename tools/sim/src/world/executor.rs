@@ -133,8 +133,8 @@ impl World {
         })
     }
 
-    /// Starts the machine again at time 0, with the wall clock `wall_ms` milliseconds ahead of the usual start.
-    /// This is like a new machine, but for the bytes that are left in buffers.
+    /// Starts the machine again at time 0, with the wall clock `wall_ms` milliseconds ahead of the
+    /// usual start. This is like a new machine, except for the bytes that are left in buffers.
     pub fn restart(&self, seed: u64, wall_ms: i64) {
         self.kill_all();
         *self.rng.borrow_mut() = Rng::new(seed);
@@ -206,8 +206,8 @@ impl World {
         self.ready.borrow_mut().push(index);
     }
 
-    /// Lets the running task work on a core until the answer is dropped: it ends when the core fails meanwhile, and waits for ever when
-    /// the core has failed before.
+    /// Moves the running task to a core until the returned guard is dropped. The task is killed if
+    /// the core fails meanwhile, and waits forever if it has already failed.
     pub async fn visit(self: &Rc<Self>, core: CoreId) -> Visit {
         if self.failed.get() == Some(core) {
             std::future::pending::<()>().await;
@@ -224,7 +224,7 @@ impl World {
         std::mem::replace(&mut slot.owner, owner)
     }
 
-    /// Ends all tasks of one core at once; the other cores go on.
+    /// Ends all tasks of one core at once; the other cores continue.
     ///
     /// # Panics
     /// When a core has failed since the node began to start.
@@ -309,12 +309,13 @@ impl World {
         self.clocks.borrow().get(&node).copied().unwrap_or_default()
     }
 
-    /// Lets the tasks of a node stand still until [`World::resume`], as a stopped process does. Time goes on for them.
+    /// Lets the tasks of a node stand still until [`World::resume`], as a stopped process does.
+    /// Time continues for them.
     pub fn pause(&self, node: u16) {
         self.paused.borrow_mut().entry(node).or_default();
     }
 
-    /// Lets a node that was paused go on.
+    /// Lets a node that was paused continue.
     pub fn resume(&self, node: u16) {
         let held = self.paused.borrow_mut().remove(&node);
         self.ready.borrow_mut().extend(held.unwrap_or_default());
@@ -407,7 +408,7 @@ impl World {
     }
 }
 
-/// The work of a task on a core.
+/// Keeps a task attached to a core. See [`World::visit`].
 pub struct Visit {
     world: Rc<World>,
     index: usize,

@@ -1,7 +1,7 @@
 //! The content of a simulated drive: what is durable, and the writes that are not yet.
 //!
-//! Invariant: writes count in the order in which they were begun, but for those of the same place that are under way at the same time:
-//! which of them is last is random, as on a real drive.
+//! Invariant: writes count in the order in which they were begun, except for those of the same
+//! place that are in flight at the same time: which of them is last is random, as on a real drive.
 
 use std::rc::Rc;
 
@@ -18,13 +18,14 @@ pub struct Unflushed {
     pub offset: u64,
     pub pages: Vec<Page>,
     pub is_complete: bool,
-    /// A failed flush has given this write up: it can be read while the process lives, but never gets to the medium.
+    /// A failed flush has given this write up: it can be read while the process lives, but never
+    /// gets to the disk.
     pub is_given_up: bool,
 }
 
 /// The content of a drive, and what goes wrong on it.
 pub struct Media {
-    /// What is durable, by page number; `None`, and all past the last page, reads as zeros.
+    /// The durable contents, by page number. `None` and pages past the end read as zeros.
     pub pages: Vec<Option<Page>>,
     pub unflushed: Vec<Unflushed>,
     pub next_number: u64,
@@ -110,7 +111,8 @@ impl Media {
         }
     }
 
-    /// The pages of a new write as they will lie on the medium: a write to the same place that is still under way may arrive after it.
+    /// The pages of a new write as they will are on the disk: a write to the same place that is
+    /// still in flight may arrive after it.
     pub fn overtaken(&self, offset: u64, mut pages: Vec<Page>, rng: &mut Rng) -> Vec<Page> {
         let first = page_of(offset);
         for earlier in self.unflushed.iter().filter(|write| !write.is_complete && !write.is_given_up) {
@@ -138,9 +140,10 @@ pub fn pages_of(bytes: &[u8]) -> Vec<Page> {
     bytes.chunks_exact(PAGE_BYTES).map(|page| Rc::new(page.try_into().expect("whole pages"))).collect()
 }
 
-/// Fate of one write at a cut: 0 lost, 1 whole, 2 some sectors.
-pub fn survive(media: &mut Media, write: &Unflushed, fate: u64, rng: &mut Rng) {
-    match fate {
+/// Applies the outcome of one write at a power cut: 0 is lost, 1 is complete, and 2 keeps some
+/// sectors.
+pub fn survive(media: &mut Media, write: &Unflushed, outcome: u64, rng: &mut Rng) {
+    match outcome {
         0 => {}
         1 => media.put(write.offset, &write.pages),
         _ => {

@@ -1,7 +1,7 @@
-//! The simulated network between nodes. Links are those of the product, over simulated connections.
+//! The simulated network between nodes. It runs the product's links over simulated connections.
 //!
-//! Invariant: what happens to a connection follows from the seed: delays, resets, ends that are not told, and directions in
-//! which nothing passes. Order is kept within a connection and between no two of them.
+//! Delays, resets, half-open connections and one-way partitions all follow from the seed. Order is
+//! preserved within a connection, but not between connections.
 
 use std::{
     cell::{Cell, RefCell},
@@ -29,20 +29,21 @@ use super::{
     wire::{Wire, WireEnd, connection},
 };
 
-/// What may go wrong between nodes, and how often.
+/// The random network faults, and their rates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetFaults {
     /// One in this many pieces of a stream takes 1,000 times as long, and what follows it waits; 0 for none.
     pub stall_one_in: u64,
     /// One in this many writes breaks a connection, some of them at one end only; 0 for none.
     pub reset_one_in: u64,
-    /// One in this many writes cuts a direction between two nodes for up to 10 s; 0 for none.
+    /// One in this many writes partitions one direction between two nodes for up to 10 s; 0 for
+    /// none.
     pub cut_one_in: u64,
 }
 
 /// Connections that wait for one core to accept them.
 #[derive(Default)]
-struct Door {
+struct Listener {
     waiting: RefCell<VecDeque<WireEnd>>,
     changed: Notify,
 }
@@ -51,12 +52,12 @@ struct Door {
 pub struct SimNetwork {
     world: Rc<World>,
     faults: Cell<NetFaults>,
-    /// Time that all bytes take beyond the usual, nanoseconds.
+    /// Time that all bytes take beyond the usual, in nanoseconds.
     distance_ns: Cell<u64>,
-    /// Directions in which nothing passes: from a node, to a node.
+    /// The partitioned directions, as (from, to).
     cuts: RefCell<BTreeSet<(SocketAddr, SocketAddr)>>,
     changed: Notify,
-    doors: RefCell<BTreeMap<(SocketAddr, CoreId), Rc<Door>>>,
+    listeners: RefCell<BTreeMap<(SocketAddr, CoreId), Rc<Listener>>>,
     wires: RefCell<Vec<Wire>>,
 }
 
@@ -70,7 +71,7 @@ impl SimNetwork {
             distance_ns: Cell::default(),
             cuts: RefCell::default(),
             changed: Notify::default(),
-            doors: RefCell::default(),
+            listeners: RefCell::default(),
             wires: RefCell::default(),
         })
     }
@@ -78,47 +79,48 @@ impl SimNetwork {
     /// The network as core `env` of the node `node` sees it, which takes links from now on.
     #[must_use]
     pub fn join(self: &Rc<Self>, env: &SimEnv, node: SocketAddr) -> SimNet {
-        let door = Rc::<Door>::default();
-        self.doors.borrow_mut().insert((node, env.core()), door.clone());
-        SimNet { network: self.clone(), env: env.clone(), node, door }
+        let listener = Rc::<Listener>::default();
+        self.listeners.borrow_mut().insert((node, env.core()), listener.clone());
+        SimNet { network: self.clone(), env: env.clone(), node, listener }
     }
 
     /// Ends the node: it takes no links any more, and all that it had are broken.
     pub fn leave(&self, node: SocketAddr) {
-        self.doors.borrow_mut().retain(|(listening, _), _| *listening != node);
+        self.listeners.borrow_mut().retain(|(listening, _), _| *listening != node);
         self.reset(node, false);
     }
 
-    /// Sets what may go wrong from now on.
+    /// Sets the fault rates from now on.
     pub fn set_faults(&self, faults: NetFaults) {
         self.faults.set(faults);
     }
 
-    /// Mends all cuts, and lets nothing go wrong any more.
-    pub fn calm(&self) {
+    /// Heals all partitions and disables all faults.
+    pub fn heal_all(&self) {
         self.faults.take();
         self.cuts.take();
         self.changed.notify_all();
     }
 
-    /// From now on all bytes take this much longer from node to node, nanoseconds.
+    /// From now on all bytes take this much longer from node to node, in nanoseconds.
     pub fn set_distance(&self, ns: u64) {
         self.distance_ns.set(ns);
     }
 
-    /// From now on nothing passes from node `from` to node `to`. What is sent waits, as TCP repeats it.
+    /// Blocks all traffic from node `from` to node `to`. Sent data is delayed rather than lost,
+    /// because TCP retransmits it.
     pub fn cut(&self, from: SocketAddr, to: SocketAddr) {
         self.cuts.borrow_mut().insert((from, to));
         self.changed.notify_all();
     }
 
-    /// Mends the direction from node `from` to node `to`.
-    pub fn mend(&self, from: SocketAddr, to: SocketAddr) {
+    /// Heals the partition from node `from` to node `to`.
+    pub fn heal(&self, from: SocketAddr, to: SocketAddr) {
         self.cuts.borrow_mut().remove(&(from, to));
         self.changed.notify_all();
     }
 
-    /// Breaks all connections of a node. If `is_half_open`, one end of each is not told.
+    /// Resets all connections of a node. If `is_half_open`, one end of each is not notified.
     pub fn reset(&self, node: SocketAddr, is_half_open: bool) {
         self.wires.borrow().iter().filter(|wire| wire.is_at(node)).for_each(|wire| wire.reset(is_half_open));
     }
@@ -131,7 +133,7 @@ impl SimNetwork {
         self.cuts.borrow().contains(&(from, to))
     }
 
-    /// Completes when a direction is cut or mended after this call.
+    /// Completes when a partition starts or heals after this call.
     pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
@@ -146,38 +148,38 @@ impl SimNetwork {
         self.world.now_ns() + self.distance_ns.get() + delay_ns
     }
 
-    /// Lets something go wrong with some connection, now that one was written to.
-    pub(super) fn weather(self: &Rc<Self>) {
+    /// Possibly injects a fault into a random connection. It is called on every write.
+    pub(super) fn inject_faults(self: &Rc<Self>) {
         let faults = self.faults.get();
-        let strikes = |one_in| one_in > 0 && self.world.rng(|rng| rng.chance(1, one_in));
+        let fault_occurs = |one_in| one_in > 0 && self.world.rng(|rng| rng.chance(1, one_in));
         let mut wires = self.wires.borrow_mut();
         wires.retain(|wire| !wire.is_over());
-        if strikes(faults.reset_one_in) && !wires.is_empty() {
-            let (struck, is_half_open) =
+        if fault_occurs(faults.reset_one_in) && !wires.is_empty() {
+            let (victim, is_half_open) =
                 self.world.rng(|rng| (rng.below(wires.len() as u64), rng.chance(1, 4)));
-            wires[struck as usize].reset(is_half_open);
+            wires[victim as usize].reset(is_half_open);
         }
         drop(wires);
-        if strikes(faults.cut_one_in) {
-            let nodes: Vec<SocketAddr> = self.doors.borrow().keys().map(|(node, _)| *node).collect();
+        if fault_occurs(faults.cut_one_in) {
+            let nodes: Vec<SocketAddr> = self.listeners.borrow().keys().map(|(node, _)| *node).collect();
             let (from, to, ns) =
                 self.world.rng(|rng| (*rng.pick(&nodes), *rng.pick(&nodes), rng.below(10_000_000_000)));
             self.cut(from, to);
             let network = self.clone();
             self.world.spawn(async move {
                 network.world.sleep_until(network.world.now_ns() + ns).await;
-                network.mend(from, to);
+                network.heal(from, to);
             });
         }
     }
 
     /// Reads the preamble of a new connection and gives it to the core that is wanted.
-    async fn greet(self: Rc<Self>, node: SocketAddr, (mut reader, writer): WireEnd) {
+    async fn accept_preamble(self: Rc<Self>, node: SocketAddr, (mut reader, writer): WireEnd) {
         let (filled, buf) = reader.fill(SimBuf::new(PREAMBLE_BYTES), 0).await;
         let Some(core) = filled.ok().and_then(|()| parse_preamble(buf[..].try_into().ok()?)) else { return };
-        if let Some(door) = self.doors.borrow().get(&(node, core)) {
-            door.waiting.borrow_mut().push_back((reader, writer));
-            door.changed.notify_all();
+        if let Some(listener) = self.listeners.borrow().get(&(node, core)) {
+            listener.waiting.borrow_mut().push_back((reader, writer));
+            listener.changed.notify_all();
         }
     }
 }
@@ -188,7 +190,7 @@ pub struct SimNet {
     network: Rc<SimNetwork>,
     env: SimEnv,
     node: SocketAddr,
-    door: Rc<Door>,
+    listener: Rc<Listener>,
 }
 
 impl Net for SimNet {
@@ -211,24 +213,24 @@ impl Net for SimNet {
                 changed.await;
             }
             network.world.sleep_until(network.arrival_ns()).await;
-            if !network.doors.borrow().keys().any(|(listening, _)| *listening == node) {
+            if !network.listeners.borrow().keys().any(|(listening, _)| *listening == node) {
                 return Err(LinkError::Refused(ErrorKind::ConnectionRefused));
             }
             let ((reader, mut writer), there, wire) = connection(&network, me, node);
             network.wires.borrow_mut().push(wire);
-            network.world.spawn(network.clone().greet(node, there));
-            let greeted = writer.write(Bytes::copy_from_slice(&preamble(core)), Bytes::new()).await;
-            greeted.map_err(|error| LinkError::Refused(error.kind()))?;
+            network.world.spawn(network.clone().accept_preamble(node, there));
+            let sent = writer.write(Bytes::copy_from_slice(&preamble(core)), Bytes::new()).await;
+            sent.map_err(|error| LinkError::Refused(error.kind()))?;
             Ok(stria_rpc::open(&env, reader, writer))
         }
     }
 
     fn accept(&self) -> impl Future<Output = (Self::Sender, Self::Receiver)> + 'static {
-        let (door, env) = (self.door.clone(), self.env.clone());
+        let (listener, env) = (self.listener.clone(), self.env.clone());
         async move {
             loop {
-                let changed = door.changed.notified();
-                if let Some((reader, writer)) = door.waiting.borrow_mut().pop_front() {
+                let changed = listener.changed.notified();
+                if let Some((reader, writer)) = listener.waiting.borrow_mut().pop_front() {
                     return stria_rpc::open(&env, reader, writer);
                 }
                 changed.await;

@@ -1,5 +1,5 @@
-//! Tests of links over the simulated network: what arrives is what was sent, up to where the link broke; the window bounds
-//! what is under way; equal seeds give equal events.
+//! Tests of links over the simulated network: what arrives is what was sent, up to where the link
+//! broke; the window bounds what is in flight; equal seeds give equal events.
 
 use std::{
     cell::{Cell, RefCell},
@@ -166,7 +166,7 @@ fn a_receiver_that_stores_nothing_stops_the_sender_at_the_window() {
         });
         clock.sleep_until(SECOND_NS).await;
         let fits = WINDOW_BYTES / 100_020;
-        assert_eq!(sent.get(), fits, "nobody receives");
+        assert_eq!(sent.get(), fits, "the receiver is not reading");
         let mut held = Vec::new();
         for _ in 0..fits {
             held.push(receiver.recv().await.expect("sent"));
@@ -177,10 +177,11 @@ fn a_receiver_that_stores_nothing_stops_the_sender_at_the_window() {
         clock.sleep_until(3 * SECOND_NS).await;
         assert_eq!(sent.get(), fits + 10);
     });
-    assert!(ended.is_some(), "it waits for ever");
+    assert!(ended.is_some(), "the test deadlocked");
 }
 
-/// Small frames that were stored are not granted again until they are worth a grant, and must not hold up a large one.
+/// Flow-control credit for small frames is returned in batches. Unreturned credit must not block a
+/// large frame.
 #[test]
 fn the_largest_frame_passes_whatever_is_not_granted_yet() {
     let (world, _network, nodes) = two_nodes(2);
@@ -197,11 +198,11 @@ fn the_largest_frame_passes_whatever_is_not_granted_yet() {
             }
         }
     });
-    assert!(ended.is_some(), "it waits for ever");
+    assert!(ended.is_some(), "the test deadlocked");
 }
 
 #[test]
-fn a_cut_in_one_direction_leaves_the_other_open() {
+fn a_one_way_partition_leaves_the_other_direction_open() {
     let (world, network, nodes) = two_nodes(3);
     let clock = world.clone();
     let ended = world.run(async move {
@@ -219,34 +220,34 @@ fn a_cut_in_one_direction_leaves_the_other_open() {
         });
         clock.sleep_until(5 * SECOND_NS).await;
         assert!(!late.get(), "nothing passes");
-        network.mend(address(1), address(2));
+        network.heal(address(1), address(2));
         clock.sleep_until(6 * SECOND_NS).await;
         assert!(late.get(), "what was sent during the cut arrives after it");
     });
-    assert!(ended.is_some(), "it waits for ever");
+    assert!(ended.is_some(), "the test deadlocked");
 }
 
 #[test]
-fn an_end_that_was_not_told_learns_of_the_break_when_it_sends() {
+fn a_half_open_end_notices_the_reset_when_it_sends() {
     let (world, network, nodes) = two_nodes(4);
     let clock = world.clone();
     let ended = world.run(async move {
-        let [(told, mut told_back), (untold, mut untold_back)] = link(&nodes).await;
+        let [(notified, mut notified_back), (half_open, mut half_open_back)] = link(&nodes).await;
         network.reset(address(2), true);
         assert_eq!(
-            told_back.recv().await.err(),
+            notified_back.recv().await.err(),
             Some(LinkError::Broken(std::io::ErrorKind::ConnectionReset))
         );
-        assert!(told.send(frame(1)).await.is_err());
+        assert!(notified.send(frame(1)).await.is_err());
         clock.sleep_until(60 * SECOND_NS).await;
-        untold.send(frame(1)).await.expect("it believes in the link");
-        assert!(untold_back.recv().await.is_err());
+        half_open.send(frame(1)).await.expect("it believes in the link");
+        assert!(half_open_back.recv().await.is_err());
     });
-    assert!(ended.is_some(), "it waits for ever");
+    assert!(ended.is_some(), "the test deadlocked");
 }
 
 #[test]
-fn links_to_nobody_are_refused_and_to_a_missing_core_closed() {
+fn links_to_a_missing_node_are_refused_and_to_a_missing_core_closed() {
     let (world, _network, nodes) = two_nodes(5);
     let ended = world.run(async move {
         let refused = nodes[0].connect(address(9), CoreId(0)).await.err();
@@ -254,5 +255,5 @@ fn links_to_nobody_are_refused_and_to_a_missing_core_closed() {
         let (_sender, mut receiver) = nodes[0].connect(address(2), CoreId(5)).await.expect("a node");
         assert_eq!(receiver.recv().await.err(), Some(LinkError::Closed));
     });
-    assert!(ended.is_some(), "it waits for ever");
+    assert!(ended.is_some(), "the test deadlocked");
 }

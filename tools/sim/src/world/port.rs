@@ -18,7 +18,7 @@ const CAPACITY: usize = 4;
 
 /// The messages on their way from one core to another.
 struct Ring<M> {
-    /// Each message with the time at which it arrives, nanoseconds.
+    /// Each message with the time at which it arrives, in nanoseconds.
     messages: RefCell<VecDeque<(u64, M)>>,
     room: Notify,
 }
@@ -26,7 +26,7 @@ struct Ring<M> {
 struct Mesh<M> {
     world: Rc<World>,
     cores: u16,
-    /// Longest time that a message takes, nanoseconds.
+    /// Longest time that a message takes, in nanoseconds.
     delay_ns_max: u64,
     /// The ring from core `a` to core `b` is number `a * cores + b`.
     rings: Vec<Ring<M>>,
@@ -71,7 +71,7 @@ impl<M> SimPort<M> {
         &self.mesh.rings[usize::from(from.0) * usize::from(self.mesh.cores) + usize::from(to.0)]
     }
 
-    /// The core whose message arrives first, and when, nanoseconds.
+    /// The core whose message arrives first, and when, in nanoseconds.
     fn next(&self) -> Option<(u64, CoreId)> {
         let first = |from: CoreId| Some((self.ring(from, self.core).messages.borrow().front()?.0, from));
         (0..self.mesh.cores).map(CoreId).filter_map(first).min()

@@ -23,21 +23,21 @@ pub struct Loose {
     pub pages: Vec<Page>,
 }
 
-/// What one drive holds for certain.
+/// The durable contents of one drive.
 #[derive(Clone, Default)]
 pub struct DiskImage {
     /// Pages by number; `None` reads as zeros.
     pub pages: Vec<Option<Page>>,
-    /// Length of the drive, bytes.
+    /// Length of the drive, in bytes.
     pub len_bytes: u64,
 }
 
 /// All drives at one instant.
 #[derive(Clone)]
 pub struct Snapshot {
-    /// What was promised by then, as given to [`Recorder::set_mark`].
+    /// The expected state at that time, as passed to [`Recorder::set_mark`].
     pub mark: (usize, usize),
-    /// What a power cut leaves for certain, of each drive.
+    /// The contents of each drive that are certain to survive a power cut.
     pub disks: Vec<DiskImage>,
     /// Unflushed writes, of which a power cut may leave any part, in the order in which they were issued.
     pub loose: Vec<Loose>,

@@ -1,7 +1,8 @@
-//! A simulated connection: two streams of bytes, with delays, room for some bytes, and ways to break.
+//! A simulated connection: two streams of bytes, with delays, space for some bytes, and ways to
+//! break.
 //!
-//! Invariant: the bytes of one stream arrive in order. A connection that breaks loses the end of a stream, never something in
-//! the middle of it, as TCP does.
+//! Invariant: the bytes of one stream arrive in order. A connection that breaks loses the end of a
+//! stream, never something in the middle of it, as TCP does.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,12 +22,12 @@ use super::{SimBuf, net::SimNetwork};
 /// Number of bytes that a stream holds between its ends, like the buffers of two sockets.
 const STREAM_BYTES_MAX: usize = 256 << 10;
 
-/// What has become of a stream, as its reader learns it behind the last bytes.
+/// The way in which a stream ends, which its reader sees after the last bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Closed,
     Reset,
-    /// Nothing more comes, and the reader is not told.
+    /// No more data arrives, and the reader is not notified.
     Silence,
 }
 
@@ -145,7 +146,7 @@ impl Stream {
 }
 
 impl Wire {
-    /// Breaks the connection. Both ends are told, or one only: the other believes in the connection until it writes.
+    /// Resets the connection. If it is half-open, one end notices only when it writes.
     pub(super) fn reset(&self, is_half_open: bool) {
         self.0.tear(if is_half_open { End::Silence } else { End::Reset });
         self.1.tear(End::Reset);
@@ -197,13 +198,13 @@ impl Writer for WireWriter {
                     return Err(io::ErrorKind::ConnectionReset.into());
                 }
                 let room = STREAM_BYTES_MAX.saturating_sub(out.bytes());
-                // Without acknowledgements on the way back nothing makes room.
+                // Without acknowledgements on the way back nothing makes space.
                 if room == 0 || (out.bytes() > 0 && out.network.is_cut(out.to, out.from)) {
                     race(changed, healed).await;
                     continue;
                 }
                 out.push(bytes.copy_to_bytes(room.min(bytes.remaining())));
-                out.network.weather();
+                out.network.inject_faults();
             }
             Ok(())
         }
@@ -218,7 +219,7 @@ impl Drop for WireWriter {
 
 impl Drop for WireReader {
     fn drop(&mut self) {
-        // Whoever writes to an end that nobody reads is told.
+        // Writing to a connection whose reader is gone causes a reset.
         self.0.finish(End::Reset);
     }
 }
