@@ -16,7 +16,7 @@ use crate::{
     cluster_rows,
     node::{Machine, Starts},
     oplog,
-    store_run::Outcome,
+    store::Outcome,
     world::{Clock, NetFaults, Rng, SimDisk, SimEnv, World},
 };
 

@@ -11,8 +11,8 @@
 use std::{ops::Range, process::ExitCode, time::Instant};
 
 use stria_sim::{
-    crash::{self, SearchBounds},
-    faults, oplog,
+    store::crash::{self, SearchBounds},
+    store::faults, oplog,
     seeds::{OPS_DEFAULT, Workload, run_many},
 };
 

@@ -20,8 +20,8 @@ use stria_pg::Router;
 use stria_store::{Geometry, LogSegment, PgState, ReplayReport, Store, StoreConfig, StoreError, Volumes};
 
 use crate::{
-    cuts::Traffic,
-    early,
+    store::interruptions::Traffic,
+    store::early_reads,
     world::{SimDisk, SimEnv, World, mesh},
 };
 
@@ -385,7 +385,7 @@ async fn start(
     router.attach(engine(store.clone(), volumes.clone()));
     let begun = match joining {
         Some(joining) => stria_node::begin(&router, &store, Some(joining(router.env()))).await?,
-        None => early::begin(&router, &store, starts).await?,
+        None => early_reads::begin(&router, &store, starts).await?,
     };
     report.add_runs(&begun);
     Ok(Up { env: router.env().clone(), volumes, store, router, report })

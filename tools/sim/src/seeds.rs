@@ -8,8 +8,8 @@ use std::{
 };
 
 use crate::{
-    cluster_run, engine_run, oplog,
-    store_run::{self, Outcome},
+    cluster_run, engine, oplog,
+    store::{self, Outcome},
 };
 
 /// Progress is printed each time this many seeds were simulated.
@@ -56,8 +56,8 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         seed + 1
     ));
     match workload {
-        Workload::Store => store_run::run(seed, ops),
-        Workload::Engine => engine_run::run(seed, ops),
+        Workload::Store => store::run(seed, ops),
+        Workload::Engine => engine::run(seed, ops),
         Workload::Cluster => cluster_run::run(seed, ops),
     }
 }

@@ -1,7 +1,7 @@
 //! Simulates a few seeds whenever the tests run, and checks that the same seed always gives the same events.
 
 use crate::{
-    crash::{self, Extent},
+    store::crash::{self, Extent},
     seeds::{Workload, run_many, run_one},
 };
 

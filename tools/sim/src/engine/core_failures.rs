@@ -10,7 +10,7 @@ use stria_pg::Router;
 use stria_store::StoreConfig;
 
 use crate::{
-    engine_clients::EngineBoot,
+    engine::clients::EngineBoot,
     node::{self, Machine, Starting},
     oplog,
     world::SimEnv,

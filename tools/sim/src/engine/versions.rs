@@ -19,8 +19,8 @@ use stria_engine::{
 };
 
 use crate::{
-    engine_clients::{EngineBoot, Object, meta_of},
-    engine_run::KEYS,
+    engine::clients::{EngineBoot, Object, meta_of},
+    engine::KEYS,
     oplog,
 };
 

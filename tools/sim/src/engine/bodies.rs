@@ -18,8 +18,8 @@ use stria_pg::{BodySink, BodySource, PinGuard, Router};
 use stria_store::{ExtentBody, NewBody};
 
 use crate::{
-    engine_clients::{EngineBoot, Object, object_of},
-    value::{fill_body, is_body},
+    engine::clients::{EngineBoot, Object, object_of},
+    store::value::{fill_body, is_body},
     world::{SimEnv, Visit},
 };
 

@@ -11,7 +11,7 @@ use crate::{
     cluster_clients,
     node::{Machine, Node},
     regressions::{checkpoint, config, cut, machine, put, run, stop, up},
-    value::{fill_body, is_body},
+    store::value::{fill_body, is_body},
 };
 
 const PG: PgId = PgId(0);

@@ -4,6 +4,11 @@
 //! Invariant: a key is written by one client at a time, so every answer is known in advance; a write that was
 //! in flight at a crash has happened completely or not at all. Runs on the simulator's thread.
 
+pub mod clients;
+pub mod versions;
+pub(crate) mod bodies;
+pub(crate) mod core_failures;
+
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -23,15 +28,14 @@ use stria_node::Maintenance;
 use stria_store::{ScrubConfig, SyncPolicy};
 
 use crate::{
-    commits,
-    engine_clients::{EngineBoot, Object},
-    engine_versions::VersionModel,
-    failures,
+    store::commits,
+    engine::clients::{EngineBoot, Object},
+    engine::versions::VersionModel,
     node::{self, Machine, Starts},
     oplog,
     plan::{CORES_MAX, Plan},
-    space,
-    store_run::Outcome,
+    store::space,
+    store::Outcome,
     world::{SimDisk, SimEnv, World},
 };
 
@@ -121,7 +125,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let mut cores = plan.cores;
     for boot in 0..plan.boots {
         while machine.world.rng(|rng| rng.chance(1, 4)) {
-            failures::interrupt_start(&machine, plan.config(cores));
+            core_failures::interrupt_start(&machine, plan.config(cores));
             go_down(&machine, &plan, &mut outcome);
         }
         let up = bring_up(&machine, &plan, cores, &model);
@@ -254,7 +258,7 @@ fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
         boot.wants_compaction.set(true);
         machine.traffic.run_into_one(world);
         if boot.node.cores() > 1 && world.rng(|rng| rng.chance(2, 3)) {
-            failures::fail_beside_clients(machine, boot);
+            core_failures::fail_beside_clients(machine, boot);
         }
     }
     check_events(boot);

@@ -11,10 +11,10 @@ use stria_env::Env;
 use stria_store::{BodyRef, BodyWriter, Change, Commit, ExtentBody, NewBody, StoreError};
 
 use crate::{
-    clients::row_key,
-    model::Key,
+    store::clients::row_key,
+    store::model::Key,
     node::Node,
-    value::{Value, fill_body},
+    store::value::{Value, fill_body},
     world::Recorder,
 };
 

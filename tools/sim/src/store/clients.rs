@@ -18,11 +18,11 @@ use stria_store::{
 };
 
 use crate::{
-    model::{Key, Model},
+    store::model::{Key, Model},
     node::Node,
     oplog,
     plan::Plan,
-    value::{Value, fill_body, is_body},
+    store::value::{Value, fill_body, is_body},
     world::{Rng, SimEnv, World},
 };
 

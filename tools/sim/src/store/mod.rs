@@ -4,6 +4,18 @@
 //! All events follow from the seed. An invariant violation panics, with a report that explains how
 //! to reproduce it. Runs on the simulator's thread.
 
+pub mod clients;
+pub mod crash;
+pub mod faults;
+pub mod interruptions;
+pub mod model;
+pub mod value;
+pub(crate) mod commits;
+pub(crate) mod corruption;
+pub(crate) mod early_reads;
+pub(crate) mod scrub;
+pub(crate) mod space;
+
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -15,16 +27,14 @@ use stria_env::Env;
 use stria_store::{BodyRef, MigrationPhase, Store, StoreError, SyncPolicy};
 
 use crate::{
-    clients::Boot,
-    commits,
-    cuts::Interruptions,
-    failures,
-    model::{End, Key, Model},
+    store::clients::Boot,
+    store::interruptions::Interruptions,
+    engine::core_failures,
+    store::model::{End, Key, Model},
     node::{self, Machine, Node, Starts},
     oplog,
     plan::{CORES_MAX, Plan},
-    rot, scrub, space,
-    value::Value,
+    store::value::Value,
     world::{Faults, SimDisk, World},
 };
 
@@ -123,7 +133,7 @@ impl Run {
     pub(crate) fn bring_up(&mut self, cores: u16, end: &mut End) -> Node {
         let config = self.plan.config(cores);
         while self.world().rng(|rng| rng.chance(1, 4)) {
-            failures::interrupt_start(&self.machine, config);
+            core_failures::interrupt_start(&self.machine, config);
             self.note("down while coming up", u64::from(cores));
             if self.go_down() && self.plan.sync != SyncPolicy::Always {
                 *end = End::MayLoseSuffix;
@@ -338,7 +348,7 @@ impl Run {
         match self.world().rng(|rng| rng.below(4)) {
             0 => self.empty(node),
             1 => scrub::run(self, node),
-            _ => rot::run(self, node),
+            _ => corruption::run(self, node),
         }
         self.world().kill_all();
     }

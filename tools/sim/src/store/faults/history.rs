@@ -14,11 +14,11 @@ use stria_env::Env;
 use stria_store::{BodyWriter, Change, NewBody, StoreError};
 
 use crate::{
-    clients::row_key,
-    crash::inline,
-    model::Key,
+    store::clients::row_key,
+    store::crash::inline,
+    store::model::Key,
     node::Node,
-    value::{Value, fill_body},
+    store::value::{Value, fill_body},
 };
 
 /// The values that each key may have after recovery.

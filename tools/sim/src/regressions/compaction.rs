@@ -11,7 +11,7 @@ use stria_store::{
 use crate::{
     node::{self, Machine, Node},
     regressions::{checkpoint, config, cut, machine, put, run, stop, up},
-    value::{fill_body, is_body},
+    store::value::{fill_body, is_body},
     world::SimDisk,
 };
 

@@ -1,4 +1,4 @@
-//! Bugs the simulator found in the store, each as a test of its own that says what happened.
+//! Regression tests for bugs that the simulator found in the store.
 
 use std::{future::Future, rc::Rc};
 
@@ -12,128 +12,11 @@ use stria_store::{
 
 use crate::{
     node::{self, Machine, Node, Starts},
-    value::{fill_body, is_body},
+    store::value::{fill_body, is_body},
     world::{SimDisk, World},
 };
 
-pub(crate) fn machine(disk_segments: u64) -> Machine {
-    machine_of(1, disk_segments)
-}
-
-pub(crate) fn machine_of(seed: u64, disk_segments: u64) -> Machine {
-    let world = World::new(seed);
-    let disks = (0..3).map(|i| SimDisk::new(world.clone(), i, 4 * MIB + disk_segments * 2 * MIB)).collect();
-    Machine {
-        node: 0,
-        joining: None,
-        world,
-        disks,
-        formatted: Rc::default(),
-        segment_log2: 21,
-        starts: Starts::default(),
-        traffic: Rc::default(),
-    }
-}
-
-pub(crate) fn config(cores: u16) -> StoreConfig {
-    StoreConfig {
-        cores,
-        pg_count: 4,
-        sync: SyncPolicy::Always,
-        flush_method: FlushMethod::Durable,
-        index_bytes_max: u64::MAX,
-        checkpoint_log_bytes: 1 << 20,
-        maintenance_share_percent: 100,
-    }
-}
-
-pub(crate) fn up(machine: &Machine, cores: u16) -> Node {
-    run(machine, node::open(machine.clone(), config(cores))).expect("the node starts")
-}
-
-pub(crate) fn run<T: 'static>(machine: &Machine, future: impl Future<Output = T> + 'static) -> T {
-    machine.world.run(future).expect("it ends")
-}
-
-pub(crate) fn cut(machine: &Machine) {
-    machine.world.kill_all();
-    machine.disks.iter().for_each(SimDisk::power_cut);
-}
-
-pub(crate) fn stop(machine: &Machine, node: &Node) {
-    let stores = node.stores.clone();
-    run(machine, async move {
-        for store in stores {
-            store.shutdown().await.expect("no faults");
-        }
-    });
-    cut(machine);
-}
-
-/// Writes a checkpoint of core 0.
-pub(crate) fn checkpoint(machine: &Machine, node: &Node) {
-    let store = node.stores[0].clone();
-    run(machine, async move { store.checkpoint().await }).expect("no faults");
-}
-
-/// Puts a small row; `number` is its body.
-pub(crate) fn put(
-    machine: &Machine,
-    node: &Node,
-    pg: u16,
-    key: &'static [u8],
-    number: u64,
-) -> Result<(), StoreError> {
-    let store = node.store_of(PgId(pg)).clone();
-    let mut body = vec![0; 100];
-    fill_body(number, 0, &mut body);
-    let body = NewBody::Inline { id: DataId(u128::from(number)), bytes: Bytes::from(body) };
-    run(machine, async move {
-        let _held = store.resolve(PgId(pg), &[key]).await?;
-        let put = Change::Put { key: key.into(), meta: Box::default(), body };
-        store.commit(PgId(pg), vec![put])?.wait().await.map(drop)
-    })
-}
-
-/// Puts a row into PG 0 whose body, `number`, is in extents; the key is the number.
-pub(crate) fn put_large(machine: &Machine, node: &Node, number: u64) -> Result<(), StoreError> {
-    put_large_in(machine, node, PgId(0), number)
-}
-
-pub(crate) fn put_large_in(machine: &Machine, node: &Node, pg: PgId, number: u64) -> Result<(), StoreError> {
-    let (store, volumes, env) = (node.store_of(pg).clone(), node.volumes[0].clone(), node.envs[0].clone());
-    run(machine, async move {
-        let mut writer = BodyWriter::new(volumes, DataId(u128::from(number)), Some(500_000));
-        writer.add_extents(store.allocate(500_000).await?.extents);
-        let mut buf = env.buf(500_000).expect("none is refused");
-        fill_body(number, 0, &mut buf);
-        writer.push(buf).await?;
-        let (body, _) = writer.finish().await.map_err(|(error, _)| error)?;
-        let key = number.to_be_bytes();
-        let put =
-            Change::Put { key: key.into(), meta: Box::default(), body: NewBody::Extents(Box::new(body)) };
-        store.commit(pg, vec![put])?.wait().await.map(drop)
-    })
-}
-
-fn is_there(node: &Node, pg: u16, key: &[u8]) -> bool {
-    node.store_of(PgId(pg)).row(PgId(pg), key, |row| row.is_some())
-}
-
-/// Whether a body of [`put_large_in`] is there and right.
-pub(crate) fn read_back(machine: &Machine, node: &Node, pg: PgId, number: u64) -> bool {
-    let body = node.store_of(pg).row(pg, &number.to_be_bytes(), |row| row.map(|row| row.body()));
-    let Some(BodyRef::Extents(body)) = body else { return false };
-    let volumes = node.volumes[0].clone();
-    let read = async move {
-        let mut bytes = Vec::new();
-        while (bytes.len() as u64) < body.bytes {
-            bytes.extend_from_slice(&read_extents(&volumes, &body, bytes.len() as u64, 1 << 20).await?);
-        }
-        Ok::<_, StoreError>(bytes)
-    };
-    run(machine, read).is_ok_and(|bytes| is_body(number, 0, &bytes))
-}
+use super::{machine, machine_of, config, up, run, cut, stop, checkpoint, put, put_large, is_there, body_of};
 
 /// Regression: a start took a segment for the log before it knew which extents are in use. On a
 /// full volume, that segment was full of bodies.
@@ -367,18 +250,6 @@ fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
         assert!(node.stores[0].is_failed());
         assert!(is_there(&node, 0, b"before"), "reads still work");
     }
-}
-
-/// The number of the body that a key has, read as a client would read it; `None` when there is no row.
-pub(crate) fn body_of(machine: &Machine, node: &Node, pg: u16, key: &'static [u8]) -> Option<u128> {
-    let store = node.store_of(PgId(pg)).clone();
-    run(machine, async move {
-        let _held = store.resolve(PgId(pg), &[key]).await.expect("no faults");
-        store.row(PgId(pg), key, |row| match row?.body() {
-            BodyRef::Inline(inline) => Some(inline.id.0),
-            other => panic!("{other:?}"),
-        })
-    })
 }
 
 /// Regression: after two changes of the core count, an old log was replayed over runs with newer

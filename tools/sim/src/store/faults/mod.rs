@@ -5,7 +5,7 @@
 //! lose an acknowledged write. A violation panics. Runs on the simulator's thread.
 
 mod history;
-mod places;
+mod structures;
 
 use std::{cell::RefCell, collections::BTreeSet, fmt::Write, ops::ControlFlow, rc::Rc};
 
@@ -14,14 +14,14 @@ use stria_store::{BodyRef, FlushMethod, StoreConfig, StoreError, SyncPolicy, rea
 
 use self::{
     history::{History, Expected},
-    places::Structure,
+    structures::Structure,
 };
 use crate::{
-    crash::machine,
-    model::Key,
+    store::crash::machine,
+    store::model::Key,
     node::{self, Machine, Node},
     oplog,
-    value::{Value, is_body},
+    store::value::{Value, is_body},
     world::{DiskImage, Injected, PAGE_BYTES, Rng, SimDisk, World},
 };
 
@@ -144,7 +144,7 @@ fn continue_writing(machine: &Machine, history: &History) {
 fn baseline() -> Baseline {
     let (machine, history, older) = begun();
     continue_writing(&machine, &history);
-    let places = places::all(&history.node, &machine.disks[0]);
+    let places = structures::all(&history.node, &machine.disks[0]);
     let promised = history.promised.take();
     assert_eq!(promised.failed, 0, "nothing fails without a fault");
     drop(history);

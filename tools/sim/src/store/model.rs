@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::{Hlc, PgId};
 
-use crate::value::Value;
+use crate::store::value::Value;
 
 /// A row: its PG and its key.
 pub type Key = (PgId, u16);

@@ -13,11 +13,11 @@ use stria_base::{PgId, VolumeId};
 use stria_store::{BodyRef, Extent, StoreError, SyncPolicy};
 
 use crate::{
-    clients::Boot,
-    model::{End, Key},
+    store::clients::Boot,
+    store::model::{End, Key},
     node::Node,
     plan::CORES_MAX,
-    store_run::Run,
+    store::Run,
 };
 
 /// Offset of the first segment of a volume.

@@ -8,7 +8,7 @@ use stria_env::{Disk, Env};
 use stria_store::{BACKUP_HOLD_TTL_NS, BackupHoldError, Change, VolumeImage};
 
 use crate::{
-    clean_tests::change,
+    regressions::compaction::change,
     node::{Machine, Node},
     regressions::{checkpoint, cut, machine, put, put_large, read_back, run, up},
     world::SimDisk,

@@ -9,8 +9,8 @@ use stria_store::BodyRef;
 
 use super::history::{NEW_EXTENTS, NEW_INLINE, OLD_EXTENTS, OLD_INLINE};
 use crate::{
-    clients::row_key,
-    model::Key,
+    store::clients::row_key,
+    store::model::Key,
     node::Node,
     world::{PAGE_BYTES, SimDisk},
 };

@@ -9,7 +9,7 @@ use stria_base::{VolumeId, units::align_up};
 use stria_env::Env;
 use stria_store::{Corruption, CorruptionKind, Extent, StoreError, SyncPolicy};
 
-use crate::{clients::Boot, node::Node, oplog, rot, store_run::Run};
+use crate::{store::clients::Boot, node::Node, oplog, store::corruption, store::Run};
 
 /// A little more than the twelve hours after which scrubbing reports space that is in use and that
 /// no row references.
@@ -73,8 +73,8 @@ impl Boot {
 /// Corrupts one thing on a drive while the node runs, and expects the next pass to find it, and to
 /// repair it if that is possible.
 pub(crate) fn run(run: &mut Run, node: Node) {
-    let boot = rot::live(run, node);
-    rot::checkpoint_all(run, &boot.node);
+    let boot = corruption::live(run, node);
+    corruption::checkpoint_all(run, &boot.node);
     if boot.node.stores.iter().any(|store| store.is_failed() || !store.rows_are_local()) || !boot.is_sound() {
         return;
     }
@@ -103,7 +103,7 @@ pub(crate) fn run(run: &mut Run, node: Node) {
     if kind == CorruptionKind::SpaceFree || run.plan.is_small || (kind == CorruptionKind::Run && !repairs) {
         return;
     }
-    rot::checkpoint_all(run, &boot.node);
+    corruption::checkpoint_all(run, &boot.node);
     pass(run, &boot.node);
     let again = boot.node.new_damage();
     assert!(again.is_empty(), "found once more: {again:?}");
@@ -132,8 +132,8 @@ fn inject_corruption(run: &mut Run, boot: &Rc<Boot>, kind: u64) -> Option<(Corru
     let (manifests, runs) = node.owner_of(volume).checkpoint_extents();
     match kind {
         0 => {
-            let (offset, bytes) = run.world().rng(|rng| *rng.pick(&rot::PAGES));
-            rot::flip(run, volume, offset, bytes as u32);
+            let (offset, bytes) = run.world().rng(|rng| *rng.pick(&corruption::PAGES));
+            corruption::flip(run, volume, offset, bytes as u32);
             let is_map = (1 << 20..3 << 20).contains(&offset);
             Some((if is_map { CorruptionKind::Map } else { CorruptionKind::Superblock }, volume, offset))
         }
@@ -143,13 +143,13 @@ fn inject_corruption(run: &mut Run, boot: &Rc<Boot>, kind: u64) -> Option<(Corru
                 return None;
             }
             let extent = run.world().rng(|rng| *rng.pick(&extents));
-            rot::flip(run, extent.volume, extent.offset, extent.bytes);
+            corruption::flip(run, extent.volume, extent.offset, extent.bytes);
             let kind = if kind == 1 { CorruptionKind::Manifest } else { CorruptionKind::Run };
             Some((kind, extent.volume, extent.offset))
         }
         3 | 4 => {
-            let victim = rot::victim(run, boot, false, kind == 3)?;
-            rot::flip(run, victim.volume, victim.offset, victim.bytes);
+            let victim = corruption::victim(run, boot, false, kind == 3)?;
+            corruption::flip(run, victim.volume, victim.offset, victim.bytes);
             Some((CorruptionKind::Body, victim.volume, victim.offset))
         }
         5 => {
@@ -161,7 +161,7 @@ fn inject_corruption(run: &mut Run, boot: &Rc<Boot>, kind: u64) -> Option<(Corru
             Some((CorruptionKind::SpaceLeaked, grant.extents[0].volume, grant.extents[0].offset))
         }
         _ => {
-            let victim = rot::victim(run, boot, false, true)?;
+            let victim = corruption::victim(run, boot, false, true)?;
             let bytes = align_up(u64::from(victim.bytes), 4096) as u32;
             let extent = Extent { volume: victim.volume, offset: victim.offset, bytes };
             node.owner_of(extent.volume).release(vec![extent]);

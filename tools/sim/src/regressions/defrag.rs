@@ -17,11 +17,11 @@ use stria_pg::{BodySink, BodySource};
 use stria_store::{BodyRef, Change, NewBody, ScrubConfig, StoreError};
 
 use crate::{
-    clean_tests::change,
+    regressions::compaction::change,
     node::{Machine, Node},
     regressions::{cut, machine, machine_of, put_large, put_large_in, read_back, run, up},
-    space,
-    value::{fill_body, is_body},
+    store::space,
+    store::value::{fill_body, is_body},
 };
 
 const PG: PgId = PgId(0);

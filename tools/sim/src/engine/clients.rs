@@ -27,7 +27,7 @@ use stria_env::Env;
 use stria_node::release_foreign_extents;
 
 use crate::{
-    engine_run::{BUCKETS, EngineModel, KEYS},
+    engine::{BUCKETS, EngineModel, KEYS},
     node::Node,
     oplog,
     plan::Plan,

@@ -14,10 +14,10 @@ use super::{
     states::{each_outcome, left},
 };
 use crate::{
-    clients::row_key,
-    model::Key,
+    store::clients::row_key,
+    store::model::Key,
     node::{self, Machine, Node, Starts},
-    value::{Value, is_body},
+    store::value::{Value, is_body},
     world::{DiskImage, Recorder, Rng, SimDisk, SimEnv, Snapshot, World},
 };
 
