@@ -37,7 +37,7 @@ pub enum StoreError {
     /// A block of a body or run has a checksum mismatch.
     #[error("checksum mismatch in block {block} of body {:032x} on volume {}", .id.0, .volume.0)]
     Corrupt {
-        /// Identity of the body, or number of the run.
+        /// The id of the body or run.
         id: DataId,
         /// Number of the block in the body or run.
         block: u64,
@@ -96,9 +96,9 @@ pub enum StoreError {
     /// The volume belongs to another store, or does not have the expected id.
     #[error("expected volume {}, but found volume {} or a volume of another store; attach the original drive", .volume.0, .found.0)]
     WrongVolume {
-        /// The number of the volume that was expected.
+        /// The id of the expected volume.
         volume: VolumeId,
-        /// The number of the volume that was found instead.
+        /// The id of the volume that was found instead.
         found: VolumeId,
     },
     /// The volume was missing when the store was opened.

@@ -1,4 +1,4 @@
-//! Rows, and the bodies and extents that they name. Layout of stored parts: docs/format/rows.md.
+//! Rows, and the bodies and extents that they reference. Stored layout: docs/format/rows.md.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

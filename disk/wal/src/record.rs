@@ -6,13 +6,13 @@ use stria_base::{DataId, Hlc, PgId, checksum};
 /// Bytes of the header of a record, before its changes.
 pub const RECORD_HEADER_BYTES: usize = 40;
 const CHANGE_HEADER_BYTES: usize = 32;
-/// Bytes of the header that stands before an inline body in a record.
+/// The size of the header that precedes an inline body in a record, in bytes.
 pub const INLINE_HEADER_BYTES: usize = 20;
 
 const OP_PUT: u8 = 1;
 const OP_DELETE: u8 = 2;
 
-/// The header that stands before an inline body in a record.
+/// The header that precedes an inline body in a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InlineHeader {
     /// The identity of the body that follows the header.
@@ -174,7 +174,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }
 
-/// The number of the first record in `payload`, which is not verified; `None` when it is too short.
+/// The sequence number of the first record in `payload`, without verifying it. `None` if the input
+/// is too short.
 #[must_use]
 pub fn number_of(payload: &[u8]) -> Option<u64> {
     payload.get(..RECORD_HEADER_BYTES).map(|head| u64_at(head, 24))

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a request for encryption is understood whole or refused; a client's key never prints.
 //! Runs on any core. Source: S3 user guide, "Protecting data with server-side encryption"; errors
-//! as S3 responses them.
+//! as S3 returns them.
 
 use stria_http::Head;
 

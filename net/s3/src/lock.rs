@@ -1,7 +1,7 @@
 //! Object lock in requests and responses: retention and legal hold in headers and XML documents.
 //!
 //! Invariant: a lock with half of its fields is refused, never ignored. Runs on any core. Source:
-//! S3 user guide, "Object Lock", and the pages of its operations; errors as S3 responses them.
+//! S3 user guide, "Object Lock", and the pages of its operations; errors as S3 returns them.
 
 use stria_http::{
     Head,

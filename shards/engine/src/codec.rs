@@ -177,8 +177,8 @@ pub fn decode_head(bytes: &[u8]) -> Option<RowHead> {
     })
 }
 
-/// The owner whom a row's access control list names; empty when the object belongs to the bucket's owner. Stops at the
-/// first field that `encode` writes after the list, because listings call this for every row.
+/// The owner in a row's ACL, or empty if the bucket's owner owns the object. Listings call this for
+/// every row, so it stops at the first field after the ACL.
 #[must_use]
 pub fn decode_owner(bytes: &[u8]) -> &[u8] {
     let mut rest = bytes.get(HEAD_BYTES..).unwrap_or_default();
@@ -197,7 +197,7 @@ pub fn decode_owner(bytes: &[u8]) -> &[u8] {
     &[]
 }
 
-/// The owner whom a stored access control list names in its first line.
+/// The owner of a stored ACL, which is its first line.
 #[must_use]
 pub fn owner_of_acl(acl: &[u8]) -> &[u8] {
     acl.split(|byte| *byte == b'\n').next().unwrap_or_default()

@@ -7,7 +7,7 @@
 //! upload   bucket:8be 03 escaped(key) id:16be
 //! part     bucket:8be 04 id:16be number:2be
 //! ```
-//! Versions lie newest first, because their ids are inverted. `escaped` ends a key so that a longer key sorts after a shorter
+//! Versions sort newest first, because their ids are inverted. `escaped` ends a key so that a longer key sorts after a shorter
 //! one whatever follows: `00` becomes `00 ff`, the end is `00 01`.
 
 use serde::{Deserialize, Serialize};

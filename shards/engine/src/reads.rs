@@ -139,7 +139,7 @@ impl<E: Env> Engine<E> {
         };
         let by_number = matches!(wanted, VersionSelector::Id(_));
         match seen.meta.version {
-            // Clients know a null version as `null` only; its internal id must not find it.
+            // Clients address a null version only as `null`, so its internal id must not match.
             Some(version) if by_number && version.is_null => Err(EngineError::NoSuchVersion),
             Some(version) if seen.meta.is_delete_marker => {
                 let modified_ms = seen.meta.modified_ms;

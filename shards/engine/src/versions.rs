@@ -457,7 +457,7 @@ impl<E: Env> Engine<E> {
                 None => (VersionId(0), None, Box::default()),
             },
         };
-        // Clients know a null version as `null` only; its internal id must not find it.
+        // Clients address a null version only as `null`, so its internal id must not match.
         let by_number = matches!(wanted, VersionSelector::Id(_));
         let is_null = |meta: &ObjectMeta| meta.version.is_none_or(|version| version.is_null);
         let Some(meta) = meta.filter(|meta| !(by_number && is_null(meta))) else {

@@ -73,8 +73,9 @@ pub trait Disk: Clone + 'static {
         buf: Self::Buf,
         durability: Durability,
     ) -> impl Future<Output = (io::Result<()>, Self::Buf)> + 'static;
-    /// Makes every write that completed before this call durable. After an error it is unknown which of these writes are
-    /// durable, and a second flush proves nothing: the segment has to be given up.
+    /// Makes all writes that completed before this call durable. After an error it is unknown which
+    /// of them are durable, and a second flush proves nothing, so the caller must treat the volume
+    /// as failed.
     fn flush(&self) -> impl Future<Output = io::Result<()>> + 'static;
     /// Current length of the volume in bytes.
     fn len_bytes(&self) -> u64;
@@ -85,8 +86,9 @@ pub trait Disk: Clone + 'static {
     /// # Errors
     /// `StorageFull` when there is no space, or the volume is a device of fixed size.
     fn grow(&self, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
-    /// Makes durable writes into `offset..offset + bytes` change no metadata from now on, which costs a write of the whole
-    /// range where storage was only reserved. The old content of the range may be lost.
+    /// Initializes `offset..offset + bytes`, so that durable writes to it no longer update file
+    /// system metadata. If the range was only preallocated, this writes all of it. Its previous
+    /// contents may be lost.
     fn prepare(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
     /// Largest length in bytes that `grow` could reach now: for a file, what the file system has free.
     fn len_bytes_max(&self) -> u64;

@@ -388,7 +388,7 @@ impl Drop for SlabBuf {
         // SAFETY: the slab outlives its buffers: it is freed only when no buffer is handed out.
         let shared = unsafe { self.shared.as_ref() };
         if std::ptr::eq(OWNER_STATE.get(), self.shared.as_ptr()) {
-            // SAFETY: HOME says this is the owner thread, and no other reference to `owner_state`
+            // SAFETY: `OWNER_STATE` shows that this is the owner thread, and no other reference to `owner_state`
             // is alive, because nothing in this module drops a buffer while it holds one.
             unsafe { &mut *shared.owner_state.get() }.release_slot(shared, self.id);
         } else if shared.returns.give(self.id) {

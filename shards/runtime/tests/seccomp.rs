@@ -1,4 +1,4 @@
-//! A core under a seccomp filter that responds to EPERM to `io_uring_setup`, as container run times
+//! A core under a seccomp filter that fails `io_uring_setup` with EPERM, as container runtimes
 //! do.
 //!
 //! This is a test binary of its own, because a filter cannot be taken off again. Each test runs in

@@ -11,9 +11,10 @@
 use std::{ops::Range, process::ExitCode, time::Instant};
 
 use stria_sim::{
-    store::crash::{self, SearchBounds},
-    store::faults, oplog,
+    oplog,
     seeds::{OPS_DEFAULT, Workload, run_many},
+    store::crash::{self, SearchBounds},
+    store::faults,
 };
 
 /// The allocator of the product. It also makes the simulator faster, because a simulated start spends most of

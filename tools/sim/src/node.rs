@@ -20,8 +20,8 @@ use stria_pg::Router;
 use stria_store::{Geometry, LogSegment, PgState, ReplayReport, Store, StoreConfig, StoreError, Volumes};
 
 use crate::{
-    store::interruptions::Traffic,
     store::early_reads,
+    store::interruptions::Traffic,
     world::{SimDisk, SimEnv, World, mesh},
 };
 

@@ -107,8 +107,7 @@ pub fn run_many(workload: Workload, seeds: Range<u64>, ops: u64, jobs: usize) ->
     std::thread::scope(|scope| {
         let others: Vec<_> = (1..jobs).map(|_| scope.spawn(work)).collect();
         let mut parts = vec![work()];
-        parts
-            .extend(others.into_iter().map(|other| other.join().expect("a violation aborts the process")));
+        parts.extend(others.into_iter().map(|other| other.join().expect("a violation aborts the process")));
         for part in parts {
             sum.trace ^= part.trace;
             sum.merge(&part);

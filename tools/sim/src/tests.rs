@@ -1,8 +1,8 @@
 //! Simulates a few seeds whenever the tests run, and checks that the same seed always gives the same events.
 
 use crate::{
-    store::crash::{self, Extent},
     seeds::{Workload, run_many, run_one},
+    store::crash::{self, Extent},
 };
 
 #[test]

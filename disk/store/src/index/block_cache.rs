@@ -16,7 +16,7 @@ struct Cached {
     is_referenced: bool,
 }
 
-/// A cache of verified blocks, by the number of the run and the number of the block in the run.
+/// A cache of verified blocks, keyed by run id and block number.
 #[derive(Default)]
 pub(crate) struct BlockCache {
     blocks: BTreeMap<(u64, u32), Cached>,
@@ -38,7 +38,7 @@ impl BlockCache {
         Some(cached.bytes.clone())
     }
 
-    /// Caches a block of a run, then drops blocks until the cache takes `bytes_max` at most.
+    /// Caches a block, then evicts blocks until the cache fits into `bytes_max`.
     pub(crate) fn put(&mut self, run: u64, number: u32, bytes: Rc<Vec<u8>>, bytes_max: u64) {
         self.bytes += bytes.len() as u64 + BLOCK_OVERHEAD_BYTES;
         let cached = Cached { bytes, is_referenced: false };
@@ -49,7 +49,7 @@ impl BlockCache {
         self.shrink(bytes_max);
     }
 
-    /// Drops blocks until the cache takes `bytes_max` at most.
+    /// Evicts blocks until the cache fits into `bytes_max`.
     pub(crate) fn shrink(&mut self, bytes_max: u64) {
         while self.bytes > bytes_max
             && let Some(next) = self.order.pop_front()

@@ -420,8 +420,8 @@ impl LeafMap {
 pub(crate) struct LeafMapBuilder {
     map: LeafMap,
     entries: Entries,
-    /// The key under which the next leaf of the map is filed: the shortest prefix of the leaf's first key that is above
-    /// the last key of the leaf before.
+    /// The fence key of the next leaf: the shortest prefix of its first key that sorts above the
+    /// last key of the previous leaf.
     fence: Box<[u8]>,
 }
 
@@ -447,8 +447,8 @@ impl LeafMapBuilder {
         }
     }
 
-    /// Makes a leaf of the map of the first `count` entries, which end at `end`. The entries after them begin the next
-    /// leaf, which is filed under `next`.
+    /// Builds a leaf from the first `count` entries, which end at `end`. The remaining entries
+    /// start the next leaf, whose fence key is `next`.
     fn flush(&mut self, count: usize, end: (usize, usize), next: Box<[u8]>) {
         let leaf = self.entries.encode(0..count);
         self.map.insert_leaf(std::mem::replace(&mut self.fence, next), leaf);

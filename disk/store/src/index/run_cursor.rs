@@ -49,8 +49,8 @@ impl RunCursor {
         (self.ahead.end < self.view.blocks()).then(|| self.view.first_key(self.ahead.end))
     }
 
-    /// The numbers of the blocks of the run that have to be read next, at most `most`. `None` when the cursor still
-    /// stands at a row, or when all blocks were read.
+    /// The next blocks to read, at most `most`. Returns `None` if the cursor is still at a row or
+    /// all blocks have been read.
     pub(crate) fn unread(&self, most: usize) -> Option<Range<usize>> {
         let first = self.ahead.end;
         let is_referenced = !self.has_row && first < self.view.blocks();

@@ -117,7 +117,7 @@ impl<'a, E: Env> MergedRuns<'a, E> {
         }
     }
 
-    /// The views with which the PG's runs are read, the newest run first.
+    /// The block indexes of the PG's runs, newest first.
     pub(crate) fn into_views(self) -> Vec<RunView> {
         let own =
             |run: RunReader<'_, E>| Rc::into_inner(run.cursor.view).expect("the views are not shared yet");
@@ -135,13 +135,13 @@ fn pass(cursor: &mut RunCursor) -> bool {
     is_intact
 }
 
-/// A run that is read from start to end, several reads ahead.
+/// Reads a run sequentially, with read-ahead.
 struct RunReader<'a, E: Env> {
     medium: Medium<'a, E>,
     cursor: RunCursor,
-    /// Reads that were begun, each with the number of the block after those that it reads.
+    /// The reads in flight, each with the number of the first block after it.
     in_flight: VecDeque<(usize, Receiver<Vec<u8>>)>,
-    /// The number of the run's first block that no read was begun for.
+    /// The first block that has not been requested yet.
     next_block: usize,
 }
 

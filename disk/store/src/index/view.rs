@@ -35,7 +35,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }
 
-/// The hash of a key from which its bits in the Bloom filter of the run `run` follow.
+/// The hash that selects a key's bits in the Bloom filter of `run`.
 pub(crate) fn filter_hash(run: u64, key: &[u8]) -> u64 {
     hash64(run, key)
 }

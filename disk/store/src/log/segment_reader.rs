@@ -60,7 +60,7 @@ pub(crate) async fn read_or_zeros<D: Disk>(disk: &D, offset: u64, mut buf: D::Bu
 
 type Read<E> = Receiver<(u64, std::io::Result<()>, <E as Env>::Buf)>;
 
-/// A log segment that is read from start to end, several reads ahead.
+/// Reads a log segment sequentially, with read-ahead.
 pub(crate) struct SegmentReader<'a, E: Env> {
     env: &'a E,
     disk: &'a E::Disk,

@@ -210,8 +210,9 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Where the log of this core ends now, or where its oldest frame with uncommitted records begins. Every frame before this
-    /// place is published: between the end of a frame's write and its publication no other task runs.
+    /// The current end of this core's log, or the start of its oldest frame with uncommitted
+    /// records. Every earlier frame is published, because no other task runs between the completion
+    /// of a frame and its publication.
     fn log_end(&self) -> Option<Position> {
         let written = self
             .0

@@ -40,7 +40,7 @@ const RETRY_NS_MAX: u64 = 3_600_000_000_000;
 /// At most this many bytes of a body are read at once while the body is moved.
 const READ_BYTES: u64 = 1 << 20;
 
-/// A body that was copied to a new place, which its row does not name yet.
+/// A body that has been copied, but whose row still references the old extents.
 struct Moved {
     key: Box<[u8]>,
     from: Arc<ExtentBody>,

@@ -253,8 +253,8 @@ impl<E: Env> Store<E> {
         Ok(rows)
     }
 
-    /// The volume and offset at which a body fails verification; `None` when it verifies, or when
-    /// its row does not name it any more.
+    /// The volume and offset at which a body is corrupt. Returns `None` if it is valid or its row
+    /// no longer references it.
     pub(crate) async fn verify_body(
         &self,
         pg: PgId,

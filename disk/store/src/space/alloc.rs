@@ -123,7 +123,8 @@ impl Allocator {
         self.insert(start, bytes);
     }
 
-    /// Takes a range of the volume out of the free space. Returns false, and takes nothing, when part of the range is not free.
+    /// Allocates exactly this range. Returns false, and allocates nothing, if any part of it is in
+    /// use.
     pub fn take_exact(&mut self, start: u64, bytes: u64) -> bool {
         let Some((&from, &from_bytes)) = self.by_start.range(..=start).next_back() else { return false };
         if from + from_bytes < start + bytes {

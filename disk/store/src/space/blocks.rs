@@ -20,8 +20,8 @@ impl Blocks {
         Self { first, count, words: vec![0; count.div_ceil(64) as usize] }
     }
 
-    /// The range of blocks of the set that the bytes `start..start + bytes` of the volume touch: the number of the
-    /// first block, and the number after that of the last one.
+    /// The half-open range of block numbers that the bytes `start..start + bytes` of the volume
+    /// touch.
     fn part(&self, start: u64, bytes: u64) -> (u64, u64) {
         let number = |at: u64| at.saturating_sub(self.first).div_ceil(BLOCK_BYTES).min(self.count);
         (start.saturating_sub(self.first) / BLOCK_BYTES, number(start + bytes))

@@ -133,7 +133,7 @@ impl<E: Env> BodyWriter<E> {
         self.given_bytes - self.bytes
     }
 
-    /// Gives the writer more space, which it fills after the space that it has.
+    /// Appends extents to the space that the writer fills.
     ///
     /// # Panics
     /// When an extent other than the last one given ends inside a checksum block, the part of the body that one checksum
@@ -272,7 +272,8 @@ impl<E: Env> BodyWriter<E> {
         Ok((body, unused))
     }
 
-    /// Keeps as much of the given space as the body needs, in units of 4 KiB. Returns the rest of the space.
+    /// Keeps as much of the assigned space as the body needs, in units of 4 KiB, and returns the
+    /// rest.
     fn trim(&mut self) -> Vec<Extent> {
         let mut unused = Vec::new();
         let mut needed = align_up(self.bytes, BLOCK_BYTES);

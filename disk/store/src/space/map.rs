@@ -111,8 +111,8 @@ impl Geometry {
         ((offset - HEADER_BYTES) >> self.segment_log2) as u32
     }
 
-    /// Cuts a range of the volume into its parts in each segment. Of each part: number of the
-    /// segment, first byte, in bytes.
+    /// Splits a range of the volume at segment boundaries. Yields (segment number, offset, length)
+    /// for each part.
     pub fn by_segment(self, start: u64, bytes: u64) -> impl Iterator<Item = (u32, u64, u64)> {
         let (mut start, end) = (start, start + bytes);
         std::iter::from_fn(move || {

@@ -56,8 +56,9 @@ pub struct VolumeInfo {
     /// determines which PGs that manifest may have listed. `Writers::None` if no manifest is lost,
     /// or if other manifests now list all those PGs.
     pub lost: Writers,
-    /// The writers of a log tail that recovery discarded, which tell the PGs that may have lost
-    /// records. `Writers::None` when there was none, or once peers have confirmed all these PGs.
+    /// The core count at the time when a log tail that recovery discarded was written. It
+    /// determines which PGs may have lost records. `Writers::None` if no tail was discarded, or
+    /// once peers have confirmed all those PGs.
     pub discarded_tail: Writers,
     /// The scrub progress of a core. Only the core's first volume stores it.
     pub scrub: ScrubProgress,
@@ -96,14 +97,14 @@ impl VolumeInfo {
 /// A position between two frames of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// The generation of the log segment with this position; segments of lower generations are
-    /// before the replay position.
+    /// The generation of the segment that contains the position. Segments of lower generations
+    /// precede it.
     pub generation: u64,
     /// Byte offset of the position in its segment.
     pub offset: u64,
-    /// The number of the frame after the replay position.
+    /// The number of the frame after the position.
     pub next_seq: u64,
-    /// The hash of the frame before the replay position.
+    /// The hash of the frame before the position.
     pub prev_hash: u64,
 }
 

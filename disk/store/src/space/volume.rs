@@ -166,7 +166,7 @@ impl<E: Env> Volume<E> {
         self.has_intact_maps.replace(true)
     }
 
-    /// Whether rows that need repair name space on this volume.
+    /// Whether rows of PGs that need repair reference space on this volume.
     pub(crate) fn has_suspects(&self) -> bool {
         self.has_suspects.get()
     }

@@ -25,7 +25,7 @@ pub struct RecoveredPg {
     pub state: PgState,
     /// Log records of the PG that were acknowledged and are found nowhere: the first and last number of each missing range.
     pub lost: Vec<(u64, u64)>,
-    /// The highest seq that is known of a change in the PG.
+    /// The highest known sequence number of the PG.
     pub seq_high: u64,
     index: MemoryIndex,
 }

@@ -58,8 +58,7 @@ pub struct VolumeHead {
     pub lacks_agreement: bool,
     /// The device map in effect; `None` when no copy is valid.
     pub map: Option<DeviceMap>,
-    /// The manifest that the superblock references; `None` when it names none, or when no copy is
-    /// valid.
+    /// The current manifest, or `None` if there is none or no copy is valid.
     pub manifest: Option<Manifest>,
     /// All copies of superblock, device map and manifest, corrupt or not.
     pub copies: Vec<Copy>,

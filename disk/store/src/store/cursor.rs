@@ -33,7 +33,8 @@ const BLOCKS_AHEAD_MAX: usize = 16;
 pub(crate) enum CursorMode {
     /// The cursor shows visible rows.
     Rows,
-    /// The cursor shows rows and tombstones, out of the changes in memory and this many of the newest runs.
+    /// The cursor returns rows and tombstones from the in-memory changes and this many of the
+    /// newest runs.
     Newest(usize),
 }
 

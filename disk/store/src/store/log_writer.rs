@@ -345,8 +345,8 @@ impl<E: Env> Store<E> {
         self.0.log.borrow().written_seq
     }
 
-    /// Waits until the log frame with this number, all frames before it and the bodies that they
-    /// name are durable, whatever the sync policy. Flushes, unless the frame was flushed already.
+    /// Waits until this log frame, all earlier frames and the bodies that they reference are
+    /// durable, regardless of the sync policy. Flushes if necessary.
     ///
     /// # Errors
     /// `Failed`, or device errors: the log has failed then, because a flush that is repeated proves
@@ -365,8 +365,8 @@ impl<E: Env> Store<E> {
         flushed
     }
 
-    /// Flushes all volumes of this core, the one with the log last: a frame must not be durable before the bodies that it
-    /// names.
+    /// Flushes all volumes of this core, the log's volume last. A frame must not become durable
+    /// before the bodies that it references.
     async fn flush_all(&self) -> Result<(), StoreError> {
         for volume in self.0.own_volumes.iter().skip(1) {
             self.0.volumes.flush(volume.id).await?;

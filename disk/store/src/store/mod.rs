@@ -431,7 +431,7 @@ impl<E: Env> Store<E> {
         read_inline(&self.0.volumes, inline).await
     }
 
-    /// Memory that this core's index takes, bytes, with the cached blocks of runs.
+    /// The memory used by this core's index, including the block cache, in bytes.
     #[must_use]
     pub fn index_bytes(&self) -> u64 {
         self.0.pg_bytes.get() + self.0.block_cache.borrow().bytes()

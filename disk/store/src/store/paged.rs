@@ -336,8 +336,8 @@ impl<E: Env> Store<E> {
 }
 
 impl Pg {
-    /// An estimate of the memory that the rows of a paged PG would take, bytes, from the mean size of rows in its runs, where
-    /// deleted rows count too. `None` when the rows are in memory.
+    /// Estimates the bytes of memory that a paged PG would need if resident, from the mean size of
+    /// the rows and tombstones in its runs. Returns `None` if it is resident.
     fn paged_bytes(&self) -> Option<u64> {
         let of_runs =
             |count: fn(&Run) -> u64| self.pages.views.iter().map(|view| count(&view.run)).sum::<u64>();
@@ -348,7 +348,7 @@ impl Pg {
 
 /// An estimate of the memory that the changed rows of a PG take, in bytes.
 fn changed_bytes(pg: &Pg) -> u64 {
-    // Of a paged PG only changed rows are in memory. Of a PG without runs to build on, all rows count as changed.
+    // A paged PG has only changed rows in memory. In a PG without runs, all rows are changed.
     if pg.pages.is_paged || pg.changed.is_none() {
         return pg.index.bytes();
     }

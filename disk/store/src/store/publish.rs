@@ -23,8 +23,8 @@ use crate::{
 };
 
 impl<E: Env> Store<E> {
-    /// Notes where the records of a written frame are, and makes their rows visible, except for
-    /// those of PGs that are held.
+    /// Records the log locations of a written frame's rows, and makes them visible unless their
+    /// PG's commit limit is below them.
     pub(crate) fn publish(&self, records: Vec<PendingRecord>, written_frame: WrittenFrame) {
         let WrittenFrame { seq: frame, segment, payload_at, begin } = written_frame;
         let (frame_at, mut is_committed) = (payload_at - FRAME_HEADER_BYTES as u64, true);

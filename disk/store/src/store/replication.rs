@@ -49,7 +49,8 @@ pub struct ReplicatedRecord {
 }
 
 impl ReplicatedRecord {
-    /// The number of an encoded record, which is not verified; `None` when it is too short.
+    /// The sequence number of an encoded record, without verifying it. `None` if the input is too
+    /// short.
     #[must_use]
     pub fn number(bytes: &[u8]) -> Option<u64> {
         stria_wal::number_of(bytes)
@@ -123,7 +124,7 @@ impl<E: Env> Store<E> {
         self.pgs().filter(|pg| !self.pg(*pg).borrow().is_replica)
     }
 
-    /// The number of the last record of a PG, committed or not.
+    /// The last sequence number of a PG, whether or not it is committed.
     #[must_use]
     pub fn last_record(&self, pg: PgId) -> u64 {
         self.pg(pg).borrow().seq

@@ -45,7 +45,7 @@ pub(crate) enum Rows {
     Merged(CursorMode),
 }
 
-/// A run that was written, and the view with which it is read.
+/// A newly written run and its block index.
 pub(crate) struct Written {
     pub(crate) run: Run,
     pub(crate) view: RunView,

@@ -89,7 +89,10 @@ impl EngineBoot {
 
     /// Waits for the result of a call. If a core has failed, the outcome is unknown and the client
     /// stops.
-    async fn await_response<T>(&self, call: impl Future<Output = Result<T, EngineError>>) -> Result<T, EngineError> {
+    async fn await_response<T>(
+        &self,
+        call: impl Future<Output = Result<T, EngineError>>,
+    ) -> Result<T, EngineError> {
         let answer = {
             let _waiting = Waiting::new(&self.waiting);
             call.await

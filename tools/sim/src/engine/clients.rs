@@ -39,8 +39,8 @@ use crate::{
 pub struct Object {
     /// The number of the object, which is also its ETag.
     pub id: u64,
-    /// The object's parts: number of the part, number of its body, in bytes. An object that was put
-    /// in one piece has one part with number 0.
+    /// The parts of the object, as (part number, body number, size in bytes). An object that was
+    /// put in one piece has a single part with number 0.
     pub parts: Vec<(u16, u64, u32)>,
     /// The multipart upload that made the object, if one did.
     pub upload: Option<UploadId>,

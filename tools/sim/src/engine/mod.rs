@@ -4,10 +4,10 @@
 //! Invariant: a key is written by one client at a time, so every answer is known in advance; a write that was
 //! in flight at a crash has happened completely or not at all. Runs on the simulator's thread.
 
-pub mod clients;
-pub mod versions;
 pub(crate) mod bodies;
+pub mod clients;
 pub(crate) mod core_failures;
+pub mod versions;
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,14 +28,14 @@ use stria_node::Maintenance;
 use stria_store::{ScrubConfig, SyncPolicy};
 
 use crate::{
-    store::commits,
     engine::clients::{EngineBoot, Object},
     engine::versions::VersionModel,
     node::{self, Machine, Starts},
     oplog,
     plan::{CORES_MAX, Plan},
-    store::space,
     store::Outcome,
+    store::commits,
+    store::space,
     world::{SimDisk, SimEnv, World},
 };
 

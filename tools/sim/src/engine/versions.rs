@@ -19,8 +19,8 @@ use stria_engine::{
 };
 
 use crate::{
-    engine::clients::{EngineBoot, Object, meta_of},
     engine::KEYS,
+    engine::clients::{EngineBoot, Object, meta_of},
     oplog,
 };
 
@@ -72,7 +72,11 @@ fn is_listed_as(kept: &[ModelVersion], listed: &[Listed]) -> bool {
 }
 
 /// The versions of a key after an object, or a delete marker, was added to them.
-fn with_newest(mut versions: Vec<ModelVersion>, object: Option<Object>, mode: Versioning) -> Vec<ModelVersion> {
+fn with_newest(
+    mut versions: Vec<ModelVersion>,
+    object: Option<Object>,
+    mode: Versioning,
+) -> Vec<ModelVersion> {
     let is_null = mode != Versioning::Enabled;
     if is_null {
         versions.retain(|kept| !kept.is_null);

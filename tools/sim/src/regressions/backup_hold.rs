@@ -8,8 +8,8 @@ use stria_env::{Disk, Env};
 use stria_store::{BACKUP_HOLD_TTL_NS, BackupHoldError, Change, VolumeImage};
 
 use crate::{
-    regressions::compaction::change,
     node::{Machine, Node},
+    regressions::compaction::change,
     regressions::{checkpoint, cut, machine, put, put_large, read_back, run, up},
     world::SimDisk,
 };

@@ -121,7 +121,8 @@ fn a_deletion_missing_from_a_corrupt_run_survives_compaction() {
         let mut runs = node.stores[0].checkpoint_extents().1;
         runs.retain(|run| run.0 == PG && !older.contains(run));
         let [(_, corrupted)] = runs[..] else { panic!("the deletion is in a run of its own: {runs:?}") };
-        machine.disks[0].poke(corrupted.offset + 100, &[machine.disks[0].peek(corrupted.offset + 100, 1)[0] ^ 1]);
+        machine.disks[0]
+            .poke(corrupted.offset + 100, &[machine.disks[0].peek(corrupted.offset + 100, 1)[0] ^ 1]);
         node = restart(&machine, &node);
         for has_checkpoint in [false, true] {
             assert_eq!(compact_oldest(&machine, &node), has_checkpoint || !is_log_whole);
@@ -248,14 +249,13 @@ fn commit(machine: &Machine, node: &Node, change: Change) -> Result<(), StoreErr
     run(machine, async move { store.commit(PG, vec![change])?.wait().await.map(drop) })
 }
 
-/// Regression: a power cut had left old frames after the end of the log. They came back when the
-/// log went on in that place and one of its new frames was corrupt.
+/// Regression: a power cut left stale frames after the end of the log. They were replayed when the
+/// log resumed there and one of its new frames was corrupt.
 #[test]
 fn frames_of_a_torn_tail_are_never_replayed() {
     const STALE: [&[u8]; 6] = [b"stale-0", b"stale-1", b"stale-2", b"stale-3", b"stale-4", b"stale-5"];
     let (large, config) = (machine(100), StoreConfig { sync: SyncPolicy::None, ..config(1) });
-    let up =
-        |machine: &Machine| run(machine, node::open(machine.clone(), config)).expect("the node starts");
+    let up = |machine: &Machine| run(machine, node::open(machine.clone(), config)).expect("the node starts");
     let flush = |machine: &Machine, node: &Node| {
         let store = node.stores[0].clone();
         run(machine, async move { store.flush().await }).expect("no faults");
@@ -304,7 +304,7 @@ fn frame_of(machine: &Machine, key: &[u8]) -> u64 {
 }
 
 /// The last frame of a sealed segment is corrupt. No later frame in that segment proves that it was
-/// durable, but the log went on in another segment, which proves it, too.
+/// durable, but the log continued in another segment, which proves it, too.
 #[test]
 fn corruption_at_the_end_of_a_sealed_segment_is_not_a_torn_write() {
     let machine = machine(100);
@@ -370,7 +370,11 @@ fn maintenance_keeps_to_its_share() {
         let stats = node.stores[0].stats();
         assert!(stats.compacted_segments > 0 && stats.checkpoints.count > 0, "{stats:?}");
         let maintenance = stats.maintenance;
-        assert_eq!(maintenance.throttled_ns >= 3 * maintenance.busy_ns, rests, "{segments} segments: {maintenance:?}");
+        assert_eq!(
+            maintenance.throttled_ns >= 3 * maintenance.busy_ns,
+            rests,
+            "{segments} segments: {maintenance:?}"
+        );
     }
 }
 

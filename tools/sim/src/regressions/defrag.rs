@@ -17,8 +17,8 @@ use stria_pg::{BodySink, BodySource};
 use stria_store::{BodyRef, Change, NewBody, ScrubConfig, StoreError};
 
 use crate::{
-    regressions::compaction::change,
     node::{Machine, Node},
+    regressions::compaction::change,
     regressions::{cut, machine, machine_of, put_large, put_large_in, read_back, run, up},
     store::space,
     store::value::{fill_body, is_body},

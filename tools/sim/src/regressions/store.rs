@@ -16,7 +16,7 @@ use crate::{
     world::{SimDisk, World},
 };
 
-use super::{machine, machine_of, config, up, run, cut, stop, checkpoint, put, put_large, is_there, body_of};
+use super::{body_of, checkpoint, config, cut, is_there, machine, machine_of, put, put_large, run, stop, up};
 
 /// Regression: a start took a segment for the log before it knew which extents are in use. On a
 /// full volume, that segment was full of bodies.
@@ -137,7 +137,7 @@ fn an_emptied_log_does_not_repeat_its_generations() {
     assert_eq!(node.report.corrupt_logs, 0);
 }
 
-/// Regression: compaction chose a log segment without a frame. Meanwhile the log went on, freed
+/// Regression: compaction chose a log segment without a frame. Meanwhile the log continued, freed
 /// that segment itself and used it again, and the core crashed when compaction freed it once more.
 #[test]
 fn a_segment_freed_during_compaction_is_not_freed_again() {

@@ -18,10 +18,10 @@ use stria_store::{
 };
 
 use crate::{
-    store::model::{Key, Model},
     node::Node,
     oplog,
     plan::Plan,
+    store::model::{Key, Model},
     store::value::{Value, fill_body, is_body},
     world::{Rng, SimEnv, World},
 };
@@ -532,7 +532,9 @@ impl Boot {
                 _ => self.node.compact(core).await,
             };
             match cleaned {
-                Ok(true) => oplog::record(self.world().now_ns(), "compacted a segment", [core as u64, 0, 0, 0]),
+                Ok(true) => {
+                    oplog::record(self.world().now_ns(), "compacted a segment", [core as u64, 0, 0, 0])
+                }
                 Ok(false) => {}
                 Err(StoreError::Corrupt { .. })
                     if !self.corrupt_bodies.is_empty() || self.plan.faults.read_error_one_in > 0 => {}

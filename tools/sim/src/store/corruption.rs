@@ -13,11 +13,11 @@ use stria_base::{PgId, VolumeId};
 use stria_store::{BodyRef, Extent, StoreError, SyncPolicy};
 
 use crate::{
-    store::clients::Boot,
-    store::model::{End, Key},
     node::Node,
     plan::CORES_MAX,
     store::Run,
+    store::clients::Boot,
+    store::model::{End, Key},
 };
 
 /// Offset of the first segment of a volume.
@@ -105,7 +105,11 @@ fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     flip(run, extent.volume, extent.offset, extent.bytes);
     run.note("corruption in a run of PG", u64::from(pg.0));
     let node = run.bring_up(cores, end);
-    assert!(node.report.corrupt_checkpoints > 0, "a run of PG {} is corrupt, but this was not reported", pg.0);
+    assert!(
+        node.report.corrupt_checkpoints > 0,
+        "a run of PG {} is corrupt, but this was not reported",
+        pg.0
+    );
     for other in (0..run.plan.pg_count).map(PgId).filter(|other| *other != pg) {
         assert!(!node.needs_repair(other), "PG {} fell with PG {}", other.0, pg.0);
     }

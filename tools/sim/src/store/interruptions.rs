@@ -116,7 +116,8 @@ impl Traffic {
 
     /// Records that one core failed during or just after startup.
     pub fn failed_in_start(&self, is_starting: bool) {
-        self.lone.set(Some(Interruptions { lone_starts: u64::from(is_starting), ..Interruptions::default() }));
+        self.lone
+            .set(Some(Interruptions { lone_starts: u64::from(is_starting), ..Interruptions::default() }));
     }
 
     /// Records that one core of a running node failed.

@@ -5,16 +5,16 @@
 //! to reproduce it. Runs on the simulator's thread.
 
 pub mod clients;
+pub(crate) mod commits;
+pub(crate) mod corruption;
 pub mod crash;
+pub(crate) mod early_reads;
 pub mod faults;
 pub mod interruptions;
 pub mod model;
-pub mod value;
-pub(crate) mod commits;
-pub(crate) mod corruption;
-pub(crate) mod early_reads;
 pub(crate) mod scrub;
 pub(crate) mod space;
+pub mod value;
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,13 +27,13 @@ use stria_env::Env;
 use stria_store::{BodyRef, MigrationPhase, Store, StoreError, SyncPolicy};
 
 use crate::{
-    store::clients::Boot,
-    store::interruptions::Interruptions,
     engine::core_failures,
-    store::model::{End, Key, Model},
     node::{self, Machine, Node, Starts},
     oplog,
     plan::{CORES_MAX, Plan},
+    store::clients::Boot,
+    store::interruptions::Interruptions,
+    store::model::{End, Key, Model},
     store::value::Value,
     world::{Faults, SimDisk, World},
 };
@@ -169,11 +169,18 @@ impl Run {
         self.outcome.from_runs += u64::from(node.report.run_rows > 0);
         // Even if the log makes up for a corrupt run, it is wrong that the run is corrupt.
         let damaged = node.report.corrupt_checkpoints;
-        assert!(!corrupt_bodies.is_empty() || damaged == 0, "{damaged} parts of a checkpoint became corrupt without an injected fault");
+        assert!(
+            !corrupt_bodies.is_empty() || damaged == 0,
+            "{damaged} parts of a checkpoint became corrupt without an injected fault"
+        );
         let boot = Rc::new(self.new_boot(node.clone(), corrupt_bodies.clone()));
         let mut found: BTreeMap<Key, Value> = BTreeMap::new();
         for pg in (0..self.plan.pg_count).map(PgId) {
-            assert!(!corrupt_bodies.is_empty() || !node.needs_repair(pg), "PG {} became corrupt without an injected fault", pg.0);
+            assert!(
+                !corrupt_bodies.is_empty() || !node.needs_repair(pg),
+                "PG {} became corrupt without an injected fault",
+                pg.0
+            );
             found.append(&mut boot.rows_now(pg));
         }
         if end == End::MayLoseSuffix {

@@ -9,7 +9,7 @@ use stria_base::{VolumeId, units::align_up};
 use stria_env::Env;
 use stria_store::{Corruption, CorruptionKind, Extent, StoreError, SyncPolicy};
 
-use crate::{store::clients::Boot, node::Node, oplog, store::corruption, store::Run};
+use crate::{node::Node, oplog, store::Run, store::clients::Boot, store::corruption};
 
 /// A little more than the twelve hours after which scrubbing reports space that is in use and that
 /// no row references.
@@ -65,7 +65,10 @@ impl Boot {
             // An error comes from a failed read, or because the node ends. The clients check both.
             let _ = self.node.scrub().await;
             let found = self.node.new_damage();
-            assert!(!self.is_sound() || found.is_empty(), "scrub found corruption that was not injected: {found:?}");
+            assert!(
+                !self.is_sound() || found.is_empty(),
+                "scrub found corruption that was not injected: {found:?}"
+            );
         }
     }
 }

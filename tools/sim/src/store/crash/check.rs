@@ -14,9 +14,9 @@ use super::{
     states::{each_outcome, left},
 };
 use crate::{
+    node::{self, Machine, Node, Starts},
     store::clients::row_key,
     store::model::Key,
-    node::{self, Machine, Node, Starts},
     store::value::{Value, is_body},
     world::{DiskImage, Recorder, Rng, SimDisk, SimEnv, Snapshot, World},
 };

@@ -24,7 +24,7 @@ use std::{
 use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
 
 use self::{
-    ops::{Driver, Op, Expectations},
+    ops::{Driver, Expectations, Op},
     states::Hasher,
 };
 use crate::{

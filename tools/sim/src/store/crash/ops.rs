@@ -11,9 +11,9 @@ use stria_env::Env;
 use stria_store::{BodyRef, BodyWriter, Change, Commit, ExtentBody, NewBody, StoreError};
 
 use crate::{
+    node::Node,
     store::clients::row_key,
     store::model::Key,
-    node::Node,
     store::value::{Value, fill_body},
     world::Recorder,
 };

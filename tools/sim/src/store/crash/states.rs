@@ -59,8 +59,12 @@ pub fn each_outcome(loose: &[Loose], tears: u64, seed: u64, mut each: impl FnMut
     let mut rng = Rng::new(seed);
     for torn in 0..count {
         let sectors = loose[torn].pages.len() * PAGE_BYTES / SECTOR_BYTES;
-        let mut kinds =
-            vec![WriteOutcome::First(1), WriteOutcome::First(sectors - 1), WriteOutcome::First(sectors / 2), WriteOutcome::Last(1)];
+        let mut kinds = vec![
+            WriteOutcome::First(1),
+            WriteOutcome::First(sectors - 1),
+            WriteOutcome::First(sectors / 2),
+            WriteOutcome::Last(1),
+        ];
         kinds.extend((0..tears).map(|_| WriteOutcome::Scattered(rng.bits())));
         // The other writes are all gone, or those before this one are there, or all are.
         for there in [0, torn, count] {

@@ -14,10 +14,10 @@ use stria_env::Env;
 use stria_store::{BodyWriter, Change, NewBody, StoreError};
 
 use crate::{
+    node::Node,
     store::clients::row_key,
     store::crash::inline,
     store::model::Key,
-    node::Node,
     store::value::{Value, fill_body},
 };
 

@@ -13,14 +13,14 @@ use stria_base::PgId;
 use stria_store::{BodyRef, FlushMethod, StoreConfig, StoreError, SyncPolicy, read_extents};
 
 use self::{
-    history::{History, Expected},
+    history::{Expected, History},
     structures::Structure,
 };
 use crate::{
-    store::crash::machine,
-    store::model::Key,
     node::{self, Machine, Node},
     oplog,
+    store::crash::machine,
+    store::model::Key,
     store::value::{Value, is_body},
     world::{DiskImage, Injected, PAGE_BYTES, Rng, SimDisk, World},
 };
@@ -187,7 +187,8 @@ fn cell(baseline: &Baseline, nth: usize, kind: Kind) -> BTreeSet<Outcome> {
         }
         Kind::Garbage => {
             let mut rng = Rng::new(nth as u64);
-            outcomes.insert(at_rest(baseline, |disk| replace(disk, place, |byte, _| *byte = rng.bits() as u8)));
+            outcomes
+                .insert(at_rest(baseline, |disk| replace(disk, place, |byte, _| *byte = rng.bits() as u8)));
         }
         Kind::Stale => {
             let older = machine(&World::new(1), vec![baseline.older.clone()], None).disks[0].clone();
@@ -278,7 +279,10 @@ fn check(machine: &Machine, promised: &Expected) -> Outcome {
     }
     for (key, allowed) in promised.now.iter().filter(|(key, _)| !node.needs_repair(key.0)) {
         let there = found.iter().find(|(of, _, _)| of == key).map(|(_, value, _)| value.id);
-        assert!(allowed.contains(&there), "{key:?} is {there:?}, promised {allowed:?}, and no loss is reported");
+        assert!(
+            allowed.contains(&there),
+            "{key:?} is {there:?}, promised {allowed:?}, and no loss is reported"
+        );
     }
     outcome
 }

@@ -9,9 +9,9 @@ use stria_store::BodyRef;
 
 use super::history::{NEW_EXTENTS, NEW_INLINE, OLD_EXTENTS, OLD_INLINE};
 use crate::{
+    node::Node,
     store::clients::row_key,
     store::model::Key,
-    node::Node,
     world::{PAGE_BYTES, SimDisk},
 };
 
