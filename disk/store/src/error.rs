@@ -194,8 +194,8 @@ impl StoreError {
 /// that are not known here say nothing about the data on it.
 #[must_use]
 pub fn is_drive_failure(error: &io::Error) -> bool {
-    /// Linux's `ENOENT`, `EIO`, `ENXIO`, `ENODEV`, `ENOTDIR`, `ENODATA`, `ENOLINK`, `EBADMSG`, `EILSEQ`,
-    /// `ENOTCONN`, `ESTALE`, `EUCLEAN`, `EREMOTEIO` and `ENOMEDIUM`.
+    /// Linux's `ENOENT`, `EIO`, `ENXIO`, `ENODEV`, `ENOTDIR`, `ENODATA`, `ENOLINK`, `EBADMSG`,
+    /// `EILSEQ`, `ENOTCONN`, `ESTALE`, `EUCLEAN`, `EREMOTEIO` and `ENOMEDIUM`.
     const CODES: [i32; 14] = [2, 5, 6, 19, 20, 61, 67, 74, 84, 107, 116, 117, 121, 123];
     match error.raw_os_error() {
         Some(code) => CODES.contains(&code),

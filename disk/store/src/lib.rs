@@ -71,7 +71,8 @@ pub use store::stats::PagedStats;
 pub use store::stats::{CheckpointStats, MaintenanceStats, StoreStats, VolumeUsage};
 pub use store::{Store, StoreConfig};
 
-/// For fuzzing: runs every decoder of checkpoints over the same bytes, as if their checksums were right.
+/// For fuzzing: runs every decoder of checkpoints over the same bytes, as if their checksums were
+/// right.
 ///
 /// # Panics
 /// When a manifest differs after it was encoded and decoded again.

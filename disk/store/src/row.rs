@@ -114,7 +114,8 @@ impl ExtentBody {
         u64::from_le_bytes(description[16..24].try_into().expect("eight bytes"))
     }
 
-    /// Decodes the stored description of a body in extents; `None` when it is malformed or its numbers do not fit together.
+    /// Decodes the stored description of a body in extents; `None` when it is malformed or its
+    /// numbers do not fit together.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let head = bytes.first_chunk::<DESCRIPTION_HEADER_BYTES>()?;

@@ -35,7 +35,8 @@ impl Seed {
 /// The header of a log frame: its position in the log, and the length and checksum of its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// The number of records in the frame; 0 for a marker, which only proves that earlier frames are durable.
+    /// The number of records in the frame; 0 for a marker, which only proves that earlier frames
+    /// are durable.
     pub count: u32,
     /// The generation of the log segment that the frame was written in.
     pub generation: u64,

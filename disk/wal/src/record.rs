@@ -17,8 +17,8 @@ const OP_DELETE: u8 = 2;
 pub struct InlineHeader {
     /// The identity of the body that follows the header.
     pub id: DataId,
-    /// The checksum of the body, computed when the body was received. It is copied with the body and not computed again, or a
-    /// body that changed at rest would pass for a good one.
+    /// The checksum of the body, computed when the body was received. It is copied with the body
+    /// and not computed again, or a body that changed at rest would pass for a good one.
     pub crc: u32,
 }
 
@@ -38,7 +38,8 @@ impl InlineHeader {
         bytes
     }
 
-    /// Splits what a record holds of an inline body into header and body; `None` when it is too short.
+    /// Splits what a record holds of an inline body into header and body; `None` when it is too
+    /// short.
     #[must_use]
     pub fn split(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (head, body) = bytes.split_first_chunk::<INLINE_HEADER_BYTES>()?;

@@ -1,8 +1,9 @@
-//! Decodes and writes HTTP bodies in `Transfer-Encoding: chunked`, piece by piece and without copying.
+//! Decodes and writes HTTP bodies in `Transfer-Encoding: chunked`, piece by piece and without
+//! copying.
 //!
-//! Invariant: however the input is cut into pieces, the same payload comes out and the same number of bytes is taken;
-//! the decoder buffers nothing. Chunk extensions and trailers are checked, limited in length and dropped, because S3
-//! uses neither. Runs on the accepting core.
+//! Invariant: however the input is cut into pieces, the same payload comes out and the same number
+//! of bytes is taken; the decoder buffers nothing. Chunk extensions and trailers are checked,
+//! limited in length and dropped, because S3 uses neither. Runs on the accepting core.
 
 use crate::error::ChunkError;
 
@@ -70,8 +71,8 @@ impl Decoder {
         self.state == State::End
     }
 
-    /// Takes bytes from the front of `input`. Returns how many bytes it took, and what they were. Call it again with the rest
-    /// of the input until it returns `NeedInput` or `End`.
+    /// Takes bytes from the front of `input`. Returns how many bytes it took, and what they were.
+    /// Call it again with the rest of the input until it returns `NeedInput` or `End`.
     ///
     /// # Errors
     /// [`ChunkError`] when the framing is broken; the connection must close.
@@ -158,8 +159,8 @@ fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// Appends to `out` the line that stands before a chunk of `payload_bytes` bytes, which must not be 0 (an empty chunk
-/// would end the body). The caller has to write CR LF after the payload.
+/// Appends to `out` the line that stands before a chunk of `payload_bytes` bytes, which must not be
+/// 0 (an empty chunk would end the body). The caller has to write CR LF after the payload.
 ///
 /// # Panics
 /// When `payload_bytes` is 0.
@@ -184,8 +185,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Decodes `input` in pieces of `step` bytes. Returns the payload, the number of bytes taken, and whether the body
-    /// ended.
+    /// Decodes `input` in pieces of `step` bytes. Returns the payload, the number of bytes taken,
+    /// and whether the body ended.
     fn run(input: &[u8], step: usize) -> Result<(Vec<u8>, usize, bool), ChunkError> {
         let (mut decoder, mut payload, mut taken) = (Decoder::new(), Vec::new(), 0);
         for piece in input.chunks(step.max(1)) {

@@ -1,7 +1,7 @@
 //! Errors in the HTTP messages that clients send, one variant for each broken rule.
 //!
-//! Invariant: after any of these errors the server answers once and closes the connection, because the end of the
-//! message is no longer certain. Runs on any core.
+//! Invariant: after any of these errors the server responds once and closes the connection, because
+//! the end of the message is no longer certain. Runs on any core.
 
 use stria_base::ErrorClass;
 
@@ -98,7 +98,8 @@ impl HeadError {
 /// Why the server refuses a chunked body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// The size of a chunk is empty, has a digit that is not hexadecimal, or has more than 8 digits.
+    /// The size of a chunk is empty, has a digit that is not hexadecimal, or has more than 8
+    /// digits.
     #[error("malformed chunk size")]
     BadSize,
     /// A chunk extension has a control character, or the extensions of the body exceed their limit.

@@ -1,8 +1,9 @@
 //! HTTP/1.1 as far as an S3 server needs it: request heads, chunked bodies, response heads.
 //!
-//! Invariant: two readers of one byte stream can never disagree about where a message ends. Forms that RFC 9112 leaves
-//! to the recipient are refused, and the connection closes after any error of framing. Runs on every core; state
-//! belongs to one connection. Deliberately absent: sockets, clocks, async, S3. Bytes go in, values come out.
+//! Invariant: two readers of one byte stream can never disagree about where a message ends. Forms
+//! that RFC 9112 leaves to the recipient are refused, and the connection closes after any error of
+//! framing. Runs on every core; state belongs to one connection. Deliberately absent: sockets,
+//! clocks, async, S3. Bytes go in, values come out.
 
 pub mod base64;
 pub mod chunked;

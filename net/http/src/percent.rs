@@ -1,7 +1,8 @@
 //! Encodes and decodes bytes in percent-encoding (RFC 3986).
 //!
-//! Invariant: `decode(encode(x)) == x` for all bytes, and a malformed escape is an error, never text. So the object key
-//! that is authorised is, byte for byte, the one that is stored. Runs on any core.
+//! Invariant: `decode(encode(x)) == x` for all bytes, and a malformed escape is an error, never
+//! text. So the object key that is authorised is, byte for byte, the one that is stored. Runs on
+//! any core.
 
 use std::borrow::Cow;
 
@@ -16,7 +17,8 @@ pub struct BadEscape;
 pub enum Keep {
     /// Only `A-Z a-z 0-9 - _ . ~` stay as they are.
     Unreserved,
-    /// `A-Z a-z 0-9 - _ . ~` and `/` stay as they are, as in paths and in the object keys of listings.
+    /// `A-Z a-z 0-9 - _ . ~` and `/` stay as they are, as in paths and in the object keys of
+    /// listings.
     Slash,
 }
 

@@ -1,7 +1,8 @@
 //! The query string of a URL as pairs of name and value, in the order sent.
 //!
-//! Invariant: iteration never fails and never allocates; a value is decoded only when a caller asks for it, and a
-//! malformed escape is then an error. Runs on the accepting core, borrows from the head.
+//! Invariant: iteration never fails and never allocates; a value is decoded only when a caller asks
+//! for it, and a malformed escape is then an error. Runs on the accepting core, borrows from the
+//! head.
 
 use std::borrow::Cow;
 

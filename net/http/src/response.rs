@@ -1,8 +1,8 @@
 //! Writes the heads of HTTP responses straight into the connection's output buffer.
 //!
-//! Invariant: no response can carry a CR, LF or NUL that this module did not write, since names are checked when
-//! compiled or built and values exist only as [`FieldValue`]; and every response says how its body ends. Runs on the
-//! accepting core.
+//! Invariant: no response can carry a CR, LF or NUL that this module did not write, since names are
+//! checked when compiled or built and values exist only as [`FieldValue`]; and every response says
+//! how its body ends. Runs on the accepting core.
 
 /// The interim response that a client waits for after it sent `Expect: 100-continue`.
 pub const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
@@ -102,7 +102,8 @@ impl<'a> FieldName<'a> {
     }
 }
 
-/// Writes one response head. One of the `finish_*` functions ends the head and says how the end of the body is found.
+/// Writes one response head. One of the `finish_*` functions ends the head and says how the end of
+/// the body is found.
 #[must_use = "a head is complete only after finish_*"]
 pub struct Head<'o> {
     out: &'o mut Vec<u8>,
@@ -179,7 +180,8 @@ impl<'o> Head<'o> {
         self.out.extend_from_slice(b": ");
     }
 
-    /// Appends a header line. Content-Length and Transfer-Encoding are written by the `finish_*` functions only.
+    /// Appends a header line. Content-Length and Transfer-Encoding are written by the `finish_*`
+    /// functions only.
     pub fn field(&mut self, name: FieldName<'_>, value: FieldValue<'_>) -> &mut Self {
         debug_assert!(!name.0.eq_ignore_ascii_case("content-length"));
         self.name(name);

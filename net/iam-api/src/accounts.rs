@@ -1,4 +1,5 @@
-//! Operations on the accounts of the store. AWS has them in another service; these are this server's own.
+//! Operations on the accounts of the store. AWS has them in another service; these are this
+//! server's own.
 
 use stria_accounts::{AccessKey, Account, Change};
 

@@ -41,7 +41,8 @@ impl ApiCall<'_> {
         Ok(self.changes(Change::CreateKey(key), response))
     }
 
-    /// When the new access key stops to work, in milliseconds since 1970; `None` when the request names no end.
+    /// When the new access key stops to work, in milliseconds since 1970; `None` when the request
+    /// names no end.
     fn end(&self) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.form.get("DurationSeconds")? else { return Ok(None) };
         let seconds = text.parse().ok().filter(|seconds| (1..=DURATION_SECONDS_MAX).contains(seconds));
@@ -61,7 +62,8 @@ impl ApiCall<'_> {
         Ok(self.reads(Response::with(page(&self.form, "AccessKeyMetadata", shown)?)))
     }
 
-    /// The access key that the request names, which has to belong to the user that the request is about.
+    /// The access key that the request names, which has to belong to the user that the request is
+    /// about.
     fn key(&self) -> Result<String, ApiError> {
         let (user, id) = (self.owner()?, self.form.needed("AccessKeyId")?);
         match self.account.keys.get(&id).filter(|key| key.user == user) {

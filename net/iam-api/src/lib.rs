@@ -45,7 +45,8 @@ pub struct Request<'a> {
     pub form: Query<'a>,
     /// The caller.
     pub principal: &'a Principal,
-    /// The mark of the secret key with which the request was signed ([`stria_accounts::Identity::secret_mark`]); 0 without a signature.
+    /// The mark of the secret key with which the request was signed
+    /// ([`stria_accounts::Identity::secret_mark`]); 0 without a signature.
     pub secret_mark: u64,
     /// The request context, for policy conditions.
     pub context: &'a dyn Context,
@@ -297,7 +298,8 @@ impl ApiCall<'_> {
             add("iam:policyarn".to_owned(), self.form.get("PolicyArn")?);
         }
         if self.action == "CreateAccessKey" {
-            // The key never expires, which matters to MinIO policies that limit the lifetime of keys.
+            // The key never expires, which matters to MinIO policies that limit the lifetime of
+            // keys.
             add("svc:durationseconds".to_owned(), Some((u64::MAX / 1000).to_string()));
         }
         if SET_BOUNDARY.contains(&self.action) {

@@ -17,7 +17,8 @@ use crate::{
 /// The values of the policy usage filter.
 const USAGES: [&str; 2] = ["PermissionsPolicy", "PermissionsBoundary"];
 
-/// Whether a user or group uses the managed policy `arn` for `usage`, one of [`USAGES`], or for either.
+/// Whether a user or group uses the managed policy `arn` for `usage`, one of [`USAGES`], or for
+/// either.
 fn uses(entity: &Entity, arn: &str, usage: Option<&str>) -> bool {
     let is_for = |wanted: &str| usage.is_none_or(|usage| usage == wanted);
     (is_for(USAGES[0]) && entity.attached.contains(arn))

@@ -93,7 +93,8 @@ fn invalid(text: String) -> ApiError {
 }
 
 impl ApiCall<'_> {
-    /// The resource whose quota the request is about, and its ARN, once the caller may do the operation with it.
+    /// The resource whose quota the request is about, and its ARN, once the caller may do the
+    /// operation with it.
     fn resource(&self) -> Result<(Resource<'_>, String), ApiError> {
         let arn = self.form.needed("Resource")?;
         self.check(&arn)?;

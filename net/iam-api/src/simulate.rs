@@ -63,11 +63,13 @@ pub trait Buckets {
 /// A policy in a simulation, with the name by which responses identify it.
 struct Source {
     id: String,
-    /// The kind of policy, as AWS names it: `user`, `group`, `aws-managed`, `user-managed`, `resource`, `none`.
+    /// The kind of policy, as AWS names it: `user`, `group`, `aws-managed`, `user-managed`,
+    /// `resource`, `none`.
     kind: &'static str,
     name: String,
-    /// Kind and name of the holder: a `user`, `group`, `role`, `bucket` or access `key`, the account whose `root` user has it, or the
-    /// user or role whose `boundary` it is. `None` for a policy that the request brings along.
+    /// Kind and name of the holder: a `user`, `group`, `role`, `bucket` or access `key`, the
+    /// account whose `root` user has it, or the user or role whose `boundary` it is. `None` for a
+    /// policy that the request brings along.
     holder: Option<(&'static str, String)>,
     text: Arc<str>,
     policy: Arc<Policy>,
@@ -77,7 +79,8 @@ struct Source {
 struct Policies {
     granted: Vec<Source>,
     boundary: Option<Source>,
-    /// The policy of the access key that the request names; `None` when it names none, or one without a policy.
+    /// The policy of the access key that the request names; `None` when it names none, or one
+    /// without a policy.
     of_key: Option<Source>,
 }
 

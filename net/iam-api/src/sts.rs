@@ -173,8 +173,8 @@ impl ApiCall<'_> {
         self.form.number("DurationSeconds", SESSION_S_MIN..=most, ROLE_S_USUAL)
     }
 
-    /// Whether the role trusts the caller, and the caller's own policies let it take the role. A role that names the caller, not
-    /// only its account, needs no such policy within one account.
+    /// Whether the role trusts the caller, and the caller's own policies let it take the role. A
+    /// role that names the caller, not only its account, needs no such policy within one account.
     fn may_assume(&self, arn: &str, account: &Account, terms: &RoleSettings) -> Result<bool, ApiError> {
         let principal = self.request.principal;
         let mut more = BTreeMap::from([("aws:resourceaccount".to_owned(), vec![account.record.id.clone()])]);

@@ -1,7 +1,8 @@
 //! The actions of S3 that policies allow or deny, such as `s3:GetObject`.
 //!
-//! Invariant: every action has one bit of an [`ActionSet`], so one test says whether a statement is about an action. Source:
-//! AWS service authorization reference, "Actions, resources, and condition keys for Amazon S3".
+//! Invariant: every action has one bit of an [`ActionSet`], so one test says whether a statement is
+//! about an action. Source: AWS service authorization reference, "Actions, resources, and condition
+//! keys for Amazon S3".
 
 use std::sync::LazyLock;
 
@@ -64,7 +65,8 @@ actions! {
 const _: () = assert!(Action::ALL.len() <= 128);
 
 impl Action {
-    /// The action with this name, such as `s3:GetObject`, in upper or lower case; `None` when S3 has no such action.
+    /// The action with this name, such as `s3:GetObject`, in upper or lower case; `None` when S3
+    /// has no such action.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         let name = name.get(PREFIX.len()..).filter(|_| name[..PREFIX.len()].eq_ignore_ascii_case(PREFIX))?;
@@ -72,7 +74,8 @@ impl Action {
         known.map(|(action, _)| action)
     }
 
-    /// The action that policies use instead of this one when the request names a version: `GetObjectVersion` for `GetObject`.
+    /// The action that policies use instead of this one when the request names a version:
+    /// `GetObjectVersion` for `GetObject`.
     #[must_use]
     pub fn on_version(self) -> Self {
         match self {
@@ -148,8 +151,8 @@ impl ActionSet {
     pub(crate) const ON_OBJECTS: Self =
         Self(((1 << (Action::ALL.len() - Action::ON_ACCOUNTS)) - 1) & !Self::ON_BUCKETS.0);
 
-    /// The actions that a name in a policy stands for, with `*` and `?` as wildcards; empty for an unknown name. Upper
-    /// and lower case do not matter.
+    /// The actions that a name in a policy stands for, with `*` and `?` as wildcards; empty for an
+    /// unknown name. Upper and lower case do not matter.
     pub(crate) fn named(name: &str) -> Self {
         let lower = name.to_ascii_lowercase();
         let pattern = match lower.strip_prefix(PREFIX) {

@@ -1,4 +1,5 @@
-//! The authorization decision for every operation outside S3: IAM, STS, MinIO's admin API and locks.
+//! The authorization decision for every operation outside S3: IAM, STS, MinIO's admin API and
+//! locks.
 //!
 //! Invariant: an operation gets the same decision whichever API carries it. Restrictions on the
 //! type of credentials come first, then explicit denials, then permissions. Source: IAM user guide,

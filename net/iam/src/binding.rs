@@ -11,7 +11,8 @@ pub type PrincipalIds = BTreeMap<String, String>;
 /// Separates a stored bucket policy from its bindings. A JSON document cannot contain it.
 const SEPARATOR: char = '\0';
 
-/// Returns the stored form of a bucket policy: the document, followed by its bindings if it has any.
+/// Returns the stored form of a bucket policy: the document, followed by its bindings if it has
+/// any.
 #[must_use]
 pub fn join_bindings(document: String, ids: &PrincipalIds) -> String {
     if ids.is_empty() {

@@ -17,7 +17,8 @@ const REUSE_STEPS: usize = 30;
 #[derive(Debug, Default)]
 pub struct Budget {
     spent: Cell<usize>,
-    /// In a batch: results of conditions that are the same for every key, by the condition's address.
+    /// In a batch: results of conditions that are the same for every key, by the condition's
+    /// address.
     batch_results: RefCell<Option<BTreeMap<usize, bool>>>,
 }
 

@@ -22,7 +22,8 @@ const IAM_ARN: &[u8] = b"arn:aws:iam::";
 /// Steps charged for preparing the names of an operation.
 const NAMING_STEPS: usize = 120;
 
-/// The actions and resources of a statement that belong to other services than S3, such as `iam:CreateUser`.
+/// The actions and resources of a statement that belong to other services than S3, such as
+/// `iam:CreateUser`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct OtherServices {
     /// Names of actions in lower case, with their services.
@@ -69,7 +70,8 @@ impl Except<Vec<Pattern>> {
         self.of.iter().any(|pattern| pattern.matches(text, context)) != self.inverted
     }
 
-    /// Returns whether an `Action` element covers `action` with a pattern that spells out its service.
+    /// Returns whether an `Action` element covers `action` with a pattern that spells out its
+    /// service.
     fn names_service_of(&self, action: &str, context: &dyn Context) -> bool {
         let names_it =
             |pattern: &Pattern| pattern.matches(action, context) && pattern.prefix().contains(&b':');
@@ -93,7 +95,8 @@ impl Statement {
         let context = call.context;
         context.budget().spend(self.memory_bytes() / 8);
         if !self.allows {
-            // A pattern that matches the literal `*` of the ARN through `?` does not cover all targets.
+            // A pattern that matches the literal `*` of the ARN through `?` does not cover all
+            // targets.
             let longer = Call { resource: &format!("{}*", call.resource), ..*call };
             return (!resources.inverted || resources.of.is_empty())
                 && !self.references_key(Key::is_of_service)

@@ -1,8 +1,8 @@
 //! Conditions of policies: their operators, and whether a request satisfies them.
 //!
-//! Invariant: when the request has no value for a condition key, only these conditions hold: `Null`, `…IfExists`,
-//! `ForAllValues`, and a negated operator on a single value. Source: IAM user guide, "Condition operators" and
-//! "Multivalued context keys".
+//! Invariant: when the request has no value for a condition key, only these conditions hold:
+//! `Null`, `…IfExists`, `ForAllValues`, and a negated operator on a single value. Source: IAM user
+//! guide, "Condition operators" and "Multivalued context keys".
 
 use std::{borrow::Cow, cmp::Ordering, net::IpAddr};
 
@@ -45,7 +45,8 @@ enum Quantifier {
 enum Test {
     Text(Vec<Pattern>),
     TextInAnyCase(Vec<Pattern>),
-    /// Wanted ARNs, cut into parts at colons and compared part by part: a wildcard matches within one part only.
+    /// Wanted ARNs, cut into parts at colons and compared part by part: a wildcard matches within
+    /// one part only.
     Arn(Vec<Vec<Pattern>>),
     Number(Comparison, Vec<f64>),
     /// Wanted dates, in seconds since 1970.
@@ -70,7 +71,8 @@ enum Kind {
     Null,
 }
 
-/// The orderings of the request's value relative to the wanted one (less, equal, greater) for which an operator passes.
+/// The orderings of the request's value relative to the wanted one (less, equal, greater) for which
+/// an operator passes.
 type Comparison = &'static [Ordering];
 
 const EQUAL: Comparison = &[Ordering::Equal];
@@ -79,7 +81,8 @@ const LESS_EQUAL: Comparison = &[Ordering::Less, Ordering::Equal];
 const GREATER: Comparison = &[Ordering::Greater];
 const GREATER_EQUAL: Comparison = &[Ordering::Greater, Ordering::Equal];
 
-/// Every operator: its name, how it compares, and whether it is negated, so that it passes when the comparison does not.
+/// Every operator: its name, how it compares, and whether it is negated, so that it passes when the
+/// comparison does not.
 const OPERATORS: [(&str, Kind, bool); 27] = [
     ("StringEquals", Kind::Text, false),
     ("StringNotEquals", Kind::Text, true),
@@ -144,7 +147,8 @@ impl Condition {
         let row = OPERATORS.iter().find(|(known, ..)| *known == name);
         let is_bare = of == Quantifier::Single && !if_exists;
         let row = row.filter(|(_, kind, _)| *kind != Kind::Null || is_bare);
-        // MinIO decodes the values of `BinaryEquals`, so the operator would mean something else here.
+        // MinIO decodes the values of `BinaryEquals`, so the operator would mean something else
+        // here.
         let row = row.filter(|_| dialect == Dialect::Aws || name != "BinaryEquals");
         let &(_, kind, negated) = row.ok_or_else(|| PolicyError::Operator(operator.into()))?;
         let mut values: Vec<&str> = values.texts()?.into_iter().map(|text| wanted_text(&key, text)).collect();
@@ -173,8 +177,8 @@ impl Condition {
         128 + self.key.text_len() + values
     }
 
-    /// Whether `holds` is true for the condition key that this condition is about, or for that of a variable in the
-    /// wanted values.
+    /// Whether `holds` is true for the condition key that this condition is about, or for that of a
+    /// variable in the wanted values.
     pub(crate) fn references_key(&self, holds: fn(&Key) -> bool) -> bool {
         holds(&self.key)
             || match &self.test {
@@ -236,12 +240,14 @@ impl Condition {
         match self.of {
             Quantifier::All => values.iter().all(|value| passes(value)),
             Quantifier::Any => values.iter().any(|value| passes(value)),
-            // The operator expects one value, but the request has several: one match among them is enough.
+            // The operator expects one value, but the request has several: one match among them is
+            // enough.
             Quantifier::Single => values.iter().any(|value| self.test.passes(value, context)) != self.negated,
         }
     }
 
-    /// The networks from which the condition lets callers in; `None` for a condition about anything else.
+    /// The networks from which the condition lets callers in; `None` for a condition about anything
+    /// else.
     pub(crate) fn networks(&self) -> Option<&[Network]> {
         match &self.test {
             Test::Address(networks) if !self.negated => Some(networks),
@@ -354,7 +360,8 @@ fn date(text: &str) -> Option<f64> {
 }
 
 impl Network {
-    /// Reads a network such as `192.0.2.0/24` or `2001:db8::/32`, or a single address; `None` for any other text.
+    /// Reads a network such as `192.0.2.0/24` or `2001:db8::/32`, or a single address; `None` for
+    /// any other text.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (address, bits) = match text.split_once('/') {
@@ -366,7 +373,8 @@ impl Network {
         IpNet::new(address, bits.unwrap_or(all_bits)).ok().map(Self)
     }
 
-    /// Whether an address is in the network. An IPv4 address must not be given in its IPv6 form (`::ffff:…`).
+    /// Whether an address is in the network. An IPv4 address must not be given in its IPv6 form
+    /// (`::ffff:…`).
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address)

@@ -1,6 +1,7 @@
 //! Reads policy documents, which are JSON: texts, lists, objects.
 //!
-//! Invariant: no object has a name twice, because readers of JSON differ in which of the two values they take.
+//! Invariant: no object has a name twice, because readers of JSON differ in which of the two values
+//! they take.
 
 use std::{collections::BTreeSet, fmt, ops::Range};
 
@@ -11,7 +12,8 @@ use serde::{
 
 use crate::error::PolicyError;
 
-/// A JSON value in a policy document. Numbers and truth values are kept as texts, because policies write them either way.
+/// A JSON value in a policy document. Numbers and truth values are kept as texts, because policies
+/// write them either way.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Json {
     Null,
@@ -24,7 +26,8 @@ impl Json {
     /// Reads a policy document.
     ///
     /// # Errors
-    /// `NoJson` when the document is no JSON object, or `Shape` when an object in it has a name twice.
+    /// `NoJson` when the document is no JSON object, or `Shape` when an object in it has a name
+    /// twice.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, PolicyError> {
         let document = serde_json::from_slice(bytes).map_err(|error| {
             if error.is_data() { PolicyError::Shape(error.to_string().into()) } else { PolicyError::NoJson }

@@ -14,7 +14,8 @@ pub enum PolicyError {
     Version,
     /// A statement lacks this element, which every statement must have.
     Missing(&'static str),
-    /// A statement has this element in both of its forms, which exclude each other, such as `Action` and `NotAction`.
+    /// A statement has this element in both of its forms, which exclude each other, such as
+    /// `Action` and `NotAction`.
     Both(&'static str),
     /// The effect of a statement is neither Allow nor Deny.
     Effect,
@@ -24,8 +25,8 @@ pub enum PolicyError {
     Action(Box<str>),
     /// A statement names a resource outside the bucket.
     Resource(Box<str>),
-    /// The action and the resources of a statement do not fit: an action on objects with only the bucket as resource,
-    /// or an action on buckets with only objects.
+    /// The action and the resources of a statement do not fit: an action on objects with only the
+    /// bucket as resource, or an action on buckets with only objects.
     Inapplicable(Box<str>),
     /// A statement names a principal that is malformed or does not exist.
     Principal(Box<str>),

@@ -1,10 +1,9 @@
 //! Condition keys: the attributes of a request that a policy can test.
 //!
 //! Invariant: a key that is accepted has a value whenever AWS would give it one. An unknown key is
-//! refused wherever its absence would weaken a policy.
-//! Upper and lower case do not matter in the names of condition keys, but they do in the keys of tags. Source: AWS
-//! service authorization reference, "Condition keys for Amazon S3"; IAM user guide, "AWS global condition context
-//! keys".
+//! refused wherever its absence would weaken a policy. Upper and lower case do not matter in the
+//! names of condition keys, but they do in the keys of tags. Source: AWS service authorization
+//! reference, "Condition keys for Amazon S3"; IAM user guide, "AWS global condition context keys".
 
 use crate::Dialect;
 
@@ -74,18 +73,20 @@ pub enum Key {
     UserName,
     /// The region of the server.
     RequestedRegion,
-    /// The value that the caller's user or role has for the tag with this key, which is in lower case.
+    /// The value that the caller's user or role has for the tag with this key, which is in lower
+    /// case.
     PrincipalTag(Box<str>),
     /// Whether the caller is a service of AWS, which is always false.
     ViaService,
-    /// When the caller's temporary credentials were made, as a date; permanent ones have no such time.
+    /// When the caller's temporary credentials were made, as a date; permanent ones have no such
+    /// time.
     TokenIssueTime,
     /// A condition key of another service or of a identity provider, such as `sts:externalid`; the
     /// name is in lower case. S3 requests have values only for the claims of a
     /// [`crate::WebIdentity`].
     Other(Box<str>),
-    /// A fact that no request to this server has, because it is about networks, organisations, sessions or services of
-    /// AWS. The text is the name of the condition key.
+    /// A fact that no request to this server has, because it is about networks, organisations,
+    /// sessions or services of AWS. The text is the name of the condition key.
     Never(&'static str),
 }
 
@@ -190,8 +191,8 @@ static KEYS: &[(&str, Key)] = &[
     ("aws:vpcsourceip", Key::Never("aws:vpcsourceip")),
 ];
 
-/// The name by which this server knows an encryption key of SSE-KMS. Clients may write it as an ARN or alias, of any
-/// region and account.
+/// The name by which this server knows an encryption key of SSE-KMS. Clients may write it as an ARN
+/// or alias, of any region and account.
 #[must_use]
 pub fn kms_key_name(key: &str) -> &str {
     let name = key.rsplit(':').next().unwrap_or(key);
@@ -203,8 +204,8 @@ pub(crate) fn wanted_text<'t>(key: &Key, text: &'t str) -> &'t str {
     if *key != Key::KmsKey {
         return text;
     }
-    // Only the text before the first variable is shortened to the name of a key: `${…}` has colons that do not separate
-    // the parts of an ARN.
+    // Only the text before the first variable is shortened to the name of a key: `${…}` has colons
+    // that do not separate the parts of an ARN.
     let fixed = &text[..text.find("${").unwrap_or(text.len())];
     &text[fixed.len() - kms_key_name(fixed).len()..]
 }
@@ -242,7 +243,8 @@ impl Key {
                 "s3:requestobjecttag" => Some(Self::RequestTag(tag.into())),
                 "s3:existingobjecttag" => Some(Self::ExistingTag(tag.into())),
                 "aws:principaltag" => Some(Self::PrincipalTag(tag.to_lowercase().into())),
-                // S3 has resource tags only for buckets with ABAC enabled, which is not implemented.
+                // S3 has resource tags only for buckets with ABAC enabled, which is not
+                // implemented.
                 "aws:requesttag" | "aws:resourcetag" => Some(Self::Other(lower.into())),
                 "s3:buckettag" => Some(Self::Never("s3:buckettag")),
                 "s3:accesspointtag" => Some(Self::Never("s3:accesspointtag")),
@@ -274,7 +276,8 @@ impl Key {
         }
     }
 
-    /// A condition key that belongs neither to S3 nor to all services; `None` for the names of those.
+    /// A condition key that belongs neither to S3 nor to all services; `None` for the names of
+    /// those.
     #[must_use]
     pub fn of_other_service(name: &str) -> Option<Self> {
         let (service, rest) = name.split_once(':')?;

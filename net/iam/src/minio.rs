@@ -122,8 +122,9 @@ pub(crate) fn admin_counterpart(operation: &str) -> &str {
     }
 }
 
-/// Returns a second admin action that MinIO requires for the effect of an IAM operation, so that its
-/// denial denies the operation too. `is_on_caller` says whether the target is the caller's own user.
+/// Returns a second admin action that MinIO requires for the effect of an IAM operation, so that
+/// its denial denies the operation too. `is_on_caller` says whether the target is the caller's own
+/// user.
 pub(crate) fn second_admin_action(
     operation: &str,
     is_on_caller: impl FnOnce() -> bool,

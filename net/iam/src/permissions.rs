@@ -13,9 +13,11 @@ use crate::{Action, Budget, ImplicitGrant, Policy, Verdict, principal::Principal
 pub struct Permissions {
     /// Policies of the identity and of its groups: what any of them allows is permitted.
     pub granted: Vec<Arc<Policy>>,
-    /// The permissions boundary of the identity: it has to allow the request too. `None` when the identity has none.
+    /// The permissions boundary of the identity: it has to allow the request too. `None` when the
+    /// identity has none.
     pub boundary: Option<Arc<Policy>>,
-    /// Policies that narrow what the access key and the session may do: of each list, one policy has to allow the request too.
+    /// Policies that narrow what the access key and the session may do: of each list, one policy
+    /// has to allow the request too.
     pub limits: Vec<Vec<Arc<Policy>>>,
     /// Whether these are the permissions of a role, whose boundary also limits what policies of
     /// buckets grant.
@@ -36,8 +38,9 @@ impl Permissions {
 
     /// Returns whether the policies permit a request, given what `evaluate` says for each of them.
     ///
-    /// A resource policy's grant to a user is limited by session and key policies. A grant to a role
-    /// is also limited by the boundary. A grant to a role session yields only to explicit denials.
+    /// A resource policy's grant to a user is limited by session and key policies. A grant to a
+    /// role is also limited by the boundary. A grant to a role session yields only to explicit
+    /// denials.
     #[must_use]
     pub fn permit_with(&self, grant: ImplicitGrant, evaluate: &dyn Fn(&Policy) -> Verdict) -> bool {
         let any = |policies: &[Arc<Policy>]| {

@@ -72,8 +72,8 @@ pub enum Verdict {
     Denied,
     /// No statement applies to the request: ownership and access control lists decide.
     NotApplicable,
-    /// A statement allows the request to the account of the caller, and none denies it: the policies of the caller decide whether
-    /// the account's permission is meant for this caller.
+    /// A statement allows the request to the account of the caller, and none denies it: the
+    /// policies of the caller decide whether the account's permission is meant for this caller.
     Delegated,
     /// A statement allows the request, and none denies it.
     Allowed,
@@ -209,8 +209,8 @@ impl Policy {
         self.dialect
     }
 
-    /// Returns an upper estimate of the compiled policy's memory, in bytes. Quotas in the replicated
-    /// state machine use it, so it depends only on the document.
+    /// Returns an upper estimate of the compiled policy's memory, in bytes. Quotas in the
+    /// replicated state machine use it, so it depends only on the document.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes
@@ -247,8 +247,8 @@ impl Policy {
         self.index.may_match_below(&self.statements, prefix, budget)
     }
 
-    /// Returns the resource of a request as this policy's dialect names it. MinIO ends the name of a
-    /// bucket with a slash, so `bucket/*` also covers the bucket itself.
+    /// Returns the resource of a request as this policy's dialect names it. MinIO ends the name of
+    /// a bucket with a slash, so `bucket/*` also covers the bucket itself.
     fn resource<'q>(&self, access_request: &AccessRequest<'q>) -> Cow<'q, str> {
         if self.dialect == Dialect::Minio && !access_request.resource.contains('/') {
             access_request.context.budget().spend(POLICY_STEPS);
@@ -307,7 +307,8 @@ impl Policy {
         })
     }
 
-    /// The statements that apply to a call of another service, as [`Policy::matching_statements`] names them.
+    /// The statements that apply to a call of another service, as [`Policy::matching_statements`]
+    /// names them.
     #[must_use]
     pub fn matching_call_statements(&self, call: &Call<'_>, allows: bool) -> Vec<usize> {
         let action = CallAction::new(call, None);
@@ -326,7 +327,8 @@ impl Policy {
         matched.map(|(number, _)| number).collect()
     }
 
-    /// Whether the policy allows anything to callers it does not name. Source: S3 user guide, "The meaning of public".
+    /// Whether the policy allows anything to callers it does not name. Source: S3 user guide, "The
+    /// meaning of public".
     #[must_use]
     pub fn is_public(&self) -> bool {
         self.is_public
@@ -344,7 +346,8 @@ impl Policy {
         self.references_service_keys
     }
 
-    /// Whether there may be a resource and a request for which the policy permits the action to the principal.
+    /// Whether there may be a resource and a request for which the policy permits the action to the
+    /// principal.
     #[must_use]
     pub fn could_allow(&self, action: Action, principal: Option<&Principal>) -> bool {
         self.statements.iter().any(|statement| {

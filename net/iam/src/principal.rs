@@ -6,15 +6,16 @@ use std::{fmt, sync::Arc};
 
 use crate::{PrincipalIds, permissions::Permissions};
 
-/// An identity that signs requests, resolved once for each request. A request without a signature has none.
+/// An identity that signs requests, resolved once for each request. A request without a signature
+/// has none.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Principal {
     /// Name of the user, or of the role that the principal has assumed.
     pub name: Box<str>,
     /// Path of the user or role in its ARN, which begins and ends with `/`; empty stands for `/`.
     pub path: Box<str>,
-    /// Id that no other user or role ever has; of an assumed role together with the session's name. Identities of the configuration
-    /// file have their access key for it.
+    /// Id that no other user or role ever has; of an assumed role together with the session's name.
+    /// Identities of the configuration file have their access key for it.
     pub id: Box<str>,
     /// Access key of the principal.
     pub access_key: Box<str>,
@@ -23,7 +24,8 @@ pub struct Principal {
     pub canonical_id: Box<str>,
     /// Account of the principal, never empty; `None` when it has no account.
     pub account: Option<Box<str>>,
-    /// Tenant of the principal, which ARNs may name instead of the account; never empty, `None` when it has no tenant.
+    /// Tenant of the principal, which ARNs may name instead of the account; never empty, `None`
+    /// when it has no tenant.
     pub tenant: Option<Box<str>>,
     /// Whether the principal is the root user of its account.
     pub is_root: bool,
@@ -31,7 +33,8 @@ pub struct Principal {
     pub is_operator: bool,
     /// Every id under which something may belong to the principal or to its account, sorted.
     pub owner_ids: Vec<Box<str>>,
-    /// Tags of the user or role; the keys are in lower case, because policies may write them in any.
+    /// Tags of the user or role; the keys are in lower case, because policies may write them in
+    /// any.
     pub tags: Vec<(Box<str>, Box<str>)>,
     /// The principal's identity policies, or `None` if it has all permissions of its account.
     pub permissions: Option<Arc<Permissions>>,
@@ -47,7 +50,8 @@ pub struct Session {
     /// The permanent access key from which the credentials were obtained, directly or through role
     /// chaining. Empty for a web identity.
     pub parent: Box<str>,
-    /// Name that the caller gave the session of the role it assumed; `None` when the principal is no role.
+    /// Name that the caller gave the session of the role it assumed; `None` when the principal is
+    /// no role.
     pub role_session: Option<Box<str>>,
     /// The claims of the OIDC token that started the session; `None` for other sessions.
     pub web_identity: Option<Arc<crate::WebIdentity>>,
@@ -60,7 +64,8 @@ impl Principal {
         *self.canonical_id == *id || self.owner_ids.binary_search_by(|known| (**known).cmp(id)).is_ok()
     }
 
-    /// The account that the principal's own ARN names: its account, or its tenant when it has no account.
+    /// The account that the principal's own ARN names: its account, or its tenant when it has no
+    /// account.
     #[must_use]
     pub fn arn_account(&self) -> &str {
         self.account.as_deref().or(self.tenant.as_deref()).unwrap_or_default()
@@ -73,7 +78,8 @@ impl Principal {
         self.session.as_ref().map_or(&*self.access_key, |session| &*session.parent)
     }
 
-    /// Name of the session in which the principal has assumed a role; `None` when it has assumed none.
+    /// Name of the session in which the principal has assumed a role; `None` when it has assumed
+    /// none.
     #[must_use]
     pub fn role_session(&self) -> Option<&str> {
         self.session.as_ref()?.role_session.as_deref()
@@ -85,7 +91,8 @@ impl Principal {
         self.session.as_ref()?.web_identity.as_deref()
     }
 
-    /// The ARN of the user, of the account's root user, or of the role that the principal has assumed.
+    /// The ARN of the user, of the account's root user, or of the role that the principal has
+    /// assumed.
     #[must_use]
     pub fn arn(&self) -> String {
         let (account, name) = (self.arn_account(), &self.name);
@@ -120,15 +127,15 @@ impl Principal {
         768 + self.name.len() + self.path.len() + tags.chain(permissions).sum::<usize>()
     }
 
-    /// Returns whether a policy names the principal with `name`. IAM names ignore case; names in the
-    /// configuration file do not.
+    /// Returns whether a policy names the principal with `name`. IAM names ignore case; names in
+    /// the configuration file do not.
     fn is_called(&self, name: &str) -> bool {
         let is_in_iam = self.permissions.is_some() && !self.is_root;
         if is_in_iam { name.eq_ignore_ascii_case(&self.name) } else { *name == *self.name }
     }
 
-    /// Whether an ARN with this account may mean the principal. An empty account means principals with neither account nor
-    /// tenant.
+    /// Whether an ARN with this account may mean the principal. An empty account means principals
+    /// with neither account nor tenant.
     fn is_of(&self, account: &str) -> bool {
         match (self.account.as_deref(), self.tenant.as_deref()) {
             (None, None) => account.is_empty(),
@@ -223,7 +230,8 @@ impl PrincipalPattern {
         }
     }
 
-    /// Reads the ARN of an account (`…:root`), user, role or session of a role; `None` for any other ARN.
+    /// Reads the ARN of an account (`…:root`), user, role or session of a role; `None` for any
+    /// other ARN.
     fn parse_arn(arn: &str) -> Option<Self> {
         let parts: Vec<&str> = arn.splitn(6, ':').collect();
         let [_, partition, service, "", account, resource] = parts[..] else { return None };
@@ -314,7 +322,8 @@ impl PrincipalPattern {
         }
     }
 
-    /// Whether the pattern is about some callers of an account, or about one session of a role, where `whole` covers all.
+    /// Whether the pattern is about some callers of an account, or about one session of a role,
+    /// where `whole` covers all.
     pub(crate) fn is_part_of(&self, whole: &Self) -> bool {
         match (self, whole) {
             (Self::User { account, .. } | Self::Role { account, .. }, Self::Account(whole)) => {

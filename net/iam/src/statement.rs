@@ -45,7 +45,8 @@ pub(crate) struct Statement {
     pub(crate) other_services: OtherServices,
 }
 
-/// The choices that a statement lists, or, when inverted, everything but them (`NotPrincipal`, `NotAction`, `NotResource`).
+/// The choices that a statement lists, or, when inverted, everything but them (`NotPrincipal`,
+/// `NotAction`, `NotResource`).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Except<T> {
     pub(crate) of: T,
@@ -213,7 +214,8 @@ impl Statement {
         !self.principals.inverted && self.principals.of.iter().any(is_session)
     }
 
-    /// Whether the statement names only the account of `principal`, which then decides by its own policies whom it lets in.
+    /// Whether the statement names only the account of `principal`, which then decides by its own
+    /// policies whom it lets in.
     pub(crate) fn names_account_only(&self, principal: Option<&Principal>) -> bool {
         let is_person = |pattern: &PrincipalPattern| match pattern {
             PrincipalPattern::Account(_) => false,
@@ -249,7 +251,8 @@ impl Statement {
             .unwrap_or_default()
     }
 
-    /// Whether a condition or a variable of the statement refers to a condition key for which `holds` is true.
+    /// Whether a condition or a variable of the statement refers to a condition key for which
+    /// `holds` is true.
     pub(crate) fn references_key(&self, holds: fn(&Key) -> bool) -> bool {
         self.conditions.iter().any(|condition| condition.references_key(holds))
             || self
@@ -265,8 +268,8 @@ pub(crate) fn unknown(name: &str) -> PolicyError {
     shape(&format!("unknown element `{name}`"))
 }
 
-/// Stores an element that a statement may have in one of two forms, such as `Action` and `NotAction`; an error for the second
-/// one.
+/// Stores an element that a statement may have in one of two forms, such as `Action` and
+/// `NotAction`; an error for the second one.
 fn set<T>(
     name: &'static str,
     to: &mut Option<Except<Vec<T>>>,
@@ -336,8 +339,8 @@ fn parse_resources(
     Ok((Except { of: patterns, inverted: resources.inverted }, actions))
 }
 
-/// The actions that a statement names. Except in `NotAction`, each name has to stand for at least one of the actions in
-/// `possible`.
+/// The actions that a statement names. Except in `NotAction`, each name has to stand for at least
+/// one of the actions in `possible`.
 fn parse_actions(names: &Except<Vec<&str>>, possible: ActionSet) -> Result<ActionSet, PolicyError> {
     let mut actions = ActionSet::default();
     for name in &names.of {
@@ -358,8 +361,8 @@ fn is_of_sts(name: &str) -> bool {
     name.split_once(':').is_some_and(|(service, _)| service.eq_ignore_ascii_case("sts"))
 }
 
-/// The actions that a statement of an identity's policy names: those of S3, and the names of all others. Services that this
-/// server does not know may have any action.
+/// The actions that a statement of an identity's policy names: those of S3, and the names of all
+/// others. Services that this server does not know may have any action.
 fn parse_any_actions(
     names: &Except<Vec<&str>>,
     dialect: Dialect,
@@ -392,8 +395,8 @@ fn implied_resource(actions: &Except<Vec<&str>>, dialect: Dialect) -> Option<Exc
     is_implied.then(|| Except { of: vec!["*"], inverted: false })
 }
 
-/// The resources that a statement of an identity's policy names: those of S3, as `bucket` or `bucket/key`, and the ARNs of
-/// all services.
+/// The resources that a statement of an identity's policy names: those of S3, as `bucket` or
+/// `bucket/key`, and the ARNs of all services.
 fn parse_any_resources(
     names: &Except<Vec<&str>>,
     syntax: Syntax,
@@ -416,7 +419,8 @@ fn parse_any_resources(
     Ok((Except { of: of_s3, inverted }, Except { of: arns, inverted }))
 }
 
-/// Compiles the conditions of a statement: the document has operators, the condition keys of each, and the values of each key.
+/// Compiles the conditions of a statement: the document has operators, the condition keys of each,
+/// and the values of each key.
 ///
 /// IAM stores identity policies with unknown keys, and so does this function, unless the missing
 /// value would widen a permission or disable a denial.

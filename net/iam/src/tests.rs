@@ -1,4 +1,5 @@
-//! Verdicts of policies, refused documents, and a slow model of the rules with which every policy is compared.
+//! Verdicts of policies, refused documents, and a slow model of the rules with which every policy
+//! is compared.
 
 use std::{borrow::Cow, sync::LazyLock};
 
@@ -333,8 +334,8 @@ fn wildcard_grants_are_public_unless_restricted() {
     assert!(anyone(&format!("{}, {any_value}", networks(256))));
     let same = [r#""10.0.0.0/8""#; 40].join(",");
     assert!(!anyone(&format!(r#""IpAddress": {{"aws:SourceIp": [{same}]}}"#)));
-    // A condition on the encryption key of SSE-KMS does not limit who may call, because any caller may name any key of
-    // this server.
+    // A condition on the encryption key of SSE-KMS does not limit who may call, because any caller
+    // may name any key of this server.
     assert!(anyone(r#""StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "k"}"#));
     assert!(!anyone(r#""StringEquals": {"aws:SourceVpc": "vpc-1"}"#));
     assert!(anyone(r#""StringLike": {"aws:SourceVpc": "vpc-*"}"#));

@@ -1,11 +1,14 @@
-//! Bodies that MinIO's clients encrypt with a key from the caller's secret key, and expect encrypted.
+//! Bodies that MinIO's clients encrypt with a key from the caller's secret key, and expect
+//! encrypted.
 //!
-//! Invariant: a body whose parts were changed, moved or cut off does not open. To open or seal one takes tens of milliseconds and
-//! 64 MiB of memory, because Argon2id derives its key: that does not belong on a data core.
+//! Invariant: a body whose parts were changed, moved or cut off does not open. To open or seal one
+//! takes tens of milliseconds and 64 MiB of memory, because Argon2id derives its key: that does not
+//! belong on a data core.
 //!
-//! The body begins with a salt of 32 bytes, the number of the algorithm, and a nonce of 8 bytes. Pieces of 16 KiB follow, the last
-//! one shorter, each with its tag. The nonce of a piece ends in its number, which begins at 1; number 0 belongs to an empty piece
-//! whose tag stands in the additional data of all others.
+//! The body begins with a salt of 32 bytes, the number of the algorithm, and a nonce of 8 bytes.
+//! Pieces of 16 KiB follow, the last one shorter, each with its tag. The nonce of a piece ends in
+//! its number, which begins at 1; number 0 belongs to an empty piece whose tag stands in the
+//! additional data of all others.
 
 use std::num::NonZeroU32;
 
@@ -23,7 +26,8 @@ const TAG_BYTES: usize = 16;
 /// Bytes of a piece before it is encrypted.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// Argon2id, then AES-256-GCM: what most clients send, and the only one beside the next that all of them read.
+/// Argon2id, then AES-256-GCM: what most clients send, and the only one beside the next that all of
+/// them read.
 const ARGON2_AES: u8 = 0;
 /// Argon2id, then ChaCha20-Poly1305: from processors without instructions for AES.
 const ARGON2_CHACHA: u8 = 1;

@@ -56,7 +56,8 @@ struct KeyChange {
     new_expiration: Option<String>,
 }
 
-/// The policy of a key; `None` for a document without statements, with which the key may do what its user may.
+/// The policy of a key; `None` for a document without statements, with which the key may do what
+/// its user may.
 fn policy_of(document: &Value) -> Result<Option<Document>, ApiError> {
     // Only a document that has no statement in any spelling leaves the key unrestricted.
     let mut fields = document.as_object().into_iter().flatten();
@@ -73,8 +74,9 @@ fn policy_of(document: &Value) -> Result<Option<Document>, ApiError> {
 }
 
 impl ApiCall<'_> {
-    /// Name of the user that `name` stands for, which may also be an access key; empty is the caller, `None` the root user.
-    /// A caller that may not do `actions` with such a user does not learn that there is none.
+    /// Name of the user that `name` stands for, which may also be an access key; empty is the
+    /// caller, `None` the root user. A caller that may not do `actions` with such a user does not
+    /// learn that there is none.
     fn holder_of(&self, name: &str, actions: [&str; 2]) -> Result<Option<String>, ApiError> {
         let principal = &self.request.signer.principal;
         if name.is_empty() || *name == *principal.access_key {
@@ -109,8 +111,8 @@ impl ApiCall<'_> {
         if is_operators { &operator.access_key } else { ROOT }
     }
 
-    /// The access key that the call names, once the caller may do `action` with it. A key that a user is named after belongs to the
-    /// calls about users.
+    /// The access key that the call names, once the caller may do `action` with it. A key that a
+    /// user is named after belongs to the calls about users.
     fn key(&self, actions: [&str; 2]) -> Result<&AccessKey, ApiError> {
         let id = self.needed("accessKey")?;
         let found = self.account.keys.get(&id).filter(|key| key.user.as_ref() != Some(&key.id));

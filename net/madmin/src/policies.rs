@@ -105,7 +105,8 @@ impl ApiCall<'_> {
         self.check_changes(ATTACH, changes)
     }
 
-    /// The changes that leave exactly these policies attached to a user or group, which may be about to be made.
+    /// The changes that leave exactly these policies attached to a user or group, which may be
+    /// about to be made.
     pub fn attachments(&self, kind: Kind, name: &str, policies: &str) -> Result<Vec<Change>, ApiError> {
         let wanted = self.arns_of(policies)?;
         let attached = self.account.entity(kind, name).map(|it| it.attached.clone()).unwrap_or_default();
@@ -161,7 +162,8 @@ impl ApiCall<'_> {
         check("iam:CreatePolicyVersion").or_else(|_| check("iam:CreatePolicy"))
     }
 
-    /// Makes a policy, or gives it another document. Documents from before are kept as older versions, up to the limit.
+    /// Makes a policy, or gives it another document. Documents from before are kept as older
+    /// versions, up to the limit.
     pub fn put_policy(&self) -> Result<Plan, ApiError> {
         let (name, now_ms) = (self.needed("name")?, self.request.now_ms);
         check_name("The policy", &name)?;

@@ -39,8 +39,8 @@ pub struct Request<'a> {
     pub seal: &'a dyn Fn(&str, &str) -> Option<String>,
     /// Whether an access key belongs to the operator or to the configuration file.
     pub is_fixed: &'a dyn Fn(&str) -> bool,
-    /// Most bytes that a bucket may have. `None` when the caller's account has no such bucket; `None` within when its bytes are not
-    /// limited.
+    /// Most bytes that a bucket may have. `None` when the caller's account has no such bucket;
+    /// `None` within when its bytes are not limited.
     pub quota_of: &'a dyn Fn(&str) -> Option<Option<u64>>,
 }
 
@@ -61,7 +61,8 @@ impl ApiCall<'_> {
         Ok(user)
     }
 
-    /// Refuses a caller whose credentials have limits of their own: they would not hold for access keys that it makes.
+    /// Refuses a caller whose credentials have limits of their own: they would not hold for access
+    /// keys that it makes.
     pub fn check_unrestricted(&self) -> Result<(), ApiError> {
         if self.account.is_unrestricted(&self.request.signer.principal) {
             return Ok(());
@@ -150,7 +151,8 @@ pub fn parse_policy(text: &str) -> Result<Document, ApiError> {
     Ok(Document::parse_in(text, Dialect::Minio)?)
 }
 
-/// Reads a time as Go writes it, such as `2026-01-31T10:00:00.5+01:00`. Returns milliseconds since 1970, 0 for earlier times.
+/// Reads a time as Go writes it, such as `2026-01-31T10:00:00.5+01:00`. Returns milliseconds since
+/// 1970, 0 for earlier times.
 pub fn parse_time(text: &str) -> Result<u64, ApiError> {
     let ms = date::parse_iso_ms(text.as_bytes());
     ms.ok_or_else(|| ApiError::argument(format!("The time {text} is malformed.")))

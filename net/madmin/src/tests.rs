@@ -449,7 +449,8 @@ fn calls_declare_their_inputs() {
     assert!(planned.is_err(), "no key to seal the secret with");
 }
 
-/// The body was made by `madmin.EncryptData("minioadmin", []byte(`{"secretKey":"12345678"}`))` of madmin-go 3.0.96.
+/// The body was made by `madmin.EncryptData("minioadmin", []byte(`{"secretKey":"12345678"}`))` of
+/// madmin-go 3.0.96.
 #[test]
 fn a_body_encrypted_by_a_client_decrypts() {
     const BODY: &[&str] = &[

@@ -1,7 +1,7 @@
 //! The rules of bucket names (AWS S3 user guide, "General purpose bucket naming rules").
 //!
-//! Invariant: a valid name is a DNS label sequence, so it can stand in a host name and never needs escaping in XML,
-//! paths or logs. Runs on any core.
+//! Invariant: a valid name is a DNS label sequence, so it can stand in a host name and never needs
+//! escaping in XML, paths or logs. Runs on any core.
 
 /// Whether `name` may name a bucket: 3 to 63 of `a-z 0-9 - .`, letter or digit at both ends, no two
 /// dots in a row, no IPv4 address, none of the reserved prefixes and suffixes.

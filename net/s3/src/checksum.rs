@@ -1,8 +1,9 @@
-//! Checksums of S3: the algorithms, the checksums that a request announces for its body, and how the checksums of parts
-//! are combined.
+//! Checksums of S3: the algorithms, the checksums that a request announces for its body, and how
+//! the checksums of parts are combined.
 //!
-//! Invariant: a checksum the client sent is either verified over the whole body or the request is refused; none is
-//! ignored. Runs on the accepting core. Source: the AWS S3 user guide, "Checking object integrity".
+//! Invariant: a checksum the client sent is either verified over the whole body or the request is
+//! refused; none is ignored. Runs on the accepting core. Source: the AWS S3 user guide, "Checking
+//! object integrity".
 
 mod body;
 mod parts;
@@ -133,8 +134,8 @@ impl Algorithm {
         Self::ALL.into_iter().find(|algorithm| name.eq_ignore_ascii_case(algorithm.name().as_bytes()))
     }
 
-    /// The algorithm whose checksum the header or trailer of this name carries; `None` for `content-md5`. Upper and
-    /// lower case do not matter.
+    /// The algorithm whose checksum the header or trailer of this name carries; `None` for
+    /// `content-md5`. Upper and lower case do not matter.
     #[must_use]
     pub fn from_header(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|algorithm| name.eq_ignore_ascii_case(algorithm.header().as_bytes()))
@@ -155,8 +156,8 @@ impl Algorithm {
         }
     }
 
-    /// Whether a part may carry a checksum of this algorithm only if its upload was started with the algorithm. The five
-    /// algorithms from before 2026 need no such declaration.
+    /// Whether a part may carry a checksum of this algorithm only if its upload was started with
+    /// the algorithm. The five algorithms from before 2026 need no such declaration.
     #[must_use]
     pub fn must_be_declared(self) -> bool {
         matches!(self, Self::Sha512 | Self::Md5 | Self::Xxhash64 | Self::Xxhash3 | Self::Xxhash128)
@@ -210,7 +211,8 @@ pub struct Checksum {
 }
 
 impl Checksum {
-    /// Reads a checksum from the base64 of a header, trailer or element; `None` when the text is no digest of the algorithm.
+    /// Reads a checksum from the base64 of a header, trailer or element; `None` when the text is no
+    /// digest of the algorithm.
     #[must_use]
     pub fn parse(algorithm: Algorithm, text: &[u8]) -> Option<Self> {
         let bytes = base64_decode(text)?;
@@ -241,8 +243,8 @@ pub enum Hasher {
     Md5(Md5),
     /// Computes XXH64.
     Xxh64(Xxh64),
-    /// Computes XXH3 of 64 or 128 bits. The state is boxed, because with its half a KiB it would otherwise make every
-    /// [`Hasher`] larger.
+    /// Computes XXH3 of 64 or 128 bits. The state is boxed, because with its half a KiB it would
+    /// otherwise make every [`Hasher`] larger.
     Xxh3(Algorithm, Box<Xxh3>),
 }
 

@@ -1,8 +1,8 @@
 //! The error codes of S3: name, status and default message, one row each.
 //!
-//! Invariant: a code, its status and its text are written here and nowhere else; the documentation and the server's
-//! error map derive from the table. Runs on any core. Source: the AWS S3 API reference, "Error responses", and the
-//! operations' own pages.
+//! Invariant: a code, its status and its text are written here and nowhere else; the documentation
+//! and the server's error map derive from the table. Runs on any core. Source: the AWS S3 API
+//! reference, "Error responses", and the operations' own pages.
 
 use stria_base::ErrorClass;
 
@@ -139,8 +139,8 @@ error_codes! {
 }
 
 impl ErrorCode {
-    /// The error code with this name; `None` when there is none. Crates that do not know this type name the S3 code of
-    /// their errors as a text.
+    /// The error code with this name; `None` when there is none. Crates that do not know this type
+    /// name the S3 code of their errors as a text.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|code| code.name() == name)

@@ -1,8 +1,10 @@
-//! Preconditions of requests, such as If-Match: read from the headers and decided without I/O, in S3's order.
+//! Preconditions of requests, such as If-Match: read from the headers and decided without I/O, in
+//! S3's order.
 //!
-//! Invariant: every precondition that a request has is evaluated, or the request is refused; a write never proceeds
-//! past a condition that the server did not understand. Runs on any core; the preconditions of a write are decided on
-//! the owner core, against the row that the write is about to change.
+//! Invariant: every precondition that a request has is evaluated, or the request is refused; a
+//! write never proceeds past a condition that the server did not understand. Runs on any core; the
+//! preconditions of a write are decided on the owner core, against the row that the write is about
+//! to change.
 
 use std::fmt;
 
@@ -22,7 +24,8 @@ pub enum Tags {
 }
 
 impl Tags {
-    /// Parses the value of If-Match or If-None-Match. The prefix `W/` is dropped, because S3 has only strong entity tags.
+    /// Parses the value of If-Match or If-None-Match. The prefix `W/` is dropped, because S3 has
+    /// only strong entity tags.
     #[must_use]
     pub fn parse(value: &[u8]) -> Self {
         let text = String::from_utf8_lossy(value);
@@ -62,9 +65,11 @@ pub struct Conditions {
     pub if_match: Option<Tags>,
     /// Entity tags of the header If-None-Match; `None` when the request has no such header.
     pub if_none_match: Option<Tags>,
-    /// Date of the header If-Modified-Since, in seconds since 1970; `None` when the request has no such header.
+    /// Date of the header If-Modified-Since, in seconds since 1970; `None` when the request has no
+    /// such header.
     pub if_modified_since: Option<u64>,
-    /// Date of the header If-Unmodified-Since, in seconds since 1970; `None` when the request has no such header.
+    /// Date of the header If-Unmodified-Since, in seconds since 1970; `None` when the request has
+    /// no such header.
     pub if_unmodified_since: Option<u64>,
 }
 
@@ -75,7 +80,8 @@ pub struct ObjectState<'a> {
     pub etag: &'a str,
     /// When the object was last modified, in seconds since 1970, as Last-Modified shows it.
     pub last_modified_unix_s: u64,
-    /// The current time, in seconds since 1970. An If-Modified-Since that is later is ignored (RFC 9110 section 13.1.3).
+    /// The current time, in seconds since 1970. An If-Modified-Since that is later is ignored (RFC
+    /// 9110 section 13.1.3).
     pub now_unix_s: u64,
 }
 
@@ -180,9 +186,11 @@ impl Conditions {
 /// The preconditions of a delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteConditions {
-    /// Entity tags of If-Match or `<ETag>`, of which the object must have one; `None` when the delete has no such condition.
+    /// Entity tags of If-Match or `<ETag>`, of which the object must have one; `None` when the
+    /// delete has no such condition.
     pub if_match: Option<Tags>,
-    /// When the object must have been last modified, in seconds since 1970; `None` when the delete has no such condition.
+    /// When the object must have been last modified, in seconds since 1970; `None` when the delete
+    /// has no such condition.
     pub last_modified_unix_s: Option<u64>,
     /// The size that the object must have, in bytes; `None` when the delete has no such condition.
     pub size_bytes: Option<u64>,
@@ -216,7 +224,7 @@ impl DeleteConditions {
 
 impl Decision {
     /// The error with which the request is answered, unless the request continues. `NotModified` is
-    /// an error here because it ends the request; the answer 304 has no body.
+    /// an error here because it ends the request; a 304 response has no body.
     ///
     /// # Errors
     /// The error code that belongs to the decision.

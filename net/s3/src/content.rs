@@ -1,8 +1,9 @@
-//! The metadata stored beside an object's bytes: content headers, user metadata, storage class, redirect.
+//! The metadata stored beside an object's bytes: content headers, user metadata, storage class,
+//! redirect.
 //!
-//! Invariant: user metadata is a type of its own and holds only what came as `x-amz-meta-*`; no header of a client can
-//! become internal state. All values came through the head's parser or [`FieldValue`], so none can split a response.
-//! Runs on the accepting core.
+//! Invariant: user metadata is a type of its own and holds only what came as `x-amz-meta-*`; no
+//! header of a client can become internal state. All values came through the head's parser or
+//! [`FieldValue`], so none can split a response. Runs on the accepting core.
 
 use stria_base::limits::USER_METADATA_BYTES_MAX;
 pub use stria_bucket::StorageClass;
@@ -86,17 +87,20 @@ pub struct Content {
     pub metadata: UserMetadata,
     /// The storage class of the object.
     pub storage_class: StorageClass,
-    /// Where a website sends visitors of the object (`x-amz-website-redirect-location`); `None` when the object is shown.
+    /// Where a website sends visitors of the object (`x-amz-website-redirect-location`); `None`
+    /// when the object is shown.
     pub website_redirect: Option<Box<[u8]>>,
     /// The tags of the object (`x-amz-tagging`).
     pub tags: TagSet,
 }
 
 impl Content {
-    /// Reads the headers of PutObject, CreateMultipartUpload, and CopyObject with the directive REPLACE.
+    /// Reads the headers of PutObject, CreateMultipartUpload, and CopyObject with the directive
+    /// REPLACE.
     ///
     /// # Errors
-    /// `MetadataTooLarge`, `InvalidStorageClass`, `InvalidArgument` for a redirect that is no location.
+    /// `MetadataTooLarge`, `InvalidStorageClass`, `InvalidArgument` for a redirect that is no
+    /// location.
     pub fn parse(head: &Head) -> Result<Self, S3Error> {
         let mut content = Self { metadata: metadata(head)?, ..Self::default() };
         for header in ContentHeader::ALL {

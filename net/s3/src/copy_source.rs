@@ -1,7 +1,7 @@
 //! `x-amz-copy-source`: the object a copy reads.
 //!
-//! Invariant: the source is a valid bucket and a non-empty key, decoded once; the object that is authorised is the one
-//! that is read. Runs on any core.
+//! Invariant: the source is a valid bucket and a non-empty key, decoded once; the object that is
+//! authorised is the one that is read. Runs on any core.
 
 use std::borrow::Cow;
 
@@ -26,8 +26,8 @@ const HEADER: &str = "x-amz-copy-source";
 
 fn text(raw: &[u8], whole: &[u8]) -> Result<String, S3Error> {
     let bad = || S3Error::argument("Invalid copy source encoding", HEADER, whole);
-    // In this header S3 takes a plus for a space: clients that encode like forms rely on it, and all others write
-    // `%2B`.
+    // In this header S3 takes a plus for a space: clients that encode like forms rely on it, and
+    // all others write `%2B`.
     let bytes = decode(raw, Plus::Space).map(Cow::into_owned).map_err(|_| bad())?;
     String::from_utf8(bytes).map_err(|_| bad())
 }
@@ -36,7 +36,8 @@ impl CopySource {
     /// Parses the value of `x-amz-copy-source`: `[/]bucket/key[?versionId=id]`, percent-encoded.
     ///
     /// # Errors
-    /// `InvalidArgument`, `InvalidBucketName`, `KeyTooLongError`; `NotImplemented` for an access point.
+    /// `InvalidArgument`, `InvalidBucketName`, `KeyTooLongError`; `NotImplemented` for an access
+    /// point.
     pub fn parse(value: &[u8]) -> Result<Self, S3Error> {
         if value.starts_with(b"arn:") {
             return Err(S3Error::header_not_implemented(HEADER));

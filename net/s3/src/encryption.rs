@@ -66,10 +66,12 @@ const OF_SOURCE: KeyHeaders = KeyHeaders {
 };
 
 impl ClientKey {
-    /// The client's key for the object that the request reads or writes; `None` when the request has none.
+    /// The client's key for the object that the request reads or writes; `None` when the request
+    /// has none.
     ///
     /// # Errors
-    /// `InvalidArgument` and `InvalidEncryptionAlgorithmError`, naming the header that is missing or wrong.
+    /// `InvalidArgument` and `InvalidEncryptionAlgorithmError`, naming the header that is missing
+    /// or wrong.
     pub fn parse(head: &Head) -> Result<Option<Self>, S3Error> {
         Self::of(head, &OWN)
     }
@@ -124,7 +126,8 @@ impl ClientKey {
     }
 }
 
-/// Refuses headers that ask for encryption on a request that makes no new object, such as GetObject or UploadPart.
+/// Refuses headers that ask for encryption on a request that makes no new object, such as GetObject
+/// or UploadPart.
 ///
 /// # Errors
 /// `InvalidArgument` when the request has such a header.
@@ -138,10 +141,12 @@ pub fn check_not_requested(head: &Head) -> Result<(), S3Error> {
 }
 
 impl Encryption {
-    /// The encryption that the headers of a write ask for; `None` when the bucket decides, because they ask for none.
+    /// The encryption that the headers of a write ask for; `None` when the bucket decides, because
+    /// they ask for none.
     ///
     /// # Errors
-    /// `InvalidArgument`, `InvalidEncryptionAlgorithmError`, `NotImplemented` for encryption in two layers.
+    /// `InvalidArgument`, `InvalidEncryptionAlgorithmError`, `NotImplemented` for encryption in two
+    /// layers.
     pub fn parse(head: &Head) -> Result<Option<Self>, S3Error> {
         let (client, algorithm) = (ClientKey::parse(head)?, head.get(ALGORITHM));
         let key = head.get(KMS_KEY);

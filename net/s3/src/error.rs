@@ -16,7 +16,8 @@ use crate::xml::Writer;
 pub struct Detail {
     /// Name of the element or header.
     pub name: &'static str,
-    /// Text of the element: bytes of the request or a number of the server's; invalid UTF-8 is replaced when written.
+    /// Text of the element: bytes of the request or a number of the server's; invalid UTF-8 is
+    /// replaced when written.
     pub value: Box<[u8]>,
 }
 
@@ -55,13 +56,15 @@ impl S3Error {
             .with("ArgumentValue", value)
     }
 
-    /// Makes a `NotImplemented` that names a header, so that what the header promises is refused rather than ignored.
+    /// Makes a `NotImplemented` that names a header, so that what the header promises is refused
+    /// rather than ignored.
     #[must_use]
     pub fn header_not_implemented(name: &'static str) -> Self {
         Self::from(ErrorCode::NotImplemented).with("Header", name.as_bytes())
     }
 
-    /// Adds an XML element to the error's body; a value longer than 8 KiB is shortened to that length.
+    /// Adds an XML element to the error's body; a value longer than 8 KiB is shortened to that
+    /// length.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: &[u8]) -> Self {
         self.details.push(Detail { name, value: value[..value.len().min(8192)].into() });
@@ -121,8 +124,8 @@ pub fn write_error(error: &S3Error, context: &ErrorContext<'_>, out: &mut Vec<u8
     xml.close("Error");
 }
 
-/// Appends the XML body of `error` in the form of the query APIs (IAM, STS, SNS), whose clients look
-/// for `ErrorResponse`.
+/// Appends the XML body of `error` in the form of the query APIs (IAM, STS, SNS), whose clients
+/// look for `ErrorResponse`.
 pub fn write_query_api_error(error: &S3Error, request_id: &str, out: &mut Vec<u8>) {
     let mut xml = Writer::document(out);
     xml.open_with_namespace("ErrorResponse", "https://iam.amazonaws.com/doc/2010-05-08/");

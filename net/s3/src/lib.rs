@@ -1,8 +1,8 @@
 //! The S3 protocol: operations, routing, error codes, typed requests and the XML of responses.
 //!
-//! Invariant: a request is recognised as exactly one operation or refused; no combination of parameters falls through
-//! to a weaker one. Runs on the accepting core, without I/O. Deliberately absent: authentication (`stria-sigv4`),
-//! authorisation, storage, clocks.
+//! Invariant: a request is recognised as exactly one operation or refused; no combination of
+//! parameters falls through to a weaker one. Runs on the accepting core, without I/O. Deliberately
+//! absent: authentication (`stria-sigv4`), authorisation, storage, clocks.
 
 pub mod bucket_name;
 pub mod checksum;

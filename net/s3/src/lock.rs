@@ -65,7 +65,8 @@ fn must_be_in_the_future(retention: Retention, now_ms: u64) -> Result<Retention,
 /// The object lock that the headers of a write ask for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LockHeaders {
-    /// The retention; `None` when the headers name none, so that the default retention of the bucket applies.
+    /// The retention; `None` when the headers name none, so that the default retention of the
+    /// bucket applies.
     pub retention: Option<Retention>,
     /// Whether there is a legal hold; `None` when the headers do not say.
     pub hold: Option<bool>,
@@ -117,7 +118,8 @@ fn document(body: &[u8], root: &'static str, content: Content) -> Result<Element
     Ok(Element::parse(body, root, content)?)
 }
 
-/// Reads the document of PutObjectRetention; `None` when it is empty, which takes the retention away.
+/// Reads the document of PutObjectRetention; `None` when it is empty, which takes the retention
+/// away.
 ///
 /// # Errors
 /// `MalformedXML`, `InvalidArgument` for a time that is over.

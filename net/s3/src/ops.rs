@@ -1,8 +1,10 @@
-//! Every operation of the S3 API, one row each: the router, the documentation and authorisation derive
-//! from this table. A new operation needs a row or another state of its row, never a change of the router.
+//! Every operation of the S3 API, one row each: the router, the documentation and authorisation
+//! derive from this table. A new operation needs a row or another state of its row, never a change
+//! of the router.
 //!
-//! Invariant: for one method and scope, two rows differ in the query parameters or the header that they demand, so at
-//! most one row is the most specific match of a request. Runs on any core. Source: the AWS S3 API reference.
+//! Invariant: for one method and scope, two rows differ in the query parameters or the header that
+//! they demand, so at most one row is the most specific match of a request. Runs on any core.
+//! Source: the AWS S3 API reference.
 
 use stria_http::Method;
 
@@ -88,7 +90,8 @@ macro_rules! sub_resources {
                 match self { $(Self::$name => $text,)* }
             }
 
-            /// The sub-resource for which a decoded parameter name stands; `None` for any other parameter.
+            /// The sub-resource for which a decoded parameter name stands; `None` for any other
+            /// parameter.
             #[must_use]
             pub fn from_name(name: &[u8]) -> Option<Self> {
                 match std::str::from_utf8(name) {
@@ -189,7 +192,8 @@ impl SubResourceSet {
         Self(self.0 & !other.0)
     }
 
-    /// The first sub-resource of the set, in the order of [`SubResource::ALL`]; `None` when the set is empty.
+    /// The first sub-resource of the set, in the order of [`SubResource::ALL`]; `None` when the set
+    /// is empty.
     #[must_use]
     pub fn first(self) -> Option<SubResource> {
         SubResource::ALL.get(self.0.trailing_zeros() as usize).copied()
@@ -219,8 +223,8 @@ pub struct Operation {
     pub scope: Scope,
     /// Query parameters that a request for the operation must have.
     pub query: SubResourceSet,
-    /// Names of further sub-resources that a request for the operation may have as query parameters, without asking for
-    /// another operation.
+    /// Names of further sub-resources that a request for the operation may have as query
+    /// parameters, without asking for another operation.
     pub allowed: SubResourceSet,
     /// The header that a request for the operation must have.
     pub header: HeaderMark,
@@ -272,7 +276,8 @@ const fn document(root: &'static str, content: &'static str) -> State {
     State::UnsetDocument(root, content)
 }
 
-// Columns: name, method, scope, [parameters that must be there], [parameters that may be there too], header, state.
+// Columns: name, method, scope, [parameters that must be there], [parameters that may be there
+// too], header, state.
 #[rustfmt::skip]
 operations! {
     // Operations on the service.

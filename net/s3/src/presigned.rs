@@ -1,8 +1,9 @@
 //! Headers that a presigned URL carries as parameters of its query.
 //!
-//! Invariant: a query parameter that S3 reads like a header becomes a header line before the request is authorised, so
-//! that permissions, parsing and storage see one request. Runs on any core. Source: S3 API reference, "Authenticating
-//! Requests: Using Query Parameters"; which parameters S3 reads like headers was recorded on AWS.
+//! Invariant: a query parameter that S3 reads like a header becomes a header line before the
+//! request is authorised, so that permissions, parsing and storage see one request. Runs on any
+//! core. Source: S3 API reference, "Authenticating Requests: Using Query Parameters"; which
+//! parameters S3 reads like headers was recorded on AWS.
 
 use std::borrow::Cow;
 
@@ -12,8 +13,8 @@ use crate::{code::ErrorCode, error::S3Error};
 
 /// Headers with preconditions, which SDKs put into the query with the other headers that they sign.
 const CONDITIONS: [&str; 4] = ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since"];
-/// Beginnings of the names of query parameters that S3 ignores. SDKs add them to presigned URLs, with the checksum of
-/// an empty body instead of that of the body to come.
+/// Beginnings of the names of query parameters that S3 ignores. SDKs add them to presigned URLs,
+/// with the checksum of an empty body instead of that of the body to come.
 const IGNORED: [&str; 5] = [
     "x-amz-checksum-",
     "x-amz-sdk-checksum-algorithm",
@@ -32,11 +33,13 @@ const SIGNATURE: [&str; 7] = [
     "x-amz-security-token",
 ];
 
-/// The head of a presigned request with a header line for each query parameter that stands for a header; `None` when
-/// there is no such parameter. When the request has both the header and the parameter, the header is used.
+/// The head of a presigned request with a header line for each query parameter that stands for a
+/// header; `None` when there is no such parameter. When the request has both the header and the
+/// parameter, the header is used.
 ///
 /// # Errors
-/// `InvalidArgument` for a value that cannot stand in a header, or a condition that a header contradicts.
+/// `InvalidArgument` for a value that cannot stand in a header, or a condition that a header
+/// contradicts.
 pub fn with_parameters(head: &Head) -> Result<Option<Head>, S3Error> {
     let query = Query::new(head.query());
     let is_v2 = query.contains("AWSAccessKeyId") && query.contains("Signature");
@@ -47,8 +50,8 @@ pub fn with_parameters(head: &Head) -> Result<Option<Head>, S3Error> {
     for (name, value) in query.decoded().flatten() {
         let Ok(name) = std::str::from_utf8(&name).map(str::to_ascii_lowercase) else { continue };
         let is_condition = CONDITIONS.contains(&name.as_str());
-        // A precondition in the URL is signed, but the same one in a header need not be: a header that differs from the
-        // URL is refused, so that it cannot replace the signed precondition.
+        // A precondition in the URL is signed, but the same one in a header need not be: a header
+        // that differs from the URL is refused, so that it cannot replace the signed precondition.
         if is_condition && head.get(&name).is_some_and(|sent| sent != value.trim_ascii()) {
             let message = "A header contradicts the parameter of the URL that stands for it";
             return Err(

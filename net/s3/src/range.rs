@@ -46,7 +46,7 @@ fn position(digits: &[u8]) -> Option<u64> {
 impl Range {
     /// Parses the value of a Range header. `None` for anything but one byte range: a unit other
     /// than bytes, several ranges, a malformed range, or one that ends before it begins. S3
-    /// responses such requests with the whole object.
+    /// serves such requests with the whole object.
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {
         let (unit, spec) = value.split_at_checked(6)?;
@@ -82,7 +82,8 @@ impl Range {
     }
 }
 
-/// The bytes that the value of a Range header, if there is one, covers in an object of `total` bytes.
+/// The bytes that the value of a Range header, if there is one, covers in an object of `total`
+/// bytes.
 #[must_use]
 pub fn resolve(header: Option<&[u8]>, total: u64) -> Resolved {
     header.and_then(Range::parse).map_or(Resolved::Whole, |range| range.resolve(total))

@@ -1,7 +1,7 @@
 //! Names of regions that clients may ask for.
 //!
-//! Invariant: a location that passes is short and harmless in a header. Runs on any core. Source: AWS General
-//! Reference, "Amazon Simple Storage Service endpoints and quotas".
+//! Invariant: a location that passes is short and harmless in a header. Runs on any core. Source:
+//! AWS General Reference, "Amazon Simple Storage Service endpoints and quotas".
 
 /// Names of the regions of AWS, and the old name of eu-west-1.
 const KNOWN: [&str; 40] = [

@@ -1,8 +1,8 @@
 //! Finds the one operation that a request head means.
 //!
-//! Invariant: a parameter that selects an operation is never ignored. Either the chosen row of the table names it, or
-//! the request is refused, so `?acl` cannot become GetObject nor `?partNumber` a whole PUT. Runs on the accepting core,
-//! borrows from the head.
+//! Invariant: a parameter that selects an operation is never ignored. Either the chosen row of the
+//! table names it, or the request is refused, so `?acl` cannot become GetObject nor `?partNumber` a
+//! whole PUT. Runs on the accepting core, borrows from the head.
 
 use std::borrow::Cow;
 
@@ -19,9 +19,11 @@ use crate::ops::{HeaderMark, OPERATIONS, Op, Operation, Scope, SubResource, SubR
 /// The settings of the server that the router needs.
 #[derive(Clone, Debug, Default)]
 pub struct RouteConfig {
-    /// Domains for requests with the bucket in the host name (`bucket.domain`), without port, in lower case.
+    /// Domains for requests with the bucket in the host name (`bucket.domain`), without port, in
+    /// lower case.
     pub base_domains: Vec<String>,
-    /// Domains for visits to a bucket's website (`bucket.domain`), without port, in lower case; none is in `base_domains`.
+    /// Domains for visits to a bucket's website (`bucket.domain`), without port, in lower case;
+    /// none is in `base_domains`.
     pub website_domains: Vec<String>,
 }
 
@@ -50,7 +52,8 @@ impl Route<'_> {
     /// Name of the bucket, for an operation that is about a bucket or an object.
     ///
     /// # Panics
-    /// When the operation is about the service: its handler asked for what the request does not have.
+    /// When the operation is about the service: its handler asked for what the request does not
+    /// have.
     #[must_use]
     pub fn bucket(&self) -> &str {
         self.bucket.as_deref().expect("bucket and object scope have a bucket")
@@ -69,9 +72,9 @@ impl Route<'_> {
 /// Finds the operation that a request head means.
 ///
 /// # Errors
-/// `InvalidURI`, `InvalidBucketName`, `KeyTooLongError`, `MethodNotAllowed`, `PreconditionFailed` for a POST that is no
-/// form, or `InvalidArgument` for a combination of parameters that is no operation. Operations without a handler are no
-/// error here.
+/// `InvalidURI`, `InvalidBucketName`, `KeyTooLongError`, `MethodNotAllowed`, `PreconditionFailed`
+/// for a POST that is no form, or `InvalidArgument` for a combination of parameters that is no
+/// operation. Operations without a handler are no error here.
 pub fn route<'h>(head: &'h Head, config: &RouteConfig) -> Result<Route<'h>, S3Error> {
     let query = Query::new(head.query());
     if let Some((op, bucket)) = control::route(head)? {
@@ -153,7 +156,8 @@ fn target<'h>(head: &'h Head, config: &RouteConfig) -> Result<Target<'h>, S3Erro
     Ok(Target { bucket, key, virtual_host })
 }
 
-/// Decodes a bucket name or key in the request's path: escapes are decoded once, `+` stays as it is.
+/// Decodes a bucket name or key in the request's path: escapes are decoded once, `+` stays as it
+/// is.
 fn text(raw: &[u8]) -> Result<Cow<'_, str>, S3Error> {
     match decode(raw, Plus::Literal).map_err(|_| ErrorCode::InvalidURI)? {
         Cow::Borrowed(bytes) => {
@@ -175,8 +179,8 @@ pub fn check_key(key: Option<&str>) -> Result<(), S3Error> {
     }
 }
 
-/// The bucket whose website a request visits. For a host below both a base domain and a website domain, the longer of the
-/// two domains decides.
+/// The bucket whose website a request visits. For a host below both a base domain and a website
+/// domain, the longer of the two domains decides.
 #[must_use]
 pub fn website_bucket<'h>(head: &'h Head, config: &RouteConfig) -> Option<Cow<'h, str>> {
     let (bucket, domain_bytes) = bucket_of_host(head.host(), &config.website_domains)?;
@@ -242,11 +246,12 @@ fn header_marks(head: &Head) -> u8 {
         | marked(head.contains("x-amz-request-route"), HeaderMark::RequestRoute)
 }
 
-/// Query parameters that are ignored when they stand alone. `?id=` says which configuration is meant, but selects no operation.
+/// Query parameters that are ignored when they stand alone. `?id=` says which configuration is
+/// meant, but selects no operation.
 const IGNORED_ALONE: SubResourceSet = SubResourceSet::of(&[SubResource::Id]);
 
-/// For each method and scope, the index in the table of the operation that demands neither a query parameter nor a header: the
-/// row of nearly every request.
+/// For each method and scope, the index in the table of the operation that demands neither a query
+/// parameter nor a header: the row of nearly every request.
 static PLAIN: [[Option<usize>; 3]; 7] = {
     let mut table = [[None; 3]; 7];
     let mut at = 0;

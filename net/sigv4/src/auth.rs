@@ -1,7 +1,8 @@
-//! Reads from a head how the request claims to be authenticated: not at all, by a signed header, or by a presigned URL.
+//! Reads from a head how the request claims to be authenticated: not at all, by a signed header, or
+//! by a presigned URL.
 //!
-//! Invariant: a request makes exactly one claim; two claims, half a claim or a claim in an unknown scheme is an error,
-//! never "anonymous". Nothing is verified here. Runs on any core.
+//! Invariant: a request makes exactly one claim; two claims, half a claim or a claim in an unknown
+//! scheme is an error, never "anonymous". Nothing is verified here. Runs on any core.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -23,8 +24,8 @@ pub struct Credential<'h> {
 }
 
 impl<'h> Credential<'h> {
-    /// Parses a credential; `None` when it is malformed. The access key may contain `/`: the scope's four parts are cut from
-    /// the end.
+    /// Parses a credential; `None` when it is malformed. The access key may contain `/`: the
+    /// scope's four parts are cut from the end.
     #[must_use]
     pub fn parse(text: Cow<'h, str>) -> Option<Self> {
         let mut ends = [0; 4];
@@ -166,8 +167,8 @@ impl<'h> Params<'h> {
                 Cow::Owned(bytes) => String::from_utf8(bytes).ok().map(Cow::Owned),
             };
             params.signature_v4 = true;
-            // A parameter whose name has other upper and lower case letters is refused, because other functions look
-            // for the parameters by their exact names.
+            // A parameter whose name has other upper and lower case letters is refused, because
+            // other functions look for the parameters by their exact names.
             params.malformed |= params.values[at].is_some() || *name != *PARAMS[at].as_bytes();
             params.values[at] = Some(text.ok_or(AuthError::BadUri)?);
         }
@@ -175,7 +176,8 @@ impl<'h> Params<'h> {
     }
 }
 
-/// Reads the claim of a presigned URL of version 2: `AWSAccessKeyId`, `Signature` and `Expires`, each once.
+/// Reads the claim of a presigned URL of version 2: `AWSAccessKeyId`, `Signature` and `Expires`,
+/// each once.
 fn parse_presigned_v2(query: Query<'_>) -> Result<PresignedV2, AuthError> {
     let (mut access_key, mut signature, mut expires) = (None, None, None);
     for pair in query.decoded() {
@@ -262,7 +264,8 @@ fn parse_header<'h>(head: &'h Head, value: &'h [u8]) -> Result<SignedRequest<'h>
     signed_request(credential.into(), signed_headers.into(), signature.into(), unix_s).map_err(fault)
 }
 
-/// The date of a request in seconds since 1970: from `x-amz-date`, else from `Date` in any of its forms.
+/// The date of a request in seconds since 1970: from `x-amz-date`, else from `Date` in any of its
+/// forms.
 fn request_date(head: &Head) -> Result<u64, AuthError> {
     let single = |name| head.get_single(name).map_err(|_| AuthError::MissingDate);
     let parsed = match single("x-amz-date")? {

@@ -1,10 +1,10 @@
-//! Decodes bodies in the aws-chunked framing: chunks with or without signatures, trailers, and the checks that the body
-//! is complete.
+//! Decodes bodies in the aws-chunked framing: chunks with or without signatures, trailers, and the
+//! checks that the body is complete.
 //!
-//! Invariant: [`Decoder::finish`] succeeds only when the last chunk was seen, every signature verified, the payload has
-//! exactly the announced length, and the announced trailers are there. Payload is given out before its chunk is
-//! verified: nothing of it may be committed before `finish`. Payload is never copied; only framing lines are. Runs on
-//! the accepting core.
+//! Invariant: [`Decoder::finish`] succeeds only when the last chunk was seen, every signature
+//! verified, the payload has exactly the announced length, and the announced trailers are there.
+//! Payload is given out before its chunk is verified: nothing of it may be committed before
+//! `finish`. Payload is never copied; only framing lines are. Runs on the accepting core.
 
 use aws_lc_rs::digest;
 use stria_base::limits::PUT_BYTES_MAX;
@@ -18,12 +18,14 @@ use crate::error::StreamError;
 use crate::payload::PayloadMode;
 use crate::verify::Verified;
 
-/// Largest signed chunk, in bytes. Chunks are not buffered, but their payload is unverified until their end.
+/// Largest signed chunk, in bytes. Chunks are not buffered, but their payload is unverified until
+/// their end.
 const SIGNED_CHUNK_BYTES_MAX: u64 = 64 << 20;
-/// Smallest signed chunk except for the last, in bytes (S3's rule; it bounds the hashing per payload byte).
+/// Smallest signed chunk except for the last, in bytes (S3's rule; it bounds the hashing per
+/// payload byte).
 const SIGNED_CHUNK_BYTES_MIN: u64 = 8192;
-/// Most hex digits that the size of a chunk may have. The size of the largest body that a PUT may have
-/// (`PUT_BYTES_MAX`) takes 9.
+/// Most hex digits that the size of a chunk may have. The size of the largest body that a PUT may
+/// have (`PUT_BYTES_MAX`) takes 9.
 const SIZE_DIGITS_MAX: usize = 10;
 /// Longest chunk header or trailer line, in bytes.
 const LINE_BYTES_MAX: usize = 1024;
@@ -100,7 +102,8 @@ pub struct Decoder {
     state: State,
     mode: PayloadMode,
     chain: Option<Chain>,
-    /// Number of payload bytes that are still to come in the current chunk; `body_left` is the number for the whole body.
+    /// Number of payload bytes that are still to come in the current chunk; `body_left` is the
+    /// number for the whole body.
     chunk_left: u64,
     body_left: u64,
     chunk_was_small: bool,
@@ -157,7 +160,8 @@ fn announced_trailers(head: &Head) -> Result<Vec<Box<str>>, StreamError> {
 }
 
 impl Decoder {
-    /// Makes the decoder for the body of a verified request whose payload mode is one of the streaming forms.
+    /// Makes the decoder for the body of a verified request whose payload mode is one of the
+    /// streaming forms.
     ///
     /// # Errors
     /// [`StreamError`] when the head does not announce the body as it must.
@@ -172,7 +176,8 @@ impl Decoder {
         Self::new(head, verified.payload, chain)
     }
 
-    /// Makes the decoder for the body of an anonymous request: `STREAMING-UNSIGNED-PAYLOAD-TRAILER`.
+    /// Makes the decoder for the body of an anonymous request:
+    /// `STREAMING-UNSIGNED-PAYLOAD-TRAILER`.
     ///
     /// # Errors
     /// [`StreamError`] when the head does not announce the body as it must.
@@ -218,8 +223,9 @@ impl Decoder {
         &self.trailers
     }
 
-    /// Takes bytes from the front of `input`. Returns how many bytes it took, and what they were. Call it again with
-    /// the rest until all input is taken, also after [`Event::End`], because bytes after the end are an error.
+    /// Takes bytes from the front of `input`. Returns how many bytes it took, and what they were.
+    /// Call it again with the rest until all input is taken, also after [`Event::End`], because
+    /// bytes after the end are an error.
     ///
     /// # Errors
     /// [`StreamError`]; the body must be discarded.
@@ -248,7 +254,8 @@ impl Decoder {
     /// Tells the decoder that the message has no more bytes.
     ///
     /// # Errors
-    /// [`StreamError::Incomplete`] unless the end of the body was seen. Without an error the body is the one that was signed.
+    /// [`StreamError::Incomplete`] unless the end of the body was seen. Without an error the body
+    /// is the one that was signed.
     pub fn finish(&self) -> Result<(), StreamError> {
         if self.state == State::End && self.surplus != 1 { Ok(()) } else { Err(StreamError::Incomplete) }
     }

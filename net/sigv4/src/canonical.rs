@@ -1,7 +1,9 @@
-//! Builds the canonical request, the text that a signature covers, once from the raw bytes of a request.
+//! Builds the canonical request, the text that a signature covers, once from the raw bytes of a
+//! request.
 //!
-//! Invariant: verifier and signer share this code, and it sees what was sent: the path is decoded and encoded once
-//! (S3's rule), never normalised, so that the object key that is signed is the one that is stored.
+//! Invariant: verifier and signer share this code, and it sees what was sent: the path is decoded
+//! and encoded once (S3's rule), never normalised, so that the object key that is signed is the one
+//! that is stored.
 
 use stria_http::Query;
 use stria_http::percent::{BadEscape, Keep, Plus, decode, encode};
@@ -91,7 +93,8 @@ fn canonical_query(query: Query<'_>, sorts_values: bool, out: &mut Vec<u8>) -> R
     Ok(())
 }
 
-/// Appends a header as `name:value,value\n`, each value trimmed, and several spaces in a row replaced by one.
+/// Appends a header as `name:value,value\n`, each value trimmed, and several spaces in a row
+/// replaced by one.
 fn canonical_header(name: &str, lookup: Lookup<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(name.as_bytes());
     out.push(b':');

@@ -10,8 +10,8 @@ use stria_base::ErrorClass;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.code_name())]
 pub enum AuthError {
-    /// The request has more than one signature: one in the Authorization header and one in the query string, or two in
-    /// the same place.
+    /// The request has more than one signature: one in the Authorization header and one in the
+    /// query string, or two in the same place.
     MultipleMechanisms,
     /// The Authorization header has an unknown scheme.
     UnsupportedScheme,
@@ -38,7 +38,8 @@ pub enum AuthError {
     UnsignedAwsChunked,
     /// The payload mode of the body needs signature version 4A.
     PayloadNotImplemented,
-    /// The chunks of the body are signed, but the request has no signature from which theirs could be chained.
+    /// The chunks of the body are signed, but the request has no signature from which theirs could
+    /// be chained.
     StreamingNeedsSignature,
     /// This header must be signed and is not.
     HeaderNotSigned(Box<str>),

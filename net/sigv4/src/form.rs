@@ -1,8 +1,9 @@
 //! Verifies signatures of browser forms: they sign the policy, which is a field of the form.
 //!
-//! Invariant: an access key is given back only after a constant-time comparison succeeded; an unknown one takes the
-//! same path with a dummy secret. Runs on any core. Source: AWS S3 API reference, "Authenticating requests in
-//! browser-based uploads using POST", for both signature versions.
+//! Invariant: an access key is given back only after a constant-time comparison succeeded; an
+//! unknown one takes the same path with a dummy secret. Runs on any core. Source: AWS S3 API
+//! reference, "Authenticating requests in browser-based uploads using POST", for both signature
+//! versions.
 
 use aws_lc_rs::hmac;
 use subtle::ConstantTimeEq;
@@ -39,7 +40,8 @@ pub struct FormSignature<'f> {
 /// Verifies the signature of a form's policy. Returns the access key that signed it.
 ///
 /// # Errors
-/// `Query` for a missing or malformed field, `UnknownAccessKey`, `InvalidToken`, `SignatureDoesNotMatch`.
+/// `Query` for a missing or malformed field, `UnknownAccessKey`, `InvalidToken`,
+/// `SignatureDoesNotMatch`.
 pub fn verify_form(
     secrets: &dyn SecretSource,
     form: &FormSignature<'_>,

@@ -1,7 +1,8 @@
-//! Keeps the signing keys of recent requests: deriving one takes four HMACs, and most requests share a few.
+//! Keeps the signing keys of recent requests: deriving one takes four HMACs, and most requests
+//! share a few.
 //!
-//! Invariant: an entry is stored only after a signature made with it verified, so a stranger cannot push entries out;
-//! an entry whose secret has changed is never used. One cache per core.
+//! Invariant: an entry is stored only after a signature made with it verified, so a stranger cannot
+//! push entries out; an entry whose secret has changed is never used. One cache per core.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use crate::crypto::SigningKey;
 const ENTRIES_MAX: usize = 1024;
 
 struct Entry {
-    /// Access key and scope of the signing key, compared in full because the map's key is only their hash.
+    /// Access key and scope of the signing key, compared in full because the map's key is only
+    /// their hash.
     credential: Box<str>,
     secret: Box<[u8]>,
     key: SigningKey,

@@ -1,8 +1,10 @@
-//! AWS Signature Version 4 for S3: verifies who sent a request, and that its body is the signed one.
+//! AWS Signature Version 4 for S3: verifies who sent a request, and that its body is the signed
+//! one.
 //!
-//! Invariant: every kind of authentication that a head can have is a variant of [`AuthKind`], and there is no way to a
-//! [`Verified`] but a constant-time comparison of signatures. Runs on the accepting core, without I/O; the [`KeyCache`]
-//! belongs to one core. Deliberately absent: policies, users, clocks (the time is an argument), S3 operations.
+//! Invariant: every kind of authentication that a head can have is a variant of [`AuthKind`], and
+//! there is no way to a [`Verified`] but a constant-time comparison of signatures. Runs on the
+//! accepting core, without I/O; the [`KeyCache`] belongs to one core. Deliberately absent:
+//! policies, users, clocks (the time is an argument), S3 operations.
 
 pub mod auth;
 pub mod aws_chunked;

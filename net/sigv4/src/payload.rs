@@ -1,7 +1,7 @@
 //! How a request protects its body, as `x-amz-content-sha256` announces it.
 //!
-//! Invariant: a body framed as aws-chunked is always decoded as such and never stored with its framing:
-//! `UNSIGNED-PAYLOAD` together with `aws-chunked` is refused. Runs on any core.
+//! Invariant: a body framed as aws-chunked is always decoded as such and never stored with its
+//! framing: `UNSIGNED-PAYLOAD` together with `aws-chunked` is refused. Runs on any core.
 
 use stria_http::Head;
 
@@ -24,7 +24,8 @@ pub enum PayloadMode {
 }
 
 impl PayloadMode {
-    /// Whether the body is aws-chunked. If so, `Content-Encoding: aws-chunked` is no property of the object.
+    /// Whether the body is aws-chunked. If so, `Content-Encoding: aws-chunked` is no property of
+    /// the object.
     #[must_use]
     pub const fn is_streaming(self) -> bool {
         !matches!(self, Self::Hex(_) | Self::Unsigned)
@@ -63,7 +64,8 @@ impl PayloadMode {
         let chunked = |value: &[u8]| {
             value.split(|&b| b == b',').any(|word| word.trim_ascii().eq_ignore_ascii_case(b"aws-chunked"))
         };
-        // With a hash, `aws-chunked` is only the name of an encoding: the hash covers the body as it was sent.
+        // With a hash, `aws-chunked` is only the name of an encoding: the hash covers the body as
+        // it was sent.
         if self == Self::Unsigned && head.get_all("content-encoding").any(chunked) {
             return Err(AuthError::UnsignedAwsChunked);
         }

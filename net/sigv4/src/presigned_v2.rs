@@ -1,8 +1,10 @@
-//! Presigned URLs of signature version 2, which boto3 and aws cli 1 make by default in the older regions.
+//! Presigned URLs of signature version 2, which boto3 and aws cli 1 make by default in the older
+//! regions.
 //!
-//! Invariant: a URL is accepted only when a constant-time comparison of signatures succeeds and its lifetime is not
-//! over; an unknown access key takes the same path with a dummy secret. Version 2 is accepted in the query only, not in
-//! a header. Runs on any core. Source: S3 API reference, "Signing and authenticating REST requests", version 2.
+//! Invariant: a URL is accepted only when a constant-time comparison of signatures succeeds and its
+//! lifetime is not over; an unknown access key takes the same path with a dummy secret. Version 2
+//! is accepted in the query only, not in a header. Runs on any core. Source: S3 API reference,
+//! "Signing and authenticating REST requests", version 2.
 
 use aws_lc_rs::hmac;
 use stria_http::{Head, Query, base64};
@@ -54,8 +56,8 @@ const SIGNED_PARAMETERS: [&str; 35] = [
     "website",
 ];
 
-/// Whether version 2 signs the query parameter `name`. The holder of a URL can add any other parameter, and the
-/// signature stays valid.
+/// Whether version 2 signs the query parameter `name`. The holder of a URL can add any other
+/// parameter, and the signature stays valid.
 #[must_use]
 pub fn is_signed_in_v2(name: &str) -> bool {
     SIGNED_PARAMETERS.contains(&name)
@@ -72,11 +74,12 @@ pub struct PresignedV2 {
     pub expires_unix_s: u64,
 }
 
-/// Verifies a presigned URL of version 2. `virtual_bucket` is the bucket in the host name; `None` when the bucket is in the
-/// path.
+/// Verifies a presigned URL of version 2. `virtual_bucket` is the bucket in the host name; `None`
+/// when the bucket is in the path.
 ///
 /// # Errors
-/// `Expired`, `UnknownAccessKey`, `SignatureDoesNotMatch`, `InvalidToken`, `BadUri`; `QueryV2` for a repeated parameter.
+/// `Expired`, `UnknownAccessKey`, `SignatureDoesNotMatch`, `InvalidToken`, `BadUri`; `QueryV2` for
+/// a repeated parameter.
 pub(crate) fn verify_v2(
     secrets: &dyn SecretSource,
     head: &Head,
@@ -127,8 +130,9 @@ pub(crate) fn verify_v2(
     }))
 }
 
-/// Writes the string that version 2 signs: method, Content-MD5, Content-Type, expiry, `x-amz-` headers and the resource. A
-/// header that is missing is taken from the query, where SDKs put the headers that they sign.
+/// Writes the string that version 2 signs: method, Content-MD5, Content-Type, expiry, `x-amz-`
+/// headers and the resource. A header that is missing is taken from the query, where SDKs put the
+/// headers that they sign.
 fn string_to_sign(
     head: &Head,
     claim: &PresignedV2,

@@ -1,7 +1,8 @@
-//! The client's side of signature version 4: signs heads, URLs and streaming bodies. For tests, tools and `stria info`.
+//! The client's side of signature version 4: signs heads, URLs and streaming bodies. For tests,
+//! tools and `stria info`.
 //!
-//! Invariant: signer and verifier share the canonical form, so they can only be wrong together; tests with the examples
-//! of the AWS documentation would find that. Runs on any thread.
+//! Invariant: signer and verifier share the canonical form, so they can only be wrong together;
+//! tests with the examples of the AWS documentation would find that. Runs on any thread.
 
 use aws_lc_rs::digest;
 use stria_http::Query;
@@ -42,7 +43,8 @@ pub struct Request<'a> {
     pub headers: Vec<(String, String)>,
 }
 
-/// The signature of a request's head, and the key that made it. The signatures of a streaming body continue from both.
+/// The signature of a request's head, and the key that made it. The signatures of a streaming body
+/// continue from both.
 #[derive(Clone, Debug)]
 pub struct Seed {
     /// The signature of the head, in hex.

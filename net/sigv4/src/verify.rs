@@ -1,7 +1,7 @@
 //! Verifies the signature of a request: a head gives an identity, or an error.
 //!
-//! Invariant: [`Verified`] is made only after a constant-time comparison succeeded; an unknown access key takes the
-//! same path with a dummy secret. Runs on the accepting core.
+//! Invariant: [`Verified`] is made only after a constant-time comparison succeeded; an unknown
+//! access key takes the same path with a dummy secret. Runs on the accepting core.
 
 use stria_base::limits::CLOCK_SKEW_SECONDS_MAX;
 use stria_http::{BodyFraming, Head, Query};
@@ -55,8 +55,8 @@ impl SecretSource for OneKey<'_> {
 pub enum RegionPolicy<'a> {
     /// The scope may name any region.
     Any,
-    /// The scope must name this region; a request that is signed for another region is refused with an error that names
-    /// the right one.
+    /// The scope must name this region; a request that is signed for another region is refused with
+    /// an error that names the right one.
     Only(&'a str),
 }
 
@@ -69,7 +69,8 @@ pub struct VerifyOptions<'a> {
     pub region: RegionPolicy<'a>,
     /// The service that the scope must name, `s3` on the S3 port.
     pub service: &'a str,
-    /// The bucket in the host name, which URLs of version 2 sign; `None` when the host name has none.
+    /// The bucket in the host name, which URLs of version 2 sign; `None` when the host name has
+    /// none.
     pub virtual_bucket: Option<&'a str>,
     /// Whether presigned URLs of version 2 are refused.
     pub refuses_v2: bool,
@@ -92,7 +93,8 @@ pub enum Authenticated {
 pub struct Verified {
     /// The access key whose secret signed the request.
     pub access_key: Box<str>,
-    /// The scope of the signature, `date/region/service/aws4_request`, when the body has signed chunks; else empty.
+    /// The scope of the signature, `date/region/service/aws4_request`, when the body has signed
+    /// chunks; else empty.
     pub scope: Box<str>,
     /// The date of the request, as `20130524T000000Z`.
     pub amz_date: [u8; 16],
@@ -117,7 +119,8 @@ impl Authenticated {
     }
 }
 
-/// Verifies the signature of a request head. The body still has to be checked, as [`Authenticated::payload`] says.
+/// Verifies the signature of a request head. The body still has to be checked, as
+/// [`Authenticated::payload`] says.
 ///
 /// # Errors
 /// [`AuthError`]; nothing of the request may be acted upon.
@@ -159,8 +162,9 @@ pub fn verify(
 /// Services of the query API, as the credentials of their clients name them.
 const QUERY_APIS: [&str; 3] = ["iam", "sts", "sns"];
 
-/// Verifies a request of IAM, STS or SNS together with its body, because clients of these services sign the body's hash and do
-/// not send it. The region of the scope may be empty. Presigned requests are refused.
+/// Verifies a request of IAM, STS or SNS together with its body, because clients of these services
+/// sign the body's hash and do not send it. The region of the scope may be empty. Presigned
+/// requests are refused.
 ///
 /// # Errors
 /// [`AuthError`]; nothing of the request may be acted upon.
@@ -225,8 +229,8 @@ fn check_lifetime(from_unix_s: u64, expires_s: u64, now_unix_s: u64) -> Result<(
     Ok(())
 }
 
-/// Checks that the signature covers every header that changes the meaning of an S3 request, and that every signed header
-/// arrived.
+/// Checks that the signature covers every header that changes the meaning of an S3 request, and
+/// that every signed header arrived.
 fn check_signed_headers(head: &Head, list: &str) -> Result<(), AuthError> {
     let is_signed =
         |name: &[u8]| list.as_bytes().split(|&b| b == b';').any(|signed| name.eq_ignore_ascii_case(signed));
@@ -237,7 +241,8 @@ fn check_signed_headers(head: &Head, list: &str) -> Result<(), AuthError> {
     }
     for (name, value) in head.headers() {
         let amz = name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
-        // The value of `x-amz-content-sha256` is signed anyway, as the last line of the canonical request.
+        // The value of `x-amz-content-sha256` is signed anyway, as the last line of the canonical
+        // request.
         let is_payload = name.eq_ignore_ascii_case(b"x-amz-content-sha256");
         let is_empty_token = || value.is_empty() && name.eq_ignore_ascii_case(b"x-amz-security-token");
         if amz && !is_payload && !is_signed(name) && !is_empty_token() {
@@ -251,8 +256,9 @@ fn check_signed_headers(head: &Head, list: &str) -> Result<(), AuthError> {
     }
 }
 
-/// The value that a header had before a proxy removed it, where only one value is possible: nginx answers `Expect` itself, and
-/// Go's proxies drop the length of a body that is not there. `None` for any other header.
+/// The value that a header had before a proxy removed it, where only one value is possible: nginx
+/// answers `Expect` itself, and Go's proxies drop the length of a body that is not there. `None`
+/// for any other header.
 fn taken_by_proxies(head: &Head, name: &str) -> Option<&'static [u8]> {
     match name {
         "expect" => Some(b"100-continue"),

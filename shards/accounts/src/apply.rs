@@ -109,7 +109,8 @@ fn limit(what: &str, most: usize) -> AccountError {
     AccountError::Limit(format!("Cannot exceed quota for {what}: {most}"))
 }
 
-/// Changes what an `Arc` in a table holds, without touching the copy that earlier states still have.
+/// Changes what an `Arc` in a table holds, without touching the copy that earlier states still
+/// have.
 fn changed<T: Clone>(slot: &mut Arc<T>) -> &mut T {
     Arc::make_mut(slot)
 }
@@ -212,7 +213,8 @@ impl Account {
         Ok(())
     }
 
-    /// Adds a user to a group or removes it; to add a member again, or to remove one that is none, is no error.
+    /// Adds a user to a group or removes it; to add a member again, or to remove one that is none,
+    /// is no error.
     fn set_member(&mut self, group: &str, user: &str, is_member: bool) -> Result<(), AccountError> {
         let known = self.entity(Kind::User, user).ok_or_else(|| missing("user", user))?;
         let user = known.name.clone();

@@ -53,7 +53,8 @@ impl fmt::Debug for Identity {
 /// identities, because decrypting one takes microseconds and an account may have thousands.
 pub(crate) struct Secrets<'a> {
     pub(crate) opener: &'a SecretDecryptor,
-    /// The account before the change, and all identities of that time; `None` when nothing is open yet.
+    /// The account before the change, and all identities of that time; `None` when nothing is open
+    /// yet.
     pub(crate) known: Option<(&'a Account, &'a BTreeMap<Box<str>, Arc<Identity>>)>,
 }
 
@@ -109,7 +110,8 @@ pub(crate) fn root(account: &Account) -> Principal {
     Principal { name, id, is_root: true, ..member(account) }
 }
 
-/// The principal with policies that narrow its access key or session: of each list, one has to allow a request.
+/// The principal with policies that narrow its access key or session: of each list, one has to
+/// allow a request.
 pub(crate) fn narrowed(principal: Principal, limits: Vec<Vec<Arc<Policy>>>) -> Principal {
     if limits.is_empty() {
         return principal;

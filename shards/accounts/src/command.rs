@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::{AccessKey, Document, Entity, Kind, ManagedPolicy, Provider, Quota, Rate, RoleSettings};
 
-/// A change to one account. Ids, times and secrets are in the command, so that every copy of the state makes the same of it.
+/// A change to one account. Ids, times and secrets are in the command, so that every copy of the
+/// state makes the same of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     /// Id of the account that changes.
@@ -29,11 +30,13 @@ pub enum Change {
         /// First access key of the account's root user; `None` when the operator is that user.
         root_key: Option<AccessKey>,
     },
-    /// Removes the account, which has no users, groups, roles or policies any more. Access keys of its root user go too.
+    /// Removes the account, which has no users, groups, roles or policies any more. Access keys of
+    /// its root user go too.
     DeleteAccount,
     /// Makes a user, group or role, without policies attached or members.
     Create(Kind, Entity),
-    /// Removes a user without keys, policies and groups, a group without policies and members, or a role without policies.
+    /// Removes a user without keys, policies and groups, a group without policies and members, or a
+    /// role without policies.
     Delete(Kind, String),
     /// Gives a user or group another name or path; a role keeps its own.
     Rename {
@@ -95,7 +98,8 @@ pub enum Change {
         /// Whether the user belongs to the group from now on.
         is_member: bool,
     },
-    /// Refuses all access keys of a user, or takes them again; or lets the policies of a group count for its users, or not.
+    /// Refuses all access keys of a user, or takes them again; or lets the policies of a group
+    /// count for its users, or not.
     SetDisabled {
         /// Kind of the entity.
         kind: Kind,
@@ -167,7 +171,8 @@ pub enum Change {
     },
     /// Gives an access key another secret, policy, end or texts.
     ReplaceKey {
-        /// The key as it was when the change was planned: a key that has changed since stays as it is.
+        /// The key as it was when the change was planned: a key that has changed since stays as it
+        /// is.
         seen: Box<AccessKey>,
         /// The key as it is from now on, with the same id.
         key: Box<AccessKey>,

@@ -10,7 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use stria_base::Amount;
 use stria_iam::{Dialect, Policy, PolicyError, PrincipalIds};
 
-/// How much a bucket, or the buckets of a user or account, may have. At least one of the two is limited.
+/// How much a bucket, or the buckets of a user or account, may have. At least one of the two is
+/// limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
     /// Most bytes of bodies, as they are stored; `None` when they are not limited.
@@ -107,7 +108,8 @@ pub struct Entity {
     /// ARNs of the managed policies that are attached.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub attached: BTreeSet<String>,
-    /// ARN of the managed policy that limits what the entity can be allowed; `None` when nothing does.
+    /// ARN of the managed policy that limits what the entity can be allowed; `None` when nothing
+    /// does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boundary: Option<String>,
     /// Tags of the entity.
@@ -116,7 +118,8 @@ pub struct Entity {
     /// For a group: the names of its users.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<String>,
-    /// For a user: whether all its access keys are refused. For a group: whether its policies do not count for its users.
+    /// For a user: whether all its access keys are refused. For a group: whether its policies do
+    /// not count for its users.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disabled: bool,
     /// For a role: who may assume it, and for how long; `None` for users and groups.
@@ -153,8 +156,8 @@ pub struct RoleSettings {
     /// The trust policy: who may assume the role.
     #[serde(deserialize_with = "Document::read_trust")]
     pub trust: Document,
-    /// Unique IDs of the users and roles that the trust policy named when it was saved. A later user
-    /// or role of the same name is not trusted.
+    /// Unique IDs of the users and roles that the trust policy named when it was saved. A later
+    /// user or role of the same name is not trusted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: PrincipalIds,
     /// Longest time for which one may assume the role, in seconds.
@@ -350,7 +353,8 @@ impl Serialize for Document {
 }
 
 impl<'de> Deserialize<'de> for Document {
-    /// Reads a stored document. One that this release cannot compile denies everything, because it may contain a denial.
+    /// Reads a stored document. One that this release cannot compile denies everything, because it
+    /// may contain a denial.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let stored = String::deserialize(deserializer)?;
         let parsed = match stored.strip_prefix(MINIO_MARKER) {

@@ -51,7 +51,8 @@ pub struct TemporaryKey {
     pub issued_ms: u64,
     /// When the credentials stop to work, in milliseconds since 1970.
     pub expires_ms: u64,
-    /// Policies that narrow the credentials: one of them has to allow a request. Empty when nothing narrows them.
+    /// Policies that narrow the credentials: one of them has to allow a request. Empty when nothing
+    /// narrows them.
     pub limits: Vec<Document>,
     /// The claims of the OIDC token that the credentials were exchanged for, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,5 @@
-//! The state of all accounts, and how it is kept on disk: one record for each account, user, group, policy and key.
+//! The state of all accounts, and how it is kept on disk: one record for each account, user, group,
+//! policy and key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +25,8 @@ type Open = dyn Fn(&AccessKey) -> Option<Zeroizing<String>> + Send + Sync;
 pub struct SecretDecryptor(Arc<Open>);
 
 impl SecretDecryptor {
-    /// Makes an opener of a function that returns `None` when the root key that sealed a secret is missing.
+    /// Makes an opener of a function that returns `None` when the root key that sealed a secret is
+    /// missing.
     pub fn new(open: impl Fn(&AccessKey) -> Option<Zeroizing<String>> + Send + Sync + 'static) -> Self {
         Self(Arc::new(open))
     }
@@ -74,7 +76,8 @@ pub struct Grant<'a> {
 pub struct Account {
     /// The account's own record.
     pub record: Arc<AccountRecord>,
-    /// Users, groups and roles by kind and name; the name is in lower case, because names differ in more than case.
+    /// Users, groups and roles by kind and name; the name is in lower case, because names differ in
+    /// more than case.
     pub entities: BTreeMap<(Kind, String), Arc<Entity>>,
     /// Managed policies by their names.
     pub policies: BTreeMap<String, Arc<ManagedPolicy>>,
@@ -103,15 +106,17 @@ impl Account {
         self.entities.get(&(kind, name.to_lowercase()))
     }
 
-    /// The user of this account that a principal is; `None` for root users, assumed roles and identities of the configuration file.
+    /// The user of this account that a principal is; `None` for root users, assumed roles and
+    /// identities of the configuration file.
     #[must_use]
     pub fn user(&self, principal: &Principal) -> Option<&Arc<Entity>> {
         let is_user = !principal.is_root && principal.role_session().is_none();
         self.entity(Kind::User, &principal.name).filter(|user| is_user && *user.id == *principal.id)
     }
 
-    /// Whether the credentials of a principal are all that their holder has: permanent, without a policy, an end or a rate of their own; or
-    /// those of a role, which has no others. Only such credentials may make others, or the limits would be without effect.
+    /// Whether the credentials of a principal are all that their holder has: permanent, without a
+    /// policy, an end or a rate of their own; or those of a role, which has no others. Only such
+    /// credentials may make others, or the limits would be without effect.
     #[must_use]
     pub fn is_unrestricted(&self, principal: &Principal) -> bool {
         let is_free =
@@ -132,7 +137,8 @@ impl Account {
         self.all(Kind::Group).filter(move |group| group.members.contains(user))
     }
 
-    /// The policies that permit something to a user, group or role: its own, those attached to it, and for a user those of its groups.
+    /// The policies that permit something to a user, group or role: its own, those attached to it,
+    /// and for a user those of its groups.
     pub fn grants<'a>(&'a self, kind: Kind, name: &'a str) -> impl Iterator<Item = Grant<'a>> {
         let own = self.entity(kind, name).map(|entity| (kind, entity));
         let is_user = kind == Kind::User;
@@ -200,7 +206,8 @@ pub struct Accounts {
     pub(crate) opener: SecretDecryptor,
 }
 
-/// A record as it is stored: its name, and its text in JSON; `None` instead of the text when the record is gone.
+/// A record as it is stored: its name, and its text in JSON; `None` instead of the text when the
+/// record is gone.
 pub type Record = (String, Option<Vec<u8>>);
 
 impl Accounts {
@@ -266,8 +273,8 @@ impl Accounts {
         self.all().find_map(|account| account.keys.get(id))
     }
 
-    /// The identity that signs with this access key; `None` when the key does not exist or may not be used. Whether the key has
-    /// expired is for the caller to see.
+    /// The identity that signs with this access key; `None` when the key does not exist or may not
+    /// be used. Whether the key has expired is for the caller to see.
     #[must_use]
     pub fn identity(&self, access_key: &str) -> Option<&Arc<Identity>> {
         self.identities.get(access_key)
@@ -356,7 +363,8 @@ fn read<T: DeserializeOwned>(text: &[u8]) -> Result<Arc<T>, serde_json::Error> {
     serde_json::from_slice(text).map(Arc::new)
 }
 
-/// Adds the records of one table that were made, changed or removed. `before` stands in front of each name.
+/// Adds the records of one table that were made, changed or removed. `before` stands in front of
+/// each name.
 fn differences<T: Serialize>(
     out: &mut Vec<Record>,
     before: &str,

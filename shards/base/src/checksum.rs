@@ -16,7 +16,8 @@ pub fn crc32c_seeded(seed: u64, bytes: &[u8]) -> u32 {
     seed_crc(seed, crc32c(bytes))
 }
 
-/// Mixes `seed` into the finished checksum `crc`; a second call with the same seed undoes the first.
+/// Mixes `seed` into the finished checksum `crc`; a second call with the same seed undoes the
+/// first.
 #[must_use]
 pub fn seed_crc(seed: u64, crc: u32) -> u32 {
     crc ^ seed as u32 ^ (seed >> 32) as u32

@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Returns the address under which a client is counted. IPv6 addresses are reduced to their /64 prefix.
+/// Returns the address under which a client is counted. IPv6 addresses are reduced to their /64
+/// prefix.
 #[must_use]
 pub fn client_of(address: Option<IpAddr>) -> IpAddr {
     match address.map(|address| address.to_canonical()) {

@@ -23,8 +23,8 @@ fn from_unix(unix_s: u64) -> DateTime {
     EPOCH.saturating_add(SignedDuration::from_secs(unix_s.min(UNIX_S_MAX) as i64))
 }
 
-/// Converts a UTC date to seconds since 1970, or to 0 if it is earlier. Returns `None` if a field is
-/// out of range.
+/// Converts a UTC date to seconds since 1970, or to 0 if it is earlier. Returns `None` if a field
+/// is out of range.
 fn to_unix(year: i16, month: i8, day: i8, (hour, minute, second): (i8, i8, i8)) -> Option<u64> {
     // A leap second is read as the second before it.
     let second = if second == 60 { 59 } else { second };
@@ -104,8 +104,8 @@ fn clock(text: &[u8]) -> Option<(i8, i8, i8)> {
     Some((number(&text[..2])?, number(&text[3..5])?, number(&text[6..])?))
 }
 
-/// Seconds by which a time zone is ahead of GMT: its offset such as `+0200`, or one of the names that dates in mail may have
-/// (RFC 5322 §4.3). `None` for other names.
+/// Seconds by which a time zone is ahead of GMT: its offset such as `+0200`, or one of the names
+/// that dates in mail may have (RFC 5322 §4.3). `None` for other names.
 fn zone(name: &[u8]) -> Option<i64> {
     let hours = match name {
         b"GMT" | b"UTC" | b"UT" | b"Z" => 0,
@@ -161,7 +161,8 @@ pub fn parse_http(text: &[u8]) -> Option<u64> {
     Some(local.saturating_add_signed(-zone(zone_name)?))
 }
 
-/// Reads a date such as `20130524T000000Z`. Returns seconds since 1970; `None` when the text has another form.
+/// Reads a date such as `20130524T000000Z`. Returns seconds since 1970; `None` when the text has
+/// another form.
 #[must_use]
 pub fn parse_basic(text: &[u8]) -> Option<u64> {
     if text.len() != 16 || text[8] != b'T' || text[15] != b'Z' {
@@ -171,7 +172,8 @@ pub fn parse_basic(text: &[u8]) -> Option<u64> {
     to_unix(number(&text[..4])?, number(&text[4..6])?, number(&text[6..8])?, time)
 }
 
-/// Reads a date such as `2009-10-12T17:50:30Z` or `2009-10-12T18:50:30.5+01:00`. Returns seconds since 1970.
+/// Reads a date such as `2009-10-12T17:50:30Z` or `2009-10-12T18:50:30.5+01:00`. Returns seconds
+/// since 1970.
 #[must_use]
 pub fn parse_iso(text: &[u8]) -> Option<u64> {
     parse_iso_ms(text).map(|ms| ms / 1000)

@@ -1,7 +1,7 @@
 //! A keyed 64-bit hash of bytes: stable across releases, because PG placement depends on it.
 //!
-//! SipHash-1-3 (Aumasson and Bernstein, 2012), with 1 compression round and 3 finalisation rounds. It is written here,
-//! because std does not promise that its own hash function stays the same.
+//! SipHash-1-3 (Aumasson and Bernstein, 2012), with 1 compression round and 3 finalisation rounds.
+//! It is written here, because std does not promise that its own hash function stays the same.
 
 /// Hash of `bytes` under `key`.
 #[must_use]

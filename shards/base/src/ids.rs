@@ -1,5 +1,5 @@
-//! Ids of cores, PGs, volumes, buckets and bodies. Each has a type of its own, so that two ids cannot be swapped by
-//! mistake in a list of arguments.
+//! Ids of cores, PGs, volumes, buckets and bodies. Each has a type of its own, so that two ids
+//! cannot be swapped by mistake in a list of arguments.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CoreId(pub u16);
 
-/// Number of a placement group, the unit that owns rows and moves between cores: `0..pg_count` of the store.
+/// Number of a placement group, the unit that owns rows and moves between cores: `0..pg_count` of
+/// the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PgId(pub u16);
 
@@ -49,8 +50,9 @@ impl VolumeId {
     }
 }
 
-/// The PG to which a key belongs. A bucket spreads over `pgs_in_bucket` (N_b, a power of two) of the `pg_count` PGs of the
-/// store. The function is the same on every node and in every release of one store format: changing it is a format change.
+/// The PG to which a key belongs. A bucket spreads over `pgs_in_bucket` (N_b, a power of two) of
+/// the `pg_count` PGs of the store. The function is the same on every node and in every release of
+/// one store format: changing it is a format change.
 ///
 /// # Panics
 /// When `pgs_in_bucket` is not a power of two or exceeds `pg_count`.
@@ -61,8 +63,8 @@ pub fn pg_of(bucket: BucketId, key: &[u8], pgs_in_bucket: u16, pg_count: u16) ->
     pg_in_bucket(bucket, within as u16, pg_count)
 }
 
-/// The `nth` PG of a bucket, `0..pgs_in_bucket`. The PGs of a bucket have neighbouring numbers, so that they spread over all
-/// cores.
+/// The `nth` PG of a bucket, `0..pgs_in_bucket`. The PGs of a bucket have neighbouring numbers, so
+/// that they spread over all cores.
 #[must_use]
 pub fn pg_in_bucket(bucket: BucketId, nth: u16, pg_count: u16) -> PgId {
     let first = crate::hash::hash64(0x5067_4261_7365, &bucket.0.to_le_bytes()) % u64::from(pg_count);

@@ -11,15 +11,17 @@ pub const HEADER_COUNT_MAX: usize = 100;
 pub const HEAD_TIMEOUT_MS: u64 = 10_000;
 /// Time after which a keep-alive connection without a request is closed.
 pub const IDLE_TIMEOUT_MS: u64 = 60_000;
-/// Lowest rate of a body: a request whose body stays below it for a whole `BODY_RATE_WINDOW_MS` is refused.
+/// Lowest rate of a body: a request whose body stays below it for a whole `BODY_RATE_WINDOW_MS` is
+/// refused.
 pub const BODY_BYTES_PER_SECOND_MIN: u64 = KIB;
-/// Time over which a body's rate is measured: only time in which the server waits for the client counts.
+/// Time over which a body's rate is measured: only time in which the server waits for the client
+/// counts.
 pub const BODY_RATE_WINDOW_MS: u64 = 10_000;
 /// Largest XML request body, in bytes. CompleteMultipartUpload and DeleteObjects have higher
 /// limits.
 pub const XML_BYTES_MAX: usize = 2 * MIB as usize;
-/// The largest number of bytes of a form for IAM, STS or SNS; the largest thing in such a form is a percent-encoded
-/// policy.
+/// The largest number of bytes of a form for IAM, STS or SNS; the largest thing in such a form is a
+/// percent-encoded policy.
 pub const FORM_BYTES_MAX: usize = 64 * KIB as usize;
 /// The largest number of levels of elements in an XML request body.
 pub const XML_DEPTH_MAX: usize = 16;
@@ -41,14 +43,15 @@ pub const PUT_BYTES_MAX: u64 = 5 * GIB;
 pub const BUCKETS_MAX: usize = 10_000;
 /// The largest number of bytes of all configurations of one bucket together.
 pub const BUCKET_CONFIG_BYTES_MAX: usize = MIB as usize;
-/// The largest number of bytes of the configurations of all buckets of one account together: every core's snapshot has
-/// them in memory.
+/// The largest number of bytes of the configurations of all buckets of one account together: every
+/// core's snapshot has them in memory.
 pub const ACCOUNT_CONFIG_BYTES_MAX: usize = 16 * MIB as usize;
 /// Longest lifetime of a presigned URL.
 pub const PRESIGN_SECONDS_MAX: u64 = 7 * 24 * 3600;
 /// Largest tolerated difference between a request's date and the server's time.
 pub const CLOCK_SKEW_SECONDS_MAX: u64 = 15 * 60;
-/// Largest inline body: bodies up to this size live in the log frame that committed them, larger ones in extents.
+/// Largest inline body: bodies up to this size live in the log frame that committed them, larger
+/// ones in extents.
 pub const INLINE_BYTES_MAX: u64 = 32 * KIB;
 /// The largest extent that is requested from the allocator.
 pub const EXTENT_BYTES_MAX: u64 = 4 * MIB;

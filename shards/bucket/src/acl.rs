@@ -1,7 +1,8 @@
-//! Access control lists and their stored form: the permissions of a bucket or object, and who has them.
+//! Access control lists and their stored form: the permissions of a bucket or object, and who has
+//! them.
 //!
-//! Invariant: a stored list reads back as it was. What a list permits is decided by [`crate::decide()`] alone. Source: S3 user
-//! guide, "Access control list (ACL) overview".
+//! Invariant: a stored list reads back as it was. What a list permits is decided by
+//! [`crate::decide()`] alone. Source: S3 user guide, "Access control list (ACL) overview".
 
 /// The canonical id that stands for callers without a signature, and that owns what they write.
 pub const ANONYMOUS_ID: &str = "65a011a29cdf8ec533ec3d1ccaae921c";
@@ -22,7 +23,8 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// All permissions, each with its name in XML, its grant header and its letter in stored access control lists.
+    /// All permissions, each with its name in XML, its grant header and its letter in stored access
+    /// control lists.
     pub const ALL: [(Self, &'static str, &'static str, char); 5] = [
         (Self::Read, "READ", "x-amz-grant-read", 'r'),
         (Self::Write, "WRITE", "x-amz-grant-write", 'w'),
@@ -62,8 +64,8 @@ pub enum Grantee {
 }
 
 impl Grantee {
-    /// The groups of callers that a grant can name, each with its URI and the sign that stands for it in stored access
-    /// control lists; no canonical id begins with such a sign.
+    /// The groups of callers that a grant can name, each with its URI and the sign that stands for
+    /// it in stored access control lists; no canonical id begins with such a sign.
     const GROUPS: [(Self, &'static str, &'static str); 3] = [
         (Self::AllUsers, "http://acs.amazonaws.com/groups/global/AllUsers", "*"),
         (Self::AuthenticatedUsers, "http://acs.amazonaws.com/groups/global/AuthenticatedUsers", "@"),
@@ -139,7 +141,8 @@ impl Acl {
         *self == Self::private(owner)
     }
 
-    /// Whether the access control list gives full control to the account with the canonical id `id`.
+    /// Whether the access control list gives full control to the account with the canonical id
+    /// `id`.
     #[must_use]
     pub fn gives_all_to(&self, id: &str) -> bool {
         self.grants.iter().any(|grant| {
@@ -147,8 +150,8 @@ impl Acl {
         })
     }
 
-    /// The stored form of the access control list: the owner, then a line for each grant, which begins with the letter of its
-    /// permission.
+    /// The stored form of the access control list: the owner, then a line for each grant, which
+    /// begins with the letter of its permission.
     #[must_use]
     pub fn encode(&self) -> String {
         let mut out = self.owner.to_string();
@@ -160,7 +163,8 @@ impl Acl {
         out
     }
 
-    /// Decodes an access control list from its stored form; `None` when the text is not a valid list.
+    /// Decodes an access control list from its stored form; `None` when the text is not a valid
+    /// list.
     #[must_use]
     pub fn decode(stored: &[u8]) -> Option<Self> {
         let mut lines = std::str::from_utf8(stored).ok()?.split('\n');

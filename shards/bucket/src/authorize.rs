@@ -76,7 +76,8 @@ pub struct BucketView<'a> {
     pub settings: &'a Settings,
 }
 
-/// The access control list of an existing object or upload; `None` when only the bucket's owner has access.
+/// The access control list of an existing object or upload; `None` when only the bucket's owner has
+/// access.
 pub type ObjectAcl<'a> = Option<&'a Acl>;
 
 /// The result of authorizing a request.
@@ -86,8 +87,8 @@ pub enum Decision {
     Allowed,
     /// The request is denied.
     Denied,
-    /// The decision depends on the object or upload: look it up, then call [`decide()`] again with its access control
-    /// list.
+    /// The decision depends on the object or upload: look it up, then call [`decide()`] again with
+    /// its access control list.
     NeedsObjectAcl,
 }
 
@@ -145,8 +146,8 @@ pub fn would_reveal(
     Authorizer { principal, bucket }.verdict(policy, ask, None)
 }
 
-/// Whether `principal` may have the wanted access to any key of the bucket. Checked before the server reads a request body
-/// that names the keys.
+/// Whether `principal` may have the wanted access to any key of the bucket. Checked before the
+/// server reads a request body that names the keys.
 #[must_use]
 pub fn could(principal: Option<&Principal>, bucket: &BucketView<'_>, want: RequiredAccess) -> bool {
     let policy = bucket.settings.policy.as_ref();
@@ -161,8 +162,8 @@ pub fn could(principal: Option<&Principal>, bucket: &BucketView<'_>, want: Requi
         || ((could_be_permitted || asking.owns()) && policy.is_some_and(could_allow))
 }
 
-/// Whether `principal` may do something with its account that is about no existing bucket: list all buckets, or make one. A caller
-/// without policies of its own may do it.
+/// Whether `principal` may do something with its account that is about no existing bucket: list all
+/// buckets, or make one. A caller without policies of its own may do it.
 #[must_use]
 pub fn may(principal: &Principal, action: Action, resource: &str, context: &dyn Context) -> bool {
     let access_request = AccessRequest { action, resource, principal: Some(principal), context };
@@ -193,8 +194,8 @@ impl Authorizer<'_> {
         owns(self.principal, self.bucket.owner)
     }
 
-    /// Whether the canonical id `id` stands for the caller. [`ANONYMOUS_ID`] stands for a caller without a signature,
-    /// unless the bucket ignores public access control lists.
+    /// Whether the canonical id `id` stands for the caller. [`ANONYMOUS_ID`] stands for a caller
+    /// without a signature, unless the bucket ignores public access control lists.
     fn is(&self, id: &str) -> bool {
         match self.principal {
             Some(principal) => principal.is_known_as(id),
@@ -216,8 +217,9 @@ impl Authorizer<'_> {
             })
     }
 
-    /// Whether the caller fulfils the condition `needs`, by what the caller's account owns and by what access control
-    /// lists grant. `list` is the access control list of the object or upload; `None` when there is none.
+    /// Whether the caller fulfils the condition `needs`, by what the caller's account owns and by
+    /// what access control lists grant. `list` is the access control list of the object or upload;
+    /// `None` when there is none.
     fn has(&self, needs: Needs, list: ObjectAcl<'_>) -> bool {
         let settings = self.bucket.settings;
         let lists_count = settings.ownership != Ownership::Enforced;
@@ -228,8 +230,9 @@ impl Authorizer<'_> {
                 let list = settings.acl.as_ref().filter(|_| lists_count);
                 self.owns() || list.is_some_and(|list| self.is_granted(list, wanted))
             }
-            // The access control list of an upload says who started the upload. It is ignored where such lists are off
-            // and the bucket has no policy, because only the bucket's owner can start uploads there.
+            // The access control list of an upload says who started the upload. It is ignored where
+            // such lists are off and the bucket has no policy, because only the bucket's owner can
+            // start uploads there.
             (Needs::Upload, list) => {
                 let list = list.filter(|_| lists_count || settings.policy.is_some());
                 self.owns() || (self.principal.is_some() && list.is_some_and(|list| self.is(&list.owner)))
@@ -241,8 +244,8 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Whether the caller's own policies permit the request, after the bucket's policy has given its verdict. A caller without such
-    /// policies may do everything its account may.
+    /// Whether the caller's own policies permit the request, after the bucket's policy has given
+    /// its verdict. A caller without such policies may do everything its account may.
     fn is_permitted(&self, ask: &AuthzRequest<'_>, verdict: Verdict) -> bool {
         let Some(permissions) = self.principal.and_then(|principal| principal.permissions.as_ref()) else {
             return true;

@@ -1,10 +1,11 @@
 //! Which cross-origin requests a bucket permits.
 //!
-//! Invariant: the first rule that matches decides, and an origin that no rule matches gets no CORS headers. Source: S3 user
-//! guide, "How does Amazon S3 evaluate the CORS configuration on a bucket"; the Fetch standard for the header names.
+//! Invariant: the first rule that matches decides, and an origin that no rule matches gets no CORS
+//! headers. Source: S3 user guide, "How does Amazon S3 evaluate the CORS configuration on a
+//! bucket"; the Fetch standard for the header names.
 
-/// The largest number of comparisons of a header name with a pattern for one preflight request: a fraction of a
-/// millisecond.
+/// The largest number of comparisons of a header name with a pattern for one preflight request: a
+/// fraction of a millisecond.
 const COMPARISONS_MAX: usize = 20_000;
 
 /// The parts of a browser's request that CORS rules test.
@@ -87,8 +88,8 @@ pub struct Rule {
 pub struct Cors(pub Vec<Rule>);
 
 impl Cors {
-    /// The CORS headers that the first rule permitting the request gives; `None` when no rule does, or when it would take too
-    /// many comparisons.
+    /// The CORS headers that the first rule permitting the request gives; `None` when no rule does,
+    /// or when it would take too many comparisons.
     #[must_use]
     pub fn allowed(&self, asked: &CorsRequest<'_>) -> Option<Allowed> {
         let names = asked.headers.split(',').map(|name| name.trim().to_ascii_lowercase());

@@ -34,7 +34,8 @@ pub struct Rule {
     pub removes_markers: bool,
     /// When noncurrent versions are removed; `None` when the rule does not remove them.
     pub noncurrent: Option<Superseded>,
-    /// Number of days after which an unfinished upload is aborted; `None` when the rule does not abort uploads.
+    /// Number of days after which an unfinished upload is aborted; `None` when the rule does not
+    /// abort uploads.
     pub abort_days: Option<u64>,
     /// When current objects change their storage class, and to which class.
     pub transitions: Vec<(When, StorageClass)>,
@@ -89,7 +90,8 @@ pub struct Subject<'a> {
     pub class: StorageClass,
     /// Where the version stands among the versions of its key.
     pub standing: VersionState,
-    /// Tags of the version; `None` when they were not looked up: then the tags of every rule count as present.
+    /// Tags of the version; `None` when they were not looked up: then the tags of every rule count
+    /// as present.
     pub tags: Option<&'a TagSet>,
 }
 
@@ -104,8 +106,8 @@ pub enum Verdict {
     Transition(StorageClass),
 }
 
-/// The first midnight that is at least `days` days after `from_ms`, in milliseconds since 1970. A day has `day_ms`
-/// milliseconds.
+/// The first midnight that is at least `days` days after `from_ms`, in milliseconds since 1970. A
+/// day has `day_ms` milliseconds.
 fn midnight_after(from_ms: u64, days: u64, day_ms: u64) -> u64 {
     from_ms.saturating_add(days.saturating_mul(day_ms)).div_ceil(day_ms).saturating_mul(day_ms)
 }
@@ -125,7 +127,8 @@ impl Superseded {
     }
 }
 
-/// The place of a storage class in the order of classes: a rule moves objects to a class with a higher step only.
+/// The place of a storage class in the order of classes: a rule moves objects to a class with a
+/// higher step only.
 fn step(class: StorageClass) -> u8 {
     match class {
         StorageClass::Standard | StorageClass::ReducedRedundancy | StorageClass::ExpressOnezone => 0,
@@ -158,7 +161,8 @@ impl Rule {
         }
     }
 
-    /// The last storage class that the version should have reached by this rule; `None` when there is none.
+    /// The last storage class that the version should have reached by this rule; `None` when there
+    /// is none.
     fn class(&self, subject: &Subject<'_>, (now_ms, day_ms): (u64, u64)) -> Option<StorageClass> {
         let speaks_of_size = self.larger_than.is_some() || self.smaller_than.is_some();
         if subject.bytes < TRANSITION_BYTES_MIN && !speaks_of_size {
@@ -224,8 +228,8 @@ impl Lifecycle {
         }
     }
 
-    /// When a current object expires, in milliseconds since 1970, and the id of the rule that says so; `None` when no rule
-    /// does.
+    /// When a current object expires, in milliseconds since 1970, and the id of the rule that says
+    /// so; `None` when no rule does.
     #[must_use]
     pub fn expiry(&self, subject: &Subject<'_>) -> Option<(u64, &str)> {
         let due = |rule: &Rule| Some(rule.expiration?.due_ms(subject.modified_ms, DAY_MS));
@@ -233,7 +237,8 @@ impl Lifecycle {
         rules.filter_map(|rule| Some((due(rule)?, rule.id.as_str()))).min_by_key(|(due_ms, _)| *due_ms)
     }
 
-    /// When an upload that was begun at `begun_ms` is aborted, and the id of the rule that says so; `None` when no rule does.
+    /// When an upload that was begun at `begun_ms` is aborted, and the id of the rule that says so;
+    /// `None` when no rule does.
     #[must_use]
     pub fn abort(&self, key: &[u8], begun_ms: u64, day_ms: u64) -> Option<(u64, &str)> {
         let rules = self.0.iter().filter(|rule| key.starts_with(rule.prefix.as_bytes()));

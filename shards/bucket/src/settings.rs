@@ -1,8 +1,8 @@
 //! The settings of a bucket, compiled from its configurations.
 //!
-//! Invariant: every field says what its configuration means, absence included; a configuration that this release cannot read is
-//! taken for the strictest one of its kind. `net/s3` builds the settings from the texts that a bucket keeps, when the texts are
-//! stored and at the start.
+//! Invariant: every field says what its configuration means, absence included; a configuration that
+//! this release cannot read is taken for the strictest one of its kind. `net/s3` builds the
+//! settings from the texts that a bucket keeps, when the texts are stored and at the start.
 
 use stria_base::Versioning;
 use stria_iam::Policy;
@@ -95,7 +95,8 @@ pub struct Settings {
     pub blocks_client_keys: bool,
     /// The object lock settings; `None` when the bucket has no object lock.
     pub lock: Option<LockSettings>,
-    /// Which pages of other origins may use the bucket in a browser; `None` when there are no CORS rules.
+    /// Which pages of other origins may use the bucket in a browser; `None` when there are no CORS
+    /// rules.
     pub cors: Option<Cors>,
     /// How the bucket is shown to browsers as a website; `None` when it is no website.
     pub website: Option<Website>,
@@ -125,8 +126,8 @@ pub enum Conflict {
 }
 
 impl Settings {
-    /// The first conflict that a change from `self` to `next` would bring. A conflict that `self` already has does not count,
-    /// because stores of earlier releases may have some.
+    /// The first conflict that a change from `self` to `next` would bring. A conflict that `self`
+    /// already has does not count, because stores of earlier releases may have some.
     #[must_use]
     pub fn conflict_with(&self, next: &Self) -> Option<Conflict> {
         let lacks_versions = next.versioning != Versioning::Enabled;

@@ -1,7 +1,7 @@
 //! Tags of objects and buckets.
 //!
-//! Invariant: the stored form reads back as it was; `net/s3` has checked the tags against the rules of S3
-//! before.
+//! Invariant: the stored form reads back as it was; `net/s3` has checked the tags against the rules
+//! of S3 before.
 
 /// The tags of an object or bucket, in the order given.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,8 +1,9 @@
-//! A bucket's website configuration applied to a visit: whether it is redirected, and which key it reads.
+//! A bucket's website configuration applied to a visit: whether it is redirected, and which key it
+//! reads.
 //!
-//! Invariant: a location is made of bytes that can stand in a header, whatever key was asked for and whatever the
-//! configuration holds. Source: S3 user guide, "Hosting a static website using Amazon S3", and the API reference of
-//! PutBucketWebsite.
+//! Invariant: a location is made of bytes that can stand in a header, whatever key was asked for
+//! and whatever the configuration holds. Source: S3 user guide, "Hosting a static website using
+//! Amazon S3", and the API reference of PutBucketWebsite.
 
 use stria_http::percent::{Keep, encode};
 
@@ -21,14 +22,16 @@ pub enum Website {
     Pages {
         /// Name of the document that stands for a directory.
         index: String,
-        /// Key of the document that is shown for errors which the visitor caused; `None` when there is none.
+        /// Key of the document that is shown for errors which the visitor caused; `None` when there
+        /// is none.
         error_document: Option<String>,
         /// Redirects, of which the first that matches counts.
         rules: Vec<RoutingRule>,
     },
 }
 
-/// The protocol and host to which a redirect leads; what is `None` stays as in the visitor's request.
+/// The protocol and host to which a redirect leads; what is `None` stays as in the visitor's
+/// request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
     /// The protocol, `http` or `https`.
@@ -42,7 +45,8 @@ pub struct Host {
 pub struct RoutingRule {
     /// Prefix of the keys to which the redirect applies.
     pub prefix: String,
-    /// HTTP status of the error for which the redirect applies; `None` when it applies before the object is looked up.
+    /// HTTP status of the error for which the redirect applies; `None` when it applies before the
+    /// object is looked up.
     pub error_status: Option<u16>,
     /// The host to which the redirect leads.
     pub host: Host,
@@ -111,14 +115,16 @@ impl Website {
         if is_directory { format!("{}{}", visit.key, self.index()) } else { visit.key.to_owned() }
     }
 
-    /// Key of the index document to try when a visit may lack a directory's last slash; `None` when it has the slash.
+    /// Key of the index document to try when a visit may lack a directory's last slash; `None` when
+    /// it has the slash.
     #[must_use]
     pub fn index_below(&self, visit: &WebsiteRequest<'_>) -> Option<String> {
         let is_directory = visit.key.is_empty() || visit.key.ends_with('/');
         (!is_directory).then(|| format!("{}/{}", visit.key, self.index()))
     }
 
-    /// The redirect that adds the missing slash, for a visit whose index document [`Self::index_below`] exists.
+    /// The redirect that adds the missing slash, for a visit whose index document
+    /// [`Self::index_below`] exists.
     #[must_use]
     pub fn with_slash(&self, visit: &WebsiteRequest<'_>) -> Redirect {
         let mut location = b"/".to_vec();
@@ -131,7 +137,8 @@ impl Website {
         Redirect { status: FOUND_STATUS, location }
     }
 
-    /// Key of the document that is shown for errors which the visitor caused; `None` when there is none.
+    /// Key of the document that is shown for errors which the visitor caused; `None` when there is
+    /// none.
     #[must_use]
     pub fn error_document(&self) -> Option<&str> {
         match self {
@@ -179,8 +186,8 @@ impl Host {
     }
 }
 
-/// Appends text of the configuration unescaped, so that `#!/` and `?page=` work; only bytes that cannot stand in a header
-/// are escaped.
+/// Appends text of the configuration unescaped, so that `#!/` and `?page=` work; only bytes that
+/// cannot stand in a header are escaped.
 fn literal(text: &str, out: &mut Vec<u8>) {
     for byte in text.bytes() {
         if byte.is_ascii_graphic() {

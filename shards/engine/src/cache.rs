@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use stria_base::{DataId, FixedMap};
 
-/// Bytes of bookkeeping for each cached body (map slot, queue slot, allocation headers), counted against the cache's bound.
+/// Bytes of bookkeeping for each cached body (map slot, queue slot, allocation headers), counted
+/// against the cache's bound.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// The number of small bodies fetched from other nodes that are kept outside the memory limit.
 const FETCHED_MAX: usize = 16;
@@ -114,8 +115,8 @@ impl BodyCache {
         }
     }
 
-    /// Whether a body of `bytes` bytes that [`BodyCache::get`] just missed is worth a copy: it was requested before, and more
-    /// often than the body that it would replace.
+    /// Whether a body of `bytes` bytes that [`BodyCache::get`] just missed is worth a copy: it was
+    /// requested before, and more often than the body that it would replace.
     #[must_use]
     pub fn admits(&mut self, id: DataId, bytes: usize) -> bool {
         let (cost, seen) = (bytes + ENTRY_OVERHEAD_BYTES, self.frequencies.count(id));
@@ -165,8 +166,8 @@ impl BodyCache {
         (self.bytes, self.hits, self.misses)
     }
 
-    /// Turns the clock to the next entry to evict and returns its id; `None` when the next ones are all
-    /// being sent to clients, because such bodies stay.
+    /// Turns the clock to the next entry to evict and returns its id; `None` when the next ones are
+    /// all being sent to clients, because such bodies stay.
     fn victim(&mut self) -> Option<DataId> {
         let mut in_use = 0;
         while in_use < IN_USE_PASSED_MAX {

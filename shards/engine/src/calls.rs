@@ -386,13 +386,15 @@ pub struct DeleteObject {
 pub struct Deleted {
     /// Whether there was an object or version to delete.
     pub existed: bool,
-    /// The version that was removed, or that the new delete marker got; `None` in a bucket without versions.
+    /// The version that was removed, or that the new delete marker got; `None` in a bucket without
+    /// versions.
     pub version: Option<Version>,
     /// Whether the version in the field `version` is a delete marker.
     pub is_delete_marker: bool,
 }
 
-/// Changes tags, lock, storage class or access control list of a version. Body and Last-Modified stay.
+/// Changes tags, lock, storage class or access control list of a version. Body and Last-Modified
+/// stay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UpdateMetadata {
     /// The object key, with its bucket and PG.
@@ -568,7 +570,8 @@ pub struct ListUploads {
     pub pgs: Vec<PgId>,
     /// Only uploads whose key starts with this are listed.
     pub prefix: Box<[u8]>,
-    /// Only uploads of greater keys are listed, or of this key with a greater upload id; `None` for all.
+    /// Only uploads of greater keys are listed, or of this key with a greater upload id; `None` for
+    /// all.
     pub after: Option<(Box<[u8]>, Option<UploadId>)>,
     /// The maximum number of uploads to return.
     pub uploads_max: usize,

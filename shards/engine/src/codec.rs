@@ -1,8 +1,9 @@
-//! Encodes the metadata of rows to bytes and decodes it. The layout is drawn in docs/format/rows.md: fixed-size fields that a
-//! listing reads without looking further, then tagged fields.
+//! Encodes the metadata of rows to bytes and decodes it. The layout is drawn in
+//! docs/format/rows.md: fixed-size fields that a listing reads without looking further, then tagged
+//! fields.
 //!
-//! Invariant: decoding any bytes ends in a value or in `None`, never in a panic; unknown tags are an
-//! error, because a newer release wrote them and would lose them here.
+//! Invariant: decoding any bytes ends in a value or in `None`, never in a panic; unknown tags are
+//! an error, because a newer release wrote them and would lose them here.
 
 use crate::{
     keys::UploadId,
@@ -52,7 +53,8 @@ pub struct RowHead {
     pub etag: Etag,
     /// Storage class of the object.
     pub storage_class: StorageClass,
-    /// Algorithm of the checksum, and whether the checksum is composite; `None` when the object has none.
+    /// Algorithm of the checksum, and whether the checksum is composite; `None` when the object has
+    /// none.
     pub checksum: Option<(ChecksumAlgorithm, bool)>,
     /// Whether the row is a delete marker.
     pub is_delete_marker: bool,
@@ -189,7 +191,8 @@ pub fn decode_owner(bytes: &[u8]) -> &[u8] {
         };
         match tag {
             tag::ACL => return owner_of_acl(value),
-            // Only these fields come before the access control list: a row whose next field is another one has no list.
+            // Only these fields come before the access control list: a row whose next field is
+            // another one has no list.
             tag::CHECKSUM | tag::PARTS | tag::HOME_REGION | tag::TAGS => rest = after,
             _ => break,
         }

@@ -37,7 +37,8 @@ pub struct BucketUsage {
     pub bucket: BucketId,
     /// The number of objects that a listing would return. Noncurrent versions are excluded.
     pub objects: u64,
-    /// Bytes of all bodies as they are stored: of objects, of their older versions, and of parts that were uploaded.
+    /// Bytes of all bodies as they are stored: of objects, of their older versions, and of parts
+    /// that were uploaded.
     pub body_bytes: u64,
 }
 
@@ -278,7 +279,8 @@ impl<E: Env> Engine<E> {
         self.0.store.commit_later(pg, changes);
     }
 
-    /// Emits the event of a new bucket. Every core learns of the bucket, but only the core that got the request calls this.
+    /// Emits the event of a new bucket. Every core learns of the bucket, but only the core that got
+    /// the request calls this.
     pub fn bucket_created(&self, bucket: BucketId) {
         let hlc = self.0.store.next_hlc();
         self.emit(EventKind::BucketCreated, || StorageEvent::BucketCreated { bucket, hlc });

@@ -44,7 +44,8 @@ pub enum EngineError {
         #[serde(with = "header")]
         condition: Header,
     },
-    /// CompleteMultipartUpload had a condition, and the key was written or deleted after the upload began.
+    /// CompleteMultipartUpload had a condition, and the key was written or deleted after the upload
+    /// began.
     #[error("precondition {condition} failed: the key changed during the upload")]
     ChangedDuringUpload {
         /// The header with the condition, as S3 names it.
@@ -54,7 +55,8 @@ pub enum EngineError {
     /// The object's ACL or current version changed after the request was authorized.
     #[error("the object changed after the request was authorized")]
     ConcurrentUpdate,
-    /// A part that CompleteMultipartUpload names was never uploaded, or its ETag or checksum differs.
+    /// A part that CompleteMultipartUpload names was never uploaded, or its ETag or checksum
+    /// differs.
     #[error("part {number} is missing or does not match")]
     InvalidPart {
         /// Number of the part.
@@ -63,7 +65,8 @@ pub enum EngineError {
     /// The write adds a row, but the rows already fill their share of the memory budget.
     #[error("the index has reached its memory budget")]
     OverBudget,
-    /// A row passed its checksum but cannot be decoded: a newer release wrote it, or this one has a bug.
+    /// A row passed its checksum but cannot be decoded: a newer release wrote it, or this one has a
+    /// bug.
     #[error("cannot decode an index row; a newer release may have written it")]
     UnreadableRow,
     /// Another core owns the placement group. The call was not run.

@@ -127,7 +127,8 @@ impl EventKind {
 pub trait EventSink {
     /// Receives one event.
     fn emit(&self, event: StorageEvent);
-    /// Counts an event. Called for every event, also when [`EventSink::wants_events`] is false and no event is built.
+    /// Counts an event. Called for every event, also when [`EventSink::wants_events`] is false and
+    /// no event is built.
     fn note(&self, _kind: EventKind) {}
     /// Whether this sink reads events; if not, no event is built.
     fn wants_events(&self) -> bool {
@@ -145,7 +146,8 @@ impl EventSink for NoSink {
     }
 }
 
-/// Counts events by kind and discards them: the server's sink while there are no subscribers. Clones share the counts.
+/// Counts events by kind and discards them: the server's sink while there are no subscribers.
+/// Clones share the counts.
 #[derive(Clone, Default)]
 pub struct CountingSink(Rc<[Cell<u64>; EventKind::ALL.len()]>);
 

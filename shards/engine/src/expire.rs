@@ -92,7 +92,8 @@ impl<E: Env> Engine<E> {
                 let below = self.newest_version(locator, Some(version.id)).await?;
                 is_newest && current.is_none() && below.is_none()
             }
-            // A key has at most one null version; a newer write may have replaced the one that the rule saw.
+            // A key has at most one null version; a newer write may have replaced the one that the
+            // rule saw.
             VersionState::Noncurrent if version.is_null => {
                 !is_newest && self.null_version(locator).await? == Some(version.id)
             }

@@ -83,12 +83,14 @@ pub fn versions_from(bucket: BucketId, key: &[u8], after: Option<VersionId>) -> 
 #[must_use]
 pub fn versions_of_prefix(bucket: BucketId, prefix: &[u8]) -> Box<[u8]> {
     let mut row = versions_from(bucket, prefix, None).into_vec();
-    // The end mark of the escaped key is cut off, because longer keys with this prefix continue there.
+    // The end mark of the escaped key is cut off, because longer keys with this prefix continue
+    // there.
     row.truncate(row.len() - 2);
     row.into_boxed_slice()
 }
 
-/// Object key and version id inside the row key of a version; `None` when `row` is no version row of `bucket`.
+/// Object key and version id inside the row key of a version; `None` when `row` is no version row
+/// of `bucket`.
 #[must_use]
 pub fn version_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)> {
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::VERSION])?;
@@ -118,7 +120,8 @@ pub fn upload_from(bucket: BucketId, key: &[u8], after: Option<UploadId>) -> Box
     row.into_boxed_slice()
 }
 
-/// Object key and upload id inside the row key of an upload; `None` when `row` is no upload row of `bucket`.
+/// Object key and upload id inside the row key of an upload; `None` when `row` is no upload row of
+/// `bucket`.
 #[must_use]
 pub fn upload_parts_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, UploadId)> {
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::UPLOAD])?;
@@ -135,7 +138,8 @@ pub fn part(bucket: BucketId, id: UploadId, number: u16) -> Box<[u8]> {
     row.into_boxed_slice()
 }
 
-/// Upload id and part number inside the row key of a part; `None` when `row` is no part row of `bucket`.
+/// Upload id and part number inside the row key of a part; `None` when `row` is no part row of
+/// `bucket`.
 #[must_use]
 pub fn part_of(bucket: BucketId, row: &[u8]) -> Option<(UploadId, u16)> {
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::PART])?;

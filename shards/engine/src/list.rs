@@ -25,7 +25,8 @@ use crate::{
 pub struct ListQuery {
     /// Only keys that start with this are listed.
     pub prefix: Box<[u8]>,
-    /// Keys that have this text after the prefix are rolled up to a common prefix; empty means no roll-up.
+    /// Keys that have this text after the prefix are rolled up to a common prefix; empty means no
+    /// roll-up.
     pub delimiter: Box<[u8]>,
     /// Only entries above this key or common prefix are listed; `None` for all. After a common
     /// prefix, all keys with the prefix are skipped.
@@ -47,8 +48,8 @@ pub struct ListEntry {
 
 /// Reads the rows of a PG in the order of their keys.
 pub trait RowScan {
-    /// Calls `row` with key and encoded metadata of each row of a PG, from the bound `from` upwards, until `row`
-    /// returns `Break`.
+    /// Calls `row` with key and encoded metadata of each row of a PG, from the bound `from`
+    /// upwards, until `row` returns `Break`.
     fn scan(
         &self,
         pg: PgId,
@@ -75,11 +76,13 @@ fn refill_entries(batch: usize) -> usize {
 struct Cursor {
     pg: PgId,
     ready: VecDeque<ListEntry>,
-    /// The row key at which the next scan of the PG starts; `None` when all rows of the PG were read.
+    /// The row key at which the next scan of the PG starts; `None` when all rows of the PG were
+    /// read.
     next: Option<Bound<Box<[u8]>>>,
 }
 
-/// One page of a listing over several PGs: at most `query.entries_max` entries, and whether more follow.
+/// One page of a listing over several PGs: at most `query.entries_max` entries, and whether more
+/// follow.
 ///
 /// # Errors
 /// When rows have to be read and cannot be.
@@ -147,8 +150,8 @@ pub fn merge(pages: Vec<(Vec<ListEntry>, bool)>, entries_max: usize) -> (Vec<Lis
         all
     };
     let mut more = false;
-    // After the last key of a truncated page, the core that sent the page may have further keys, which are unknown
-    // here.
+    // After the last key of a truncated page, the core that sent the page may have further keys,
+    // which are unknown here.
     if let Some(bound) = truncated_at {
         let known = all.partition_point(|entry| entry.key <= bound);
         all.truncate(known);
@@ -175,7 +178,8 @@ fn first_bound(bucket: BucketId, query: &ListQuery) -> Option<Bound<Box<[u8]>>> 
     Some(if below_prefix { Bound::Included(prefix_start) } else { above })
 }
 
-/// Length in bytes of the common prefix to which `key` is rolled up; `None` when it is not rolled up.
+/// Length in bytes of the common prefix to which `key` is rolled up; `None` when it is not rolled
+/// up.
 pub(crate) fn common_prefix(key: &[u8], prefix: &[u8], delimiter: &[u8]) -> Option<usize> {
     if delimiter.is_empty() {
         return None;

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 /// A retention of an object lock, which keeps a version until a date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// Whether the mode is compliance: then no caller may shorten the retention. In governance mode callers with the permission
-    /// may.
+    /// Whether the mode is compliance: then no caller may shorten the retention. In governance mode
+    /// callers with the permission may.
     pub is_compliance: bool,
     /// When the retention ends, in milliseconds since 1970.
     pub until_ms: u64,
@@ -37,7 +37,8 @@ mod flag {
 }
 
 impl Lock {
-    /// Whether the lock forbids the removal of the version now. With `bypass`, the caller may disregard governance mode.
+    /// Whether the lock forbids the removal of the version now. With `bypass`, the caller may
+    /// disregard governance mode.
     #[must_use]
     pub fn prevents_removal(&self, now_ms: u64, bypass: bool) -> bool {
         let retained = self

@@ -45,8 +45,8 @@ impl<E: Env> Engine<E> {
         self.upload_row(&call.upload).await
     }
 
-    /// The metadata in the newest row of an upload. The row may be not durable yet: until it is, no client knows the upload's
-    /// id.
+    /// The metadata in the newest row of an upload. The row may be not durable yet: until it is, no
+    /// client knows the upload's id.
     async fn upload_row(&self, upload: &UploadLocator) -> Result<ObjectMeta, EngineError> {
         let key = keys::upload(upload.locator.bucket, &upload.locator.key, upload.id);
         let _held = self.0.store.resolve(upload.locator.pg, &[&key]).await?;
@@ -233,8 +233,8 @@ impl<E: Env> Engine<E> {
         })
     }
 
-    /// Checks that each picked part is still the row from which the object's size and ETag were computed. Returns the numbers
-    /// of uploaded parts that were not picked.
+    /// Checks that each picked part is still the row from which the object's size and ETag were
+    /// computed. Returns the numbers of uploaded parts that were not picked.
     async fn check_picked(
         &self,
         locator: &ObjectLocator,

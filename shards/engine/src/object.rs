@@ -1,7 +1,7 @@
 //! The metadata of objects, uploads and parts.
 //!
-//! Invariant: a value of these types survives `codec` unchanged. Plain values on any core; rows keep
-//! the encoded form only.
+//! Invariant: a value of these types survives `codec` unchanged. Plain values on any core; rows
+//! keep the encoded form only.
 
 use serde::{Deserialize, Serialize};
 use stria_base::Hlc;
@@ -82,7 +82,8 @@ impl ChecksumAlgorithm {
 pub struct StoredChecksum {
     /// The algorithm that computes the checksum.
     pub algorithm: ChecksumAlgorithm,
-    /// Whether the checksum covers the part checksums (true) or the bytes of the whole object (false).
+    /// Whether the checksum covers the part checksums (true) or the bytes of the whole object
+    /// (false).
     pub composite: bool,
     /// The digest, big-endian as S3 encodes it; empty in an upload's row.
     pub value: Box<[u8]>,
@@ -321,7 +322,8 @@ impl VersionId {
 pub struct Version {
     /// Id of the version, which also orders the versions of a key.
     pub id: VersionId,
-    /// Whether clients know the version as `null`: it was written while versioning was suspended, or before it was enabled.
+    /// Whether clients know the version as `null`: it was written while versioning was suspended,
+    /// or before it was enabled.
     pub is_null: bool,
 }
 
@@ -336,7 +338,8 @@ pub enum VersionSelector {
     Id(VersionId),
 }
 
-/// Everything about an object but its bytes. The metadata of uploads (with size 0) and of parts has this type, too.
+/// Everything about an object but its bytes. The metadata of uploads (with size 0) and of parts has
+/// this type, too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectMeta {
     /// Size of the object in bytes.
@@ -357,21 +360,25 @@ pub struct ObjectMeta {
     pub parts: Option<PartTable>,
     /// Tags of the object, as `stria_bucket::TagSet` encodes them; empty for none.
     pub tags: Box<[u8]>,
-    /// Owner and access control list, as `stria_bucket::Acl` encodes them; empty when only the bucket's owner has access.
+    /// Owner and access control list, as `stria_bucket::Acl` encodes them; empty when only the
+    /// bucket's owner has access.
     pub acl: Box<[u8]>,
-    /// How the bytes of the object are encrypted, in the form of `stria-sse`; empty when they are not.
+    /// How the bytes of the object are encrypted, in the form of `stria-sse`; empty when they are
+    /// not.
     pub seal: Box<[u8]>,
     /// The object lock of this version.
     pub lock: Lock,
-    /// `modified_ms` of the object that the key had when this upload began, 0 for none; `None` for anything but an upload.
+    /// `modified_ms` of the object that the key had when this upload began, 0 for none; `None` for
+    /// anything but an upload.
     pub replaces_ms: Option<u64>,
     /// The CRC64NVME of a part that was sent with a different checksum although its upload
     /// specified no algorithm. Otherwise `None`.
     pub crc64nvme: Option<[u8; 8]>,
     /// Name of the region that ordered the write of this row; `None` stands for the local region.
     pub home_region: Option<Box<[u8]>>,
-    /// Which version of its key the object is. If it is set, the version's own row carries the body, and the row of the current
-    /// version does not. `None` for an object from before versioning: its one row carries the body.
+    /// Which version of its key the object is. If it is set, the version's own row carries the
+    /// body, and the row of the current version does not. `None` for an object from before
+    /// versioning: its one row carries the body.
     pub version: Option<Version>,
     /// Whether this version is a delete marker.
     pub is_delete_marker: bool,

@@ -38,8 +38,8 @@ impl WriteCondition {
         }
     }
 
-    /// Checks the condition of a deletion. Unlike for a write, a delete marker fails `If-Match` with
-    /// `PreconditionFailed` (S3 User Guide, "How to perform conditional deletes").
+    /// Checks the condition of a deletion. Unlike for a write, a delete marker fails `If-Match`
+    /// with `PreconditionFailed` (S3 User Guide, "How to perform conditional deletes").
     ///
     /// # Errors
     /// As [`WriteCondition::evaluate`].
@@ -57,8 +57,8 @@ impl WriteCondition {
     /// check, because they did not record the key's state.
     ///
     /// # Errors
-    /// The errors of [`WriteCondition::evaluate`]; `ChangedDuringUpload` when the key was written or deleted since the upload
-    /// began.
+    /// The errors of [`WriteCondition::evaluate`]; `ChangedDuringUpload` when the key was written
+    /// or deleted since the upload began.
     pub fn evaluate_for_upload(
         self,
         upload: &ObjectMeta,

@@ -115,8 +115,8 @@ impl<E: Env> Engine<E> {
         Ok(self.read_row(pg, row_key).await?.is_some_and(|seen| seen.seq == seq))
     }
 
-    /// The row of the wanted version. `with_body` asks for the row that carries the body: the row of the current version may
-    /// carry none.
+    /// The row of the wanted version. `with_body` asks for the row that carries the body: the row
+    /// of the current version may carry none.
     async fn read_version(
         &self,
         locator: &ObjectLocator,

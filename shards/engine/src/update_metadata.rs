@@ -1,8 +1,9 @@
-//! Changes to an object's tags, lock, storage class and access control list: the row is written again, the body stays
-//! where it is.
+//! Changes to an object's tags, lock, storage class and access control list: the row is written
+//! again, the body stays where it is.
 //!
-//! Invariant: the row written again is the newest sequenced one, so no write in between is undone; for a key with
-//! versions, the current row and its version row change together. Runs on the owner core.
+//! Invariant: the row written again is the newest sequenced one, so no write in between is undone;
+//! for a key with versions, the current row and its version row change together. Runs on the owner
+//! core.
 
 use stria_base::Hlc;
 use stria_env::Env;
@@ -114,7 +115,8 @@ impl<E: Env> Engine<E> {
                 let is_removal = tags.is_empty();
                 StorageEvent::ObjectTagged { bucket, key: key(), version_id, hlc, is_removal }
             }),
-            // No event for locks (S3 has none), for a class changed by a lifecycle rule, or for a list put again unchanged.
+            // No event for locks (S3 has none), for a class changed by a lifecycle rule, or for a
+            // list put again unchanged.
             MetadataChange::Retention { .. } | MetadataChange::Hold { .. } | MetadataChange::Class { .. } => {
             }
             MetadataChange::Acl { authorized_acl, acl } if authorized_acl == acl => {}

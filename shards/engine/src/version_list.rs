@@ -1,8 +1,8 @@
 //! Listing the versions of the PGs this core owns.
 //!
-//! Invariant: the page is a prefix of the bucket's versions, keys in byte order, versions of a key newest
-//! first, above the marker; a common prefix appears once. Runs on the owner core; the accepting core merges
-//! the pages of all cores with [`merge`].
+//! Invariant: the page is a prefix of the bucket's versions, keys in byte order, versions of a key
+//! newest first, above the marker; a common prefix appears once. Runs on the owner core; the
+//! accepting core merges the pages of all cores with [`merge`].
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -29,7 +29,8 @@ use crate::{
 pub struct VersionQuery {
     /// Only keys that start with this are listed.
     pub prefix: Box<[u8]>,
-    /// Keys that have this text after the prefix are rolled up to a common prefix; empty means no roll-up.
+    /// Keys that have this text after the prefix are rolled up to a common prefix; empty means no
+    /// roll-up.
     pub delimiter: Box<[u8]>,
     /// Only entries above this key are listed and, if there is a version id, the versions of this
     /// key that are older than it. A common prefix equal to the key is skipped.
@@ -78,8 +79,8 @@ impl VersionQuery {
     }
 }
 
-/// Merges sorted pages into one of at most `entries_max` entries. The merged page ends where the first truncated page ends,
-/// because that page's next entries are unknown.
+/// Merges sorted pages into one of at most `entries_max` entries. The merged page ends where the
+/// first truncated page ends, because that page's next entries are unknown.
 #[must_use]
 pub fn merge(pages: Vec<(Vec<VersionEntry>, bool)>, entries_max: usize) -> (Vec<VersionEntry>, bool) {
     let ends = pages.iter().filter(|(_, more)| *more).filter_map(|(page, _)| page.last());
@@ -117,13 +118,14 @@ impl<E: Env> Engine<E> {
     ) -> Result<(Vec<VersionEntry>, bool), EngineError> {
         let versions = Rows { bucket, is_plain: false, until: None };
         let versions = self.collect(pg, query, &versions).await?;
-        // If the page is already full of versions, rows of keys without versions are read only up to the last key of
-        // the page.
+        // If the page is already full of versions, rows of keys without versions are read only up
+        // to the last key of the page.
         let until = versions.0.last().filter(|_| versions.1).map(|last| last.key.clone());
         let plain = self.collect(pg, query, &Rows { bucket, is_plain: true, until }).await?;
         let (mut page, more) = merge(vec![versions, plain], query.entries_max);
-        // The first entry of a key is its newest version, unless the page begins in the middle of the key. Rows are not read
-        // again to find out, because in a paged PG they may have changed by now.
+        // The first entry of a key is its newest version, unless the page begins in the middle of
+        // the key. Rows are not read again to find out, because in a paged PG they may have changed
+        // by now.
         let begun = query.after.as_ref().filter(|(_, version)| version.is_some()).map(|(key, _)| &**key);
         let mut last: Option<Box<[u8]>> = None;
         for entry in page.iter_mut().filter(|entry| entry.version.is_some()) {
@@ -146,7 +148,8 @@ impl<E: Env> Engine<E> {
         if !head.is_versioned {
             return Ok(newest.is_none_or(|newest| newest < *id));
         }
-        // A write that raced with the enabling of versions may have left a plain row that is newer than every version row.
+        // A write that raced with the enabling of versions may have left a plain row that is newer
+        // than every version row.
         let row_key = keys::object(bucket, &entry.key);
         let _held = self.0.store.resolve(pg, &[&row_key]).await?;
         let plain = self.0.store.row(pg, &row_key, |row| {
@@ -156,7 +159,8 @@ impl<E: Env> Engine<E> {
         Ok(newest == Some(*id) && plain.is_none_or(|plain| plain < *id))
     }
 
-    /// Reads the entries of a page from one kind of row; at most one more than the page takes, to know that more follow.
+    /// Reads the entries of a page from one kind of row; at most one more than the page takes, to
+    /// know that more follow.
     async fn collect(
         &self,
         pg: PgId,

@@ -1,11 +1,12 @@
 //! Writes of keys that have versions.
 //!
-//! A version's row carries its body; the row of the current version repeats its metadata, so that reads and
-//! listings of current objects never look at versions. A key whose newest version is a delete marker has no
-//! current row.
+//! A version's row carries its body; the row of the current version repeats its metadata, so that
+//! reads and listings of current objects never look at versions. A key whose newest version is a
+//! delete marker has no current row.
 //!
-//! Invariant: the current row and the version rows of a key change in one record. Changes of one key run one
-//! after the other ([`Engine::lock_key`]), each on durable rows only. Runs on the owner core.
+//! Invariant: the current row and the version rows of a key change in one record. Changes of one
+//! key run one after the other ([`Engine::lock_key`]), each on durable rows only. Runs on the owner
+//! core.
 
 use std::{
     collections::BTreeSet,
@@ -46,7 +47,8 @@ pub(crate) struct StableRow {
 }
 
 impl StableRow {
-    /// Id of the version that the row is; for a row from before versioning, the id that orders it among versions.
+    /// Id of the version that the row is; for a row from before versioning, the id that orders it
+    /// among versions.
     pub(crate) fn id(&self) -> VersionId {
         self.meta.version.map_or(VersionId::of_plain(self.hlc), |version| version.id)
     }
@@ -77,7 +79,8 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    /// Waits until no task has the key locked. The key stays unlocked until the calling task's next await.
+    /// Waits until no task has the key locked. The key stays unlocked until the calling task's next
+    /// await.
     pub(crate) async fn unlocked(&self, row_key: &[u8]) {
         loop {
             let unlocked = self.0.key_unlocked.notified();
@@ -155,8 +158,8 @@ impl<E: Env> Engine<E> {
         })
     }
 
-    /// Calls `each` with the visible versions of a key, newest first, until `each` returns `Break`. Before a write,
-    /// lock the key: then no version is pending.
+    /// Calls `each` with the visible versions of a key, newest first, until `each` returns `Break`.
+    /// Before a write, lock the key: then no version is pending.
     async fn versions(
         &self,
         locator: &ObjectLocator,
@@ -497,7 +500,8 @@ impl<E: Env> Engine<E> {
         match next {
             Some((id, _)) => {
                 if let Some(meta) = self.version_meta(locator, id).await? {
-                    // A removed row from before versioning has the same row key: this put replaces its deletion.
+                    // A removed row from before versioning has the same row key: this put replaces
+                    // its deletion.
                     changes.retain(|change| !matches!(change, Change::Delete { key } if *key == current_key));
                     let meta = codec::encode(&meta);
                     changes.push(Change::Put { key: current_key, meta, body: NewBody::None });

@@ -218,8 +218,8 @@ impl<E: Env> Engine<E> {
             }
             self.drain_bucket_writes(call.bucket).await;
         }
-        // Object rows sort first in a bucket, then versions, delete markers among them: one row tells whether the bucket is
-        // empty.
+        // Object rows sort first in a bucket, then versions, delete markers among them: one row
+        // tells whether the bucket is empty.
         let first = keys::object(call.bucket, b"");
         for pg in self.0.store.primary_pgs() {
             let mut empty = true;
@@ -309,8 +309,9 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// The keys of rows to drop in a PG, and the last bucket with rows there. Rows are dropped if their
-    /// bucket has a tombstone, or if they are parts without an owner. A bucket without parts costs two seeks.
+    /// The keys of rows to drop in a PG, and the last bucket with rows there. Rows are dropped if
+    /// their bucket has a tombstone, or if they are parts without an owner. A bucket without parts
+    /// costs two seeks.
     async fn garbage(&self, pg: PgId) -> Result<(Vec<Box<[u8]>>, Option<BucketId>), StoreError> {
         let exists = |bucket| self.bucket_state(bucket) != BucketState::Gone;
         let (mut dead, mut last_bucket) = (Vec::new(), None);

@@ -10,13 +10,14 @@ use std::{
 /// Alignment of offsets, lengths and memory of every disk operation, in bytes.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// Aligned memory for I/O. A dropped buffer returns to the pool of the core it came from, also when another core drops it.
-/// `Send`, because a body received on one core is written into the log of another.
+/// Aligned memory for I/O. A dropped buffer returns to the pool of the core it came from, also when
+/// another core drops it. `Send`, because a body received on one core is written into the log of
+/// another.
 pub trait IoBuf: Deref<Target = [u8]> + DerefMut + Send + 'static {
     /// Number of bytes that the buffer can hold: a multiple of [`BLOCK_BYTES`].
     fn capacity(&self) -> usize;
-    /// Changes the visible length of the buffer in bytes, `0..=capacity`. Bytes that become visible keep whatever content they
-    /// had.
+    /// Changes the visible length of the buffer in bytes, `0..=capacity`. Bytes that become visible
+    /// keep whatever content they had.
     ///
     /// # Panics
     /// When `bytes` exceeds the capacity.
@@ -26,15 +27,16 @@ pub trait IoBuf: Deref<Target = [u8]> + DerefMut + Send + 'static {
 /// How durable the data of a write is when the write completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// The device has the data; a power cut may lose or tear it until a later [`Disk::flush`] completes.
+    /// The device has the data; a power cut may lose or tear it until a later [`Disk::flush`]
+    /// completes.
     Cached,
     /// The data is durable when the write completes (FUA or DSYNC). That is true only for the range
     /// of *this* write: a durable write makes no earlier cached write durable.
     Durable,
 }
 
-/// Marks an error as a failed flush, on its own or inside a durable write: it is then unknown which earlier cached writes, of
-/// any task, are durable.
+/// Marks an error as a failed flush, on its own or inside a durable write: it is then unknown which
+/// earlier cached writes, of any task, are durable.
 #[derive(Debug, thiserror::Error)]
 #[error("the flush failed: {0}")]
 struct FlushFailed(#[source] io::Error);
@@ -51,10 +53,10 @@ pub fn is_flush_failure(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<FlushFailed>())
 }
 
-/// One volume. Offsets and buffer lengths are multiples of [`BLOCK_BYTES`]. Operations in flight may
-/// complete and reach the media in any order. A completed operation moved the whole range: short
-/// transfers are resubmitted below this trait. Dropping a future leaves the operation to finish; its
-/// buffer is returned to the pool afterwards.
+/// One volume. Offsets and buffer lengths are multiples of [`BLOCK_BYTES`]. Operations in flight
+/// may complete and reach the media in any order. A completed operation moved the whole range:
+/// short transfers are resubmitted below this trait. Dropping a future leaves the operation to
+/// finish; its buffer is returned to the pool afterwards.
 pub trait Disk: Clone + 'static {
     /// The type of the buffers for reads and writes.
     type Buf: IoBuf;
@@ -65,8 +67,8 @@ pub trait Disk: Clone + 'static {
         offset: u64,
         buf: Self::Buf,
     ) -> impl Future<Output = (io::Result<()>, Self::Buf)> + 'static;
-    /// Writes `buf` (its whole length) to the volume at `offset`. If a durable write failed in a flush of the whole device,
-    /// [`is_flush_failure`] is true for its error.
+    /// Writes `buf` (its whole length) to the volume at `offset`. If a durable write failed in a
+    /// flush of the whole device, [`is_flush_failure`] is true for its error.
     fn write(
         &self,
         offset: u64,
@@ -90,6 +92,7 @@ pub trait Disk: Clone + 'static {
     /// system metadata. If the range was only preallocated, this writes all of it. Its previous
     /// contents may be lost.
     fn prepare(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
-    /// Largest length in bytes that `grow` could reach now: for a file, what the file system has free.
+    /// Largest length in bytes that `grow` could reach now: for a file, what the file system has
+    /// free.
     fn len_bytes_max(&self) -> u64;
 }

@@ -12,7 +12,8 @@ use stria_base::{CoreId, ErrorClass};
 
 use crate::{IoBuf, sync::Permit};
 
-/// A message to the peer of a link. The network does not look at `kind` (1 and above), `flags` and `number`.
+/// A message to the peer of a link. The network does not look at `kind` (1 and above), `flags` and
+/// `number`.
 #[derive(Clone, Debug, Default)]
 pub struct Frame {
     /// Type of the message; 0 is the network's own.
@@ -38,7 +39,8 @@ pub struct Received<B> {
     pub number: u32,
     /// The message, verified.
     pub message: Bytes,
-    /// All attached bytes in one buffer of the core, not verified; `None` when nothing was attached.
+    /// All attached bytes in one buffer of the core, not verified; `None` when nothing was
+    /// attached.
     pub attached: Option<B>,
     /// The frame's share of the flow-control window. Dropping it returns the credit to the sender,
     /// so keep it until the frame is stored.
@@ -83,16 +85,19 @@ pub trait Net: Clone + 'static {
     /// The half of a link that receives.
     type Receiver: LinkReceiver<Buf = Self::Buf>;
 
-    /// Opens a link to core `core` of the node that listens at `node`. Has no time limit of its own.
+    /// Opens a link to core `core` of the node that listens at `node`. Has no time limit of its
+    /// own.
     ///
     /// # Errors
-    /// [`LinkError::Refused`]. A core that does not exist is noticed later: the link is then closed.
+    /// [`LinkError::Refused`]. A core that does not exist is noticed later: the link is then
+    /// closed.
     fn connect(
         &self,
         node: SocketAddr,
         core: CoreId,
     ) -> impl Future<Output = Result<(Self::Sender, Self::Receiver), LinkError>> + 'static;
-    /// Completes with the next link that another node opened to this core. Dropping the future loses no link.
+    /// Completes with the next link that another node opened to this core. Dropping the future
+    /// loses no link.
     fn accept(&self) -> impl Future<Output = (Self::Sender, Self::Receiver)> + 'static;
 }
 
@@ -117,7 +122,8 @@ pub trait LinkReceiver: 'static {
     /// The authenticated id of the peer node, or `None` if the network does not authenticate peers.
     fn node(&self) -> Option<u16>;
 
-    /// The next frame. Frames that arrived before the link ended come first, then the error. Dropping the future loses no frame.
+    /// The next frame. Frames that arrived before the link ended come first, then the error.
+    /// Dropping the future loses no frame.
     ///
     /// # Errors
     /// Why the link ended.

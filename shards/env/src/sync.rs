@@ -41,8 +41,9 @@ impl Notify {
         }
     }
 
-    /// Completes at the first [`Notify::notify_all`] after this call (the call, not the first poll). A task that waits often
-    /// and is seldom notified keeps the future instead of making a new one each time.
+    /// Completes at the first [`Notify::notify_all`] after this call (the call, not the first
+    /// poll). A task that waits often and is seldom notified keeps the future instead of making a
+    /// new one each time.
     pub fn notified(&self) -> Notified<'_> {
         Notified { notify: self, seen: self.epoch.get(), ticket: None }
     }
@@ -106,7 +107,8 @@ struct Shared<T> {
 
 /// The sending half of [`oneshot`].
 pub struct Sender<T>(Rc<Shared<T>>);
-/// The receiving half of [`oneshot`]: a future of `Some(value)`, or `None` when the sender was dropped.
+/// The receiving half of [`oneshot`]: a future of `Some(value)`, or `None` when the sender was
+/// dropped.
 pub struct Receiver<T>(Rc<Shared<T>>);
 
 /// A channel for exactly one value, within one core.
@@ -161,8 +163,8 @@ impl<T> Future for Receiver<T> {
     }
 }
 
-/// A counted resource, such as the bytes of a budget or the slots of a queue. Tasks that want more than is free wait in order
-/// of arrival.
+/// A counted resource, such as the bytes of a budget or the slots of a queue. Tasks that want more
+/// than is free wait in order of arrival.
 #[derive(Default)]
 pub struct Semaphore {
     free: Cell<u64>,
@@ -242,7 +244,8 @@ pub enum Either<A, B> {
     Second(B),
 }
 
-/// Completes with the future that completes first, the first argument when both are ready; drops the other one.
+/// Completes with the future that completes first, the first argument when both are ready; drops
+/// the other one.
 pub async fn race<A: Future, B: Future>(a: A, b: B) -> Either<A::Output, B::Output> {
     let (mut a, mut b) = (std::pin::pin!(a), std::pin::pin!(b));
     poll_fn(|context| {
@@ -254,8 +257,8 @@ pub async fn race<A: Future, B: Future>(a: A, b: B) -> Either<A::Output, B::Outp
     .await
 }
 
-/// Completes when all futures have, with their outputs in the same order. Each wake-up polls all unfinished futures: for
-/// dozens of them, not thousands.
+/// Completes when all futures have, with their outputs in the same order. Each wake-up polls all
+/// unfinished futures: for dozens of them, not thousands.
 pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let mut left: Vec<_> = futures.into_iter().map(|future| Some(Box::pin(future))).collect();
     let mut done: Vec<_> = left.iter().map(|_| None).collect();

@@ -10,8 +10,8 @@ pub type JobError = Box<dyn std::error::Error>;
 pub enum Priority {
     /// The job frees space or memory that client writes depend on.
     Reclaim {
-        /// Whether the job must not run at the same time as another exclusive job. Only reclaim jobs
-        /// can be exclusive, which rules out priority inversion.
+        /// Whether the job must not run at the same time as another exclusive job. Only reclaim
+        /// jobs can be exclusive, which rules out priority inversion.
         is_exclusive: bool,
     },
     /// No client waits for the job.

@@ -1,7 +1,8 @@
 //! Computes eight or sixteen MD5 streams at once in AVX2 registers.
 //!
-//! Invariant: lane `n` of every register belongs to stream `n`, and no operation mixes lanes but the transposition that
-//! spreads the message. Any core may run this code if its CPU has AVX2, for which the caller has to ask first.
+//! Invariant: lane `n` of every register belongs to stream `n`, and no operation mixes lanes but
+//! the transposition that spreads the message. Any core may run this code if its CPU has AVX2, for
+//! which the caller has to ask first.
 
 use std::arch::x86_64::{
     __m256i, _mm256_add_epi32, _mm256_and_si256, _mm256_andnot_si256, _mm256_loadu_si256, _mm256_or_si256,
@@ -18,8 +19,8 @@ use crate::{
 /// Number of MD5 streams in one register.
 pub(crate) const LANES: usize = 8;
 
-/// Hashes `data` into the states of `G * 8` MD5 streams. Each stream has one slice of `data`; all slices are whole blocks and
-/// equally long.
+/// Hashes `data` into the states of `G * 8` MD5 streams. Each stream has one slice of `data`; all
+/// slices are whole blocks and equally long.
 ///
 /// # Panics
 /// When the data differ in length or are no whole blocks.

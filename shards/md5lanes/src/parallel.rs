@@ -1,7 +1,7 @@
 //! Hashes several inputs into several MD5 streams in one go.
 //!
-//! Invariant: every stream takes all of its input, as if alone; lanes without a stream compute on a copy that is thrown
-//! away. Used by one core only.
+//! Invariant: every stream takes all of its input, as if alone; lanes without a stream compute on a
+//! copy that is thrown away. Used by one core only.
 
 use crate::{BLOCK_BYTES, stream::Md5};
 
@@ -14,8 +14,9 @@ struct Lane<'a> {
     blocks: &'a [u8],
 }
 
-/// Hashes each slice of bytes into the MD5 stream that stands beside it. Streams advance together where the CPU can; more than
-/// [`LANES_MAX`] streams take several passes. Best when the inputs are equally long.
+/// Hashes each slice of bytes into the MD5 stream that stands beside it. Streams advance together
+/// where the CPU can; more than [`LANES_MAX`] streams take several passes. Best when the inputs are
+/// equally long.
 pub fn update_parallel(streams: &mut [(&mut Md5, &[u8])]) {
     let mut lanes = Vec::with_capacity(streams.len());
     let mut tails = Vec::with_capacity(streams.len());

@@ -19,7 +19,8 @@ use crate::{
     stream::Md5,
 };
 
-/// Bytes of each body that are hashed in one go: 16 bodies take about 100 us then, a single one 60 us.
+/// Bytes of each body that are hashed in one go: 16 bodies take about 100 us then, a single one 60
+/// us.
 const SLICE_BYTES: usize = 32 << 10;
 
 struct Job<B> {
@@ -77,7 +78,8 @@ impl<B> Md5Lanes<B> {
 }
 
 impl<B: AsRef<[u8]>> Md5Lanes<B> {
-    /// Hashes `bytes` into `md5`, together with the bodies of other tasks. The future gives both back.
+    /// Hashes `bytes` into `md5`, together with the bodies of other tasks. The future gives both
+    /// back.
     #[must_use]
     pub fn update(&self, md5: Md5, bytes: B) -> Update<B> {
         let job = RefCell::new(Some(Job { md5, bytes, done: 0 }));
@@ -85,7 +87,8 @@ impl<B: AsRef<[u8]>> Md5Lanes<B> {
         Update { lanes: self.clone(), slot, waiting: false }
     }
 
-    /// Hashes one slice of each of the bodies that wait longest, and wakes the tasks of those that are done.
+    /// Hashes one slice of each of the bodies that wait longest, and wakes the tasks of those that
+    /// are done.
     fn advance(&self) {
         let mut slots = self.0.borrow_mut();
         let count = slots.len().min(LANES_MAX);

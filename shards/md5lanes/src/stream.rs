@@ -1,6 +1,7 @@
 //! One MD5 stream, and the MD5 algorithm without vector registers.
 //!
-//! Invariant: `tail` holds the last `bytes % 64` bytes, not yet compressed. Used by one core at a time.
+//! Invariant: `tail` holds the last `bytes % 64` bytes, not yet compressed. Used by one core at a
+//! time.
 
 use crate::BLOCK_BYTES;
 
@@ -20,8 +21,8 @@ pub(crate) const SINES: [u32; 64] = [
 /// The state of an MD5 before its first block, by RFC 1321 §3.3.
 pub(crate) const START: [u32; 4] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
 
-/// The four rounds of RFC 1321 §3.4: for each of the 64 steps the callback `$step!(round, a, b, c, d, word,
-/// shift, index)`, where a to d are positions in the state.
+/// The four rounds of RFC 1321 §3.4: for each of the 64 steps the callback `$step!(round, a, b, c,
+/// d, word, shift, index)`, where a to d are positions in the state.
 macro_rules! md5_steps {
     ($step:ident) => {
         md5_steps!(@round $step F 0 [7 12 17 22] [0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15]);
@@ -58,7 +59,8 @@ pub(crate) fn compress(state: &mut [u32; 4], blocks: &[u8]) {
             *word = u32::from_le_bytes(*bytes);
         }
         let before = s;
-        // Each step adds the newest value, `b`, as late as it can, so that most of its sum need not wait for the step before.
+        // Each step adds the newest value, `b`, as late as it can, so that most of its sum need not
+        // wait for the step before.
         macro_rules! step {
             (F, $a:tt, $b:tt, $c:tt, $d:tt, $word:literal, $shift:literal, $index:expr) => {
                 let sum = s[$a].wrapping_add(SINES[$index]).wrapping_add(words[$word]);
@@ -119,8 +121,8 @@ impl Md5 {
         self.keep_tail(&bytes[whole..]);
     }
 
-    /// Completes the block that was begun earlier, if there is one. Returns the rest of `bytes`, which starts a new block or is
-    /// empty.
+    /// Completes the block that was begun earlier, if there is one. Returns the rest of `bytes`,
+    /// which starts a new block or is empty.
     pub(crate) fn fill_tail<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let begun = self.tail_bytes();
         if begun == 0 {

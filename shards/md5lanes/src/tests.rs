@@ -1,5 +1,5 @@
-//! Compares digests with those of RFC 1321 §A.5 and of an independent implementation, for streams hashed alone and
-//! together.
+//! Compares digests with those of RFC 1321 §A.5 and of an independent implementation, for streams
+//! hashed alone and together.
 
 use std::{
     future::Future,
@@ -99,8 +99,9 @@ impl Wake for Woken {
     }
 }
 
-/// Polls the futures that were woken, as the executor of a core does, until all are done. For each turn,
-/// `start` says how many futures have been started by then, and `give_up` which of them are dropped.
+/// Polls the futures that were woken, as the executor of a core does, until all are done. For each
+/// turn, `start` says how many futures have been started by then, and `give_up` which of them are
+/// dropped.
 fn drive<F: Future>(
     futures: Vec<F>,
     start: impl Fn(usize) -> usize,

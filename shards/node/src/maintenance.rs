@@ -107,8 +107,8 @@ impl<E: Env> Job for CompactionJob<E> {
     async fn run(&mut self) -> Result<(), JobError> {
         let Some(segment) = self.0.store().compaction_candidate() else { return Ok(()) };
         match compact_segment(&self.0.router, segment).await {
-            // A rollback revives the rows that the discarded records had replaced, and those rows may
-            // be in this segment. The next run tries again.
+            // A rollback revives the rows that the discarded records had replaced, and those rows
+            // may be in this segment. The next run tries again.
             Ok(()) | Err(EngineError::Store(StoreError::RolledBack)) => Ok(()),
             Err(error) => {
                 let (number, volume) = (segment.segment, segment.volume.0);

@@ -80,7 +80,8 @@ impl<E: Env> Job for ScrubJob<E> {
     fn schedule(&self) -> Schedule {
         let interval_ns = match self.pass {
             Pass::Shallow => POLL_INTERVAL_NS,
-            // A deep pass spreads itself over its period, but finishes at once on a nearly empty store.
+            // A deep pass spreads itself over its period, but finishes at once on a nearly empty
+            // store.
             Pass::Deep => POLL_INTERVAL_NS.max(self.config.deep_ns / 1000),
         };
         Schedule { initial_delay_ns: 0, interval_ns, retry_ns: RETRY_NS }
@@ -132,7 +133,8 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
     Ok(store.end_scrub_shallow().await?)
 }
 
-/// Reads back a sample of recent writes, and logs the findings of a scrub pass that is still running.
+/// Reads back a sample of recent writes, and logs the findings of a scrub pass that is still
+/// running.
 struct ReadBackJob<E: Env>(Store<E>);
 
 impl<E: Env> Job for ReadBackJob<E> {

@@ -46,7 +46,8 @@ pub struct Plan {
     pub store_uuid: u128,
     /// All volumes of the store.
     pub volumes: Vec<PlannedVolume>,
-    /// Whether a volume that is missing or unreadable makes only its own part of the store unavailable.
+    /// Whether a volume that is missing or unreadable makes only its own part of the store
+    /// unavailable.
     pub allow_missing_volumes: bool,
     /// How the log is made durable; decides `config.flush_method`.
     pub flush: FlushChoice,
@@ -124,10 +125,12 @@ struct ShardStartState {
     is_early: bool,
 }
 
-/// Opens this core's store together with all other cores. `allow_early_reads` is false when reads have to wait until the runs are read.
+/// Opens this core's store together with all other cores. `allow_early_reads` is false when reads
+/// have to wait until the runs are read.
 ///
 /// # Errors
-/// See [`StartError`]. When a core fails, it has to end its router; every other core then fails with `OtherCore`.
+/// See [`StartError`]. When a core fails, it has to end its router; every other core then fails
+/// with `OtherCore`.
 pub async fn open<E: Env>(
     router: &Router<E>,
     plan: &Plan,
@@ -284,8 +287,8 @@ async fn configure<E: Env>(env: &E, plan: &Plan, disk: Option<&E::Disk>) -> Stor
 
 /// The faster flush method in a few trial writes into an unused part of the volume's header area.
 async fn fastest_flush<E: Env>(env: &E, disk: &E::Disk) -> FlushMethod {
-    /// Offset of the trial writes, between the second slot of the device map and the last superblocks: nothing else uses these
-    /// bytes.
+    /// Offset of the trial writes, between the second slot of the device map and the last
+    /// superblocks: nothing else uses these bytes.
     const SCRATCH_OFFSET: u64 = 3 << 20;
     const TRIALS: u32 = 8;
     let mut ns = [u64::MAX; 2];
@@ -306,7 +309,8 @@ async fn fastest_flush<E: Env>(env: &E, disk: &E::Disk) -> FlushMethod {
             if written.is_err() || flushed.is_err() {
                 return FlushMethod::Flush;
             }
-            // Only the fastest of a few trials is compared, so that other load on the device does not decide.
+            // Only the fastest of a few trials is compared, so that other load on the device does
+            // not decide.
             ns[slot] = ns[slot].min(env.mono_ns() - start_ns);
         }
     }

@@ -26,7 +26,8 @@ impl BufferQueue {
         self.waiting.borrow().is_empty()
     }
 
-    /// Puts the calling task at the end of the queue. `returned` is the number of buffers that have come back so far.
+    /// Puts the calling task at the end of the queue. `returned` is the number of buffers that have
+    /// come back so far.
     pub(crate) fn wait(&self, returned: u64) -> Receiver<()> {
         let (sender, receiver) = oneshot();
         if self.is_empty() {
@@ -36,8 +37,8 @@ impl BufferQueue {
         receiver
     }
 
-    /// Wakes a waiting task for each buffer that came back since the last call. `returned` is the number that have come back so
-    /// far.
+    /// Wakes a waiting task for each buffer that came back since the last call. `returned` is the
+    /// number that have come back so far.
     pub(crate) fn wake(&self, returned: u64, now_ns: u64) {
         let mut due = returned - self.returned_seen.replace(returned);
         if due == 0 && now_ns.saturating_sub(self.woken_ns.get()) >= POLL_INTERVAL_NS {

@@ -1,7 +1,7 @@
 //! The configuration of a core: identity, back end, memory, depth.
 //!
-//! Invariant: plain values, checked once by `run` before anything is allocated. Read by the thread that
-//! becomes the core; owned by the start-up code.
+//! Invariant: plain values, checked once by `run` before anything is allocated. Read by the thread
+//! that becomes the core; owned by the start-up code.
 
 use stria_base::CoreId;
 
@@ -22,7 +22,8 @@ pub enum Backend {
 pub enum ActiveBackend {
     /// io_uring: one ring for sockets, files and wake-ups.
     Uring {
-        /// Whether completions run only when the core asks for them: the cheapest mode. Kernels before 6.1 lack it.
+        /// Whether completions run only when the core asks for them: the cheapest mode. Kernels
+        /// before 6.1 lack it.
         defer_taskrun: bool,
         /// Whether completions do not interrupt the core. Kernels before 5.19 lack this mode.
         coop_taskrun: bool,
@@ -34,12 +35,13 @@ pub enum ActiveBackend {
 /// The I/O memory of one core.
 #[derive(Clone, Copy, Debug)]
 pub struct SlabConfig {
-    /// The largest number of bytes of I/O memory; rounded down to whole chunks of 4 MiB, at least one. Until the memory
-    /// is used, it is address space only.
+    /// The largest number of bytes of I/O memory; rounded down to whole chunks of 4 MiB, at least
+    /// one. Until the memory is used, it is address space only.
     pub budget_bytes: usize,
-    /// How many bytes of the I/O memory are registered with the ring at start, rounded up to chunks: registered buffers save
-    /// CPU on large transfers, and are pinned and resident from then on. Only at start, because pinning a chunk takes
-    /// milliseconds. Registration ends early at the memlock limit (see [`crate::CoreStats`]); epoll ignores this number.
+    /// How many bytes of the I/O memory are registered with the ring at start, rounded up to
+    /// chunks: registered buffers save CPU on large transfers, and are pinned and resident from
+    /// then on. Only at start, because pinning a chunk takes milliseconds. Registration ends early
+    /// at the memlock limit (see [`crate::CoreStats`]); epoll ignores this number.
     pub registered_bytes: usize,
 }
 
@@ -61,16 +63,18 @@ pub struct CoreConfig {
     pub pin_cpu: Option<usize>,
     /// The I/O back end that the core shall use.
     pub backend: Backend,
-    /// Number of submission queue entries, rounded up to a power of two; the completion queue has 8 times as many.
+    /// Number of submission queue entries, rounded up to a power of two; the completion queue has 8
+    /// times as many.
     pub sq_entries: u32,
     /// Size of the memory for I/O buffers.
     pub slab: SlabConfig,
     /// Number and size of the receive buffers.
     pub recv_buffers: RecvBufferConfig,
-    /// Longest time in microseconds for which the core looks for new work before it sleeps. The core adapts the time below this
-    /// bound. With 0 the core sleeps at once.
+    /// Longest time in microseconds for which the core looks for new work before it sleeps. The
+    /// core adapts the time below this bound. With 0 the core sleeps at once.
     pub spin_us: u32,
-    /// Number of threads for file operations of the epoll back end, `1..=64`. They start at the first file operation.
+    /// Number of threads for file operations of the epoll back end, `1..=64`. They start at the
+    /// first file operation.
     pub pool_threads: u16,
 }
 

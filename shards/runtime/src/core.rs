@@ -1,7 +1,7 @@
 //! The handle of the running core, and the state that it gives access to.
 //!
-//! Invariant: no borrow of a part of the state is held while user code runs (polls, drops, wakers). The state belongs
-//! to one core, which its [`Core`] cannot leave.
+//! Invariant: no borrow of a part of the state is held while user code runs (polls, drops, wakers).
+//! The state belongs to one core, which its [`Core`] cannot leave.
 
 use crate::{
     buffer_queue::BufferQueue,
@@ -71,8 +71,9 @@ impl Inner {
         OpHandle { core: self.clone(), id: Some(id) }
     }
 
-    /// Starts two operations of which the second runs only if the first succeeded in full; otherwise the second ends with
-    /// ECANCELED. Gives the first operation's data back when the back end cannot link the two.
+    /// Starts two operations of which the second runs only if the first succeeded in full;
+    /// otherwise the second ends with ECANCELED. Gives the first operation's data back when the
+    /// back end cannot link the two.
     pub(crate) fn submit_linked(
         self: &Rc<Self>,
         first: (&Sys, OpData),
@@ -115,7 +116,8 @@ impl Inner {
         }
     }
 
-    /// Applies the completion of an operation: wakes the waiter, or drops what an abandoned operation owned.
+    /// Applies the completion of an operation: wakes the waiter, or drops what an abandoned
+    /// operation owned.
     pub(crate) fn complete(&self, completion: Completion) {
         bump(&self.counters.completions);
         if completion.buffer.is_some() {
@@ -171,8 +173,9 @@ impl Inner {
         }
     }
 
-    /// Starts receives that waited for a buffer, as many as there are free buffers. A receive that finds no bytes
-    /// waits in the kernel without taking a buffer; the next turn then offers the buffer to another receive.
+    /// Starts receives that waited for a buffer, as many as there are free buffers. A receive that
+    /// finds no bytes waits in the kernel without taking a buffer; the next turn then offers the
+    /// buffer to another receive.
     pub(crate) fn restart_starved(&self) {
         for _ in 0..self.recv_free.get() {
             let Some(id) = self.starved.borrow_mut().pop_front() else { return };
@@ -187,7 +190,8 @@ impl Inner {
     pub(crate) fn cancel(&self, id: u64) {
         let socket = self.ops.borrow_mut().socket_of(id);
         let ended = match self.driver.borrow_mut().as_mut() {
-            // If the submission queue is full and cannot be flushed, the operation has to end by itself.
+            // If the submission queue is full and cannot be flushed, the operation has to end by
+            // itself.
             Some(Driver::Uring(uring)) => uring.cancel(id).ok().and(None),
             Some(Driver::Epoll(epoll)) => socket.and_then(|fd| epoll.cancel(id, fd)),
             None => None,
@@ -233,7 +237,8 @@ impl Inner {
         }
     }
 
-    /// Registers the first `bytes` bytes of the I/O memory with the ring, as far as the kernel allows it.
+    /// Registers the first `bytes` bytes of the I/O memory with the ring, as far as the kernel
+    /// allows it.
     pub(crate) fn register_slab(&self, bytes: usize) {
         let (slab, mut driver) = (self.slab.borrow(), self.driver.borrow_mut());
         let (Some(slab), Some(Driver::Uring(uring))) = (slab.as_ref(), driver.as_mut()) else { return };
@@ -247,7 +252,8 @@ impl Inner {
         }
     }
 
-    /// The index under which this core's ring knows the buffer's memory; `None` when the memory is not registered with it.
+    /// The index under which this core's ring knows the buffer's memory; `None` when the memory is
+    /// not registered with it.
     pub(crate) fn registered_chunk(&self, buf: &SlabBuf) -> Option<u16> {
         let slab = self.slab.borrow();
         buf.registered_chunk().filter(|_| slab.as_ref().is_some_and(|slab| slab.owns(buf)))
@@ -276,8 +282,9 @@ impl Inner {
     }
 }
 
-/// The handle of an operation that a task waits for. Dropping it cancels a socket operation and lets a file
-/// operation run to its end; either way the operation's memory stays until the last completion.
+/// The handle of an operation that a task waits for. Dropping it cancels a socket operation and
+/// lets a file operation run to its end; either way the operation's memory stays until the last
+/// completion.
 pub(crate) struct OpHandle {
     core: Rc<Inner>,
     id: Option<u64>,
@@ -356,7 +363,8 @@ impl Core {
         self.0.counters.turns.get()
     }
 
-    /// Adds the time of the current task poll to `payer`, nanoseconds, if the poll takes longer than 100 us.
+    /// Adds the time of the current task poll to `payer`, nanoseconds, if the poll takes longer
+    /// than 100 us.
     pub fn charge_poll(&self, payer: &Rc<Cell<u64>>) {
         self.0.payer.set(Some(payer.clone()));
     }
@@ -448,7 +456,8 @@ impl Core {
     /// The task that `waker` wakes.
     ///
     /// # Panics
-    /// When the waker belongs to a combinator with wakers of its own, because queues between cores can wake tasks only.
+    /// When the waker belongs to a combinator with wakers of its own, because queues between cores
+    /// can wake tasks only.
     pub(crate) fn task_of(waker: &Waker) -> TaskRef {
         TaskRef::of(waker)
             .expect("wait for another core from a task, not inside a combinator with its own waker")

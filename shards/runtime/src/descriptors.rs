@@ -2,7 +2,8 @@
 
 use std::io;
 
-/// Raises the soft limit of open descriptors to the hard one. Returns the limit in force afterwards.
+/// Raises the soft limit of open descriptors to the hard one. Returns the limit in force
+/// afterwards.
 ///
 /// # Errors
 /// The error of the kernel; the limit is unchanged then.

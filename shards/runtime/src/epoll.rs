@@ -1,7 +1,7 @@
 //! The portable back end: non-blocking sockets on epoll, files on a pool of threads.
 //!
-//! Invariant: a descriptor waits for at most one operation per direction; readiness is edge-triggered and re-checked by
-//! trying. Used by one core only.
+//! Invariant: a descriptor waits for at most one operation per direction; readiness is
+//! edge-triggered and re-checked by trying. Used by one core only.
 
 use crate::{
     ops::USER_DATA_WAKE,
@@ -12,12 +12,14 @@ use crate::{
 };
 use std::{collections::VecDeque, io, mem::MaybeUninit, rc::Rc};
 
-/// The largest number of operations that are tried at once in one turn of the core. Further ones wait for the next
-/// turn, so that a peer that always has data cannot keep the core from its other work.
+/// The largest number of operations that are tried at once in one turn of the core. Further ones
+/// wait for the next turn, so that a peer that always has data cannot keep the core from its other
+/// work.
 const INLINE_PER_TURN: u32 = 256;
 const EVENTS_PER_WAIT: usize = 256;
 
-/// An operation that waits until its socket is ready, with its `user_data`; `None` when no operation waits.
+/// An operation that waits until its socket is ready, with its `user_data`; `None` when no
+/// operation waits.
 type Waiting = Option<(u64, Sys)>;
 
 #[derive(Default)]
@@ -126,7 +128,8 @@ impl Epoll {
         if !state.registered {
             state.registered = true;
             let interest = libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP | libc::EPOLLET;
-            // Adding a descriptor reports readiness that is already there, so nothing is missed since the attempt.
+            // Adding a descriptor reports readiness that is already there, so nothing is missed
+            // since the attempt.
             self.add(fd, interest as u32, fd as u64)?;
         }
         Ok(None)
@@ -156,7 +159,8 @@ impl Epoll {
         }
     }
 
-    /// Stops watching a descriptor that stays open: only closing would make the kernel do so by itself.
+    /// Stops watching a descriptor that stays open: only closing would make the kernel do so by
+    /// itself.
     pub(crate) fn release(&mut self, fd: i32) {
         if self.fds.get(fd as usize).is_some_and(|state| state.registered) {
             // SAFETY: no event is read when a descriptor is removed.
@@ -181,8 +185,8 @@ impl Epoll {
         }
         let timeout_ms = match wait {
             Wait::Block(limit) if out.is_empty() && !self.has_completions() => {
-                // The limit is rounded up to a whole millisecond: otherwise the core would spend the last fraction of
-                // one polling.
+                // The limit is rounded up to a whole millisecond: otherwise the core would spend
+                // the last fraction of one polling.
                 limit.map_or(-1, |ns| i32::try_from(ns.div_ceil(1_000_000)).unwrap_or(i32::MAX))
             }
             _ => 0,
@@ -265,14 +269,15 @@ impl Epoll {
                 (negated_errno(sent), false)
             }
             Sys::SendMsg { fd, message } => {
-                // SAFETY: the operation slab owns the vectors and the bytes until the operation has ended.
+                // SAFETY: the operation slab owns the vectors and the bytes until the operation has
+                // ended.
                 (negated_errno(unsafe { libc::sendmsg(fd, message, libc::MSG_NOSIGNAL) }), false)
             }
             _ => (-libc::EINVAL, true),
         };
         match result {
-            // A signal may interrupt even calls that do not block. They are repeated at once, because epoll reports
-            // readiness again only for new data.
+            // A signal may interrupt even calls that do not block. They are repeated at once,
+            // because epoll reports readiness again only for new data.
             result if result == -libc::EINTR => self.attempt(user_data, sys),
             result if result == -libc::EAGAIN && reading => Attempt::WaitRead,
             result if result == -libc::EAGAIN => Attempt::WaitWrite,

@@ -1,7 +1,8 @@
 //! The tasks of one core and the queue of those to poll.
 //!
-//! Invariant: a task is in the ready queue at most once, so the queue is bounded by the number of tasks. No borrow is
-//! held while a future is polled or dropped. An executor belongs to one core: `wake_local` refuses other threads.
+//! Invariant: a task is in the ready queue at most once, so the queue is bounded by the number of
+//! tasks. No borrow is held while a future is polled or dropped. An executor belongs to one core:
+//! `wake_local` refuses other threads.
 
 use crate::wake::{TASK_STRIDE, TaskRef};
 use std::{

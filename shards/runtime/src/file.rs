@@ -1,7 +1,8 @@
 //! Files and block devices of one core.
 //!
-//! Invariant: a completed operation moved the whole range; short transfers are resubmitted here. Dropping a future lets
-//! the operation run to its end and returns its buffer afterwards. Used by one core only.
+//! Invariant: a completed operation moved the whole range; short transfers are resubmitted here.
+//! Dropping a future lets the operation run to its end and returns its buffer afterwards. Used by
+//! one core only.
 
 use stria_env::disk::flush_failure;
 
@@ -32,7 +33,8 @@ const BLKGETSIZE64: libc::Ioctl = 0x8008_1272;
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpenOptions {
-    /// Whether the file is opened with O_DIRECT: offsets, lengths and memory must then be aligned to blocks.
+    /// Whether the file is opened with O_DIRECT: offsets, lengths and memory must then be aligned
+    /// to blocks.
     pub direct: bool,
     /// Whether the file is created when it is missing, with mode 0600.
     pub create: bool,
@@ -70,18 +72,21 @@ impl Core {
 }
 
 impl File {
-    /// Takes a shared flock on the file. The flock is held until the last operation on the file is gone, which for a killed
-    /// process is later than its end: a process that gets the exclusive flock knows that no write is left.
+    /// Takes a shared flock on the file. The flock is held until the last operation on the file is
+    /// gone, which for a killed process is later than its end: a process that gets the exclusive
+    /// flock knows that no write is left.
     ///
     /// # Errors
-    /// The error that the kernel returns; `WouldBlock` when another process holds the flock exclusively.
+    /// The error that the kernel returns; `WouldBlock` when another process holds the flock
+    /// exclusively.
     pub fn lock_shared(&self) -> io::Result<()> {
         // SAFETY: the call takes an open descriptor and no pointers.
         let rc = unsafe { libc::flock(self.fd.fd, libc::LOCK_SH | libc::LOCK_NB) };
         if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Fills `buf` (its visible length) with the bytes of the file from `offset` on. `UnexpectedEof` when the file ends before.
+    /// Fills `buf` (its visible length) with the bytes of the file from `offset` on.
+    /// `UnexpectedEof` when the file ends before.
     pub fn read_at(
         &self,
         buf: SlabBuf,
@@ -91,7 +96,8 @@ impl File {
         async move { file.transfer(buf, offset, Direction::Read).await }
     }
 
-    /// Writes `buf` (its visible length) to the file at `offset`; with `dsync` the data is durable on completion.
+    /// Writes `buf` (its visible length) to the file at `offset`; with `dsync` the data is durable
+    /// on completion.
     pub fn write_at(
         &self,
         buf: SlabBuf,
@@ -102,7 +108,8 @@ impl File {
         async move { file.transfer(buf, offset, Direction::Write { dsync }).await }
     }
 
-    /// Writes `buf` to the file at `offset` and flushes the file; both operations are handed to the kernel at once.
+    /// Writes `buf` to the file at `offset` and flushes the file; both operations are handed to the
+    /// kernel at once.
     pub fn write_at_and_flush(
         &self,
         buf: SlabBuf,
@@ -140,7 +147,8 @@ impl File {
         let chunk = self.core.registered_chunk(buf);
         let bytes = (buf.len() - done) as u32;
         let offset = offset + done as u64;
-        // SAFETY: `done` is less than the length of the buffer, so the pointer stays inside the buffer.
+        // SAFETY: `done` is less than the length of the buffer, so the pointer stays inside the
+        // buffer.
         let ptr = unsafe { buf.ptr().add(done) };
         match direction {
             Direction::Read => Sys::Read { fd, ptr, bytes, offset, chunk, blocks },
@@ -162,8 +170,8 @@ impl File {
                 let (written, data) = write.await;
                 let (flushed, _) = flush.await;
                 let OpData::FileBuf(_, buf) = data else { unreachable!("the operation's own data") };
-                // After a short write the kernel does not run the linked flush: write and flush are repeated below, one after
-                // the other.
+                // After a short write the kernel does not run the linked flush: write and flush are
+                // repeated below, one after the other.
                 let whole = written.result == length as i32 && flushed.result != -libc::ECANCELED;
                 if whole || written.result < 0 {
                     let flushed = || sys::check(flushed.result).map_err(flush_failure);
@@ -192,7 +200,8 @@ impl File {
         }
     }
 
-    /// Reserves storage for the range `offset..offset + bytes` of the file; new parts of the file read as zeros.
+    /// Reserves storage for the range `offset..offset + bytes` of the file; new parts of the file
+    /// read as zeros.
     pub fn fallocate(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
         let (core, fd) = (self.core.clone(), self.fd.clone());
         async move {
@@ -206,8 +215,8 @@ impl File {
         }
     }
 
-    /// Writes zeros over `offset..offset + bytes` (multiples of a block), so that later writes there need
-    /// no change of metadata. Uses memory of its own, not the slab's.
+    /// Writes zeros over `offset..offset + bytes` (multiples of a block), so that later writes
+    /// there need no change of metadata. Uses memory of its own, not the slab's.
     pub fn zero_fill(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
         let (core, fd, blocks) = (self.core.clone(), self.fd.clone(), self.blocks);
         async move {
@@ -235,16 +244,18 @@ impl File {
         }
     }
 
-    /// Whether every byte of a range of the file was written, and not only reserved. True where the file system cannot tell.
+    /// Whether every byte of a range of the file was written, and not only reserved. True where the
+    /// file system cannot tell.
     #[must_use]
     pub fn is_written(&self, offset: u64, bytes: u64) -> bool {
-        // SAFETY: the call takes no pointers. It moves the file position, which nothing uses: transfers name their
-        // offsets.
+        // SAFETY: the call takes no pointers. It moves the file position, which nothing uses:
+        // transfers name their offsets.
         let hole = unsafe { libc::lseek(self.fd.fd, offset as i64, libc::SEEK_HOLE) };
         hole < 0 || hole as u64 >= offset + bytes
     }
 
-    /// Shortens the file to `bytes`. Blocks for as long as the file system takes: for recovery from a failed growth.
+    /// Shortens the file to `bytes`. Blocks for as long as the file system takes: for recovery from
+    /// a failed growth.
     ///
     /// # Errors
     /// The error that the kernel returns.
@@ -254,7 +265,8 @@ impl File {
         if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Current length in bytes of the file or block device. A cheap call that does not wait for the disk.
+    /// Current length in bytes of the file or block device. A cheap call that does not wait for the
+    /// disk.
     ///
     /// # Errors
     /// The error that the kernel returns.
@@ -277,7 +289,8 @@ impl File {
         Ok(self.stat()?.st_mode & libc::S_IFMT == libc::S_IFBLK)
     }
 
-    /// Free bytes and all bytes of the file system with this file, as [`file_system_bytes`] counts them.
+    /// Free bytes and all bytes of the file system with this file, as [`file_system_bytes`] counts
+    /// them.
     ///
     /// # Errors
     /// The error that the kernel returns.
@@ -295,7 +308,8 @@ impl File {
     }
 }
 
-/// Number of bytes that are free for this process, and number of all bytes, of the file system that a file or folder is on.
+/// Number of bytes that are free for this process, and number of all bytes, of the file system that
+/// a file or folder is on.
 ///
 /// # Errors
 /// The error that the kernel returns.
@@ -303,10 +317,12 @@ pub fn file_system_bytes(file: &impl AsRawFd) -> io::Result<(u64, u64)> {
     statvfs(file.as_raw_fd())
 }
 
-/// Whether a file is on FUSE or virtiofs. Their files can be polled, so io_uring takes them for files that never block, and reads and writes them on the
-/// thread that submits (seen with Linux 6.18).
+/// Whether a file is on FUSE or virtiofs. Their files can be polled, so io_uring takes them for
+/// files that never block, and reads and writes them on the thread that submits (seen with Linux
+/// 6.18).
 fn is_on_fuse(fd: RawFd) -> bool {
-    // SAFETY: all zeros is a valid statfs, which the call fills; after an error it names no file system.
+    // SAFETY: all zeros is a valid statfs, which the call fills; after an error it names no file
+    // system.
     let stat = unsafe {
         let mut stat: libc::statfs = std::mem::zeroed();
         libc::fstatfs(fd, &mut stat);
@@ -316,7 +332,8 @@ fn is_on_fuse(fd: RawFd) -> bool {
 }
 
 fn statvfs(fd: RawFd) -> io::Result<(u64, u64)> {
-    // SAFETY: all zeros is a valid statvfs, which the call fills; a descriptor that is closed is an error.
+    // SAFETY: all zeros is a valid statvfs, which the call fills; a descriptor that is closed is an
+    // error.
     let (rc, stat) = unsafe {
         let mut stat: libc::statvfs = std::mem::zeroed();
         (libc::fstatvfs(fd, &mut stat), stat)

@@ -24,8 +24,8 @@ pub struct InboxFull<M>(pub M);
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 struct Slot<M> {
-    /// Whose turn it is at this slot: `position` when it is free for the push at that position, `position + 1` when it holds
-    /// the message of that push.
+    /// Whose turn it is at this slot: `position` when it is free for the push at that position,
+    /// `position + 1` when it holds the message of that push.
     sequence: AtomicUsize,
     message: UnsafeCell<MaybeUninit<M>>,
 }
@@ -40,8 +40,8 @@ struct Queue<M> {
     slots: Box<[Slot<M>]>,
 }
 
-// SAFETY: messages move between threads, so `M` has to be `Send`. Only the thread whose turn it is by the slot's
-// sequence number touches a slot.
+// SAFETY: messages move between threads, so `M` has to be `Send`. Only the thread whose turn it is
+// by the slot's sequence number touches a slot.
 unsafe impl<M: Send> Sync for Queue<M> {}
 // SAFETY: the queue owns its messages, so it can be sent to another thread if they can.
 unsafe impl<M: Send> Send for Queue<M> {}
@@ -73,7 +73,8 @@ impl<M: Send> Queue<M> {
             let next = position.wrapping_add(1);
             match self.tail.0.compare_exchange_weak(position, next, Ordering::Relaxed, Ordering::Relaxed) {
                 Ok(_) => {
-                    // SAFETY: the exchange gave this position to this thread alone, and the slot is free.
+                    // SAFETY: the exchange gave this position to this thread alone, and the slot is
+                    // free.
                     unsafe { (*slot.message.get()).write(message) };
                     slot.sequence.store(next, Ordering::Release);
                     return Ok(());
@@ -90,7 +91,8 @@ impl<M: Send> Queue<M> {
         if slot.sequence.load(Ordering::Acquire) != position.wrapping_add(1) {
             return None;
         }
-        // SAFETY: the slot's sequence number says that the message is complete, and only this reader takes messages.
+        // SAFETY: the slot's sequence number says that the message is complete, and only this
+        // reader takes messages.
         let message = unsafe { (*slot.message.get()).assume_init_read() };
         self.head.0.store(position.wrapping_add(1), Ordering::Relaxed);
         slot.sequence.store(position.wrapping_add(self.slots.len()), Ordering::Release);

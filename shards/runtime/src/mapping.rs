@@ -1,6 +1,7 @@
 //! Anonymous memory straight from the kernel: zeroed, page-aligned, returned whole.
 //!
-//! Invariant: `ptr..ptr + bytes` is mapped read-write for the life of the value. Any thread may use this module.
+//! Invariant: `ptr..ptr + bytes` is mapped read-write for the life of the value. Any thread may use
+//! this module.
 
 use std::{io, ptr::NonNull};
 
@@ -19,7 +20,8 @@ impl Mapping {
     /// Maps `bytes` bytes of zeroed memory; `bytes` must not be 0.
     pub(crate) fn new(bytes: usize) -> io::Result<Self> {
         assert!(bytes > 0);
-        // SAFETY: the kernel chooses the place of the new mapping, so no existing memory is affected.
+        // SAFETY: the kernel chooses the place of the new mapping, so no existing memory is
+        // affected.
         let raw = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),

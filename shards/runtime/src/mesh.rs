@@ -1,8 +1,8 @@
 //! Queues between the cores: one bounded ring per ordered pair, and waking only those who wait.
 //!
-//! Invariant: a message is delivered exactly once and in the order its sender sent it. A core that has
-//! work is never interrupted: it is woken only if its receiving task announced that it waits. Each port
-//! lives on its core; ports are made on the start-up thread and moved.
+//! Invariant: a message is delivered exactly once and in the order its sender sent it. A core that
+//! has work is never interrupted: it is woken only if its receiving task announced that it waits.
+//! Each port lives on its core; ports are made on the start-up thread and moved.
 
 use crate::{
     core::Core,
@@ -33,20 +33,22 @@ impl Waits {
     }
 }
 
-/// One core's end of all queues of a mesh. Made elsewhere, then moved to its core and used only there.
+/// One core's end of all queues of a mesh. Made elsewhere, then moved to its core and used only
+/// there.
 pub struct MeshPort<M> {
     core: usize,
     waits: Arc<Waits>,
     to: Vec<Producer<M>>,
     from: Vec<Consumer<M>>,
-    /// Index of the sender whose queue is looked at first, so that a busy sender cannot starve the others.
+    /// Index of the sender whose queue is looked at first, so that a busy sender cannot starve the
+    /// others.
     next: Cell<usize>,
     blocked: Vec<Notify>,
     refused: Cell<u64>,
 }
 
-/// Makes the queues from each of `cores` cores to each (itself included), each for `capacity` messages, rounded up to a power
-/// of two. Port `n` belongs to core `n`.
+/// Makes the queues from each of `cores` cores to each (itself included), each for `capacity`
+/// messages, rounded up to a power of two. Port `n` belongs to core `n`.
 ///
 /// # Panics
 /// When `cores` or `capacity` is 0.
@@ -103,8 +105,8 @@ impl<M: Send> MeshPort<M> {
         Ok(())
     }
 
-    /// Sends a message to a core and waits while the queue is full. If the future is dropped before it completes, the message
-    /// is not sent.
+    /// Sends a message to a core and waits while the queue is full. If the future is dropped before
+    /// it completes, the message is not sent.
     pub async fn send_wait(&self, to: CoreId, message: M) {
         let target = usize::from(to.0);
         let mut message = Some(message);
@@ -148,7 +150,8 @@ impl<M: Send> MeshPort<M> {
         false
     }
 
-    /// Waits for the next message; returns it with its sender. Only one task of the core may receive.
+    /// Waits for the next message; returns it with its sender. Only one task of the core may
+    /// receive.
     pub async fn recv(&self) -> (CoreId, M) {
         let wait = &self.waits.messages[self.core];
         poll_fn(|context| wait.poll(Core::task_of(context.waker()), || self.try_recv())).await

@@ -1,6 +1,7 @@
 //! TCP connections of one core begin here: accepted, opened, or taken over from another core.
 //!
-//! Invariant: an accepted connection is closed or given to a task, never forgotten. Used by one core only.
+//! Invariant: an accepted connection is closed or given to a task, never forgotten. Used by one
+//! core only.
 
 use crate::{
     core::{Core, Inner, OpHandle},
@@ -21,8 +22,8 @@ use std::{
 
 /// The largest number of connections that the kernel holds for a listener before `accept`.
 const BACKLOG: i32 = 4096;
-/// The largest number of accepted connections that wait for a call of `accept`; the kernel's backlog holds further
-/// ones.
+/// The largest number of accepted connections that wait for a call of `accept`; the kernel's
+/// backlog holds further ones.
 const ACCEPTED_MAX: usize = 256;
 
 fn new_socket(core: &Rc<Inner>, addr: &SockAddr) -> io::Result<Rc<OwnedFd>> {
@@ -81,7 +82,8 @@ pub struct TcpListener {
 }
 
 impl Core {
-    /// Listens on `addr`; every core may listen on the same address, the kernel spreads connections.
+    /// Listens on `addr`; every core may listen on the same address, the kernel spreads
+    /// connections.
     ///
     /// # Errors
     /// The error that the kernel returns about the address.
@@ -162,7 +164,8 @@ impl TcpListener {
         self.queue.results.borrow().len()
     }
 
-    /// The address to which the listener is bound; it has the port that the kernel chose when 0 was asked for.
+    /// The address to which the listener is bound; it has the port that the kernel chose when 0 was
+    /// asked for.
     ///
     /// # Errors
     /// The error that the kernel returns.

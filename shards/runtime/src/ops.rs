@@ -1,7 +1,9 @@
-//! The operation slab: the operations in flight, the tasks that wait for them, and the memory they own.
+//! The operation slab: the operations in flight, the tasks that wait for them, and the memory they
+//! own.
 //!
-//! Invariant: an entry is freed only after its last completion, and only then are its buffers dropped. `user_data` is
-//! generation and index, so a completion of an operation that is gone is recognised. Used by one core only.
+//! Invariant: an entry is freed only after its last completion, and only then are its buffers
+//! dropped. `user_data` is generation and index, so a completion of an operation that is gone is
+//! recognised. Used by one core only.
 
 use crate::{
     mapping::Mapping,
@@ -26,7 +28,8 @@ const CLOSED: i32 = -1;
 /// A file descriptor, closed when its handle and all operations in flight on it are gone.
 pub(crate) struct OwnedFd {
     pub(crate) fd: i32,
-    /// The core that has to forget the descriptor before its number is reused; `None` when no core has to.
+    /// The core that has to forget the descriptor before its number is reused; `None` when no core
+    /// has to.
     pub(crate) forget: Option<std::rc::Weak<crate::core::Inner>>,
 }
 
@@ -75,8 +78,8 @@ pub(crate) enum OpData {
 }
 
 impl OpData {
-    /// Whether dropping the handle cancels the operation. File operations run to their end; socket operations may never end by
-    /// themselves.
+    /// Whether dropping the handle cancels the operation. File operations run to their end; socket
+    /// operations may never end by themselves.
     fn cancel_when_dropped(&self) -> bool {
         !matches!(self, Self::None | Self::File(_) | Self::FileBuf(..) | Self::FileMap(..))
     }
@@ -104,9 +107,11 @@ struct Entry {
 pub(crate) enum After {
     Nothing,
     Wake(Waiter),
-    /// The core has to wake the waiter, and to cancel the accept operation, which brings more connections than the core takes.
+    /// The core has to wake the waiter, and to cancel the accept operation, which brings more
+    /// connections than the core takes.
     Throttle(Waiter),
-    /// The core has to drop what the operation owned, and to free the receive buffer with this index, if there is one.
+    /// The core has to drop what the operation owned, and to free the receive buffer with this
+    /// index, if there is one.
     Discard(OpData, Option<u16>),
     /// The core has to remember that a receive waits for a free buffer.
     Starve,
@@ -125,7 +130,8 @@ impl OpSlab {
         Self { entries: Vec::new(), free: FREE_END, in_flight: 0 }
     }
 
-    /// Number of operations that the kernel or the thread pool still knows, and of receives that wait for a buffer.
+    /// Number of operations that the kernel or the thread pool still knows, and of receives that
+    /// wait for a buffer.
     pub(crate) fn in_flight(&self) -> u64 {
         self.in_flight
     }
@@ -198,8 +204,8 @@ impl OpSlab {
         After::Wake(std::mem::take(&mut entry.waiter))
     }
 
-    /// Marks a receive that waits for a buffer as in flight again, and returns its descriptor; `None` when no such receive
-    /// waits.
+    /// Marks a receive that waits for a buffer as in flight again, and returns its descriptor;
+    /// `None` when no such receive waits.
     pub(crate) fn restart_starved(&mut self, id: u64) -> Option<i32> {
         let entry = self.get(id)?;
         let (State::Starved, OpData::Recv(fd)) = (&entry.state, &entry.data) else { return None };
@@ -236,7 +242,8 @@ impl OpSlab {
         self.get(id).is_some_and(|entry| matches!(entry.state, State::Done(_)))
     }
 
-    /// Detaches an operation whose handle is dropped: what to discard now, and whether to cancel the operation.
+    /// Detaches an operation whose handle is dropped: what to discard now, and whether to cancel
+    /// the operation.
     pub(crate) fn detach(&mut self, id: u64) -> (After, bool) {
         let entry = self.get(id).expect("a handle's operation exists");
         match entry.state {
@@ -259,7 +266,8 @@ impl OpSlab {
         self.in_flight > 0 && self.entries.iter().any(|entry| matches!(entry.state, State::InFlight))
     }
 
-    /// Ids of the socket operations in flight. A core that ends cancels them, because they may never end by themselves.
+    /// Ids of the socket operations in flight. A core that ends cancels them, because they may
+    /// never end by themselves.
     pub(crate) fn endless_ids(&self) -> Vec<u64> {
         let endless =
             self.entries.iter().enumerate().filter(|(_, entry)| {

@@ -1,8 +1,9 @@
-//! The two flags that say whether another core has to be woken: one for a waiting task, one for a sleeping core.
+//! The two flags that say whether another core has to be woken: one for a waiting task, one for a
+//! sleeping core.
 //!
-//! Invariant: a waiter announces itself and then checks its condition again; a waker changes the condition and then
-//! checks for an announcement. At least one sees the other: a wake is never lost. Any thread may use the flags. `cargo
-//! xtask loom` checks this file.
+//! Invariant: a waiter announces itself and then checks its condition again; a waker changes the
+//! condition and then checks for an announcement. At least one sees the other: a wake is never
+//! lost. Any thread may use the flags. `cargo xtask loom` checks this file.
 
 use crate::sync::{AtomicBool, AtomicU64, Ordering, fence};
 
@@ -11,11 +12,12 @@ use crate::sync::{AtomicBool, AtomicU64, Ordering, fence};
 pub(crate) struct WaitWord(AtomicU64);
 
 impl WaitWord {
-    /// Announces that the task `word` waits. Afterwards the task must look once more at the condition for which it waits.
+    /// Announces that the task `word` waits. Afterwards the task must look once more at the
+    /// condition for which it waits.
     pub(crate) fn arm(&self, word: u64) {
         self.0.store(word, Ordering::Relaxed);
-        // Pairs with the fence in `take`: either this task sees the other side's change, or the other side sees the
-        // announcement.
+        // Pairs with the fence in `take`: either this task sees the other side's change, or the
+        // other side sees the announcement.
         fence(Ordering::SeqCst);
     }
 
@@ -23,8 +25,8 @@ impl WaitWord {
         self.0.store(0, Ordering::Relaxed);
     }
 
-    /// Returns what `look` finds. If it finds nothing, announces that the task `word` waits, and looks again, because a change
-    /// in between woke no task.
+    /// Returns what `look` finds. If it finds nothing, announces that the task `word` waits, and
+    /// looks again, because a change in between woke no task.
     pub(crate) fn poll_or_arm<T>(&self, word: u64, mut look: impl FnMut() -> Option<T>) -> Option<T> {
         if let Some(found) = look() {
             return Some(found);
@@ -35,8 +37,8 @@ impl WaitWord {
         Some(found)
     }
 
-    /// Takes the announced task, which has to be woken then; 0 when none waits. Call it after the change that a task may wait
-    /// for.
+    /// Takes the announced task, which has to be woken then; 0 when none waits. Call it after the
+    /// change that a task may wait for.
     pub(crate) fn take(&self) -> u64 {
         fence(Ordering::SeqCst);
         if self.0.load(Ordering::Relaxed) == 0 {
@@ -46,14 +48,17 @@ impl WaitWord {
     }
 }
 
-/// Whether the core sleeps and this call is the one that must wake it. Call it after the change that the core checks for.
+/// Whether the core sleeps and this call is the one that must wake it. Call it after the change
+/// that the core checks for.
 pub(crate) fn must_signal(sleeping: &AtomicBool) -> bool {
-    // Pairs with the fence in `try_sleep`: either the other core sees the change, or this side sees that the core sleeps.
+    // Pairs with the fence in `try_sleep`: either the other core sees the change, or this side sees
+    // that the core sleeps.
     fence(Ordering::SeqCst);
     sleeping.load(Ordering::Relaxed) && sleeping.swap(false, Ordering::AcqRel)
 }
 
-/// Announces that the core sleeps. False when there is something to do: then the core must not sleep.
+/// Announces that the core sleeps. False when there is something to do: then the core must not
+/// sleep.
 pub(crate) fn try_sleep(sleeping: &AtomicBool, work: &AtomicBool) -> bool {
     sleeping.store(true, Ordering::Relaxed);
     fence(Ordering::SeqCst);

@@ -1,8 +1,8 @@
 //! The threads that do file operations for the epoll back end.
 //!
-//! Invariant: at most `QUEUE_MAX` jobs wait; the core holds the rest back. A job's memory belongs to the core's
-//! operation slab until its result is read. Dropping the pool waits for its threads. A pool belongs to one core, and
-//! its threads work for no other.
+//! Invariant: at most `QUEUE_MAX` jobs wait; the core holds the rest back. A job's memory belongs
+//! to the core's operation slab until its result is read. Dropping the pool waits for its threads.
+//! A pool belongs to one core, and its threads work for no other.
 
 use crate::{
     sys::{self, Sys},

@@ -1,7 +1,7 @@
 //! Finds out whether this machine has io_uring with which features, or why it has none.
 //!
-//! Invariant: features are found out by trying them, never by version numbers, and nothing stays open afterwards. Used
-//! at start-up only, by any thread.
+//! Invariant: features are found out by trying them, never by version numbers, and nothing stays
+//! open afterwards. Used at start-up only, by any thread.
 
 use crate::uring::build_ring;
 use io_uring::opcode;
@@ -13,7 +13,8 @@ const PROBE_ENTRIES: u32 = 8;
 /// Features of this kernel's io_uring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UringFeatures {
-    /// Whether the kernel has DEFER_TASKRUN and SINGLE_ISSUER (since 6.1). Without them a request costs about 45 % more CPU.
+    /// Whether the kernel has DEFER_TASKRUN and SINGLE_ISSUER (since 6.1). Without them a request
+    /// costs about 45 % more CPU.
     pub defer_taskrun: bool,
     /// Whether the kernel has COOP_TASKRUN (since 5.19).
     pub coop_taskrun: bool,
@@ -34,10 +35,12 @@ pub enum UringMissing {
     /// The kernel has no io_uring (ENOSYS).
     #[error("io_uring: the kernel has no such call (ENOSYS); use Linux 6.1 or later with CONFIG_IO_URING")]
     NoSyscall,
-    /// io_uring is refused (EPERM or EACCES). `sysctl` is the value of kernel.io_uring_disabled, if there is one.
+    /// io_uring is refused (EPERM or EACCES). `sysctl` is the value of kernel.io_uring_disabled, if
+    /// there is one.
     #[error("io_uring: {}", blocked_reason(*.sysctl))]
     Blocked {
-        /// The value of kernel.io_uring_disabled: 0 points at a seccomp filter; 1 and 2 at the sysctl itself.
+        /// The value of kernel.io_uring_disabled: 0 points at a seccomp filter; 1 and 2 at the
+        /// sysctl itself.
         sysctl: Option<u8>,
     },
     /// The locked-memory limit is too small (ENOMEM).
@@ -77,7 +80,7 @@ impl UringMissing {
     /// Finds the cause in the error of an attempt to set up io_uring.
     pub(crate) fn from_error(error: &io::Error) -> Self {
         match error.raw_os_error().unwrap_or(libc::EIO) {
-            // A seccomp filter may answer ENOSYS, too.
+            // A seccomp filter may return ENOSYS, too.
             libc::ENOSYS if kernel_has_io_uring() && is_filtered() => Self::Blocked { sysctl: read_sysctl() },
             libc::ENOSYS => Self::NoSyscall,
             libc::EPERM | libc::EACCES => Self::Blocked { sysctl: read_sysctl() },
@@ -87,8 +90,8 @@ impl UringMissing {
         }
     }
 
-    /// The class of the error. A missing io_uring is no passing failure: another start fails again until the machine is
-    /// changed.
+    /// The class of the error. A missing io_uring is no passing failure: another start fails again
+    /// until the machine is changed.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {

@@ -1,9 +1,10 @@
 //! Random bits of the kernel, drawn in batches so that a value costs no call.
 //!
-//! Invariant: a bit is given out once and erased from here. The bits are the kernel's own, so they are as unpredictable
-//! as the kernel promises. Used by one core only.
+//! Invariant: a bit is given out once and erased from here. The bits are the kernel's own, so they
+//! are as unpredictable as the kernel promises. Used by one core only.
 
-/// Number of values that one system call draws. 256 bytes is the most the kernel promises to give in one uninterrupted piece.
+/// Number of values that one system call draws. 256 bytes is the most the kernel promises to give
+/// in one uninterrupted piece.
 const BATCH: usize = 32;
 const _: () = assert!(BATCH * size_of::<u64>() <= 256);
 
@@ -25,7 +26,8 @@ impl Random {
     fn fill(&mut self) {
         let bytes = size_of_val(&self.values);
         loop {
-            // SAFETY: `values` has `bytes` writable bytes, and every pattern of bits is a valid value.
+            // SAFETY: `values` has `bytes` writable bytes, and every pattern of bits is a valid
+            // value.
             let got = unsafe { libc::getrandom(self.values.as_mut_ptr().cast(), bytes, 0) };
             if got == bytes as isize {
                 break;

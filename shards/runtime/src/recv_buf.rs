@@ -1,7 +1,7 @@
 //! Receive buffers shared by all connections of a core: an idle connection holds none.
 //!
-//! Invariant: a buffer is either free (in the kernel's ring, or in the free list under epoll) or inside exactly one
-//! [`RecvBuf`] or completion. Used by one core only.
+//! Invariant: a buffer is either free (in the kernel's ring, or in the free list under epoll) or
+//! inside exactly one [`RecvBuf`] or completion. Used by one core only.
 
 use crate::{core::Inner, mapping::Mapping, slab::SlabBuf};
 use std::{io, ops::Deref, rc::Rc};

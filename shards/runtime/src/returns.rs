@@ -18,8 +18,8 @@ pub(crate) struct Returns {
     /// For each buffer, the next buffer in whichever list it is in.
     links: Box<[AtomicU32]>,
     head: AtomicU32,
-    /// After the stack was closed: number of buffers that other threads still have. Negative while [`Returns::settle`] has not
-    /// added its count.
+    /// After the stack was closed: number of buffers that other threads still have. Negative while
+    /// [`Returns::settle`] has not added its count.
     remaining: AtomicI64,
 }
 
@@ -42,13 +42,15 @@ impl Returns {
         self.links[id as usize].load(Ordering::Relaxed)
     }
 
-    /// Links buffer `id` to `next`. Only for the core to which the buffers belong, and for a buffer that no other thread has.
+    /// Links buffer `id` to `next`. Only for the core to which the buffers belong, and for a buffer
+    /// that no other thread has.
     pub(crate) fn set_next(&self, id: u32, next: u32) {
         self.links[id as usize].store(next, Ordering::Relaxed);
     }
 
-    /// Brings buffer `id` back, from any thread. True when the core to which the buffers belong has ended and this was the last
-    /// buffer: then free the memory of all buffers, which no other thread uses any more.
+    /// Brings buffer `id` back, from any thread. True when the core to which the buffers belong has
+    /// ended and this was the last buffer: then free the memory of all buffers, which no other
+    /// thread uses any more.
     pub(crate) fn give(&self, id: u32) -> bool {
         let mut head = self.head.load(Ordering::Relaxed);
         loop {
@@ -63,8 +65,8 @@ impl Returns {
         }
     }
 
-    /// Takes all buffers that came back; only for the core to which they belong. Returns the first buffer of their list;
-    /// [`NONE`] when none came back.
+    /// Takes all buffers that came back; only for the core to which they belong. Returns the first
+    /// buffer of their list; [`NONE`] when none came back.
     pub(crate) fn take(&self) -> u32 {
         if self.head.load(Ordering::Relaxed) == NONE {
             return NONE;
@@ -78,8 +80,8 @@ impl Returns {
         self.head.swap(CLOSED, Ordering::AcqRel)
     }
 
-    /// Called once after [`Returns::close`], with the number `out` of buffers that other threads still had then. True when all
-    /// of them are back: then free the memory of all buffers.
+    /// Called once after [`Returns::close`], with the number `out` of buffers that other threads
+    /// still had then. True when all of them are back: then free the memory of all buffers.
     pub(crate) fn settle(&self, out: i64) -> bool {
         self.remaining.fetch_add(out, Ordering::AcqRel) + out == 0
     }

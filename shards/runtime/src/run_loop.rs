@@ -1,7 +1,7 @@
 //! Runs one core: sets it up, runs its main loop, and ends it.
 //!
-//! Invariant: after `run` returns, the kernel uses no memory of the core; if an operation cannot be ended
-//! in time, its memory is leaked, never freed. The calling thread becomes the core.
+//! Invariant: after `run` returns, the kernel uses no memory of the core; if an operation cannot be
+//! ended in time, its memory is leaked, never freed. The calling thread becomes the core.
 
 use crate::{
     buffer_queue::{self, BufferQueue},
@@ -67,7 +67,8 @@ fn pin_thread(cpu: usize) -> io::Result<()> {
     if cpu >= libc::CPU_SETSIZE as usize {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // SAFETY: all zeros is a valid CPU set, the number of the CPU is in its range, and the kernel only reads the set.
+    // SAFETY: all zeros is a valid CPU set, the number of the CPU is in its range, and the kernel
+    // only reads the set.
     let rc = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(cpu, &mut set);
@@ -237,7 +238,8 @@ impl Inner {
             || (self.recv_free.get() > 0 && !self.starved.borrow().is_empty())
     }
 
-    /// Decides whether the core blocks in the kernel: it looks for work for a while first, then announces its sleep.
+    /// Decides whether the core blocks in the kernel: it looks for work for a while first, then
+    /// announces its sleep.
     fn decide_wait(&self, spin: &mut Spin) -> Wait {
         if self.has_work() || self.has_completions() {
             self.now_ns.set(sys::mono_ns());
@@ -257,7 +259,8 @@ impl Inner {
         }
         let next = self.timers.borrow().next_ns();
         let next = next.map(|deadline| deadline.saturating_sub(self.now_ns.get()));
-        // Buffers that come back from other cores do not wake this core, so it sleeps only until the next look.
+        // Buffers that come back from other cores do not wake this core, so it sleeps only until
+        // the next look.
         let look = (!self.buffer_queue.is_empty()).then_some(buffer_queue::POLL_INTERVAL_NS);
         Wait::Block(next.into_iter().chain(look).min())
     }
@@ -289,7 +292,8 @@ impl Inner {
     }
 }
 
-/// How long a core looks for work before it sleeps: doubles while that finds work, halves while it does not.
+/// How long a core looks for work before it sleeps: doubles while that finds work, halves while it
+/// does not.
 struct Spin {
     budget_ns: u64,
     min_ns: u64,
@@ -332,8 +336,8 @@ impl Drop for Running {
     }
 }
 
-/// Waits until the operations in flight have ended: files finish, sockets were cancelled. False when some operations do not
-/// end.
+/// Waits until the operations in flight have ended: files finish, sockets were cancelled. False
+/// when some operations do not end.
 fn drain(inner: &Rc<Inner>) -> bool {
     let deadline = sys::mono_ns() + DRAIN_NS_MAX;
     let mut completions: Vec<Completion> = Vec::new();

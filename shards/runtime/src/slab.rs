@@ -19,9 +19,11 @@ use std::{
 };
 use stria_env::{IoBuf, disk::BLOCK_BYTES};
 
-/// Sizes of I/O buffers in bytes. A request gets a buffer of the smallest size that is large enough and has a free one.
+/// Sizes of I/O buffers in bytes. A request gets a buffer of the smallest size that is large enough
+/// and has a free one.
 pub const CLASS_BYTES: [usize; 6] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20];
-/// Memory for buffers comes in chunks of this many bytes; all buffers of a chunk have the same size.
+/// Memory for buffers comes in chunks of this many bytes; all buffers of a chunk have the same
+/// size.
 pub const CHUNK_BYTES: usize = 4 << 20;
 const SLOTS_PER_CHUNK: u32 = (CHUNK_BYTES / CLASS_BYTES[0]) as u32;
 /// Alignment of the I/O memory in bytes, as huge pages need it.
@@ -33,8 +35,8 @@ const _: () = assert!(CLASS_BYTES[CLASS_BYTES.len() - 1] == CHUNK_BYTES);
 struct Chunk {
     class: u8,
     registered: bool,
-    /// Number of slots that were handed out since the chunk got its present size class; the slots after them are
-    /// untouched.
+    /// Number of slots that were handed out since the chunk got its present size class; the slots
+    /// after them are untouched.
     carved: u16,
     used: u16,
     free: u32,
@@ -44,9 +46,11 @@ struct Chunk {
 
 struct OwnerState {
     chunks: Box<[Chunk]>,
-    /// For each size class, the head of a list of the chunks that have both a free slot and a used one.
+    /// For each size class, the head of a list of the chunks that have both a free slot and a used
+    /// one.
     partial: [u32; CLASS_BYTES.len()],
-    /// Free chunks registered with the ring. They are taken first: their pages need not be pinned for each operation.
+    /// Free chunks registered with the ring. They are taken first: their pages need not be pinned
+    /// for each operation.
     free_registered: Vec<u32>,
     free_chunks: Vec<u32>,
     used_bytes: u64,
@@ -74,7 +78,8 @@ thread_local! {
 pub(crate) struct Slab(NonNull<Shared>);
 
 impl Slab {
-    /// Reserves address space for `budget_bytes` of I/O buffers, rounded down to chunks, at least one.
+    /// Reserves address space for `budget_bytes` of I/O buffers, rounded down to chunks, at least
+    /// one.
     pub(crate) fn new(budget_bytes: usize) -> io::Result<Self> {
         assert!(OWNER_STATE.get().is_null(), "a thread owns only one slab");
         let chunk_count = (budget_bytes / CHUNK_BYTES).max(1);
@@ -115,7 +120,8 @@ impl Slab {
     }
 
     fn shared(&self) -> &Shared {
-        // SAFETY: the memory is freed only by `drop` below, or by the last buffer that comes back after it.
+        // SAFETY: the memory is freed only by `drop` below, or by the last buffer that comes back
+        // after it.
         unsafe { self.0.as_ref() }
     }
 
@@ -150,7 +156,8 @@ impl Slab {
         (self.shared().returns.buffers() / SLOTS_PER_CHUNK as usize) as u32
     }
 
-    /// Notes that a chunk is registered with the ring; buffers taken from the chunk from now on carry the note.
+    /// Notes that a chunk is registered with the ring; buffers taken from the chunk from now on
+    /// carry the note.
     pub(crate) fn set_registered(&self, index: u32) {
         // SAFETY: this is the owner thread, and no other reference to `owner_state` is alive.
         let owner_state = unsafe { &mut *self.shared().owner_state.get() };
@@ -206,7 +213,8 @@ impl Shared {
     fn address(&self, id: u32, class: usize) -> NonNull<u8> {
         let chunk = (id / SLOTS_PER_CHUNK) as usize;
         let slot = (id % SLOTS_PER_CHUNK) as usize;
-        // SAFETY: `id` names a slot in a chunk of this mapping, so the address is inside the mapping.
+        // SAFETY: `id` names a slot in a chunk of this mapping, so the address is inside the
+        // mapping.
         unsafe { self.base.add(chunk * CHUNK_BYTES + slot * CLASS_BYTES[class]) }
     }
 
@@ -309,8 +317,8 @@ impl OwnerState {
     }
 }
 
-/// An aligned I/O buffer of a core. May be sent to and dropped on any thread; it returns to the core from which it came. At
-/// first the buffer is as long as was asked for.
+/// An aligned I/O buffer of a core. May be sent to and dropped on any thread; it returns to the
+/// core from which it came. At first the buffer is as long as was asked for.
 pub struct SlabBuf {
     ptr: NonNull<u8>,
     shared: NonNull<Shared>,
@@ -332,7 +340,8 @@ impl SlabBuf {
         self.capacity as usize
     }
 
-    /// Changes the visible length of the buffer in bytes. Bytes that become visible keep whatever content they had.
+    /// Changes the visible length of the buffer in bytes. Bytes that become visible keep whatever
+    /// content they had.
     ///
     /// # Panics
     /// When `bytes` exceeds the capacity.
@@ -346,7 +355,8 @@ impl SlabBuf {
         self.ptr.as_ptr()
     }
 
-    /// Index of the buffer's chunk in its core's I/O memory; `None` when the chunk is not registered with that core's ring.
+    /// Index of the buffer's chunk in its core's I/O memory; `None` when the chunk is not
+    /// registered with that core's ring.
     pub(crate) fn registered_chunk(&self) -> Option<u16> {
         self.registered.then_some((self.id / SLOTS_PER_CHUNK) as u16)
     }
@@ -355,8 +365,8 @@ impl SlabBuf {
 impl Deref for SlabBuf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: `bytes` is at most the capacity, and the memory is mapped, initialised (the kernel gave zeros) and
-        // owned by this buffer.
+        // SAFETY: `bytes` is at most the capacity, and the memory is mapped, initialised (the
+        // kernel gave zeros) and owned by this buffer.
         unsafe { std::slice::from_raw_parts(self.ptr.as_ptr(), self.bytes as usize) }
     }
 }
@@ -388,8 +398,9 @@ impl Drop for SlabBuf {
         // SAFETY: the slab outlives its buffers: it is freed only when no buffer is handed out.
         let shared = unsafe { self.shared.as_ref() };
         if std::ptr::eq(OWNER_STATE.get(), self.shared.as_ptr()) {
-            // SAFETY: `OWNER_STATE` shows that this is the owner thread, and no other reference to `owner_state`
-            // is alive, because nothing in this module drops a buffer while it holds one.
+            // SAFETY: `OWNER_STATE` shows that this is the owner thread, and no other reference to
+            // `owner_state` is alive, because nothing in this module drops a buffer while it holds
+            // one.
             unsafe { &mut *shared.owner_state.get() }.release_slot(shared, self.id);
         } else if shared.returns.give(self.id) {
             // SAFETY: the owner core has ended and this was the last buffer, so this is the last

@@ -1,13 +1,15 @@
 //! A bounded ring between exactly two threads: one pushes, the other pops.
 //!
-//! Invariant: `head <= tail <= head + capacity`; the consumer owns the slots `head..tail`, the producer the rest. Each
-//! end moves one index and publishes it with release order after it is done with the slot. The producer's end lives on
-//! one core, the consumer's on another. `cargo xtask loom` checks this file.
+//! Invariant: `head <= tail <= head + capacity`; the consumer owns the slots `head..tail`, the
+//! producer the rest. Each end moves one index and publishes it with release order after it is done
+//! with the slot. The producer's end lives on one core, the consumer's on another.
+//! `cargo xtask loom` checks this file.
 
 use crate::sync::{Arc, AtomicUsize, Ordering, UnsafeCell};
 use std::{cell::Cell, mem::MaybeUninit};
 
-/// An index that has two cache lines for itself, because a CPU that fetches one line also fetches its neighbour.
+/// An index that has two cache lines for itself, because a CPU that fetches one line also fetches
+/// its neighbour.
 #[repr(align(128))]
 struct Padded(AtomicUsize);
 
@@ -17,8 +19,8 @@ struct Ring<M> {
     slots: Box<[UnsafeCell<MaybeUninit<M>>]>,
 }
 
-// SAFETY: messages move from one thread to another, so `M` has to be `Send`. By the module's invariant no two threads
-// touch a slot at the same time.
+// SAFETY: messages move from one thread to another, so `M` has to be `Send`. By the module's
+// invariant no two threads touch a slot at the same time.
 unsafe impl<M: Send> Sync for Ring<M> {}
 // SAFETY: the ring owns its messages, so it can be sent to another thread if they can.
 unsafe impl<M: Send> Send for Ring<M> {}
@@ -91,8 +93,8 @@ impl<M: Send> Consumer<M> {
                 return None;
             }
         }
-        // SAFETY: the head is below the tail, so the slot holds a message that the producer has published and does not
-        // touch any more.
+        // SAFETY: the head is below the tail, so the slot holds a message that the producer has
+        // published and does not touch any more.
         let message = self.ring.slot(head, |slot| unsafe { (*slot).assume_init_read() });
         self.head.set(head.wrapping_add(1));
         self.ring.head.0.store(head.wrapping_add(1), Ordering::Release);
@@ -104,7 +106,8 @@ impl<M> Drop for Ring<M> {
     fn drop(&mut self) {
         let (mut head, tail) = (self.head.0.load(Ordering::Relaxed), self.tail.0.load(Ordering::Relaxed));
         while head != tail {
-            // SAFETY: both ends of the ring are gone, and the slots from head to tail hold messages.
+            // SAFETY: both ends of the ring are gone, and the slots from head to tail hold
+            // messages.
             self.slot(head, |slot| unsafe { (*slot).assume_init_drop() });
             head = head.wrapping_add(1);
         }

@@ -1,13 +1,14 @@
 //! Counters of one core.
 //!
-//! Invariant: the counters are plain numbers, not atomics: only their core writes them, and others get a copy of all of
-//! them.
+//! Invariant: the counters are plain numbers, not atomics: only their core writes them, and others
+//! get a copy of all of them.
 
 use std::cell::Cell;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Counters of a core since it started. Each is a number of events or things, unless its name has a unit.
+        /// Counters of a core since it started. Each is a number of events or things, unless its
+        /// name has a unit.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct CoreStats { $($(#[$doc])* pub $name: u64,)* }
 

@@ -1,8 +1,8 @@
 //! Streams of TCP, and their two halves, which two tasks use at the same time.
 //!
-//! Invariant: bytes the kernel has delivered are never lost by dropping a future: a receive in flight belongs to the
-//! receiver, and the next receive takes what it brought. After an abandoned send the sender refuses to send, because it
-//! is unknown which bytes left. Used by one core only.
+//! Invariant: bytes the kernel has delivered are never lost by dropping a future: a receive in
+//! flight belongs to the receiver, and the next receive takes what it brought. After an abandoned
+//! send the sender refuses to send, because it is unknown which bytes left. Used by one core only.
 
 use crate::{
     core::{Inner, OpHandle},
@@ -25,7 +25,8 @@ use std::{
 /// The largest number of bytes of one send or receive operation; longer transfers take several.
 const TRANSFER_BYTES_MAX: usize = 1 << 30;
 
-/// A TCP connection. Its socket is closed when the stream, or both of its halves, are dropped and its operations have ended.
+/// A TCP connection. Its socket is closed when the stream, or both of its halves, are dropped and
+/// its operations have ended.
 pub struct TcpStream {
     receiver: TcpReceiver,
     sender: TcpSender,
@@ -36,8 +37,8 @@ pub struct TcpReceiver {
     core: Rc<Inner>,
     fd: Rc<OwnedFd>,
     receiving: Option<OpHandle>,
-    /// Offsets in the buffer of an abandoned `recv_into`: the start of the range to fill, and (`into_at`) where the operation
-    /// in flight writes.
+    /// Offsets in the buffer of an abandoned `recv_into`: the start of the range to fill, and
+    /// (`into_at`) where the operation in flight writes.
     into_start: usize,
     into_at: usize,
     /// Received bytes that no call of `recv` or `recv_into` has returned yet.
@@ -78,8 +79,9 @@ impl TcpStream {
         (self.sender, self.receiver)
     }
 
-    /// Takes the connection from this core, so that another one can [adopt](crate::Core::adopt) it. `None` when the stream holds
-    /// received bytes or an operation is in flight: bytes would stay behind, so the connection is closed.
+    /// Takes the connection from this core, so that another one can [adopt](crate::Core::adopt) it.
+    /// `None` when the stream holds received bytes or an operation is in flight: bytes would stay
+    /// behind, so the connection is closed.
     #[must_use]
     pub fn into_descriptor(self) -> Option<std::os::fd::OwnedFd> {
         let Self { receiver, sender } = self;
@@ -180,8 +182,9 @@ impl TcpStream {
 }
 
 impl TcpReceiver {
-    /// Waits for the next bytes. They come in a buffer that is taken only when they arrive; it is empty at the end of the
-    /// stream. The future may be dropped (a timeout): the bytes come with the next call.
+    /// Waits for the next bytes. They come in a buffer that is taken only when they arrive; it is
+    /// empty at the end of the stream. The future may be dropped (a timeout): the bytes come with
+    /// the next call.
     ///
     /// # Errors
     /// The error of the connection.
@@ -206,7 +209,8 @@ impl TcpReceiver {
         }
     }
 
-    /// The outcome of a receive operation that ended; `None` when it was cancelled or interrupted before any byte.
+    /// The outcome of a receive operation that ended; `None` when it was cancelled or interrupted
+    /// before any byte.
     fn received(&mut self, completion: Completion, data: OpData) -> Option<io::Result<RecvBuf>> {
         self.expect_empty = !completion.nonempty;
         if let OpData::RecvInto(_, buf) = data {
@@ -231,9 +235,10 @@ impl TcpReceiver {
         }
     }
 
-    /// Receives into `buf[from..to]`, whatever the visible length of `buf`, and returns the number of bytes: `to - from` when
-    /// `exact` (less only at the end of the stream), else whatever arrives first. The future may be dropped: the buffer returns
-    /// when the kernel is done with it, and the bytes come with the next call.
+    /// Receives into `buf[from..to]`, whatever the visible length of `buf`, and returns the number
+    /// of bytes: `to - from` when `exact` (less only at the end of the stream), else whatever
+    /// arrives first. The future may be dropped: the buffer returns when the kernel is done with
+    /// it, and the bytes come with the next call.
     ///
     /// # Panics
     /// When the range is not within the buffer's capacity.
@@ -320,8 +325,8 @@ impl TcpReceiver {
 }
 
 impl TcpSender {
-    /// Sends all of `head` and `body`, with one call where possible. After a `send` whose future was dropped, sending is
-    /// refused.
+    /// Sends all of `head` and `body`, with one call where possible. After a `send` whose future
+    /// was dropped, sending is refused.
     ///
     /// # Errors
     /// The error of the connection; `BrokenPipe` after an abandoned send.
@@ -392,11 +397,13 @@ impl TcpSender {
 pub struct AbortHandle(Weak<OwnedFd>);
 
 impl AbortHandle {
-    /// Ends both directions: sends and receives in flight fail now, and the peer sees a reset when the stream is dropped.
+    /// Ends both directions: sends and receives in flight fail now, and the peer sees a reset when
+    /// the stream is dropped.
     pub fn cut(&self) {
         let Some(fd) = self.0.upgrade() else { return };
         reset_at_close(&fd);
-        // SAFETY: the call takes no pointers. It fails when the connection is gone already, which is no problem here.
+        // SAFETY: the call takes no pointers. It fails when the connection is gone already, which
+        // is no problem here.
         unsafe { libc::shutdown(fd.fd, libc::SHUT_RDWR) };
     }
 }
@@ -404,17 +411,19 @@ impl AbortHandle {
 fn reset_at_close(fd: &OwnedFd) {
     let linger = libc::linger { l_onoff: 1, l_linger: 0 };
     let bytes = size_of::<libc::linger>() as libc::socklen_t;
-    // SAFETY: the kernel reads one `linger`, which lives for the call. If the call fails, the connection is closed in
-    // order instead.
+    // SAFETY: the kernel reads one `linger`, which lives for the call. If the call fails, the
+    // connection is closed in order instead.
     unsafe { libc::setsockopt(fd.fd, libc::SOL_SOCKET, libc::SO_LINGER, (&raw const linger).cast(), bytes) };
 }
 
-/// Whether an operation with this result was cancelled or interrupted, so that it has to be repeated.
+/// Whether an operation with this result was cancelled or interrupted, so that it has to be
+/// repeated.
 fn cut_off(result: i32) -> bool {
     result == -libc::ECANCELED || result == -libc::EINTR
 }
 
-/// Cancels the receive in flight when the future that wanted it is dropped; the receiver keeps the outcome.
+/// Cancels the receive in flight when the future that wanted it is dropped; the receiver keeps the
+/// outcome.
 struct CancelReceive<'a>(&'a mut TcpReceiver);
 
 impl CancelReceive<'_> {

@@ -1,5 +1,6 @@
-//! The atomics and cells of structures that cores share, under one name, so that the model checker of `tools/loom` can
-//! replace them by its own: it compiles `spsc.rs`, `parking.rs` and `returns.rs` as they are.
+//! The atomics and cells of structures that cores share, under one name, so that the model checker
+//! of `tools/loom` can replace them by its own: it compiles `spsc.rs`, `parking.rs` and
+//! `returns.rs` as they are.
 //!
 //! Invariant: every type here behaves like std's type of the same name.
 

@@ -1,11 +1,13 @@
 //! I/O operations as the back ends see them, and the few direct system calls.
 //!
-//! Invariant: pointers in a [`Sys`] are owned by the operation's entry in the slab, which outlives the last completion.
-//! Used by one core; with epoll, the threads of its pool run the file operations.
+//! Invariant: pointers in a [`Sys`] are owned by the operation's entry in the slab, which outlives
+//! the last completion. Used by one core; with epoll, the threads of its pool run the file
+//! operations.
 
 use std::{io, mem::MaybeUninit, net::SocketAddr};
 
-/// An I/O operation as a request to the kernel. Its descriptors are ordinary ones, not registered with the ring.
+/// An I/O operation as a request to the kernel. Its descriptors are ordinary ones, not registered
+/// with the ring.
 #[derive(Clone, Copy)]
 pub(crate) enum Sys {
     Accept {
@@ -83,7 +85,8 @@ impl Completion {
     }
 }
 
-/// Turns the result of an operation into a count, or into the error that a negative result stands for.
+/// Turns the result of an operation into a count, or into the error that a negative result stands
+/// for.
 pub(crate) fn check(result: i32) -> io::Result<usize> {
     if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(result as usize) }
 }
@@ -136,8 +139,8 @@ impl SockAddr {
         let storage = unsafe { storage.assume_init() };
         match i32::from(storage.ss_family) {
             libc::AF_INET => {
-                // SAFETY: the address family says that the storage has this layout, and the storage is large enough for
-                // it.
+                // SAFETY: the address family says that the storage has this layout, and the storage
+                // is large enough for it.
                 let addr = unsafe { &*(&raw const storage).cast::<libc::sockaddr_in>() };
                 Ok((addr.sin_addr.s_addr.to_ne_bytes(), u16::from_be(addr.sin_port)).into())
             }

@@ -1,8 +1,8 @@
 //! Tests of sockets, files, timers and queues between cores, which run on both back ends.
 //!
-//! Each test is a function of a configuration and runs once per back end. `STRIA_TEST_IO_BACKEND` (`uring` or `epoll`)
-//! restricts the tests to one back end. `auto` is for places where io_uring may be refused, as a seccomp filter does:
-//! it leaves the tests on io_uring out.
+//! Each test is a function of a configuration and runs once per back end. `STRIA_TEST_IO_BACKEND`
+//! (`uring` or `epoll`) restricts the tests to one back end. `auto` is for places where io_uring
+//! may be refused, as a seccomp filter does: it leaves the tests on io_uring out.
 
 mod cores;
 mod files;
@@ -43,7 +43,8 @@ fn small(backend: Backend) -> CoreConfig {
     CoreConfig { backend, sq_entries: 64, ..CoreConfig::new(CoreId(0)) }
 }
 
-/// Runs `main` on a core of its own thread, so that a hang fails the test instead of stopping the suite.
+/// Runs `main` on a core of its own thread, so that a hang fails the test instead of stopping the
+/// suite.
 fn go<F: Future<Output = ()>>(config: CoreConfig, main: impl FnOnce(Core) -> F + Send + 'static) {
     let (done, outcome) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().spawn(move || {

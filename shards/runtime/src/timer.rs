@@ -1,12 +1,14 @@
 //! Timers of one core: a binary heap whose entries know their position, so that the common case, a
 //! timeout set and cancelled per request, leaves nothing behind.
 //!
-//! Invariant: the heap holds live timers only; equal deadlines fire in the order they were set. Used by one core only.
+//! Invariant: the heap holds live timers only; equal deadlines fire in the order they were set.
+//! Used by one core only.
 
 use crate::wake::Waiter;
 use std::task::Waker;
 
-/// Names a timer by its slot in the timer table and the slot's generation: the key of a timer that is gone does nothing.
+/// Names a timer by its slot in the timer table and the slot's generation: the key of a timer that
+/// is gone does nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TimerKey {
     slot: u32,
@@ -67,8 +69,8 @@ impl Timers {
         }
     }
 
-    /// Forgets a timer; does nothing when the timer has fired. Returns its waiter, to be dropped outside the borrow of the
-    /// timers.
+    /// Forgets a timer; does nothing when the timer has fired. Returns its waiter, to be dropped
+    /// outside the borrow of the timers.
     pub(crate) fn cancel(&mut self, key: TimerKey) -> Waiter {
         let timer = &self.table[key.slot as usize];
         if timer.generation != key.generation {
@@ -78,12 +80,14 @@ impl Timers {
         self.remove_at(position)
     }
 
-    /// Deadline of the next timer, in nanoseconds of the monotonic clock; `None` when there is no timer.
+    /// Deadline of the next timer, in nanoseconds of the monotonic clock; `None` when there is no
+    /// timer.
     pub(crate) fn next_ns(&self) -> Option<u64> {
         self.heap.first().map(|entry| entry.deadline_ns)
     }
 
-    /// Removes the earliest timer that is due at `now_ns`, and returns its waiter; `None` when no timer is due.
+    /// Removes the earliest timer that is due at `now_ns`, and returns its waiter; `None` when no
+    /// timer is due.
     pub(crate) fn pop_due(&mut self, now_ns: u64) -> Option<Waiter> {
         (self.next_ns()? <= now_ns).then(|| self.remove_at(0))
     }

@@ -1,7 +1,8 @@
 //! The io_uring back end: one ring per core, one `io_uring_enter` per turn.
 //!
-//! Invariant: the ring is created and used on its core's thread (SINGLE_ISSUER). Memory named by an entry belongs to
-//! the operation slab, which the core keeps until the last completion. Used by one core only.
+//! Invariant: the ring is created and used on its core's thread (SINGLE_ISSUER). Memory named by an
+//! entry belongs to the operation slab, which the core keeps until the last completion. Used by one
+//! core only.
 
 use crate::{
     config::CoreConfig,
@@ -64,14 +65,16 @@ pub(crate) struct Uring {
     no_iowait: bool,
     pub(crate) defer_taskrun: bool,
     pub(crate) coop_taskrun: bool,
-    /// Number of entries in the ring's table of registered buffers; 0 when registration is off or was refused.
+    /// Number of entries in the ring's table of registered buffers; 0 when registration is off or
+    /// was refused.
     registered_max: u32,
     overflows_seen: u32,
     pub(crate) overflows: u64,
     pub(crate) enters: u64,
 }
 
-/// Builds the ring with the best flags this kernel takes. Returns also whether DEFER_TASKRUN and COOP_TASKRUN are on.
+/// Builds the ring with the best flags this kernel takes. Returns also whether DEFER_TASKRUN and
+/// COOP_TASKRUN are on.
 pub(crate) fn build_ring(sq_entries: u32) -> io::Result<(IoUring, bool, bool)> {
     let mut last = io::ErrorKind::Unsupported.into();
     for (defer, coop) in [(true, true), (false, true), (false, false)] {
@@ -167,8 +170,8 @@ impl Uring {
         pushed.map_err(|_| io::ErrorKind::WouldBlock.into())
     }
 
-    /// Hands the queued entries to the kernel when the submission queue is full: the one case of a second `io_uring_enter` in a
-    /// turn.
+    /// Hands the queued entries to the kernel when the submission queue is full: the one case of a
+    /// second `io_uring_enter` in a turn.
     fn flush(&mut self) -> io::Result<()> {
         self.enters += 1;
         loop {
@@ -192,8 +195,8 @@ impl Uring {
         if index >= self.registered_max {
             return false;
         }
-        // SAFETY: the chunk belongs to this core's slab, and the advice changes no contents. It is harmless if the
-        // kernel refuses it.
+        // SAFETY: the chunk belongs to this core's slab, and the advice changes no contents. It is
+        // harmless if the kernel refuses it.
         unsafe { libc::madvise(ptr.as_ptr().cast(), CHUNK_BYTES, libc::MADV_HUGEPAGE) };
         let vector = libc::iovec { iov_base: ptr.as_ptr().cast(), iov_len: CHUNK_BYTES };
         // SAFETY: the slab outlives the ring, so the chunk stays mapped while it is registered.
@@ -242,14 +245,14 @@ impl Uring {
             flags |= ENTER_NO_IOWAIT;
         }
         let wanted = u32::from(block.is_some());
-        // SAFETY: `arg` and the time to which it points live for the call, and `arg` has the layout that the flag
-        // EXT_ARG announces.
+        // SAFETY: `arg` and the time to which it points live for the call, and `arg` has the layout
+        // that the flag EXT_ARG announces.
         let entered = unsafe { self.ring.submitter().enter(queued, wanted, flags, Some(&arg)) };
         match entered {
             Ok(_) => Ok(()),
             Err(error) => match error.raw_os_error() {
-                // A signal or the time limit ended the wait, or the completion queue is full and has to be emptied
-                // first: the next turn submits the rest.
+                // A signal or the time limit ended the wait, or the completion queue is full and
+                // has to be emptied first: the next turn submits the rest.
                 Some(libc::EINTR | libc::ETIME | libc::EBUSY | libc::EAGAIN) => Ok(()),
                 _ => Err(error),
             },
@@ -288,23 +291,24 @@ impl BufferRing {
         let bytes = usize::from(memory.count) * size_of::<types::BufRingEntry>();
         let entries = Mapping::new(bytes)?;
         let address = entries.ptr().as_ptr() as u64;
-        // SAFETY: the memory is page-aligned, zeroed and large enough for `count` entries. It is kept until the ring is
-        // closed, because the order of the fields of `Uring` drops the ring first.
+        // SAFETY: the memory is page-aligned, zeroed and large enough for `count` entries. It is
+        // kept until the ring is closed, because the order of the fields of `Uring` drops the ring
+        // first.
         unsafe { ring.submitter().register_buf_ring_with_flags(address, memory.count, RECV_GROUP, 0)? };
         Ok(Self { entries, mask: memory.count - 1, tail: 0 })
     }
 
     fn push(&mut self, index: u16, address: u64, bytes: u32) {
         let base = self.entries.ptr().as_ptr().cast::<types::BufRingEntry>();
-        // SAFETY: the masked position is inside the ring; the kernel does not read it before the tail
-        // moves past it, and holds at most `count` buffers, so the position is not in use.
+        // SAFETY: the masked position is inside the ring; the kernel does not read it before the
+        // tail moves past it, and holds at most `count` buffers, so the position is not in use.
         let entry = unsafe { &mut *base.add(usize::from(self.tail & self.mask)) };
         entry.set_addr(address);
         entry.set_len(bytes);
         entry.set_bid(index);
         self.tail = self.tail.wrapping_add(1);
-        // SAFETY: `base` is the start of the registered ring; the tail field is a u16 the kernel reads
-        // with acquire order.
+        // SAFETY: `base` is the start of the registered ring; the tail field is a u16 the kernel
+        // reads with acquire order.
         let tail = unsafe { &*types::BufRingEntry::tail(base).cast::<AtomicU16>() };
         tail.store(self.tail, Ordering::Release);
     }

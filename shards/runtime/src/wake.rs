@@ -1,10 +1,10 @@
-//! Waking a task from anywhere: task wakers without allocation, and the way in which other threads reach a sleeping
-//! core.
+//! Waking a task from anywhere: task wakers without allocation, and the way in which other threads
+//! reach a sleeping core.
 //!
-//! Invariant: a wake is never lost and never takes memory. A wake from another thread sets one bit of
-//! a fixed bitmap, so repeated wakes merge; a task may be woken without cause, so every future here
-//! re-checks its condition. Slots are process-wide and never freed: a waker may outlive its core. Runs on
-//! every core and on ordinary threads.
+//! Invariant: a wake is never lost and never takes memory. A wake from another thread sets one bit
+//! of a fixed bitmap, so repeated wakes merge; a task may be woken without cause, so every future
+//! here re-checks its condition. Slots are process-wide and never freed: a waker may outlive its
+//! core. Runs on every core and on ordinary threads.
 
 use crate::{
     executor,
@@ -18,13 +18,15 @@ use std::{
 
 /// The largest number of cores that may be alive at one time in one process.
 const SLOTS: usize = 256;
-/// Number of bits in the wake bitmap. When there are more tasks, some share a bit: they are woken together.
+/// Number of bits in the wake bitmap. When there are more tasks, some share a bit: they are woken
+/// together.
 const WAKE_BITS: usize = 1 << 16;
 const WORDS: usize = WAKE_BITS / 64;
 const SUMMARY_WORDS: usize = WORDS / 64;
 const _: () = assert!(WORDS.is_multiple_of(64));
 
-/// A task of a core as one word: bit 63 set, the core's slot in bits 32..48, the task's index below. Never 0.
+/// A task of a core as one word: bit 63 set, the core's slot in bits 32..48, the task's index
+/// below. Never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TaskRef(u64);
 
@@ -73,7 +75,8 @@ static VTABLE: RawWakerVTable = RawWakerVTable::new(
     |_| {},
 );
 
-/// The waiter for an operation: a task of a core as one word, any other waker (of a combinator) as it is.
+/// The waiter for an operation: a task of a core as one word, any other waker (of a combinator) as
+/// it is.
 #[derive(Default)]
 pub(crate) enum Waiter {
     #[default]
@@ -106,12 +109,14 @@ impl Waiter {
 pub(crate) struct WaitSlot(WaitWord);
 
 impl WaitSlot {
-    /// Announces that `task` waits. Afterwards the task must look once more at the condition for which it waits.
+    /// Announces that `task` waits. Afterwards the task must look once more at the condition for
+    /// which it waits.
     pub(crate) fn arm(&self, task: TaskRef) {
         self.0.arm(task.0);
     }
 
-    /// Returns what `look` finds; otherwise announces that `task` waits: see [`WaitWord::poll_or_arm`].
+    /// Returns what `look` finds; otherwise announces that `task` waits: see
+    /// [`WaitWord::poll_or_arm`].
     pub(crate) fn poll<T>(&self, task: TaskRef, look: impl FnMut() -> Option<T>) -> Poll<T> {
         self.0.poll_or_arm(task.0, look).map_or(Poll::Pending, Poll::Ready)
     }
@@ -120,8 +125,8 @@ impl WaitSlot {
         self.0.disarm();
     }
 
-    /// Wakes the announced task, if there is one. Call it after the change that a task may wait for. Returns whether a task was
-    /// woken.
+    /// Wakes the announced task, if there is one. Call it after the change that a task may wait
+    /// for. Returns whether a task was woken.
     pub(crate) fn notify(&self) -> bool {
         let word = self.0.take();
         if word != 0 {
@@ -131,8 +136,8 @@ impl WaitSlot {
     }
 }
 
-/// The state through which other threads wake one core. Slots share no cache line, because the owner writes to its slot
-/// on each sleep, and other threads write to the bitmap.
+/// The state through which other threads wake one core. Slots share no cache line, because the
+/// owner writes to its slot on each sleep, and other threads write to the bitmap.
 #[repr(align(128))]
 pub(crate) struct Slot {
     claimed: AtomicBool,
@@ -210,7 +215,8 @@ impl Slot {
         unsafe { libc::read(self.event_fd(), (&raw mut count).cast(), 8) };
     }
 
-    /// Marks the task as woken and ends the core's sleep; any thread may call this. Sends one event per sleep at most.
+    /// Marks the task as woken and ends the core's sleep; any thread may call this. Sends one event
+    /// per sleep at most.
     pub(crate) fn wake(&self, task: u32) {
         let bit = task as usize % WAKE_BITS;
         let word = bit / 64;
@@ -224,8 +230,8 @@ impl Slot {
     pub(crate) fn signal_event_fd(&self) {
         if parking::must_signal(&self.sleeping) {
             let one = 1u64;
-            // SAFETY: the pointer is to eight readable bytes. If the counter is full (EAGAIN), an event is pending
-            // anyway.
+            // SAFETY: the pointer is to eight readable bytes. If the counter is full (EAGAIN), an
+            // event is pending anyway.
             unsafe { libc::write(self.event_fd(), (&raw const one).cast(), 8) };
             executor::count_wake_sent();
         }
@@ -236,7 +242,8 @@ impl Slot {
         self.any.load(Ordering::Relaxed)
     }
 
-    /// The core that owns the slot announces its sleep. False when a wake came first: then the core must not sleep.
+    /// The core that owns the slot announces its sleep. False when a wake came first: then the core
+    /// must not sleep.
     pub(crate) fn try_sleep(&self) -> bool {
         parking::try_sleep(&self.sleeping, &self.any)
     }
@@ -245,8 +252,8 @@ impl Slot {
         self.sleeping.store(false, Ordering::Relaxed);
     }
 
-    /// Calls `each` with every bit that is set in the wake bitmap, and clears these bits. Bit `b` stands for the tasks
-    /// `b + n * WAKE_BITS`.
+    /// Calls `each` with every bit that is set in the wake bitmap, and clears these bits. Bit `b`
+    /// stands for the tasks `b + n * WAKE_BITS`.
     pub(crate) fn take_woken(&self, mut each: impl FnMut(usize)) {
         if !self.any.swap(false, Ordering::AcqRel) {
             return;

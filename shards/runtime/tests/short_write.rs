@@ -1,6 +1,7 @@
 //! Writes that the kernel cuts short, provoked by a limit on the length of files.
 //!
-//! This is a test binary of its own with a single test, because the limit holds for the whole process.
+//! This is a test binary of its own with a single test, because the limit holds for the whole
+//! process.
 
 use std::io;
 use stria_base::CoreId;
@@ -13,7 +14,8 @@ const FIRST_BYTES: u64 = 8_192;
 
 fn limit_file_length() {
     let limit = libc::rlimit { rlim_cur: LIMIT_BYTES, rlim_max: libc::RLIM_INFINITY };
-    // SAFETY: the kernel reads one `rlimit`. The signal is ignored, so that a write beyond the limit fails with EFBIG.
+    // SAFETY: the kernel reads one `rlimit`. The signal is ignored, so that a write beyond the
+    // limit fails with EFBIG.
     unsafe {
         assert_eq!(libc::setrlimit(libc::RLIMIT_FSIZE, &limit), 0);
         libc::signal(libc::SIGXFSZ, libc::SIG_IGN);

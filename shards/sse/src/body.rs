@@ -1,16 +1,16 @@
 //! Encrypts bodies in chunks and decrypts them: AES-256-GCM, one tag for each chunk.
 //!
-//! Invariant: chunk *n* is encrypted under nonce *n*, and the last one is marked in its nonce, so chunks neither move
-//! nor go missing unnoticed (the STREAM construction: Hoang, Reyhanitabar, Rogaway, Vizár, "Online
-//! authenticated-encryption and its nonce-reuse misuse-resistance", 2015). A key seals one body. Any core may use this
-//! module.
+//! Invariant: chunk *n* is encrypted under nonce *n*, and the last one is marked in its nonce, so
+//! chunks neither move nor go missing unnoticed (the STREAM construction: Hoang, Reyhanitabar,
+//! Rogaway, Vizár, "Online authenticated-encryption and its nonce-reuse misuse-resistance", 2015).
+//! A key seals one body. Any core may use this module.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 use crate::DataKey;
 
-/// Length in bytes of a sealed chunk, its tag included: a multiple of the store's small checksum block, so that reading a chunk
-/// reads nothing beside it.
+/// Length in bytes of a sealed chunk, its tag included: a multiple of the store's small checksum
+/// block, so that reading a chunk reads nothing beside it.
 pub const CHUNK_BYTES: usize = 64 << 10;
 /// Length in bytes of the tag that authenticates a chunk.
 pub const TAG_BYTES: usize = 16;
@@ -61,7 +61,8 @@ impl Encryptor {
     /// length must be their encrypted size.
     ///
     /// # Panics
-    /// When `buf` has another length, after the last bytes, or when bytes that are not the last do not fill their chunks.
+    /// When `buf` has another length, after the last bytes, or when bytes that are not the last do
+    /// not fill their chunks.
     pub fn seal(&mut self, buf: &mut [u8], plain: usize, is_last: bool) {
         assert_eq!(buf.len() as u64, encrypted_bytes(plain as u64), "each chunk needs space for its tag");
         assert!(
@@ -70,7 +71,8 @@ impl Encryptor {
         );
         self.is_done = is_last;
         let chunks = plain.div_ceil(PLAIN_BYTES);
-        // Chunks move towards the end of `buf`: the last one first, so that none overwrites bytes that have yet to move.
+        // Chunks move towards the end of `buf`: the last one first, so that none overwrites bytes
+        // that have yet to move.
         for nth in (0..chunks).rev() {
             let from = nth * PLAIN_BYTES;
             let to = nth * CHUNK_BYTES;
@@ -100,7 +102,8 @@ impl Decryptor {
         Self { cipher: std::sync::Arc::new(cipher(key)), bytes }
     }
 
-    /// Decrypts whole chunks, from number `first` on, into `out`, which is as long as the plain bytes in these chunks.
+    /// Decrypts whole chunks, from number `first` on, into `out`, which is as long as the plain
+    /// bytes in these chunks.
     ///
     /// # Errors
     /// [`CorruptChunk`]: nothing in `out` may be used.

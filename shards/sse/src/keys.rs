@@ -1,8 +1,9 @@
 //! Keys: the keys of bodies, the keys that wrap them, and the root keys of a store.
 //!
-//! Invariant: no key appears in debug output, and memory that held one is overwritten. A key is derived for one
-//! purpose, which is part of its derivation (HKDF-SHA-256, RFC 5869), and wraps others by AES-256 key wrap (RFC 3394),
-//! which proves what it unwraps. Any core may use this module.
+//! Invariant: no key appears in debug output, and memory that held one is overwritten. A key is
+//! derived for one purpose, which is part of its derivation (HKDF-SHA-256, RFC 5869), and wraps
+//! others by AES-256 key wrap (RFC 3394), which proves what it unwraps. Any core may use this
+//! module.
 
 use aws_lc_rs::{
     digest, hkdf, hmac,
@@ -46,8 +47,8 @@ impl DataKey {
         &self.0[..]
     }
 
-    /// Turns a digest of the body into a value that depends on this key, too. It is used where the digest itself would
-    /// tell what the body holds.
+    /// Turns a digest of the body into a value that depends on this key, too. It is used where the
+    /// digest itself would tell what the body holds.
     #[must_use]
     pub fn blind(&self, digest: [u8; 16]) -> [u8; 16] {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.as_bytes()), &digest);
@@ -84,7 +85,8 @@ impl Kek {
         Self::expand(&extract(key), &[b"client"])
     }
 
-    /// Derives the wrapping key for a purpose. `purpose` begins with a word that no other kind of purpose has.
+    /// Derives the wrapping key for a purpose. `purpose` begins with a word that no other kind of
+    /// purpose has.
     fn expand(from: &hkdf::Prk, purpose: &[&[u8]]) -> Self {
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         let derived = from.expand(purpose, Length).and_then(|derived| derived.fill(&mut key[..]));
@@ -178,7 +180,8 @@ impl RootKeys {
         self.0.last().map(|(id, _)| *id)
     }
 
-    /// The key that wraps the keys of bodies for one purpose; `None` when the store does not have that root key.
+    /// The key that wraps the keys of bodies for one purpose; `None` when the store does not have
+    /// that root key.
     #[must_use]
     pub fn kek(&self, id: KeyId, purpose: &[&[u8]]) -> Option<Kek> {
         let (_, root) = self.0.iter().find(|(known, _)| *known == id)?;

@@ -17,8 +17,8 @@ use stria_sim::{
     store::faults,
 };
 
-/// The allocator of the product. It also makes the simulator faster, because a simulated start spends most of
-/// its time on allocations.
+/// The allocator of the product. It also makes the simulator faster, because a simulated start
+/// spends most of its time on allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -40,8 +40,8 @@ stria-sim --faults
 The table of single faults: every kind in every structure on a volume, and what becomes of it.
 ";
 
-/// Parses the arguments that follow `--crash-states`, which say how many states are tried. `None` when they
-/// are not understood.
+/// Parses the arguments that follow `--crash-states`, which say how many states are tried. `None`
+/// when they are not understood.
 fn bounds(arguments: &[String]) -> Option<SearchBounds> {
     let (size, options) = arguments.split_first()?;
     let (length_max, tears, every) = match size.as_str() {

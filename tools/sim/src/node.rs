@@ -1,8 +1,8 @@
 //! A node on simulated cores and disks, opened as the product opens it.
 //!
-//! Invariant: every core replays the logs of its volumes, each PG is given to the core that owns it, and the
-//! cores that own the volumes learn which extents are in use before the first write. Runs on the simulator's
-//! thread.
+//! Invariant: every core replays the logs of its volumes, each PG is given to the core that owns
+//! it, and the cores that own the volumes learn which extents are in use before the first write.
+//! Runs on the simulator's thread.
 
 use std::{io, rc::Rc};
 
@@ -31,14 +31,14 @@ pub const STORE_UUID: u128 = 0x5354_5249_4100_0000_0000_0000_0000_0001;
 /// When a node serves reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Starts {
-    /// The node serves reads before it has read its runs in half of the starts, and only afterwards in the
-    /// others.
+    /// The node serves reads before it has read its runs in half of the starts, and only afterwards
+    /// in the others.
     #[default]
     Either,
     /// The node serves reads only after it has read its runs.
     Whole,
-    /// The node serves reads before it has read its runs, if it can. What is read then is compared with what
-    /// is read afterwards.
+    /// The node serves reads before it has read its runs, if it can. What is read then is compared
+    /// with what is read afterwards.
     Early,
 }
 
@@ -170,7 +170,8 @@ impl Node {
         panic!("maintenance never finishes");
     }
 
-    /// Lists rows in memory that name the same space, which must not happen, as a text for the report.
+    /// Lists rows in memory that name the same space, which must not happen, as a text for the
+    /// report.
     #[must_use]
     pub fn shared_space(&self) -> String {
         let mut named: Vec<(stria_store::Extent, PgId, Vec<u8>, u64)> = Vec::new();
@@ -288,7 +289,8 @@ fn plain_engine(store: Store<SimEnv>, volumes: Volumes<SimEnv>) -> Engine<SimEnv
     Engine::new(store, volumes, config, Box::new(CountingSink::default()))
 }
 
-/// Starts the node on `config.cores` cores, which start at the same time; drives without a volume get one.
+/// Starts the node on `config.cores` cores, which start at the same time; drives without a volume
+/// get one.
 ///
 /// # Errors
 /// An error of the store.

@@ -14,7 +14,8 @@ pub struct Op {
     pub at_ns: u64,
     /// The name of the operation.
     pub what: &'static str,
-    /// Core, PG or bucket, key, and a number whose meaning depends on the operation; 0 where there is none.
+    /// Core, PG or bucket, key, and a number whose meaning depends on the operation; 0 where there
+    /// is none.
     pub about: [u64; 4],
 }
 
@@ -41,8 +42,8 @@ pub fn describe(more: &str) {
     });
 }
 
-/// Forgets the operations recorded so far and begins the next simulation. `run` is the command that repeats
-/// it.
+/// Forgets the operations recorded so far and begins the next simulation. `run` is the command that
+/// repeats it.
 pub fn begin(run: String) {
     LAST.with_borrow_mut(VecDeque::clear);
     RUN.with_borrow_mut(|current| *current = run);

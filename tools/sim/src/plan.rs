@@ -1,5 +1,5 @@
-//! The options of a simulation, all chosen at random from its seed, so that every option is tried with every
-//! other.
+//! The options of a simulation, all chosen at random from its seed, so that every option is tried
+//! with every other.
 //!
 //! Invariant: the options follow from the seed alone. Runs on the simulator's thread.
 
@@ -43,7 +43,8 @@ pub struct Plan {
     pub disk_bytes: u64,
     /// Whether the drives are so small that they may run full.
     pub is_small: bool,
-    /// Factor for the pauses between operations. With long pauses, the node does what only an idle one does.
+    /// Factor for the pauses between operations. With long pauses, the node does what only an idle
+    /// one does.
     pub pause_factor: u64,
     /// The drive faults to inject.
     pub faults: Faults,
@@ -132,8 +133,8 @@ impl Plan {
         }
     }
 
-    /// Options without checkpoints: a start has to replay every frame of a log of many segments, which was
-    /// perhaps written by different numbers of cores.
+    /// Options without checkpoints: a start has to replay every frame of a log of many segments,
+    /// which was perhaps written by different numbers of cores.
     fn without_checkpoints(self, rng: &mut Rng) -> Self {
         let segment_log2 = 17;
         Self {
@@ -180,8 +181,8 @@ impl Plan {
         }
     }
 
-    /// Options with which bodies fill drives of a few segments, and the node is started many times, each of
-    /// which may take space that is kept for the log.
+    /// Options with which bodies fill drives of a few segments, and the node is started many times,
+    /// each of which may take space that is kept for the log.
     fn filling_up(self, rng: &mut Rng) -> Self {
         let (segment_log2, boots) = (17, rng.between(6, 12) as u32);
         Self {

@@ -1,4 +1,5 @@
-//! Simulates a few seeds whenever the tests run, and checks that the same seed always gives the same events.
+//! Simulates a few seeds whenever the tests run, and checks that the same seed always gives the
+//! same events.
 
 use crate::{
     seeds::{Workload, run_many, run_one},

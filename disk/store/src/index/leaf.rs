@@ -78,14 +78,16 @@ impl Leaf {
         &self.0[HEADER_BYTES..HEADER_BYTES + bytes]
     }
 
-    /// The offset of each entry of the leaf, and the bytes of all entries; the offsets count from the first of these bytes.
+    /// The offset of each entry of the leaf, and the bytes of all entries; the offsets count from
+    /// the first of these bytes.
     fn parts(&self) -> (&[[u8; 2]], &[u8]) {
         let offsets_at = HEADER_BYTES + self.prefix().len();
         let (offsets, entries) = self.0[offsets_at..].split_at(2 * self.len());
         (offsets.as_chunks::<2>().0, entries)
     }
 
-    /// The entry at index `at` of the leaf: its key without the bytes that all keys of the leaf start with, and its value.
+    /// The entry at index `at` of the leaf: its key without the bytes that all keys of the leaf
+    /// start with, and its value.
     fn entry(&self, at: usize) -> (&[u8], &[u8]) {
         let (offsets, entries) = self.parts();
         let offset = |at: usize| usize::from(u16::from_le_bytes(offsets[at]));
@@ -95,7 +97,8 @@ impl Leaf {
         entry.split_at(rest_bytes)
     }
 
-    /// The index of the entry with `key` in the leaf, or as an error the index at which a new entry with this key would go.
+    /// The index of the entry with `key` in the leaf, or as an error the index at which a new entry
+    /// with this key would go.
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let prefix = self.prefix();
         let Some(rest) = key.strip_prefix(prefix) else {
@@ -113,7 +116,8 @@ impl Leaf {
         Err(low)
     }
 
-    /// A copy of this leaf with one entry put in, replaced or taken out. `new` is a key without the leaf's prefix, and a value.
+    /// A copy of this leaf with one entry put in, replaced or taken out. `new` is a key without the
+    /// leaf's prefix, and a value.
     fn edited(&self, position: EditPosition, new: Option<(&[u8], &[u8])>) -> Self {
         let (offsets, entries) = self.parts();
         let offset = |at: usize| match offsets.get(at) {
@@ -324,7 +328,8 @@ impl LeafMap {
         let mut pieces = Vec::new();
         let is_last = !position.replaces && position.at + 1 == count && count > 1;
         if is_last && entries.leaf_bytes(0..count) > LEAF_BYTES_FILLED {
-            // When keys come in ascending order, the leaf stays full and the new entry begins a leaf of its own.
+            // When keys come in ascending order, the leaf stays full and the new entry begins a
+            // leaf of its own.
             pieces.extend([0..count - 1, count - 1..count]);
         } else {
             entries.split_range(0..count, &mut pieces);
@@ -332,8 +337,9 @@ impl LeafMap {
         self.insert_pieces(fence, &entries, &pieces);
     }
 
-    /// Inserts a leaf into the map for each range of entries in `pieces`. The first leaf is filed under `fence`, each
-    /// other one under the shortest prefix of its first key that is above the last key of the leaf before.
+    /// Inserts a leaf into the map for each range of entries in `pieces`. The first leaf is filed
+    /// under `fence`, each other one under the shortest prefix of its first key that is above the
+    /// last key of the leaf before.
     fn insert_pieces(&mut self, fence: Box<[u8]>, entries: &Entries, pieces: &[std::ops::Range<usize>]) {
         let mut fence = Some(fence);
         for piece in pieces {
@@ -382,7 +388,8 @@ impl LeafMap {
         self.replace_leaf(fence, entries.encode(0..count));
     }
 
-    /// Shows keys and values to `each`, in key order from the bound `from` on, until `each` returns `Break`.
+    /// Shows keys and values to `each`, in key order from the bound `from` on, until `each` returns
+    /// `Break`.
     pub(crate) fn scan(&self, from: Bound<&[u8]>, each: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
         let (fence, mut at) = match from {
             Bound::Unbounded => (None, 0),

@@ -22,7 +22,8 @@ pub trait MetaIndex {
     fn put(&mut self, key: &[u8], row: &Row) -> Option<Row>;
     /// Removes the row of `key` and returns it, if there was one.
     fn remove(&mut self, key: &[u8]) -> Option<Row>;
-    /// Shows keys and rows to `each`, in key order from the bound `from` on, until `each` returns `Break`.
+    /// Shows keys and rows to `each`, in key order from the bound `from` on, until `each` returns
+    /// `Break`.
     fn scan(&self, from: Bound<&[u8]>, each: &mut dyn FnMut(&[u8], RowView<'_>) -> ControlFlow<()>);
     /// The number of rows in the index.
     fn rows(&self) -> u64;

@@ -141,7 +141,8 @@ impl<'a> RowView<'a> {
         Self { body: BodyView::Inline(inline), ..self }
     }
 
-    /// The same row with a body in extents. `bytes` describe the extents, and were decoded once before.
+    /// The same row with a body in extents. `bytes` describe the extents, and were decoded once
+    /// before.
     pub(crate) fn with_described(self, bytes: &'a [u8]) -> Self {
         Self { body: BodyView::Described(bytes), ..self }
     }

@@ -56,7 +56,8 @@ pub(crate) struct HeldRow {
     /// The number of operations that hold the row. At zero, the row stays only while a change to it
     /// is pending.
     pub(crate) holders: u32,
-    /// `None` before the key was looked up in the runs; then the row, or `Some(None)` when the runs have no row.
+    /// `None` before the key was looked up in the runs; then the row, or `Some(None)` when the runs
+    /// have no row.
     pub(crate) row: Option<Option<Row>>,
 }
 
@@ -96,13 +97,15 @@ pub(crate) struct Pg {
     /// acknowledged before the backfill began.
     pub(crate) incomplete_since: Option<u64>,
     pub(crate) state: PgState,
-    /// Keys changed since the PG's last checkpoint; `None` when the PG has no run on this core's volume to build on.
+    /// Keys changed since the PG's last checkpoint; `None` when the PG has no run on this core's
+    /// volume to build on.
     pub(crate) changed: Option<Changed>,
     /// The keys that the running checkpoint is writing, or `None` if no checkpoint is running.
     pub(crate) taken: Option<Changed>,
     /// The version of the PG's entry in the manifest.
     pub(crate) version: u64,
-    /// Deleted keys that some log may still have older records of; `None` once no log has such records.
+    /// Deleted keys that some log may still have older records of; `None` once no log has such
+    /// records.
     pub(crate) tombstones: Option<Changed>,
     /// Whether the PG's runs are corrupt. A checkpoint must then preserve their readable remainder.
     pub(crate) keeps_runs: bool,

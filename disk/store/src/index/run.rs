@@ -19,7 +19,8 @@ use crate::{
 pub(crate) const MAGIC: [u8; 8] = *b"STRIARUN";
 /// The format version of new runs.
 const FORMAT: u32 = 2;
-/// The format versions of runs that can be read; runs of version 1 have no Bloom filter for their keys.
+/// The format versions of runs that can be read; runs of version 1 have no Bloom filter for their
+/// keys.
 pub(crate) const FORMATS: std::ops::RangeInclusive<u32> = 1..=FORMAT;
 /// The value of the index's `filter` field if the run has a Bloom filter.
 const FILTER_BLOOM: u32 = 1;
@@ -72,7 +73,8 @@ pub struct Run {
 }
 
 impl Run {
-    /// Byte offset in the run at which its index begins; `None` when the index claims more bytes than the run has.
+    /// Byte offset in the run at which its index begins; `None` when the index claims more bytes
+    /// than the run has.
     pub(crate) fn index_at(&self) -> Option<u64> {
         self.bytes.checked_sub(u64::from(self.index_bytes))
     }
@@ -85,7 +87,8 @@ pub(crate) fn block_seed(uuid: u128, run: u64, block: u64) -> u64 {
     hash64(block, &place)
 }
 
-/// Builds a run row by row. The memory that this takes is bounded by how often [`RunBuilder::take_blocks`] is called.
+/// Builds a run row by row. The memory that this takes is bounded by how often
+/// [`RunBuilder::take_blocks`] is called.
 pub struct RunBuilder {
     uuid: u128,
     pg: PgId,
@@ -188,7 +191,8 @@ impl RunBuilder {
         self.open_rows = 0;
     }
 
-    /// Ends the run. Returns the blocks not taken yet followed by the index, then the bytes of the index and its hash.
+    /// Ends the run. Returns the blocks not taken yet followed by the index, then the bytes of the
+    /// index and its hash.
     pub fn finish(mut self) -> (Vec<u8>, u32, u64) {
         if self.open_rows > 0 {
             self.close_block();

@@ -18,7 +18,8 @@ use crate::{
     row::{ExtentBody, InlineRef, LogLocation},
 };
 
-/// Bits for each row in the Bloom filter of a run, which rules out most keys that the run does not have.
+/// Bits for each row in the Bloom filter of a run, which rules out most keys that the run does not
+/// have.
 const FILTER_BITS_PER_ROW: u64 = 10;
 /// Bits of a run's Bloom filter that are looked at for each key.
 const FILTER_PROBES: u64 = 7;
@@ -40,7 +41,8 @@ pub(crate) fn filter_hash(run: u64, key: &[u8]) -> u64 {
     hash64(run, key)
 }
 
-/// The numbers of a key's bits in a run's Bloom filter of `bytes` bytes; `hash` is the hash of the key.
+/// The numbers of a key's bits in a run's Bloom filter of `bytes` bytes; `hash` is the hash of the
+/// key.
 fn probes(hash: u64, bytes: usize) -> impl Iterator<Item = u64> {
     let (bits, step) = (bytes as u64 * 8, hash.rotate_left(32) | 1);
     (0..FILTER_PROBES).map(move |nth| hash.wrapping_add(nth.wrapping_mul(step)) % bits)
@@ -138,7 +140,8 @@ impl RunView {
         &self.first_keys[start as usize..self.blocks[number].key_end as usize]
     }
 
-    /// The number of the only block that can hold `key`; `None` when the key is below all keys of the run.
+    /// The number of the only block that can hold `key`; `None` when the key is below all keys of
+    /// the run.
     pub(crate) fn block_of(&self, key: &[u8]) -> Option<usize> {
         let (mut low, mut high) = (0, self.blocks.len());
         while low < high {
@@ -166,7 +169,8 @@ impl RunView {
     }
 }
 
-/// For fuzzing: decodes any bytes as a block and as an index of a run, as if their checksums were right.
+/// For fuzzing: decodes any bytes as a block and as an index of a run, as if their checksums were
+/// right.
 pub(crate) fn fuzz_decode(bytes: &[u8]) {
     let count = bytes.first().copied().map_or(0, u32::from);
     for expected in [1, count] {

@@ -49,7 +49,8 @@ const _: () =
 pub enum SyncPolicy {
     /// A commit completes when it is durable.
     Always,
-    /// A commit completes when it is written; the device is flushed each time that `bytes` bytes of log were written.
+    /// A commit completes when it is written; the device is flushed each time that `bytes` bytes of
+    /// log were written.
     Threshold {
         /// Bytes of log between two flushes.
         bytes: u64,
@@ -59,7 +60,8 @@ pub enum SyncPolicy {
         /// Milliseconds between two flushes.
         ms: u64,
     },
-    /// A commit completes when it is written; the device is flushed at segment ends and at shutdown only.
+    /// A commit completes when it is written; the device is flushed at segment ends and at shutdown
+    /// only.
     None,
 }
 
@@ -199,7 +201,8 @@ impl Ticket {
     }
 }
 
-/// A record that was sequenced and may not be committed yet. Dropping the `Commit` does not undo the record.
+/// A record that was sequenced and may not be committed yet. Dropping the `Commit` does not undo
+/// the record.
 pub struct Commit {
     pub(crate) completion: Rc<FrameCompletion>,
     pub(crate) watermark: Rc<Watermark>,

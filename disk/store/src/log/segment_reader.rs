@@ -44,8 +44,8 @@ impl SegmentId {
     }
 }
 
-/// Fills a buffer from byte `offset` of a disk; with zeros when that fails [`BLOCK_READS_MAX`] times. Returns whether it could
-/// be read.
+/// Fills a buffer from byte `offset` of a disk; with zeros when that fails [`BLOCK_READS_MAX`]
+/// times. Returns whether it could be read.
 pub(crate) async fn read_or_zeros<D: Disk>(disk: &D, offset: u64, mut buf: D::Buf) -> (bool, D::Buf) {
     for _ in 0..BLOCK_READS_MAX {
         let result;
@@ -76,7 +76,8 @@ pub(crate) struct SegmentReader<'a, E: Env> {
     in_flight_max: usize,
     /// Whether any block of the segment stayed unreadable after retries.
     pub(crate) unreadable: bool,
-    /// Whether the remains of a frame follow the last valid one. Set by [`SegmentReader::frames_after_end`].
+    /// Whether the remains of a frame follow the last valid one. Set by
+    /// [`SegmentReader::frames_after_end`].
     pub(crate) tail_was_written: bool,
 }
 

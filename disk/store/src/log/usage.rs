@@ -41,7 +41,8 @@ impl LogUsage {
         *entry(&mut self.deletions, volume, segment) = 0;
     }
 
-    /// Adds the sums of another placement group, `other`: the bytes that its rows take in each log segment.
+    /// Adds the sums of another placement group, `other`: the bytes that its rows take in each log
+    /// segment.
     pub(crate) fn merge(&mut self, other: &Self) {
         for (volume, segments) in other.live.iter().enumerate() {
             for (segment, bytes) in segments.iter().enumerate().filter(|(_, bytes)| **bytes > 0) {

@@ -242,8 +242,8 @@ impl<E: Env> Store<E> {
             || self.0.pgs.iter().flatten().any(changed)
     }
 
-    /// Writes the runs and the manifest, and flushes every log frame that their rows come from. The runs and the manifest
-    /// themselves are flushed before the superblock is written.
+    /// Writes the runs and the manifest, and flushes every log frame that their rows come from. The
+    /// runs and the manifest themselves are flushed before the superblock is written.
     async fn write_parts(
         &self,
         begin: &CheckpointPlan,
@@ -269,8 +269,8 @@ impl<E: Env> Store<E> {
         }
         let mut entries = std::mem::take(&mut draft.entries);
         if !begin.moves {
-            // The new manifest keeps the entries for PGs of other cores: their owner cores may not have written these PGs as
-            // runs yet.
+            // The new manifest keeps the entries for PGs of other cores: their owner cores may not
+            // have written these PGs as runs yet.
             let held = self.0.checkpoints.held.borrow();
             let foreign =
                 |entry: &&Entry| self.0.pgs.get(usize::from(entry.pg.0)).is_none_or(Option::is_none);
@@ -292,8 +292,8 @@ impl<E: Env> Store<E> {
         Ok((manifest, ManifestRef { offsets, bytes: bytes.len() as u32, hash }))
     }
 
-    /// Writes a new run of one PG: its changed rows alone, or merged with the older runs that the new run replaces, or
-    /// all rows of the PG.
+    /// Writes a new run of one PG: its changed rows alone, or merged with the older runs that the
+    /// new run replaces, or all rows of the PG.
     async fn write_pg(&self, id: PgId, draft: &mut Draft) -> Result<(), StoreError> {
         let held = self.0.checkpoints.held.borrow()[0].manifest.entry(id).cloned();
         let (mut entry, all) = {
@@ -335,8 +335,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Makes a written checkpoint the current one, by one write of the superblock, and frees the space of the previous
-    /// checkpoint.
+    /// Makes a written checkpoint the current one, by one write of the superblock, and frees the
+    /// space of the previous checkpoint.
     async fn install_checkpoint(
         &self,
         begin: &CheckpointPlan,
@@ -396,8 +396,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Makes `next` the manifest of the nth volume of this core. Returns the space that only the previous manifest and its runs
-    /// took.
+    /// Makes `next` the manifest of the nth volume of this core. Returns the space that only the
+    /// previous manifest and its runs took.
     fn replace_held(&self, nth: usize, next: HeldManifest) -> Vec<Extent> {
         let (volume, mut gone) = (&self.0.own_volumes[nth], Vec::new());
         let before = std::mem::take(&mut self.0.checkpoints.held.borrow_mut()[nth]);
@@ -512,8 +512,8 @@ impl<E: Env> Store<E> {
         let named = held[nth].named?;
         let volume = &self.0.own_volumes[nth];
         let bytes = held[nth].manifest.encode(volume.id);
-        // This release may encode the manifest in other bytes than the earlier release that wrote it. Scrubbing leaves
-        // such a manifest alone until a checkpoint replaces it.
+        // This release may encode the manifest in other bytes than the earlier release that wrote
+        // it. Scrubbing leaves such a manifest alone until a checkpoint replaces it.
         (manifest::hash(volume.uuid, &bytes) == named.hash).then_some((named, bytes))
     }
 

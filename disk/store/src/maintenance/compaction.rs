@@ -148,7 +148,8 @@ impl<E: Env> Store<E> {
         SegmentReader::new(&self.0.env, disk, segment_id, u64::from(segment.end))
     }
 
-    /// Brings those rows of a log frame into memory that belong to this core and may have to be written again.
+    /// Brings those rows of a log frame into memory that belong to this core and may have to be
+    /// written again.
     async fn hold_rows(&self, payload: &[u8], segment: LogSegment) -> Result<Vec<Resolved<E>>, StoreError> {
         let mut keys: BTreeMap<PgId, Vec<&[u8]>> = BTreeMap::new();
         for record in records(payload).flatten() {
@@ -209,7 +210,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Appends the current rows and the needed tombstones of one frame to the log. Returns whether there were any.
+    /// Appends the current rows and the needed tombstones of one frame to the log. Returns whether
+    /// there were any.
     fn relocate_frame(&self, payload: &[u8], segment: LogSegment, batch: &mut Batch<E>) -> bool {
         let mut by_pg: BTreeMap<PgId, Vec<Change<'_>>> = BTreeMap::new();
         for record in records(payload).flatten() {
@@ -252,8 +254,8 @@ impl<E: Env> Store<E> {
         self.0.log.borrow_mut().append(moved, builder.finish(), bytes)
     }
 
-    /// Appends moved rows to the log frame that is filling. A caller that wants to wait for the frame has to wake the
-    /// log's writer first.
+    /// Appends moved rows to the log frame that is filling. A caller that wants to wait for the
+    /// frame has to wake the log's writer first.
     pub(crate) fn append_relocated(&self, pg: PgId, changes: &[Change<'_>]) -> std::rc::Rc<FrameCompletion> {
         let mut builder = RecordBuilder::new(RecordKind::Relocated, pg, 0, Hlc(0));
         let volume = self.0.own_volumes[0].id;

@@ -70,7 +70,8 @@ impl<E: Env> Store<E> {
             let carried = log_usage.rewrite_bytes(segment);
             segment_bytes.saturating_sub(carried + carried / FRAMES_SHARE + WASTE_BYTES)
         };
-        // Segments that replay still reads come last: a checkpoint has to be written before they can be freed.
+        // Segments that replay still reads come last: a checkpoint has to be written before they
+        // can be freed.
         let emptiest = sealed
             .iter()
             .filter(|segment| gain(segment) >= gain_min)

@@ -94,8 +94,8 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// The next keys of a PG, above `last`, whose rows have their record in the log segment `segment`. Also returns the key to
-    /// pass as `last` next time; `None` at the end of the PG.
+    /// The next keys of a PG, above `last`, whose rows have their record in the log segment
+    /// `segment`. Also returns the key to pass as `last` next time; `None` at the end of the PG.
     async fn rows_in(
         &self,
         pg: PgId,
@@ -151,8 +151,8 @@ impl<E: Env> Store<E> {
     /// The current row of a key, when the row's record is in `segment`.
     fn row_in(&self, pg: PgId, key: &[u8], segment: LogSegment) -> Option<Row> {
         let pg = self.pg(pg).borrow();
-        // A newer change of this key is in the log already. If the old row were written again after that change, it
-        // could outlive the change.
+        // A newer change of this key is in the log already. If the old row were written again after
+        // that change, it could outlive the change.
         if pg.pending.contains_key(key) {
             return None;
         }

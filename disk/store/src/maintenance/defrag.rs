@@ -65,8 +65,8 @@ impl<E: Env> Volume<E> {
         emptiest.sort_unstable_by(|one, other| other.cmp(one));
         let mut chosen = BTreeSet::new();
         for (free, segment) in emptiest.into_iter().take(SEGMENTS_MAX) {
-            // In other segments the bodies need a quarter more than their own bytes, because free pieces are never filled to
-            // the last byte.
+            // In other segments the bodies need a quarter more than their own bytes, because free
+            // pieces are never filled to the last byte.
             let needed = (segment_bytes - free) / 4 * 5 + free;
             if free < segment_bytes / GAIN_SHARE || needed > room {
                 break;
@@ -243,8 +243,8 @@ impl<E: Env> Store<E> {
         Ok((to, taken))
     }
 
-    /// Copies `bytes` of a body, from byte `at` of the body on, into the extents `new`. The bytes are verified when they are
-    /// read.
+    /// Copies `bytes` of a body, from byte `at` of the body on, into the extents `new`. The bytes
+    /// are verified when they are read.
     async fn copy_range(
         &self,
         from: &ExtentBody,

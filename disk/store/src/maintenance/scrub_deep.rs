@@ -62,7 +62,8 @@ impl<E: Env> Store<E> {
         .await
     }
 
-    /// The PG of this core with the lowest number that is not below `pg`; `None` when there is none.
+    /// The PG of this core with the lowest number that is not below `pg`; `None` when there is
+    /// none.
     fn pg_from(&self, pg: PgId) -> Option<PgId> {
         self.pgs().find(|own_volumes| *own_volumes >= pg)
     }
@@ -190,7 +191,8 @@ impl<E: Env> Store<E> {
         Ok(None)
     }
 
-    /// Reads `bytes` of a run, from byte `at` of the run on, with zeros in place of what cannot be read.
+    /// Reads `bytes` of a run, from byte `at` of the run on, with zeros in place of what cannot be
+    /// read.
     async fn read_run(&self, run: &Run, at: u64, bytes: u64, is_deep: bool) -> Result<Vec<u8>, StoreError> {
         let mut out = Vec::with_capacity(bytes as usize);
         for (volume, offset, len) in pieces(&run.extents, at, bytes, READ_BYTES) {

@@ -35,7 +35,8 @@ impl<E: Env> Store<E> {
         one_in > 0 && count.get().is_multiple_of(one_in)
     }
 
-    /// Notes a change that is published now, in a frame at byte `frame_at` of the volume, so that it is read back later.
+    /// Notes a change that is published now, in a frame at byte `frame_at` of the volume, so that
+    /// it is read back later.
     pub(crate) fn sample(&self, pg: PgId, change: &PendingChange, segment: u32, frame_at: u64) {
         let volume = &self.0.own_volumes[0];
         let Some(generation) = self.0.log.borrow().open_segment.map(|open| open.generation) else { return };

@@ -45,8 +45,8 @@ impl<E: Env> Store<E> {
         self.0.maintenance.set(stats);
     }
 
-    /// Whether a shutdown is waiting for maintenance, or writes are (or soon will be) rejected until
-    /// maintenance frees space or memory.
+    /// Whether a shutdown is waiting for maintenance, or writes are (or soon will be) rejected
+    /// until maintenance frees space or memory.
     fn maintenance_is_urgent(&self) -> bool {
         self.is_stopping()
             || self.0.own_volumes[0].is_low()

@@ -140,7 +140,8 @@ impl Allocator {
         true
     }
 
-    /// Takes those parts of a range that are free out of the free space. Returns start and bytes of each part.
+    /// Takes those parts of a range that are free out of the free space. Returns start and bytes of
+    /// each part.
     pub fn take_free_parts(&mut self, start: u64, bytes: u64) -> Vec<(u64, u64)> {
         let end = start + bytes;
         let before = self.by_start.range(..start).next_back().map(|(&from, _)| from);
@@ -189,8 +190,8 @@ impl Allocator {
         segment_bytes: u64,
     ) -> Option<(u64, u64)> {
         let fits = self.by_size.range((bytes, 0)..).next().filter(|(have, _)| *have < segment_bytes);
-        // Of a free range that contains whole segments, only a piece at one end is taken: the one before the first
-        // whole segment, or the one after the last.
+        // Of a free range that contains whole segments, only a piece at one end is taken: the one
+        // before the first whole segment, or the one after the last.
         let ends = || {
             self.by_size.range((segment_bytes, 0)..).find_map(|&(have, start)| {
                 let (head, tail) = (
@@ -207,8 +208,8 @@ impl Allocator {
         (take > 0 && self.take_exact(start, take)).then_some((start, take))
     }
 
-    /// The number of wholly free segments. Each segment has `bytes` bytes, and the first one begins at byte `first` of
-    /// the volume.
+    /// The number of wholly free segments. Each segment has `bytes` bytes, and the first one begins
+    /// at byte `first` of the volume.
     pub fn whole_segments(&self, first: u64, bytes: u64) -> u64 {
         let runs = self.by_size.range((bytes, 0)..).map(|&(have, start)| {
             let aligned = first + (start - first).next_multiple_of(bytes);
@@ -217,9 +218,9 @@ impl Allocator {
         runs.sum()
     }
 
-    /// Takes a wholly free extent segment out of the free space, so that it can become a log segment. Returns where it
-    /// begins; `None` when there is none. Each segment has `bytes` bytes, and the first one begins at byte `first` of
-    /// the volume.
+    /// Takes a wholly free extent segment out of the free space, so that it can become a log
+    /// segment. Returns where it begins; `None` when there is none. Each segment has `bytes` bytes,
+    /// and the first one begins at byte `first` of the volume.
     pub fn take_segment(&mut self, first: u64, bytes: u64) -> Option<u64> {
         let start = self.by_size.range((bytes, 0)..).find_map(|&(have, start)| {
             let aligned = first + (start - first).next_multiple_of(bytes);
@@ -267,8 +268,8 @@ mod tests {
     #[test]
     fn free_segments_are_not_broken_up() {
         let mut allocator = Allocator::default();
-        // Segments begin at 50, 150 and 250. Free are the whole segment at 150, 30 bytes before it and 20 bytes after
-        // it, and 40 bytes at 310.
+        // Segments begin at 50, 150 and 250. Free are the whole segment at 150, 30 bytes before it
+        // and 20 bytes after it, and 40 bytes at 310.
         allocator.free(120, 150);
         allocator.free(310, 40);
         let mut taken = Vec::new();

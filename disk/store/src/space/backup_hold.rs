@@ -66,7 +66,8 @@ pub struct VolumeImage {
 }
 
 impl VolumeImage {
-    /// The image of a volume with this superblock and this device map. An open log segment is copied whole.
+    /// The image of a volume with this superblock and this device map. An open log segment is
+    /// copied whole.
     #[must_use]
     pub fn new(info: &VolumeInfo, map: &DeviceMap) -> Self {
         let (volume, uuid, geometry) = (info.identity.volume, info.identity.store_uuid, info.geometry);

@@ -5,7 +5,8 @@
 
 use stria_env::disk::BLOCK_BYTES;
 
-/// A set of blocks of 4 KiB, out of a range of a volume with `count` blocks that begins at byte `first`.
+/// A set of blocks of 4 KiB, out of a range of a volume with `count` blocks that begins at byte
+/// `first`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocks {
     first: u64,
@@ -27,8 +28,9 @@ impl Blocks {
         (start.saturating_sub(self.first) / BLOCK_BYTES, number(start + bytes))
     }
 
-    /// The set is kept as words of 64 bits, one bit for each block. Calls `each` for every word that has bits for the bytes
-    /// `start..start + bytes` of the volume, with the number of the word, the word, and a mask of these bits.
+    /// The set is kept as words of 64 bits, one bit for each block. Calls `each` for every word
+    /// that has bits for the bytes `start..start + bytes` of the volume, with the number of the
+    /// word, the word, and a mask of these bits.
     fn each_word(&mut self, start: u64, bytes: u64, mut each: impl FnMut(usize, &mut u64, u64)) {
         let (mut from, to) = self.part(start, bytes);
         while from < to {
@@ -45,8 +47,8 @@ impl Blocks {
         self.each_word(start, bytes, |_, word, mask| *word |= mask);
     }
 
-    /// Adds the blocks that the bytes `start..start + bytes` of the volume touch. Those that are in the set already are added
-    /// to `twice` as well, a set of the same range.
+    /// Adds the blocks that the bytes `start..start + bytes` of the volume touch. Those that are in
+    /// the set already are added to `twice` as well, a set of the same range.
     pub fn add_counting(&mut self, start: u64, bytes: u64, twice: &mut Self) {
         assert_eq!((self.first, self.count), (twice.first, twice.count));
         self.each_word(start, bytes, |at, word, mask| {
@@ -55,8 +57,8 @@ impl Blocks {
         });
     }
 
-    /// Combines this set with `other`, a set of the same range: `with` gets a word of each set, in which each bit stands for a
-    /// block, and returns the new word.
+    /// Combines this set with `other`, a set of the same range: `with` gets a word of each set, in
+    /// which each bit stands for a block, and returns the new word.
     pub fn combine(&mut self, other: &Self, with: impl Fn(u64, u64) -> u64) {
         assert_eq!((self.first, self.count), (other.first, other.count));
         for (word, other) in self.words.iter_mut().zip(&other.words) {

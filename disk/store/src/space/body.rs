@@ -109,7 +109,8 @@ pub struct BodyWriter<E: Env> {
 }
 
 impl<E: Env> BodyWriter<E> {
-    /// A writer for the body with identity `id`. `bytes_expected` is the size of the body, `None` when it is not known yet.
+    /// A writer for the body with identity `id`. `bytes_expected` is the size of the body, `None`
+    /// when it is not known yet.
     #[must_use]
     pub fn new(volumes: Volumes<E>, id: DataId, bytes_expected: Option<u64>) -> Self {
         Self {
@@ -136,8 +137,8 @@ impl<E: Env> BodyWriter<E> {
     /// Appends extents to the space that the writer fills.
     ///
     /// # Panics
-    /// When an extent other than the last one given ends inside a checksum block, the part of the body that one checksum
-    /// covers.
+    /// When an extent other than the last one given ends inside a checksum block, the part of the
+    /// body that one checksum covers.
     pub fn add_extents(&mut self, extents: Vec<Extent>) {
         for extent in extents {
             assert!(
@@ -149,14 +150,15 @@ impl<E: Env> BodyWriter<E> {
         }
     }
 
-    /// Writes `buf`, the next bytes of the body. Its length is a multiple of 4 KiB, unless it is the last buffer of the body.
-    /// Waits while too many writes are in flight.
+    /// Writes `buf`, the next bytes of the body. Its length is a multiple of 4 KiB, unless it is
+    /// the last buffer of the body. Waits while too many writes are in flight.
     ///
     /// # Errors
     /// The error of an earlier write of this body, or `NoBuffer`.
     ///
     /// # Panics
-    /// When `buf` is longer than [`BodyWriter::remaining_bytes`], or after a buffer whose length was no multiple of 4 KiB.
+    /// When `buf` is longer than [`BodyWriter::remaining_bytes`], or after a buffer whose length
+    /// was no multiple of 4 KiB.
     pub async fn push(&mut self, mut buf: E::Buf) -> Result<(), StoreError> {
         assert!(
             buf.len() as u64 <= self.remaining_bytes(),
@@ -185,7 +187,8 @@ impl<E: Env> BodyWriter<E> {
             self.bytes += here as u64;
             let padded = align_up(here as u64, BLOCK_BYTES) as usize;
             buf.set_len(padded);
-            // After the end of the body the buffer may have old contents, which must not reach the disk.
+            // After the end of the body the buffer may have old contents, which must not reach the
+            // disk.
             buf[here..].fill(0);
             self.submit(volume, offset, buf).await?;
             match rest {

@@ -66,7 +66,8 @@ pub struct DeviceMap {
     pub segments: Vec<Segment>,
 }
 
-/// How a volume is divided into segments. This is fixed when the volume is made, and kept in its superblock.
+/// How a volume is divided into segments. This is fixed when the volume is made, and kept in its
+/// superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     segment_log2: u32,
@@ -84,8 +85,8 @@ impl Geometry {
         Self { segment_log2: wanted.max(to_hold(bytes)).min(SEGMENT_LOG2_MAX) }
     }
 
-    /// A volume divided into segments of `1 << segment_log2` bytes; `None` outside `SEGMENT_LOG2_MIN` to
-    /// `SEGMENT_LOG2_MAX`.
+    /// A volume divided into segments of `1 << segment_log2` bytes; `None` outside
+    /// `SEGMENT_LOG2_MIN` to `SEGMENT_LOG2_MAX`.
     pub fn new(segment_log2: u32) -> Option<Self> {
         (SEGMENT_LOG2_MIN..=SEGMENT_LOG2_MAX).contains(&segment_log2).then_some(Self { segment_log2 })
     }
@@ -135,7 +136,8 @@ fn seed(uuid: u128, volume: VolumeId) -> u64 {
 }
 
 impl DeviceMap {
-    /// All log segments, oldest first: number, generation, and bytes of log (`None` while the segment is open).
+    /// All log segments, oldest first: number, generation, and bytes of log (`None` while the
+    /// segment is open).
     pub(crate) fn log_segments(&self) -> Vec<(u32, u64, Option<u32>)> {
         let of = |(number, segment): (usize, &Segment)| match segment {
             Segment::Log { generation, end } => Some((number as u32, *generation, *end)),

@@ -5,12 +5,13 @@ use stria_base::{Hlc, PgId, VolumeId, checksum::crc32c, hash::hash64};
 
 use crate::{row::Extent, space::map::Geometry};
 
-/// Version of the volume format that this release writes. Format 1 had zeros in place of position and manifest, which means
-/// that there are none.
+/// Version of the volume format that this release writes. Format 1 had zeros in place of position
+/// and manifest, which means that there are none.
 pub const FORMAT: u32 = 2;
 /// Bytes of one copy of the superblock.
 pub const SUPERBLOCK_BYTES: usize = 4096;
-/// Byte offsets of the superblock's copies in the volume; two copies are written and flushed, then the other two.
+/// Byte offsets of the superblock's copies in the volume; two copies are written and flushed, then
+/// the other two.
 pub const COPY_OFFSETS: [u64; 4] = [0, 4096, HEADER_BYTES - 8192, HEADER_BYTES - 4096];
 /// Bytes of a volume before its first segment.
 pub const HEADER_BYTES: u64 = 4 << 20;

@@ -141,8 +141,8 @@ impl<E: Env> Volume<E> {
         self.info.get()
     }
 
-    /// Writes the superblock with the next version number, the epoch. After an error it is unknown whether the old or the new
-    /// one is current.
+    /// Writes the superblock with the next version number, the epoch. After an error it is unknown
+    /// whether the old or the new one is current.
     pub(crate) async fn write_superblock(&self, info: VolumeInfo) -> Result<(), StoreError> {
         let info = VolumeInfo { epoch: self.info.get().epoch + 1, ..info };
         write_superblock(&self.volumes, &info).await?;
@@ -155,7 +155,8 @@ impl<E: Env> Volume<E> {
         self.map.borrow().clone()
     }
 
-    /// Waits until the device map is not being written. No write of the map begins while the caller keeps the permit.
+    /// Waits until the device map is not being written. No write of the map begins while the caller
+    /// keeps the permit.
     pub(crate) async fn take_map_writer(&self) -> Permit {
         self.map_writer.take(1).await
     }
@@ -178,7 +179,8 @@ impl<E: Env> Volume<E> {
         found.is_some_and(|found| matches!(found, Segment::Log { generation: of, .. } if *of == generation))
     }
 
-    /// All log segments, oldest first: number, generation, and bytes of log (`None` while the segment is open).
+    /// All log segments, oldest first: number, generation, and bytes of log (`None` while the
+    /// segment is open).
     pub(crate) fn log_segments(&self) -> Vec<(u32, u64, Option<u32>)> {
         self.map.borrow().log_segments()
     }
@@ -382,8 +384,8 @@ impl<E: Env> Volume<E> {
         Ok(())
     }
 
-    /// The number of a segment that can be used: a free one, else one that the volume grows by, else one whose extents are all
-    /// free.
+    /// The number of a segment that can be used: a free one, else one that the volume grows by,
+    /// else one whose extents are all free.
     async fn free_segment(&self) -> Result<u32, StoreError> {
         let there = self.free_segments(&self.map.borrow()).next();
         if let Some(segment) = there {
@@ -410,8 +412,9 @@ impl<E: Env> Volume<E> {
         Ok(segment)
     }
 
-    /// Seals open log segments and opens a new one; `ends` has the number of each segment to seal, and its bytes of log.
-    /// Returns number and generation of the new segment when the map is durable.
+    /// Seals open log segments and opens a new one; `ends` has the number of each segment to seal,
+    /// and its bytes of log. Returns number and generation of the new segment when the map is
+    /// durable.
     pub(crate) async fn roll_log(&self, ends: &[(u32, u32)]) -> Result<(u32, u64), StoreError> {
         let _writer = self.map_writer.take(1).await;
         let segment = self.free_segment().await?;
@@ -496,7 +499,8 @@ impl<E: Env> Volume<E> {
             _ if end == 0 => return Ok(false),
             other => panic!("segment {segment} is {other:?}, not the sealed log of generation {generation}"),
         }
-        // Generations never repeat, also when all of the log is freed: the map keeps the highest one.
+        // Generations never repeat, also when all of the log is freed: the map keeps the highest
+        // one.
         next.generation_floor = next.generation_high();
         next.segments[segment as usize] = Segment::Free;
         self.write_map(next).await?;

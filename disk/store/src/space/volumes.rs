@@ -149,7 +149,8 @@ impl<E: Env> Volumes<E> {
         Ok(buf)
     }
 
-    /// Does the same as [`Volumes::flush`], but nothing when the sync policy lets rows be durable before their bodies.
+    /// Does the same as [`Volumes::flush`], but nothing when the sync policy lets rows be durable
+    /// before their bodies.
     pub(crate) async fn flush_body(&self, id: VolumeId) -> Result<(), StoreError> {
         if self.flushes { self.flush(id).await } else { Ok(()) }
     }
@@ -161,7 +162,8 @@ impl<E: Env> Volumes<E> {
     /// Device errors; the volume counts as failed afterwards.
     pub async fn flush(&self, id: VolumeId) -> Result<(), StoreError> {
         let slot = self.slot(id)?;
-        // A flush that begins after this call covers our writes; one that is already running may have missed them.
+        // A flush that begins after this call covers our writes; one that is already running may
+        // have missed them.
         let wanted = slot.begun.get() + 1;
         loop {
             if slot.failed.get() {

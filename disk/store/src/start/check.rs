@@ -23,7 +23,8 @@ pub struct RecoveredPg {
     pub pg: PgId,
     /// Whether an acknowledged write to the PG may be lost.
     pub state: PgState,
-    /// Log records of the PG that were acknowledged and are found nowhere: the first and last number of each missing range.
+    /// Log records of the PG that were acknowledged and are found nowhere: the first and last
+    /// number of each missing range.
     pub lost: Vec<(u64, u64)>,
     /// The highest known sequence number of the PG.
     pub seq_high: u64,
@@ -47,7 +48,8 @@ impl RecoveredPg {
 }
 
 impl Replayed {
-    /// All PGs that replay found. They are complete only when every volume of the store was replayed.
+    /// All PGs that replay found. They are complete only when every volume of the store was
+    /// replayed.
     #[must_use]
     pub fn into_recovered_pgs(self) -> Vec<RecoveredPg> {
         let whole = |rows: PgRows| {

@@ -43,7 +43,8 @@ pub struct Copy {
 pub enum CopyState {
     /// The copy matches the current version.
     Current,
-    /// The copy verifies and is another version, because a write of the copies was interrupted. This is harmless.
+    /// The copy verifies and is another version, because a write of the copies was interrupted.
+    /// This is harmless.
     Stale,
     /// The copy fails verification.
     Corrupt,
@@ -278,7 +279,8 @@ fn entries(payload: &[u8]) -> Vec<RecordEntry> {
 }
 
 impl VolumeHead {
-    /// Whether a copy of superblock, device map or manifest should be written again from the others.
+    /// Whether a copy of superblock, device map or manifest should be written again from the
+    /// others.
     #[must_use]
     pub fn needs_repair(&self) -> bool {
         self.lacks_agreement || self.copies.iter().any(|copy| copy.state == CopyState::Corrupt)

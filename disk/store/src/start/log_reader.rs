@@ -84,7 +84,8 @@ struct LogReader<'a, E: Env> {
 struct SegmentEnd {
     /// Bytes of log in the segment.
     bytes: u64,
-    /// Whether a frame before the segment's sealed end, or a frame that had been acknowledged, is unreadable.
+    /// Whether a frame before the segment's sealed end, or a frame that had been acknowledged, is
+    /// unreadable.
     is_corrupt: bool,
 }
 
@@ -143,8 +144,8 @@ impl<E: Env> LogReader<'_, E> {
         Ok((volume, self.rescue))
     }
 
-    /// Reads the frames of one log segment from byte `from` on, up to the segment's sealed end or, in an open segment, up to
-    /// the first place without a valid frame.
+    /// Reads the frames of one log segment from byte `from` on, up to the segment's sealed end or,
+    /// in an open segment, up to the first place without a valid frame.
     async fn read_segment(
         &mut self,
         (segment, generation, end): (u32, u64, Option<u32>),

@@ -105,7 +105,8 @@ pub async fn probe_volume<E: Env>(
     }
 }
 
-/// Reads both copies of a volume's device map. Returns the newest one that verifies, and which copy it is, 0 or 1.
+/// Reads both copies of a volume's device map. Returns the newest one that verifies, and which copy
+/// it is, 0 or 1.
 pub(crate) async fn read_map<E: Env>(
     env: &E,
     disk: &E::Disk,
@@ -365,7 +366,8 @@ fn adopt_runs<E: Env>(volume: &Volume<E>, replayed: &VolumeReplay) -> Result<(),
     runs.chain(&named).try_for_each(|extent| volume.adopt(*extent))
 }
 
-/// Brings all rows of paged PGs into memory, because logs of other cores may have changes of these rows.
+/// Brings all rows of paged PGs into memory, because logs of other cores may have changes of these
+/// rows.
 async fn load_all<E: Env>(
     env: &E,
     volumes: &Volumes<E>,

@@ -164,8 +164,8 @@ impl<E: Env> LogReplay<E> {
         Ok(true)
     }
 
-    /// Ends the replay without reading the runs, for a store that serves reads before it has read its runs: see
-    /// [`crate::Store::load`]. Only after [`LogReplay::open_runs`] returned true.
+    /// Ends the replay without reading the runs, for a store that serves reads before it has read
+    /// its runs: see [`crate::Store::load`]. Only after [`LogReplay::open_runs`] returned true.
     #[must_use]
     pub fn defer_runs(self) -> Replayed {
         let (mut rows, mut replayed) =

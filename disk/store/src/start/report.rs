@@ -188,8 +188,8 @@ pub struct Replayed {
 }
 
 impl Replayed {
-    /// Whether everything on these volumes was written by `cores` cores, each on its own volume. A store may be opened with
-    /// `rows_are_local` only when this is so for all cores.
+    /// Whether everything on these volumes was written by `cores` cores, each on its own volume. A
+    /// store may be opened with `rows_are_local` only when this is so for all cores.
     #[must_use]
     pub fn rows_are_local(&self, cores: u16) -> bool {
         all_rows_are_local(self.volumes.iter(), cores)

@@ -58,7 +58,8 @@ pub(crate) struct Checkpoints {
     pub(crate) reached: Cell<MigrationPhase>,
     /// The current manifests, one per volume of this core.
     pub(crate) held: RefCell<Vec<HeldManifest>>,
-    /// Where the log of each volume of this core ended when the store was opened; `None` for a volume without a log.
+    /// Where the log of each volume of this core ended when the store was opened; `None` for a
+    /// volume without a log.
     pub(crate) ends: Vec<Option<Position>>,
     /// Bytes of log that were replayed when the store was opened; 0 after the next checkpoint.
     pub(crate) replayed_bytes: Cell<u64>,
@@ -116,7 +117,8 @@ impl Checkpoints {
         }
     }
 
-    /// Waits until no checkpoint is being written. No checkpoint begins while the caller keeps the permit.
+    /// Waits until no checkpoint is being written. No checkpoint begins while the caller keeps the
+    /// permit.
     pub(crate) async fn lock_checkpoints(&self) -> Permit {
         self.turn.take(1).await
     }

@@ -45,7 +45,8 @@ pub(crate) struct Cursor<E: Env> {
     mode: CursorMode,
     /// The lowest key that may still have to be shown.
     from: Vec<u8>,
-    /// The version of the PG's list of runs when the cursor opened `runs`; `None` before the first step.
+    /// The version of the PG's list of runs when the cursor opened `runs`; `None` before the first
+    /// step.
     version: Option<u64>,
     runs: Vec<RunCursor>,
     ahead: usize,
@@ -77,14 +78,15 @@ impl<E: Env> Cursor<E> {
         Self { store: store.clone(), pg, mode, from, version: None, runs: Vec::new(), ahead: 1 }
     }
 
-    /// Shows the next rows of the PG to `each`, at most `most`. Returns true when there may be more rows and `each` did
-    /// not return `Break`.
+    /// Shows the next rows of the PG to `each`, at most `most`. Returns true when there may be more
+    /// rows and `each` did not return `Break`.
     pub(crate) async fn next(&mut self, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
         let store = self.store.clone();
         loop {
             self.follow_runs();
             {
-                // Runs that a checkpoint replaces meanwhile keep their space until this read has ended.
+                // Runs that a checkpoint replaces meanwhile keep their space until this read has
+                // ended.
                 let _reading = store.0.pins.runs.begin();
                 for run in &mut self.runs {
                     store.read_more(run, &self.from, self.ahead).await?;
@@ -106,7 +108,8 @@ impl<E: Env> Cursor<E> {
             } else {
                 self.step_in_memory(&pg, &mut count)
             };
-            // A long scan reads more blocks at once with each step; a page of a listing needs a block or two of each run.
+            // A long scan reads more blocks at once with each step; a page of a listing needs a
+            // block or two of each run.
             self.ahead = (self.ahead * 2).min(BLOCKS_AHEAD_MAX);
             if is_end || shown > 0 {
                 return Ok(!is_end && !is_over);
@@ -131,7 +134,8 @@ impl<E: Env> Cursor<E> {
         self.runs = pg.pages.views.iter().take(count).map(at).collect();
     }
 
-    /// Shows rows of a PG that was brought back into memory since the scan began. Returns whether these were the last rows.
+    /// Shows rows of a PG that was brought back into memory since the scan began. Returns whether
+    /// these were the last rows.
     fn step_in_memory(&mut self, pg: &Pg, each: &mut Visitor<'_>) -> bool {
         let (first, mut is_end) = (self.from.clone(), true);
         pg.index.scan(Bound::Included(&first), &mut |key, row| {
@@ -145,13 +149,14 @@ impl<E: Env> Cursor<E> {
         is_end
     }
 
-    /// Merges the blocks read so far with up to `most` changes, and shows the rows below the first key that is still unread.
-    /// Returns whether these were the last rows of the PG.
+    /// Merges the blocks read so far with up to `most` changes, and shows the rows below the first
+    /// key that is still unread. Returns whether these were the last rows of the PG.
     fn step(&mut self, pg: &Pg, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
         let Self { runs, from, mode, .. } = self;
         let changes = pg.changes(Bound::Included(from), most);
         let unread = runs.iter().filter_map(|run| run.unread_key()).min().map(Box::from);
-        // At most `most` changes were asked for. When exactly `most` were found, further ones may follow.
+        // At most `most` changes were asked for. When exactly `most` were found, further ones may
+        // follow.
         let unseen = changes.last().filter(|_| changes.len() == most).map(|last| successor(&last.key).into());
         let end: Option<Box<[u8]>> = unread.into_iter().chain(unseen).min();
         let mut changes = changes.into_iter().peekable();

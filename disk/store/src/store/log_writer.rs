@@ -68,8 +68,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Completes when an idle log should write a marker, a frame without records that proves the frame before it durable. Never
-    /// completes when the log needs no marker.
+    /// Completes when an idle log should write a marker, a frame without records that proves the
+    /// frame before it durable. Never completes when the log needs no marker.
     async fn idle_delay(&self) {
         let proven = {
             let log = self.0.log.borrow();
@@ -166,8 +166,8 @@ impl<E: Env> Store<E> {
         Ok((WrittenFrame { seq: header.seq, segment: open_segment.segment, payload_at, begin }, buf))
     }
 
-    /// Writes one frame into the log segment `open_segment`, after the frames that it has. Returns the frame's header, its
-    /// offset in the volume, and the buffer.
+    /// Writes one frame into the log segment `open_segment`, after the frames that it has. Returns
+    /// the frame's header, its offset in the volume, and the buffer.
     async fn write_at(
         &self,
         open_segment: OpenSegment,
@@ -218,8 +218,8 @@ impl<E: Env> Store<E> {
         log.next_seq += 1;
         log.prev_hash = header.hash();
         log.written_seq = header.seq;
-        // A marker is a frame without records, so no later frame has to prove it durable: else each marker would need another
-        // one.
+        // A marker is a frame without records, so no later frame has to prove it durable: else each
+        // marker would need another one.
         let proves = if header.count == 0 { header.seq } else { header.durable_upto };
         log.proven_seq = log.proven_seq.max(proves);
         log.frames += 1;
@@ -231,8 +231,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Writes a frame of `bytes` bytes: its header `head`, the pieces of its payload, then zeros. Everything goes through
-    /// `buf`, which is written each time it is full.
+    /// Writes a frame of `bytes` bytes: its header `head`, the pieces of its payload, then zeros.
+    /// Everything goes through `buf`, which is written each time it is full.
     async fn write_pieces(
         &self,
         (volume, mut offset): (VolumeId, u64),

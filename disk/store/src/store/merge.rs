@@ -71,16 +71,17 @@ impl<E: Env> Store<E> {
     }
 }
 
-/// How many runs are merged of a PG whose rows are in memory: all when there are many, or when the newer runs outweigh the
-/// oldest one.
+/// How many runs are merged of a PG whose rows are in memory: all when there are many, or when the
+/// newer runs outweigh the oldest one.
 fn count_of_resident(runs: &[Run]) -> usize {
     let Some((base, deltas)) = runs.split_last() else { return 0 };
     let delta_bytes: u64 = deltas.iter().map(|run| run.bytes).sum();
     if runs.len() >= RUNS_MAX || delta_bytes > base.bytes { runs.len() } else { 0 }
 }
 
-/// How many runs of a paged PG are merged: none while there are few, else the newest two, and further ones for as long as the
-/// next run is at most twice as large as all newer ones together. Merging all runs would be much to read and write.
+/// How many runs of a paged PG are merged: none while there are few, else the newest two, and
+/// further ones for as long as the next run is at most twice as large as all newer ones together.
+/// Merging all runs would be much to read and write.
 fn count_of_paged(runs: &[Run]) -> usize {
     if runs.len() < RUNS_MAX {
         return 0;

@@ -86,7 +86,8 @@ impl<E: Env> Store<E> {
     pub async fn resolve<K: AsRef<[u8]>>(&self, pg: PgId, keys: &[K]) -> Result<Resolved<E>, StoreError> {
         let resolved = self.hold(pg, keys);
         for key in resolved.keys.iter().flatten() {
-            // If a checkpoint replaces the runs meanwhile, the runs keep their space until this read has ended.
+            // If a checkpoint replaces the runs meanwhile, the runs keep their space until this
+            // read has ended.
             let _reading = self.0.pins.runs.begin();
             let views = {
                 let pg = self.pg(pg).borrow();
@@ -111,8 +112,8 @@ impl<E: Env> Store<E> {
         Ok(resolved)
     }
 
-    /// Commits changes without waiting until they are durable. If the PG is paged, the rows to be changed are brought into
-    /// memory first.
+    /// Commits changes without waiting until they are durable. If the PG is paged, the rows to be
+    /// changed are brought into memory first.
     pub fn commit_later(&self, pg: PgId, changes: Vec<Change>) {
         if self.is_resident(pg) {
             drop(self.commit(pg, changes));
@@ -325,7 +326,8 @@ impl<E: Env> Store<E> {
     fn page_out(&self, id: PgId) {
         self.0.paged_out_ns.set(self.0.env.mono_ns());
         let mut pg = self.pg(id).borrow_mut();
-        // When a pending change is published, it needs the row that it replaces: that row stays in memory.
+        // When a pending change is published, it needs the row that it replaces: that row stays in
+        // memory.
         let pending: Vec<Box<[u8]>> = pg.pending.keys().cloned().collect();
         for key in pending {
             let row = pg.visible(&key).map(|row: RowView<'_>| row.to_row());

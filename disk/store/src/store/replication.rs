@@ -28,7 +28,8 @@ use crate::{
 /// Receives the records of replicated PGs. It is called on the owner core, between two steps of the
 /// store.
 pub trait Replicator {
-    /// A record was sequenced. `pieces` are its bytes: joined, they are what [`ReplicatedRecord::decode`] reads.
+    /// A record was sequenced. `pieces` are its bytes: joined, they are what
+    /// [`ReplicatedRecord::decode`] reads.
     fn sequenced(&self, pg: PgId, pg_seq: u64, pieces: &[Bytes]);
     /// These records, and all earlier ones, are durable on this node. Each is given as its PG and
     /// sequence number, in log order.

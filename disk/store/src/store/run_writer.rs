@@ -1,7 +1,7 @@
 //! Writing one run: rows are copied out of the index in steps and written as blocks fill.
 //!
-//! Invariant: no borrow of a PG outlives a step of `ROWS_PER_STEP` rows, and no step writes. Runs on the PG's
-//! owner core, inside a checkpoint.
+//! Invariant: no borrow of a PG outlives a step of `ROWS_PER_STEP` rows, and no step writes. Runs
+//! on the PG's owner core, inside a checkpoint.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -39,7 +39,8 @@ const WRITE_BUFFER_BYTES: usize = 256 << 10;
 pub(crate) enum Rows {
     /// The run gets all rows of the PG, and tombstones that some log may still need.
     All,
-    /// The run gets the rows whose changes were taken for this checkpoint, as they are when they are copied.
+    /// The run gets the rows whose changes were taken for this checkpoint, as they are when they
+    /// are copied.
     Changed,
     /// The run gets changed rows, merged with the rows of older runs.
     Merged(CursorMode),
@@ -52,7 +53,8 @@ pub(crate) struct Written {
 }
 
 impl<E: Env> Store<E> {
-    /// Writes a new run of a PG and adds its space to `extents`. Returns `None` when there is no row for the run.
+    /// Writes a new run of a PG and adds its space to `extents`. Returns `None` when there is no
+    /// row for the run.
     pub(crate) async fn write_run(
         &self,
         pg: PgId,
@@ -132,8 +134,8 @@ impl<E: Env> Store<E> {
     }
 }
 
-/// Copies the next rows of a PG into a run, with the tombstones between them that are still needed. Returns the last key
-/// copied; `None` when no more rows are left.
+/// Copies the next rows of a PG into a run, with the tombstones between them that are still needed.
+/// Returns the last key copied; `None` when no more rows are left.
 fn copy_all(pg: &Pg, from: Bound<&[u8]>, builder: &mut RunBuilder) -> Option<Box<[u8]>> {
     let tombstones = pg.tombstones.as_ref().map(|gone| gone.some(from, ROWS_PER_STEP)).unwrap_or_default();
     let mut tombstones = tombstones.into_iter().peekable();
@@ -161,8 +163,8 @@ fn copy_all(pg: &Pg, from: Bound<&[u8]>, builder: &mut RunBuilder) -> Option<Box
     last.filter(|_| count == ROWS_PER_STEP)
 }
 
-/// Copies the next changed rows of a PG into a run as they are now, and tombstones of those that were deleted. Returns the last
-/// key copied; `None` when no more changed rows are left.
+/// Copies the next changed rows of a PG into a run as they are now, and tombstones of those that
+/// were deleted. Returns the last key copied; `None` when no more changed rows are left.
 fn copy_changed(pg: &Pg, from: Bound<&[u8]>, builder: &mut RunBuilder) -> Option<Box<[u8]>> {
     let (mut count, mut last) = (0, None);
     let taken = pg.taken.as_ref().expect("taken before the run was begun");
@@ -176,7 +178,8 @@ fn copy_changed(pg: &Pg, from: Bound<&[u8]>, builder: &mut RunBuilder) -> Option
     last.filter(|_| count == ROWS_PER_STEP)
 }
 
-/// Adds the extents `more` to a run's extents. One that begins where the last extent ends is joined with that extent.
+/// Adds the extents `more` to a run's extents. One that begins where the last extent ends is joined
+/// with that extent.
 fn join(extents: &mut Vec<Extent>, more: Vec<Extent>) {
     for extent in more {
         match extents.last_mut() {

@@ -44,7 +44,8 @@ pub struct StoreStats {
     pub log_moves: u64,
     /// The number of writes of this core that failed.
     pub write_errors: u64,
-    /// Bytes of volumes that this core does not use before a restart, because a write in them failed.
+    /// Bytes of volumes that this core does not use before a restart, because a write in them
+    /// failed.
     pub unusable_bytes: u64,
     /// Whether the volume with this core's rows was missing at startup.
     pub absent: bool,

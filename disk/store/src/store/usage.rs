@@ -87,7 +87,8 @@ impl<E: Env> Store<E> {
         self.0.key_usage.borrow_mut().changed = is_enabled.then(BTreeSet::new);
     }
 
-    /// The groups that changed since the last call, or since [`Store::track_usage_changes`], with their sums as they are now.
+    /// The groups that changed since the last call, or since [`Store::track_usage_changes`], with
+    /// their sums as they are now.
     #[must_use]
     pub fn take_usage_changes(&self) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
         self.0.key_usage.borrow_mut().take_changed()

@@ -1,8 +1,8 @@
 //! The head of an HTTP request: parsed once, kept in one allocation, read by offsets.
 //!
-//! Invariant: a `Head` that exists is unambiguous. Its lines end in CR LF, its names are tokens, its values hold no
-//! control character, its Host is single, and it is decided how the end of its body is found. Runs on the accepting
-//! core; owned by the connection for one request.
+//! Invariant: a `Head` that exists is unambiguous. Its lines end in CR LF, its names are tokens,
+//! its values hold no control character, its Host is single, and it is decided how the end of its
+//! body is found. Runs on the accepting core; owned by the connection for one request.
 
 mod parse;
 #[cfg(test)]
@@ -35,7 +35,7 @@ pub enum Method {
 /// The HTTP version of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// HTTP/1.0: the server answers, then closes the connection.
+    /// HTTP/1.0: the server responds, then closes the connection.
     Http10,
     /// HTTP/1.1
     Http11,
@@ -52,8 +52,8 @@ pub enum BodyFraming {
     Chunked,
 }
 
-/// A part of the head: the offset of its first byte, and the offset at which it ends (that of the first byte after it).
-/// 16 bits are enough, because a head has at most 16 KiB.
+/// A part of the head: the offset of its first byte, and the offset at which it ends (that of the
+/// first byte after it). 16 bits are enough, because a head has at most 16 KiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Span {
     start: u16,
@@ -90,7 +90,8 @@ impl Field {
     }
 }
 
-/// A request head, small to move: one allocation holds its bytes and, after them, the index of its header lines.
+/// A request head, small to move: one allocation holds its bytes and, after them, the index of its
+/// header lines.
 #[derive(Clone)]
 pub struct Head {
     bytes: Box<[u8]>,
@@ -165,13 +166,15 @@ impl Head {
         self.slice(self.method_text)
     }
 
-    /// The path as the client sent it, percent-encoding untouched. It starts with `/`, or is `*` for OPTIONS.
+    /// The path as the client sent it, percent-encoding untouched. It starts with `/`, or is `*`
+    /// for OPTIONS.
     #[must_use]
     pub fn path(&self) -> &[u8] {
         self.slice(self.path)
     }
 
-    /// The query string after the first `?` of the request's target, as the client sent it; empty when there is none.
+    /// The query string after the first `?` of the request's target, as the client sent it; empty
+    /// when there is none.
     #[must_use]
     pub fn query(&self) -> &[u8] {
         self.query.map_or(&[], |span| self.slice(span))
@@ -183,7 +186,8 @@ impl Head {
         self.version
     }
 
-    /// The value of the Host header as the client sent it, port included; empty for an HTTP/1.0 request without the header.
+    /// The value of the Host header as the client sent it, port included; empty for an HTTP/1.0
+    /// request without the header.
     #[must_use]
     pub fn host(&self) -> &[u8] {
         self.slice(self.host)
@@ -195,12 +199,14 @@ impl Head {
         (self.bytes.len() - usize::from(self.head_bytes)) / FIELD_BYTES
     }
 
-    /// All header lines in the order sent: the name as sent, and the value without white space around it.
+    /// All header lines in the order sent: the name as sent, and the value without white space
+    /// around it.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> + Clone {
         self.fields().map(|field| (self.slice(field.name), self.slice(field.value)))
     }
 
-    /// The values of all header lines named `name`, in the order sent. Upper and lower case do not matter.
+    /// The values of all header lines named `name`, in the order sent. Upper and lower case do not
+    /// matter.
     pub fn get_all<'h, 'n>(&'h self, name: &'n str) -> impl Iterator<Item = &'h [u8]> + use<'h, 'n> {
         self.fields().filter(move |field| self.named(field, name)).map(|field| self.slice(field.value))
     }
@@ -210,7 +216,8 @@ impl Head {
             && self.slice(field.name).eq_ignore_ascii_case(name.as_bytes())
     }
 
-    /// The value of the first header line named `name`; `None` when there is none. Upper and lower case do not matter.
+    /// The value of the first header line named `name`; `None` when there is none. Upper and lower
+    /// case do not matter.
     #[must_use]
     pub fn get<'h>(&'h self, name: &str) -> Option<&'h [u8]> {
         let field = self.fields().find(|field| self.named(field, name))?;
@@ -227,8 +234,8 @@ impl Head {
         if values.next().is_some() { Err(Duplicate) } else { Ok(first) }
     }
 
-    /// A copy of the head to which the header lines `lines` are added; `None` when one of `lines` is not legal, or when
-    /// the copy would have too many header lines.
+    /// A copy of the head to which the header lines `lines` are added; `None` when one of `lines`
+    /// is not legal, or when the copy would have too many header lines.
     #[must_use]
     pub fn with<'l>(&self, lines: impl Iterator<Item = (&'l [u8], &'l [u8])>) -> Option<Self> {
         let text = usize::from(self.head_bytes);

@@ -1,7 +1,7 @@
 //! Parses a [`Head`] and refuses every form that two readers could take differently (RFC 9112 §11).
 //!
-//! Invariant: nothing is repaired. Flaws that the crate httparse tolerates (bare LF, folded lines, leading empty lines)
-//! are refused before httparse sees the head. Runs on the accepting core.
+//! Invariant: nothing is repaired. Flaws that the crate httparse tolerates (bare LF, folded lines,
+//! leading empty lines) are refused before httparse sees the head. Runs on the accepting core.
 
 use std::mem::MaybeUninit;
 
@@ -10,8 +10,8 @@ use stria_base::limits::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 use super::{BodyFraming, FIELD_BYTES, Field, Head, Method, Span, Version};
 use crate::HeadError;
 
-/// Parses the request head at the start of `bytes`. Returns the head and its length in bytes, or `None` when more bytes are
-/// needed. Bytes after the head are not looked at.
+/// Parses the request head at the start of `bytes`. Returns the head and its length in bytes, or
+/// `None` when more bytes are needed. Bytes after the head are not looked at.
 ///
 /// # Errors
 /// [`HeadError`] as soon as the bytes at hand break a rule, also before the head is complete.
@@ -61,8 +61,8 @@ pub fn parse(bytes: &[u8]) -> Result<Option<(Head, usize)>, HeadError> {
     Ok(Some((head, len)))
 }
 
-/// Finds the blank line that ends a request head and checks every byte before it. Returns the head's length in bytes; `None`
-/// when the blank line has not arrived yet.
+/// Finds the blank line that ends a request head and checks every byte before it. Returns the
+/// head's length in bytes; `None` when the blank line has not arrived yet.
 fn head_len(bytes: &[u8]) -> Result<Option<usize>, HeadError> {
     if bytes.starts_with(b"PRI * HTTP/2") {
         return Err(HeadError::Http2Preface);
@@ -88,15 +88,17 @@ fn head_len(bytes: &[u8]) -> Result<Option<usize>, HeadError> {
     if bytes.len() >= HEAD_BYTES_MAX { Err(HeadError::HeadTooLarge) } else { Ok(None) }
 }
 
-/// Finds the bytes of `word` whose value is at most 13 (CR): in the result, the highest bit of each such byte is set.
-/// Because of carries, a more significant byte may be marked by mistake, so callers look at each marked byte.
+/// Finds the bytes of `word` whose value is at most 13 (CR): in the result, the highest bit of each
+/// such byte is set. Because of carries, a more significant byte may be marked by mistake, so
+/// callers look at each marked byte.
 const fn control_marks(word: u64) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const LIMIT: u64 = ONES * (b'\r' as u64 + 1);
     word.wrapping_sub(LIMIT) & !word & (ONES << 7)
 }
 
-/// Checks the byte at offset `at` of a request head. Returns the head's length in bytes if the head ends with this byte.
+/// Checks the byte at offset `at` of a request head. Returns the head's length in bytes if the head
+/// ends with this byte.
 fn control_byte(window: &[u8], at: usize, line_start: &mut usize) -> Result<Option<usize>, HeadError> {
     match window[at] {
         0 => return Err(HeadError::NulByte),
@@ -159,8 +161,8 @@ fn set_host(head: &mut Head) -> Result<(), HeadError> {
     Ok(())
 }
 
-/// Whether `host` is a host name, an IPv4 address or a bracketed IPv6 address, with an optional port. User info, paths and
-/// white space are refused.
+/// Whether `host` is a host name, an IPv4 address or a bracketed IPv6 address, with an optional
+/// port. User info, paths and white space are refused.
 fn is_authority(host: &[u8]) -> bool {
     let (name, port) = match host.iter().rposition(|&b| b == b':') {
         Some(colon) if !host.ends_with(b"]") => (&host[..colon], &host[colon + 1..]),
@@ -179,7 +181,8 @@ fn is_authority(host: &[u8]) -> bool {
 
 fn set_target(head: &mut Head, target: Span) -> Result<(), HeadError> {
     let text = head.slice(target);
-    // A target consists of visible ASCII and raw UTF-8; a fragment (`#…`) never belongs into a request.
+    // A target consists of visible ASCII and raw UTF-8; a fragment (`#…`) never belongs into a
+    // request.
     if text.iter().any(|&b| b <= b' ' || b == 0x7f || b == b'#') {
         return Err(HeadError::BadTarget);
     }
@@ -211,7 +214,8 @@ fn set_target(head: &mut Head, target: Span) -> Result<(), HeadError> {
     Ok(())
 }
 
-/// The part `authority` of a target `http://authority/...`; `None` when the target has another form.
+/// The part `authority` of a target `http://authority/...`; `None` when the target has another
+/// form.
 fn absolute_authority(text: &[u8]) -> Option<&[u8]> {
     let colon = text.iter().position(|&b| b == b':')?;
     let scheme = &text[..colon];
@@ -223,7 +227,8 @@ fn absolute_authority(text: &[u8]) -> Option<&[u8]> {
     (end > 0).then_some(&rest[..end])
 }
 
-/// Decides how the end of the body is found, by RFC 9112 §6.3. Every doubtful combination of headers is refused.
+/// Decides how the end of the body is found, by RFC 9112 §6.3. Every doubtful combination of
+/// headers is refused.
 fn framing(head: &Head) -> Result<BodyFraming, HeadError> {
     let (mut length, mut encoding) = (None, None);
     for field in head.fields() {

@@ -1,5 +1,5 @@
-//! Tests of the parser: request heads that it accepts, and heads that it refuses, with the error for each. Each refused
-//! head is one that two implementations of HTTP have read differently.
+//! Tests of the parser: request heads that it accepts, and heads that it refuses, with the error
+//! for each. Each refused head is one that two implementations of HTTP have read differently.
 
 use proptest::prelude::*;
 use stria_base::limits::HEADER_COUNT_MAX;
@@ -333,8 +333,8 @@ proptest! {
         let _ = parse(&bytes);
     }
 
-    /// Parses a good head with one byte changed. The result, an error or a head, must be the same when more bytes
-    /// follow.
+    /// Parses a good head with one byte changed. The result, an error or a head, must be the same
+    /// when more bytes follow.
     #[test]
     fn one_byte_changed(at in 0..OK.len(), byte: u8) {
         let mut bytes = OK.as_bytes().to_vec();

@@ -1,4 +1,5 @@
-//! A slow and obvious model of the policy rules, and random policies on which the model and the code have to agree.
+//! A slow and obvious model of the policy rules, and random policies on which the model and the
+//! code have to agree.
 
 use std::fmt::Write;
 
@@ -7,8 +8,8 @@ use proptest::prelude::*;
 use super::{ALICE, BOB, TestContext};
 use crate::{AccessRequest, Action, Key, Policy, Principal, Verdict, pattern::Pattern};
 
-/// A statement of a random policy, as its document has it. The flag beside a list says whether the list is inverted, as
-/// in `NotAction`.
+/// A statement of a random policy, as its document has it. The flag beside a list says whether the
+/// list is inverted, as in `NotAction`.
 #[derive(Clone, Debug)]
 struct Statement {
     allows: bool,
@@ -37,7 +38,8 @@ const ACTIONS: [(Action, &str); 5] = [
 const CALLERS: [(fn() -> Option<&'static Principal>, &[&str]); 3] =
     [(|| Some(&*ALICE), &["AKALICE", "a11ce"]), (|| Some(&*BOB), &["AKBOB", "b0b"]), (|| None, &[])];
 
-/// Whether `pattern` matches `text`: compares letter by letter, and tries every length that a `*` can stand for.
+/// Whether `pattern` matches `text`: compares letter by letter, and tries every length that a `*`
+/// can stand for.
 fn glob(pattern: &[char], text: &[char]) -> bool {
     match (pattern, text) {
         ([], text) => text.is_empty(),

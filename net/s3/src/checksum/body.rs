@@ -1,7 +1,7 @@
 //! The checksums that a request announces for its body, and the hashing that verifies them.
 //!
-//! Invariant: [`BodyHasher::finish`] succeeds only if every digest the client gave, in a header or in a trailer, equals
-//! the computed one. Runs on the accepting core.
+//! Invariant: [`BodyHasher::finish`] succeeds only if every digest the client gave, in a header or
+//! in a trailer, equals the computed one. Runs on the accepting core.
 
 use stria_http::Head;
 use stria_md5lanes::Md5;
@@ -37,11 +37,12 @@ const OTHER_CHECKSUM_HEADERS: [&str; 3] =
     ["x-amz-checksum-algorithm", "x-amz-checksum-mode", "x-amz-checksum-type"];
 
 impl RequestChecksums {
-    /// Reads the checksum headers of a request. `has_trailer` says whether a trailer section follows the body.
+    /// Reads the checksum headers of a request. `has_trailer` says whether a trailer section
+    /// follows the body.
     ///
     /// # Errors
-    /// `InvalidDigest` for a malformed Content-MD5, `InvalidRequest` for the other headers, `NotImplemented` for an algorithm
-    /// that this server does not know.
+    /// `InvalidDigest` for a malformed Content-MD5, `InvalidRequest` for the other headers,
+    /// `NotImplemented` for an algorithm that this server does not know.
     pub fn parse(head: &Head, has_trailer: bool) -> Result<Self, S3Error> {
         let content_md5 = match head.get_single("content-md5").map_err(|_| ErrorCode::InvalidDigest)? {
             None => None,
@@ -131,11 +132,14 @@ pub struct BodyHasher {
     request: RequestChecksums,
     payload_sha256: Option<[u8; 32]>,
     md5: Md5,
-    /// Computes the checksum; `None` when the checksum is the MD5, which the entity tag needs anyway.
+    /// Computes the checksum; `None` when the checksum is the MD5, which the entity tag needs
+    /// anyway.
     checksum: Option<Hasher>,
-    /// Computes the SHA-256; `None` when the request announces none, or when the checksum is SHA-256 anyway.
+    /// Computes the SHA-256; `None` when the request announces none, or when the checksum is
+    /// SHA-256 anyway.
     sha256: Option<Hasher>,
-    /// Computes the CRC64NVME beside another checksum; in a box, because only few parts of uploads need it.
+    /// Computes the CRC64NVME beside another checksum; in a box, because only few parts of uploads
+    /// need it.
     crc64nvme: Option<Box<Hasher>>,
 }
 
@@ -146,13 +150,15 @@ pub struct BodyDigests {
     pub md5: [u8; 16],
     /// The checksum of the body, by the client's algorithm or else by the default one.
     pub checksum: Checksum,
-    /// The CRC64NVME of the body, if [`BodyHasher::with_crc64nvme`] asked for it and it is not the checksum anyway.
+    /// The CRC64NVME of the body, if [`BodyHasher::with_crc64nvme`] asked for it and it is not the
+    /// checksum anyway.
     pub crc64nvme: Option<[u8; 8]>,
 }
 
 impl BodyHasher {
-    /// Makes the hasher for a body. `payload_sha256` is the SHA-256 that the body must have (`x-amz-content-sha256`); `default`
-    /// is the checksum algorithm for a client that sends no checksum.
+    /// Makes the hasher for a body. `payload_sha256` is the SHA-256 that the body must have
+    /// (`x-amz-content-sha256`); `default` is the checksum algorithm for a client that sends no
+    /// checksum.
     #[must_use]
     pub fn new(request: RequestChecksums, payload_sha256: Option<[u8; 32]>, default: Algorithm) -> Self {
         let algorithm = request.algorithm().unwrap_or(default);
@@ -167,9 +173,9 @@ impl BodyHasher {
         }
     }
 
-    /// Makes the hasher compute the CRC64NVME too, whatever checksum the client sends. Parts of uploads need this,
-    /// because the checksum of the whole object may be a CRC64NVME although the client sent another checksum for the
-    /// part.
+    /// Makes the hasher compute the CRC64NVME too, whatever checksum the client sends. Parts of
+    /// uploads need this, because the checksum of the whole object may be a CRC64NVME although the
+    /// client sent another checksum for the part.
     #[must_use]
     pub fn with_crc64nvme(mut self) -> Self {
         let is_checksum = matches!(self.checksum, Some(Hasher::Crc(Algorithm::Crc64Nvme, _)));
@@ -183,8 +189,8 @@ impl BodyHasher {
         self.update_all_but_md5(bytes);
     }
 
-    /// Hashes the next bytes of the payload for everything but the MD5, which has to be updated through [`BodyHasher::md5`]:
-    /// MD5s of several bodies are faster when computed together.
+    /// Hashes the next bytes of the payload for everything but the MD5, which has to be updated
+    /// through [`BodyHasher::md5`]: MD5s of several bodies are faster when computed together.
     pub fn update_all_but_md5(&mut self, bytes: &[u8]) {
         for hasher in [&mut self.checksum, &mut self.sha256].into_iter().flatten() {
             hasher.update(bytes);
@@ -194,13 +200,14 @@ impl BodyHasher {
         }
     }
 
-    /// The running MD5 of the body. Take it out, hash the next bytes with it, and put it back before the next call.
+    /// The running MD5 of the body. Take it out, hash the next bytes with it, and put it back
+    /// before the next call.
     pub fn md5(&mut self) -> &mut Md5 {
         &mut self.md5
     }
 
-    /// Compares the computed digests with all that the client announced. `trailer` gives a trailer's value by its lower-case
-    /// name.
+    /// Compares the computed digests with all that the client announced. `trailer` gives a
+    /// trailer's value by its lower-case name.
     ///
     /// # Errors
     /// `XAmzContentSHA256Mismatch`, `BadDigest`, or `InvalidRequest` for a malformed trailer.

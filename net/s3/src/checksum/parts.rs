@@ -1,7 +1,8 @@
 //! Checksums and entity tags over the parts of a multipart upload.
 //!
-//! Invariant: a full-object checksum made from those of the parts equals the one over the whole body; a composite
-//! checksum is a hash of digests and never passes for a full-object one. Runs on any core.
+//! Invariant: a full-object checksum made from those of the parts equals the one over the whole
+//! body; a composite checksum is a hash of digests and never passes for a full-object one. Runs on
+//! any core.
 
 use super::{Algorithm, Checksum, Hasher, crc_digest};
 
@@ -51,8 +52,9 @@ impl ChecksumType {
     }
 }
 
-/// The composite checksum of a multipart object: the hash of the parts' digests in order. Clients see it with `-` and
-/// the number of parts after it. `None` without parts or when a part has another algorithm.
+/// The composite checksum of a multipart object: the hash of the parts' digests in order. Clients
+/// see it with `-` and the number of parts after it. `None` without parts or when a part has
+/// another algorithm.
 #[must_use]
 pub fn composite(algorithm: Algorithm, parts: &[Checksum]) -> Option<Checksum> {
     let mut hasher = Hasher::new(algorithm);
@@ -65,8 +67,8 @@ pub fn composite(algorithm: Algorithm, parts: &[Checksum]) -> Option<Checksum> {
     (!parts.is_empty()).then(|| hasher.finish())
 }
 
-/// The CRC of the whole body, from each part's CRC and length in bytes. `None` without parts, when a
-/// part has another algorithm, or when the algorithm is no CRC.
+/// The CRC of the whole body, from each part's CRC and length in bytes. `None` without parts, when
+/// a part has another algorithm, or when the algorithm is no CRC.
 #[must_use]
 pub fn combine_full_object(algorithm: Algorithm, parts: &[(Checksum, u64)]) -> Option<Checksum> {
     let crc = algorithm.crc()?;
@@ -102,7 +104,8 @@ pub struct EtagText {
 const ETAG_BYTES_MAX: usize = 2 + 32 + 1 + 5;
 
 impl EtagText {
-    /// Makes the entity tag for an MD5 and a number of parts, which is 0 for a body put in one piece.
+    /// Makes the entity tag for an MD5 and a number of parts, which is 0 for a body put in one
+    /// piece.
     #[must_use]
     pub fn new(md5: &[u8; 16], part_count: u16) -> Self {
         let mut text = Self { bytes: [b'"'; ETAG_BYTES_MAX], len: 1 + 32 };

@@ -1,5 +1,5 @@
-//! Tests of checksums: published check values, the errors that S3's documentation names, and checksums that are
-//! combined from those of the parts.
+//! Tests of checksums: published check values, the errors that S3's documentation names, and
+//! checksums that are combined from those of the parts.
 
 use proptest::prelude::*;
 

@@ -14,7 +14,8 @@ pub use stria_bucket::{ANONYMOUS_ID, Acl};
 pub use self::request::{Directory, Parties, check_closed, from_document, from_headers, is_harmless, of_put};
 use crate::{response::Owner, xml::Writer};
 
-/// Canonical id of the AWS service that bundles machine images, to which `aws-exec-read` grants access.
+/// Canonical id of the AWS service that bundles machine images, to which `aws-exec-read` grants
+/// access.
 const EXEC_ID: &str = "6aa5a366c34c1cbe25dc49211496e913e0351eb0e8c37aa3477e40942ec6b97c";
 /// Most grants that an access control list may have.
 pub const GRANTS_MAX: usize = 100;

@@ -1,8 +1,8 @@
-//! Checks of a configuration that a schema cannot express: fields that exclude or need each other, ranges with an error
-//! of their own, and ids that S3 fills in.
+//! Checks of a configuration that a schema cannot express: fields that exclude or need each other,
+//! ranges with an error of their own, and ids that S3 fills in.
 //!
-//! Invariant: a document that passes these checks is one that S3 would accept. Runs on any core. Source: the AWS S3 API
-//! reference and user guide, one page per configuration.
+//! Invariant: a document that passes these checks is one that S3 would accept. Runs on any core.
+//! Source: the AWS S3 API reference and user guide, one page per configuration.
 
 use std::collections::BTreeSet;
 
@@ -48,8 +48,8 @@ pub fn tagging(document: &mut Element) -> Checked {
     tags::of(document, BUCKET_TAGS_MAX).map(drop)
 }
 
-/// Checks default encryption: the id of an encryption key may be given only with SSE-KMS; encryption in two layers is
-/// not implemented.
+/// Checks default encryption: the id of an encryption key may be given only with SSE-KMS;
+/// encryption in two layers is not implemented.
 pub fn encryption(document: &mut Element) -> Checked {
     for default in document.all("Rule").filter_map(|rule| rule.child("ApplyServerSideEncryptionByDefault")) {
         match (default.text_of("SSEAlgorithm"), default.text_of("KMSMasterKeyID")) {
@@ -68,7 +68,8 @@ pub fn encryption(document: &mut Element) -> Checked {
     Ok(())
 }
 
-/// Checks an object lock configuration: a default retention has either days or years, within their bounds.
+/// Checks an object lock configuration: a default retention has either days or years, within their
+/// bounds.
 pub fn object_lock(document: &mut Element) -> Checked {
     const DAYS_MAX: i64 = 36_500;
     const YEARS_MAX: i64 = 100;
@@ -87,7 +88,8 @@ pub fn object_lock(document: &mut Element) -> Checked {
     }
 }
 
-/// Checks a versioning configuration: `Status` must be there, and a document that turns MFA delete on is refused.
+/// Checks a versioning configuration: `Status` must be there, and a document that turns MFA delete
+/// on is refused.
 pub fn versioning(document: &mut Element) -> Checked {
     if document.text_of("MfaDelete") == Some("Enabled") {
         let message = "Mfa Authentication must be used for this request";
@@ -210,7 +212,8 @@ fn routing_rule(rule: &Element) -> Checked {
     Ok(())
 }
 
-/// Checks a logging configuration: the target is a bucket name; the server checks later whether the bucket exists.
+/// Checks a logging configuration: the target is a bucket name; the server checks later whether the
+/// bucket exists.
 pub fn logging(document: &mut Element) -> Checked {
     let Some(enabled) = document.child("LoggingEnabled") else { return Ok(()) };
     let target = enabled.text_of("TargetBucket").unwrap_or_default();
@@ -221,7 +224,8 @@ pub fn logging(document: &mut Element) -> Checked {
     if format.is_some_and(|format| format.children.len() != 1) { Err(malformed()) } else { Ok(()) }
 }
 
-/// Checks a notification configuration: destinations look like ARNs, ids are unique, filters name prefix and suffix once each.
+/// Checks a notification configuration: destinations look like ARNs, ids are unique, filters name
+/// prefix and suffix once each.
 pub fn notification(document: &mut Element) -> Checked {
     let mut ids = BTreeSet::new();
     let count = document.children.len();
@@ -298,7 +302,8 @@ pub fn lifecycle(document: &mut Element) -> Checked {
         lifecycle_actions(rule)?;
         if rule.text_of("ID").is_none_or(str::is_empty) {
             rule.children.retain(|child| child.name != "ID");
-            // S3 makes up an id for a rule without one; this id tells the rule's position in the document.
+            // S3 makes up an id for a rule without one; this id tells the rule's position in the
+            // document.
             let mut id = format!("rule-{at}");
             while !ids.insert(id.clone()) {
                 id.push('-');
@@ -408,8 +413,9 @@ fn when(action: &Element, message: &'static str, least: i64) -> Checked {
     Ok(())
 }
 
-/// Checks the actions of a lifecycle rule together: the expiration comes after every transition, all actions are due by
-/// days or all by date, and no two transitions lead to the same storage class.
+/// Checks the actions of a lifecycle rule together: the expiration comes after every transition,
+/// all actions are due by days or all by date, and no two transitions lead to the same storage
+/// class.
 fn lifecycle_order(rule: &Element) -> Checked {
     let expiration = rule.child("Expiration");
     let dated: BTreeSet<bool> = rule

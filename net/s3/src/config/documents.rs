@@ -1,6 +1,7 @@
 //! The documents of bucket configurations, one schema each.
 //!
-//! Invariant: data only; what a schema cannot say is in `checks`. Runs on any core. Source: the AWS S3 API reference.
+//! Invariant: data only; what a schema cannot say is in `checks`. Runs on any core. Source: the AWS
+//! S3 API reference.
 
 use stria_bucket::Ownership;
 
@@ -43,7 +44,7 @@ pub const PUBLIC_ACCESS_BLOCK: Content = Of(&[
 ]);
 
 /// Schema of the XML document `CORSConfiguration`. The schema takes any text as a method. Methods
-/// are checked later, because S3 responses a wrong one with an error of its own.
+/// are checked later, because S3 rejects a wrong one with an error of its own.
 pub const CORS: Content = Of(&[Field {
     name: "CORSRule",
     min: 1,
@@ -91,7 +92,7 @@ pub const OBJECT_LOCK: Content = Of(&[
 ]);
 
 /// Schema of the XML document `WebsiteConfiguration`. The schema takes any text as a protocol.
-/// Protocols are checked later, because S3 responses a wrong one with an error of its own.
+/// Protocols are checked later, because S3 rejects a wrong one with an error of its own.
 pub const WEBSITE: Content = Of(&[
     maybe("IndexDocument", Of(&[one("Suffix", Text)])),
     maybe("ErrorDocument", Of(&[one("Key", Text)])),

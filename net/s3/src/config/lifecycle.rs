@@ -90,7 +90,8 @@ mod tests {
         standing: VersionState::Current,
         tags: None,
     };
-    /// 2014-01-19 00:00: the first midnight that is at least three days after the object of the example was modified.
+    /// 2014-01-19 00:00: the first midnight that is at least three days after the object of the
+    /// example was modified.
     const THREE_DAYS_LATER: u64 = 1_390_089_600_000;
 
     fn at(lifecycle: &Lifecycle, subject: &Subject<'_>, now_ms: u64) -> Verdict {

@@ -25,8 +25,8 @@ pub(crate) use self::documents::TAG;
 use self::{schema::Content, tree::Element};
 use crate::{code::ErrorCode, error::S3Error, ops::Op, xml::Writer};
 
-/// Most bytes that the document of a configuration may have: S3's limit for CORS rules. Kinds with up to a thousand rules have
-/// a higher limit.
+/// Most bytes that the document of a configuration may have: S3's limit for CORS rules. Kinds with
+/// up to a thousand rules have a higher limit.
 const DOCUMENT_BYTES_MAX: usize = 64 << 10;
 /// Largest document with bucket tags: each tag has 384 characters, which a client may write as
 /// character references of 8 bytes.
@@ -35,7 +35,8 @@ const TAGGING_BYTES_MAX: usize = tags::BUCKET_TAGS_MAX * (4 << 10);
 /// One kind of bucket configuration, such as `lifecycle`.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
-    /// Name of the configuration's sub-resource, which is also the name under which the configuration is stored.
+    /// Name of the configuration's sub-resource, which is also the name under which the
+    /// configuration is stored.
     pub name: &'static str,
     /// Name of the document's root element.
     pub root: &'static str,
@@ -47,7 +48,8 @@ pub struct Kind {
     pub get: Op,
     /// The operation that removes the configuration; `None` when it cannot be removed.
     pub delete: Option<Op>,
-    /// The operation that lists all configurations of this kind; `None` for a kind of which a bucket has at most one.
+    /// The operation that lists all configurations of this kind; `None` for a kind of which a
+    /// bucket has at most one.
     pub list: Option<Op>,
     /// HTTP status of the response after the configuration was set.
     pub put_status: u16,
@@ -259,7 +261,8 @@ pub enum Action {
     List,
 }
 
-/// The kind of configuration that an operation is about, and what it does; `None` when the operation is about something else.
+/// The kind of configuration that an operation is about, and what it does; `None` when the
+/// operation is about something else.
 #[must_use]
 pub fn of_op(op: Op) -> Option<(&'static Kind, Action)> {
     KINDS.iter().find_map(|kind| {
@@ -289,7 +292,8 @@ pub fn stored_tagging(tags: &tags::TagSet) -> String {
 }
 
 impl Kind {
-    /// Reads and checks a configuration document of this kind. `id` is the request's parameter `id`, for kinds that have one.
+    /// Reads and checks a configuration document of this kind. `id` is the request's parameter
+    /// `id`, for kinds that have one.
     ///
     /// # Errors
     /// `MalformedXML`, or S3's own error for the first mistake in the document.
@@ -324,7 +328,8 @@ impl Kind {
         String::from_utf8(out).expect("texts are UTF-8")
     }
 
-    /// Reads a document from its stored form, which [`Kind::stored`] made; `None` when the text is not well-formed XML.
+    /// Reads a document from its stored form, which [`Kind::stored`] made; `None` when the text is
+    /// not well-formed XML.
     #[must_use]
     pub fn load(&self, stored: &str) -> Option<Element> {
         Element::of_stored(format!("<{0}>{stored}</{0}>", self.root).as_bytes()).ok()
@@ -338,8 +343,8 @@ impl Kind {
         xml.close(self.root);
     }
 
-    /// Writes a page of the configurations of this kind: stored documents in the order of their ids, and the token of the next
-    /// page.
+    /// Writes a page of the configurations of this kind: stored documents in the order of their
+    /// ids, and the token of the next page.
     pub fn write_list<'a>(
         &self,
         out: &mut Vec<u8>,

@@ -1,9 +1,10 @@
-//! Replication of a bucket: the schema of its configuration, and which fields need or exclude each other.
+//! Replication of a bucket: the schema of its configuration, and which fields need or exclude each
+//! other.
 //!
-//! Invariant: a document that passes these checks is one that S3 would accept; the server checks later whether the
-//! buckets in it exist. Runs on any core. Source: AWS S3 API reference, "PutBucketReplication", "ReplicationRule" and
-//! "Destination"; user guide, "Replication configuration file elements". Deliberately absent: execution (background
-//! jobs).
+//! Invariant: a document that passes these checks is one that S3 would accept; the server checks
+//! later whether the buckets in it exist. Runs on any core. Source: AWS S3 API reference,
+//! "PutBucketReplication", "ReplicationRule" and "Destination"; user guide, "Replication
+//! configuration file elements". Deliberately absent: execution (background jobs).
 
 use std::collections::BTreeSet;
 
@@ -101,8 +102,8 @@ pub fn check(document: &mut Element) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// Checks to which objects a replication rule applies. A rule with `Filter` has the newer of the two forms that S3
-/// accepts, which demands more elements.
+/// Checks to which objects a replication rule applies. A rule with `Filter` has the newer of the
+/// two forms that S3 accepts, which demands more elements.
 fn scope(rule: &Element) -> Result<(), S3Error> {
     let Some(filter) = rule.child("Filter") else {
         return prefix(rule.text_of("Prefix").ok_or_else(malformed)?);
@@ -173,7 +174,8 @@ fn destination(rule: &Element) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// The bucket that a replication destination names; `None` when the destination has no ARN of a bucket.
+/// The bucket that a replication destination names; `None` when the destination has no ARN of a
+/// bucket.
 fn bucket_of(destination: &Element) -> Option<&str> {
     let name = destination.text_of("Bucket")?.strip_prefix(ARN_OF_BUCKET)?;
     bucket_name::is_valid(name).then_some(name)

@@ -1,7 +1,7 @@
 //! Schemas of XML documents as data: which elements there may be, how often, and with what text.
 //!
-//! Invariant: what the schema does not name is refused with `MalformedXML`; nothing of a document is silently dropped.
-//! Runs on any core. Source: the AWS S3 API reference, one page per operation.
+//! Invariant: what the schema does not name is refused with `MalformedXML`; nothing of a document
+//! is silently dropped. Runs on any core. Source: the AWS S3 API reference, one page per operation.
 
 use stria_http::date::parse_iso;
 
@@ -11,8 +11,8 @@ use crate::xml::XmlError;
 /// [`Field::max`] of an element that may occur any number of times.
 pub const MANY: u16 = u16::MAX;
 
-/// Longest text of an element in bytes, after its entities were replaced. An object key, which has at most 1,024 bytes,
-/// is well below this limit.
+/// Longest text of an element in bytes, after its entities were replaced. An object key, which has
+/// at most 1,024 bytes, is well below this limit.
 const TEXT_BYTES_MAX: usize = 4 << 10;
 
 /// A child that an XML element may have.

@@ -1,7 +1,8 @@
 //! Compiles the configurations that a bucket keeps as texts into its settings.
 //!
-//! Invariant: a text that this release cannot read is taken for the strictest setting of its kind. Configurations are
-//! compiled when they are stored and when the server starts, never for a single request.
+//! Invariant: a text that this release cannot read is taken for the strictest setting of its kind.
+//! Configurations are compiled when they are stored and when the server starts, never for a single
+//! request.
 
 use stria_base::Versioning;
 use stria_bucket::{
@@ -12,16 +13,19 @@ use stria_iam::Policy;
 use super::{checks::number_of, cors, lifecycle, named, tree::Element, website};
 use crate::lock::LockMode;
 
-/// The name under which a bucket keeps its policy. The stored text is the document as the client sent it.
+/// The name under which a bucket keeps its policy. The stored text is the document as the client
+/// sent it.
 pub const POLICY: &str = "policy";
 /// The name under which a bucket keeps its access control list.
 pub const ACL: &str = "acl";
 /// The name under which a bucket keeps its object lock configuration.
 pub const LOCK: &str = "object-lock";
 
-/// Compiles the configuration that a bucket stores as `name` into the bucket's settings; `stored` is `None` when there is none.
+/// Compiles the configuration that a bucket stores as `name` into the bucket's settings; `stored`
+/// is `None` when there is none.
 pub fn compile(settings: &mut Settings, bucket: &str, name: &str, stored: Option<&str>) {
-    // `None`: the bucket has no such configuration. `Some(None)`: it has one, but this release cannot parse the stored text.
+    // `None`: the bucket has no such configuration. `Some(None)`: it has one, but this release
+    // cannot parse the stored text.
     let document = || stored.map(|stored| named(name).and_then(|kind| kind.load(stored)));
     match name {
         "versioning" => {
@@ -118,7 +122,8 @@ mod tests {
     use super::*;
     use crate::{code::ErrorCode, config::KINDS};
 
-    /// The settings that a client's document gives, or the error with which the document is refused.
+    /// The settings that a client's document gives, or the error with which the document is
+    /// refused.
     fn settings(name: &str, content: &str) -> Result<Settings, ErrorCode> {
         let kind = named(name).expect("a kind");
         let xml = format!("<{0}>{content}</{0}>", kind.root);

@@ -1,7 +1,7 @@
 //! Tags of objects and buckets: as a document, as the header `x-amz-tagging`, and their rules.
 //!
-//! Invariant: a [`TagSet`] that this file makes obeys the limits of S3. Runs on any core. Source: AWS S3 user guide,
-//! "Categorizing your storage using tags".
+//! Invariant: a [`TagSet`] that this file makes obeys the limits of S3. Runs on any core. Source:
+//! AWS S3 user guide, "Categorizing your storage using tags".
 
 pub use stria_bucket::TagSet;
 use stria_http::Query;
@@ -96,7 +96,8 @@ pub fn checked(pairs: Vec<(String, String)>, tags_max: usize) -> Result<TagSet, 
     Ok(TagSet::new(pairs))
 }
 
-/// Whether a text of a tag has legal characters only: letters and digits of any script, spaces and `+ - = . _ : / @`.
+/// Whether a text of a tag has legal characters only: letters and digits of any script, spaces and
+/// `+ - = . _ : / @`.
 fn legal(text: &str) -> bool {
     text.chars()
         .all(|c| c.is_alphanumeric() || (c.is_whitespace() && !c.is_control()) || "+-=._:/@".contains(c))

@@ -1,4 +1,5 @@
-//! Tests of bucket configurations: for each kind, documents that are accepted and documents that are refused.
+//! Tests of bucket configurations: for each kind, documents that are accepted and documents that
+//! are refused.
 
 use stria_bucket::cors::CorsRequest;
 

@@ -1,7 +1,8 @@
-//! A small XML document as a tree: the form in which configurations of buckets are checked, stored and given back.
+//! A small XML document as a tree: the form in which configurations of buckets are checked, stored
+//! and given back.
 //!
-//! Invariant: a document of a client is read against its schema, so that the first element that does not belong ends
-//! the reading: no tree is built of what will be refused. Runs on any core.
+//! Invariant: a document of a client is read against its schema, so that the first element that
+//! does not belong ends the reading: no tree is built of what will be refused. Runs on any core.
 
 use super::schema::{Content, Field, normalise};
 use crate::xml::{Path, Visitor, Writer, XmlError, read};
@@ -21,8 +22,8 @@ impl Element {
     /// Reads an XML document of a client and normalises its texts.
     ///
     /// # Errors
-    /// When the document is not well-formed, beyond the reader's limits, has another root, or holds anything the schema does
-    /// not name.
+    /// When the document is not well-formed, beyond the reader's limits, has another root, or holds
+    /// anything the schema does not name.
     pub fn parse(body: &[u8], root: &'static str, content: Content) -> Result<Self, XmlError> {
         let mut builder = Builder { schema: Some((root, content)), ..Builder::default() };
         read(body, &mut builder)?;
@@ -65,8 +66,8 @@ impl Element {
         }
     }
 
-    /// Writes the element with everything in it. Attributes are not kept; the one that clients need, the type of a grantee, follows from what names
-    /// the grantee.
+    /// Writes the element with everything in it. Attributes are not kept; the one that clients
+    /// need, the type of a grantee, follows from what names the grantee.
     pub fn write(&self, xml: &mut Writer<'_>) {
         if self.children.is_empty() {
             return xml.text(&self.name, &self.text);

@@ -1,7 +1,7 @@
 //! `multipart/form-data` as far as uploads use it: fields, then one file.
 //!
-//! Invariant: at most [`PRELUDE_BYTES_MAX`] bytes of a form are kept before its file, whatever is sent; the file itself passes
-//! through piece by piece. Source: RFC 7578, RFC 2046 section 5.1.
+//! Invariant: at most [`PRELUDE_BYTES_MAX`] bytes of a form are kept before its file, whatever is
+//! sent; the file itself passes through piece by piece. Source: RFC 7578, RFC 2046 section 5.1.
 
 use stria_http::Head;
 
@@ -28,7 +28,8 @@ impl Form {
         self.fields.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_slice())
     }
 
-    /// The first value of the field with this name; `None` when there is none or when it is no text.
+    /// The first value of the field with this name; `None` when there is none or when it is no
+    /// text.
     #[must_use]
     pub fn text(&self, name: &str) -> Option<&str> {
         self.get(name).and_then(|value| std::str::from_utf8(value).ok())
@@ -39,7 +40,8 @@ fn malformed() -> S3Error {
     ErrorCode::MalformedPOSTRequest.into()
 }
 
-/// Reads a browser form up to its file. Each byte is looked at once, in however small pieces the form arrives.
+/// Reads a browser form up to its file. Each byte is looked at once, in however small pieces the
+/// form arrives.
 #[derive(Debug)]
 pub struct FormReader {
     /// The text `--boundary`, which separates the parts of the form.
@@ -59,7 +61,8 @@ pub struct FormReader {
 enum Next {
     /// Text before the first delimiter, which is ignored.
     Preamble,
-    /// The two bytes after a delimiter: a line break when another part of the form follows, `--` when the form ends.
+    /// The two bytes after a delimiter: a line break when another part of the form follows, `--`
+    /// when the form ends.
     Part,
     /// The header lines of a part, which name the field that the part carries.
     Head,
@@ -101,12 +104,12 @@ impl FormReader {
         })
     }
 
-    /// Takes the next bytes of the form. Once its file begins, returns the form, the file, and the bytes of the file that have
-    /// arrived.
+    /// Takes the next bytes of the form. Once its file begins, returns the form, the file, and the
+    /// bytes of the file that have arrived.
     ///
     /// # Errors
-    /// `MalformedPOSTRequest`, `MaxPostPreDataLengthExceededError`, or `InvalidArgument` when the form ends
-    /// without a file.
+    /// `MalformedPOSTRequest`, `MaxPostPreDataLengthExceededError`, or `InvalidArgument` when the
+    /// form ends without a file.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Option<(Form, FormFile, Vec<u8>)>, S3Error> {
         self.prelude.extend_from_slice(bytes);
         let is_at_file = self.parse()?;
@@ -126,8 +129,8 @@ impl FormReader {
         [b"\r\n", self.delimiter.as_slice()].concat()
     }
 
-    /// Looks for the text `what` in the bytes received so far and moves `at` past it. Returns the range of `prelude`
-    /// between the old `at` and `what`; `None` while `what` has not arrived.
+    /// Looks for the text `what` in the bytes received so far and moves `at` past it. Returns the
+    /// range of `prelude` between the old `at` and `what`; `None` while `what` has not arrived.
     fn take_until(&mut self, what: &[u8]) -> Option<std::ops::Range<usize>> {
         // `what` may have begun in the bytes that were searched before.
         let from = self.searched.saturating_sub(what.len() - 1).max(self.at);
@@ -141,7 +144,8 @@ impl FormReader {
         Some(before)
     }
 
-    /// Parses the bytes that have arrived. Returns whether the file begins at `self.at`; false while bytes are missing.
+    /// Parses the bytes that have arrived. Returns whether the file begins at `self.at`; false
+    /// while bytes are missing.
     fn parse(&mut self) -> Result<bool, S3Error> {
         loop {
             self.next = match &self.next {
@@ -171,7 +175,8 @@ impl FormReader {
                         self.form.file_name = file_name.unwrap_or_default();
                         return Ok(true);
                     }
-                    // With a repeated field, the policy would be checked against one value and the server would use another.
+                    // With a repeated field, the policy would be checked against one value and the
+                    // server would use another.
                     if self.form.get(&name).is_some() {
                         let message = "A field may be there only once";
                         return Err(S3Error::argument(message, "field", name.as_bytes()));
@@ -189,7 +194,8 @@ impl FormReader {
     }
 }
 
-/// Reads the head of one part of the form: name of the field, and name of the file if the head tells one.
+/// Reads the head of one part of the form: name of the field, and name of the file if the head
+/// tells one.
 fn disposition(head: &[u8]) -> Result<(String, Option<String>), S3Error> {
     let head = std::str::from_utf8(head).map_err(|_| malformed())?;
     let line = head.split("\r\n").find_map(|line| {
@@ -207,7 +213,8 @@ fn disposition(head: &[u8]) -> Result<(String, Option<String>), S3Error> {
     Ok((name.ok_or_else(malformed)?, file_name))
 }
 
-/// Reads the pairs `; key="value"` of a header value; a semicolon inside quotes belongs to the value.
+/// Reads the pairs `; key="value"` of a header value; a semicolon inside quotes belongs to the
+/// value.
 fn parameters(line: &str) -> Vec<(String, String)> {
     let mut out = Vec::new();
     let mut rest = line;
@@ -228,8 +235,8 @@ fn find(data: &[u8], what: &[u8]) -> Option<usize> {
 }
 
 impl FormFile {
-    /// Takes the next bytes of the form and appends to `out` those that belong to the file. Bytes after the file's end
-    /// are dropped.
+    /// Takes the next bytes of the form and appends to `out` those that belong to the file. Bytes
+    /// after the file's end are dropped.
     pub fn take(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
         if self.is_over {
             return;
@@ -245,7 +252,8 @@ impl FormFile {
         out.extend(self.held.drain(..sure));
     }
 
-    /// Whether the end of the file was seen. When the request ends before that, the form is incomplete.
+    /// Whether the end of the file was seen. When the request ends before that, the form is
+    /// incomplete.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.is_over

@@ -32,10 +32,12 @@ fn denied(message: &'static str, what: &str) -> S3Error {
     S3Error::new(ErrorCode::AccessDenied, message).with("Condition", what.as_bytes())
 }
 
-/// Checks a form against its policy, given in base64. Returns the bounds of the file's length, when the policy sets any.
+/// Checks a form against its policy, given in base64. Returns the bounds of the file's length, when
+/// the policy sets any.
 ///
 /// # Errors
-/// `InvalidPolicyDocument`, or `AccessDenied` when the policy has expired, a condition fails, or a field is not named.
+/// `InvalidPolicyDocument`, or `AccessDenied` when the policy has expired, a condition fails, or a
+/// field is not named.
 pub fn check_policy(policy: &[u8], input: &PolicyInput<'_>) -> Result<Option<(u64, u64)>, S3Error> {
     let compact: Vec<u8> = policy.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
     let json = base64_decode(&compact).ok_or_else(|| invalid("Invalid Policy: Invalid Base64 Encoding."))?;
@@ -90,8 +92,8 @@ pub fn check_policy(policy: &[u8], input: &PolicyInput<'_>) -> Result<Option<(u6
     }
 }
 
-/// Checks one condition of a policy: `["eq", "$key", "value"]`, `["starts-with", …]` or `["content-length-range", min, max]`.
-/// Returns min and max of the last form.
+/// Checks one condition of a policy: `["eq", "$key", "value"]`, `["starts-with", …]` or
+/// `["content-length-range", min, max]`. Returns min and max of the last form.
 fn check_list(
     input: &PolicyInput<'_>,
     parts: &[Value],
@@ -103,8 +105,8 @@ fn check_list(
     let operator = operator.as_str().map(str::to_lowercase).unwrap_or_default();
     if operator == "content-length-range" {
         let number = |value: &Value| {
-            // Bounds that are too large for 64 bits, or written with a decimal point, are legal: the conversion stops
-            // at the largest 64-bit number.
+            // Bounds that are too large for 64 bits, or written with a decimal point, are legal:
+            // the conversion stops at the largest 64-bit number.
             let number = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok());
             let whole = value.as_u64().or_else(|| value.as_str()?.trim().parse().ok());
             whole.or_else(|| number.filter(|number| *number >= 0.0).map(|number| number as u64))

@@ -1,4 +1,5 @@
-//! Tests of browser forms, which arrive in one piece or byte by byte, and of policies that allow or refuse a form.
+//! Tests of browser forms, which arrive in one piece or byte by byte, and of policies that allow or
+//! refuse a form.
 
 use super::*;
 use crate::{ErrorCode, checksum::base64_encode};

@@ -29,7 +29,8 @@ pub struct GetObjectAttributes {
     pub part_number_marker: u16,
     /// Most parts that the response may list, up to 1,000.
     pub max_parts: usize,
-    /// The key that the client keeps, for an object encrypted with it (SSE-C); `None` when the client sends none.
+    /// The key that the client keeps, for an object encrypted with it (SSE-C); `None` when the
+    /// client sends none.
     pub key: Option<ClientKey>,
 }
 
@@ -37,7 +38,8 @@ impl GetObjectAttributes {
     /// Reads the request from its route and head.
     ///
     /// # Errors
-    /// `InvalidArgument` for an unknown attribute or number, `InvalidRequest` without any attribute.
+    /// `InvalidArgument` for an unknown attribute or number, `InvalidRequest` without any
+    /// attribute.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
         super::unsupported::check(head)?;
         let mut request = Self { version_id: version_id(route.query)?, ..Self::default() };

@@ -1,8 +1,8 @@
-//! Reads CreateBucket and ListBuckets requests. HeadBucket, DeleteBucket and GetBucketLocation need nothing but their
-//! routes.
+//! Reads CreateBucket and ListBuckets requests. HeadBucket, DeleteBucket and GetBucketLocation need
+//! nothing but their routes.
 //!
-//! Invariant: a location constraint is text of the client's; the server decides whether it serves that region. Runs on
-//! any core.
+//! Invariant: a location constraint is text of the client's; the server decides whether it serves
+//! that region. Runs on any core.
 
 use stria_base::limits::BUCKETS_MAX;
 use stria_bucket::{Ownership, TagSet};
@@ -29,7 +29,8 @@ use crate::{
 pub struct CreateBucket {
     /// The region for the bucket (`<LocationConstraint>`); `None` means the server's own region.
     pub location: Option<String>,
-    /// To whom objects of the bucket will belong (`x-amz-object-ownership`); `None` when the request does not say.
+    /// To whom objects of the bucket will belong (`x-amz-object-ownership`); `None` when the
+    /// request does not say.
     pub ownership: Option<Ownership>,
     /// Whether versions in the bucket can be locked (object lock).
     pub has_locks: bool,
@@ -37,7 +38,8 @@ pub struct CreateBucket {
     pub tags: TagSet,
 }
 
-/// Schema of `CreateBucketConfiguration`. Elements of directory buckets are refused, because this server has no such buckets.
+/// Schema of `CreateBucketConfiguration`. Elements of directory buckets are refused, because this
+/// server has no such buckets.
 const DOCUMENT: Content = Of(&[maybe("LocationConstraint", Text), maybe("Tags", Of(&[many("Tag", TAG)]))]);
 
 impl CreateBucket {

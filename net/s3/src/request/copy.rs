@@ -1,7 +1,7 @@
 //! Reads CopyObject and UploadPartCopy requests.
 //!
-//! Invariant: the source is parsed once and carried as a value, so the object that is authorised is the one that is
-//! read. Runs on any core.
+//! Invariant: the source is parsed once and carried as a value, so the object that is authorised is
+//! the one that is read. Runs on any core.
 
 use stria_http::Head;
 
@@ -48,8 +48,8 @@ pub struct CopyObject {
     pub metadata_directive: Directive,
     /// Where the target's tags come from.
     pub tagging_directive: Directive,
-    /// The metadata in the request. With [`Directive::Replace`] all of it is stored; with `Copy` only storage class and
-    /// redirect.
+    /// The metadata in the request. With [`Directive::Replace`] all of it is stored; with `Copy`
+    /// only storage class and redirect.
     pub content: Content,
     /// Whether the request names a storage class.
     pub has_storage_class: bool,
@@ -82,7 +82,8 @@ impl CopyObject {
     /// Reads the request from its route and head.
     ///
     /// # Errors
-    /// `InvalidArgument`, `InvalidRequest` for a copy onto itself that changes nothing, `NotImplemented`.
+    /// `InvalidArgument`, `InvalidRequest` for a copy onto itself that changes nothing,
+    /// `NotImplemented`.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
         unsupported::check(head)?;
         let source = source(head)?;

@@ -1,6 +1,7 @@
 //! Reads DeleteObject and DeleteObjects requests.
 //!
-//! Invariant: a DeleteObjects request has 1 to 1,000 entries, each a key of legal length. Runs on any core.
+//! Invariant: a DeleteObjects request has 1 to 1,000 entries, each a key of legal length. Runs on
+//! any core.
 
 use stria_base::limits::DELETE_KEYS_MAX;
 use stria_http::Head;

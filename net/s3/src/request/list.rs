@@ -1,7 +1,7 @@
 //! Reads requests for listings: ListObjects, ListObjectsV2, ListMultipartUploads, ListParts.
 //!
-//! Invariant: a continuation token that this server did not make is refused; page sizes never exceed `LIST_KEYS_MAX`.
-//! Runs on any core.
+//! Invariant: a continuation token that this server did not make is refused; page sizes never
+//! exceed `LIST_KEYS_MAX`. Runs on any core.
 
 use stria_base::checksum::crc32c;
 use stria_base::limits::LIST_KEYS_MAX;
@@ -19,7 +19,8 @@ pub struct ContinuationToken {
     pub after: String,
 }
 
-/// First byte of a continuation token: the version of the token's form, so that the form can change.
+/// First byte of a continuation token: the version of the token's form, so that the form can
+/// change.
 const TOKEN_VERSION: u8 = 1;
 
 impl ContinuationToken {
@@ -32,7 +33,8 @@ impl ContinuationToken {
         base64_encode(&bytes)
     }
 
-    /// Reads the token in the parameter `continuation-token`; `None` when this server did not make it.
+    /// Reads the token in the parameter `continuation-token`; `None` when this server did not make
+    /// it.
     #[must_use]
     pub fn decode(token: &str) -> Option<Self> {
         let bytes = base64_decode(token.as_bytes())?;
@@ -49,7 +51,8 @@ impl ContinuationToken {
 pub struct ListObjects {
     /// Only keys with this prefix are listed; empty for all.
     pub prefix: String,
-    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no roll-up.
+    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no
+    /// roll-up.
     pub delimiter: Option<String>,
     /// Only keys after this one are listed; `None` for the first page.
     pub marker: Option<String>,
@@ -93,9 +96,11 @@ impl ListObjects {
 pub struct ListObjectsV2 {
     /// Only keys with this prefix are listed; empty for all.
     pub prefix: String,
-    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no roll-up.
+    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no
+    /// roll-up.
     pub delimiter: Option<String>,
-    /// Only keys after this one are listed; without effect when the request has a continuation token.
+    /// Only keys after this one are listed; without effect when the request has a continuation
+    /// token.
     pub start_after: Option<String>,
     /// Where the page before ended; `None` for the first page.
     pub continuation: Option<ContinuationToken>,
@@ -148,12 +153,14 @@ impl ListObjectsV2 {
 pub struct ListMultipartUploads {
     /// Only uploads whose key has this prefix are listed; empty for all.
     pub prefix: String,
-    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no roll-up.
+    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no
+    /// roll-up.
     pub delimiter: Option<String>,
-    /// Only uploads of later keys are listed, or of this key after `upload_id_marker`; `None` for the first page.
+    /// Only uploads of later keys are listed, or of this key after `upload_id_marker`; `None` for
+    /// the first page.
     pub key_marker: Option<String>,
-    /// Of the key `key_marker`, only uploads after the one with this id are listed. Without effect when there is no
-    /// `key_marker`.
+    /// Of the key `key_marker`, only uploads after the one with this id are listed. Without effect
+    /// when there is no `key_marker`.
     pub upload_id_marker: Option<String>,
     /// Most uploads on the page, 0..=1,000.
     pub max_uploads: usize,
@@ -198,7 +205,8 @@ impl ListParts {
     /// Reads the request from its route and head.
     ///
     /// # Errors
-    /// `InvalidArgument`, `NotImplemented` for a header that asks for something this server does not do yet.
+    /// `InvalidArgument`, `NotImplemented` for a header that asks for something this server does
+    /// not do yet.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
         super::unsupported::check(head)?;
         let query = route.query;

@@ -1,7 +1,8 @@
 //! Requests as plain values, one type per operation, validated as S3 validates them.
 //!
-//! Invariant: parsing either yields a request whose every field is inside its range, or the S3 error; a header that
-//! promises something this server does not do is refused (`unsupported`). Runs on the accepting core.
+//! Invariant: parsing either yields a request whose every field is inside its range, or the S3
+//! error; a header that promises something this server does not do is refused (`unsupported`). Runs
+//! on the accepting core.
 
 mod attributes;
 mod bucket;
@@ -33,8 +34,9 @@ pub use object::{GetObject, PutObject};
 pub use unsupported::check as check_unsupported;
 pub use versions::ListObjectVersions;
 
-/// The length in bytes of a body that is to be stored. For an aws-chunked body it is `decoded`, the payload's length from
-/// `x-amz-decoded-content-length`; for any other body it is the length of the message.
+/// The length in bytes of a body that is to be stored. For an aws-chunked body it is `decoded`, the
+/// payload's length from `x-amz-decoded-content-length`; for any other body it is the length of the
+/// message.
 ///
 /// # Errors
 /// `MissingContentLength` when the request does not tell the length, `EntityTooLarge` above 5 GiB.
@@ -65,7 +67,8 @@ fn text(query: Query<'_>, name: &'static str) -> Result<Option<String>, S3Error>
     }
 }
 
-/// Reads a query parameter that is a count in `0..=2^31-1`. Returns `max` when the parameter is larger or missing.
+/// Reads a query parameter that is a count in `0..=2^31-1`. Returns `max` when the parameter is
+/// larger or missing.
 fn count(query: Query<'_>, name: &'static str, max: usize) -> Result<usize, S3Error> {
     let Some(value) = text(query, name)? else {
         return Ok(max);

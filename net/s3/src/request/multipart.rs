@@ -1,7 +1,8 @@
-//! Reads CreateMultipartUpload, UploadPart, CompleteMultipartUpload and AbortMultipartUpload requests.
+//! Reads CreateMultipartUpload, UploadPart, CompleteMultipartUpload and AbortMultipartUpload
+//! requests.
 //!
-//! Invariant: the parts that CompleteMultipartUpload names are strictly ascending, 1 to 10,000 of them; an upload's
-//! checksum algorithm and type fit each other. Runs on any core.
+//! Invariant: the parts that CompleteMultipartUpload names are strictly ascending, 1 to 10,000 of
+//! them; an upload's checksum algorithm and type fit each other. Runs on any core.
 
 use stria_base::limits::PART_COUNT_MAX;
 use stria_http::Head;
@@ -22,7 +23,8 @@ use crate::xml::{Path, Visitor, XmlError, read_up_to};
 pub struct CreateMultipartUpload {
     /// The metadata to store beside the object's bytes.
     pub content: Content,
-    /// Algorithm of the checksums of parts and object, and what the object's checksum covers; `None` for the server's default.
+    /// Algorithm of the checksums of parts and object, and what the object's checksum covers;
+    /// `None` for the server's default.
     pub checksum: Option<(Algorithm, ChecksumType)>,
     /// The encryption of the object, or `None` for the bucket's default.
     pub encryption: Option<Encryption>,
@@ -40,7 +42,8 @@ impl CreateMultipartUpload {
     /// Reads the request from its head.
     ///
     /// # Errors
-    /// The errors of a PutObject request; `InvalidRequest` for a checksum type the algorithm does not allow.
+    /// The errors of a PutObject request; `InvalidRequest` for a checksum type the algorithm does
+    /// not allow.
     pub fn parse(head: &Head) -> Result<Self, S3Error> {
         unsupported::check(head)?;
         let invalid = |message| S3Error::new(ErrorCode::InvalidRequest, message);
@@ -192,8 +195,8 @@ impl CompleteMultipartUpload {
     }
 }
 
-/// Reads the object's checksum from the headers. A composite one ends in `-N`, the number of parts, which the list of parts
-/// tells anyway.
+/// Reads the object's checksum from the headers. A composite one ends in `-N`, the number of parts,
+/// which the list of parts tells anyway.
 fn object_checksum(head: &Head) -> Result<Option<Checksum>, S3Error> {
     let mut found = None;
     for algorithm in Algorithm::ALL {

@@ -60,7 +60,8 @@ pub struct GetObject {
     pub checksum_mode: bool,
     /// Content headers that the client overrides in the response (`response-*`).
     pub overrides: ContentHeaders,
-    /// The key that the client keeps, for an object encrypted with it (SSE-C); `None` when the client sends none.
+    /// The key that the client keeps, for an object encrypted with it (SSE-C); `None` when the
+    /// client sends none.
     pub key: Option<ClientKey>,
 }
 

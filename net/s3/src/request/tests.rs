@@ -1,4 +1,5 @@
-//! Tests of requests, as tables: the values that are read from valid requests, and the error for each invalid one.
+//! Tests of requests, as tables: the values that are read from valid requests, and the error for
+//! each invalid one.
 
 use proptest::prelude::*;
 use stria_http::Head;
@@ -13,7 +14,8 @@ fn head(request: &str, lines: &str) -> Head {
     stria_http::head::parse(text.as_bytes()).expect("well-formed").expect("complete").0
 }
 
-/// Reads the request with the function `parse`. Returns the debug text of the result, or the name of the error code.
+/// Reads the request with the function `parse`. Returns the debug text of the result, or the name
+/// of the error code.
 fn show<T: std::fmt::Debug>(
     request: &str,
     lines: &str,

@@ -10,9 +10,11 @@ use crate::{error::S3Error, route::Route};
 pub struct ListObjectVersions {
     /// Only versions whose key has this prefix are listed; empty for all.
     pub prefix: String,
-    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no roll-up.
+    /// Keys that have this text after the prefix are rolled up to a common prefix; `None` for no
+    /// roll-up.
     pub delimiter: Option<String>,
-    /// Only versions of later keys are listed, or of this key after `version_id_marker`; `None` for the first page.
+    /// Only versions of later keys are listed, or of this key after `version_id_marker`; `None` for
+    /// the first page.
     pub key_marker: Option<String>,
     /// Of the key `key_marker`, only versions after the one with this id are listed.
     pub version_id_marker: Option<String>,

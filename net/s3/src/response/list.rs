@@ -17,7 +17,8 @@ pub struct Contents<'a> {
     pub last_modified_unix_ms: u64,
     /// Entity tag of the object.
     pub etag: EtagText,
-    /// Algorithm of the object's checksum, and what the checksum covers; `None` when the object has none.
+    /// Algorithm of the object's checksum, and what the checksum covers; `None` when the object has
+    /// none.
     pub checksum: Option<(Algorithm, ChecksumType)>,
     /// The object's size in bytes.
     pub size_bytes: u64,
@@ -30,7 +31,8 @@ pub struct Contents<'a> {
 }
 
 fn contents(xml: &mut Writer<'_>, entry: &Contents<'_>, encode_url: bool) {
-    // A page has a thousand of these elements: XML tags that stand side by side are written with one call.
+    // A page has a thousand of these elements: XML tags that stand side by side are written with
+    // one call.
     xml.constant("<Contents><Key>");
     key_characters(xml, entry.key, encode_url);
     xml.constant("</Key><LastModified>");
@@ -199,7 +201,8 @@ pub struct ListUploadsResult<'a> {
     pub key_marker: &'a str,
     /// The upload id marker that the client sent; empty when it sent none.
     pub upload_id_marker: &'a str,
-    /// Key and id of the upload after which the next page starts; `None` when this is the last page.
+    /// Key and id of the upload after which the next page starts; `None` when this is the last
+    /// page.
     pub next: Option<(&'a str, &'a str)>,
     /// Most uploads that the page may have, 0..=1,000: as many as the client requested, else 1,000.
     pub max_uploads: usize,

@@ -228,8 +228,8 @@ pub fn policy_status(out: &mut Vec<u8>, is_public: bool) {
     xml.close("PolicyStatus");
 }
 
-/// Writes the document that answers an operation on a sub-resource which was never set. Returns `false` when the operation has
-/// no such document.
+/// Writes the document that answers an operation on a sub-resource which was never set. Returns
+/// `false` when the operation has no such document.
 pub fn unset_document(out: &mut Vec<u8>, operation: &Operation) -> bool {
     let State::UnsetDocument(root, content) = operation.state else {
         return false;

@@ -25,7 +25,8 @@ pub struct VersionRow<'a> {
     pub last_modified_unix_ms: u64,
     /// Entity tag of the version, without quotes.
     pub etag: &'a str,
-    /// Algorithm of the version's checksum, and what the checksum covers; `None` when the version has none.
+    /// Algorithm of the version's checksum, and what the checksum covers; `None` when the version
+    /// has none.
     pub checksum: Option<(Algorithm, ChecksumType)>,
     /// Size of the version in bytes.
     pub size_bytes: u64,

@@ -1,4 +1,5 @@
-//! Tests of the router, as a table: a request line, and the operation, bucket and key that it stands for.
+//! Tests of the router, as a table: a request line, and the operation, bucket and key that it
+//! stands for.
 
 use proptest::prelude::*;
 

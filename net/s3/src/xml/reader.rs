@@ -1,8 +1,9 @@
-//! Reads the XML of request bodies: checks the events of the crate quick-xml against limits, and gives the elements to
-//! a visitor.
+//! Reads the XML of request bodies: checks the events of the crate quick-xml against limits, and
+//! gives the elements to a visitor.
 //!
-//! Invariant: a bounded size, at most `XML_DEPTH_MAX` levels, 64 attributes for each element; no DTD, no
-//! entities but the five that XML predefines, one root element, UTF-8 only. Runs on any core.
+//! Invariant: a bounded size, at most `XML_DEPTH_MAX` levels, 64 attributes for each element; no
+//! DTD, no entities but the five that XML predefines, one root element, UTF-8 only. Runs on any
+//! core.
 
 use quick_xml::events::{BytesStart, Event};
 use stria_base::limits::{XML_BYTES_MAX, XML_DEPTH_MAX};
@@ -47,8 +48,8 @@ impl From<XmlError> for S3Error {
 /// The names of the open elements, outermost first, without namespace prefixes.
 #[derive(Debug, Default)]
 pub struct Path {
-    /// The names of all open elements one after the other in a single text, so that opening an element seldom allocates
-    /// memory.
+    /// The names of all open elements one after the other in a single text, so that opening an
+    /// element seldom allocates memory.
     names: String,
     ends: Vec<usize>,
 }
@@ -97,8 +98,8 @@ pub trait Visitor {
     /// [`XmlError`] ends the reading.
     fn open(&mut self, path: &Path) -> Result<(), XmlError>;
 
-    /// Called when an element ends. `text` is the character data directly in the element, after its last child if it
-    /// has any.
+    /// Called when an element ends. `text` is the character data directly in the element, after its
+    /// last child if it has any.
     ///
     /// # Errors
     /// [`XmlError`] ends the reading.

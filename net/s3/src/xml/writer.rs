@@ -1,7 +1,7 @@
 //! Writes the XML of responses straight into an output buffer.
 //!
-//! Invariant: text is escaped here and nowhere else; a control character leaves as a numeric reference, as S3 itself
-//! sends it. Runs on any core.
+//! Invariant: text is escaped here and nowhere else; a control character leaves as a numeric
+//! reference, as S3 itself sends it. Runs on any core.
 
 /// The XML namespace of S3's documents.
 pub const S3_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
@@ -18,8 +18,8 @@ impl<'o> Writer<'o> {
         Self { out }
     }
 
-    /// Writes an XML document without its declaration: the declaration was sent before, or only a part of a document is
-    /// wanted.
+    /// Writes an XML document without its declaration: the declaration was sent before, or only a
+    /// part of a document is wanted.
     pub fn fragment(out: &'o mut Vec<u8>) -> Self {
         Self { out }
     }
@@ -73,7 +73,8 @@ impl<'o> Writer<'o> {
         self.raw(markup);
     }
 
-    /// Writes stored markup as it is: a writer like this one made and escaped it before it was stored.
+    /// Writes stored markup as it is: a writer like this one made and escaped it before it was
+    /// stored.
     pub fn stored(&mut self, markup: &str) {
         self.raw(markup);
     }
@@ -141,7 +142,8 @@ impl<'o> Writer<'o> {
         self.close(name);
     }
 
-    /// Writes an entity tag without its quotes inside the open element; the tag has nothing to escape.
+    /// Writes an entity tag without its quotes inside the open element; the tag has nothing to
+    /// escape.
     pub fn etag_digits(&mut self, tag: &crate::checksum::EtagText) {
         let quoted = tag.quoted();
         self.out.extend_from_slice(&quoted[1..quoted.len() - 1]);
@@ -160,7 +162,8 @@ impl<'o> Writer<'o> {
     }
 }
 
-/// For each byte, whether it may have to be escaped: markup, control characters, and the first byte of U+FFFE and U+FFFF.
+/// For each byte, whether it may have to be escaped: markup, control characters, and the first byte
+/// of U+FFFE and U+FFFF.
 const SPECIAL: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = 0usize;
@@ -172,8 +175,8 @@ const SPECIAL: [bool; 256] = {
     table
 };
 
-/// Appends `text` with markup characters and control characters escaped. A line feed stays as it is; a
-/// carriage return is escaped, since XML readers would turn it into a line feed.
+/// Appends `text` with markup characters and control characters escaped. A line feed stays as it
+/// is; a carriage return is escaped, since XML readers would turn it into a line feed.
 fn escape(text: &str, out: &mut Vec<u8>) {
     use std::io::Write;
     let bytes = text.as_bytes();

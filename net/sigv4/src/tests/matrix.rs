@@ -177,8 +177,8 @@ fn payload_words() {
 #[test]
 fn framing_is_never_stored_as_payload() {
     for encoding in ["aws-chunked", "gzip, AWS-Chunked"] {
-        // With a hash in `x-amz-content-sha256` the body is stored as it was sent, because the hash covers all of its
-        // bytes.
+        // With a hash in `x-amz-content-sha256` the body is stored as it was sent, because the hash
+        // covers all of its bytes.
         let zeros = "0".repeat(64);
         for (hash, want) in [("UNSIGNED-PAYLOAD", Err(AuthError::UnsignedAwsChunked)), (&*zeros, Ok(()))] {
             let mut signed = request("PUT", "/k", "");

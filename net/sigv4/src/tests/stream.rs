@@ -1,5 +1,5 @@
-//! Tests of aws-chunked bodies: examples of the AWS documentation, bodies that end too early, and bodies with changed,
-//! swapped or missing chunks.
+//! Tests of aws-chunked bodies: examples of the AWS documentation, bodies that end too early, and
+//! bodies with changed, swapped or missing chunks.
 
 use proptest::prelude::*;
 
@@ -95,7 +95,8 @@ fn documentation_chunked_upload_with_trailer() {
     let second = "1c1344b170168f8e65b41376b44b20fe354e373826ccbbe2c1d40a8cae51e5c7";
     let last = "2ca2aba2005185cf7159c6277faf83795951dd77a3a99e6e65d5c9f85863f992";
     let signature = "d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435";
-    // The end of the trailers as the documentation has it, and with the line breaks that one widespread client sends.
+    // The end of the trailers as the documentation has it, and with the line breaks that one
+    // widespread client sends.
     for end in [
         format!("x-amz-checksum-crc32c:sOO8/Q==\r\nx-amz-trailer-signature:{signature}\r\n\r\n"),
         format!("x-amz-checksum-crc32c:sOO8/Q==\n\r\nx-amz-trailer-signature:{signature}\r\n\r\n"),
@@ -126,7 +127,8 @@ fn invalid_signed_chunks_are_rejected() {
     let (head, seed) = upload(STREAM, 9005, &[]);
     let good = signed_body(&seed, &[&big, b"hello"]);
     assert!(read(decoder(&head), &good, 333).is_ok());
-    // Cuts the body off at many lengths: at each byte near the framing, and at each 500th byte of the payload.
+    // Cuts the body off at many lengths: at each byte near the framing, and at each 500th byte of
+    // the payload.
     for cut in (0..good.len()).filter(|cut| *cut < 120 || *cut > 9000 || cut % 500 == 0) {
         assert_eq!(read(decoder(&head), &good[..cut], 64), Err(StreamError::Incomplete), "cut at {cut}");
     }
@@ -234,7 +236,8 @@ fn announcements_are_checked() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// The decoder gives back what the encoder wrote, for any chunks and signing mode, and in pieces of any length.
+    /// The decoder gives back what the encoder wrote, for any chunks and signing mode, and in
+    /// pieces of any length.
     #[test]
     fn round_trip(
         sizes in proptest::collection::vec(8192usize..9000, 0..3),

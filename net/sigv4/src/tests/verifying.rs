@@ -1,5 +1,5 @@
-//! The examples of the AWS documentation ("Signature calculations for the Authorization header", "Authenticating
-//! requests: using query parameters"), and variations of them that clients send.
+//! The examples of the AWS documentation ("Signature calculations for the Authorization header",
+//! "Authenticating requests: using query parameters"), and variations of them that clients send.
 
 use super::*;
 use crate::PayloadMode;
@@ -29,7 +29,8 @@ fn documentation_put_object() {
     let signed = "date;host;x-amz-content-sha256;x-amz-date;x-amz-storage-class";
     let signature = "98ad721746da40c64f1a55b78f14c238d841ea1380cd77a1b5971af0ece108bd";
     verified(&example("PUT /test%24file.text", lines, signed, signature));
-    // A client that does not escape the `$` of the key gets the same canonical request, and so the same signature.
+    // A client that does not escape the `$` of the key gets the same canonical request, and so the
+    // same signature.
     verified(&example("PUT /test$file.text", lines, signed, signature));
 }
 

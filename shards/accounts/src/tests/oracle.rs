@@ -1,6 +1,8 @@
-//! Random sequences of changes to an account, after each of which every caller may do exactly what a slow, literal model says.
+//! Random sequences of changes to an account, after each of which every caller may do exactly what
+//! a slow, literal model says.
 //!
-//! The environment variable `STRIA_IDENTITY_SEQUENCES` sets their number: `cargo xtask gates` asks for a million.
+//! The environment variable `STRIA_IDENTITY_SEQUENCES` sets their number: `cargo xtask gates` asks
+//! for a million.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -203,7 +205,8 @@ fn may(identity: &Identity, (action, bucket): (usize, usize)) -> bool {
     permissions.permit(false, &|policy| policy.evaluate(&access_request))
 }
 
-/// The identity of temporary credentials that the first access key asked for, for itself or for the role, narrowed by `rule`.
+/// The identity of temporary credentials that the first access key asked for, for itself or for the
+/// role, narrowed by `rule`.
 fn session(store: &Store, is_of_role: bool, rule: Option<Rule>) -> Option<Identity> {
     let of = match is_of_role {
         false => SessionKind::Holder { secret_mark: 0 },

@@ -1,4 +1,5 @@
-//! Commands survive being sent as JSON: a node that gets one from another node makes the same change.
+//! Commands survive being sent as JSON: a node that gets one from another node makes the same
+//! change.
 
 use super::*;
 use crate::Provider;

@@ -1,6 +1,8 @@
-//! A slow, literal model of the access rules, and random cases on which [`decide()`] has to agree with it.
+//! A slow, literal model of the access rules, and random cases on which [`decide()`] has to agree
+//! with it.
 //!
-//! The environment variable `STRIA_DECIDE_CASES` sets the number of cases: `cargo xtask gates` asks for ten million.
+//! The environment variable `STRIA_DECIDE_CASES` sets the number of cases: `cargo xtask gates` asks
+//! for ten million.
 
 use std::{borrow::Cow, cell::RefCell, collections::BTreeMap, sync::Arc};
 
@@ -18,8 +20,9 @@ const OTHER: &str = "b0b";
 /// Accounts of [`OWNER`] and [`OTHER`], as policies name them.
 const ACCOUNTS: [(&str, &str); 2] = [(OWNER, "111111111111"), (OTHER, "222222222222")];
 
-/// The callers in the cases: the operator, the root user and another user of the bucket owner's account, another
-/// account, and `None` for a caller without a signature. Cases give `ann` and `ben` policies of their own.
+/// The callers in the cases: the operator, the root user and another user of the bucket owner's
+/// account, another account, and `None` for a caller without a signature. Cases give `ann` and
+/// `ben` policies of their own.
 fn principals() -> Vec<Option<Principal>> {
     let principal = |name: &str, id: &str, is_root, is_operator| {
         let owner_ids = vec![id.into()];
@@ -52,7 +55,8 @@ struct Statement {
     allows: bool,
     /// The canonical id or account number to which the statement applies, or `*` for all callers.
     whom: &'static str,
-    /// Whether the statement is about GetObject, PutObject and GetBucketPolicy; otherwise it is about GetObject only.
+    /// Whether the statement is about GetObject, PutObject and GetBucketPolicy; otherwise it is
+    /// about GetObject only.
     all: bool,
     /// Whether the statement applies only when the object has the tag `a=1`.
     tagged: bool,
@@ -126,7 +130,8 @@ impl Own {
     }
 }
 
-/// The policies of a caller: its own, its permissions boundary, the one of its session. Only the first is always there.
+/// The policies of a caller: its own, its permissions boundary, the one of its session. Only the
+/// first is always there.
 type Own3 = [Option<Vec<Own>>; 3];
 
 fn own_policies(random: &mut Random) -> Own3 {
@@ -149,7 +154,8 @@ struct Case {
     statements: Vec<Statement>,
     action: Action,
     needs: Needs,
-    /// The access control list of the object, if it has one; the outer `None` means that the object was not looked up.
+    /// The access control list of the object, if it has one; the outer `None` means that the object
+    /// was not looked up.
     object: Option<Option<Acl>>,
     has_tag: bool,
 }
@@ -243,8 +249,8 @@ fn case(random: &mut Random, principals: &[Option<Principal>]) -> Case {
     }
 }
 
-/// Whether the caller's own policies permit the case. A bucket's policy that names the caller, not only its account, grants by itself
-/// within one account: `is_granted`.
+/// Whether the caller's own policies permit the case. A bucket's policy that names the caller, not
+/// only its account, grants by itself within one account: `is_granted`.
 fn own_permit(case: &Case, is_granted: bool) -> bool {
     let Some(own) = &case.own else { return true };
     let reported = own.each_ref().map(|all| all.as_ref().map_or((false, true), |all| Own::say(all, case)));
@@ -252,13 +258,14 @@ fn own_permit(case: &Case, is_granted: bool) -> bool {
     !reported.iter().any(|(denies, _)| *denies) && session && (is_granted || (granted && boundary))
 }
 
-/// Whether a statement of the bucket's policy allows the case to its caller, and not only to the caller's account, which a canonical id
-/// stands for as well.
+/// Whether a statement of the bucket's policy allows the case to its caller, and not only to the
+/// caller's account, which a canonical id stands for as well.
 fn names_caller(case: &Case) -> bool {
     case.statements.iter().any(|s| s.allows && s.whom == "*" && s.applies(case, case.action))
 }
 
-/// Whether the access rules permit the case. They are applied one after the other, as the user guide of S3 states them.
+/// Whether the access rules permit the case. They are applied one after the other, as the user
+/// guide of S3 states them.
 fn read_slowly(case: &Case) -> bool {
     let settings = &case.settings;
     let account = case.principal.as_ref().map(|principal| &*principal.canonical_id);

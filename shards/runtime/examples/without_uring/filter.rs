@@ -1,5 +1,5 @@
-//! A seccomp filter that refuses `io_uring_setup`, as container run times install one. The filter binds the calling
-//! thread and its children, and cannot be removed.
+//! A seccomp filter that refuses `io_uring_setup`, as container run times install one. The filter
+//! binds the calling thread and its children, and cannot be removed.
 
 #[cfg(not(target_arch = "x86_64"))]
 compile_error!("the filter below names the x86-64 architecture");

@@ -1,5 +1,5 @@
-//! Runs a command where io_uring is refused with EPERM: `without_uring COMMAND [ARGUMENT...]`. `cargo xtask ci` runs the
-//! tests of this crate and a start of the server under it.
+//! Runs a command where io_uring is refused with EPERM: `without_uring COMMAND [ARGUMENT...]`.
+//! `cargo xtask ci` runs the tests of this crate and a start of the server under it.
 
 mod filter;
 

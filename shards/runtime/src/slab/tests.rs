@@ -1,5 +1,5 @@
-//! Tests of the slab: size classes, reuse, buffers that come back from other threads, and buffers that outlive their
-//! core.
+//! Tests of the slab: size classes, reuse, buffers that come back from other threads, and buffers
+//! that outlive their core.
 
 use super::*;
 

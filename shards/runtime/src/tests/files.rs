@@ -1,4 +1,5 @@
-//! Tests of files: direct and buffered I/O, exact reads, durability calls, and buffers of another core.
+//! Tests of files: direct and buffered I/O, exact reads, durability calls, and buffers of another
+//! core.
 
 use super::{go, on_each_backend};
 use crate::{Core, CoreConfig, File, OpenOptions, SlabBuf};

@@ -1,5 +1,5 @@
-//! Tests of sockets: transfers of several sizes, receives that race with a time limit, abandoned futures, and a
-//! shortage of receive buffers.
+//! Tests of sockets: transfers of several sizes, receives that race with a time limit, abandoned
+//! futures, and a shortage of receive buffers.
 
 use super::{MS, go, on_each_backend};
 use crate::{Core, CoreConfig, RecvBufferConfig, TcpListener, TcpStream};
@@ -142,7 +142,8 @@ fn bytes_after_a_dropped_recv_into_come_with_the_next(config: CoreConfig) {
             assert_eq!(recv_exactly(&mut server, expected.len()).await, expected);
         }
         assert!(core.timeout(MS, server.recv()).await.is_err());
-        // Each buffer comes back with its last completion. If one does not, the test fails at its time limit.
+        // Each buffer comes back with its last completion. If one does not, the test fails at its
+        // time limit.
         while core.stats().slab_used_bytes > 0 {
             core.sleep(MS).await;
         }
@@ -253,7 +254,8 @@ fn more_readers_than_receive_buffers(mut config: CoreConfig) {
     });
 }
 
-/// A receive that is restarted for a returned buffer and finds no bytes must leave the buffer to the next receive.
+/// A receive that is restarted for a returned buffer and finds no bytes must leave the buffer to
+/// the next receive.
 fn idle_readers_do_not_starve_a_busy_one(mut config: CoreConfig) {
     config.recv_buffers = RecvBufferConfig { count: 1, bytes: 64 };
     go(config, async |core| {

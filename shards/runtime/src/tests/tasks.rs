@@ -93,7 +93,8 @@ fn primitives_of_the_seam_work(config: CoreConfig) {
     });
 }
 
-/// A task hands its waker to another thread, and waits until that thread has set a flag and woken it.
+/// A task hands its waker to another thread, and waits until that thread has set a flag and woken
+/// it.
 fn a_waker_of_another_thread_wakes(config: CoreConfig) {
     go(config, async |core| {
         for round in 0..50u64 {

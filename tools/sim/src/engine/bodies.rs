@@ -171,7 +171,8 @@ impl EngineBoot {
         Ok(Opened { object: object_of(&found.meta), body: found.body, router, locator, _pin })
     }
 
-    /// Reads all of an object, and checks every byte. The pauses between two reads have up to `pause_ns_max` nanoseconds.
+    /// Reads all of an object, and checks every byte. The pauses between two reads have up to
+    /// `pause_ns_max` nanoseconds.
     pub(crate) async fn read(&self, opened: Opened, pause_ns_max: u64) -> Object {
         let Opened { router, locator, object, body, _pin } = opened;
         let _connected = self.world().visit(router.env().core()).await;

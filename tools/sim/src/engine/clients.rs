@@ -331,8 +331,8 @@ impl EngineBoot {
         let found = self.list_all(&query).await;
         assert!(found.windows(2).all(|pair| pair[0].0 < pair[1].0), "a listing out of order: {found:?}");
         let model = self.model.borrow();
-        // A listing may have to read rows from the drive. Keys that were changed meanwhile may be listed or
-        // not.
+        // A listing may have to read rows from the drive. Keys that were changed meanwhile may be
+        // listed or not.
         let quiet = model.quiet_keys();
         let (mut must, mut may) = (BTreeSet::new(), BTreeSet::new());
         for (number, key) in KEYS.iter().enumerate() {
@@ -445,7 +445,8 @@ impl EngineBoot {
     }
 }
 
-/// How a listing shows a key: as itself, or as a common prefix (then `true`); `None` if it does not show it.
+/// How a listing shows a key: as itself, or as a common prefix (then `true`); `None` if it does not
+/// show it.
 fn entry_of(key: &str, prefix: &str, delimiter: &str, after: Option<&str>) -> Option<(Vec<u8>, bool)> {
     let rest = key.strip_prefix(prefix)?;
     let rolled = if delimiter.is_empty() { None } else { rest.find(delimiter) };

@@ -20,7 +20,8 @@ use crate::{
 /// work.
 const STEPS_MAX: u64 = 1_000_000;
 
-/// Begins to start the node, and stops in the middle, where the whole machine may crash. Often one core has failed before.
+/// Begins to start the node, and stops in the middle, where the whole machine may crash. Often one
+/// core has failed before.
 pub fn interrupt_start(machine: &Machine, config: StoreConfig) {
     let starting = node::begin(machine, config);
     machine.traffic.run_into_start(&machine.world);
@@ -61,7 +62,8 @@ pub fn fail_beside_clients(machine: &Machine, boot: &EngineBoot) {
     let core = world.rng(|rng| *rng.pick(&cores));
     machine.traffic.failed(core);
     fail(machine, &boot.node.routers[usize::from(core.0)]);
-    // The others clean their logs, in which the failed core may still have rows, and write checkpoints.
+    // The others clean their logs, in which the failed core may still have rows, and write
+    // checkpoints.
     boot.wants_compaction.set(true);
     let most = world.rng(|rng| *rng.pick(&[2_000, 20_000]));
     let until = world.steps() + world.rng(|rng| rng.between(1, most));

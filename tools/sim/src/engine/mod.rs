@@ -1,8 +1,9 @@
-//! Simulates the engine with one seed: clients put, delete, upload and list objects, and the node crashes
-//! again and again.
+//! Simulates the engine with one seed: clients put, delete, upload and list objects, and the node
+//! crashes again and again.
 //!
-//! Invariant: a key is written by one client at a time, so every answer is known in advance; a write that was
-//! in flight at a crash has happened completely or not at all. Runs on the simulator's thread.
+//! Invariant: a key is written by one client at a time, so every answer is known in advance; a
+//! write that was in flight at a crash has happened completely or not at all. Runs on the
+//! simulator's thread.
 
 pub(crate) mod bodies;
 pub mod clients;
@@ -185,8 +186,8 @@ fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<Engin
     boot
 }
 
-/// Checks after a restart that each key has what was acknowledged or what a write in flight would have left.
-/// From then on, what was found counts as acknowledged.
+/// Checks after a restart that each key has what was acknowledged or what a write in flight would
+/// have left. From then on, what was found counts as acknowledged.
 fn check_restart(boot: &Rc<EngineBoot>) {
     let checking = boot.clone();
     let found = boot.world().run(async move {
@@ -296,7 +297,8 @@ fn go_down(machine: &Machine, plan: &Plan, outcome: &mut Outcome) {
     oplog::record(world.now_ns(), if power { "power cut" } else { "killed" }, [0; 4]);
 }
 
-/// Checks that there is one event for each acknowledged write, and otherwise only for writes in flight.
+/// Checks that there is one event for each acknowledged write, and otherwise only for writes in
+/// flight.
 fn check_events(boot: &EngineBoot) {
     let events = boot.sink.take();
     let mut stamps = BTreeSet::new();

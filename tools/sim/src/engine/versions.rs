@@ -1,8 +1,9 @@
-//! A bucket with versions: puts, delete markers, deletions of versions, suspension, listings, each against a model.
+//! A bucket with versions: puts, delete markers, deletions of versions, suspension, listings, each
+//! against a model.
 //!
-//! Invariant: while a client changes a key, no other client does, so the versions of the key are known in
-//! advance, except for the id of the newest; a change that a crash interrupts has happened completely or not at
-//! all. Run on simulated cores.
+//! Invariant: while a client changes a key, no other client does, so the versions of the key are
+//! known in advance, except for the id of the newest; a change that a crash interrupts has happened
+//! completely or not at all. Run on simulated cores.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +40,8 @@ pub struct ModelVersion {
     object: Option<Object>,
 }
 
-/// A version as it is listed: its id, whether it is the null version, whether it is a delete marker.
+/// A version as it is listed: its id, whether it is the null version, whether it is a delete
+/// marker.
 type Listed = (VersionId, bool, bool);
 
 /// The expected state of the bucket.
@@ -49,8 +51,8 @@ pub struct VersionModel {
     keys: BTreeMap<usize, Vec<ModelVersion>>,
     /// For keys that are being changed, the versions that the change leaves.
     in_flight: BTreeMap<usize, Vec<ModelVersion>>,
-    /// How many changes of each key have begun. A listing takes several steps, and counts only for keys that
-    /// no change has touched meanwhile.
+    /// How many changes of each key have begun. A listing takes several steps, and counts only for
+    /// keys that no change has touched meanwhile.
     begun: BTreeMap<usize, u64>,
     /// Keys that were written while versioning was enabled or suspended.
     versioned: BTreeSet<usize>,
@@ -212,8 +214,8 @@ impl EngineBoot {
         self.acknowledge_versions(key, versions, u64::from(gone.is_some()));
     }
 
-    /// Looks up every version of a key, by its id or as the null version, and the current one, and checks
-    /// them.
+    /// Looks up every version of a key, by its id or as the null version, and the current one, and
+    /// checks them.
     async fn look_at_versions(&self, key: usize, versions: &[ModelVersion]) {
         self.check_version(key, VersionSelector::Current, versions.first()).await;
         for kept in versions {
@@ -246,9 +248,9 @@ impl EngineBoot {
         assert!(right, "{version:?} of {:?}: found {found:?}, promised {kept:?}", KEYS[key]);
     }
 
-    /// Lists the versions of the bucket over all cores, page by page. Returns them by key, and the keys of which
-    /// another version than the first was marked as the latest, or none, which may happen when a key changes
-    /// between two pages.
+    /// Lists the versions of the bucket over all cores, page by page. Returns them by key, and the
+    /// keys of which another version than the first was marked as the latest, or none, which may
+    /// happen when a key changes between two pages.
     async fn list_versions(&self) -> (BTreeMap<usize, Vec<Listed>>, BTreeSet<usize>) {
         let mut odd = BTreeSet::new();
         let entries_max = self.rng(|rng| rng.between(1, 9)) as usize;
@@ -302,8 +304,8 @@ impl EngineBoot {
         }
     }
 
-    /// Checks after a restart that each key has its acknowledged versions, or those that an interrupted
-    /// change would have left.
+    /// Checks after a restart that each key has its acknowledged versions, or those that an
+    /// interrupted change would have left.
     pub(crate) async fn check_versions_after_restart(self: Rc<Self>) {
         let (found, odd) = self.list_versions().await;
         assert!(odd.is_empty(), "not the first is called the latest of {odd:?}");
@@ -315,8 +317,8 @@ impl EngineBoot {
             };
             let is_done = |after: &Vec<ModelVersion>| is_listed_as(after, &listed);
             let mut there = match then {
-                // A listing shows a null version like the one that it replaced, so its content is compared,
-                // too.
+                // A listing shows a null version like the one that it replaced, so its content is
+                // compared, too.
                 Some(then) if is_done(&then) && self.null_is_of(key, &then).await => then,
                 _ if is_listed_as(&now, &listed) => now,
                 then => panic!("after a restart {name:?}: {listed:?}, promised {now:?} or {then:?}"),

@@ -55,8 +55,8 @@ fn replace_everything(machine: &Machine, node: &Node) {
     }
 }
 
-/// A second simulated machine, whose volume is a copy: `image` says which bytes are copied, and they are
-/// copied as they are now.
+/// A second simulated machine, whose volume is a copy: `image` says which bytes are copied, and
+/// they are copied as they are now.
 fn copied(machine: &Machine, image: &VolumeImage) -> Machine {
     let copy = SimDisk::new(machine.world.clone(), 9, 1 << 30);
     let (grown, bytes) = (copy.clone(), image.bytes);

@@ -46,8 +46,8 @@ fn place_of(machine: &Machine, node: &Node, key: &[u8]) -> (BodyRef, u32) {
     .expect("it is there")
 }
 
-/// Reads the bodies of all keys. Returns for each whether it can be read; the test fails if one has wrong
-/// bytes.
+/// Reads the bodies of all keys. Returns for each whether it can be read; the test fails if one has
+/// wrong bytes.
 fn bodies(machine: &Machine, node: &Node) -> Vec<bool> {
     let read = |(number, key): (usize, &&'static [u8])| {
         let BodyRef::Inline(inline) = place_of(machine, node, key).0 else { return *key == b"meta" };
@@ -435,7 +435,8 @@ fn a_volume_of_bodiless_rows_can_be_emptied() {
     Rows { machine: &machine(30), meta_bytes: 300, body_bytes: 20, together: 5 }.fill_and_empty();
 }
 
-/// A test that fills a volume with rows, 100 in each record, and deletes them, `together` in each record.
+/// A test that fills a volume with rows, 100 in each record, and deletes them, `together` in each
+/// record.
 struct Rows<'m> {
     machine: &'m Machine,
     meta_bytes: usize,
@@ -498,7 +499,8 @@ impl Rows<'_> {
         }
     }
 
-    /// Deletes these rows in an order that has nothing to do with the order in which segments were filled.
+    /// Deletes these rows in an order that has nothing to do with the order in which segments were
+    /// filled.
     fn delete(&self, node: &Node, written: u32, which: std::ops::Range<u32>) {
         let groups = u64::from(written / self.together);
         for nth in which.step_by(self.together as usize) {

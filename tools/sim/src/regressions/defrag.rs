@@ -111,8 +111,8 @@ fn a_body_moves_between_changes_of_its_row() {
             Ok::<_, StoreError>(())
         };
         run(&machine, amending).expect("no faults");
-        // These bodies overwrite the space that the moved body has left. If its row still named that space,
-        // the next line would find wrong bytes.
+        // These bodies overwrite the space that the moved body has left. If its row still named
+        // that space, the next line would find wrong bytes.
         assert!(fill(&machine, &node, 1) > 10);
         assert!(read_back(&machine, &node, PG, 0), "seed {seed}");
     }

@@ -1,4 +1,5 @@
-//! Starts that serve reads before the runs are read: cases that the simulator's random seeds seldom reach.
+//! Starts that serve reads before the runs are read: cases that the simulator's random seeds seldom
+//! reach.
 
 use stria_base::{PgId, VolumeId};
 use stria_store::{Change, NewBody, Store, StoreConfig, StoreError, Volumes, replay_logs};

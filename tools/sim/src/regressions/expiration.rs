@@ -1,5 +1,5 @@
-//! Lifecycle rules remove an object only if it is still the one that the rule has seen: a client that was
-//! faster wins.
+//! Lifecycle rules remove an object only if it is still the one that the rule has seen: a client
+//! that was faster wins.
 
 use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId};
@@ -149,7 +149,8 @@ fn an_unversioned_object_is_removed_permanently() {
     });
 }
 
-/// A rule removes an object while a client replaces it. Whichever comes first, the client's new object stays.
+/// A rule removes an object while a client replaces it. Whichever comes first, the client's new
+/// object stays.
 #[test]
 fn a_concurrent_put_wins_over_expiration() {
     let mut outcomes = [0; 2];

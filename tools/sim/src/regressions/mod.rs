@@ -1,4 +1,5 @@
-//! Directed tests on the simulated machine, mostly for bugs that random seeds found or rarely reach.
+//! Directed tests on the simulated machine, mostly for bugs that random seeds found or rarely
+//! reach.
 //!
 //! This file holds the helpers that the tests share.
 
@@ -150,7 +151,8 @@ pub(crate) fn read_back(machine: &Machine, node: &Node, pg: PgId, number: u64) -
     run(machine, read).is_ok_and(|bytes| is_body(number, 0, &bytes))
 }
 
-/// The number of the body that a key has, read as a client would read it; `None` when there is no row.
+/// The number of the body that a key has, read as a client would read it; `None` when there is no
+/// row.
 pub(crate) fn body_of(machine: &Machine, node: &Node, pg: u16, key: &'static [u8]) -> Option<u128> {
     let store = node.store_of(PgId(pg)).clone();
     run(machine, async move {

@@ -188,7 +188,8 @@ fn nothing_is_replayed_after_a_clean_shutdown() {
     assert_eq!((node.report.frames, node.report.run_rows), (0, 3));
 }
 
-/// Gives every superblock copy of a volume another format number, as another release would have written it.
+/// Gives every superblock copy of a volume another format number, as another release would have
+/// written it.
 fn reformat(machine: &Machine, volume: usize, format: u32) {
     for offset in [0, 4096, (4 << 20) - 8192, (4 << 20) - 4096] {
         let mut bytes = machine.disks[volume].peek(offset, 4096);
@@ -202,8 +203,8 @@ fn reformat(machine: &Machine, volume: usize, format: u32) {
     }
 }
 
-/// A store of format 1, from before there were checkpoints, opens, and its log is replayed from the beginning once. A
-/// store of a newer format is refused.
+/// A store of format 1, from before there were checkpoints, opens, and its log is replayed from the
+/// beginning once. A store of a newer format is refused.
 #[test]
 fn a_store_of_format_1_opens_and_one_of_a_newer_format_does_not() {
     let machine = machine(100);
@@ -397,7 +398,8 @@ fn a_lost_manifest_is_remembered_until_every_pg_records_it() {
     }
     let node = up(&machine, 3);
     assert_eq!((0..4).map(|pg| node.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
-    // Core 1 writes a manifest again. The power is cut before core 0, which owns PG 3 now, has written one.
+    // Core 1 writes a manifest again. The power is cut before core 0, which owns PG 3 now, has
+    // written one.
     let store = node.stores[1].clone();
     assert!(run(&machine, async move { store.checkpoint().await }).expect("no faults"));
     cut(&machine);

@@ -13,8 +13,8 @@ use stria_store::{Change, NewBody, StoreError};
 
 use crate::regressions::{machine, run, up};
 
-/// Puts a row with the metadata `object`, and one of a part that belongs to nothing. Returns whether the part
-/// is still there after the sweep that removes such parts.
+/// Puts a row with the metadata `object`, and one of a part that belongs to nothing. Returns
+/// whether the part is still there after the sweep that removes such parts.
 fn outlives(object: Box<[u8]>) -> bool {
     let machine = machine(100);
     let node = up(&machine, 1);
@@ -42,8 +42,8 @@ fn outlives(object: Box<[u8]>) -> bool {
     run(&machine, swept).expect("no faults")
 }
 
-/// If there is an object that this release cannot decode, because a newer one has written it, any part may
-/// belong to it, and all parts must stay.
+/// If there is an object that this release cannot decode, because a newer one has written it, any
+/// part may belong to it, and all parts must stay.
 #[test]
 fn parts_without_an_owner_go_unless_an_unreadable_row_may_own_them() {
     let whole = codec::encode(&ObjectMeta::new(0, [0; 16]));

@@ -223,7 +223,8 @@ impl Boot {
             Ok(_held) => self.commit(core, key.0, vec![put], vec![(key, Some(value))]).await,
             Err(error) => Err(error),
         };
-        // If the log itself has failed, the row may be there after a restart, so its space stays in use until then.
+        // If the log itself has failed, the row may be there after a restart, so its space stays in
+        // use until then.
         if done.is_err() && !self.store(core).is_failed() {
             self.store(core).release(space);
         }
@@ -244,7 +245,8 @@ impl Boot {
         NewBody::Inline { id: DataId(u128::from(value.body)), bytes: Bytes::from(bytes) }
     }
 
-    /// Writes a body into extents, from a random core. `None` when the client gave up in the middle.
+    /// Writes a body into extents, from a random core. `None` when the client gave up in the
+    /// middle.
     async fn write_body(&self, core: u16, value: Value) -> Result<Option<ExtentBody>, StoreError> {
         let store = self.store(core);
         let writer_core = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;

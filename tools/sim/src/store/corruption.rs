@@ -274,7 +274,8 @@ pub(crate) fn victim(run: &Run, boot: &Rc<Boot>, crash: bool, in_extents: bool) 
     (pick < found.len()).then(|| found.swap_remove(pick))
 }
 
-/// Keeps only the last write of each segment, which no later frame in that segment proves to be durable.
+/// Keeps only the last write of each segment, which no later frame in that segment proves to be
+/// durable.
 fn keep_last_of_segments(found: &mut Vec<Victim>, segment_log2: u32) {
     let mut last: BTreeMap<(VolumeId, u64), u64> = BTreeMap::new();
     let segment = |victim: &Victim| (victim.volume, (victim.offset - HEADER_BYTES) >> segment_log2);
@@ -290,8 +291,8 @@ fn is_proven(boot: &Rc<Boot>, key: Key, id: u64) -> bool {
     let high = boot.frame_high.borrow().get(&core).copied().unwrap_or(0);
     match boot.frames.borrow().get(&key) {
         Some((last, frame)) => *last == id && *frame < high,
-        // The write is from before the last start. It is proven to be durable if its log has been written to
-        // since then.
+        // The write is from before the last start. It is proven to be durable if its log has been
+        // written to since then.
         None => boot.inline_place(key).is_some_and(|(volume, _, _)| {
             boot.frame_high.borrow().contains_key(&volume.owner(boot.node.cores()).0)
         }),

@@ -18,12 +18,12 @@ use stria_store::{PgState, ReplayReport, Row, Store, StoreError};
 
 use crate::{node::Starts, world::SimEnv};
 
-/// The rows of each PG with their keys, which a scan and single reads must show alike; `None` for a PG that
-/// could not be read.
+/// The rows of each PG with their keys, which a scan and single reads must show alike; `None` for a
+/// PG that could not be read.
 type Seen = BTreeMap<PgId, Option<Vec<(Box<[u8]>, Row)>>>;
 
-/// Lets writes begin on a core. If its runs are still unread, rows are read before, meanwhile and afterwards, and compared: always with
-/// [`Starts::Early`], and otherwise every second time.
+/// Lets writes begin on a core. If its runs are still unread, rows are read before, meanwhile and
+/// afterwards, and compared: always with [`Starts::Early`], and otherwise every second time.
 ///
 /// # Errors
 /// When the store cannot read its runs.

@@ -20,7 +20,8 @@ use crate::world::World;
 pub struct Interruptions {
     /// Crashes while bodies were partly written.
     pub bodies: u64,
-    /// Starts that ended after some cores had received another core's part of an exchange, and before all had.
+    /// Starts that ended after some cores had received another core's part of an exchange, and
+    /// before all had.
     pub exchanges: u64,
     /// Crashes after some cores had moved their rows out of a segment, and before all had.
     pub moves: u64,
@@ -30,7 +31,8 @@ pub struct Interruptions {
     pub lone_starts: u64,
     /// Failures of one core while a body was partly written for which it was needed.
     pub lone_bodies: u64,
-    /// Failures of one core after some cores had moved their rows out of a segment, and before it was free.
+    /// Failures of one core after some cores had moved their rows out of a segment, and before it
+    /// was free.
     pub lone_compactions: u64,
 }
 
@@ -56,7 +58,8 @@ pub struct Traffic {
     /// For each core that compacts a segment, how many cores have moved their rows out of it for
     /// certain.
     moved: RefCell<BTreeMap<CoreId, u16>>,
-    /// For each body that is being written, the core that writes it and the one that owns its placement group.
+    /// For each body that is being written, the core that writes it and the one that owns its
+    /// placement group.
     bodies: RefCell<Vec<[CoreId; 2]>>,
     /// The operations that a single-core failure has interrupted since the last crash.
     lone: Cell<Option<Interruptions>>,

@@ -101,8 +101,8 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         run.check_restart(&node, end, &BTreeSet::new());
         end = run.live(node);
         if run.plan.changes_cores {
-            // Often the first number of cores comes back: then each core has its old log again, and others
-            // have newer changes of the same rows.
+            // Often the first number of cores comes back: then each core has its old log again, and
+            // others have newer changes of the same rows.
             let back = run.plan.crashes_during_migration && run.world().rng(|rng| rng.chance(1, 2));
             let other = run.world().rng(|rng| rng.between(1, u64::from(CORES_MAX) + 1)) as u16;
             cores = if back { run.plan.cores } else { other };
@@ -129,7 +129,8 @@ impl Run {
         oplog::record(self.world().now_ns(), what, [0, 0, 0, number]);
     }
 
-    /// Starts the node. Now and then it crashes in the middle of the start first, perhaps several times.
+    /// Starts the node. Now and then it crashes in the middle of the start first, perhaps several
+    /// times.
     pub(crate) fn bring_up(&mut self, cores: u16, end: &mut End) -> Node {
         let config = self.plan.config(cores);
         while self.world().rng(|rng| rng.chance(1, 4)) {
@@ -325,8 +326,8 @@ impl Run {
     pub(crate) fn crash(&mut self) -> End {
         let power = self.go_down();
         self.note(if power { "power cut" } else { "killed" }, 0);
-        // With sync policies that acknowledge before the flush, a failed flush may lose acknowledged writes,
-        // also without a power cut.
+        // With sync policies that acknowledge before the flush, a failed flush may lose
+        // acknowledged writes, also without a power cut.
         let loses = power || self.plan.faults.flush_error_one_in > 0;
         if loses && self.plan.sync != SyncPolicy::Always { End::MayLoseSuffix } else { End::Crash }
     }

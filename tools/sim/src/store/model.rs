@@ -13,7 +13,8 @@ use crate::store::value::Value;
 /// A row: its PG and its key.
 pub type Key = (PgId, u16);
 
-/// A record that the store has sequenced: changes of rows that survive a crash all together or not at all.
+/// A record that the store has sequenced: changes of rows that survive a crash all together or not
+/// at all.
 #[derive(Clone, Debug)]
 pub struct Record {
     /// The rows that the record writes; `None` deletes the row.
@@ -151,9 +152,10 @@ impl Model {
         self.hlc.clear();
     }
 
-    /// Checks the rows that are there after a restart: for each core, they must be what its first records
-    /// leave; `end` says how many records may be missing at the end. PGs for which `is_excused` holds are not
-    /// checked. Afterwards the rows found are the promised ones, on `cores` cores.
+    /// Checks the rows that are there after a restart: for each core, they must be what its first
+    /// records leave; `end` says how many records may be missing at the end. PGs for which
+    /// `is_excused` holds are not checked. Afterwards the rows found are the promised ones, on
+    /// `cores` cores.
     pub fn restarted(
         &mut self,
         found: BTreeMap<Key, Value>,
@@ -190,8 +192,8 @@ impl Model {
         self.cores = (0..cores).map(|_| CoreModel::default()).collect();
     }
 
-    /// Checks that the visible rows of one PG are what the first records of its core leave, with all promised
-    /// ones among them.
+    /// Checks that the visible rows of one PG are what the first records of its core leave, with
+    /// all promised ones among them.
     pub fn scanned(&self, core: u16, pg: PgId, found: &BTreeMap<Key, Value>) {
         let model = &self.cores[usize::from(core)];
         let shown = self.shown(usize::from(core), pg);

@@ -47,8 +47,8 @@ impl Node {
 }
 
 impl Boot {
-    /// Whether everything on the drives must verify, because no faults are simulated and bodies are flushed
-    /// before their rows.
+    /// Whether everything on the drives must verify, because no faults are simulated and bodies are
+    /// flushed before their rows.
     fn is_sound(&self) -> bool {
         let faults = self.plan.faults;
         let fails = faults.write_error_one_in + faults.flush_error_one_in + faults.read_error_one_in;
@@ -58,7 +58,8 @@ impl Boot {
     /// Scrubs until the node stops.
     pub async fn scrubs(self: Rc<Self>) {
         loop {
-            // With longer pauses between operations, passes are rarer, too, so that there are about as many.
+            // With longer pauses between operations, passes are rarer, too, so that there are about
+            // as many.
             let pause = self.rng(|rng| rng.between(1_000_000, 150_000_000)) * self.plan.pause_factor;
             self.node.envs[0].sleep(pause).await;
             oplog::record(self.world().now_ns(), "scrub", [0; 4]);

@@ -27,7 +27,8 @@ pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
         world.run_until(&is_idle);
         let giving = node.clone();
         let given = async move {
-            // The space that the last changes free comes back only with the next flush, which a failed log refuses.
+            // The space that the last changes free comes back only with the next flush, which a
+            // failed log refuses.
             for store in &giving.stores {
                 let _ = store.flush().await;
             }

@@ -66,8 +66,8 @@ fn fill_within(body: u64, from: u64, out: &mut [u8]) {
     out.copy_from_slice(&word_of(body, from / 8).to_le_bytes()[within..within + out.len()]);
 }
 
-/// The 8-byte word number `place` of a body. It is cheap enough that the compiler can compute several words
-/// at once in a loop.
+/// The 8-byte word number `place` of a body. It is cheap enough that the compiler can compute
+/// several words at once in a loop.
 fn word_of(body: u64, place: u64) -> u64 {
     let z = body.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ place.wrapping_mul(0xd6e8_feb8_6659_fd93);
     z ^ (z >> 29)

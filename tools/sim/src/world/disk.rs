@@ -1,8 +1,8 @@
 //! A simulated volume: latency, reordering, and what a power cut leaves.
 //!
-//! Invariant: a write is certain to survive a cut only when it was durable when it completed, or when a
-//! flush that began after its completion has completed. Of every other write each 512-byte sector
-//! survives or not, as the generator decides.
+//! Invariant: a write is certain to survive a cut only when it was durable when it completed, or
+//! when a flush that began after its completion has completed. Of every other write each 512-byte
+//! sector survives or not, as the generator decides.
 
 use std::{
     cell::{Cell, RefCell},

@@ -1,5 +1,5 @@
-//! The environment of a simulated core: its clock, random numbers, tasks and buffers come from the simulated
-//! machine.
+//! The environment of a simulated core: its clock, random numbers, tasks and buffers come from the
+//! simulated machine.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,8 +25,8 @@ pub struct SimEnv {
     refuse_one_in: Rc<Cell<u64>>,
 }
 
-/// A buffer in ordinary memory, because nothing needs alignment here. As in the product, it still has the
-/// bytes of its last use.
+/// A buffer in ordinary memory, because nothing needs alignment here. As in the product, it still
+/// has the bytes of its last use.
 #[derive(Debug)]
 pub struct SimBuf {
     bytes: Vec<u8>,
@@ -49,13 +49,14 @@ impl SimBuf {
         let class = capacity.next_power_of_two();
         let returned = RETURNED.with_borrow_mut(|returned| returned[class.ilog2() as usize].pop());
         let mut all = returned.unwrap_or_else(|| vec![0; class]);
-        // The code under test can see the capacity, so it must follow from `bytes` and not from the buffer
-        // that is reused.
+        // The code under test can see the capacity, so it must follow from `bytes` and not from the
+        // buffer that is reused.
         all.resize(capacity, 0);
         Self { bytes: all, len: bytes }
     }
 
-    /// Forgets returned buffers, so that a simulation finds only its own bytes in them and can be repeated.
+    /// Forgets returned buffers, so that a simulation finds only its own bytes in them and can be
+    /// repeated.
     pub(super) fn forget_returned() {
         RETURNED.with_borrow_mut(|returned| returned.iter_mut().for_each(Vec::clear));
     }
@@ -164,8 +165,8 @@ impl Env for SimEnv {
         Some(SimBuf::new(bytes))
     }
     fn buf_returned(&self) -> impl Future<Output = ()> + 'static {
-        // Buffers are refused at random here, and not because all are in use, so the next request may succeed
-        // at any time.
+        // Buffers are refused at random here, and not because all are in use, so the next request
+        // may succeed at any time.
         self.sleep(1_000_000)
     }
 }

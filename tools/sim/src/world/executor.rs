@@ -1,7 +1,7 @@
 //! The scheduler of the simulated machine: tasks, timers and the clock.
 //!
-//! Invariant: a step polls one ready task, chosen by the generator; only when none is ready does time
-//! advance, to the earliest timer.
+//! Invariant: a step polls one ready task, chosen by the generator; only when none is ready does
+//! time advance, to the earliest timer.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,8 +27,8 @@ const WALL_START_MS: u64 = 1_800_000_000_000;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Tells the executor that its task is ready. It is only used on one thread, but the interface of wakers
-/// demands what can be sent to others, hence the channel.
+/// Tells the executor that its task is ready. It is only used on one thread, but the interface of
+/// wakers demands what can be sent to others, hence the channel.
 struct TaskWaker {
     index: usize,
     is_queued: AtomicBool,
@@ -54,7 +54,8 @@ struct Slot {
     owner: Option<(u16, CoreId)>,
 }
 
-/// A task that sleeps. The timer that is due first is the greatest; of those due at the same time, the one that was set first.
+/// A task that sleeps. The timer that is due first is the greatest; of those due at the same time,
+/// the one that was set first.
 struct Timer {
     /// When it is due, nanoseconds, and its number.
     due: (u64, u64),
@@ -270,8 +271,8 @@ impl World {
         .await;
     }
 
-    /// Runs tasks step by step until `done` returns true, or nothing is left to run. Returns whether `done`
-    /// did.
+    /// Runs tasks step by step until `done` returns true, or nothing is left to run. Returns
+    /// whether `done` did.
     pub fn run_until(&self, mut done: impl FnMut() -> bool) -> bool {
         while !done() {
             if !self.step() {

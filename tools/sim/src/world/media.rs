@@ -87,7 +87,8 @@ impl Media {
         }
     }
 
-    /// Makes a write durable. Earlier unflushed writes get its pages, too, so that they cannot undo it later.
+    /// Makes a write durable. Earlier unflushed writes get its pages, too, so that they cannot undo
+    /// it later.
     pub fn put_durable(&mut self, number: u64, offset: u64, pages: &[Page]) {
         self.put(offset, pages);
         let first = page_of(offset);

@@ -1,8 +1,9 @@
-//! The simulated machines and the network between them: one thread decides over time, the order of events and random numbers.
+//! The simulated machines and the network between them: one thread decides over time, the order of
+//! events and random numbers.
 //!
-//! Invariant: everything that happens follows from the seed. Ready tasks and completions are chosen by
-//! the generator; nothing depends on addresses, hash order or the machine's clock. Each simulation has a
-//! [`World`] of its own, which stays on one thread.
+//! Invariant: everything that happens follows from the seed. Ready tasks and completions are chosen
+//! by the generator; nothing depends on addresses, hash order or the machine's clock. Each
+//! simulation has a [`World`] of its own, which stays on one thread.
 
 mod clock;
 mod disk;

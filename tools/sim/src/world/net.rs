@@ -32,7 +32,8 @@ use super::{
 /// The random network faults, and their rates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetFaults {
-    /// One in this many pieces of a stream takes 1,000 times as long, and what follows it waits; 0 for none.
+    /// One in this many pieces of a stream takes 1,000 times as long, and what follows it waits; 0
+    /// for none.
     pub stall_one_in: u64,
     /// One in this many writes breaks a connection, some of them at one end only; 0 for none.
     pub reset_one_in: u64,

@@ -88,8 +88,8 @@ fn exchange(env: &SimEnv, sender: Sender, mut receiver: Receiver, out: Rc<Tally>
     });
 }
 
-/// Exchanges frames over several links under `faults`, then lets the network rest. Returns the trace, and how many directions
-/// brought everything.
+/// Exchanges frames over several links under `faults`, then lets the network rest. Returns the
+/// trace, and how many directions brought everything.
 fn storm(seed: u64, faults: NetFaults) -> (u64, usize) {
     let (world, network, nodes) = two_nodes(seed);
     network.set_faults(faults);
@@ -105,7 +105,8 @@ fn storm(seed: u64, faults: NetFaults) -> (u64, usize) {
             exchange(&env, sender, receiver, out, back);
         });
     }
-    // The accepting end does not know which link of the other end this is: all carry the same frames.
+    // The accepting end does not know which link of the other end this is: all carry the same
+    // frames.
     let accepted = Rc::<RefCell<Vec<Rc<Tally>>>>::default();
     let (tallies2, env2) = (accepted.clone(), env.clone());
     world.spawn(async move {

@@ -1,7 +1,7 @@
 //! The message rings between the cores of a simulated node.
 //!
-//! Invariant: messages of a pair of cores arrive in the order in which they were sent, each after a delay of its own; those of
-//! different pairs overtake each other.
+//! Invariant: messages of a pair of cores arrive in the order in which they were sent, each after a
+//! delay of its own; those of different pairs overtake each other.
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 
@@ -44,8 +44,9 @@ pub struct SimPort<M> {
     mesh: Rc<Mesh<M>>,
 }
 
-/// Makes the rings between the cores of a node; port `n` belongs to core `n`. Messages take up to `delay_ns_max` nanoseconds. `watch`
-/// is called when a message arrives, with its sender, its receiver and the message.
+/// Makes the rings between the cores of a node; port `n` belongs to core `n`. Messages take up to
+/// `delay_ns_max` nanoseconds. `watch` is called when a message arrives, with its sender, its
+/// receiver and the message.
 #[must_use]
 pub fn mesh<M>(
     world: &Rc<World>,

@@ -1,9 +1,9 @@
-//! Takes snapshots of the drives at the moments that matter, from which every state that a power cut can
-//! leave is made.
+//! Takes snapshots of the drives at the moments that matter, from which every state that a power
+//! cut can leave is made.
 //!
-//! Invariant: a snapshot is taken just before a write or a flush makes something durable. Since the snapshot
-//! before, unflushed writes have only become more, so the states of the new snapshot include those of every
-//! moment in between. Runs on the simulator's thread.
+//! Invariant: a snapshot is taken just before a write or a flush makes something durable. Since the
+//! snapshot before, unflushed writes have only become more, so the states of the new snapshot
+//! include those of every moment in between. Runs on the simulator's thread.
 
 use std::{
     cell::{Cell, RefCell},
@@ -39,7 +39,8 @@ pub struct Snapshot {
     pub mark: (usize, usize),
     /// The contents of each drive that are certain to survive a power cut.
     pub disks: Vec<DiskImage>,
-    /// Unflushed writes, of which a power cut may leave any part, in the order in which they were issued.
+    /// Unflushed writes, of which a power cut may leave any part, in the order in which they were
+    /// issued.
     pub loose: Vec<Loose>,
 }
 

@@ -1,5 +1,5 @@
-//! Tests of the simulated machine itself: the order of events follows from the seed, and a power cut takes
-//! only what was not flushed.
+//! Tests of the simulated machine itself: the order of events follows from the seed, and a power
+//! cut takes only what was not flushed.
 
 use stria_env::{Disk, Durability, Env};
 

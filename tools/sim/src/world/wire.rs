@@ -110,7 +110,8 @@ impl Stream {
         self.changed.notify_all();
     }
 
-    /// The next piece when it has arrived, at most `bytes_max` bytes of it; empty at the end of the stream.
+    /// The next piece when it has arrived, at most `bytes_max` bytes of it; empty at the end of the
+    /// stream.
     async fn next(&self, bytes_max: usize) -> io::Result<Bytes> {
         let world = self.network.world();
         loop {

@@ -1,6 +1,7 @@
 //! Access control lists as requests give them: by a canned name, by grant headers, by a document.
 //!
-//! Invariant: a grant to an unknown id, e-mail address or group is refused, never stored. Runs on any core.
+//! Invariant: a grant to an unknown id, e-mail address or group is refused, never stored. Runs on
+//! any core.
 
 use stria_bucket::{Grant, Permission};
 use stria_http::Head;
@@ -46,7 +47,8 @@ const CANNED: [(&[u8], Canned); 8] = [
     (b"aws-exec-read", Canned::Exec),
 ];
 
-/// The canned access control list that changes nothing in a bucket where access control lists are disabled.
+/// The canned access control list that changes nothing in a bucket where access control lists are
+/// disabled.
 const HARMLESS: &[u8] = b"bucket-owner-full-control";
 
 const DOCUMENT: crate::config::schema::Content = Of(&[
@@ -85,7 +87,8 @@ pub trait Directory {
 pub struct Parties<'a> {
     /// Canonical id of the owner of the bucket or object that gets the access control list.
     pub owner: &'a str,
-    /// Canonical id of the bucket's owner when the access control list is for an object; `None` when it is for a bucket.
+    /// Canonical id of the bucket's owner when the access control list is for an object; `None`
+    /// when it is for a bucket.
     pub bucket_owner: Option<&'a str>,
     /// The accounts that the server knows.
     pub directory: &'a dyn Directory,
@@ -96,8 +99,8 @@ fn has_grants(head: &Head) -> bool {
         .any(|(name, _)| name.get(..12).is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-grant-")))
 }
 
-/// Whether the headers of a write ask for no access control list, or for one that changes nothing where such lists are
-/// disabled.
+/// Whether the headers of a write ask for no access control list, or for one that changes nothing
+/// where such lists are disabled.
 #[must_use]
 pub fn is_harmless(head: &Head) -> bool {
     head.get("x-amz-acl").is_none_or(|name| name == HARMLESS) && !has_grants(head)
@@ -106,8 +109,8 @@ pub fn is_harmless(head: &Head) -> bool {
 /// The access control list that the headers of a request give; `None` when they give none.
 ///
 /// # Errors
-/// `InvalidRequest` for a canned access control list together with grant headers, `InvalidArgument` for an unknown
-/// name, id or group, `UnresolvableGrantByEmailAddress`.
+/// `InvalidRequest` for a canned access control list together with grant headers, `InvalidArgument`
+/// for an unknown name, id or group, `UnresolvableGrantByEmailAddress`.
 pub fn from_headers(head: &Head, parties: &Parties<'_>) -> Result<Option<Acl>, S3Error> {
     let canned = head.get("x-amz-acl");
     if canned.is_some() && has_grants(head) {
@@ -173,7 +176,8 @@ fn of_id(id: &str, parties: &Parties<'_>) -> Result<Grantee, S3Error> {
         || parties.bucket_owner == Some(id)
         || [ANONYMOUS_ID, EXEC_ID].contains(&id)
         || parties.directory.has_id(id);
-    // The stored form of an access control list has one grant on each line: an id must not contain a line break.
+    // The stored form of an access control list has one grant on each line: an id must not contain
+    // a line break.
     if is_known && !id.contains('\n') {
         Ok(Grantee::Id(id.into()))
     } else {
@@ -210,8 +214,8 @@ fn document(body: &[u8]) -> Result<Element, S3Error> {
 /// Reads the access control list of an XML document.
 ///
 /// # Errors
-/// `MalformedACLError`, `AccessDenied` when the document names another owner, and the errors of [`from_headers`] for
-/// grantees.
+/// `MalformedACLError`, `AccessDenied` when the document names another owner, and the errors of
+/// [`from_headers`] for grantees.
 pub fn from_document(body: &[u8], parties: &Parties<'_>) -> Result<Acl, S3Error> {
     let malformed = || S3Error::from(ErrorCode::MalformedACLError);
     let document = document(body)?;
@@ -241,8 +245,8 @@ pub fn from_document(body: &[u8], parties: &Parties<'_>) -> Result<Acl, S3Error>
 /// The access control list of a request that sets one, from the headers or the body of the request.
 ///
 /// # Errors
-/// `MissingSecurityHeader` for a request without an access control list, `InvalidRequest` for a request with two, and
-/// the errors of [`from_headers`] and [`from_document`].
+/// `MissingSecurityHeader` for a request without an access control list, `InvalidRequest` for a
+/// request with two, and the errors of [`from_headers`] and [`from_document`].
 pub fn of_put(head: &Head, body: &[u8], parties: &Parties<'_>) -> Result<Acl, S3Error> {
     let has_body = !body.trim_ascii().is_empty();
     match from_headers(head, parties)? {
@@ -256,11 +260,12 @@ pub fn of_put(head: &Head, body: &[u8], parties: &Parties<'_>) -> Result<Acl, S3
     }
 }
 
-/// Checks a request to set an access control list where such lists are disabled: only full control for the owner is
-/// accepted.
+/// Checks a request to set an access control list where such lists are disabled: only full control
+/// for the owner is accepted.
 ///
 /// # Errors
-/// `AccessControlListNotSupported` for any other list, and the errors of [`of_put`] for a malformed list.
+/// `AccessControlListNotSupported` for any other list, and the errors of [`of_put`] for a malformed
+/// list.
 pub fn check_closed(head: &Head, body: &[u8], parties: &Parties<'_>) -> Result<(), S3Error> {
     let refused = || Err(S3Error::from(ErrorCode::AccessControlListNotSupported));
     if has_grants(head) && head.get("x-amz-acl").is_none() {

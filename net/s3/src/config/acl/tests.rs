@@ -1,5 +1,5 @@
-//! Tests of access control lists: valid lists, refused lists, and the stored form, which must give the same list when
-//! it is read.
+//! Tests of access control lists: valid lists, refused lists, and the stored form, which must give
+//! the same list when it is read.
 
 use super::*;
 use crate::code::ErrorCode;

@@ -30,7 +30,8 @@ const PROBE: Key = (PgId(0), 8);
 /// For one in this many states, a write is tried after the recovery, too.
 const PROBE_ONE_IN: u64 = 4;
 
-/// A simulated machine whose drives have this content; `recorder`, if given, takes snapshots of them.
+/// A simulated machine whose drives have this content; `recorder`, if given, takes snapshots of
+/// them.
 #[must_use]
 pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Recorder>>) -> Machine {
     let formatted = disks.iter().filter(|disk| disk.len_bytes > 0).count();
@@ -185,7 +186,8 @@ fn one_of(cut: &Snapshot, rng: &mut Rng) -> Vec<DiskImage> {
     left(cut, &chosen)
 }
 
-/// Writes a row after a recovery, and checks that it is there after the next recovery, as is everything else.
+/// Writes a row after a recovery, and checks that it is there after the next recovery, as is
+/// everything else.
 fn probe(machine: &Machine, config: StoreConfig, node: Node, mut found: BTreeMap<Key, Value>) {
     const BODY: u64 = 1 << 40;
     let value = Value { id: BODY, body: BODY, bytes: 700, in_extents: false };

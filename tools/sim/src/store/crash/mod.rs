@@ -37,12 +37,13 @@ use crate::{
 pub struct SearchBounds {
     /// Number of operations in the longest sequences.
     pub length_max: u32,
-    /// How often each unflushed write is torn at random, so that some of its sectors are there and some not.
+    /// How often each unflushed write is torn at random, so that some of its sectors are there and
+    /// some not.
     pub tears: u64,
     /// Only one in this many of the longest sequences is tried.
     pub every: usize,
-    /// Which part of the sequences is tried: the number of the part, from 1, and the number of parts. All parts
-    /// together have every sequence.
+    /// Which part of the sequences is tried: the number of the part, from 1, and the number of
+    /// parts. All parts together have every sequence.
     pub part: (usize, usize),
     /// Number of threads.
     pub jobs: usize,
@@ -75,8 +76,8 @@ const SETUPS: [(u16, FlushMethod); 3] =
     [(1, FlushMethod::Flush), (1, FlushMethod::Durable), (2, FlushMethod::Flush)];
 /// Progress is printed each time this many states were checked.
 const STATES_PER_LINE: u64 = 1_000_000;
-/// Number of sets into which the hashes of the seen states are divided, so that threads seldom wait for each
-/// other.
+/// Number of sets into which the hashes of the seen states are divided, so that threads seldom wait
+/// for each other.
 const SHARDS: usize = 64;
 
 fn config(cores: u16, flush_method: FlushMethod) -> StoreConfig {
@@ -139,8 +140,8 @@ fn work(bounds: SearchBounds) -> Vec<(usize, Vec<Op>)> {
         });
         longest = longer.collect();
         let every = if length == bounds.length_max { bounds.every } else { 1 };
-        // The choice is shifted by one for each beginning of a sequence, so that every operation comes last
-        // somewhere.
+        // The choice is shifted by one for each beginning of a sequence, so that every operation
+        // comes last somewhere.
         let chosen = |nth: usize| (nth + nth / Op::ALL.len()).is_multiple_of(every);
         for (_, sequence) in longest.iter().enumerate().filter(|(nth, _)| chosen(*nth)) {
             all.extend((0..SETUPS.len()).map(|setup| (setup, sequence.clone())));

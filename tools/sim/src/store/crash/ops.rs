@@ -1,7 +1,7 @@
 //! The operations of which all short sequences are tried. Each one ends before the next begins.
 //!
-//! Invariant: changes are noted in the order in which they are sequenced, so the rows after a power cut must
-//! be those after one of the records. Runs on the simulator's thread.
+//! Invariant: changes are noted in the order in which they are sequenced, so the rows after a power
+//! cut must be those after one of the records. Runs on the simulator's thread.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -18,7 +18,8 @@ use crate::{
     world::Recorder,
 };
 
-/// A step of the sequences that are tried: a change of the store, or something that happens to the node.
+/// A step of the sequences that are tried: a change of the store, or something that happens to the
+/// node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
     /// A new key is written, with its body in the log.
@@ -88,7 +89,8 @@ const INLINE: Key = (PgId(0), 0);
 const NEW: Key = (PgId(0), 2);
 const EXTENT: Key = (PgId(1), 1);
 const OTHER: Key = (PgId(1), 3);
-/// A key of another PG than `NEW`, but on the same core, so that the log keeps the order of their changes.
+/// A key of another PG than `NEW`, but on the same core, so that the log keeps the order of their
+/// changes.
 const SAME_CORE: Key = (PgId(2), 10);
 const FILL: Key = (PgId(0), 4);
 const MISSING: Key = (PgId(0), 6);

@@ -11,7 +11,8 @@ use crate::world::{DiskImage, Loose, PAGE_BYTES, Page, Rng, SECTOR_BYTES, Snapsh
 
 /// If there are at most this many unflushed writes, every subset of them is tried.
 const SUBSETS_WRITES_MAX: usize = 10;
-/// If there are more than `SUBSETS_WRITES_MAX` unflushed writes, this many random subsets are tried.
+/// If there are more than `SUBSETS_WRITES_MAX` unflushed writes, this many random subsets are
+/// tried.
 const SUBSETS_CHOSEN: u64 = 256;
 
 /// The outcome of one unflushed write after a power cut.
@@ -147,7 +148,8 @@ fn page_hash(disk: usize, number: usize, page: &Page) -> u64 {
     lanes.into_iter().fold(0, |hash, lane| (hash ^ lane ^ lane >> 32).wrapping_mul(K))
 }
 
-/// Hashes the states that power cuts can leave of one snapshot. What is durable is hashed only once.
+/// Hashes the states that power cuts can leave of one snapshot. What is durable is hashed only
+/// once.
 pub struct Hasher {
     base: u64,
 }

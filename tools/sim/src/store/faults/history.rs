@@ -1,7 +1,8 @@
-//! A short sequence of writes and checkpoints, always the same, and what must be found of it afterwards.
+//! A short sequence of writes and checkpoints, always the same, and what must be found of it
+//! afterwards.
 //!
-//! Invariant: what was acknowledged is known by key; a write that failed may be there or not. Runs on the
-//! simulator's thread.
+//! Invariant: what was acknowledged is known by key; a write that failed may be there or not. Runs
+//! on the simulator's thread.
 
 use std::{
     cell::RefCell,
@@ -24,8 +25,8 @@ use crate::{
 /// The values that each key may have after recovery.
 #[derive(Default)]
 pub struct Expected {
-    /// Numbers of the values that a key may have: that of its last acknowledged write, and those of later
-    /// writes that failed; `None` stands for no row.
+    /// Numbers of the values that a key may have: that of its last acknowledged write, and those of
+    /// later writes that failed; `None` stands for no row.
     pub now: BTreeMap<Key, BTreeSet<Option<u64>>>,
     /// Every value that was ever written, by its number.
     pub ever: BTreeMap<u64, (Key, Value)>,

@@ -175,8 +175,8 @@ fn cell(baseline: &Baseline, nth: usize, kind: Kind) -> BTreeSet<Outcome> {
             let bytes = place.bytes.end - place.bytes.start;
             let mut rng = Rng::new(nth as u64);
             for flip in 0..FLIPS {
-                // The flipped bits are spread over the structure, with one in its first and one in its last
-                // byte.
+                // The flipped bits are spread over the structure, with one in its first and one in
+                // its last byte.
                 let at = place.bytes.start + flip * (bytes - 1) / (FLIPS - 1);
                 let bit = 1 << rng.below(8);
                 outcomes.insert(at_rest(baseline, |disk| disk.poke(at, &[disk.peek(at, 1)[0] ^ bit])));
