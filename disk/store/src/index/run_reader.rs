@@ -22,7 +22,7 @@ use crate::{
     },
     log::segment_reader::read_or_zeros,
     row::pieces,
-    space::volume::wait_for_buf,
+    space::io::wait_for_buf,
 };
 
 /// At most this many bytes of a run are read at once.

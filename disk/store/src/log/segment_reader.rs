@@ -15,7 +15,7 @@ use stria_wal::{Chain, FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Seed, decod
 use crate::{
     error::StoreError,
     log::frames::RECORD_BYTES_MAX,
-    space::{map::Geometry, volume::wait_for_buf},
+    space::{io::wait_for_buf, map::Geometry},
 };
 
 /// At most this many bytes of log are read at once.

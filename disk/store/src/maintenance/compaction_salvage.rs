@@ -16,7 +16,7 @@ use crate::{
     index::pg::PgState,
     log::{segment_reader::BLOCK_READS_MAX, usage::LogSegment},
     row::{BodyRef, InlineRef, Row},
-    space::volume::wait_for_buf,
+    space::io::wait_for_buf,
     store::{
         Store,
         run_writer::yield_now,

@@ -21,10 +21,7 @@ use crate::{
     log::frames::FrameCompletion,
     maintenance::compaction_salvage::change_of,
     row::{BodyRef, Extent, ExtentBody, block_log2, pieces},
-    space::{
-        body::read_extents,
-        volume::{Volume, wait_for_buf},
-    },
+    space::{body::read_extents, io::wait_for_buf, volume::Volume},
     store::{Store, paged::Resolved},
 };
 

@@ -16,7 +16,7 @@ use crate::{
     index::{run::Run, view::RunView},
     log::segment_reader::{BLOCK_READS_MAX, SegmentId, SegmentReader},
     row::{BodyRef, Extent, ExtentBody, pieces},
-    space::{body::read_extents, superblock::ScrubStep, volume::wait_for_buf},
+    space::{body::read_extents, io::wait_for_buf, superblock::ScrubStep},
     store::{
         Store,
         scrub_state::{Corruption, CorruptionKind},

@@ -11,9 +11,9 @@ use stria_env::Env;
 use crate::{
     error::StoreError,
     space::{
+        io::{read_padded, write_padded},
         map::{DeviceMap, SLOT_OFFSETS},
         superblock::{self, COPY_OFFSETS, ManifestRef, VolumeInfo},
-        volume::{read_padded, write_padded},
         volumes::Volumes,
     },
     store::{

@@ -7,6 +7,7 @@ pub(crate) mod backup_hold;
 pub(crate) mod blocks;
 pub(crate) mod body;
 pub(crate) mod defrag;
+pub(crate) mod io;
 pub(crate) mod map;
 pub(crate) mod pins;
 pub(crate) mod superblock;

@@ -13,9 +13,9 @@ use crate::{
     log::segment_reader::{SegmentId, SegmentReader},
     maintenance::scrub_header::{Header, bad_copies, rewrite},
     space::{
+        io::{read_padded, superblock_copies},
         map::{DeviceMap, SLOT_BYTES_MAX, SLOT_OFFSETS},
         superblock::{self, COPY_OFFSETS, SUPERBLOCK_BYTES, VolumeInfo},
-        volume::{read_padded, superblock_copies},
         volumes::Volumes,
     },
     store::scrub_state::CorruptionKind,

@@ -28,10 +28,11 @@ use crate::{
     },
     row::Extent,
     space::{
+        io::{read_padded, superblock_copies, write_padded, write_superblock},
         map::{DeviceMap, Geometry, SLOT_OFFSETS, Segment},
         pins::Pins,
         superblock::{self, BadCopy, HEADER_BYTES, VolumeIdentity, VolumeInfo, Writers},
-        volume::{Volume, read_padded, superblock_copies, write_padded, write_superblock},
+        volume::Volume,
         volumes::Volumes,
     },
     start::{

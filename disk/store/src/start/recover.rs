@@ -20,8 +20,8 @@ use crate::{
     },
     row::{BodyRef, Extent},
     space::{
+        io::read_padded,
         superblock::{VolumeInfo, Writers},
-        volume::read_padded,
     },
     start::report::ReplayReport,
     store::run_writer::yield_now,

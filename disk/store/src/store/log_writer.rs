@@ -17,7 +17,7 @@ use stria_wal::{FRAME_HEADER_BYTES, FrameHeader, Seed, frame_bytes};
 use crate::{
     error::StoreError,
     log::frames::{FlushMethod, FrameState, OpenFrame, SyncPolicy},
-    space::{map::OpenSegment, superblock::Position, volume::wait_for_buf},
+    space::{io::wait_for_buf, map::OpenSegment, superblock::Position},
     store::Store,
 };
 

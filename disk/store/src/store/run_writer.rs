@@ -20,7 +20,7 @@ use crate::{
         view::{RunRowView, RunView},
     },
     row::Extent,
-    space::volume::wait_for_buf,
+    space::io::wait_for_buf,
     store::{
         Store,
         cursor::{Cursor, CursorMode},
