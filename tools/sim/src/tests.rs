@@ -3,7 +3,7 @@
 
 use crate::{
     seeds::{Workload, run_many, run_one},
-    store::crash::{self, Extent},
+    store::crash::{self, SearchBounds},
 };
 
 #[test]
@@ -19,7 +19,7 @@ fn invariants_hold_over_a_few_seeds() {
 /// the volume was refused.
 #[test]
 fn every_crash_state_of_a_single_operation_recovers() {
-    let tally = crash::run(Extent { length_max: 1, tears: 1, every: 1, part: (1, 1), jobs: 1 });
+    let tally = crash::run(SearchBounds { length_max: 1, tears: 1, every: 1, part: (1, 1), jobs: 1 });
     assert!(tally.checked > 300, "few states: {tally:?}");
 }
 

@@ -9,7 +9,7 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::{VolumeId, limits::EXTENT_BYTES_MAX, units::align_up};
+use stria_base::{VolumeId, limits::EXTENT_BYTES_MAX};
 use stria_env::{
     Disk, Durability, Env,
     sync::{Permit, Semaphore},

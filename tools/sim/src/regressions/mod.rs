@@ -19,11 +19,10 @@ mod wal_tail;
 use std::{future::Future, rc::Rc};
 
 use bytes::Bytes;
-use stria_base::{DataId, MIB, PgId, VolumeId};
+use stria_base::{DataId, MIB, PgId};
 use stria_env::Env;
 use stria_store::{
-    BodyRef, BodyWriter, Change, FlushMethod, LogSegment, NewBody, StoreConfig, StoreError, SyncPolicy,
-    read_extents,
+    BodyRef, BodyWriter, Change, FlushMethod, NewBody, StoreConfig, StoreError, SyncPolicy, read_extents,
 };
 
 use crate::{

@@ -1,19 +1,15 @@
 //! Regression tests for bugs that the simulator found in the store.
 
-use std::{future::Future, rc::Rc};
+use std::rc::Rc;
 
-use bytes::Bytes;
-use stria_base::{DataId, MIB, PgId, VolumeId};
+use stria_base::{MIB, PgId, VolumeId};
 use stria_env::Env;
-use stria_store::{
-    BodyRef, BodyWriter, Change, FlushMethod, LogSegment, NewBody, StoreConfig, StoreError, SyncPolicy,
-    read_extents,
-};
+use stria_store::{BodyRef, Change, FlushMethod, LogSegment, NewBody, StoreConfig, StoreError, read_extents};
 
 use crate::{
-    node::{self, Machine, Node, Starts},
-    store::value::{fill_body, is_body},
-    world::{SimDisk, World},
+    node::{self, Machine, Starts},
+    store::value::is_body,
+    world::SimDisk,
 };
 
 use super::{body_of, checkpoint, config, cut, is_there, machine, machine_of, put, put_large, run, stop, up};
