@@ -116,7 +116,7 @@ fn hurt_bodies_are_found_named_and_never_served() {
     for name in ["small", "large"] {
         delete(&format!("/scrubbed/{name}")).send_to(port).expect(204);
     }
-    wait_for(&server, |said| said.contains("\"damage\":[]"));
+    wait_for(&server, |said| said.contains("\"corruptions\":[]"));
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn copies_and_runs_are_repaired() {
     // The checkpoint that replaces the damaged run may still be being written.
     std::thread::sleep(Duration::from_secs(2));
     stria(&["scrub", "--shallow", "--admin-listen", &admin]);
-    wait_for(&server, |said| said.contains("\"damage\":[]"));
+    wait_for(&server, |said| said.contains("\"corruptions\":[]"));
     server.stop();
     let said = stria(&["fsck", "--data", folder.path().to_str().expect("UTF-8")]);
     assert!(said.contains("corruption      none"), "{said}");
