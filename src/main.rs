@@ -17,7 +17,7 @@ use stria::{
     server,
 };
 use stria_admin::client::{self};
-use stria_admin::cluster::{ClusterStatus, JoinTokenResponse, LockStatus};
+use stria_admin::cluster::LockStatus;
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
     layer::SubscriberExt,
@@ -47,6 +47,7 @@ fn main() -> ExitCode {
         Some(("scrub", flags)) => configured(flags).and_then(|config| scrub(&config, flags)),
         Some(("cluster", flags)) => match flags.subcommand() {
             Some(("status", flags)) => configured(flags).and_then(|config| cluster_status(&config, flags)),
+            Some(("pg", flags)) => configured(flags).and_then(|config| cluster_pg(&config, flags)),
             Some(("locks", flags)) => configured(flags).and_then(|config| cluster_locks(&config, flags)),
             Some(("token", flags)) => configured(flags).and_then(|config| cluster_token(&config, flags)),
             Some((verb, flags)) => configured(flags).and_then(|config| change_cluster(&config, verb, flags)),
@@ -245,40 +246,45 @@ fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 }
 
 fn cluster_status(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    const PATH: &str = "/cluster/status";
-    let admin = info::admin_port(config)?;
-    let text = match client::request(admin, "GET", PATH).map_err(|error| error.to_string())? {
-        (200, text) => text,
-        // The node is on another machine.
-        (403, _) => order(config, "GET", PATH)?,
-        (_, why) => return Err(why.trim_end().to_owned()),
-    };
-    let status: ClusterStatus = serde_json::from_str(&text).map_err(|error| error.to_string())?;
-    match flags.get_flag("json") {
-        true => show(&format!("{:#}", serde_json::json!(status))),
-        false => show(cli::cluster::render_status(&status).trim_end()),
-    }
-    Ok(())
+    show_response(&read_page(config, "/cluster/status")?, flags, cli::cluster::render_status)
+}
+
+fn cluster_pg(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+    let id = flags.get_one::<u16>("ID").copied().unwrap_or_default();
+    show_response(&read_page(config, &format!("/cluster/pgs/{id}"))?, flags, cli::cluster::render_pg)
 }
 
 fn cluster_locks(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    let text = order(config, "GET", "/cluster/locks")?;
-    let locks: Vec<LockStatus> = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+    let render = |locks: &Vec<LockStatus>| cli::cluster::render_locks(locks);
+    show_response(&order(config, "GET", "/cluster/locks")?, flags, render)
+}
+
+fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+    show_response(&order(config, "POST", "/cluster/token")?, flags, cli::cluster::render_token)
+}
+
+/// Prints a JSON response of the admin port: pretty-printed with `--json`, or else through `render`.
+fn show_response<T: serde::de::DeserializeOwned>(
+    body: &str,
+    flags: &ArgMatches,
+    render: impl Fn(&T) -> String,
+) -> Result<(), String> {
+    let json: serde_json::Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
-        true => show(&format!("{:#}", serde_json::json!(locks))),
-        false => show(cli::cluster::render_locks(&locks).trim_end()),
+        true => show(&format!("{json:#}")),
+        false => show(render(&T::deserialize(json).map_err(|error| error.to_string())?).trim_end()),
     }
     Ok(())
 }
 
-fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    let text = order(config, "POST", "/cluster/token")?;
-    let made: JoinTokenResponse = serde_json::from_str(&text).map_err(|error| error.to_string())?;
-    match flags.get_flag("json") {
-        true => show(&format!("{:#}", serde_json::json!(made))),
-        false => show(cli::cluster::render_token(&made).trim_end()),
+/// Reads a page of the admin port. Signs the request only if the node requires it, as it does for
+/// clients on other machines.
+fn read_page(config: &Config, path: &str) -> Result<String, String> {
+    match client::request(info::admin_port(config)?, "GET", path).map_err(|error| error.to_string())? {
+        (200, body) => Ok(body),
+        (403, _) => order(config, "GET", path),
+        (_, message) => Err(message.trim_end().to_owned()),
     }
-    Ok(())
 }
 
 /// Asks the admin port as root. Returns the body of the response; that of an error is the error.

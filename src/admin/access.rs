@@ -50,8 +50,8 @@ pub(super) async fn authorize(State(state): Shared, mut request: Request, next: 
     }
     let (signed, is_forwarded) = (state.info.root.verify(&request), is_forwarded(request.headers()));
     let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
-    client.is_near &= !is_forwarded;
-    if !client.is_near && signed.is_none() && !is_public(request.uri().path()) {
+    client.is_local &= !is_forwarded;
+    if !client.is_local && signed.is_none() && !is_public(request.uri().path()) {
         return text(StatusCode::FORBIDDEN, UNSIGNED);
     }
     request.extensions_mut().insert(RootSignature(signed));

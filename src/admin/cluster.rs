@@ -5,6 +5,7 @@
 //! the admin port uses plain HTTP. Runs on the control thread.
 
 mod handle;
+mod pg;
 pub(crate) mod status;
 
 use hyper::{Method, Request, StatusCode};
@@ -28,24 +29,24 @@ const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /h
 const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, and DELETE /nodes/N";
 
 /// The status, content type and body of a response.
-pub type Answer = (StatusCode, &'static str, String);
+pub type AdminResponse = (StatusCode, &'static str, String);
 
 /// The client of an admin request.
 #[derive(Clone)]
 pub struct Client {
     /// Whether the client is on this machine.
-    pub is_near: bool,
+    pub is_local: bool,
     /// The client's IP address.
     pub address: std::net::IpAddr,
     /// Protects the client's connection from eviction during a long poll.
-    pub seat: EvictionExemption,
+    pub exemption: EvictionExemption,
 }
 
-pub(super) fn json_response(status: StatusCode, value: &impl Serialize) -> Answer {
+pub(super) fn json_response(status: StatusCode, value: &impl Serialize) -> AdminResponse {
     (status, "application/json", serde_json::to_string(value).expect("responses encode as JSON") + "\n")
 }
 
-pub(super) fn text_response(status: StatusCode, message: impl std::fmt::Display) -> Answer {
+pub(super) fn text_response(status: StatusCode, message: impl std::fmt::Display) -> AdminResponse {
     (status, TEXT, format!("{message}\n"))
 }
 
@@ -53,12 +54,12 @@ pub(super) fn text_response(status: StatusCode, message: impl std::fmt::Display)
 ///
 /// `signed` is the root user's verified signature, if the request has one. The caller has already
 /// rejected remote requests that lack a required signature.
-pub async fn answer<B>(
+pub async fn handle<B>(
     request: &Request<B>,
     cluster: Option<&ClusterHandle>,
     from: Client,
     signed: Option<Verified>,
-) -> Answer {
+) -> AdminResponse {
     let Some(cluster) = cluster else {
         return text_response(
             StatusCode::NOT_FOUND,
@@ -67,6 +68,9 @@ pub async fn answer<B>(
     };
     let (route, query) = (request.uri().path().strip_prefix(PATH).unwrap_or_default(), request.uri().query());
     if matches!(*request.method(), Method::GET | Method::HEAD) {
+        if let Some(id) = route.strip_prefix("pgs/") {
+            return pg::pg_page(cluster, id).await;
+        }
         if route == "placement" {
             return placement(&cluster.state(), Query::new(query.unwrap_or_default().as_bytes()));
         }
@@ -83,7 +87,7 @@ pub async fn answer<B>(
     let Some(change) = change else {
         // Consume the signature of a remote request too, or it could be replayed from this machine.
         return match cluster.consume_signature(signature).await {
-            Ok(()) => join_token(&signed, cluster, from.is_near),
+            Ok(()) => join_token(&signed, cluster, from.is_local),
             Err(error) => text_response(StatusCode::CONFLICT, error),
         };
     };
@@ -93,7 +97,7 @@ pub async fn answer<B>(
     }
 }
 
-fn join_token(signed: &Verified, cluster: &ClusterHandle, is_local: bool) -> Answer {
+fn join_token(signed: &Verified, cluster: &ClusterHandle, is_local: bool) -> AdminResponse {
     if !is_local {
         let message = "a token would cross the network unencrypted; run `stria cluster token` on a node's machine or in its container";
         return text_response(StatusCode::FORBIDDEN, message);
@@ -104,7 +108,7 @@ fn join_token(signed: &Verified, cluster: &ClusterHandle, is_local: bool) -> Ans
 }
 
 /// Reports the PG of a key and the nodes that store it. The object need not exist.
-fn placement(state: &Snapshot, query: Query<'_>) -> Answer {
+fn placement(state: &Snapshot, query: Query<'_>) -> AdminResponse {
     let (Ok(Some(bucket)), Ok(Some(key))) = (query.get("bucket"), query.get("key")) else {
         return text_response(
             StatusCode::BAD_REQUEST,
@@ -135,7 +139,7 @@ fn node_ids(nodes: &[NodeId]) -> Vec<u16> {
 }
 
 /// Returns the part of the status that `route` selects, or `None` for an unknown route.
-fn status_page(status: &ClusterStatus, route: &str) -> Option<Answer> {
+fn status_page(status: &ClusterStatus, route: &str) -> Option<AdminResponse> {
     let ok_if = |is_healthy| if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let ok = |value| json_response(StatusCode::OK, &value);
     Some(match route {

@@ -23,7 +23,7 @@ use stria_peer::limiter::EvictionExemption;
 use tokio::time::timeout;
 
 use super::{
-    cluster::{Answer, ClusterHandle, json_response, text_response},
+    cluster::{AdminResponse, ClusterHandle, json_response, text_response},
     signature::head_of,
 };
 use crate::context::{control::LockRequest, cores::Cores};
@@ -40,13 +40,13 @@ const WAIT_S_MAX: u64 = 30;
 const NAME_BYTES_MAX: usize = 128;
 
 /// Authorizes and executes a request that arrived on the admin port from `peer`.
-pub(super) async fn answer<B>(
+pub(super) async fn handle<B>(
     request: &Request<B>,
     cluster: Option<&ClusterHandle>,
     cores: &Cores,
     peer: IpAddr,
     exemption: &EvictionExemption,
-) -> Answer {
+) -> AdminResponse {
     let path =
         request.uri().path().strip_prefix(PATH).filter(|rest| rest.is_empty() || rest.starts_with('/'));
     let Some((head, path)) = head_of(request).zip(path) else {
@@ -63,7 +63,7 @@ pub(super) async fn answer<B>(
 
 /// Executes a request from the S3 port. It counts as an exempt connection, which bounds the number
 /// of such requests per account.
-pub async fn execute_for_core(request: &LockRequest, cluster: Option<&ClusterHandle>) -> Answer {
+pub async fn execute_for_core(request: &LockRequest, cluster: Option<&ClusterHandle>) -> AdminResponse {
     let exemption = EvictionExemption::default();
     exemption.acquire(&request.account);
     if !exemption.is_acquired() {
@@ -76,7 +76,7 @@ async fn execute(
     request: &LockRequest,
     cluster: Option<&ClusterHandle>,
     exemption: &EvictionExemption,
-) -> Answer {
+) -> AdminResponse {
     let Some(cluster) = cluster else {
         return text_response(
             StatusCode::NOT_FOUND,
@@ -197,7 +197,7 @@ struct LockTarget<'a> {
 
 impl LockTarget<'_> {
     /// Lists the locks of one account, or of all accounts.
-    fn list(&self, account: Option<&str>) -> Answer {
+    fn list(&self, account: Option<&str>) -> AdminResponse {
         let locks = self.cluster.state().locks.clone();
         let of_account = locks.all().filter_map(|(name, lock)| {
             let (of, name) = name.split_once('/')?;
@@ -210,7 +210,7 @@ impl LockTarget<'_> {
 
     /// Commits a change, waits up to `wait_s` seconds for the lock to be granted, and reports the
     /// state of the request. `ticket` identifies an existing request.
-    async fn change(&self, change: LockChange, ticket: Option<u64>, wait_s: u64) -> Answer {
+    async fn change(&self, change: LockChange, ticket: Option<u64>, wait_s: u64) -> AdminResponse {
         let releases = matches!(change, LockChange::Release(_));
         let owner = if let LockChange::Acquire { owner, .. } = &change { Some(owner.clone()) } else { None };
         let command = Command::Lock { name: self.name.clone(), change };

@@ -42,7 +42,7 @@ use stria_base::Secret;
 use stria_peer::limiter::{ConnectionLimiter, EvictionExemption, WriteTimeoutStream};
 use stria_sigv4::Verified;
 
-pub use self::cluster::{Answer, ClusterHandle};
+pub use self::cluster::{AdminResponse, ClusterHandle};
 use self::{access::RootAccess, cluster::Client, core_queries::CoreQueries, volume_watch::WatchedFile};
 use crate::{context::cores::Cores, telemetry::logs::Writers};
 
@@ -164,11 +164,13 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: Server
             continue;
         };
         let address: IpAddr = peer.ip().to_canonical();
-        let is_near = address.is_loopback()
+        let is_local = address.is_loopback()
             || stream.local_addr().is_ok_and(|local| local.ip().to_canonical() == address);
         let exemption = EvictionExemption::default();
-        let (client, router) =
-            (Client { is_near, address, seat: exemption.clone() }, TowerToHyperService::new(router.clone()));
+        let (client, router) = (
+            Client { is_local, address, exemption: exemption.clone() },
+            TowerToHyperService::new(router.clone()),
+        );
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(client.clone());
             router.call(request)
@@ -191,9 +193,9 @@ async fn cluster_request(
 ) -> Response {
     let (request, cluster) = (request.map(drop), state.info.cluster.as_ref());
     let (status, content_type, body) = if request.uri().path().starts_with(locks::PATH) {
-        locks::answer(&request, cluster, &state.queries.cores, client.address, &client.seat).await
+        locks::handle(&request, cluster, &state.queries.cores, client.address, &client.exemption).await
     } else {
-        cluster::answer(&request, cluster, client, signed).await
+        cluster::handle(&request, cluster, client, signed).await
     };
     (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
 }

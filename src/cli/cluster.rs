@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use serde_json::json;
 use stria_admin::cluster::{
-    ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus,
+    ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus, PgDetail,
 };
 use stria_placement::{DEFAULT_WEIGHT, REPLICATION_FACTOR};
 
@@ -148,6 +148,46 @@ fn state_label(node: &NodeStatus) -> String {
         (false, NodeRole::Active) => "DOWN".to_owned(),
         (false, state) => format!("DOWN, {state}"),
     }
+}
+
+/// Renders the output of `stria cluster pg`.
+#[must_use]
+pub fn render_pg(pg: &PgDetail) -> String {
+    let mut text = format!(
+        "PG {}: {}; epoch {}; primary {}; acting set {:?}",
+        pg.pg, pg.state, pg.epoch, pg.primary, pg.acting
+    );
+    if pg.last_acting != pg.acting {
+        let _ = write!(text, "; last acting set {:?}", pg.last_acting);
+    }
+    if !pg.learners.is_empty() {
+        let _ = write!(text, "; learners {:?}", pg.learners);
+    }
+    if let Some(target) = pg.transfer_target {
+        let _ = write!(text, "; transferring the primary role to node {target}");
+    }
+    if let Some(blocker) = &pg.blocker {
+        let _ = write!(text, "\nblocked: {blocker}");
+    }
+    let mut table = Table::new(
+        "replicas",
+        &["node", "state", "epoch", "last record", "committed", "acknowledged", "caught up"],
+    );
+    for replica in &pg.replicas {
+        let reported = replica.reported.as_ref();
+        let state =
+            reported.map_or(if replica.is_up { "no response" } else { "DOWN" }, |reported| &reported.state);
+        table.push(vec![
+            json!(replica.node),
+            json!(state),
+            json!(reported.map(|reported| reported.epoch)),
+            json!(reported.map(|reported| reported.last.to_string())),
+            json!(reported.map(|reported| reported.committed.to_string())),
+            json!(replica.acknowledged.map(|position| position.to_string())),
+            json!(replica.is_caught_up.map(|is_caught_up| if is_caught_up { "yes" } else { "no" })),
+        ]);
+    }
+    format!("{text}\n{}", table.to_text())
 }
 
 /// Renders the output of `stria cluster token`.

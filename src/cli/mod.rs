@@ -151,6 +151,11 @@ fn cluster() -> Command {
             ))
             .arg(switch("json", "Print JSON")),
         )
+        .subcommand(
+            with_server_options(Command::new("pg").about("Show a placement group's state, replica progress and blocker"))
+                .arg(arg!(<ID> "Placement group id").value_parser(clap::value_parser!(u16)))
+                .arg(switch("json", "Print JSON")),
+        )
         .subcommand(of_node("drain", drain))
         .subcommand(of_node("activate", "Return a drained node to service, or cancel its removal"))
         .subcommand(of_node("remove-node", remove))

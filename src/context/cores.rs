@@ -13,10 +13,11 @@ use std::{
 };
 
 use rustls::ServerConfig;
-use stria_base::{CoreId, VolumeId};
+use stria_base::{CoreId, PgId, VolumeId};
 use stria_http::Head;
 use stria_meta::Snapshot;
 use stria_node::Pass;
+use stria_pg::PgStatus;
 use stria_runtime::{Inbox, InboxFull};
 use stria_s3::{ErrorCode, S3Error};
 use stria_store::{BackupHoldError, Corruption, VolumeImage};
@@ -44,6 +45,8 @@ pub enum CoreMessage {
     Buckets(oneshot::Sender<BucketsReport>, QueryPermit),
     /// Requests the core's known corruptions.
     Corruption(oneshot::Sender<Vec<Corruption>>, QueryPermit),
+    /// Requests the status of the local replica of a PG that the core owns.
+    PgStatus(PgId, oneshot::Sender<Option<PgStatus>>, QueryPermit),
     /// Flushes the core's log up to and including this frame, and reports the result.
     FlushThrough(u64, oneshot::Sender<Flushed>, QueryPermit),
     /// Begins, renews or ends the backup hold with this id.
@@ -196,6 +199,13 @@ impl Cores {
     /// Returns the counters of each core that responds within two seconds.
     pub async fn reports(&self) -> Vec<CoreReport> {
         self.query_all(CoreMessage::Report).await
+    }
+
+    /// Returns the status of the local replica of `pg`, or `None` if its core does not respond.
+    pub async fn pg_status(&self, pg: PgId) -> Option<PgStatus> {
+        let core = &self.0[usize::from(pg.owner(self.0.len() as u16).0)];
+        let response = core.query(|reply, permit| CoreMessage::PgStatus(pg, reply, permit))?;
+        tokio::time::timeout(REPORT_WAIT, response).await.ok()?.ok()?
     }
 
     /// Returns the hot keys of each responsive core, and enables tracking for the next few seconds.

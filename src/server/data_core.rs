@@ -417,6 +417,9 @@ async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>
             CoreMessage::Corruption(reply, _asked) => {
                 let _ = reply.send(state.router.engine().store().corruptions());
             }
+            CoreMessage::PgStatus(pg, reply, _permit) => {
+                let _ = reply.send(state.router.cluster().and_then(|cluster| cluster.pg_status(pg)));
+            }
             CoreMessage::FlushThrough(frame, reply, asked) => {
                 let store = state.router.engine().store().clone();
                 state.env.spawn(async move {

@@ -19,6 +19,7 @@ mod bucket_config;
 mod checksums;
 mod client;
 mod cluster;
+mod cluster_diagnostics;
 mod cluster_edges;
 mod cluster_faults;
 mod cluster_secret;

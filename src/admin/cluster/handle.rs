@@ -1,18 +1,19 @@
 //! The handle through which the admin API reads the cluster's state and executes admin commands.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use stria_admin::cluster::JoinTokenResponse;
-use stria_base::Secret;
+use stria_base::{PgId, Secret};
 use stria_control::RaftStatus;
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
 use stria_peer::{
     LocalStats, PeerConnections,
     token::{self, JoinToken},
 };
+use stria_pg::PgStatus;
 use stria_placement::{MapChange, MapError, NodeId, NodeState};
 
-use crate::context::lease::MetadataLease;
+use crate::context::{cores::Cores, lease::MetadataLease};
 
 /// Gives any thread access to this node's Raft instance and control connections. Cheap to clone.
 #[derive(Clone)]
@@ -29,6 +30,8 @@ pub struct ClusterHandle {
     pub lease: MetadataLease,
     /// The statistics of this node's data cores.
     pub stats: LocalStats,
+    /// This node's data cores. The control thread sets them once they are running.
+    pub cores: Arc<OnceLock<Cores>>,
 }
 
 /// The reason why an admin command failed.
@@ -58,6 +61,12 @@ impl ClusterHandle {
     #[must_use]
     pub fn is_partitioned(&self) -> bool {
         !self.lease.is_worth_waiting_for()
+    }
+
+    /// Returns the status of this node's replica of `pg`, or `None` if the cores are not running or
+    /// do not respond.
+    pub async fn local_replica_status(&self, pg: PgId) -> Option<PgStatus> {
+        self.cores.get()?.pg_status(pg).await
     }
 
     /// Creates a join token that is valid for an hour from `issued_at_s` (seconds since the Unix epoch).

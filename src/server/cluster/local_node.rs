@@ -74,8 +74,8 @@ impl LocalNode for ServerNode {
         self.cluster.raft.handle_request(request).await
     }
 
-    async fn replica_status(&self, _pg: PgId) -> Option<Vec<u8>> {
-        None
+    async fn replica_status(&self, pg: PgId) -> Option<Vec<u8>> {
+        serde_json::to_vec(&self.cluster.local_replica_status(pg).await?).ok()
     }
 
     fn accept_data_connection(&self, core: CoreId, connection: OwnedFd) {

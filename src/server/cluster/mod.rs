@@ -103,8 +103,15 @@ impl ClusterNode {
         let shard_handle =
             ShardHandle { identity: identity.clone(), incarnation: record.incarnation, stats: stats.clone() };
         let lease = MetadataLease::new(Some(id));
-        let cluster =
-            ClusterHandle { node: id, secret: config.secret().clone(), raft, connections, lease, stats };
+        let cluster = ClusterHandle {
+            node: id,
+            secret: config.secret().clone(),
+            raft,
+            connections,
+            lease,
+            stats,
+            cores: Arc::default(),
+        };
         let local = ServerNode::new(cluster, record.clone(), data_cores);
         let starting = StartingNode {
             id,

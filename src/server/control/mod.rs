@@ -106,6 +106,9 @@ impl<C: Consensus + 'static> Control<C> {
         let (is_lost, is_stopping) = (self.about.is_database_lost.clone(), self.shared.is_stopping.clone());
         let cluster = self.about.cluster.clone();
         let is_in_cluster = cluster.is_some();
+        if let Some(cluster) = &cluster {
+            cluster.cores.get_or_init(|| self.cores.clone());
+        }
         let changes = MetadataWriter::start(self.consensus, self.cores.clone(), self.shared.lease.clone());
         spawn_local(changes.clone().scrub_periodically(self.about.scrub_metadata.clone(), is_lost.clone()));
         // A node that reports itself ready should not fail its first health check.
