@@ -155,7 +155,7 @@ fn any_two_nodes_go_on_without_the_third() {
     let four = nodes.start(4);
     put("/made-0/later", "written while the fourth node learns").send_to(four.ports.s3).expect(200);
     wait_for("the end of the replacement", || node(3, &one).is_null().then_some(()));
-    assert_eq!(node(4, &two)["pgs"], 64);
+    wait_for("node 2 to see the new replicas", || (node(4, &two)["pgs"] == 64).then_some(()));
     one.signal("KILL");
     drop(one);
     for (key, text) in

@@ -10,6 +10,7 @@ use std::{
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_base::{CoreId, Secret};
 use stria_env::net::Frame;
+use stria_peer::MessageKind;
 use stria_peer::identity::{Identity, any_node_server_name, authority_key, join_client_config};
 use stria_pg::PROTOCOL_VERSION;
 use stria_placement::NodeId;
@@ -31,9 +32,9 @@ fn is_answered(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8])>
     link.write_all(hidden).and_then(|()| link.flush()).and_then(|()| link.read_exact(&mut [0])).is_ok()
 }
 
-/// The bytes of a frame between data cores.
-fn frame(kind: u16, flags: u16, number: u32, message: &'static [u8]) -> Vec<u8> {
-    let frame = Frame { kind, flags, number, message: message.into(), attached: Vec::new() };
+/// Encodes a frame for a control or data connection.
+fn frame(kind: u16, flags: u16, number: u32, message: &[u8]) -> Vec<u8> {
+    let frame = Frame { kind, flags, number, message: message.to_vec().into(), attached: Vec::new() };
     [&Head::of(&frame).encode(message)[..], message].concat()
 }
 
@@ -45,12 +46,11 @@ fn only_a_node_is_heard_and_only_under_its_own_number() {
     let two = Identity::new(NodeId(2), &secret);
     // Whether the control thread and a data core answer who says that he is this node. The proof before TLS is that of a node, as if overheard.
     let heard = |settings: &Arc<ClientConfig>, says: u16| {
-        let introduction = format!("{{\"node\":{says}}}").into_bytes();
-        let introduction = [&(introduction.len() as u32).to_le_bytes()[..], &[0; 5], &introduction].concat();
+        let heartbeat = frame(MessageKind::Heartbeat as u16, 0, 0, format!("{{\"node\":{says}}}").as_bytes());
         // A greeting, and a question for grants in no placement group.
         let question = [frame(1, PROTOCOL_VERSION, says.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
         let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
-        [(preamble(CoreId(u16::MAX)).to_vec(), introduction), (to_core, question)]
+        [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, question)]
             .map(|(clear, hidden)| is_answered(port, &clear, Some((settings, &hidden))))
     };
     assert_eq!(heard(&two.client, 2), [true; 2], "node 2");
