@@ -250,7 +250,19 @@ mod tests {
             ..NodeStats::default()
         };
         let stats = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
-        expect![[r#""#]].assert_eq(&render_status(&summarize(&map, &stats, Some(NodeId(3)))));
+        expect![[r#"
+            2 of 3 nodes are up; node 3 is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
+            warning: 1 of the nodes are full; new objects are rejected with 507
+            hint: delete objects or add a node
+            warning: some PGs are unavailable
+            hint: if this persists, only nodes that are down have their latest writes; start those nodes
+            affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
+            nodes
+              node  state  address        cores  incarnation  pgs  primary  backfilling  used bytes  flush ms
+                 1  FULL   10.0.0.1:7000      2            1   60       20            0       3 GiB       0.8
+                 2  DOWN   10.0.0.2:7000      2            1   60       20            0           -         -
+                 3  slow   10.0.0.3:7000      2            1   60       20            0       3 GiB      60.0
+        "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(NodeId(3)))));
         assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
     }
 
