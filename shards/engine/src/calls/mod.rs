@@ -4,6 +4,8 @@
 //! Invariant: a call carries only descriptors and reference-counted buffers, so sending it never
 //! copies a body.
 
+mod multipart;
+
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -15,6 +17,10 @@ use stria_store::{
     StoreError,
 };
 
+pub use self::multipart::{
+    AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, PartEntry, PartsPage,
+    PickedPart, PutPart, UploadEntry, UploadsPage,
+};
 pub use crate::locator::{ObjectLocator, UploadLocator};
 use crate::{
     engine::{BucketUsage, Engine},
@@ -447,109 +453,6 @@ pub enum MetadataChange {
     },
 }
 
-/// Starts a multipart upload.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CreateUpload {
-    /// The key of the object that the upload will create.
-    pub locator: ObjectLocator,
-    /// Random bits that make the upload id unguessable.
-    pub random: u64,
-    /// The metadata of the future object: headers, user metadata, storage class and checksum
-    /// algorithm.
-    pub meta: ObjectMeta,
-}
-
-/// Finds the metadata that an upload was started with.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct FindUpload {
-    /// The upload to find.
-    pub upload: UploadLocator,
-}
-
-/// Puts a part of a multipart upload.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PutPart {
-    /// The upload to which the part belongs.
-    pub upload: UploadLocator,
-    /// The part's number, `1..=10000`.
-    pub number: u16,
-    /// Size, ETag and checksum of the part.
-    pub meta: ObjectMeta,
-    /// The body of the part.
-    pub body: NewBody,
-    /// The write's quota reservation, if its bucket has quotas.
-    pub reservation: Option<ReservationId>,
-}
-
-/// Lists the uploaded parts of a multipart upload.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ListParts {
-    /// The upload whose parts are listed.
-    pub upload: UploadLocator,
-    /// Only parts with a number above this are listed.
-    pub after: u16,
-    /// The maximum number of parts to return.
-    pub parts_max: usize,
-}
-
-/// One uploaded part of a multipart upload.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PartEntry {
-    /// Number of the part.
-    pub number: u16,
-    /// The timestamp of the part's row. It is the same on all nodes, and changes if the part is
-    /// uploaded again.
-    pub hlc: Hlc,
-    /// Size, ETag, time and checksum of the part.
-    pub meta: ObjectMeta,
-}
-
-/// The result of [`ListParts`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PartsPage {
-    /// The metadata that the upload was started with.
-    pub upload: ObjectMeta,
-    /// The parts in the order of their numbers.
-    pub parts: Vec<PartEntry>,
-    /// Whether more parts follow.
-    pub more: bool,
-}
-
-/// A part selected by CompleteMultipartUpload, as returned by [`ListParts`].
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct PickedPart {
-    /// Number of the part.
-    pub number: u16,
-    /// The timestamp that the part's row had when it was listed.
-    pub hlc: Hlc,
-    /// Size of the part in bytes.
-    pub bytes: u64,
-}
-
-/// Completes a multipart upload: makes an object of its parts, in one atomic record.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CompleteUpload {
-    /// The upload to complete.
-    pub upload: UploadLocator,
-    /// The parts of the object, in the order of their numbers.
-    pub parts: Vec<PickedPart>,
-    /// The object's metadata, with size, ETag and checksum computed from the parts.
-    pub meta: ObjectMeta,
-    /// The precondition on the key's current object.
-    pub condition: WriteCondition,
-    /// The bucket's versioning.
-    pub mode: Versioning,
-    /// The write's quota reservation, if its bucket has quotas.
-    pub reservation: Option<ReservationId>,
-}
-
-/// Drops a multipart upload and its parts.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AbortUpload {
-    /// The upload to drop.
-    pub upload: UploadLocator,
-}
-
 /// Lists the objects of a bucket in those PGs that the called core owns.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct List {
@@ -559,42 +462,6 @@ pub struct List {
     pub pgs: Vec<PgId>,
     /// Which objects to list.
     pub query: ListQuery,
-}
-
-/// Lists the multipart uploads of a bucket that are in progress.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ListUploads {
-    /// Id of the bucket.
-    pub bucket: BucketId,
-    /// The PGs to list, all owned by the core that runs the call.
-    pub pgs: Vec<PgId>,
-    /// Only uploads whose key starts with this are listed.
-    pub prefix: Box<[u8]>,
-    /// Only uploads of greater keys are listed, or of this key with a greater upload id; `None` for
-    /// all.
-    pub after: Option<(Box<[u8]>, Option<UploadId>)>,
-    /// The maximum number of uploads to return.
-    pub uploads_max: usize,
-}
-
-/// One multipart upload in progress.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct UploadEntry {
-    /// The key of the object that the upload will become.
-    pub key: Box<[u8]>,
-    /// Id of the upload.
-    pub id: UploadId,
-    /// The metadata that the upload was started with.
-    pub meta: ObjectMeta,
-}
-
-/// The result of [`ListUploads`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct UploadsPage {
-    /// The uploads, sorted by key, then by id.
-    pub uploads: Vec<UploadEntry>,
-    /// Whether more uploads follow.
-    pub more: bool,
 }
 
 /// Checks whether a bucket has no objects on the called core.
