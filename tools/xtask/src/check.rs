@@ -1,7 +1,8 @@
-//! `cargo xtask check`: the checks for while one works; they take minutes when the build is warm.
+//! `cargo xtask check`: the quick checks for development. They take a few minutes with a warm
+//! build.
 //!
-//! Invariant: the tests of every package that differs from `main`, committed or not, and of every package that depends
-//! on one of those are run. Clippy and the build cover the whole workspace, but Cargo only does the same packages anew.
+//! It runs the tests of every package that differs from `main`, committed or not, and of all
+//! packages that depend on those. Clippy and the build cover the whole workspace.
 
 use std::{
     collections::BTreeSet,

@@ -1,9 +1,9 @@
-//! `cargo xtask ci`: the gate of a change. There is one build, and two steps run at a time, because many of
-//! them mostly wait.
+//! `cargo xtask ci`: everything that a change must pass. There is one build, and two steps run at a
+//! time, because many of them mostly wait.
 //!
-//! Invariant: every step runs, also after another failed, unless it needs the failed one; the exit code is 0 only when
-//! all passed. The limits of steps are processor seconds, which other processes on the machine hardly change; together
-//! they fit 30 minutes of two cores. A step above its limit is marked in the output and does not fail.
+//! A failed step does not stop the steps that do not depend on it. Each step has a budget of CPU
+//! seconds, which other load on the machine hardly affects; together the budgets fit 30 minutes on
+//! two cores. A step over its budget is marked in the output but does not fail.
 
 use std::{
     fs::{self, File},
@@ -63,10 +63,10 @@ const STEPS: &[Step] = &[
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
     step("kills", 40, || succeeds(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
-    step("kills of a cluster's nodes", 70, || {
+    step("cluster crashes", 70, || {
         succeeds(&mut load::start(TESTED, "cluster", &["--kills", "3"]))
     }),
-    step("cuts between a cluster's nodes", 60, || {
+    step("cluster partitions", 60, || {
         succeeds(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))
     }),
     step("crash states", 150, || {
@@ -74,9 +74,9 @@ const STEPS: &[Step] = &[
     }),
     step("single faults", 10, || simulator::faults_match(TESTED, false)),
     step("conformance", 50, || succeeds(&mut conformance::start(TESTED, &[]))),
-    step("a disk that fails", 60, || succeeds(&mut load::start(TESTED, "fault-disk", &[]))),
+    step("disk faults", 60, || succeeds(&mut load::start(TESTED, "fault-disk", &[]))),
     step("raw devices", 20, || succeeds(&mut load::start(TESTED, "devices", &[]))),
-    step("hostile clients", 60, || succeeds(&mut load::start(TESTED, "siege", &["--quick"]))),
+    step("overload", 60, || succeeds(&mut load::start(TESTED, "overload", &["--quick"]))),
     step("configuration page", 1, config_page),
     step("clients", 160, || {
         let run = |more: &str| {
@@ -85,7 +85,7 @@ const STEPS: &[Step] = &[
         };
         run("") && run("--tls protection aws-sdk-js")
     }),
-    first("queues between cores, every interleaving", 110, loom::hold),
+    first("loom models of the cross-core queues", 110, loom::hold),
 ];
 
 /// The built programs that the steps run.
@@ -127,7 +127,7 @@ fn config_page() -> bool {
     let kept = fs::read_to_string(top().join("docs/config.md")).ok();
     let same = printed.is_some() && printed == kept;
     if !same {
-        println!("docs/config.md is not what `stria options --markdown` prints: write it anew");
+        println!("docs/config.md differs from the output of `stria options --markdown`; regenerate it");
     }
     same
 }
@@ -164,15 +164,16 @@ pub fn run(only: &[String]) -> ExitCode {
         println!("\n== {}, from {}", step.name, log.display());
         let text = fs::read(&log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
-        telling(&text).iter().for_each(|line| println!("{line}"));
+        relevant_lines(&text).iter().for_each(|line| println!("{line}"));
     }
     println!("\n{:>5} s of at most 1800 on two cores without neighbours", begun.elapsed().as_secs());
     println!("\n{} passed, {} failed", chosen.len() - failed.len(), failed.len());
     exit(failed.is_empty() && !chosen.is_empty())
 }
 
-/// The lines of a failed step's output that say why: what the first failed test printed, or else the last ones.
-fn telling(output: &str) -> Vec<&str> {
+/// Returns the most useful lines of a failed step's output: those of the first failed test, or else
+/// the last ones.
+fn relevant_lines(output: &str) -> Vec<&str> {
     let lines: Vec<&str> = output.lines().collect();
     let failures = lines.iter().position(|line| *line == "failures:");
     let first = failures.unwrap_or(lines.len().saturating_sub(TAIL_LINES));
@@ -304,8 +305,8 @@ mod tests {
     #[test]
     fn a_failed_test_is_not_hidden_by_suites_that_ran_after_it() {
         let passed = "test result: ok\n".repeat(2 * TAIL_LINES);
-        assert_eq!(telling(&format!("{passed}failures:\nwhy\n{passed}"))[1], "why");
-        assert_eq!(telling(&format!("{passed}why")).last(), Some(&"why"));
+        assert_eq!(relevant_lines(&format!("{passed}failures:\nwhy\n{passed}"))[1], "why");
+        assert_eq!(relevant_lines(&format!("{passed}why")).last(), Some(&"why"));
     }
 
     #[test]

@@ -28,7 +28,7 @@ struct Client {
     name: &'static str,
     program: Program,
     source: Source,
-    /// Whether the client is tested with every change; the others are tested only in the long gates.
+    /// Whether CI tests the client. The others are tested only in the nightly tier.
     in_ci: bool,
 }
 
@@ -106,7 +106,7 @@ const CLIENTS: &[Client] = &[
     Client::own("warp", Program::None("the Go module proxy refuses the module")),
 ];
 
-/// What came of the test of one client.
+/// The outcome of one client's test.
 enum Verdict {
     Passed,
     Failed,
@@ -290,11 +290,12 @@ fn run_one(client: &'static Client, places: &Places, server: &Server, quick: boo
     row
 }
 
-/// Starts a server with `command`. Returns whether it serves, prints `line` and stops in order.
+/// Starts a server with `command`. Returns whether it serves, prints `line` and shuts down
+/// gracefully.
 pub fn starts_with(command: Command, line: &str) -> bool {
     let says = |server: Server| {
-        let is_said = server.log().contains(line);
-        server.stop().and(if is_said { Ok(()) } else { Err(format!("it did not say '{line}'")) })
+        let is_printed = server.log().contains(line);
+        server.stop().and(if is_printed { Ok(()) } else { Err(format!("it did not print '{line}'")) })
     };
     let outcome = Server::start(command, &target().join("server"), false).and_then(says);
     outcome.inspect_err(|message| println!("the server: {message}")).is_ok()

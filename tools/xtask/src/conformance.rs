@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The file with the rules to break, one on each line.
-pub const MUTANTS: &str = "tools/conformance/mutants.txt";
+pub const MUTANTS: &str = "tools/mutants/s3.txt";
 
 /// Builds the suite, and the server when no endpoint or program is named, and runs it.
 pub fn run(arguments: &[String]) -> ExitCode {
@@ -80,13 +80,13 @@ pub fn mutate(only: &[String]) -> ExitCode {
     mutants.retain(|mutant| only.is_empty() || only.contains(&mutant.name));
     println!("| mutant | file | areas | verdict |\n|---|---|---|---|");
     let mut caught = 0;
-    let judged = break_each(&mutants, &mut |mutant, verdict| {
+    let is_complete = break_each(&mutants, &mut |mutant, verdict| {
         caught += usize::from(is_caught(verdict));
         println!("| {} | {} | {} | {verdict} |", mutant.name, mutant.file, mutant.areas);
         true
     });
     println!("\n{} mutants, {} not caught", mutants.len(), mutants.len() - caught);
-    exit(judged && caught == mutants.len() && caught > 0)
+    exit(is_complete && caught == mutants.len() && caught > 0)
 }
 
 /// Whether a verdict says that the suite has noticed the broken rule.
@@ -94,9 +94,9 @@ pub fn is_caught(verdict: &str) -> bool {
     verdict.starts_with("caught")
 }
 
-/// Breaks one rule after the other in a copy of the checkout, and gives each verdict to `told`, which returns whether
-/// to go on. Returns false when the suite already fails with the unchanged server.
-pub fn break_each(mutants: &[Mutant], told: &mut dyn FnMut(&Mutant, &str) -> bool) -> bool {
+/// Applies each mutant to a copy of the checkout and passes its verdict to `report`, which returns
+/// whether to continue. Returns false if the suite fails without any mutant.
+pub fn break_each(mutants: &[Mutant], report: &mut dyn FnMut(&Mutant, &str) -> bool) -> bool {
     let copy = copies::folder("mutants");
     let Some(programs) = Programs::build(Profile::Dev) else { return false };
     let suite = programs.path("stria-conformance");
@@ -104,7 +104,7 @@ pub fn break_each(mutants: &[Mutant], told: &mut dyn FnMut(&Mutant, &str) -> boo
         return false;
     }
     for mutant in mutants {
-        if !told(mutant, &judge(&copy, &suite, mutant)) {
+        if !report(mutant, &test_mutant(&copy, &suite, mutant)) {
             break;
         }
     }
@@ -126,11 +126,11 @@ fn builds(base: &Path) -> bool {
 fn failures(suite: &str, filter: &[&str]) -> Option<Vec<String>> {
     let mut asked = Command::new(suite);
     asked.arg("--binary").arg(target().join("mutants/debug/stria")).args(filter).stderr(Stdio::null());
-    let said = asked.output().ok()?;
-    let text = String::from_utf8_lossy(&said.stdout);
+    let printed = asked.output().ok()?;
+    let text = String::from_utf8_lossy(&printed.stdout);
     let named = text.lines().filter_map(|line| line.strip_prefix("FAILED ")?.split_once(':'));
     let failed: Vec<String> = named.map(|(id, _)| id.to_owned()).collect();
-    (said.status.success() == failed.is_empty()).then_some(failed)
+    (printed.status.success() == failed.is_empty()).then_some(failed)
 }
 
 /// Whether the suite passes with the unchanged server. If it does not, it would catch every mutant and prove
@@ -138,7 +138,7 @@ fn failures(suite: &str, filter: &[&str]) -> Option<Vec<String>> {
 fn is_sound(base: &Path, suite: &str) -> bool {
     let sound = builds(base) && failures(suite, &[]).is_some_and(|failed| failed.is_empty());
     if !sound {
-        eprintln!("the suite fails of the server as it is, or that does not build");
+        eprintln!("the unchanged server fails the suite or does not build");
     }
     sound
 }
@@ -146,22 +146,22 @@ fn is_sound(base: &Path, suite: &str) -> bool {
 /// Runs the suite with the server that was built last, which has a broken rule of these areas, and returns
 /// the verdict as text.
 fn verdict(suite: &str, areas: &str) -> String {
-    let told = |word: &str, failed: &[String]| match failed {
+    let report = |word: &str, failed: &[String]| match failed {
         [one] => format!("{word} by {one}"),
         [first, more @ ..] => format!("{word} by {first} and {} more", more.len()),
         [] => "SURVIVED".to_owned(),
     };
     match failures(suite, &["--filter", areas]) {
         None => "no verdict of the suite".to_owned(),
-        Some(failed) if !failed.is_empty() => told("caught", &failed),
+        Some(failed) if !failed.is_empty() => report("caught", &failed),
         Some(_) => match failures(suite, &[]) {
             None => "no verdict of the suite".to_owned(),
-            Some(failed) => told("caught elsewhere", &failed),
+            Some(failed) => report("caught elsewhere", &failed),
         },
     }
 }
 
-fn judge(base: &Path, suite: &str, mutant: &Mutant) -> String {
+fn test_mutant(base: &Path, suite: &str, mutant: &Mutant) -> String {
     let path = base.join(&mutant.file);
     let Ok(text) = fs::read_to_string(&path) else { return "no such file".into() };
     if text.matches(&mutant.from).count() != 1 {

@@ -1,7 +1,7 @@
-//! Copies of the checkout in which bugs are planted.
+//! Copies of the checkout to which mutants are applied.
 //!
-//! Invariant: the checkout itself is never changed. A copy always lies at the same place, and unchanged files keep
-//! their modification times, so that Cargo builds only what a bug touches.
+//! The checkout itself is never changed. A copy keeps its path and the modification times of
+//! unchanged files, so Cargo rebuilds only what a mutant touches.
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +12,7 @@ use std::{
 
 use crate::run::{command, output, target, top};
 
-/// Where the copy called `name` lies.
+/// Returns the path of the copy called `name`.
 pub fn folder(name: &str) -> PathBuf {
     target().join("copies").join(name)
 }

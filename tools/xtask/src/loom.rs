@@ -1,8 +1,8 @@
-//! `cargo xtask loom`: checks what cores share in every interleaving, and proves that a wrong memory ordering
-//! would be noticed.
+//! `cargo xtask loom`: checks the cross-core queues in every interleaving, and shows that a wrong
+//! memory ordering would be noticed.
 //!
-//! Invariant: exits 0 only when every model of tools/loom holds and every patch of tools/loom/planted, applied to a
-//! copy of the checkout, makes one fail.
+//! It succeeds only if every model in tools/loom holds and every patch in tools/mutants/loom makes
+//! one fail.
 
 use std::{
     path::Path,
@@ -14,9 +14,9 @@ use crate::{
     run::{cargo, exit, succeeds, target, top},
 };
 
-/// Checks the models, then all planted bugs or those that are named.
+/// Checks the models, and then all mutants or the named ones.
 pub fn run(only: &[String]) -> ExitCode {
-    exit(hold() && planted(only) == Some(true))
+    exit(hold() && catches_mutants(only) == Some(true))
 }
 
 /// Whether every model holds.
@@ -28,20 +28,20 @@ pub fn hold() -> bool {
     held
 }
 
-fn planted(only: &[String]) -> Option<bool> {
+fn catches_mutants(only: &[String]) -> Option<bool> {
     let copy = copies::folder("loom");
     copies::refresh(&copy)?;
-    let mut patches = copies::patches(&top().join("tools/loom/planted"));
+    let mut patches = copies::patches(&top().join("tools/mutants/loom"));
     patches.retain(|patch| only.is_empty() || only.contains(&copies::name(patch)));
     let mut all_seen = !patches.is_empty();
     for patch in patches {
         let name = copies::name(&patch);
-        let planted = succeeds(&mut copies::patch(&copy, &patch, &[]));
-        let seen = if planted { models(&copy) } else { Err("it does not apply") };
+        let is_applied = succeeds(&mut copies::patch(&copy, &patch, &[]));
+        let seen = if is_applied { models(&copy) } else { Err("it does not apply") };
         match &seen {
-            Ok(Some(model)) => println!("planted {name}: seen by '{model}'"),
-            Ok(None) => println!("planted {name}: SURVIVED"),
-            Err(why) => println!("planted {name}: {why}"),
+            Ok(Some(model)) => println!("mutant {name}: caught by '{model}'"),
+            Ok(None) => println!("mutant {name}: SURVIVED"),
+            Err(why) => println!("mutant {name}: {why}"),
         }
         all_seen &= matches!(seen, Ok(Some(_)));
         copies::refresh(&copy)?;
@@ -59,7 +59,7 @@ fn models(root: &Path) -> Result<Option<String>, &'static str> {
         return Err("the models do not build");
     }
     let mut models = Command::new(target.join("loom/debug/stria-loom"));
-    // Errors are shown for the unchanged code only: with a planted bug a model is expected to fail.
+    // Errors are shown only for the unchanged code, because a mutant is expected to fail.
     models.stderr(if root == top() { Stdio::inherit() } else { Stdio::null() });
     let output = models.output().map_err(|_| "the models do not start")?;
     let printed = String::from_utf8_lossy(&output.stdout);

@@ -10,11 +10,11 @@ mod ci;
 mod clients;
 mod conformance;
 mod copies;
-mod gates;
+mod nightly;
 mod load;
 mod loom;
 mod packages;
-mod planted;
+mod mutate_sim;
 mod run;
 mod simulator;
 mod suites;
@@ -23,37 +23,43 @@ mod tidy;
 use std::process::ExitCode;
 
 const HELP: &str = "\
-cargo xtask COMMAND
+Usage: cargo xtask COMMAND
 
-  check              the inner loop: rules, lints, tests of the packages that differ from main, 200 seeds
-  ci [NAME]          the gate of a change, half an hour on two cores; or the steps of that name
-  gates --hours N    everything long, where the last run ended; results go to perf/results
+Tiers:
+  check              Run tidy, lints, the tests of changed packages, and 200 simulator seeds
+  ci [NAME]          Run everything that a change must pass (30 minutes on two cores), or the named steps
+  nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
 
-  planted [NAME]     plants known bugs, one at a time: the simulator has to see each within 200 seeds
-                     (--crash-states or --faults: that check alone has to)
-  crash-states       every state a power cut can leave of short sequences of operations [--full] [--jobs N]
-  faults             one fault of every kind in every structure on a volume: the table of docs/reliability.md
-                     [--write]
-  loom [NAME]        every interleaving of what cores share, then planted wrong orderings: each has to be seen
-  tidy               house rules: headers, lengths, floors, documents that name code, planted bugs that still fit
-  clients            real S3 clients against a server: [NAME...] [--binary PATH | --endpoint URL] [--quick] [--tls] [--write]
-                     [--install] [--cluster]
-  conformance        the documented rules of S3 [--endpoint URL --access-key K --secret-key S] [--filter AREA|CASE]
-                     [--junit FILE] [--json FILE] [--binary PATH] [--list]
-  mutate-s3 [NAME]   breaks rules of S3 in the server, one at a time: the conformance suite has to see each
-  crash              kill the server under load, restart, audit what it acknowledged
-                     [--kills N] [--binary PATH] [--seed S] [--data DIR]; with --nodes 3 it is a cluster, of which nodes are
-                     killed, cut off from each other [--cuts N] (needs root) or have a slow disk [--slow] (needs FUSE);
-                     others join and leave [--grow], or its writes are measured [--cost | --far]
-  restart            time the replay of 1 GiB of log [--binary PATH] (meaningful for a release build)
-  index              time starts of a store of 1,000,000 objects [--objects N] [--binary PATH]
-  churn              overwrites and deletions at 80 % full, for 30 minutes [--seconds N] [--rate OPS]
-  limits             memory under load, 10,000 idle connections [--binary PATH]
-  siege              hostile clients; another one must be served [--quick] [--gates] [--nginx]
-                     [--binary PATH]
-  container          default options in 512 MiB, under load [--seconds N] [--binary PATH] (needs root)
-  fault-disk         a disk that fails under a server [--binary PATH] [--seed S] (needs FUSE)
-  devices            a store on loop devices: kills, devices that must be refused [--binary PATH] (needs root)
+Static checks:
+  tidy               Check the style guide, layers, documentation links, and that mutants still apply
+
+Simulator and model checkers:
+  crash-states       Check every state that a power cut can leave [--full] [--jobs N]
+  faults             Inject one fault of each kind into each on-disk structure [--write]
+  loom [NAME]        Check every interleaving of the cross-core queues, and their mutants
+  mutate-sim [NAME]  Apply known bugs one at a time; the simulator must catch each
+                     [--crash-states | --faults] [--note]
+
+S3 behavior:
+  clients            Test real S3 clients [NAME...] [--binary PATH | --endpoint URL] [--quick] [--tls]
+                     [--cluster] [--install] [--write]
+  conformance        Test the documented rules of S3 [--endpoint URL --access-key K --secret-key S]
+                     [--filter AREA|CASE] [--junit FILE] [--json FILE] [--binary PATH] [--list]
+  mutate-s3 [NAME]   Break rules of S3 one at a time; the conformance suite must catch each
+
+A real server under load (all take --binary PATH):
+  crash              Kill the server, restart it, and audit acknowledged writes [--kills N] [--seed S]
+                     [--data DIR]. With --nodes 3: kill nodes, partition them [--cuts N] (needs root),
+                     slow a disk [--slow] (needs FUSE), add and remove nodes [--grow], or measure
+                     writes [--cost | --far]
+  restart            Time the replay of 1 GiB of WAL (use a release build)
+  index              Time the start of a store with 1,000,000 objects [--objects N]
+  churn              Overwrite and delete at 80% full for 30 minutes [--seconds N] [--rate OPS]
+  limits             Measure memory under load and with 10,000 idle connections
+  overload           Check that a client is served beside hostile ones [--quick] [--nightly] [--nginx]
+  container          Run with default options in 512 MiB [--seconds N] (needs root)
+  fault-disk         Run on a disk that fails [--seed S] (needs FUSE)
+  devices            Run on loop devices, with kills and unsuitable devices (needs root)
 ";
 
 fn main() -> ExitCode {
@@ -66,10 +72,10 @@ fn main() -> ExitCode {
         "check" => check::run(),
         "ci" => ci::run(rest),
         "ci-step" => ci::run_here(rest),
-        "gates" => gates::run(rest),
-        "gates-here" => gates::run_here(rest),
-        "gates-unit" => gates::run_unit(rest),
-        "planted" => planted::run(rest),
+        "nightly" => nightly::run(rest),
+        "nightly-here" => nightly::run_here(rest),
+        "nightly-unit" => nightly::run_unit(rest),
+        "mutate-sim" => mutate_sim::run(rest),
         "faults" => simulator::faults(rest),
         "crash-states" => simulator::crash_states(rest),
         "loom" => loom::run(rest),
@@ -77,7 +83,7 @@ fn main() -> ExitCode {
         "clients" => clients::run(rest),
         "conformance" => conformance::run(rest),
         "mutate-s3" => conformance::mutate(rest),
-        "crash" | "restart" | "index" | "siege" | "limits" | "container" | "devices" | "churn"
+        "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" => load::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::run::{cargo, output, top};
 
-/// What `cargo metadata` says of the workspace's packages.
+/// The workspace's packages according to `cargo metadata`.
 pub struct Packages {
     /// By the name of a package: its folder, as a path from the top folder of the checkout (empty for the root
     /// package), and the packages of the workspace on which it depends.

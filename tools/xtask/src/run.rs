@@ -14,7 +14,7 @@ pub const OWN_PROGRAM: &str = "/proc/self/exe";
 /// The top folder of the checkout.
 pub fn top() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.ancestors().nth(2).expect("tools/xtask lies two folders deep").to_path_buf()
+    here.ancestors().nth(2).expect("tools/xtask is two folders deep").to_path_buf()
 }
 
 /// Cargo's target directory.

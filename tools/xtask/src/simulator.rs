@@ -56,7 +56,7 @@ pub fn faults_match(programs: Programs, is_written: bool) -> bool {
         return fs::write(&page, [before, TABLE_BEGIN, &table, TABLE_END, after].concat()).is_ok();
     }
     if kept != table {
-        println!("{PAGE} has another table than this, write it anew:\n{table}");
+        println!("{PAGE} has a different table; regenerate it with `cargo xtask faults --write`:\n{table}");
     }
     kept == table
 }

@@ -26,10 +26,10 @@ pub fn stale(rows: &[Row]) -> Result<Vec<String>, String> {
     for row in rows.iter().filter(|row| matches!(row.verdict, Verdict::Passed)) {
         let name = row.client.name;
         // The row of a client that has never passed has no version, so nothing can differ from it.
-        let said = row_of(&text, name).and_then(|line| line.split(" | ").nth(1)).unwrap_or("-");
-        if !matches!(row.client.source, Source::Debian(..)) && said != "-" && said != row.version {
+        let documented = row_of(&text, name).and_then(|line| line.split(" | ").nth(1)).unwrap_or("-");
+        if !matches!(row.client.source, Source::Debian(..)) && documented != "-" && documented != row.version {
             lines.push(format!(
-                "docs/clients.md has {said} for {name} {}: cargo xtask clients --write {name}",
+                "docs/clients.md has {documented} for {name} {}: cargo xtask clients --write {name}",
                 row.version
             ));
         }
@@ -55,7 +55,7 @@ fn merged(old: &str, rows: &[Row]) -> Result<String, String> {
     let end = old.find(END).filter(|end| *end >= begin).ok_or("docs/clients.md has no end of its table")?;
     let mut text = old[..begin].to_owned() + HEAD;
     for client in CLIENTS {
-        let runs_in = if client.in_ci { "CI" } else { "gates" };
+        let runs_in = if client.in_ci { "CI" } else { "nightly" };
         if let Some(row) = rows.iter().find(|row| row.client.name == client.name) {
             let (name, result) = (client.name, row.result());
             text += &format!("| {name} | {} | {runs_in} | {result} | {} |\n", row.version, row.what);

@@ -49,7 +49,7 @@ impl Process {
         Err(format!("it was not ready within {START_SECONDS_MAX} s:\n{}", self.log()))
     }
 
-    /// What the process has printed.
+    /// Returns the output of the process so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }

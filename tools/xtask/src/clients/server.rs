@@ -18,7 +18,7 @@ const READY: &str = "ready after";
 
 /// A server with an empty store, its own ports and credentials; or one that runs already.
 pub struct Server {
-    /// Its processes, in the order of their start; none when somebody else started it.
+    /// The server's processes in start order. Empty for an external server.
     processes: Vec<Process>,
     /// Folder of the server's data, its log, and files that the clients need for a while.
     pub folder: PathBuf,
@@ -102,7 +102,7 @@ impl Server {
         start.env("STRIA_ROOT_SECRET_KEY", &self.credentials[1]);
     }
 
-    /// What the server has printed.
+    /// Returns the output of the server so far.
     pub fn log(&self) -> String {
         self.processes.iter().map(Process::log).collect()
     }
@@ -162,7 +162,7 @@ fn nginx(folder: &Path, front: u16, behind: impl Iterator<Item = u16>) -> Result
     Process::spawn(start.arg("-p").arg(folder).args(["-c", "nginx.conf"]), folder.join("nginx.log"))
 }
 
-/// Different ports on which nobody listens now.
+/// Returns distinct ports that are currently free.
 fn free_ports<const COUNT: usize>() -> Result<[u16; COUNT], String> {
     // All are held until the last one is found.
     let held = [(); COUNT].map(|()| TcpListener::bind(("127.0.0.1", 0)));

@@ -1,11 +1,11 @@
-//! `cargo xtask tidy`: the house rules that a program can check.
+//! `cargo xtask tidy`: the rules of the style guide that a program can check.
 //!
-//! Each rule is a function that gets all files and returns complaints, so that tests can give it files that
-//! break the rule.
+//! Each rule is a function from the files to a list of complaints, so that tests can pass it files
+//! that break the rule.
 
 mod crate_layers;
 mod module_layers;
-mod planted;
+mod mutants;
 mod sources;
 mod texts;
 
@@ -45,14 +45,16 @@ pub fn run() -> ExitCode {
     complaints.extend(sources::headers(&tree));
     complaints.extend(sources::file_lengths(&tree));
     complaints.extend(sources::function_lengths(&tree));
+    complaints.extend(sources::comments(&tree));
+    complaints.extend(sources::type_sizes(&tree));
     complaints.extend(sources::banned_words(&tree));
     complaints.extend(texts::data_path(&tree));
     complaints.extend(texts::features(&tree));
     complaints.extend(texts::dependencies(&tree));
     complaints.extend(texts::locked(&tree));
-    complaints.extend(texts::results(&tree));
-    complaints.extend(planted::mutants(&tree));
-    complaints.extend(planted::patches(&top()));
+    complaints.extend(texts::links(&tree));
+    complaints.extend(mutants::s3_mutants(&tree));
+    complaints.extend(mutants::patches(&top()));
     match output(&mut command("cargo", &["metadata", "--no-deps", "--format-version", "1"])) {
         Some(metadata) => {
             complaints.extend(crate_layers::check(&metadata));

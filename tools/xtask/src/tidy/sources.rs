@@ -1,13 +1,17 @@
-//! Rules on sources: every Rust file has a header, files and functions are not too long, and nothing is left
-//! over from work.
+//! Rules on Rust sources: headers, lengths of files, functions and comments, and the size of types.
+
+use std::collections::BTreeMap;
 
 use super::Source;
 
 const FILE_LINES_MAX: usize = 600;
 const FUNCTION_LINES_MAX: usize = 70;
+const COMMENT_COLUMNS_MAX: usize = 100;
+const METHODS_MAX: usize = 40;
+/// The folders in which [`METHODS_MAX`] is enforced.
+const CLUSTER_CODE: [&str; 6] =
+    ["shards/pg/", "shards/placement/", "shards/control/", "shards/meta/", "net/peer/", "src/server/cluster/"];
 
-/// Functions that may be longer than [`FUNCTION_LINES_MAX`], each with its reason. No function may be added.
-const LONG_FUNCTIONS: &[(&str, &str)] = &[];
 
 fn rust(tree: &[Source]) -> impl Iterator<Item = &Source> {
     tree.iter().filter(|file| file.path.ends_with(".rs"))
@@ -55,8 +59,7 @@ pub fn function_lengths(tree: &[Source]) -> Vec<String> {
             {
                 continue;
             }
-            let listed = LONG_FUNCTIONS.iter().any(|(listed, _)| *listed == format!("{}::{name}", file.path));
-            if length > FUNCTION_LINES_MAX && !listed {
+            if length > FUNCTION_LINES_MAX {
                 complaints.push(format!(
                     "{}:{}: fn {name} has {length} lines, at most {FUNCTION_LINES_MAX}",
                     file.path,
@@ -66,6 +69,54 @@ pub fn function_lengths(tree: &[Source]) -> Vec<String> {
         }
     }
     complaints
+}
+
+/// Checks that comment lines are at most 100 columns wide, and that a comment does not start with a
+/// bare pronoun. Tables, code blocks and lines without a space to break at may be wider.
+pub fn comments(tree: &[Source]) -> Vec<String> {
+    let mut complaints = Vec::new();
+    for file in rust(tree) {
+        let (mut is_in_code_block, mut is_in_comment) = (false, false);
+        for (number, line) in file.text.lines().enumerate() {
+            let text = line.trim_start().strip_prefix("//").map(|rest| rest.trim_start_matches(['/', '!']).trim());
+            let is_first_line = !std::mem::replace(&mut is_in_comment, text.is_some());
+            let Some(text) = text else { continue };
+            is_in_code_block ^= text.starts_with("```");
+            let can_wrap = !is_in_code_block && !text.starts_with('|') && text.contains(' ');
+            if can_wrap && line.chars().count() > COMMENT_COLUMNS_MAX {
+                complaints.push(format!("{}:{}: wrap comments at {COMMENT_COLUMNS_MAX} columns", file.path, number + 1));
+            }
+            if is_first_line && ["Who ", "What "].iter().any(|word| text.starts_with(word)) {
+                complaints.push(format!("{}:{}: start a comment with its subject or a verb", file.path, number + 1));
+            }
+        }
+    }
+    complaints
+}
+
+/// Checks that no type in the cluster code has too many inherent methods, over all its `impl` blocks.
+pub fn type_sizes(tree: &[Source]) -> Vec<String> {
+    let mut methods: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    for file in rust(tree) {
+        let Some(folder) = CLUSTER_CODE.into_iter().find(|folder| file.path.starts_with(folder)) else { continue };
+        let mut current = None;
+        for line in file.text.lines() {
+            if line.starts_with(['i', '}']) {
+                current = implemented_type(line);
+            } else if let Some(name) = current.filter(|_| !line.starts_with("     ") && function_name(line).is_some()) {
+                *methods.entry((folder, name)).or_default() += 1;
+            }
+        }
+    }
+    let too_large = methods.into_iter().filter(|(_, count)| *count > METHODS_MAX);
+    too_large.map(|((folder, name), count)| format!("{folder}: {name} has {count} methods, at most {METHODS_MAX}")).collect()
+}
+
+/// Returns the name of the type if `line` opens an inherent `impl` block.
+fn implemented_type(line: &str) -> Option<&str> {
+    let header = line.strip_prefix("impl").filter(|header| !header.contains(" for "))?;
+    let name = if header.starts_with('<') { header.split_once("> ")?.1 } else { header.trim_start() };
+    name.split(|c: char| !c.is_alphanumeric() && c != '_').next()
 }
 
 fn function_name(line: &str) -> Option<&str> {
@@ -83,7 +134,7 @@ fn function_name(line: &str) -> Option<&str> {
     name.split(|c: char| !c.is_alphanumeric() && c != '_').next()
 }
 
-/// Checks that no file has words that mark unfinished work, or paths of somebody's machine.
+/// Checks that no file has markers of unfinished work, or paths of a developer's machine.
 pub fn banned_words(tree: &[Source]) -> Vec<String> {
     // Spelled in halves, so that this file does not complain about itself.
     let words = [["FIX", "ME"], ["TO", "DO:"], ["dbg", "!("], ["XX", "X:"], ["/wo", "rk/"], ["/ro", "ot/"]];

@@ -1,6 +1,6 @@
 //! Gives each rule files that break it and files that do not.
 
-use super::{Source, crate_layers, module_layers, planted, sources, texts};
+use super::{Source, crate_layers, module_layers, mutants, sources, texts};
 
 fn file(path: &str, text: &str) -> Vec<Source> {
     vec![Source { path: path.into(), text: text.into() }]
@@ -48,8 +48,8 @@ fn a_function_of_that_name_elsewhere_does_not_make_the_data_path_true() {
         texts::data_path(&tree).is_empty()
     };
     assert!(!found("`Engine::put()`", "src/a.rs", "impl Store {\n    fn put(&self) {}\n}"));
-    assert!(found("`door::admit()`", "src/handlers/door/mod.rs", "fn admit() {}"));
-    assert!(!found("`door::admit()`", "src/handlers/form.rs", "fn admit() {}"));
+    assert!(found("`auth::admit()`", "src/handlers/auth/mod.rs", "fn admit() {}"));
+    assert!(!found("`auth::admit()`", "src/handlers/form.rs", "fn admit() {}"));
     assert!(found("`stria_s3::route()`", "net/s3/src/route.rs", "fn route() {}"));
     assert!(found("`put()` in `src/put.rs`", "src/put.rs", "fn put() {}"));
     assert!(!found("`put()` in `src/put.rs`", "src/get.rs", "fn put() {}"));
@@ -66,19 +66,19 @@ fn a_bug_that_no_longer_fits_is_named() {
     };
     write("a.rs", "one\ntwo\nthree\n");
     let bug = "--- a/a.rs\n+++ b/a.rs\n@@ -1,3 +1,2 @@\n one\n-two\n three\n";
-    write("tools/sim/planted/good.patch", bug);
-    write("tools/loom/planted/bad.patch", &bug.replace("-two", "-four"));
-    let complaints = planted::patches(&root);
+    write("tools/mutants/sim/good.patch", bug);
+    write("tools/mutants/loom/bad.patch", &bug.replace("-two", "-four"));
+    let complaints = mutants::patches(&root);
     let left = std::fs::read_to_string(root.join("a.rs")).expect("the file");
     std::fs::remove_dir_all(&root).expect("ours");
-    assert_eq!(complaints, ["tools/loom/planted/bad.patch: does not apply"]);
+    assert_eq!(complaints, ["tools/mutants/loom/bad.patch: does not apply"]);
     assert_eq!(left, "one\ntwo\nthree\n", "a trial changes nothing");
 
-    let mut tree = file("tools/conformance/mutants.txt", "# rules\nsize ;; a.rs ;; a + b ;; a ;; ranges\n");
+    let mut tree = file("tools/mutants/s3.txt", "# rules\nsize ;; a.rs ;; a + b ;; a ;; ranges\n");
     tree.extend(file("a.rs", "a + b"));
-    assert!(planted::mutants(&tree).is_empty());
+    assert!(mutants::s3_mutants(&tree).is_empty());
     tree[1].text = "a + b; a + b".into();
-    assert_eq!(planted::mutants(&tree), ["tools/conformance/mutants.txt: size matches 2 times in a.rs"]);
+    assert_eq!(mutants::s3_mutants(&tree), ["tools/mutants/s3.txt: size matches 2 times in a.rs"]);
 }
 
 #[test]
@@ -158,4 +158,39 @@ fn root_package_rejects_unlisted_folders_and_many_top_level_files() {
     assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs"]), 0);
     assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs", "src/d.rs"]), 1);
     assert_eq!(found(&["src/other/a.rs", "src/other/b.rs"]), 1);
+}
+
+#[test]
+fn wide_comments_and_pronoun_openings_are_reported() {
+    let complaints = |text: &str| sources::comments(&file("a.rs", text)).len();
+    let wide = "word ".repeat(20);
+    assert_eq!(complaints("/// Returns the name.\nfn name() {}"), 0);
+    assert_eq!(complaints(&format!("/// {wide}")), 1);
+    assert_eq!(complaints(&format!("/// | {wide}\n/// ```\n/// {wide}\n/// ```")), 0);
+    assert_eq!(complaints("fn a() {}\n/// What a node knows."), 1);
+}
+
+#[test]
+fn methods_are_counted_over_all_impl_blocks_of_a_type() {
+    let block = |count: usize| format!("impl<E: Env> Big<E> {{\n{}}}\n", "    fn a(&self) {}\n".repeat(count));
+    let mut tree = file("shards/pg/src/a.rs", &block(20));
+    tree.extend(file("shards/pg/src/b.rs", &block(20)));
+    assert!(sources::type_sizes(&tree).is_empty());
+    tree.extend(file("shards/pg/src/c.rs", &block(1)));
+    assert_eq!(sources::type_sizes(&tree), ["shards/pg/: Big has 41 methods, at most 40"]);
+}
+
+#[test]
+fn broken_links_and_anchors_are_reported() {
+    let complaints = |link: &str| {
+        let mut tree = file("docs/a/page.md", &format!("# Top\n[text]({link})"));
+        tree.extend(file("docs/b.md", "## The `WAL` tail"));
+        texts::links(&tree).len()
+    };
+    for link in ["../b.md", "../b.md#the-wal-tail", "#top", "../a/", "https://example.com/x"] {
+        assert_eq!(complaints(link), 0, "{link}");
+    }
+    for link in ["b.md", "../b.md#tail", "#bottom"] {
+        assert_eq!(complaints(link), 1, "{link}");
+    }
 }

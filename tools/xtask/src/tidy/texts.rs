@@ -112,7 +112,7 @@ pub fn dependencies(tree: &[Source]) -> Vec<String> {
 }
 
 /// Checks that every package in Cargo.lock comes from crates.io or from this repository. cargo-deny also checks
-/// licences and banned crates, but takes minutes to build, so it runs with the long gates only.
+/// licences and banned crates, but takes minutes to build, so it runs only in the nightly tier.
 pub fn locked(tree: &[Source]) -> Vec<String> {
     const ALLOWED: &str = "source = \"registry+https://github.com/rust-lang/crates.io-index\"";
     let lock = text(tree, "Cargo.lock").unwrap_or_default();
@@ -120,21 +120,41 @@ pub fn locked(tree: &[Source]) -> Vec<String> {
     sources.map(|line| format!("Cargo.lock: {line} is not crates.io")).collect()
 }
 
-/// Checks that every folder of `perf/results/` that a page refers to exists.
-pub fn results(tree: &[Source]) -> Vec<String> {
+/// Checks that the relative links in Markdown pages lead to files and headings that exist.
+pub fn links(tree: &[Source]) -> Vec<String> {
     let mut complaints = Vec::new();
-    for page in ["README.md", "docs/features.md", "docs/status.md", "CHANGELOG.md"] {
-        let Some(body) = text(tree, page) else { continue };
-        for (number, line) in body.lines().enumerate() {
-            for (at, _) in line.match_indices("perf/results/") {
-                let path: String =
-                    line[at..].chars().take_while(|c| c.is_alphanumeric() || "/-_.".contains(*c)).collect();
-                let path = path.trim_end_matches(['/', '.']);
-                if path != "perf/results" && !tree.iter().any(|file| file.path.starts_with(path)) {
-                    complaints.push(format!("{page}:{}: {path} does not exist", number + 1));
+    for page in tree.iter().filter(|file| file.path.ends_with(".md")) {
+        for (number, line) in page.text.lines().enumerate() {
+            let targets = line.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+            for target in targets.filter(|target| !target.contains("://")) {
+                if !link_resolves(tree, page, target) {
+                    complaints.push(format!("{}:{}: broken link to {target}", page.path, number + 1));
                 }
             }
         }
     }
     complaints
+}
+
+fn link_resolves(tree: &[Source], page: &Source, target: &str) -> bool {
+    let (relative, anchor) = target.split_once('#').unwrap_or((target, ""));
+    let mut parts: Vec<&str> = page.path.split('/').collect();
+    if !relative.is_empty() {
+        parts.pop();
+    }
+    for part in relative.split('/').filter(|part| !["", "."].contains(part)) {
+        if part == ".." { drop(parts.pop()) } else { parts.push(part) }
+    }
+    let path = parts.join("/");
+    let Some(text) = text(tree, &path) else {
+        return tree.iter().any(|file| file.path.starts_with(&format!("{path}/")));
+    };
+    let mut headings = text.lines().filter(|line| line.starts_with('#'));
+    anchor.is_empty() || headings.any(|heading| anchor_of(heading) == anchor)
+}
+
+/// Returns the anchor that GitHub derives from a heading.
+fn anchor_of(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
 }

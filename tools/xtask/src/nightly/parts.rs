@@ -1,11 +1,11 @@
-//! The parts of the long gates, and the units of work of which each part consists.
+//! The parts of the nightly tier, and the units of work of each part.
 //!
-//! Invariant: every unit can be run alone, in any order, and is judged by its exit code.
+//! Every unit can run alone and in any order, and reports its result through its exit code.
 
 use std::process::{Command, ExitCode};
 
 use crate::{
-    ci, clients, conformance, copies, load, loom, planted,
+    ci, clients, conformance, copies, load, loom, mutate_sim,
     run::{Profile, Programs, cargo, output, succeeds, target, top},
     simulator, suites,
 };
@@ -24,17 +24,17 @@ const CRASH_PARTS: u64 = 20;
 /// Number of mutations of each seed of the fuzz corpora; 2,000 in CI.
 const FUZZ_ROUNDS: &str = "100000";
 
-/// How the units of work of one part of the gates are done.
+/// How the units of work of a part are run.
 pub enum Work {
     /// Each unit runs in a process of its own.
     Alone(fn(&str) -> bool),
-    /// Each unit is a bug that is planted in the store or the engine, and has to be caught.
-    Planted,
-    /// Each unit is a broken rule of S3, and has to be caught.
-    Mutants,
+    /// Each unit is a mutant that the simulator must catch.
+    SimMutants,
+    /// Each unit is a mutant that the S3 conformance suite must catch.
+    S3Mutants,
 }
 
-/// A part of the gates, which has a row in the results.
+/// A part of the nightly tier. It has one row on the results page.
 pub struct Part {
     pub name: &'static str,
     /// Packages whose sources the part tests, with those of all packages of the workspace that they depend
@@ -56,7 +56,7 @@ const SIMULATOR: Part = Part {
     folders: &[],
     units: seeds,
     seconds: 60,
-    work: Work::Planted,
+    work: Work::SimMutants,
     sums: &["writes acknowledged", "crashes"],
 };
 const SERVER: Part = Part { packages: &["stria", "stria-load"], units: once, sums: &[], ..SIMULATOR };
@@ -86,58 +86,58 @@ pub const PARTS: &[Part] = &[
         name: "kills",
         units: || (1..=KILLS / KILLS_PER_UNIT).map(|seed| seed.to_string()).collect(),
         seconds: 120,
-        work: Work::Alone(|seed| judge("crash", &["--kills", &KILLS_PER_UNIT.to_string(), "--seed", seed])),
+        work: Work::Alone(|seed| load_test("crash", &["--kills", &KILLS_PER_UNIT.to_string(), "--seed", seed])),
         sums: &["under load", "more during start", "operations"],
         ..SERVER
     },
     Part {
-        name: "kills of a cluster's nodes",
+        name: "cluster crashes",
         units: || (1..=CLUSTERS).map(|seed| seed.to_string()).collect(),
         seconds: 400,
-        work: Work::Alone(|seed| judge("cluster", &["--kills", "25", "--seed", seed])),
-        sums: &["kills under load", "writes answered"],
+        work: Work::Alone(|seed| load_test("cluster", &["--kills", "25", "--seed", seed])),
+        sums: &["kills under load", "writes acknowledged"],
         ..SERVER
     },
     Part {
-        name: "cuts between a cluster's nodes",
+        name: "cluster partitions",
         units: || (1..=CLUSTERS).map(|seed| seed.to_string()).collect(),
         seconds: 400,
-        work: Work::Alone(|seed| judge("cluster", &["--cuts", "20", "--seed", seed])),
-        sums: &["cuts under load", "writes answered"],
+        work: Work::Alone(|seed| load_test("cluster", &["--cuts", "20", "--seed", seed])),
+        sums: &["cuts under load", "writes acknowledged"],
         ..SERVER
     },
     Part {
-        name: "a slow member of a cluster",
+        name: "cluster with a slow replica",
         seconds: 150,
-        work: Work::Alone(|_| judge("cluster", &["--slow"])),
+        work: Work::Alone(|_| load_test("cluster", &["--slow"])),
         ..SERVER
     },
     Part {
-        name: "nodes join and leave",
+        name: "cluster growth and shrinking",
         seconds: 300,
-        work: Work::Alone(|_| judge("cluster", &["--grow", "--objects", "100000"])),
+        work: Work::Alone(|_| load_test("cluster", &["--grow", "--objects", "100000"])),
         ..SERVER
     },
     Part {
-        name: "nodes far from each other",
+        name: "cluster with high latency",
         seconds: 90,
-        work: Work::Alone(|_| judge("cluster", &["--far"])),
+        work: Work::Alone(|_| load_test("cluster", &["--far"])),
         ..SERVER
     },
     Part {
-        name: "planted bugs",
-        units: || planted::patches().iter().map(|patch| copies::name(patch)).collect(),
+        name: "simulator mutants",
+        units: || mutate_sim::patches().iter().map(|patch| copies::name(patch)).collect(),
         seconds: 300,
         sums: &[],
         ..SIMULATOR
     },
     Part {
-        name: "mutants of the rules of S3",
+        name: "S3 mutants",
         packages: &["stria", "stria-conformance"],
         folders: &["tools/conformance/cases"],
         units: || conformance::all().iter().map(|mutant| mutant.name.clone()).collect(),
         seconds: 120,
-        work: Work::Mutants,
+        work: Work::S3Mutants,
         ..SERVER
     },
     Part {
@@ -156,7 +156,7 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
-        name: "queues between cores, planted orderings",
+        name: "loom models and mutants",
         packages: &["stria-runtime"],
         folders: &["tools/loom"],
         work: Work::Alone(|_| loom::run(&[]) == ExitCode::SUCCESS),
@@ -187,7 +187,7 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
-        name: "who may do what, against slow models",
+        name: "authorization against reference models",
         packages: &["stria-bucket", "stria-accounts"],
         seconds: 1_800,
         work: Work::Alone(|_| {
@@ -199,7 +199,7 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
-        name: "orders of events between nodes",
+        name: "model check of the PG protocol",
         packages: &["stria-pg"],
         seconds: 600,
         work: Work::Alone(|_| {
@@ -224,43 +224,43 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|nodes| succeeds(&mut conformance::start(RELEASED, &["--nodes", nodes]))),
         ..SERVER
     },
-    Part { name: "raw devices", work: Work::Alone(|_| judge("devices", &[])), ..SERVER },
-    Part { name: "a disk that fails", work: Work::Alone(|_| judge("fault-disk", &[])), ..SERVER },
+    Part { name: "raw devices", work: Work::Alone(|_| load_test("devices", &[])), ..SERVER },
+    Part { name: "a disk that fails", work: Work::Alone(|_| load_test("fault-disk", &[])), ..SERVER },
     Part {
         name: "memory and connections",
         seconds: 120,
-        work: Work::Alone(|_| judge("limits", &[])),
+        work: Work::Alone(|_| load_test("limits", &[])),
         ..SERVER
     },
     Part {
-        name: "hostile clients, and how fast others are served",
-        units: || ["--gates", "--gates --nginx"].map(str::to_owned).to_vec(),
+        name: "overload, with latency limits for other clients",
+        units: || ["--nightly", "--nightly --nginx"].map(str::to_owned).to_vec(),
         seconds: 330,
-        work: Work::Alone(|words| judge("siege", &words.split(' ').collect::<Vec<_>>())),
+        work: Work::Alone(|words| load_test("overload", &words.split(' ').collect::<Vec<_>>())),
         ..SERVER
     },
     Part {
         name: "an hour in a container of 512 MiB",
         seconds: 3_700,
-        work: Work::Alone(|_| judge("container", &["--seconds", "3600"])),
+        work: Work::Alone(|_| load_test("container", &["--seconds", "3600"])),
         ..SERVER
     },
     Part {
         name: "start, 1 GiB of log",
         seconds: 120,
-        work: Work::Alone(|_| judge("restart", &[])),
+        work: Work::Alone(|_| load_test("restart", &[])),
         ..SERVER
     },
     Part {
         name: "start, 1,000,000 objects",
         seconds: 600,
-        work: Work::Alone(|_| judge("index", &[])),
+        work: Work::Alone(|_| load_test("index", &[])),
         ..SERVER
     },
     Part {
         name: "churn at 80 % full, 30 minutes",
         seconds: 2_700,
-        work: Work::Alone(|_| judge("churn", &[])),
+        work: Work::Alone(|_| load_test("churn", &[])),
         ..SERVER
     },
     Part {
@@ -288,12 +288,12 @@ fn simulate(workload: &str, seeds: &str) -> bool {
     succeeds(&mut simulator::start(RELEASED, &arguments))
 }
 
-fn judge(command: &str, arguments: &[&str]) -> bool {
+fn load_test(command: &str, arguments: &[&str]) -> bool {
     succeeds(&mut load::start(RELEASED, command, arguments))
 }
 
-/// Runs cargo-deny, but without the database of known vulnerabilities, which needs more network than a gate may count
-/// on. If the machine does not have this version of cargo-deny, it is installed below the target directory.
+/// Runs cargo-deny without its advisory database, which would need network access. Installs the
+/// pinned version below the target directory if the machine lacks it.
 fn deny() -> bool {
     const VERSION: &str = "0.20.2";
     let root = target().join("tools");

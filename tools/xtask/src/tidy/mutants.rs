@@ -1,16 +1,15 @@
-//! Checks that planted bugs still fit the code that they break: patches apply, and the text that a line of
-//! `mutants.txt` replaces is in its file exactly once.
+//! Checks that the mutants still apply: each patch, and each line of `s3.txt`, whose text must
+//! occur exactly once in its file.
 //!
-//! Invariant: a bug that does not fit any more is reported with the change that moved its lines, and not hours
-//! later by the long gates.
+//! A change that breaks a mutant is thus reported at once, and not hours later by the nightly tier.
 
 use std::{path::Path, process::Stdio};
 
 use super::Source;
 use crate::{conformance, copies};
 
-/// Folders of patches, each applied to the checkout as a trial.
-const FOLDERS: [&str; 2] = ["tools/sim/planted", "tools/loom/planted"];
+/// The folders with patches.
+const FOLDERS: [&str; 2] = ["tools/mutants/sim", "tools/mutants/loom"];
 
 /// Complaints about patches that do not apply to the files below `root`.
 pub fn patches(root: &Path) -> Vec<String> {
@@ -31,9 +30,9 @@ pub fn patches(root: &Path) -> Vec<String> {
     complaints
 }
 
-/// Complaints about lines of `tools/conformance/mutants.txt` whose text is not exactly once in the file that
+/// Complaints about lines of `tools/mutants/s3.txt` whose text is not exactly once in the file that
 /// they name.
-pub fn mutants(tree: &[Source]) -> Vec<String> {
+pub fn s3_mutants(tree: &[Source]) -> Vec<String> {
     const PAGE: &str = conformance::MUTANTS;
     let Some(page) = tree.iter().find(|file| file.path == PAGE) else {
         return vec![format!("{PAGE} is missing")];

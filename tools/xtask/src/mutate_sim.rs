@@ -1,9 +1,10 @@
-//! `cargo xtask planted [--crash-states | --faults] [NAME]`: plants known bugs, one at a time, and requires that
-//! the simulator notices each: by its seeds, by trying all states that power cuts leave, or by its table of
-//! single faults. What noticed a bug last, as tools/sim/planted/caught.txt says, is tried first; with `--note` that file is written anew.
+//! `cargo xtask mutate-sim [--crash-states | --faults] [NAME]`: applies known bugs one at a time,
+//! and requires the simulator to catch each one.
 //!
-//! Invariant: exits 0 only when every patch of tools/sim/planted applied, built and was caught. Works on a
-//! copy of the tracked tree; the checkout is never touched.
+//! A mutant is a patch in tools/mutants/sim. It can be caught by a seed, a scenario test, the model
+//! checker, the enumeration of crash states or the table of single faults. `caught.txt` records
+//! what caught it last, which is tried first; `--note` updates that file. The patches are applied
+//! to a copy of the checkout.
 
 use std::{
     collections::BTreeMap,
@@ -22,14 +23,14 @@ use crate::{
     run::{cargo, exit, succeeds, target, top},
 };
 
-/// The simulator must notice a planted bug within this many seeds.
+/// Number of seeds within which the simulator must catch a mutant.
 const SEEDS_MAX: u32 = 200;
-/// Number of patches that are built and judged at the same time.
+/// Number of mutants that are built and tested concurrently.
 const WORKERS: usize = 2;
 /// Number of seeds that run at the same time for one of them.
 const JOBS: &str = "2";
 
-/// A planted bug and what became of it.
+/// The outcome for one mutant.
 pub struct Verdict {
     /// The name of the bug's patch.
     pub name: String,
@@ -43,7 +44,7 @@ impl Verdict {
     }
 }
 
-/// How a bug was caught: the first broken promise.
+/// The first failure that a mutant caused.
 struct Caught {
     /// Workload and seed, or the sequence of operations.
     at: String,
@@ -52,21 +53,21 @@ struct Caught {
     seen: String,
 }
 
-/// Plants the bugs whose names are given, or all.
+/// Tests the named mutants, or all.
 pub fn run(arguments: &[String]) -> ExitCode {
     let (mut flags, only): (Vec<&String>, Vec<&String>) =
         arguments.iter().partition(|argument| argument.starts_with("--"));
     let notes = flags.len();
     flags.retain(|flag| *flag != "--note");
     let notes = notes > flags.len();
-    let Some(judge) = Judge::from_flags(&flags) else {
-        eprintln!("planted [--crash-states | --faults] [--note] [NAME]");
+    let Some(check) = Check::from_flags(&flags) else {
+        eprintln!("usage: cargo xtask mutate-sim [--crash-states | --faults] [--note] [NAME]");
         return ExitCode::from(2);
     };
     let mut patches = patches();
     patches.retain(|patch| only.is_empty() || only.contains(&&copies::name(patch)));
     let noting = Mutex::new(());
-    let verdicts = plant(&patches, judge, &|verdict| {
+    let verdicts = test_mutants(&patches, check, &|verdict| {
         println!("{}: {}", verdict.name, verdict.caught_at().unwrap_or("SURVIVED"));
         let _one_at_a_time = noting.lock();
         let noted = if notes { note(verdict) } else { Ok(()) };
@@ -78,17 +79,17 @@ pub fn run(arguments: &[String]) -> ExitCode {
 }
 
 fn known_path() -> PathBuf {
-    top().join("tools/sim/planted/caught.txt")
+    top().join("tools/mutants/sim/caught.txt")
 }
 
-/// What noticed each bug last, by the name of its patch.
+/// Returns what last caught each mutant, by the mutant's name.
 fn known() -> BTreeMap<String, String> {
     let text = fs::read_to_string(known_path()).unwrap_or_default();
     let known = text.lines().filter_map(|line| line.split_once(": "));
     known.map(|(name, at)| (name.to_owned(), at.to_owned())).collect()
 }
 
-/// Notes what noticed a bug now.
+/// Records what has caught a mutant.
 fn note(verdict: &Verdict) -> io::Result<()> {
     let mut known = known();
     known.extend(verdict.caught_at().map(|at| (verdict.name.clone(), at.to_owned())));
@@ -96,25 +97,25 @@ fn note(verdict: &Verdict) -> io::Result<()> {
     fs::write(known_path(), lines.concat())
 }
 
-/// The patches of all planted bugs.
+/// Returns the patches of all mutants.
 pub fn patches() -> Vec<PathBuf> {
-    copies::patches(&top().join("tools/sim/planted"))
+    copies::patches(&top().join("tools/mutants/sim"))
 }
 
-/// Plants bugs one at a time. What became of each is given to `is_going_on`, which returns whether to go on.
-pub fn plant(
+/// Tests mutants one at a time. Passes each verdict to `report`, which returns whether to continue.
+pub fn test_mutants(
     patches: &[PathBuf],
-    judge: Judge,
-    is_going_on: &(dyn Fn(&Verdict) -> bool + Sync),
+    check: Check,
+    report: &(dyn Fn(&Verdict) -> bool + Sync),
 ) -> Vec<Verdict> {
     let next = AtomicUsize::new(0);
-    let sound = Place::new(WORKERS, judge);
+    let sound = BuildDir::new(WORKERS, check);
     if sound.prepare().is_none() {
         return Vec::new();
     }
     let mut verdicts: Vec<Verdict> = std::thread::scope(|scope| {
         let (next, sound) = (&next, &sound);
-        let work = move |worker| judge_all(&Place::new(worker, judge), sound, (patches, next), is_going_on);
+        let work = move |worker| test_all(&BuildDir::new(worker, check), sound, (patches, next), report);
         let workers: Vec<_> = (0..WORKERS).map(|worker| scope.spawn(move || work(worker))).collect();
         workers.into_iter().flat_map(|worker| worker.join().ok().flatten().unwrap_or_default()).collect()
     });
@@ -123,7 +124,7 @@ pub fn plant(
 }
 
 fn print_table(verdicts: &[Verdict]) {
-    println!("\n| bug | caught at | what was seen |\n|---|---|---|");
+    println!("\n| mutant | caught by | failure |\n|---|---|---|");
     for Verdict { name, caught } in verdicts {
         match caught {
             Some(Caught { at, seen, .. }) => println!("| {name} | {at} | {seen} |"),
@@ -136,25 +137,25 @@ fn print_table(verdicts: &[Verdict]) {
     let median = numbers.get(numbers.len() / 2).copied().unwrap_or(0);
     let most = numbers.last().copied().unwrap_or(0);
     println!(
-        "\n{} of {} caught, {} of them by seeds, the middle one at {median}, the last at {most}",
+        "\n{} of {} caught, {} of them by seeds (median {median} seeds, maximum {most})",
         caught.count(),
         verdicts.len(),
         numbers.len()
     );
 }
 
-/// Which check has to notice the bugs.
+/// The check that must catch the mutants.
 #[derive(Clone, Copy)]
-pub enum Judge {
+pub enum Check {
     /// The simulator runs seeds of all workloads, its own tests, and all states that power cuts leave, until one of them notices the bug.
     Seeds,
     /// The simulator tries all states that power cuts can leave of short sequences of operations.
     CrashStates,
-    /// The simulator strikes each structure of a volume with a single fault.
+    /// The simulator injects a single fault into each structure of a volume.
     Faults,
 }
 
-impl Judge {
+impl Check {
     fn from_flags(flags: &[&String]) -> Option<Self> {
         match flags {
             [] => Some(Self::Seeds),
@@ -166,29 +167,30 @@ impl Judge {
 }
 
 /// Where one worker builds: a copy of the checkout and a target directory of its own.
-struct Place {
+struct BuildDir {
     copy: PathBuf,
     target: PathBuf,
-    judge: Judge,
+    check: Check,
 }
 
-impl Place {
-    fn new(worker: usize, judge: Judge) -> Self {
-        let name = format!("planted-{worker}");
-        Self { copy: copies::folder(&name), target: target().join(name), judge }
+impl BuildDir {
+    fn new(worker: usize, check: Check) -> Self {
+        let name = format!("mutants-{worker}");
+        Self { copy: copies::folder(&name), target: target().join(name), check }
     }
 
     fn simulator(&self) -> PathBuf {
         self.target.join("debug/stria-sim")
     }
 
-    /// Builds the simulator from the copy and runs it. `None` when it does not build, else the first broken
-    /// promise, if any. A bug whose name begins with `cluster-` is looked for in the cluster, and any other one in a node alone.
+    /// Builds and runs the simulator in the copy. Returns `None` if it does not build, and
+    /// otherwise the first failure, if any. Mutants named `cluster-*` run the cluster workload, and
+    /// all others the single-node workloads.
     fn simulated(&self, name: &str) -> Option<Option<Caught>> {
         let simulator = self.simulator();
         let built = succeeds(&mut self.cargo("build"));
-        built.then(|| match self.judge {
-            Judge::Seeds => {
+        built.then(|| match self.check {
+            Check::Seeds => {
                 let seeds = |workload| simulate(&simulator, workload, 0..SEEDS_MAX);
                 let again = known().get(name).and_then(|at| self.again(at));
                 if name.starts_with("cluster-") {
@@ -204,12 +206,12 @@ impl Place {
                     // A bug that needs two power cuts at the right moments is seldom met by seeds.
                     .or_else(|| enumerate(&simulator))
             }
-            Judge::CrashStates => enumerate(&simulator),
-            Judge::Faults => strike(&simulator),
+            Check::CrashStates => enumerate(&simulator),
+            Check::Faults => inject_faults(&simulator),
         })
     }
 
-    /// Repeats what noticed a bug before: a seed or a test.
+    /// Reruns the seed or test that caught a mutant before.
     fn again(&self, at: &str) -> Option<Caught> {
         let (what, which) = at.split_once(' ')?;
         match (what, which.parse()) {
@@ -220,24 +222,26 @@ impl Place {
         }
     }
 
-    /// Builds the simulator without any planted bug. `None` when it does not build, or tries nothing by seeds and complains.
+    /// Builds the simulator without a mutant. Returns `None` if it does not build or its exhaustive
+    /// check fails.
     fn prepare(&self) -> Option<()> {
         copies::refresh(&self.copy)?;
-        let complaint = match self.judge {
-            Judge::Seeds => succeeds(&mut self.cargo("build")).then_some(None)?,
+        let complaint = match self.check {
+            Check::Seeds => succeeds(&mut self.cargo("build")).then_some(None)?,
             _ => self.simulated("")?,
         };
         if let Some(Caught { at, seen, .. }) = &complaint {
-            eprintln!("without any planted bug, {at}: {seen}");
+            eprintln!("failure without any mutant, {at}: {seen}");
         }
         complaint.is_none().then_some(())
     }
 
-    /// Whether the simulator notices nothing here where it noticed a bug elsewhere: else that would prove nothing.
+    /// Whether the check that caught a mutant passes on the unchanged code. Otherwise the catch
+    /// would prove nothing.
     fn misses(&self, caught: &Caught) -> bool {
         let again = self.again(&caught.at);
         if let Some(Caught { at, seen, .. }) = &again {
-            eprintln!("without the planted bug too, {at}: {seen}");
+            eprintln!("fails without the mutant too, {at}: {seen}");
         }
         again.is_none()
     }
@@ -261,7 +265,8 @@ impl Place {
         failed_test("test", self.cargo("test").args(["--lib", "--"]).args(skipped).args(only))
     }
 
-    /// Explores the states of the protocol between nodes, or one kind of them: some need an order of messages that few seeds have.
+    /// Runs the model checker of the PG protocol, or one of its tests. Some mutants need an order
+    /// of messages that few seeds produce.
     fn protocol(&self, only: Option<&str>) -> Option<Caught> {
         let mut cargo = cargo(&["test", "--quiet", "--package", "stria-pg", "--test", "model"]);
         cargo.env("RUSTFLAGS", "-Awarnings").env("CARGO_TARGET_DIR", &self.target).current_dir(&self.copy);
@@ -278,44 +283,45 @@ fn failed_test(kind: &str, cargo: &mut Command) -> Option<Caught> {
     Some(Caught { at: format!("{kind} {name}"), seeds: None, seen: fit(lines.next()?) })
 }
 
-/// Plants one bug after the other until none is left. `None` when the copy cannot be written. In `sound` there is none.
-fn judge_all(
-    place: &Place,
-    sound: &Place,
+/// Tests mutants until none is left. `sound` is the unchanged copy. Returns `None` if the copy
+/// cannot be written.
+fn test_all(
+    dir: &BuildDir,
+    sound: &BuildDir,
     (patches, next): (&[PathBuf], &AtomicUsize),
-    is_going_on: &(dyn Fn(&Verdict) -> bool + Sync),
+    report: &(dyn Fn(&Verdict) -> bool + Sync),
 ) -> Option<Vec<Verdict>> {
-    copies::refresh(&place.copy)?;
+    copies::refresh(&dir.copy)?;
     let mut verdicts = Vec::new();
     while let Some(patch) = patches.get(next.fetch_add(1, Ordering::Relaxed)) {
         // A patch that does not apply or build any more counts as not caught, and the others are still tried.
-        let caught = judge(place, patch).flatten().filter(|caught| sound.misses(caught));
+        let caught = test_mutant(place, patch).flatten().filter(|caught| sound.misses(caught));
         let verdict = Verdict { name: copies::name(patch), caught };
-        copies::refresh(&place.copy)?;
-        let goes_on = is_going_on(&verdict);
+        copies::refresh(&dir.copy)?;
+        let should_continue = report(&verdict);
         verdicts.push(verdict);
-        if !goes_on {
+        if !should_continue {
             break;
         }
     }
     Some(verdicts)
 }
 
-/// Plants one bug and runs the simulator. `None` when it does not apply or build.
-fn judge(place: &Place, patch: &Path) -> Option<Option<Caught>> {
+/// Applies one mutant and runs the simulator. Returns `None` if it does not apply or build.
+fn test_mutant(dir: &BuildDir, patch: &Path) -> Option<Option<Caught>> {
     let name = copies::name(patch);
-    if !succeeds(&mut copies::patch(&place.copy, patch, &[])) {
+    if !succeeds(&mut copies::patch(&dir.copy, patch, &[])) {
         eprintln!("{name} does not apply");
         return None;
     }
-    let caught = place.simulated(&name);
+    let caught = dir.simulated(&name);
     if caught.is_none() {
         eprintln!("{name} does not build");
     }
     caught
 }
 
-/// Runs these seeds of one workload. Returns the first broken promise.
+/// Runs these seeds of one workload, and returns the first failure.
 fn simulate(simulator: &Path, workload: &str, seeds: Range<u32>) -> Option<Caught> {
     let seeds = format!("{}..{}", seeds.start, seeds.end);
     let text =
@@ -325,8 +331,8 @@ fn simulate(simulator: &Path, workload: &str, seeds: Range<u32>) -> Option<Caugh
     Some(Caught { at: format!("{workload} {seed}"), seeds: Some(seed.parse().ok()?), seen: seen(&text)? })
 }
 
-/// Tries all states that power cuts leave of the shorter sequences of operations. Returns the first broken
-/// promise.
+/// Checks all states that a power cut can leave after short sequences of operations, and returns
+/// the first failure.
 fn enumerate(simulator: &Path) -> Option<Caught> {
     let text = complaint(Command::new(simulator).args(["--crash-states", "short"]))?;
     let (number, sequence) =
@@ -334,20 +340,20 @@ fn enumerate(simulator: &Path) -> Option<Caught> {
     Some(Caught { at: format!("crash state {number}: {sequence}"), seeds: None, seen: seen(&text)? })
 }
 
-/// Makes all single faults. Returns the first one with which a promise was broken.
-fn strike(simulator: &Path) -> Option<Caught> {
+/// Injects every single fault, and returns the first failure.
+fn inject_faults(simulator: &Path) -> Option<Caught> {
     let text = complaint(Command::new(simulator).arg("--faults"))?;
     let cell = text.lines().find_map(|line| line.split_once("--faults: "))?.1;
     Some(Caught { at: cell.to_owned(), seeds: None, seen: seen(&text)? })
 }
 
-/// What the simulator printed, if it found a broken promise.
+/// Returns the simulator's output if it failed.
 fn complaint(run: &mut Command) -> Option<String> {
     let run = run.output().ok()?;
     (run.status.code() == Some(1)).then(|| String::from_utf8_lossy(&run.stdout).into_owned())
 }
 
-/// The message about the broken promise, fit for a table.
+/// Extracts the failure message for a table cell.
 fn seen(text: &str) -> Option<String> {
     let seen = text.lines().skip_while(|line| !line.starts_with("violation")).nth(1)?;
     Some(fit(seen))

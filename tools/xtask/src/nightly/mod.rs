@@ -1,10 +1,10 @@
-//! `cargo xtask gates --hours N`: runs all tests that take long, in turns, until the time is over.
+//! `cargo xtask nightly --hours N`: runs the long tests round-robin until the time is up.
 //!
-//! Invariant: the last commit is tested, never the working tree, in a separate checkout below the target directory. The
-//! gates may be ended at any time. The next time they go on where they were; a unit of work that had not ended is done
-//! again. Results go to `perf/results/YYYY-MM-DD-gates` of the checkout in which the command was started.
+//! It tests the last commit, never the working tree, in a separate checkout below the target
+//! directory. A run may be stopped at any time. The next one resumes where it was, and repeats the
+//! unit of work that was interrupted. Results go to `target/nightly/results/YYYY-MM-DD`.
 
-mod ledger;
+mod results;
 mod parts;
 
 use std::{
@@ -18,42 +18,44 @@ use std::{
 };
 
 use self::{
-    ledger::{Ledger, Line, Summary},
+    results::{ResultsLog, Line, Summary},
     parts::{PARTS, Part, Work},
 };
 use crate::{
     conformance, copies,
     packages::Packages,
-    planted,
+    mutate_sim,
     run::{OWN_PROGRAM, Profile, Programs, cargo, command, exit, output, succeeds, target, top},
     suites,
 };
 
-/// How many planted bugs or mutants are tried in one turn. Every turn first builds and tests the code without any bug,
-/// so one alone would cost too much.
-const PLANTED_PER_TURN: usize = 8;
+/// Number of mutants per turn. Each turn first builds and tests the unchanged code, which would be
+/// too costly for a single mutant.
+const MUTANTS_PER_TURN: usize = 8;
 /// How many lines of the output of each unit of work are kept in the results.
-const SAID_LINES: usize = 12;
+const OUTPUT_LINES: usize = 12;
 
-/// Brings the separate checkout to `HEAD` and runs the gates there. The gates also end when this process is killed: a
-/// shell reads its input, which only this process holds open, and at its end kills its whole process group.
+/// Updates the separate checkout to `HEAD` and runs the tests there.
+///
+/// The tests also stop if this process is killed: a shell reads from a pipe that only this process
+/// holds open, and kills its process group when the pipe closes.
 pub fn run(arguments: &[String]) -> ExitCode {
     let hours = match arguments {
         [flag, hours] if flag == "--hours" => hours.parse::<f64>().ok().filter(|hours| *hours > 0.0),
         _ => None,
     };
     let Some(hours) = hours else {
-        eprintln!("gates --hours N");
+        eprintln!("nightly --hours N");
         return ExitCode::from(2);
     };
     let Some(tree) = checkout() else { return ExitCode::FAILURE };
     let date = output(&mut command("date", &["-u", "+%Y-%m-%d"])).unwrap_or_default();
-    let results = top().join(format!("perf/results/{}-gates", date.trim()));
+    let results = target().join("nightly/results").join(date.trim());
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"exec 3<&0; (cat <&3; kill -TERM 0) & exec 3<&-; "$@" </dev/null"#, "sh"]);
-    shell.arg(cargo(&[]).get_program()).args(["run", "--quiet", "--package", "xtask", "--", "gates-here"]);
+    shell.arg(cargo(&[]).get_program()).args(["run", "--quiet", "--package", "xtask", "--", "nightly-here"]);
     shell.arg(hours.to_string()).arg(results).current_dir(&tree);
-    shell.env("CARGO_TARGET_DIR", target().join("gates/target")).stdin(Stdio::piped()).process_group(0);
+    shell.env("CARGO_TARGET_DIR", target().join("nightly/target")).stdin(Stdio::piped()).process_group(0);
     match shell.spawn() {
         Ok(mut shell) => {
             let held = shell.stdin.take();
@@ -68,9 +70,9 @@ pub fn run(arguments: &[String]) -> ExitCode {
     }
 }
 
-/// Brings the separate checkout, in which nobody works, to `HEAD`, and returns its folder.
+/// Updates the separate checkout to `HEAD` and returns its path.
 fn checkout() -> Option<PathBuf> {
-    let tree = target().join("gates/tree");
+    let tree = target().join("nightly/tree");
     let commit = output(&mut command("git", &["rev-parse", "HEAD"]))?;
     if !tree.join(".git").exists() {
         // The clone uses the objects of this repository instead of copying them.
@@ -79,10 +81,10 @@ fn checkout() -> Option<PathBuf> {
     }
     let mut checkout = Command::new("git");
     checkout.args(["checkout", "--quiet", "--force", "--detach", commit.trim()]).current_dir(&tree);
-    if output(&mut command("git", &["status", "--porcelain", "--", ":!perf/results"]))
+    if output(&mut command("git", &["status", "--porcelain"]))
         .is_some_and(|left| !left.is_empty())
     {
-        println!("changes that are not committed are not judged");
+        println!("uncommitted changes are not tested");
     }
     succeeds(&mut checkout).then_some(tree)
 }
@@ -93,14 +95,15 @@ struct Unit {
     key: String,
 }
 
-/// What the gates need while they run.
+/// The state of a nightly run.
 struct Run {
-    ledger: Mutex<Ledger>,
+    results_log: Mutex<ResultsLog>,
     commit: String,
     until: Instant,
 }
 
-/// Runs the gates in this checkout. The arguments are the number of hours and the folder for the results.
+/// Runs the nightly tier in this checkout. The arguments are the number of hours and the folder for
+/// the results.
 pub fn run_here(arguments: &[String]) -> ExitCode {
     let [hours, results] = arguments else { return ExitCode::from(2) };
     let Ok(hours) = hours.parse::<f64>() else { return ExitCode::from(2) };
@@ -109,16 +112,17 @@ pub fn run_here(arguments: &[String]) -> ExitCode {
     if !suites::build() || Programs::build(Profile::Release).is_none() {
         return ExitCode::FAILURE;
     }
-    match judge_all(until, results.into()) {
+    match run_all(until, results.into()) {
         Ok(passed) => exit(passed),
         Err(message) => {
-            eprintln!("gates: {message}");
+            eprintln!("nightly: {message}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Removes stores, mounts, loop devices and network namespaces that are left of gates which were killed.
+/// Removes the stores, mounts, loop devices and network namespaces that killed runs have left
+/// behind.
 fn clean_up() {
     let left = target().join("load").display().to_string();
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
@@ -147,11 +151,11 @@ fn clean_up() {
 
 /// Gives each part its turn until everything is done or no unit fits the time that is left. Returns whether
 /// no unit failed.
-fn judge_all(until: Instant, results: PathBuf) -> Result<bool, String> {
+fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
     let packages = Packages::of_workspace().ok_or("cargo metadata failed")?;
     let commit =
         output(&mut command("git", &["rev-parse", "--short", "HEAD"])).ok_or("git rev-parse failed")?;
-    let run = Run { ledger: Mutex::new(Ledger::open(&results)?), commit: commit.trim().to_owned(), until };
+    let run = Run { results_log: Mutex::new(ResultsLog::open(&results)?), commit: commit.trim().to_owned(), until };
     let all: Vec<(&Part, Vec<Unit>)> = PARTS.iter().map(|part| (part, units(part, &packages))).collect();
     let summaries: Vec<Summary<'_>> = all
         .iter()
@@ -161,9 +165,9 @@ fn judge_all(until: Instant, results: PathBuf) -> Result<bool, String> {
             sums: part.sums,
         })
         .collect();
-    // The part whose turn it was when the gates were stopped comes first, so that all parts get their turns also when the
-    // gates never run for long.
-    let first = run.ledger().last_part().and_then(|name| PARTS.iter().position(|part| part.name == name));
+    // Starting with the part that was interrupted gives all parts a turn even if every run is
+    // short.
+    let first = run.results_log().last_part().and_then(|name| PARTS.iter().position(|part| part.name == name));
     let first = first.map_or(0, |last| last + 1);
     let mut tried = BTreeSet::new();
     let mut passed = true;
@@ -172,14 +176,14 @@ fn judge_all(until: Instant, results: PathBuf) -> Result<bool, String> {
         for (part, units) in all.iter().cycle().skip(first).take(all.len()) {
             let left = |unit: &&Unit| {
                 !tried.contains(&(part.name, &unit.name))
-                    && !run.ledger().has_passed(part.name, &unit.name, &unit.key)
+                    && !run.results_log().has_passed(part.name, &unit.name, &unit.key)
             };
             let left: Vec<&Unit> = units.iter().filter(left).collect();
             for (name, unit_passed) in run.turn(part, &left)? {
                 passed &= unit_passed;
                 tried.insert((part.name, name));
             }
-            run.ledger().write_page(&title(), &summaries)?;
+            run.results_log().write_page(&title(), &summaries)?;
         }
         if tried.len() == before {
             return Ok(passed);
@@ -192,7 +196,7 @@ fn title() -> String {
     let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    format!("Long gates: kernel {}, {cores} cores, {}", kernel.trim(), model.map_or("-", |(_, name)| name))
+    format!("Nightly tests: kernel {}, {cores} cores, {}", kernel.trim(), model.map_or("-", |(_, name)| name))
 }
 
 /// All units of a part. Their keys are hashes of git's ids of the sources that they test, and so change when
@@ -205,12 +209,12 @@ fn units(part: &Part, packages: &Packages) -> Vec<Unit> {
     let sources = output(names.args(paths.iter().map(|path| format!("HEAD:{path}")))).unwrap_or_default();
     let own = |name: &str| match part.work {
         Work::Alone(_) => String::new(),
-        Work::Planted => {
-            let patches = planted::patches();
+        Work::SimMutants => {
+            let patches = mutate_sim::patches();
             let patch = patches.iter().find(|patch| copies::name(patch) == name);
             patch.and_then(|patch| fs::read_to_string(patch).ok()).unwrap_or_default()
         }
-        Work::Mutants => {
+        Work::S3Mutants => {
             let mutant = conformance::all().into_iter().find(|mutant| mutant.name == name);
             mutant
                 .map(|mutant| [mutant.file, mutant.from, mutant.to, mutant.areas].concat())
@@ -227,8 +231,8 @@ fn key(text: &str) -> String {
 }
 
 impl Run {
-    fn ledger(&self) -> std::sync::MutexGuard<'_, Ledger> {
-        self.ledger.lock().expect("nobody panics with it")
+    fn results_log(&self) -> std::sync::MutexGuard<'_, ResultsLog> {
+        self.results_log.lock().expect("no thread panics while it holds the lock")
     }
 
     /// Whether a unit of this length would end in time.
@@ -236,7 +240,7 @@ impl Run {
         Instant::now() + Duration::from_secs(seconds) <= self.until
     }
 
-    fn note(&self, part: &Part, unit: &Unit, begun: Instant, passed: bool, said: &str) -> Result<(), String> {
+    fn note(&self, part: &Part, unit: &Unit, begun: Instant, passed: bool, printed: &str) -> Result<(), String> {
         let seconds = begun.elapsed().as_secs();
         println!(
             "{seconds:>5} s  {}  {}: {}",
@@ -244,61 +248,61 @@ impl Run {
             part.name,
             unit.name
         );
-        let lines: Vec<&str> = said.lines().filter(|line| !line.is_empty()).collect();
-        self.ledger().add(Line {
+        let lines: Vec<&str> = printed.lines().filter(|line| !line.is_empty()).collect();
+        self.results_log().add(Line {
             part: part.name.to_owned(),
             unit: unit.name.clone(),
             key: unit.key.clone(),
             commit: self.commit.clone(),
             seconds,
             passed,
-            said: lines[lines.len().saturating_sub(SAID_LINES)..].join("\n"),
+            printed: lines[lines.len().saturating_sub(OUTPUT_LINES)..].join("\n"),
         })
     }
 
     /// Does the next of the units that are left. Returns their names, and whether they passed.
     fn turn<'a>(&self, part: &Part, left: &[&'a Unit]) -> Result<Vec<(&'a String, bool)>, String> {
         let Some(first) = left.first().filter(|_| self.has_time(part.seconds)) else { return Ok(Vec::new()) };
-        let some = &left[..left.len().min(PLANTED_PER_TURN)];
-        let told = Mutex::new((Instant::now(), Vec::new(), None));
-        let tell = |name: &str, passed: bool, said: &str| {
-            let mut told = told.lock().expect("nobody panics with it");
+        let some = &left[..left.len().min(MUTANTS_PER_TURN)];
+        let progress = Mutex::new((Instant::now(), Vec::new(), None));
+        let record = |name: &str, passed: bool, printed: &str| {
+            let mut progress = progress.lock().expect("no thread panics while it holds the lock");
             let Some(unit) = some.iter().find(|unit| unit.name == name) else { return false };
-            let noted = self.note(part, unit, told.0, passed, said);
-            told.0 = Instant::now();
-            told.1.push((&unit.name, passed));
-            told.2 = noted.err();
-            told.2.is_none() && self.has_time(part.seconds)
+            let noted = self.note(part, unit, progress.0, passed, printed);
+            progress.0 = Instant::now();
+            progress.1.push((&unit.name, passed));
+            progress.2 = noted.err();
+            progress.2.is_none() && self.has_time(part.seconds)
         };
         match part.work {
             Work::Alone(_) => {
-                let (passed, said) = alone(part, first);
-                tell(&first.name, passed, &said);
+                let (passed, printed) = alone(part, first);
+                record(&first.name, passed, &printed);
             }
-            Work::Planted => {
-                let mut patches = planted::patches();
+            Work::SimMutants => {
+                let mut patches = mutate_sim::patches();
                 patches.retain(|patch| some.iter().any(|unit| unit.name == copies::name(patch)));
-                planted::plant(&patches, planted::Judge::Seeds, &|verdict| {
-                    tell(
+                mutate_sim::test_mutants(&patches, mutate_sim::Check::Seeds, &|verdict| {
+                    record(
                         &verdict.name,
                         verdict.caught_at().is_some(),
                         verdict.caught_at().unwrap_or("SURVIVED"),
                     )
                 });
             }
-            Work::Mutants => {
+            Work::S3Mutants => {
                 let mut mutants = conformance::all();
                 mutants.retain(|mutant| some.iter().any(|unit| unit.name == mutant.name));
                 conformance::break_each(&mutants, &mut |mutant, verdict| {
-                    tell(&mutant.name, conformance::is_caught(verdict), verdict)
+                    record(&mutant.name, conformance::is_caught(verdict), verdict)
                 });
             }
         }
-        let (_, judged, fault) = told.into_inner().expect("nobody panics with it");
+        let (_, results, fault) = progress.into_inner().expect("no thread panics while it holds the lock");
         match fault {
             Some(message) => Err(message),
-            None if judged.is_empty() => Err(format!("{}: the unbroken tree does not pass", part.name)),
-            None => Ok(judged),
+            None if results.is_empty() => Err(format!("{}: the unbroken tree does not pass", part.name)),
+            None => Ok(results),
         }
     }
 }
@@ -306,11 +310,11 @@ impl Run {
 /// Runs a unit as a process of its own, and returns whether it passed and what it printed.
 fn alone(part: &Part, unit: &Unit) -> (bool, String) {
     let mut process = Command::new(OWN_PROGRAM);
-    process.args(["gates-unit", part.name, &unit.name]).stdin(Stdio::null());
+    process.args(["nightly-unit", part.name, &unit.name]).stdin(Stdio::null());
     match process.output() {
         Ok(output) => {
-            let said = [output.stderr, output.stdout].concat();
-            (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+            let printed = [output.stderr, output.stdout].concat();
+            (output.status.success(), String::from_utf8_lossy(&printed).into_owned())
         }
         Err(error) => (false, error.to_string()),
     }

@@ -1,7 +1,7 @@
-//! The results of the long gates, one line for each unit of work, in files in their folders of results.
+//! The results of the nightly tier: one JSON line per unit of work.
 //!
-//! Invariant: a line that was not written completely does not count, so the gates may be killed at any time. A line
-//! counts while its `key` is that of the present sources.
+//! An incomplete line is ignored, so a run may be killed at any time. A line stays valid while its
+//! `key` matches the current sources.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,18 +16,18 @@ use serde_json::{Value, json};
 /// Name of the file in each folder of results.
 const FILE: &str = "ledger.jsonl";
 
-/// The result of one unit of work of the long gates.
+/// The result of one unit of work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     pub part: String,
     pub unit: String,
-    /// A hash of the sources that were tested: the result counts until they change.
+    /// A hash of the tested sources. The result is valid until they change.
     pub key: String,
     pub commit: String,
     pub seconds: u64,
     pub passed: bool,
     /// The last lines that the tests of this unit of work printed.
-    pub said: String,
+    pub printed: String,
 }
 
 impl Line {
@@ -41,39 +41,39 @@ impl Line {
             commit: word("commit")?,
             seconds: value["seconds"].as_u64()?,
             passed: value["passed"].as_bool()?,
-            said: word("said")?,
+            printed: word("output")?,
         })
     }
 
     fn print(&self) -> String {
         json!({"part": self.part, "unit": self.unit, "key": self.key, "commit": self.commit, "seconds": self.seconds,
-            "passed": self.passed, "said": self.said})
+            "passed": self.passed, "output": self.printed})
         .to_string()
     }
 
     /// The number that stands before `words` in the last lines that the tests printed; 0 when there is none.
     fn number_before(&self, words: &str) -> u64 {
-        let before = self.said.split_once(&format!(" {words}")).map_or("", |(before, _)| before);
+        let before = self.printed.split_once(&format!(" {words}")).map_or("", |(before, _)| before);
         before.rsplit(|c: char| !c.is_ascii_digit()).next().and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 }
 
-/// The lines of all folders of results, and the folder to which new lines are added.
-pub struct Ledger {
+/// The lines of all result folders, and the folder to which new lines are added.
+pub struct ResultsLog {
     folder: PathBuf,
     lines: Vec<Line>,
 }
 
-/// What a row of the results page is made of; each part of the gates has one.
+/// The inputs for one row of the results page. Each part of the nightly tier has one.
 pub struct Summary<'a> {
     pub name: &'a str,
-    /// The units of work of this part of the gates: for each, the hash of the sources that it tests, and its name.
+    /// The part's units of work, each as the hash of its sources and its name.
     pub units: BTreeSet<(String, String)>,
     /// Words in the output of the tests: the numbers that stand before them are added up over all units of work.
     pub sums: &'a [&'a str],
 }
 
-impl Ledger {
+impl ResultsLog {
     /// Reads the ledgers of all folders beside `folder`, into which new lines go.
     ///
     /// # Errors
@@ -106,7 +106,7 @@ impl Ledger {
     /// A message for the user.
     pub fn add(&mut self, line: Line) -> Result<(), String> {
         let path = self.folder.join(FILE);
-        // If the gates were killed while they wrote the line before, it does not end with a line break.
+        // The previous line lacks its line break if a run was killed while writing it.
         let is_cut = fs::read(&path).is_ok_and(|bytes| bytes.last().is_some_and(|last| *last != b'\n'));
         let text = format!("{}{}\n", if is_cut { "\n" } else { "" }, line.print());
         let file = File::options().create(true).append(true).open(&path);
@@ -116,21 +116,21 @@ impl Ledger {
         Ok(())
     }
 
-    /// Writes the results page into the folder: all results that count, whenever they were made.
+    /// Writes the results page from all valid results, whenever they were produced.
     ///
     /// # Errors
     /// A message for the user.
     pub fn write_page(&self, title: &str, parts: &[Summary<'_>]) -> Result<(), String> {
         let mut page = format!(
-            "# {title}\n\n| gate | passed | not passed since | commits | hours | in all |\n|---|---|---|---|---|---|\n"
+            "# {title}\n\n| test | passed | not passed since | commits | hours | totals |\n|---|---|---|---|---|---|\n"
         );
         for part in parts {
             let _ = writeln!(page, "{}", self.row(part));
         }
         let _ = writeln!(
             page,
-            "\nWritten by `cargo xtask gates`. Raw output of each unit: `{FILE}` here and in the folders beside this one; a line counts while the sources it \
-             speaks of are unchanged (its `key`)."
+            "\nWritten by `cargo xtask nightly`. The raw output of each unit is in `{FILE}` in this folder and its siblings. A line \
+             is valid while the sources that it tested (its `key`) are unchanged."
         );
         fs::write(self.folder.join("README.md"), page)
             .map_err(|error| format!("{}: {error}", self.folder.display()))
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     fn line(unit: &str, key: &str, passed: bool) -> Line {
-        let said = "store: 500 seeds in 3.1 s, 1200 writes acknowledged, 34 crashes".to_owned();
+        let printed = "store: 500 seeds in 3.1 s, 1200 writes acknowledged, 34 crashes".to_owned();
         Line {
             part: "seeds".into(),
             unit: unit.into(),
@@ -178,24 +178,24 @@ mod tests {
             commit: "abc".into(),
             seconds: 3600,
             passed,
-            said,
+            printed,
         }
     }
 
     #[test]
     fn runs_add_up_while_the_sources_are_the_same() {
         let all = std::env::temp_dir().join(format!("stria-ledger-{}", std::process::id()));
-        let mut first = Ledger::open(&all.join("2026-01-01-gates")).expect("a folder");
+        let mut first = ResultsLog::open(&all.join("2026-01-01-nightly")).expect("a folder");
         first.add(line("0..500", "old", true)).expect("written");
         first.add(line("500..1000", "new", true)).expect("written");
         first.add(line("1000..1500", "new", false)).expect("written");
         // A kill in the middle of a line.
-        let path = all.join("2026-01-01-gates").join(FILE);
+        let path = all.join("2026-01-01-nightly").join(FILE);
         let whole = fs::read_to_string(&path).expect("the ledger");
         fs::write(&path, format!("{whole}{{\"part\": \"se")).expect("written");
         first.add(line("1500..2000", "new", true)).expect("written");
 
-        let second = Ledger::open(&all.join("2026-01-02-gates")).expect("a folder");
+        let second = ResultsLog::open(&all.join("2026-01-02-nightly")).expect("a folder");
         fs::remove_dir_all(&all).expect("ours");
         assert_eq!(second.last_part(), Some("seeds"));
         let passed = |unit: &str| second.has_passed("seeds", unit, "new");
