@@ -20,12 +20,12 @@ mod index;
 mod ledger;
 mod limits;
 mod options;
+mod overload;
 mod percentile;
 mod random;
 mod restart;
 mod scale;
 mod server;
-mod siege;
 mod slow_start;
 mod worker;
 
@@ -56,8 +56,8 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   limits              memory under load, and 10,000 idle connections
   container [--seconds N]
                       default options in a cgroup of 512 MiB, objects of 1 MB (needs root)
-  siege [--quick] [--gates] [--nginx]
-                      hostile clients, and one that must be served all the same; --gates also asks how fast,
+  overload [--quick] [--nightly] [--nginx]
+                      hostile clients, and one that must be served all the same; --nightly also asks how fast,
                       --nginx puts a proxy between them and the server
   fault-disk          a disk that fails under the server: errors, short transfers, slowness, no space, gone
   devices             a store on loop devices: kills, and every device that has to be refused
@@ -87,7 +87,7 @@ fn main() -> ExitCode {
         "index" => index::run(&options),
         "limits" => limits::run(&options),
         "scale" => scale::run(&options),
-        "siege" => siege::run(&options),
+        "overload" => overload::run(&options),
         "devices" => devices::run(&options),
         "fault-disk" => faults::run(&options),
         other => {

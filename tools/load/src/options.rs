@@ -45,13 +45,13 @@ pub struct Options {
     pub seed: u64,
     /// Folder for stores and ledgers.
     pub data: PathBuf,
-    /// Whether `siege` takes its short form, for CI.
+    /// Whether `overload` takes its short form, for CI.
     pub is_quick: bool,
-    /// Whether `siege` also fails when requests become too slow.
+    /// Whether `overload` also fails when requests become too slow.
     pub is_gate: bool,
-    /// The one attack that `siege` tries, by its name in the report; `None` for every attack.
+    /// The one attack that `overload` tries, by its name in the report; `None` for every attack.
     pub attack: Option<String>,
-    /// Whether all clients of `siege` reach the server through nginx.
+    /// Whether all clients of `overload` reach the server through nginx.
     pub is_behind_nginx: bool,
 }
 
@@ -83,11 +83,11 @@ impl Options {
             data: std::env::temp_dir().join("stria-load"),
             attack: None,
             is_quick: words.iter().any(|word| word == "--quick"),
-            is_gate: words.iter().any(|word| word == "--gates"),
+            is_gate: words.iter().any(|word| word == "--nightly"),
             is_behind_nginx: words.iter().any(|word| word == "--nginx"),
         };
         const FLAGS: [&str; 8] =
-            ["--quick", "--gates", "--nginx", "--slow", "--small", "--grow", "--cost", "--far"];
+            ["--quick", "--nightly", "--nginx", "--slow", "--small", "--grow", "--cost", "--far"];
         let is_pair = |word: &&String| !FLAGS.contains(&word.as_str());
         let words: Vec<String> = words.iter().filter(is_pair).cloned().collect();
         for pair in words.chunks(2) {

@@ -14,12 +14,6 @@
 )]
 
 pub mod cluster;
-mod cluster_blows;
-mod cluster_clients;
-mod cluster_rows;
-pub mod cluster_run;
-mod cluster_wal;
-mod cluster_watch;
 pub mod engine;
 #[path = "../../load/src/cluster/linearizable.rs"]
 mod linearizable;
@@ -30,10 +24,6 @@ pub mod seeds;
 pub mod store;
 pub mod world;
 
-#[cfg(test)]
-mod cluster_tests;
-#[cfg(test)]
-mod cluster_wal_tests;
 #[cfg(test)]
 mod regressions;
 #[cfg(test)]

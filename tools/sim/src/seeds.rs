@@ -8,7 +8,8 @@ use std::{
 };
 
 use crate::{
-    cluster_run, engine, oplog,
+    cluster::workload,
+    engine, oplog,
     store::{self, Outcome},
 };
 
@@ -58,7 +59,7 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
     match workload {
         Workload::Store => store::run(seed, ops),
         Workload::Engine => engine::run(seed, ops),
-        Workload::Cluster => cluster_run::run(seed, ops),
+        Workload::Cluster => workload::run(seed, ops),
     }
 }
 

@@ -63,12 +63,8 @@ const STEPS: &[Step] = &[
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
     step("kills", 40, || succeeds(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
-    step("cluster crashes", 70, || {
-        succeeds(&mut load::start(TESTED, "cluster", &["--kills", "3"]))
-    }),
-    step("cluster partitions", 60, || {
-        succeeds(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))
-    }),
+    step("cluster crashes", 70, || succeeds(&mut load::start(TESTED, "cluster", &["--kills", "3"]))),
+    step("cluster partitions", 60, || succeeds(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))),
     step("crash states", 150, || {
         succeeds(&mut simulator::start(TESTED, &["--crash-states", "ci", "--jobs", "2"]))
     }),

@@ -7,8 +7,7 @@ use stria_placement::NodeState;
 use stria_store::{BodyRef, Change, NewBody, StoreError};
 
 use crate::{
-    cluster::Nodes,
-    cluster_clients,
+    cluster::{SimCluster, clients},
     node::{Machine, Node},
     regressions::{checkpoint, config, cut, machine, put, run, stop, up},
     store::value::{fill_body, is_body},
@@ -155,12 +154,12 @@ fn a_restored_node_bootstraps_a_cluster_with_its_rows() {
     run(&machine, async move { store.set_incomplete(PG, None).await }).expect("no faults");
     cut(&machine);
     drop(node);
-    let nodes = Nodes::new(vec![machine.clone()], config(cores), &[NodeState::Active]);
+    let nodes = SimCluster::new(vec![machine.clone()], config(cores), &[NodeState::Active]);
     for start in 1..3 {
         let nodes = nodes.clone();
         let write = async move {
             nodes.start(1).await;
-            let written = cluster_clients::put(&nodes.routers(1)[0], u64::from(PG.0), start, 100).await;
+            let written = clients::put(&nodes.routers(1)[0], u64::from(PG.0), start, 100).await;
             nodes.kill(1, true);
             written
         };

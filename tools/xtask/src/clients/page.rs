@@ -27,7 +27,8 @@ pub fn stale(rows: &[Row]) -> Result<Vec<String>, String> {
         let name = row.client.name;
         // The row of a client that has never passed has no version, so nothing can differ from it.
         let documented = row_of(&text, name).and_then(|line| line.split(" | ").nth(1)).unwrap_or("-");
-        if !matches!(row.client.source, Source::Debian(..)) && documented != "-" && documented != row.version {
+        if !matches!(row.client.source, Source::Debian(..)) && documented != "-" && documented != row.version
+        {
             lines.push(format!(
                 "docs/clients.md has {documented} for {name} {}: cargo xtask clients --write {name}",
                 row.version

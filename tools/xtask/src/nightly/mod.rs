@@ -4,8 +4,8 @@
 //! directory. A run may be stopped at any time. The next one resumes where it was, and repeats the
 //! unit of work that was interrupted. Results go to `target/nightly/results/YYYY-MM-DD`.
 
-mod results;
 mod parts;
+mod results;
 
 use std::{
     collections::BTreeSet,
@@ -18,13 +18,12 @@ use std::{
 };
 
 use self::{
-    results::{ResultsLog, Line, Summary},
     parts::{PARTS, Part, Work},
+    results::{Line, ResultsLog, Summary},
 };
 use crate::{
-    conformance, copies,
+    conformance, copies, mutate_sim,
     packages::Packages,
-    mutate_sim,
     run::{OWN_PROGRAM, Profile, Programs, cargo, command, exit, output, succeeds, target, top},
     suites,
 };
@@ -81,9 +80,7 @@ fn checkout() -> Option<PathBuf> {
     }
     let mut checkout = Command::new("git");
     checkout.args(["checkout", "--quiet", "--force", "--detach", commit.trim()]).current_dir(&tree);
-    if output(&mut command("git", &["status", "--porcelain"]))
-        .is_some_and(|left| !left.is_empty())
-    {
+    if output(&mut command("git", &["status", "--porcelain"])).is_some_and(|left| !left.is_empty()) {
         println!("uncommitted changes are not tested");
     }
     succeeds(&mut checkout).then_some(tree)
@@ -155,7 +152,8 @@ fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
     let packages = Packages::of_workspace().ok_or("cargo metadata failed")?;
     let commit =
         output(&mut command("git", &["rev-parse", "--short", "HEAD"])).ok_or("git rev-parse failed")?;
-    let run = Run { results_log: Mutex::new(ResultsLog::open(&results)?), commit: commit.trim().to_owned(), until };
+    let run =
+        Run { results_log: Mutex::new(ResultsLog::open(&results)?), commit: commit.trim().to_owned(), until };
     let all: Vec<(&Part, Vec<Unit>)> = PARTS.iter().map(|part| (part, units(part, &packages))).collect();
     let summaries: Vec<Summary<'_>> = all
         .iter()
@@ -167,7 +165,8 @@ fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
         .collect();
     // Starting with the part that was interrupted gives all parts a turn even if every run is
     // short.
-    let first = run.results_log().last_part().and_then(|name| PARTS.iter().position(|part| part.name == name));
+    let first =
+        run.results_log().last_part().and_then(|name| PARTS.iter().position(|part| part.name == name));
     let first = first.map_or(0, |last| last + 1);
     let mut tried = BTreeSet::new();
     let mut passed = true;
@@ -240,7 +239,14 @@ impl Run {
         Instant::now() + Duration::from_secs(seconds) <= self.until
     }
 
-    fn note(&self, part: &Part, unit: &Unit, begun: Instant, passed: bool, printed: &str) -> Result<(), String> {
+    fn note(
+        &self,
+        part: &Part,
+        unit: &Unit,
+        begun: Instant,
+        passed: bool,
+        printed: &str,
+    ) -> Result<(), String> {
         let seconds = begun.elapsed().as_secs();
         println!(
             "{seconds:>5} s  {}  {}: {}",

@@ -86,7 +86,9 @@ pub const PARTS: &[Part] = &[
         name: "kills",
         units: || (1..=KILLS / KILLS_PER_UNIT).map(|seed| seed.to_string()).collect(),
         seconds: 120,
-        work: Work::Alone(|seed| load_test("crash", &["--kills", &KILLS_PER_UNIT.to_string(), "--seed", seed])),
+        work: Work::Alone(|seed| {
+            load_test("crash", &["--kills", &KILLS_PER_UNIT.to_string(), "--seed", seed])
+        }),
         sums: &["under load", "more during start", "operations"],
         ..SERVER
     },

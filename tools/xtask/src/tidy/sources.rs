@@ -9,9 +9,14 @@ const FUNCTION_LINES_MAX: usize = 70;
 const COMMENT_COLUMNS_MAX: usize = 100;
 const METHODS_MAX: usize = 40;
 /// The folders in which [`METHODS_MAX`] is enforced.
-const CLUSTER_CODE: [&str; 6] =
-    ["shards/pg/", "shards/placement/", "shards/control/", "shards/meta/", "net/peer/", "src/server/cluster/"];
-
+const CLUSTER_CODE: [&str; 6] = [
+    "shards/pg/",
+    "shards/placement/",
+    "shards/control/",
+    "shards/meta/",
+    "net/peer/",
+    "src/server/cluster/",
+];
 
 fn rust(tree: &[Source]) -> impl Iterator<Item = &Source> {
     tree.iter().filter(|file| file.path.ends_with(".rs"))
@@ -78,16 +83,25 @@ pub fn comments(tree: &[Source]) -> Vec<String> {
     for file in rust(tree) {
         let (mut is_in_code_block, mut is_in_comment) = (false, false);
         for (number, line) in file.text.lines().enumerate() {
-            let text = line.trim_start().strip_prefix("//").map(|rest| rest.trim_start_matches(['/', '!']).trim());
+            let text =
+                line.trim_start().strip_prefix("//").map(|rest| rest.trim_start_matches(['/', '!']).trim());
             let is_first_line = !std::mem::replace(&mut is_in_comment, text.is_some());
             let Some(text) = text else { continue };
             is_in_code_block ^= text.starts_with("```");
             let can_wrap = !is_in_code_block && !text.starts_with('|') && text.contains(' ');
             if can_wrap && line.chars().count() > COMMENT_COLUMNS_MAX {
-                complaints.push(format!("{}:{}: wrap comments at {COMMENT_COLUMNS_MAX} columns", file.path, number + 1));
+                complaints.push(format!(
+                    "{}:{}: wrap comments at {COMMENT_COLUMNS_MAX} columns",
+                    file.path,
+                    number + 1
+                ));
             }
             if is_first_line && ["Who ", "What "].iter().any(|word| text.starts_with(word)) {
-                complaints.push(format!("{}:{}: start a comment with its subject or a verb", file.path, number + 1));
+                complaints.push(format!(
+                    "{}:{}: start a comment with its subject or a verb",
+                    file.path,
+                    number + 1
+                ));
             }
         }
     }
@@ -98,18 +112,24 @@ pub fn comments(tree: &[Source]) -> Vec<String> {
 pub fn type_sizes(tree: &[Source]) -> Vec<String> {
     let mut methods: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for file in rust(tree) {
-        let Some(folder) = CLUSTER_CODE.into_iter().find(|folder| file.path.starts_with(folder)) else { continue };
+        let Some(folder) = CLUSTER_CODE.into_iter().find(|folder| file.path.starts_with(folder)) else {
+            continue;
+        };
         let mut current = None;
         for line in file.text.lines() {
             if line.starts_with(['i', '}']) {
                 current = implemented_type(line);
-            } else if let Some(name) = current.filter(|_| !line.starts_with("     ") && function_name(line).is_some()) {
+            } else if let Some(name) =
+                current.filter(|_| !line.starts_with("     ") && function_name(line).is_some())
+            {
                 *methods.entry((folder, name)).or_default() += 1;
             }
         }
     }
     let too_large = methods.into_iter().filter(|(_, count)| *count > METHODS_MAX);
-    too_large.map(|((folder, name), count)| format!("{folder}: {name} has {count} methods, at most {METHODS_MAX}")).collect()
+    too_large
+        .map(|((folder, name), count)| format!("{folder}: {name} has {count} methods, at most {METHODS_MAX}"))
+        .collect()
 }
 
 /// Returns the name of the type if `line` opens an inherent `impl` block.

@@ -172,7 +172,8 @@ fn wide_comments_and_pronoun_openings_are_reported() {
 
 #[test]
 fn methods_are_counted_over_all_impl_blocks_of_a_type() {
-    let block = |count: usize| format!("impl<E: Env> Big<E> {{\n{}}}\n", "    fn a(&self) {}\n".repeat(count));
+    let block =
+        |count: usize| format!("impl<E: Env> Big<E> {{\n{}}}\n", "    fn a(&self) {}\n".repeat(count));
     let mut tree = file("shards/pg/src/a.rs", &block(20));
     tree.extend(file("shards/pg/src/b.rs", &block(20)));
     assert!(sources::type_sizes(&tree).is_empty());

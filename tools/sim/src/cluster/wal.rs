@@ -1,16 +1,18 @@
-//! Corrupts the end of the WAL of a simulated node that is down. Runs on the simulator's thread.
+//! Corrupts the end of the WAL of a simulated node that is down.
 
 use stria_base::{PgId, VolumeId};
 use stria_store::{LogEntry, Segment, each_frame, read_head};
 use stria_wal::FRAME_HEADER_BYTES;
 
-use crate::{cluster::Nodes, world::SimEnv};
+use super::SimCluster;
+use crate::world::SimEnv;
 
-/// Flips a bit in the last frame of the WAL that has the records of `pg`. Returns whether it did.
+/// Flips a bit in the last frame of the WAL that holds the records of `pg`. Returns whether it did.
 ///
-/// A frame is spared if recovery would not discard it as a tail: it is sealed, or a checkpoint
-/// covers it. So is a frame of relocated rows, whose loss is damage to the middle of the log.
-pub(crate) async fn corrupt_last_frame(nodes: &Nodes, node: u16, pg: PgId) -> bool {
+/// The frame is left alone if recovery would not discard it as a tail, because it is sealed or a
+/// checkpoint covers it. The same holds for a frame of relocated rows, whose loss counts as
+/// corruption in the middle of the log.
+pub(crate) async fn corrupt_last_frame(nodes: &SimCluster, node: u16, pg: PgId) -> bool {
     let env = SimEnv::new(nodes.world.clone(), 0);
     let disk = nodes.disk(node, VolumeId(pg.owner(nodes.cores(node)).0)).reopened();
     let head = read_head(&env, &disk).await.expect("the drive works");

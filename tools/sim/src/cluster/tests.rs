@@ -1,4 +1,4 @@
-//! Three nodes that store the same placement groups.
+//! Scenario tests of a simulated cluster with three nodes.
 
 use std::rc::Rc;
 
@@ -9,19 +9,19 @@ use stria_pg::BodySink;
 use stria_placement::{MapChange, NodeId, NodeState};
 use stria_store::StoreError;
 
-use crate::{
-    cluster::{Nodes, Touch, address},
-    cluster_clients::{KEYS, PGS, delete, get, pg_of, put},
-    cluster_rows,
-    cluster_run::{Shape, nodes, nodes_of},
-    seeds::{OPS_DEFAULT, Workload, run_one},
+use super::{
+    Reachability, SimCluster, address,
+    clients::{KEYS, PGS, delete, get, pg_of, put},
+    rows,
+    workload::{Topology, nodes, nodes_of},
 };
+use crate::seeds::{OPS_DEFAULT, Workload, run_one};
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// Runs a test on a cluster once its three nodes have started.
-pub(crate) fn on_three(nodes: Rc<Nodes>, test: impl AsyncFnOnce(Rc<Nodes>) + 'static) {
-    let all = async move |nodes: Rc<Nodes>| {
+/// Starts three nodes and runs a test on them.
+pub(crate) fn on_three(nodes: Rc<SimCluster>, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
+    let all = async move |nodes: Rc<SimCluster>| {
         for node in 1..=3 {
             nodes.start(node).await;
         }
@@ -31,8 +31,8 @@ pub(crate) fn on_three(nodes: Rc<Nodes>, test: impl AsyncFnOnce(Rc<Nodes>) + 'st
 }
 
 #[test]
-fn what_one_node_was_told_all_nodes_know() {
-    on_three(nodes(1, 2, Shape::Three), async |nodes| {
+fn writes_are_readable_through_every_node() {
+    on_three(nodes(1, 2, Topology::Three), async |nodes| {
         let begun_ns = nodes.world.now_ns();
         let sizes = [0, 100, 32_768, 100_000, 3_000_000];
         for key in 0..30 {
@@ -48,15 +48,15 @@ fn what_one_node_was_told_all_nodes_know() {
                 assert_eq!(found.expect("all nodes are up"), key + 1, "key {key} at node {node}");
             }
         }
-        assert!(nodes.become_whole(10).await, "all members have all rows");
+        assert!(nodes.wait_until_clean(10).await, "the cluster becomes clean");
     });
 }
 
-/// Only the first two nodes have the objects. The first is replaced by a fourth, and the second dies as soon as the map says so: the two that are left are a
-/// majority.
+/// Only nodes 1 and 2 have the objects. Node 4 replaces node 1, and node 2 crashes as soon as the
+/// map shows that. Nodes 3 and 4 are then a quorum.
 #[test]
-fn a_new_member_counts_only_with_what_its_predecessor_had() {
-    on_three(nodes(1, 2, Shape::Three), async |nodes| {
+fn new_replica_joins_the_quorum_only_when_complete() {
+    on_three(nodes(1, 2, Topology::Three), async |nodes| {
         nodes.kill(3, false);
         for key in 0..KEYS {
             put(&nodes.routers(1)[0], key, key + 1, 100).await.expect("two nodes are up");
@@ -66,7 +66,7 @@ fn a_new_member_counts_only_with_what_its_predecessor_had() {
         nodes.start(4).await;
         nodes.change(&MapChange::SetState(NodeId(1), NodeState::Leaving));
         let until_ns = nodes.world.now_ns() + 60 * SECOND_NS;
-        while (0..PGS).all(|pg| nodes.members(PgId(pg)).contains(&1)) {
+        while (0..PGS).all(|pg| nodes.acting(PgId(pg)).contains(&1)) {
             assert!(nodes.world.now_ns() < until_ns, "the first node is replaced{}", nodes.describe());
             nodes.world.sleep_until(nodes.world.now_ns() + 100_000).await;
         }
@@ -79,11 +79,11 @@ fn a_new_member_counts_only_with_what_its_predecessor_had() {
     });
 }
 
-/// Where nodes are far from each other, how long a write takes tells how often it has to wait for another node.
+/// With a high network latency, the duration of a write shows its number of round trips.
 #[test]
 fn a_write_takes_one_round_trip_and_another_to_reach_its_primary() {
     const WAY_NS: u64 = 20_000_000;
-    on_three(nodes(1, 2, Shape::Three), async |nodes| {
+    on_three(nodes(1, 2, Topology::Three), async |nodes| {
         let write = async |node: u16, key: u64, bytes: u64| {
             let begun_ns = nodes.world.now_ns();
             put(&nodes.routers(node)[0], key, key + 1, bytes).await.expect("all nodes are up");
@@ -95,20 +95,21 @@ fn a_write_takes_one_round_trip_and_another_to_reach_its_primary() {
                 let trips = if nodes.primary(pg_of(key)) == node { 1 } else { 2 };
                 let took_ns = write(node, key, 1_000).await;
                 let ways = took_ns / WAY_NS;
-                // The first writes open the links.
+                // The first writes open the connections.
                 assert!(!far || ways == 2 * trips, "key {key} at node {node}: {took_ns} ns");
             }
         }
     });
 }
 
-/// Memory for the newest records in the test of a slow member, bytes; and the most that all records may take there: four times as much wait for the drive
-/// at most, and what is under way.
+/// Size of the in-memory PG log in the slow-replica test, and the upper bound that it must keep, in
+/// bytes.
 const NEWEST_BYTES: usize = 512 << 10;
 const RECORD_BYTES_MAX: u64 = 8 * NEWEST_BYTES as u64;
 
-/// Lets eight clients write so many objects each through the first two nodes. Returns the time that 99 of 100 writes stay below, nanoseconds.
-async fn write_many(nodes: &Rc<Nodes>, writes: u64, bytes: u64) -> u64 {
+/// Lets eight clients write `writes` objects each through nodes 1 and 2. Returns the p99 latency in
+/// nanoseconds.
+async fn write_many(nodes: &Rc<SimCluster>, writes: u64, bytes: u64) -> u64 {
     const CLIENTS: u64 = 8;
     let client = async |client: u64| {
         let (mut took, router) = (Vec::new(), &nodes.routers(client as u16 % 2 + 1)[0]);
@@ -116,7 +117,7 @@ async fn write_many(nodes: &Rc<Nodes>, writes: u64, bytes: u64) -> u64 {
             let begun_ns = nodes.world.now_ns();
             put(router, client + CLIENTS * (nth % 10), nth + 1, bytes).await.expect("all nodes are up");
             took.push(nodes.world.now_ns() - begun_ns);
-            assert!(nodes.record_bytes() < RECORD_BYTES_MAX, "{} bytes of records", nodes.record_bytes());
+            assert!(nodes.log_bytes() < RECORD_BYTES_MAX, "{} bytes of records", nodes.log_bytes());
         }
         took
     };
@@ -126,20 +127,20 @@ async fn write_many(nodes: &Rc<Nodes>, writes: u64, bytes: u64) -> u64 {
 }
 
 #[test]
-fn one_slow_member_slows_no_write_and_fills_no_memory() {
-    let nodes = nodes(1, 2, Shape::Three);
+fn slow_replica_affects_neither_latency_nor_memory() {
+    let nodes = nodes(1, 2, Topology::Three);
     nodes.log_bytes_max.set(NEWEST_BYTES);
     on_three(nodes, async |nodes| {
-        assert!(nodes.become_whole(10).await);
+        assert!(nodes.wait_until_clean(10).await);
         let usual = [write_many(&nodes, 600, 3_000).await, write_many(&nodes, 50, 200_000).await];
         nodes.slow_down(3, 10_000);
-        nodes.call_slow(3, true);
-        assert!(nodes.become_whole(60).await, "it gives its primaries away{}", nodes.describe());
+        nodes.mark_slow(3, true);
+        assert!(nodes.wait_until_clean(60).await, "it gives its primaries away{}", nodes.describe());
         let slow = [write_many(&nodes, 1_000, 3_000).await, write_many(&nodes, 50, 200_000).await];
         assert!(slow.iter().zip(usual).all(|(slow, usual)| *slow < 2 * usual), "{usual:?} ns, then {slow:?}");
         nodes.slow_down(3, 1);
-        nodes.call_slow(3, false);
-        assert!(nodes.become_whole(60).await, "it follows again{}", nodes.describe());
+        nodes.mark_slow(3, false);
+        assert!(nodes.wait_until_clean(60).await, "it follows again{}", nodes.describe());
         for key in 0..80 {
             assert_eq!(get(&nodes.routers(3)[0], key).await.expect("all nodes are up"), 41 + key / 8);
         }
@@ -147,10 +148,10 @@ fn one_slow_member_slows_no_write_and_fills_no_memory() {
 }
 
 #[test]
-fn deletions_find_room_at_the_node_that_has_least() {
-    on_three(nodes_of(2, 1, Shape::Witness, [60, 20, 60, 60]), async |nodes| {
+fn deletions_succeed_on_the_fullest_node() {
+    on_three(nodes_of(2, 1, Topology::Witness, [60, 20, 60, 60]), async |nodes| {
         let router = nodes.routers(1).pop().expect("it is up");
-        // Of every fourth key the versions are kept.
+        // Every fourth key is versioned, and these keys avoid those.
         let mut put_keys = Vec::new();
         let refused = loop {
             let key = put_keys.len() as u64 * 4;
@@ -166,23 +167,23 @@ fn deletions_find_room_at_the_node_that_has_least() {
         }
         let begun_ns = nodes.world.now_ns();
         while put(&router, 0, 2, 30_000).await.is_err() {
-            assert!(nodes.world.now_ns() - begun_ns < 60 * SECOND_NS, "there is room again");
+            assert!(nodes.world.now_ns() - begun_ns < 60 * SECOND_NS, "space is freed");
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS).await;
         }
-        assert!(nodes.become_whole(60).await, "both have all rows{}", nodes.describe());
+        assert!(nodes.wait_until_clean(60).await, "both have all rows{}", nodes.describe());
     });
 }
 
 #[test]
 fn bodies_that_one_node_cannot_read_come_from_another() {
     const BODIES: u64 = 24;
-    on_three(nodes(3, 2, Shape::Three), async |nodes| {
+    on_three(nodes(3, 2, Topology::Three), async |nodes| {
         for key in 0..BODIES {
             let bytes = [100, 30_000, 300_000][key as usize % 3];
             put(&nodes.routers(1)[0], key, key + 1, bytes).await.expect("all nodes are up");
         }
-        assert!(nodes.become_whole(10).await, "all members have all rows");
-        assert_eq!(cluster_rows::damage(&nodes, 2, PGS).await, BODIES, "bodies at node 2");
+        assert!(nodes.wait_until_clean(10).await, "the cluster becomes clean");
+        assert_eq!(rows::corrupt_bodies(&nodes, 2, PGS).await, BODIES, "bodies at node 2");
         for node in [2, 1, 3] {
             for key in 0..BODIES {
                 let found = get(&nodes.routers(node)[0], key).await;
@@ -192,16 +193,17 @@ fn bodies_that_one_node_cannot_read_come_from_another() {
     });
 }
 
-/// A new primary that nobody can follow by records shows its rows to one member after the other: until one has them, the others are what is left.
+/// An activating primary backfills one replica at a time. Until that finishes, the other one is the
+/// only complete copy besides the primary.
 #[test]
-fn a_slow_copy_does_not_cost_the_last_other_one() {
-    on_three(nodes(6, 1, Shape::Three), async |nodes| {
+fn slow_backfill_spares_the_last_complete_replica() {
+    on_three(nodes(6, 1, Topology::Three), async |nodes| {
         let key = |nth| 12 * nth;
         assert_eq!(nodes.primary(pg_of(key(1))), 1);
         for nth in 0..60 {
             put(&nodes.routers(1)[0], key(nth), nth + 1, 100_000).await.expect("all nodes are up");
         }
-        assert!(nodes.become_whole(10).await, "all members have all rows");
+        assert!(nodes.wait_until_clean(10).await, "the cluster becomes clean");
         nodes.cut_links(1, true, true);
         let router = nodes.routers(1)[0].clone();
         router.env().clone().spawn(async move { drop(put(&router, key(60), 61, 100).await) });
@@ -212,19 +214,19 @@ fn a_slow_copy_does_not_cost_the_last_other_one() {
             nodes.start(node).await;
         }
         let copies = |node: &u16| nodes.node(*node).store_of(PgId(0)).is_incomplete(PgId(0));
-        let (taught, other) = loop {
+        let (target, other) = loop {
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 1_000).await;
-            if let Some(taught) = (2..=3).find(copies) {
-                break (taught, 5 - taught);
+            if let Some(target) = (2..=3).find(copies) {
+                break (target, 5 - target);
             }
         };
-        nodes.slow_down(taught, 100_000);
+        nodes.slow_down(target, 100_000);
         for _ in 0..24_000 {
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 2_000).await;
-            assert!(copies(&taught) && !copies(&other), "node {other} waits for its turn");
+            assert!(copies(&target) && !copies(&other), "node {other} waits for its turn");
         }
         nodes.kill(1, true);
-        nodes.slow_down(taught, 1);
+        nodes.slow_down(target, 1);
         nodes.world.sleep_until(nodes.world.now_ns() + 20 * SECOND_NS).await;
         for nth in 0..60 {
             let found = get(&nodes.routers(other)[0], key(nth)).await;
@@ -236,11 +238,12 @@ fn a_slow_copy_does_not_cost_the_last_other_one() {
     });
 }
 
-/// The node that is full would have to take what the others went on with, once one of them has died.
+/// If the other two nodes had continued without the full one, it could not catch up after one of
+/// them fails.
 #[test]
 fn one_full_node_and_a_dead_one_leave_everything_readable() {
-    on_three(nodes_of(2, 1, Shape::Three, [60, 60, 20, 60]), async |nodes| {
-        // Of a placement group whose primary has room.
+    on_three(nodes_of(2, 1, Topology::Three, [60, 60, 20, 60]), async |nodes| {
+        // These keys belong to a PG whose primary has free space.
         let key = |nth| 12 * nth;
         assert_eq!(nodes.primary(pg_of(key(1))), 1);
         let mut count = 0;
@@ -259,8 +262,9 @@ fn one_full_node_and_a_dead_one_leave_everything_readable() {
     });
 }
 
-/// Fills the small drive of `full`, writes half as much again while that node is away, and deletes the first objects when it is back.
-fn return_without_room(nodes: Rc<Nodes>, full: u16, bytes: u64) {
+/// Fills the small drive of `full`, writes 50% more while that node is down, and deletes the first
+/// objects after it has returned.
+fn return_while_full(nodes: Rc<SimCluster>, full: u16, bytes: u64) {
     nodes.log_bytes_max.set(1 << 20);
     on_three(nodes, async move |nodes| {
         let (key, router) = (|nth: u64| 12 * nth, nodes.routers(1).remove(0));
@@ -272,49 +276,51 @@ fn return_without_room(nodes: Rc<Nodes>, full: u16, bytes: u64) {
         nodes.kill(full, false);
         pause(10).await;
         for nth in count..count + count / 2 {
-            put(&router, key(nth), 1, bytes).await.expect("the others have room");
+            put(&router, key(nth), 1, bytes).await.expect("the others have free space");
         }
         nodes.start(full).await;
         pause(10).await;
         let cluster = nodes.routers(full)[0].cluster().cloned().expect("it joined");
-        assert!(cluster.lag().backfilling_pgs > 0, "it says that it lacks something");
+        assert!(cluster.lag().backfilling_pgs > 0, "the node reports that it is behind");
         for nth in 0..count {
-            delete(&router, key(nth)).await.expect("deletions go on");
+            delete(&router, key(nth)).await.expect("deletions succeed");
         }
-        assert!(nodes.become_whole(120).await, "there is room for the rest{}", nodes.describe());
+        assert!(nodes.wait_until_clean(120).await, "the remaining objects fit{}", nodes.describe());
         pause(10).await;
         put(&router, key(0), 2, bytes).await.expect("and for more");
     });
 }
 
-/// The records that would make room come behind those for which there is none.
+/// The deletions that would free space are behind the records that do not fit.
 #[test]
 fn a_full_node_that_was_away_gets_the_deletions() {
-    return_without_room(nodes_of(2, 1, Shape::Three, [60, 60, 20, 60]), 3, 100_000);
+    return_while_full(nodes_of(2, 1, Topology::Three, [60, 60, 20, 60]), 3, 100_000);
 }
 
-/// Small bodies lie in the log, and would take the room that deletions and cleaning need.
+/// Small bodies are stored in the WAL, and could use up the space that deletions and compaction
+/// need.
 #[test]
-fn a_full_node_keeps_room_for_deletions_while_it_catches_up() {
-    return_without_room(nodes_of(2, 1, Shape::Three, [60, 60, 20, 60]), 3, 16_000);
+fn full_node_reserves_space_for_deletions_during_recovery() {
+    return_while_full(nodes_of(2, 1, Topology::Three, [60, 60, 20, 60]), 3, 16_000);
 }
 
-/// It lacks a few records only. As one of two members it would keep the other one from serving.
+/// The full node lacks only a few records. As one of two replicas it would block the other.
 #[test]
 fn a_full_node_beside_a_witness_stays_a_learner() {
-    return_without_room(nodes_of(2, 1, Shape::Witness, [60, 20, 60, 60]), 2, 100_000);
+    return_while_full(nodes_of(2, 1, Topology::Witness, [60, 20, 60, 60]), 2, 100_000);
 }
 
-/// Several calls find the links to a node broken and open them again, when the node falls silent: none of them waits for longer than a takeover.
+/// Several calls reconnect to a node just as it stops responding. None of them may wait longer than
+/// a failover.
 #[test]
-fn whoever_asks_a_silent_node_is_told() {
-    on_three(nodes(5, 1, Shape::Three), async |nodes| {
+fn calls_to_an_unresponsive_node_fail_over() {
+    on_three(nodes(5, 1, Topology::Three), async |nodes| {
         for key in 0..KEYS {
             put(&nodes.routers(1)[0], key, key + 1, 100).await.expect("all nodes are up");
         }
-        assert!(nodes.become_whole(10).await, "all members have all rows");
+        assert!(nodes.wait_until_clean(10).await, "the cluster becomes clean");
         nodes.world.pause(2);
-        nodes.set_touch(2, Touch { hears: false, is_heard: false });
+        nodes.set_reachability(2, Reachability { receives_maps: false, sends_heartbeats: false });
         nodes.network.reset(address(2), false);
         nodes.world.sleep_until(nodes.world.now_ns() + 1).await;
         let begun_ns = nodes.world.now_ns();
@@ -329,8 +335,8 @@ fn whoever_asks_a_silent_node_is_told() {
 }
 
 #[test]
-fn bodies_whose_sender_died_are_given_up() {
-    on_three(nodes(4, 1, Shape::Three), async |nodes| {
+fn uploads_of_a_crashed_node_expire() {
+    on_three(nodes(4, 1, Topology::Three), async |nodes| {
         let router = nodes.routers(1)[0].clone();
         for pg in (0..PGS).map(PgId) {
             let mut body = BodySink::new(&router, pg, Some(1 << 20));
@@ -346,7 +352,7 @@ fn bodies_whose_sender_died_are_given_up() {
 }
 
 #[test]
-fn nothing_that_was_answered_is_lost_when_nodes_die() {
+fn acknowledged_writes_survive_node_failures() {
     for seed in 0..4 {
         let outcome = run_one(Workload::Cluster, seed, OPS_DEFAULT);
         assert_eq!(outcome.crashes, 4);

@@ -5,24 +5,24 @@ use std::rc::Rc;
 use stria_base::PgId;
 use stria_placement::{MapChange, NodeId, NodeState};
 
-use crate::{
-    cluster::Nodes,
-    cluster_clients::{KEYS, PGS, get, pg_of, put},
-    cluster_run::{Shape, nodes},
-    cluster_tests::on_three,
-    cluster_wal::corrupt_last_frame,
+use super::{
+    SimCluster,
+    clients::{KEYS, PGS, get, pg_of, put},
+    tests::on_three,
+    wal::corrupt_last_frame,
+    workload::{Topology, nodes},
 };
 
 const KEY: u64 = 0;
 
-async fn sleep(nodes: &Nodes, seconds: u64) {
+async fn sleep(nodes: &SimCluster, seconds: u64) {
     nodes.world.sleep_until(nodes.world.now_ns() + seconds * 1_000_000_000).await;
 }
 
 /// Leaves all nodes down. Write 2 of [`KEY`] was acknowledged, and only node 2 still has it.
-async fn corrupt_acknowledged_write(nodes: &Rc<Nodes>) {
+async fn corrupt_acknowledged_write(nodes: &Rc<SimCluster>) {
     put(&nodes.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
-    assert!(nodes.become_whole(10).await);
+    assert!(nodes.wait_until_clean(10).await);
     nodes.kill(3, false);
     sleep(nodes, 10).await;
     put(&nodes.routers(1)[0], KEY, 2, 2_000).await.expect("two nodes are up");
@@ -31,7 +31,7 @@ async fn corrupt_acknowledged_write(nodes: &Rc<Nodes>) {
     assert!(corrupt_last_frame(nodes, 1, pg_of(KEY)).await);
 }
 
-async fn read(nodes: &Nodes, node: u16) -> Option<u64> {
+async fn read(nodes: &SimCluster, node: u16) -> Option<u64> {
     sleep(nodes, 10).await;
     get(&nodes.routers(node)[0], KEY).await.ok()
 }
@@ -39,7 +39,7 @@ async fn read(nodes: &Nodes, node: u16) -> Option<u64> {
 #[test]
 fn corrupt_last_frame_blocks_peering_until_the_intact_replica_returns() {
     for seed in 1..=4 {
-        on_three(nodes(seed, 1 + seed as u16 % 2, Shape::Three), async |nodes| {
+        on_three(nodes(seed, 1 + seed as u16 % 2, Topology::Three), async |nodes| {
             corrupt_acknowledged_write(&nodes).await;
             nodes.start(1).await;
             nodes.start(3).await;
@@ -50,7 +50,7 @@ fn corrupt_last_frame_blocks_peering_until_the_intact_replica_returns() {
             assert_eq!(read(&nodes, 1).await, None, "after a further restart");
             nodes.start(2).await;
             assert_eq!(read(&nodes, 3).await, Some(2));
-            assert!(nodes.become_whole(30).await, "{}", nodes.describe());
+            assert!(nodes.wait_until_clean(30).await, "{}", nodes.describe());
             // The confirmation is durable too.
             (1..=3).for_each(|node| nodes.kill(node, false));
             nodes.start(1).await;
@@ -62,7 +62,7 @@ fn corrupt_last_frame_blocks_peering_until_the_intact_replica_returns() {
 
 #[test]
 fn running_primary_confirms_a_replica_while_the_third_is_down() {
-    on_three(nodes(1, 1, Shape::Three), async |nodes| {
+    on_three(nodes(1, 1, Topology::Three), async |nodes| {
         let primary = nodes.primary(pg_of(KEY));
         let (corrupt, lagging) = (primary % 3 + 1, (primary + 1) % 3 + 1);
         nodes.kill(lagging, false);
@@ -80,7 +80,7 @@ fn running_primary_confirms_a_replica_while_the_third_is_down() {
 
 #[test]
 fn torn_tails_on_all_replicas_block_nothing() {
-    on_three(nodes(1, 1, Shape::Three), async |nodes| {
+    on_three(nodes(1, 1, Topology::Three), async |nodes| {
         put(&nodes.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
         // The last frame of each log is now a marker, which was never acknowledged.
         sleep(&nodes, 2).await;
@@ -91,13 +91,13 @@ fn torn_tails_on_all_replicas_block_nothing() {
             assert_eq!(nodes.node(node).report.torn, 1);
         }
         assert_eq!(read(&nodes, 1).await, Some(1));
-        assert!(nodes.become_whole(30).await, "{}", nodes.describe());
+        assert!(nodes.wait_until_clean(30).await, "{}", nodes.describe());
     });
 }
 
 #[test]
 fn removing_the_lost_replica_unblocks_peering() {
-    on_three(nodes(1, 1, Shape::Three), async |nodes| {
+    on_three(nodes(1, 1, Topology::Three), async |nodes| {
         put(&nodes.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
         sleep(&nodes, 2).await;
         (1..=3).for_each(|node| nodes.kill(node, false));
@@ -112,18 +112,18 @@ fn removing_the_lost_replica_unblocks_peering() {
 
 #[test]
 fn leftovers_in_a_reused_segment_are_no_discarded_tail() {
-    on_three(nodes(1, 1, Shape::Three), async |nodes| {
+    on_three(nodes(1, 1, Topology::Three), async |nodes| {
         let mut number = 0;
         while nodes.node(1).stores[0].stats().compacted_segments < 4 {
             number += 1;
-            assert!(number < 10_000, "the log is cleaned");
+            assert!(number < 10_000, "the log is compacted");
             put(&nodes.routers(1)[0], KEY, number, 30_000).await.expect("all nodes are up");
         }
         for _ in 0..5 {
             nodes.kill(1, false);
             nodes.start(1).await;
             assert!(nodes.node(1).stores.iter().all(|store| !store.has_discarded_tail()));
-            assert!(nodes.become_whole(30).await, "{}", nodes.describe());
+            assert!(nodes.wait_until_clean(30).await, "{}", nodes.describe());
             put(&nodes.routers(1)[0], KEY, number, 30_000).await.expect("all nodes are up");
         }
     });
@@ -131,14 +131,14 @@ fn leftovers_in_a_reused_segment_are_no_discarded_tail() {
 
 #[test]
 fn stray_replica_stays_until_the_primary_reports_the_pg_clean() {
-    on_three(nodes(1, 1, Shape::Three), async |nodes| {
+    on_three(nodes(1, 1, Topology::Three), async |nodes| {
         for key in 0..KEYS {
             put(&nodes.routers(1)[0], key, 1, 100).await.expect("all nodes are up");
         }
         nodes.start(4).await;
         let stray = || {
-            let moved = (0..PGS).map(PgId).find(|pg| nodes.members(*pg).contains(&4))?;
-            Some((moved, (1..=3).find(|node| !nodes.members(moved).contains(node))?))
+            let moved = (0..PGS).map(PgId).find(|pg| nodes.acting(*pg).contains(&4))?;
+            Some((moved, (1..=3).find(|node| !nodes.acting(moved).contains(node))?))
         };
         for _ in 0..60 {
             if stray().is_none() {
@@ -150,7 +150,7 @@ fn stray_replica_stays_until_the_primary_reports_the_pg_clean() {
         // The map still says that all nodes are up.
         nodes.cut_links(node, true, true);
         sleep(&nodes, 60).await;
-        assert!(!nodes.node(node).store_of(pg).is_incomplete(pg), "nobody has confirmed the map");
+        assert!(!nodes.node(node).store_of(pg).is_incomplete(pg), "the primary has not confirmed the map");
         nodes.cut_links(node, false, true);
         sleep(&nodes, 60).await;
         assert!(nodes.node(node).store_of(pg).is_incomplete(pg), "the stray replica is removed");

@@ -1,4 +1,4 @@
-//! The hostile side of a siege: connections that send the bytes of an attack and never read an answer.
+//! The hostile side of a overload: connections that send the bytes of an attack and never read an answer.
 //!
 //! Invariant: a connection that the server closes is replaced by a new one, so that the attack goes on. One thread
 //! for all of them.
@@ -27,10 +27,10 @@ const REMADE_PER_TURN: usize = 50;
 /// Bytes that the kernel keeps for an attacker until the server's side takes them. Attackers have machines of their own, so what waits
 /// there must not fill the memory for sockets on the server's.
 const SEND_BUFFER: usize = 16 << 10;
-const LARGE: &str = "/siege/large";
-const SMALL: &str = "/siege/small";
+const LARGE: &str = "/overload/large";
+const SMALL: &str = "/overload/small";
 /// A bucket whose policy takes long to judge.
-const COSTLY: &str = "/siege-costly";
+const COSTLY: &str = "/overload-costly";
 /// Number of patterns in the policy of [`COSTLY`]: nearly as many as a policy has room for.
 const PATTERNS: usize = 350;
 /// Number of keys in one batch of deletions.
@@ -67,7 +67,7 @@ pub const ATTACKS: &[Attack] = &[
     Attack {
         name: "writers that trickle",
         first: |client| {
-            let mut bytes = client.signed_head("PUT", "/siege/slow", 64 << 20, None)?.into_bytes();
+            let mut bytes = client.signed_head("PUT", "/overload/slow", 64 << 20, None)?.into_bytes();
             bytes.resize(bytes.len() + 300_000, b'x');
             Ok(bytes)
         },
@@ -133,13 +133,13 @@ pub const ATTACKS: &[Attack] = &[
 /// When the server refuses one of them.
 pub fn prepare(setup: &Setup) -> io::Result<()> {
     let mut client = Client::new(setup.listen);
-    let pattern = |nth| format!("\"arn:aws:s3:::siege-costly/*a*a*a*a*b{nth}\"");
+    let pattern = |nth| format!("\"arn:aws:s3:::overload-costly/*a*a*a*a*b{nth}\"");
     let patterns = (0..PATTERNS).map(pattern).collect::<Vec<_>>().join(",");
     let policy = format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Deny","Principal":"*","Action":"s3:*","Resource":[{patterns}]}}]}}"#
     );
     let puts = [
-        ("/siege", Vec::new()),
+        ("/overload", Vec::new()),
         (LARGE, vec![b'x'; 16 << 20]),
         (SMALL, vec![b'x'; 30 << 10]),
         (COSTLY, Vec::new()),

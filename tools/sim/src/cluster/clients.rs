@@ -1,7 +1,8 @@
-//! Clients of a simulated cluster: they write, read and delete the same keys through any node, and give up when that takes too long.
+//! Clients of a simulated cluster. They write, read and delete the same keys through any node, with
+//! timeouts.
 //!
-//! Invariant: what they did to a key and what they were told has an order in which each operation lies between its begin and its answer; a
-//! write that was not answered may take effect at any time, or never. Runs on the simulator's thread.
+//! The history of each key must be linearizable. A write that timed out may take effect at any
+//! later time, or never.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,33 +25,35 @@ use stria_env::{
 use stria_pg::{BodySink, BodySource, Router};
 use stria_store::NewBody;
 
+use super::SimCluster;
 use crate::{
-    cluster::Nodes,
     linearizable::{Call, Operation, check},
     world::{Rng, SimEnv},
 };
 
-/// Number of placement groups, and of keys, which are spread evenly over them.
+/// Number of PGs, and of the keys that are spread evenly over them.
 pub(crate) const PGS: u16 = 6;
 pub(crate) const KEYS: u64 = 12;
-/// The longest time that a client waits for an answer, nanoseconds. Some wait for a small part of it.
-const PATIENCE_NS_MAX: u64 = 20_000_000_000;
+/// Longest client timeout, in nanoseconds. Some clients use a small fraction of it.
+const TIMEOUT_NS_MAX: u64 = 20_000_000_000;
 
-/// What clients write in one simulation. Most of the time that a simulation takes goes into copying bodies, and most mistakes need none that is large.
+/// The mix of body sizes in one simulation. Large bodies dominate the run time and few bugs need
+/// them, so they are rare.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sizes {
-    /// One in so many bodies lies outside the log, and one in so many is passed on while it comes; 0 for none.
-    pub(crate) staged_one_in: u64,
-    pub(crate) passed_one_in: u64,
+    /// One in this many bodies is stored in extents, and one in this many is large enough to be
+    /// relayed. 0 means none.
+    pub(crate) extents_one_in: u64,
+    pub(crate) relayed_one_in: u64,
 }
 
 impl Sizes {
     /// Many bodies of each kind.
-    pub(crate) const ALL: Self = Self { staged_one_in: 5, passed_one_in: 60 };
+    pub(crate) const ALL: Self = Self { extents_one_in: 5, relayed_one_in: 60 };
 
     fn pick(self, rng: &mut Rng) -> u64 {
-        let mut strikes = |one_in| one_in > 0 && rng.chance(1, one_in);
-        match (strikes(self.passed_one_in), strikes(self.staged_one_in)) {
+        let mut occurs = |one_in| one_in > 0 && rng.chance(1, one_in);
+        match (occurs(self.relayed_one_in), occurs(self.extents_one_in)) {
             (true, _) => 1_100_000,
             (_, true) => 40_000,
             _ => *rng.pick(&[0, 100, 500, 500, 3_000]),
@@ -63,7 +66,7 @@ pub(crate) fn pg_of(key: u64) -> PgId {
     PgId((key % u64::from(PGS)) as u16)
 }
 
-/// Whether the versions of a key are kept.
+/// Whether the key is in a versioned bucket.
 fn has_versions(key: u64) -> bool {
     key % 4 == 3
 }
@@ -72,7 +75,7 @@ fn locator(key: u64) -> ObjectLocator {
     ObjectLocator { pg: pg_of(key), bucket: BucketId(7), key: Bytes::copy_from_slice(&key.to_be_bytes()) }
 }
 
-/// Writes the object of a key; its size and content tell the number of the write.
+/// Writes an object whose size and content encode the write's `number`.
 pub(crate) async fn put(
     router: &Router<SimEnv>,
     key: u64,
@@ -85,19 +88,19 @@ pub(crate) async fn put(
         0 => NewBody::None,
         1..=32_768 => NewBody::Inline { id, bytes: Bytes::from(content) },
         _ => {
-            let mut fan = BodySink::new(router, pg_of(key), Some(bytes));
+            let mut sink = BodySink::new(router, pg_of(key), Some(bytes));
             for piece in content.chunks(256 << 10) {
                 let mut buf = router.env().buf(piece.len()).expect("none is refused");
                 buf.copy_from_slice(piece);
-                if let Err(error) = fan.push(buf).await {
-                    fan.abort().await;
+                if let Err(error) = sink.push(buf).await {
+                    sink.abort().await;
                     return Err(error);
                 }
             }
-            NewBody::Extents(Box::new(fan.finish().await?))
+            NewBody::Extents(Box::new(sink.finish().await?))
         }
     };
-    // The number of the write is in the size, so that even an empty body tells which write it is.
+    // The number is also encoded in the size, so that it can be recovered from an empty object.
     let meta = ObjectMeta::new(number << 32 | bytes, [0; 16]);
     let (locator, condition) = (locator(key), WriteCondition::Always);
     if has_versions(key) {
@@ -118,7 +121,8 @@ pub(crate) async fn delete(router: &Router<SimEnv>, key: u64) -> Result<(), Engi
     router.call(pg_of(key), delete).await.map(drop)
 }
 
-/// The number of the write that made an object, whose body is compared; 0 when there is none.
+/// Reads an object, verifies its body, and returns the number of the write that created it, or 0 if
+/// there is none.
 pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, EngineError> {
     let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: true };
     let found = match router.call(pg_of(key), lookup).await {
@@ -141,49 +145,49 @@ pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, Engine
     Ok(number)
 }
 
-/// What a call gives that runs at a node; `None` when the node died with it.
+/// Runs a call on a node. Returns `None` if the node crashes first.
 async fn unless_it_dies<T: 'static>(env: SimEnv, call: impl Future<Output = T> + 'static) -> Option<T> {
     let (sender, receiver) = stria_env::sync::oneshot();
     env.spawn(async move { sender.send(call.await) });
     receiver.await
 }
 
-/// What clients did to each key, and what they were told.
+/// The simulated clients and the history of their operations.
 pub(crate) struct Clients {
-    nodes: Rc<Nodes>,
+    nodes: Rc<SimCluster>,
     sizes: Sizes,
-    /// The operations on each key. A value is the number of the write that made it, 0 where there is no object.
+    /// The operations on each key. A value is the number of its write, or 0 for no object.
     histories: RefCell<BTreeMap<u64, Vec<Operation<u64>>>>,
     writes: Cell<u64>,
-    /// Number of writes that were answered.
+    /// Number of acknowledged writes.
     pub(crate) acked: Cell<u64>,
-    /// Rings when a write was answered.
-    pub(crate) answered: Notify,
-    pub(crate) are_over: Cell<bool>,
-    /// Each call has a reference to this while it runs, also when its client has given up.
+    /// Notified when a write is acknowledged.
+    pub(crate) acknowledged: Notify,
+    pub(crate) are_stopped: Cell<bool>,
+    /// Each running call holds a reference to this, even after its client has timed out.
     running: Rc<()>,
 }
 
 impl Clients {
-    pub(crate) fn new(nodes: Rc<Nodes>, sizes: Sizes) -> Rc<Self> {
+    pub(crate) fn new(nodes: Rc<SimCluster>, sizes: Sizes) -> Rc<Self> {
         Rc::new(Self {
             nodes,
             sizes,
             histories: RefCell::default(),
             writes: Cell::default(),
             acked: Cell::default(),
-            answered: Notify::default(),
-            are_over: Cell::default(),
+            acknowledged: Notify::default(),
+            are_stopped: Cell::default(),
             running: Rc::default(),
         })
     }
 
-    /// Whether a call still runs at some node.
+    /// Whether any call is still running on a node.
     pub(crate) fn are_calling(&self) -> bool {
         Rc::strong_count(&self.running) > 1
     }
 
-    /// Notes an operation that begins now. Returns its place in the history of the key.
+    /// Records the start of an operation, and returns its index in the key's history.
     fn begin(&self, key: u64, call: Call<u64>) -> usize {
         let mut histories = self.histories.borrow_mut();
         let history = histories.entry(key).or_default();
@@ -191,21 +195,21 @@ impl Clients {
         history.len() - 1
     }
 
-    /// Notes that an operation was answered, and what it was.
+    /// Records the result of an operation.
     fn end(&self, key: u64, nth: usize, call: Call<u64>) {
         let mut histories = self.histories.borrow_mut();
         let operation = &mut histories.get_mut(&key).expect("it has begun")[nth];
         (operation.ended, operation.call) = (Some(self.nodes.world.now_ns()), call);
     }
 
-    /// What a call gives that runs at a node; `None` when it is not answered in time.
+    /// Runs a call on a node. Returns `None` if it fails or times out.
     async fn wait<T: 'static>(
         &self,
         env: SimEnv,
-        patience_ns: u64,
+        timeout_ns: u64,
         call: impl Future<Output = Result<T, EngineError>> + 'static,
     ) -> Option<T> {
-        let (until_ns, running) = (self.nodes.world.now_ns() + patience_ns, self.running.clone());
+        let (until_ns, running) = (self.nodes.world.now_ns() + timeout_ns, self.running.clone());
         let call = async move {
             let _running = running;
             call.await
@@ -216,22 +220,22 @@ impl Clients {
         }
     }
 
-    /// Reads a key through a node. Returns whether that was answered.
-    pub(crate) async fn read(&self, node: u16, key: u64, patience_ns: u64) -> bool {
+    /// Reads a key through a node. Returns whether the read succeeded.
+    pub(crate) async fn read(&self, node: u16, key: u64, timeout_ns: u64) -> bool {
         let Some(router) = self.nodes.routers(node).pop() else { return false };
         let nth = self.begin(key, Call::Read(0));
         let env = router.env().clone();
-        let found = self.wait(env, patience_ns, async move { get(&router, key).await }).await;
+        let found = self.wait(env, timeout_ns, async move { get(&router, key).await }).await;
         found.map(|found| self.end(key, nth, Call::Read(found))).is_some()
     }
 
-    /// Writes a key through a node, or deletes it. Returns whether that was answered.
-    pub(crate) async fn write(&self, node: u16, key: u64, patience_ns: u64) -> bool {
+    /// Writes or deletes a key through a node. Returns whether that was acknowledged.
+    pub(crate) async fn write(&self, node: u16, key: u64, timeout_ns: u64) -> bool {
         let Some(router) = self.nodes.routers(node).pop() else { return false };
         let (world, env) = (&self.nodes.world, router.env().clone());
         let answer = if world.rng(|rng| rng.chance(1, 8)) {
             let nth = self.begin(key, Call::Write(0));
-            let deleted = self.wait(env, patience_ns, async move { delete(&router, key).await }).await;
+            let deleted = self.wait(env, timeout_ns, async move { delete(&router, key).await }).await;
             deleted.map(|()| (nth, 0))
         } else {
             let bytes = world.rng(|rng| self.sizes.pick(rng));
@@ -239,39 +243,39 @@ impl Clients {
             self.writes.set(number);
             let nth = self.begin(key, Call::Write(number));
             let put = async move { put(&router, key, number, bytes).await };
-            self.wait(env, patience_ns, put).await.map(|()| (nth, number))
+            self.wait(env, timeout_ns, put).await.map(|()| (nth, number))
         };
         if let Some((nth, number)) = answer {
             self.end(key, nth, Call::Write(number));
             self.acked.set(self.acked.get() + 1);
-            self.answered.notify_all();
+            self.acknowledged.notify_all();
         }
         answer.is_some()
     }
 
-    /// Writes and reads again and again through any node, until all is over.
+    /// Reads and writes through random nodes until the clients are stopped.
     pub(crate) async fn work(self: Rc<Self>, pause_ns_max: u64) {
         let world = self.nodes.world.clone();
         loop {
             world.sleep_until(world.now_ns() + world.rng(|rng| rng.below(pause_ns_max))).await;
-            if self.are_over.get() {
+            if self.are_stopped.get() {
                 return;
             }
             let (node, key) = (self.nodes.any(), world.rng(|rng| rng.below(KEYS)));
-            let patience_ns = world.rng(|rng| PATIENCE_NS_MAX >> rng.below(8));
+            let timeout_ns = world.rng(|rng| TIMEOUT_NS_MAX >> rng.below(8));
             if world.rng(|rng| rng.chance(1, 2)) {
-                self.read(node, key, patience_ns).await;
+                self.read(node, key, timeout_ns).await;
             } else {
-                self.write(node, key, patience_ns).await;
+                self.write(node, key, timeout_ns).await;
             }
         }
     }
 
-    /// Checks what clients were told about each key.
+    /// Checks that the history of each key is linearizable.
     ///
     /// # Panics
-    /// When no order of the operations explains it.
-    pub(crate) fn judge(&self) {
+    /// If one is not.
+    pub(crate) fn check_linearizable(&self) {
         for (key, history) in &*self.histories.borrow() {
             let Err(at_ns) = check(0, history) else { continue };
             let near = |operation: &&Operation<u64>| {
@@ -279,7 +283,7 @@ impl Clients {
                 end + 2_000_000_000 > at_ns && operation.begun < at_ns + 200_000_000
             };
             let near: Vec<_> = history.iter().filter(near).collect();
-            panic!("no order explains key {key} at {at_ns} ns: {near:#?}");
+            panic!("the history of key {key} is not linearizable at {at_ns} ns: {near:#?}");
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Checks the invariants of the protocol on the state of all nodes while a cluster runs: clients would notice a breach only if the right failure followed.
+//! Checks the protocol's invariants on the internal state of all nodes while a cluster runs.
+//! Clients would notice a violation only if the right failure followed it.
 //!
-//! Invariant: watching changes nothing at a node. Runs on the simulator's thread, between two steps.
+//! The checks run between two steps of the simulator and change nothing on the nodes.
 
 use std::cell::{Cell, RefCell};
 
@@ -11,62 +12,63 @@ use stria_placement::{ClusterMap, NodeId, PgMapping};
 
 use crate::node::Node;
 
-/// How far a node has come in a placement group, leaving out its records.
+/// The protocol phase of one replica, without its position in the log.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Phase {
     epoch: u32,
-    has_begun: bool,
-    takes_calls: bool,
-    is_whole: bool,
+    is_replicating: bool,
+    is_active: bool,
+    is_complete: bool,
 }
 
-/// What was seen last of one node in one placement group; it stays while the node is down.
+/// The last observed state of one replica. It is kept while the node is down.
 #[derive(Clone, Copy, Default)]
 struct Seen {
     phase: Phase,
-    /// Number of the last record on stable media.
+    /// The last durable record.
     flushed: u64,
 }
 
-/// What was seen of one placement group so far.
+/// Everything observed about one PG so far.
 struct History {
-    /// By node; the first is node 1.
+    /// The replica on each node, starting with node 1.
     nodes: Vec<Seen>,
-    /// The highest number of a record that has counted at any node.
+    /// The highest commit point seen on any node.
     committed: u64,
-    /// The latest epoch in which a primary took calls.
-    served_in: u32,
+    /// The latest epoch that had an active primary.
+    active_epoch: u32,
 }
 
-/// Watches the placement groups of one cluster.
-pub(crate) struct Watch {
+/// Checks the invariants of all PGs of one cluster.
+pub(crate) struct InvariantChecker {
     pgs: Vec<RefCell<History>>,
-    /// By placement group: rings when a node enters another phase there, and which node did so last.
+    /// For each PG: a notification of phase changes, and the node that changed last.
     turns: Vec<(Notify, Cell<u16>)>,
 }
 
-impl Watch {
+impl InvariantChecker {
     pub(crate) fn new(nodes: usize, pg_count: u16) -> Self {
-        let history = || History { nodes: vec![Seen::default(); nodes], committed: 0, served_in: 0 };
+        let history = || History { nodes: vec![Seen::default(); nodes], committed: 0, active_epoch: 0 };
         Self {
             pgs: (0..pg_count).map(|_| RefCell::new(history())).collect(),
             turns: (0..pg_count).map(|_| Default::default()).collect(),
         }
     }
 
-    /// Waits until some node enters another phase in a placement group: it hears of an epoch, begins it, takes calls, or begins or ends copying. Returns the node.
-    pub(crate) async fn turn(&self, pg: PgId) -> u16 {
+    /// Waits until a node sees a new epoch of `pg`, activates it, or starts or ends a backfill.
+    /// Returns that node.
+    pub(crate) async fn next_phase_change(&self, pg: PgId) -> u16 {
         let (turned, node) = &self.turns[usize::from(pg.0)];
         turned.notified().await;
         node.get()
     }
 
-    /// Looks at the nodes that are up, the first being node 1.
+    /// Checks the running nodes, of which the first is node 1.
     ///
     /// # Errors
-    /// The invariant that is broken.
-    pub(crate) fn look(&self, map: &ClusterMap, nodes: &[RefCell<Option<Node>>]) -> Result<(), String> {
-        for ((pg, history), (turned, who)) in (0..).map(PgId).zip(&self.pgs).zip(&self.turns) {
+    /// A description of the violated invariant.
+    pub(crate) fn check(&self, map: &ClusterMap, nodes: &[RefCell<Option<Node>>]) -> Result<(), String> {
+        for ((pg, history), (turned, last_node)) in (0..).map(PgId).zip(&self.pgs).zip(&self.turns) {
             let mut history = history.borrow_mut();
             let broken = |what| format!("placement group {}: {what}", pg.0);
             for (id, node) in (1..).map(NodeId).zip(nodes) {
@@ -75,7 +77,7 @@ impl Watch {
                     node.routers[usize::from(pg.owner(node.cores()).0)].cluster().expect("it joined");
                 let incarnation = map.nodes[&id].incarnation;
                 if cluster.inspect(pg, |group| history.see(id, incarnation, group)).map_err(broken)? {
-                    who.set(id.0);
+                    last_node.set(id.0);
                     turned.notify_all();
                 }
             }
@@ -86,17 +88,22 @@ impl Watch {
 }
 
 impl History {
-    /// Takes note of the state of a node in its `incarnation`th start. Returns whether it is in another phase than before.
+    /// Records and checks the state of one replica. Returns whether its phase has changed.
     fn see(&mut self, id: NodeId, incarnation: u64, group: &PeeringState) -> Result<bool, String> {
         let (node, entry, log) = (id.0, group.mapping(), group.history());
         let epoch = entry.epoch;
         if group.role() != Role::Replica && (entry.primary, entry.incarnation) != (id, incarnation) {
-            return Err(format!("epoch {epoch} has a second primary, start {incarnation} of node {node}"));
+            return Err(format!(
+                "epoch {epoch} has a second primary: incarnation {incarnation} of node {node}"
+            ));
         }
-        if group.has_lease() && epoch < self.served_in {
-            return Err(format!("node {node} answers in epoch {epoch}, although {} serves", self.served_in));
+        if group.has_lease() && epoch < self.active_epoch {
+            return Err(format!(
+                "node {node} serves epoch {epoch} after epoch {} became active",
+                self.active_epoch
+            ));
         }
-        // A log forgets its oldest epochs only.
+        // A history drops only its oldest epochs.
         let lacks = |record| {
             !log.contains(record) && (0..=epoch_of(record)).any(|epoch| log.contains(seq_of(epoch, 0)))
         };
@@ -104,15 +111,15 @@ impl History {
             return Err(format!("node {node} begins epoch {epoch} without record {:x}", self.committed));
         }
         self.committed = self.committed.max(group.committed());
-        let takes_calls = group.role() == Role::Active;
-        if takes_calls {
-            self.served_in = self.served_in.max(epoch);
+        let is_active = group.role() == Role::Active;
+        if is_active {
+            self.active_epoch = self.active_epoch.max(epoch);
         }
         let phase = Phase {
             epoch,
-            has_begun: group.role().is_replicating(),
-            takes_calls,
-            is_whole: group.is_complete(),
+            is_replicating: group.role().is_replicating(),
+            is_active,
+            is_complete: group.is_complete(),
         };
         // An unconfirmed node may lack what it had flushed; a confirmed one has to have it back.
         let acknowledged = if group.is_confirmed() { 0 } else { self.nodes[usize::from(node) - 1].flushed };
@@ -120,13 +127,14 @@ impl History {
         Ok(std::mem::replace(&mut self.nodes[usize::from(node) - 1], seen).phase != phase)
     }
 
-    /// Checks that a majority of those whom the next primary would ask have all that counts on stable media.
+    /// Checks that every committed record is durable on a majority of the replicas that the next
+    /// primary would fence.
     fn is_found_by_next_primary(&self, entry: &PgMapping) -> Result<(), String> {
         let has_all = |id: &&NodeId| self.nodes[usize::from(id.0) - 1].flushed >= self.committed;
         match entry.last_acting.iter().filter(has_all).count() {
             copies if copies > entry.last_acting.len() / 2 => Ok(()),
             copies => Err(format!(
-                "record {:x} counts, and {copies} of {:?} have it",
+                "record {:x} is committed, but only {copies} of {:?} have it",
                 self.committed, entry.last_acting
             )),
         }

@@ -1,6 +1,5 @@
-//! Compares the rows that the members of each placement group have on their own drives.
-//!
-//! Invariant: nothing changes meanwhile, and all members have come equally far. Runs on the simulator's thread.
+//! Compares the rows and bodies on the drives of each PG's replicas. The cluster must be clean and
+//! idle.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -8,20 +7,21 @@ use bytes::Bytes;
 use stria_base::{Hlc, PgId};
 use stria_store::{BodyRef, Row, StoreError, read_extents};
 
-use crate::{cluster::Nodes, node::Node};
+use super::SimCluster;
+use crate::node::Node;
 
-/// The rows of a placement group: stamp, metadata and body of each, by its key.
+/// The timestamp, metadata and body of each row of a PG, by key.
 type Rows = BTreeMap<Vec<u8>, (Hlc, Vec<u8>, Bytes)>;
 
-/// Compares all rows of the members of each placement group, and their bodies.
+/// Compares all rows and bodies of each PG's replicas.
 ///
 /// # Panics
-/// When two members differ.
-pub(crate) async fn compare(nodes: &Nodes, pg_count: u16) {
+/// If two replicas differ.
+pub(crate) async fn compare(nodes: &SimCluster, pg_count: u16) {
     for pg in (0..pg_count).map(PgId) {
         let mut first: Option<(u16, Rows)> = None;
-        for node in nodes.members(pg) {
-            let rows = rows_of(&nodes.node(node), pg).await.expect("its drives are whole");
+        for node in nodes.acting(pg) {
+            let rows = rows_of(&nodes.node(node), pg).await.expect("the drives are intact");
             let Some((other, expected)) = &first else {
                 first = Some((node, rows));
                 continue;
@@ -41,9 +41,9 @@ pub(crate) async fn compare(nodes: &Nodes, pg_count: u16) {
     }
 }
 
-/// Changes a byte of each body that a node has. Returns how many there are.
+/// Corrupts one byte of every body on a node, and returns the number of bodies.
 #[cfg(test)]
-pub(crate) async fn damage(nodes: &Nodes, node: u16, pg_count: u16) -> u64 {
+pub(crate) async fn corrupt_bodies(nodes: &SimCluster, node: u16, pg_count: u16) -> u64 {
     let mut bodies = Vec::new();
     for pg in (0..pg_count).map(PgId) {
         let each = |_: &[u8], row: stria_store::RowView<'_>| {
@@ -55,7 +55,7 @@ pub(crate) async fn damage(nodes: &Nodes, node: u16, pg_count: u16) -> u64 {
             std::ops::ControlFlow::Continue(())
         };
         let store = nodes.node(node).store_of(pg).clone();
-        store.scan_rows(pg, Bound::Unbounded, each).await.expect("its drives are whole");
+        store.scan_rows(pg, Bound::Unbounded, each).await.expect("the drives are intact");
     }
     for (volume, offset) in &bodies {
         let disk = nodes.disk(node, *volume);

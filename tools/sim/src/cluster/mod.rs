@@ -1,8 +1,19 @@
-//! Several nodes that store the same placement groups, on one simulated clock: nodes die, stand still, lose touch with the others and come
-//! back.
+//! A simulated cluster: several nodes on one simulated clock, which can crash, pause, lose contact
+//! with the control plane and return.
 //!
-//! Invariant: the metadata of the cluster is a value here, which reaches the nodes late or not at all; everything else is the product's.
-//! Runs on the simulator's thread.
+//! Raft is replaced by a shared cluster map that reaches each node late, or not at all. The
+//! supervisor and the data plane are the shipped code.
+
+pub(crate) mod clients;
+mod faults;
+mod invariants;
+mod rows;
+#[cfg(test)]
+pub(crate) mod tests;
+mod wal;
+#[cfg(test)]
+mod wal_tests;
+pub mod workload;
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,78 +38,79 @@ use stria_placement::{
 };
 use stria_store::{ScrubConfig, Store, StoreConfig};
 
+use self::invariants::InvariantChecker;
 use crate::{
-    cluster_watch::Watch,
     node::{self, Machine, Node},
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
 
 /// The node id of the Raft leader, which runs the supervisor and stores no PGs.
 const RAFT_LEADER: NodeId = NodeId(0);
-/// Pause between two looks at which nodes are silent, nanoseconds.
+/// Interval between supervisor ticks, in nanoseconds.
 const LOOK_NS: u64 = 100_000_000;
-/// Longest time until a node knows a new map, nanoseconds.
-const NEWS_NS_MAX: u64 = 50_000_000;
-/// Longest time until the metadata reaches a node again that was out of touch: links have to be opened anew.
+/// Longest delay until a node receives a new map, in nanoseconds.
+const MAP_DELAY_NS_MAX: u64 = 50_000_000;
+/// Longest delay until a node receives maps again after it has regained contact, in nanoseconds.
 const RECONNECT_NS_MAX: u64 = 1_000_000_000;
-/// Longest time until members know that the last records count, nanoseconds.
-const COUNTED_NS_MAX: u64 = 250_000_000;
-/// Longest time until a change of the map is decided, nanoseconds; the second one while the metadata is slow.
+/// Longest delay until replicas learn the final commit point, in nanoseconds.
+const COMMIT_POINT_NS_MAX: u64 = 250_000_000;
+/// Longest delay until a map change is committed, in nanoseconds: normally, and while the control
+/// plane is slow.
 const DECISION_NS_MAX: u64 = 20_000_000;
 const SLOW_DECISION_NS_MAX: u64 = 1_000_000_000;
-/// Pause before a core tells the map again how far it has come, nanoseconds.
+/// Delay before a core repeats its PG reports, in nanoseconds.
 const REPORT_NS: u64 = 100_000_000;
-/// Period of scrubbing at nodes that hardly do any, nanoseconds: a day.
+/// Scrub period of nodes that should hardly scrub: one day, in nanoseconds.
 const SCRUB_NS: u64 = 86_400_000_000_000;
-/// Shortest pause between two checks of the protocol's invariants, nanoseconds.
+/// Shortest interval between two checks of the protocol's invariants, in nanoseconds.
 const WATCH_NS: u64 = 200_000;
-/// How much moves at once.
+/// Limits on concurrent rebalancing.
 const PACE: RebalanceLimits = RebalanceLimits { primaries: 2, backfills: 2 };
 
-/// What the metadata of the cluster and a node know of each other.
+/// The connectivity between a node and the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Touch {
-    /// Whether the metadata reaches the node. Otherwise it goes on with what it knows.
-    pub hears: bool,
-    /// Whether the node is heard. Otherwise it counts as dead after some time.
-    pub is_heard: bool,
+pub struct Reachability {
+    /// Whether the node receives new maps. Otherwise it continues with its last one.
+    pub receives_maps: bool,
+    /// Whether the node's heartbeats arrive. Otherwise it is eventually marked down.
+    pub sends_heartbeats: bool,
 }
 
-impl Touch {
-    /// As it should be.
-    pub const GOOD: Self = Self { hears: true, is_heard: true };
+impl Reachability {
+    /// Full connectivity.
+    pub const GOOD: Self = Self { receives_maps: true, sends_heartbeats: true };
 }
 
-/// The nodes of a cluster, their machines and the network between them.
-pub struct Nodes {
-    /// Clock, scheduler and random numbers of all.
+/// The nodes of a simulated cluster, their machines and the network between them.
+pub struct SimCluster {
+    /// The clock, scheduler and random numbers that all nodes share.
     pub world: Rc<World>,
     /// The network between the nodes.
     pub network: Rc<SimNetwork>,
-    /// The configuration of each node, but for the number of its cores.
+    /// The store configuration of every node, apart from the number of cores.
     config: StoreConfig,
     machines: Vec<Machine>,
     map: RefCell<Arc<ClusterMap>>,
     up: Vec<RefCell<Option<Node>>>,
-    /// How often each node was started.
+    /// Number of times that each node was started.
     starts: Vec<Cell<u64>>,
-    touch: Vec<Cell<Touch>>,
-    /// When each node was heard last, nanoseconds.
-    heard_ns: Vec<Cell<u64>>,
-    /// From when on the metadata reaches a node that was out of touch, nanoseconds.
+    reachability: Vec<Cell<Reachability>>,
+    /// Time of each node's last heartbeat, in nanoseconds.
+    last_heartbeat_ns: Vec<Cell<u64>>,
+    /// Time from which each node receives maps again after it regained contact, in nanoseconds.
     reached_ns: Vec<Cell<u64>>,
-    /// Rings when a node is in touch again.
-    in_touch: Notify,
-    /// Memory of a core for the newest records, bytes, of nodes that start from now on.
+    /// Notified when a node's connectivity changes.
+    reachability_changed: Notify,
+    /// Size of each core's in-memory PG log in bytes, for nodes that start from now on.
     pub log_bytes_max: Cell<usize>,
-    /// Whether nodes that start from now on read all that they store again and again.
+    /// Whether nodes that start from now on scrub continuously.
     pub scrubs: Cell<bool>,
-    /// Longest time until a change of the map is decided, nanoseconds.
+    /// Longest delay until a map change is committed, in nanoseconds.
     decision_ns_max: Cell<u64>,
-    watch: Watch,
+    watch: InvariantChecker,
 }
 
-/// Where a node takes links.
+/// Returns the peer address of a node.
 #[must_use]
 pub fn address(node: u16) -> SocketAddr {
     ([10, 0, 0, node as u8], 7000).into()
@@ -109,9 +121,10 @@ fn new_node(node: u16, cores: u16, state: NodeState) -> NodeEntry {
     NodeEntry { address, cores, store, incarnation: 1, is_up: true, state, ..NodeEntry::default() }
 }
 
-impl Nodes {
-    /// A cluster on the first of these machines, one for each of `states`; the first is node 1. The others join when they start. A node has a core
-    /// for each drive. No node is up.
+impl SimCluster {
+    /// Creates a cluster on the first machines, one per element of `states`, numbered from 1. The
+    /// other machines join when they are started. Each node has one core per drive. No node is
+    /// running yet.
     #[must_use]
     pub fn new(machines: Vec<Machine>, config: StoreConfig, states: &[NodeState]) -> Rc<Self> {
         let world = machines[0].world.clone();
@@ -128,14 +141,14 @@ impl Nodes {
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             scrubs: Cell::new(true),
             decision_ns_max: Cell::new(DECISION_NS_MAX),
-            watch: Watch::new(machines.len(), config.pg_count),
+            watch: InvariantChecker::new(machines.len(), config.pg_count),
             world,
             up: machines.iter().map(|_| RefCell::default()).collect(),
             starts: machines.iter().map(|_| Cell::new(0)).collect(),
-            touch: machines.iter().map(|_| Cell::new(Touch::GOOD)).collect(),
-            heard_ns: machines.iter().map(|_| Cell::new(0)).collect(),
+            reachability: machines.iter().map(|_| Cell::new(Reachability::GOOD)).collect(),
+            last_heartbeat_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             reached_ns: machines.iter().map(|_| Cell::new(0)).collect(),
-            in_touch: Notify::default(),
+            reachability_changed: Notify::default(),
             machines,
             map: RefCell::new(Arc::new(map)),
         });
@@ -152,16 +165,16 @@ impl Nodes {
 
     /// Checks the invariants of the protocol.
     fn check(&self) {
-        let looked = self.watch.look(&self.map.borrow(), &self.up);
+        let looked = self.watch.check(&self.map.borrow(), &self.up);
         looked.unwrap_or_else(|broken| panic!("{broken}{}", self.describe()));
     }
 
-    /// Waits until some node enters another phase of the protocol in a placement group. Returns the node.
-    pub async fn turn(&self, pg: PgId) -> u16 {
-        self.watch.turn(pg).await
+    /// Waits until some node enters another protocol phase in `pg`, and returns that node.
+    pub async fn next_phase_change(&self, pg: PgId) -> u16 {
+        self.watch.next_phase_change(pg).await
     }
 
-    /// Lets the metadata take long for each decision from now on, as while it elects a leader, or no more.
+    /// Makes map changes slow, as during a Raft election, or fast again.
     pub fn slow_metadata(&self, is_slow: bool) {
         self.decision_ns_max.set(if is_slow { SLOW_DECISION_NS_MAX } else { DECISION_NS_MAX });
     }
@@ -186,16 +199,16 @@ impl Nodes {
             && map.nodes.values().all(|node| node.state != NodeState::Leaving)
     }
 
-    /// The routers of a node's cores; none while it is down.
+    /// Returns the routers of a node's cores, or none if it is down.
     #[must_use]
     pub fn routers(&self, node: u16) -> Vec<Router<SimEnv>> {
         self.up[usize::from(node) - 1].borrow().as_ref().map(|node| node.routers.clone()).unwrap_or_default()
     }
 
-    /// A node that is up.
+    /// Returns a running node.
     ///
     /// # Panics
-    /// When it is down.
+    /// If it is down.
     #[must_use]
     pub fn node(&self, node: u16) -> Node {
         self.up[usize::from(node) - 1].borrow().clone().expect("the node is up")
@@ -207,12 +220,13 @@ impl Nodes {
     /// When its store does not open.
     pub async fn start(self: &Rc<Self>, node: u16) {
         let nth = usize::from(node) - 1;
-        self.hearing(node).await;
+        self.until_receives_maps(node).await;
         if self.starts[nth].get() > 0 && !self.has(node) {
-            // It was removed while it waited for the metadata, which refuses it now.
+            // The node was removed while it waited for the control plane, which would now reject
+            // it.
             return;
         }
-        self.heard_ns[nth].set(self.world.now_ns());
+        self.last_heartbeat_ns[nth].set(self.world.now_ns());
         self.starts[nth].set(self.starts[nth].get() + 1);
         let (incarnation, network) = (self.starts[nth].get(), self.network.clone());
         let log_bytes_max = self.log_bytes_max.get();
@@ -247,16 +261,16 @@ impl Nodes {
             router.env().spawn(self.clone().report(node, router.clone()));
         }
         *self.up[nth].borrow_mut() = Some(up);
-        self.tell(node);
+        self.deliver_map(node);
     }
 
-    /// Tells the map how far the placement groups of a core have come.
+    /// Forwards the PG reports of one core to the control plane.
     async fn report(self: Rc<Self>, node: u16, router: Router<SimEnv>) {
         let cluster = router.cluster().expect("it joined");
         loop {
-            self.hearing(node).await;
+            self.until_receives_maps(node).await;
             let progress = cluster.next_reports().await;
-            if !self.touch[usize::from(node) - 1].get().hears {
+            if !self.reachability[usize::from(node) - 1].get().receives_maps {
                 continue;
             }
             let map = self.map.borrow().clone();
@@ -267,10 +281,10 @@ impl Nodes {
         }
     }
 
-    /// Ends the process of a node, or cuts its power.
+    /// Kills the process of a node, or cuts its power.
     pub fn kill(self: &Rc<Self>, node: u16, is_power_cut: bool) {
         let nth = usize::from(node) - 1;
-        // What it has on stable media now is remembered while it is down.
+        // The checker must see what is durable on the node before it goes down.
         self.check();
         drop(self.up[nth].borrow_mut().take());
         self.world.kill(node);
@@ -279,7 +293,7 @@ impl Nodes {
         self.machines[nth].disks.iter().for_each(end);
     }
 
-    /// Cuts all links between a node and the others, or mends them: what comes to the node, and with `both_ways` also what leaves it.
+    /// Cuts or heals a node's inbound connections, and with `both_ways` its outbound ones too.
     pub fn cut_links(&self, node: u16, is_cut: bool, both_ways: bool) {
         let (here, all) = (address(node), (1..=self.count()).map(address));
         for there in all.filter(|there| *there != here) {
@@ -290,31 +304,31 @@ impl Nodes {
         }
     }
 
-    /// Sets what the metadata and a node know of each other from now on.
-    pub fn set_touch(&self, node: u16, touch: Touch) {
+    /// Sets the connectivity between a node and the control plane.
+    pub fn set_reachability(&self, node: u16, reachability: Reachability) {
         let nth = usize::from(node) - 1;
-        if touch.hears && !self.touch[nth].replace(touch).hears {
+        if reachability.receives_maps && !self.reachability[nth].replace(reachability).receives_maps {
             let late_ns = self.world.rng(|rng| rng.below(RECONNECT_NS_MAX));
             self.reached_ns[nth].set(self.world.now_ns() + late_ns);
         }
-        self.touch[nth].set(touch);
-        self.in_touch.notify_all();
+        self.reachability[nth].set(reachability);
+        self.reachability_changed.notify_all();
     }
 
-    /// Lets a node that is not heard any more count as dead at once.
-    pub fn give_up(&self, node: u16) {
-        self.heard_ns[usize::from(node) - 1].set(0);
+    /// Makes the heartbeat of an unreachable node time out at once.
+    pub fn expire_heartbeat(&self, node: u16) {
+        self.last_heartbeat_ns[usize::from(node) - 1].set(0);
     }
 
-    /// Waits until the metadata reaches a node.
-    async fn hearing(&self, node: u16) {
+    /// Waits until a node can receive maps.
+    async fn until_receives_maps(&self, node: u16) {
         loop {
-            let in_touch = self.in_touch.notified();
+            let reachability_changed = self.reachability_changed.notified();
             let nth = usize::from(node) - 1;
-            match self.touch[nth].get().hears {
+            match self.reachability[nth].get().receives_maps {
                 true if self.world.now_ns() >= self.reached_ns[nth].get() => return,
                 true => self.world.sleep_until(self.reached_ns[nth].get()).await,
-                false => in_touch.await,
+                false => reachability_changed.await,
             }
         }
     }
@@ -377,9 +391,10 @@ impl Nodes {
             let reachable = (1..=self.count()).filter(reaches).map(NodeId).collect();
             let peer = peers.entry(NodeId(node)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
             peer.heartbeat.incarnation = self.starts[nth].get();
-            peer.heartbeat.is_serving = self.up[nth].borrow().is_some() && self.touch[nth].get().is_heard;
+            peer.heartbeat.is_serving =
+                self.up[nth].borrow().is_some() && self.reachability[nth].get().sends_heartbeats;
             if peer.heartbeat.is_serving {
-                self.heard_ns[nth].set(self.world.now_ns());
+                self.last_heartbeat_ns[nth].set(self.world.now_ns());
                 let of_core =
                     |router: &Router<SimEnv>| Some(core_stats(router.engine().store(), router.cluster()?));
                 peer.heartbeat.stats = self
@@ -389,11 +404,11 @@ impl Nodes {
                     .fold(NodeStats::default(), NodeStats::merge);
             }
             peer.heartbeat.reachable = reachable;
-            peer.last_seen = MonoTime::from_nanos(self.heard_ns[nth].get());
+            peer.last_seen = MonoTime::from_nanos(self.last_heartbeat_ns[nth].get());
         }
     }
 
-    /// Proposes entries of placement groups. Until that is decided, the map may change in other ways.
+    /// Proposes new PG mappings. Other map changes may be committed first.
     async fn propose(self: &Rc<Self>, entries: Vec<(u16, stria_placement::PgMapping)>) {
         if !entries.is_empty() {
             let late_ns = self.world.rng(|rng| rng.below(self.decision_ns_max.get()));
@@ -402,56 +417,56 @@ impl Nodes {
         }
     }
 
-    /// Lets the drives of a node take this many times as long as usual from now on.
+    /// Multiplies the latency of a node's drives by `times`.
     pub fn slow_down(&self, node: u16, times: u64) {
         let faults = Faults { slow_times: times, ..Faults::default() };
         self.machines[usize::from(node) - 1].disks.iter().for_each(|disk| disk.set_faults(faults));
     }
 
-    /// The drive of a node with this volume.
+    /// Returns the drive of a node that holds `volume`.
     #[must_use]
     pub fn disk(&self, node: u16, volume: VolumeId) -> &SimDisk {
         &self.machines[usize::from(node) - 1].disks[usize::from(volume.0)]
     }
 
-    /// Says in the map that the drives of a node are slow, or no more: its primaries go to others, or come back.
-    pub fn call_slow(self: &Rc<Self>, node: u16, is_slow: bool) {
+    /// Sets or clears a node's slow flag in the map, which moves its primaries away or back.
+    pub fn mark_slow(self: &Rc<Self>, node: u16, is_slow: bool) {
         let node = NodeId(node);
         let incarnation = self.map.borrow().nodes[&node].incarnation;
         self.change(&MapChange::SetSlow { node, incarnation, is_slow });
     }
 
-    /// The most memory that records take on any core of the nodes that are up, bytes.
+    /// Returns the size of the largest in-memory PG log on any running core, in bytes.
     #[must_use]
-    pub fn record_bytes(&self) -> u64 {
+    pub fn log_bytes(&self) -> u64 {
         let routers = (1..=self.count()).flat_map(|node| self.routers(node));
         routers.filter_map(|router| Some(router.cluster()?.lag().log_bytes)).max().unwrap_or(0)
     }
 
-    /// Changes the map.
+    /// Commits a map change.
     pub fn change(self: &Rc<Self>, change: &MapChange) {
         let mut map = self.map.borrow().apply(change).expect("the change fits");
         let leaving =
             map.nodes.iter().filter(|(_, node)| node.state == NodeState::Leaving).map(|(id, _)| *id);
         for id in leaving.collect::<Vec<_>>() {
-            // It is refused while the node stores something.
+            // This is rejected while the node still stores PGs.
             if let Ok(without) = map.apply(&MapChange::SetState(id, NodeState::Removed)) {
                 map = without;
             }
         }
         *self.map.borrow_mut() = Arc::new(map);
-        (1..=self.count()).for_each(|node| self.tell(node));
+        (1..=self.count()).for_each(|node| self.deliver_map(node));
     }
 
-    /// Tells a node of the newest map, sooner or later.
-    fn tell(self: &Rc<Self>, node: u16) {
+    /// Delivers the newest map to a node after a random delay.
+    fn deliver_map(self: &Rc<Self>, node: u16) {
         let nodes = self.clone();
         self.world.spawn(async move {
             loop {
-                nodes.hearing(node).await;
-                let late_ns = nodes.world.rng(|rng| rng.below(NEWS_NS_MAX));
+                nodes.until_receives_maps(node).await;
+                let late_ns = nodes.world.rng(|rng| rng.below(MAP_DELAY_NS_MAX));
                 nodes.world.sleep_until(nodes.world.now_ns() + late_ns).await;
-                if nodes.touch[usize::from(node) - 1].get().hears {
+                if nodes.reachability[usize::from(node) - 1].get().receives_maps {
                     break;
                 }
             }
@@ -462,59 +477,60 @@ impl Nodes {
         });
     }
 
-    /// Some node that is part of the cluster now, up or down.
+    /// Returns a random member of the cluster, which may be down.
     #[must_use]
     pub fn any(&self) -> u16 {
         let all: Vec<u16> = (1..=self.count()).filter(|node| self.has(*node)).collect();
         self.world.rng(|rng| *rng.pick(&all))
     }
 
-    /// Whether a node is part of the cluster now, up or down.
+    /// Whether a node is a member of the cluster. It may be down.
     #[must_use]
     pub fn has(&self, node: u16) -> bool {
         self.map.borrow().nodes.get(&NodeId(node)).is_some_and(|node| node.state != NodeState::Removed)
     }
 
-    /// Whether a node is part of the cluster now, and up.
+    /// Whether a node is a member of the cluster and running.
     #[must_use]
     pub fn serves(&self, node: u16) -> bool {
         self.has(node) && self.up[usize::from(node) - 1].borrow().is_some()
     }
 
-    /// Whether the map says of each node that it is up.
+    /// Whether the map marks every node as up.
     #[must_use]
     pub fn are_all_up(&self) -> bool {
         self.map.borrow().nodes.values().all(|node| node.is_up)
     }
 
-    /// The node that is the primary of a placement group in its newest epoch.
+    /// Returns the primary of a PG in its newest epoch.
     #[must_use]
     pub fn primary(&self, pg: PgId) -> u16 {
         self.map.borrow().mapping(pg).expect("all have one").primary.0
     }
 
-    /// The nodes that store a placement group.
+    /// Returns the acting set of a PG.
     #[must_use]
-    pub fn members(&self, pg: PgId) -> Vec<u16> {
+    pub fn acting(&self, pg: PgId) -> Vec<u16> {
         self.map.borrow().mapping(pg).expect("all have one").acting.iter().map(|node| node.0).collect()
     }
 
-    /// Whether a node takes the calls for a placement group.
+    /// Whether a node is the serving primary of a PG.
     #[must_use]
-    pub fn leads(&self, node: u16, pg: PgId) -> bool {
+    pub fn is_serving(&self, node: u16, pg: PgId) -> bool {
         let up = self.up[usize::from(node) - 1].borrow();
         up.iter().flat_map(|up| &up.routers).any(|router| router.is_serving(pg))
     }
 
-    /// Whether nodes learn that are to store a placement group.
+    /// Whether a PG has learners.
     #[must_use]
     pub fn moves(&self, pg: PgId) -> bool {
         self.map.borrow().mapping(pg).is_some_and(|entry| !entry.learners.is_empty())
     }
 
-    /// Whether all placement groups are where they should be, have a primary that takes calls, and all members have all its rows.
+    /// Whether every PG is on its target nodes, has a serving primary, and has replicas that are
+    /// all up to date.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_clean(&self) -> bool {
         let map = self.map.borrow().clone();
         let moves = |entry: &stria_placement::PgMapping| {
             entry.transfer_target.is_some() || !entry.learners.is_empty() || entry.last_acting != entry.acting
@@ -531,18 +547,18 @@ impl Nodes {
         }
         (0..self.config.pg_count).map(PgId).all(|pg| {
             let entry = map.mapping(pg).expect("all have one");
-            let leads = |router: &Router<SimEnv>| router.is_serving(pg);
+            let is_serving = |router: &Router<SimEnv>| router.is_serving(pg);
             let reached = |node: &NodeId| {
                 let up = self.up[usize::from(node.0) - 1].borrow();
                 up.as_ref().map(|up| (up.store_of(pg).last_record(pg), up.store_of(pg).is_incomplete(pg)))
             };
             let of_primary = reached(&entry.primary);
-            self.routers(entry.primary.0).iter().any(leads)
+            self.routers(entry.primary.0).iter().any(is_serving)
                 && entry.acting.iter().all(|node| reached(node) == of_primary)
         })
     }
 
-    /// The state of each placement group at each node.
+    /// Describes the state of every PG on every node, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut text = String::new();
@@ -551,7 +567,7 @@ impl Nodes {
             for (core, store) in stores.iter().enumerate() {
                 let stats = store.stats();
                 text += &format!(
-                    "\nnode {node}, core {core}: {} rows, {} of {} bytes free, {} segments of log with {} bytes that count",
+                    "\nnode {node}, core {core}: {} rows, {} of {} bytes free, {} WAL segments with {} live bytes",
                     stats.rows,
                     stats.free_bytes,
                     stats.volume_bytes,
@@ -576,13 +592,14 @@ impl Nodes {
         text
     }
 
-    /// Waits until [`Nodes::is_whole`], at most this many simulated seconds. Returns whether it is.
-    pub async fn become_whole(&self, seconds: u64) -> bool {
+    /// Waits up to this many simulated seconds for [`SimCluster::is_clean`], and returns whether it
+    /// holds.
+    pub async fn wait_until_clean(&self, seconds: u64) -> bool {
         let until_ns = self.world.now_ns() + seconds * 1_000_000_000;
         let env = SimEnv::new(self.world.clone(), 0);
         while self.world.now_ns() < until_ns {
-            if self.is_whole() {
-                env.sleep(COUNTED_NS_MAX).await;
+            if self.is_clean() {
+                env.sleep(COMMIT_POINT_NS_MAX).await;
                 return true;
             }
             env.sleep(LOOK_NS / 2).await;

@@ -1,4 +1,4 @@
-//! `siege` attacks the server with a thousand connections from one address, while one innocent client sends requests
+//! `overload` attacks the server with a thousand connections from one address, while one innocent client sends requests
 //! from another. That client must be served, the server must keep to its memory budget, and `/health` must answer.
 //!
 //! Invariant: an attack that could not open its connections counts as a failure, and so does a single failed request of
@@ -32,11 +32,11 @@ const CONNECTIONS: usize = 1_000;
 const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 /// Sizes of the innocent client's objects, in bytes.
 const SIZES: [usize; 2] = [1 << 10, 1 << 20];
-/// With `--gates`, the 99th percentile of a request's time may be at most so many times what it is without an
+/// With `--nightly`, the 99th percentile of a request's time may be at most so many times what it is without an
 /// attack, or [`SLOW_ENOUGH`] if that is longer.
 const SLOWER_MAX: u32 = 5;
 const SLOW_ENOUGH: Duration = Duration::from_millis(50);
-/// No single request of the innocent client may take longer, with `--gates` or without.
+/// No single request of the innocent client may take longer, with `--nightly` or without.
 const REQUEST_MAX: Duration = Duration::from_secs(15);
 /// Longest time until the admin port says how the server is: monitoring gives up later.
 const HEALTH_MAX: Duration = Duration::from_secs(10);
@@ -56,12 +56,12 @@ impl Seen {
     }
 }
 
-/// The command `siege`. Returns whether the server withstood every attack.
+/// The command `overload`. Returns whether the server withstood every attack.
 ///
 /// # Errors
 /// When the server cannot be run.
 pub fn run(options: &Options) -> io::Result<bool> {
-    let home = options.data.join(format!("siege-{}", options.seed));
+    let home = options.data.join(format!("overload-{}", options.seed));
     std::fs::create_dir_all(&home)?;
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     setup.flags = ["--memory", BUDGET, "--pin", "false"].map(str::to_owned).to_vec();
@@ -76,7 +76,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let usual = ask(&setup, &bodies, Instant::now() + time.min(Duration::from_secs(10)))?;
     let way = if proxy.is_some() { ", behind nginx" } else { "" };
     println!(
-        "siege: budget {BUDGET}, {CONNECTIONS} connections of one address, {} s each{way}",
+        "overload: budget {BUDGET}, {CONNECTIONS} connections of one address, {} s each{way}",
         time.as_secs()
     );
     print_seen("nobody else", &usual);
@@ -91,7 +91,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         let (seen, peak_kib) = match outcome {
             Ok(seen) => (seen, server.status_kib("VmHWM")),
             Err(error) => {
-                println!("siege: {}: FAILED: {error}", attack.name);
+                println!("overload: {}: FAILED: {error}", attack.name);
                 is_good = false;
                 continue;
             }
@@ -100,7 +100,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         let is_small = peak_kib <= BUDGET_KIB;
         let is_fast = !options.is_gate || is_fast(&usual, &seen);
         println!(
-            "siege: {}: RSS peak {} MiB{}{}",
+            "overload: {}: RSS peak {} MiB{}{}",
             attack.name,
             peak_kib >> 10,
             if is_small { "" } else { ", ABOVE THE BUDGET" },
@@ -130,7 +130,7 @@ fn withstand(
     let report = attackers.end();
     let seen = seen?;
     println!(
-        "siege: {}: {} connections open at the end, {} made, {} MiB sent",
+        "overload: {}: {} connections open at the end, {} made, {} MiB sent",
         attack.name,
         report.open,
         report.made,
@@ -160,7 +160,7 @@ fn ask(setup: &Setup, bodies: &[Vec<u8>], end: Instant) -> io::Result<Vec<Seen>>
     while Instant::now() < end {
         for seen in &mut all {
             let body = bodies.iter().find(|body| body.len() == seen.bytes).expect("of these");
-            let (is_put, target) = (seen.method == "PUT", format!("/siege/mine-{}", seen.bytes));
+            let (is_put, target) = (seen.method == "PUT", format!("/overload/mine-{}", seen.bytes));
             let begun = Instant::now();
             let explain = Some(("x-stria-explain".to_owned(), "1".to_owned()));
             let answer =
@@ -190,10 +190,10 @@ fn print_seen(during: &str, seen: &[Seen]) {
         let (size, ms) = (seen.bytes >> 10, seen.p99().as_secs_f64() * 1e3);
         format!("{} {size} KiB {ms:.1} ms (n={})", seen.method, seen.took.len())
     };
-    println!("siege: {during}: p99 {}", seen.iter().map(one).collect::<Vec<_>>().join(", "));
+    println!("overload: {during}: p99 {}", seen.iter().map(one).collect::<Vec<_>>().join(", "));
     let slowest = seen.iter().max_by_key(|seen| seen.took.iter().max());
     if let Some(Seen { method, bytes, took, slowest }) = slowest {
         let slow = took.iter().max().copied().unwrap_or_default();
-        println!("siege: {during}: slowest: {method} {} KiB, {slow:.1?}: {slowest}", bytes >> 10);
+        println!("overload: {during}: slowest: {method} {} KiB, {slow:.1?}: {slowest}", bytes >> 10);
     }
 }

@@ -1,0 +1,513 @@
+//! Injects faults into a simulated cluster: crashes, pauses, partitions and slow drives, some at
+//! the moments when the protocol is most vulnerable.
+//!
+//! Every fault ends, and leaves the node running and connected.
+
+use std::{
+    cell::{Cell, RefCell},
+    pin::Pin,
+    rc::Rc,
+};
+
+use stria_base::PgId;
+use stria_env::sync::{Either, Notify, join_all, race};
+
+use super::{
+    Reachability, SimCluster, address,
+    clients::{Clients, KEYS, PGS, delete, get, pg_of, put},
+    wal::corrupt_last_frame,
+};
+use crate::{oplog, world::World};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// Longest wait for the protocol event that triggers a fault, in nanoseconds.
+const TRIGGER_NS_MAX: u64 = 8 * SECOND_NS;
+/// Maximum number of faults in a burst.
+const BURST_FAULTS: u64 = 5;
+/// How long clients probe at a high rate after a state change, in nanoseconds.
+const FAST_PROBE_NS: u64 = SECOND_NS / 5;
+
+/// Longest time that a clean cluster may take to accept all writes again after losing a node, in
+/// nanoseconds.
+const SERVICE_NS_MAX: u64 = 10 * SECOND_NS;
+/// Longest time that a read of a PG with a healthy primary may take, in nanoseconds. It allows a
+/// few round trips but no timeout.
+const READ_NS_MAX: u64 = 25_000_000;
+/// Longest time that the cluster may take to become clean, in seconds.
+pub(crate) const CLEAN_SECONDS: u64 = 60;
+
+/// A temporary fault of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// The process is killed.
+    Crash,
+    /// The power is cut.
+    PowerCut,
+    /// The process is killed, and the last frame of this PG's WAL is corrupted.
+    Corruption(PgId),
+    /// The process is suspended and later resumed.
+    Pause,
+    /// The node can reach neither its peers nor the control plane.
+    Isolated,
+    /// The node and the control plane cannot reach each other, but peers can reach the node.
+    NoControlPlane,
+    /// The node receives no new maps, but is considered up.
+    StaleMap,
+    /// The node is wrongly marked down, and learns of it.
+    FalseDown,
+    /// The node cannot reach its peers, but the control plane reaches all of them.
+    NoPeers,
+    /// The node's drives are slow.
+    Slow,
+}
+
+/// The faults to choose from. Repeated entries are chosen more often.
+const FAULTS: [Fault; 14] = [
+    Fault::Crash,
+    Fault::Crash,
+    Fault::PowerCut,
+    Fault::PowerCut,
+    Fault::Pause,
+    Fault::Pause,
+    Fault::Isolated,
+    Fault::NoControlPlane,
+    Fault::NoControlPlane,
+    Fault::NoControlPlane,
+    Fault::StaleMap,
+    Fault::FalseDown,
+    Fault::NoPeers,
+    Fault::Slow,
+];
+
+/// The faults that force a failover.
+const OUTAGES: [Fault; 4] = [Fault::Crash, Fault::PowerCut, Fault::Pause, Fault::Isolated];
+
+/// Injects the faults of one simulation.
+pub(crate) struct FaultInjector {
+    nodes: Rc<SimCluster>,
+    clients: Rc<Clients>,
+    /// Whether each node currently has a fault.
+    faulty: Vec<Cell<bool>>,
+    /// Notified to end the current faults early.
+    heal: Notify,
+    /// Longest pause between two probes while nothing has changed recently, in nanoseconds.
+    probe_ns_max: u64,
+}
+
+impl FaultInjector {
+    pub(crate) fn new(nodes: Rc<SimCluster>, clients: Rc<Clients>, probe_ns_max: u64) -> Rc<Self> {
+        let faulty = (0..nodes.count()).map(|_| Cell::new(false)).collect();
+        Rc::new(Self { nodes, clients, faulty, heal: Notify::default(), probe_ns_max })
+    }
+
+    fn world(&self) -> &Rc<World> {
+        &self.nodes.world
+    }
+
+    async fn sleep(&self, ns: u64) {
+        self.world().sleep_until(self.world().now_ns() + ns).await;
+    }
+
+    /// Injects a fault into a node for `ns` nanoseconds.
+    async fn inject(&self, node: u16, fault: Fault, ns: u64) {
+        let (nodes, faulty) = (&self.nodes, &self.faulty[usize::from(node) - 1]);
+        if !nodes.serves(node) || faulty.replace(true) {
+            return;
+        }
+        oplog::record(self.world().now_ns(), name(fault), [u64::from(node), 0, 0, ns]);
+        let is_dead = matches!(fault, Fault::Crash | Fault::PowerCut | Fault::Corruption(_));
+        match fault {
+            Fault::Crash | Fault::PowerCut => nodes.kill(node, fault == Fault::PowerCut),
+            Fault::Corruption(pg) => {
+                nodes.kill(node, false);
+                corrupt_last_frame(nodes, node, pg).await;
+            }
+            Fault::Pause => {
+                // Responses that were in flight arrive when the process resumes.
+                nodes.cut_links(node, true, false);
+                self.sleep(self.world().rng(|rng| rng.below(SECOND_NS / 2))).await;
+                self.world().pause(node);
+                nodes.cut_links(node, false, false);
+            }
+            Fault::Isolated | Fault::NoPeers => nodes.cut_links(node, true, true),
+            Fault::Slow => {
+                nodes.slow_down(node, self.world().rng(|rng| *rng.pick(&[30, 300, 1_000])));
+                if self.world().rng(|rng| rng.chance(2, 3)) {
+                    nodes.mark_slow(node, true);
+                }
+            }
+            Fault::NoControlPlane | Fault::StaleMap | Fault::FalseDown => {}
+        }
+        nodes.set_reachability(node, reachability(fault));
+        if self.world().rng(|rng| rng.chance(1, 2)) {
+            nodes.expire_heartbeat(node);
+        }
+        race(self.sleep(ns), self.heal.notified()).await;
+        match fault {
+            Fault::Pause => self.world().resume(node),
+            Fault::Isolated | Fault::NoPeers => nodes.cut_links(node, false, true),
+            Fault::Slow => {
+                nodes.slow_down(node, 1);
+                nodes.mark_slow(node, false);
+            }
+            _ => {}
+        }
+        nodes.set_reachability(node, Reachability::GOOD);
+        oplog::record(self.world().now_ns(), "node recovers", [u64::from(node), 0, 0, 0]);
+        // The node may have been removed in the meantime.
+        if is_dead && nodes.has(node) {
+            nodes.start(node).await;
+        }
+        faulty.set(false);
+    }
+
+    fn any_pg(&self) -> PgId {
+        PgId(self.world().rng(|rng| rng.below(u64::from(PGS))) as u16)
+    }
+
+    /// Returns a random fault duration in nanoseconds, often close to a timeout of the protocol.
+    fn duration(&self) -> u64 {
+        self.world().rng(|rng| {
+            let most = *rng.pick(&[SECOND_NS / 2, 3 * SECOND_NS, 8 * SECOND_NS, 12 * SECOND_NS]);
+            rng.below(most)
+        })
+    }
+
+    /// Injects a fault into the primary of a PG, and often into a second node, while clients probe
+    /// the PG.
+    pub(crate) async fn fail_primary(self: &Rc<Self>) {
+        let moved = self.moving_pg().await;
+        let pg = moved.unwrap_or_else(|| self.any_pg());
+        let first = self.nodes.primary(pg);
+        let is_over = Rc::new(Cell::new(false));
+        self.world().spawn(self.clone().probe(pg, is_over.clone()));
+        if moved.is_none() && self.world().rng(|rng| rng.chance(1, 2)) {
+            race(self.clients.acknowledged.notified(), self.sleep(SECOND_NS)).await;
+        }
+        let (fault, ns) = (self.world().rng(|rng| *rng.pick(&FAULTS)), self.duration());
+        let second = async {
+            if self.world().rng(|rng| rng.chance(1, 2)) {
+                self.follow_up(pg, first).await;
+            }
+        };
+        both(self.inject(first, fault, ns), second).await;
+        is_over.set(true);
+    }
+
+    /// Injects a fault into the primary of a PG, and then further faults exactly when nodes enter
+    /// new protocol phases. Meanwhile the control plane may be slow, and two nodes may be
+    /// partitioned.
+    pub(crate) async fn burst(self: &Rc<Self>) {
+        let learnt = (0..PGS).map(PgId).find(|pg| self.nodes.moves(*pg));
+        let (pg, is_over) = (learnt.unwrap_or_else(|| self.any_pg()), Rc::new(Cell::new(false)));
+        self.world().spawn(self.clone().probe(pg, is_over.clone()));
+        self.nodes.slow_metadata(self.world().rng(|rng| rng.chance(1, 3)));
+        let ends = [address(self.nodes.any()), address(self.nodes.any())];
+        let ways = [(ends[0], ends[1]), (ends[1], ends[0])].into_iter().filter(|(from, to)| from != to);
+        ways.clone().for_each(|(from, to)| self.nodes.network.cut(from, to));
+        let inject = async |nth: u64| {
+            let mut turned = self.nodes.primary(pg);
+            let turns = self.world().rng(|rng| rng.below(3 * nth + 1)) + u64::from(learnt.is_some());
+            for _ in 0..turns {
+                let Either::First(node) =
+                    race(self.nodes.next_phase_change(pg), self.sleep(TRIGGER_NS_MAX)).await
+                else {
+                    return;
+                };
+                turned = node;
+            }
+            let nodes = [turned, self.nodes.primary(pg), self.nodes.any()];
+            let (node, fault) = self.world().rng(|rng| (*rng.pick(&nodes), *rng.pick(&FAULTS)));
+            if self.world().rng(|rng| rng.chance(1, 3)) {
+                self.heal.notify_all();
+            }
+            self.inject(node, fault, self.duration()).await;
+        };
+        join_all((0..BURST_FAULTS).map(inject)).await;
+        ways.for_each(|(from, to)| self.nodes.network.heal(from, to));
+        self.nodes.slow_metadata(false);
+        is_over.set(true);
+    }
+
+    /// If PGs are moving, waits until the acting set of one changes, and returns that PG.
+    async fn moving_pg(&self) -> Option<PgId> {
+        if !(0..PGS).any(|pg| self.nodes.moves(PgId(pg))) || self.world().rng(|rng| rng.chance(1, 4)) {
+            return None;
+        }
+        let acting = || (0..PGS).map(|pg| self.nodes.acting(PgId(pg)));
+        let (before, until_ns): (Vec<_>, _) = (acting().collect(), self.world().now_ns() + TRIGGER_NS_MAX);
+        while self.world().now_ns() < until_ns {
+            if let Some(pg) = acting().zip(&before).position(|(now, before)| now != *before) {
+                self.sleep(self.world().rng(|rng| rng.below(SECOND_NS / 10))).await;
+                return Some(PgId(pg as u16));
+            }
+            self.sleep(SECOND_NS / 500).await;
+        }
+        None
+    }
+
+    /// Injects a fault into a second node, either at once or after it has taken over from the
+    /// first.
+    async fn follow_up(&self, pg: PgId, first: u16) {
+        let until_ns = self.world().now_ns() + TRIGGER_NS_MAX;
+        let is_serving = |node: &u16| *node != first && self.nodes.is_serving(*node, pg);
+        let leader = || (1..=self.nodes.count()).find(is_serving);
+        if self.world().rng(|rng| rng.chance(2, 3)) {
+            while leader().is_none() && self.world().now_ns() < until_ns {
+                self.sleep(SECOND_NS / 1_000).await;
+            }
+        }
+        let most_ns = self.world().rng(|rng| *rng.pick(&[SECOND_NS / 100, SECOND_NS / 3]));
+        self.sleep(self.world().rng(|rng| rng.below(most_ns))).await;
+        let second = leader().filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
+        let (fault, ns) = (self.world().rng(|rng| *rng.pick(&FAULTS)), self.duration());
+        if self.world().rng(|rng| rng.chance(1, 2)) {
+            // The first node returns as the second one fails.
+            self.heal.notify_all();
+        }
+        self.inject(second.unwrap_or_else(|| self.nodes.any()), fault, ns).await;
+    }
+
+    /// Writes a key of `pg` through healthy nodes and reads it through faulty ones, until `is_over`
+    /// is set.
+    async fn probe(self: Rc<Self>, pg: PgId, is_over: Rc<Cell<bool>>) {
+        let key = (0..KEYS).find(|key| pg_of(*key) == pg).expect("each has keys");
+        let is_faulty = |node: u16| self.faulty[usize::from(node) - 1].get();
+        // Most bugs show right after a node fails, returns or starts to serve.
+        let (known, changed_ns) = (RefCell::new(Vec::new()), Cell::new(0));
+        let pause = async |close_ns: u64| {
+            let until_ns = self.world().now_ns() + self.world().rng(|rng| rng.below(self.probe_ns_max));
+            loop {
+                self.sleep(self.world().rng(|rng| rng.below(close_ns))).await;
+                let state = |node| (is_faulty(node), self.nodes.is_serving(node, pg));
+                let now: Vec<_> = (1..=self.nodes.count()).map(state).collect();
+                if known.replace(now) != *known.borrow() {
+                    changed_ns.set(self.world().now_ns());
+                }
+                if !(changed_ns.get() + FAST_PROBE_NS..until_ns).contains(&self.world().now_ns()) {
+                    break;
+                }
+            }
+        };
+        let reads = async {
+            while !is_over.get() {
+                pause(SECOND_NS / 50).await;
+                let faulty: Vec<u16> = (1..=self.nodes.count()).filter(|node| is_faulty(*node)).collect();
+                let node = match &faulty[..] {
+                    [] => self.nodes.any(),
+                    some => self.world().rng(|rng| *rng.pick(some)),
+                };
+                self.clients.read(node, key, SECOND_NS / 10).await;
+            }
+        };
+        let writes = async {
+            while !is_over.get() {
+                pause(SECOND_NS / 20).await;
+                let node = self.nodes.any();
+                if !is_faulty(node) {
+                    self.clients.write(node, key, 10 * SECOND_NS).await;
+                }
+            }
+        };
+        both(reads, writes).await;
+    }
+
+    /// Takes one node of a clean cluster down for a long time. Checks that all PGs soon accept
+    /// writes again, and that PGs with another primary serve reads without interruption.
+    pub(crate) async fn long_outage(&self) {
+        assert!(
+            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            "the cluster is not clean{}",
+            self.nodes.describe()
+        );
+        let (node, fault) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
+        let until_ns = self.world().now_ns() + SERVICE_NS_MAX;
+        let write = async |key| {
+            while self.world().now_ns() < until_ns {
+                let at = self.nodes.any();
+                if at != node && self.clients.write(at, key, until_ns - self.world().now_ns()).await {
+                    return;
+                }
+                self.sleep(SECOND_NS / 100).await;
+            }
+            panic!("key {key} cannot be written without node {node}{}", self.nodes.describe());
+        };
+        let writes = async { drop(join_all((0..u64::from(PGS)).map(write)).await) };
+        // With two replicas, the primary needs the other one's lease.
+        let is_spared =
+            |key: &u64| self.nodes.primary(pg_of(*key)) != node && self.nodes.acting(pg_of(*key)).len() > 2;
+        let spared: Vec<u64> = (0..KEYS).filter(is_spared).collect();
+        let reads = async {
+            while self.world().now_ns() < until_ns && !spared.is_empty() {
+                self.sleep(self.world().rng(|rng| rng.below(4 * READ_NS_MAX))).await;
+                let (at, key) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&spared)));
+                let is_read = at == node || self.clients.read(at, key, READ_NS_MAX).await;
+                assert!(is_read, "key {key} waits for node {node}{}", self.nodes.describe());
+            }
+        };
+        both(self.inject(node, fault, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
+    }
+
+    /// Corrupts an acknowledged write on one of the two replicas that have it. The other one often
+    /// fails too, and the corrupt one often restarts twice.
+    ///
+    /// # Panics
+    /// When the cluster does not recover.
+    pub(crate) async fn corrupt_tail(self: &Rc<Self>) {
+        assert!(
+            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            "the cluster is not clean{}",
+            self.nodes.describe()
+        );
+        if !self.nodes.is_fully_redundant() {
+            return;
+        }
+        let (pg, is_over) = (self.any_pg(), Rc::new(Cell::new(false)));
+        let mut acting = self.nodes.acting(pg);
+        acting.rotate_left(self.world().rng(|rng| rng.below(3)) as usize);
+        let [lagging, corrupt, intact] = acting[..] else { unreachable!("it has three members") };
+        self.world().spawn(self.clone().probe(pg, is_over.clone()));
+        let any_of = |faults: &[Fault]| self.world().rng(|rng| *rng.pick(faults));
+        let faults = async {
+            let key = (0..KEYS).find(|key| pg_of(*key) == pg).expect("each has keys");
+            self.clients.write(corrupt, key, SERVICE_NS_MAX).await;
+            // The lagging replica returns at once.
+            self.heal.notify_all();
+            let restarts = async {
+                self.inject(corrupt, Fault::Corruption(pg), self.duration() / 4).await;
+                if self.world().rng(|rng| rng.chance(1, 2)) {
+                    self.sleep(self.duration() / 4).await;
+                    self.inject(corrupt, any_of(&OUTAGES), self.duration() / 4).await;
+                }
+            };
+            let other = async {
+                if self.world().rng(|rng| rng.chance(1, 3)) {
+                    self.sleep(self.duration() / 2).await;
+                }
+                self.inject(intact, any_of(&FAULTS), SERVICE_NS_MAX / 2 + self.duration()).await;
+            };
+            both(restarts, other).await;
+        };
+        both(self.inject(lagging, any_of(&OUTAGES), 2 * SERVICE_NS_MAX), faults).await;
+        is_over.set(true);
+        assert!(
+            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            "the cluster is not clean{}",
+            self.nodes.describe()
+        );
+    }
+
+    /// Writes to a clean cluster until a drive is full, and then takes a node down. Checks that all
+    /// objects can be read and deleted without it.
+    pub(crate) async fn fill_up(&self) {
+        assert!(
+            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            "the cluster is not clean{}",
+            self.nodes.describe()
+        );
+        // These keys belong to one PG, are unversioned, and are not used by the other clients.
+        let (first, bytes) = self.world().rng(|rng| (rng.below(3), rng.between(20_000, 200_000)));
+        let key = |number: u64| first + number * KEYS;
+        let fill = async |at: u16, mut count: u64, most: u64| {
+            while count < most
+                && put(&self.nodes.routers(at)[0], key(count + 1), count + 1, bytes).await.is_ok()
+            {
+                count += 1;
+            }
+            count
+        };
+        let count = fill(self.nodes.any(), 0, u64::MAX).await;
+        let (node, fault) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
+        let other = if node == 1 { 2 } else { 1 };
+        let empty = async {
+            self.sleep(SERVICE_NS_MAX).await;
+            // Without the full node the others accept more writes. It may return before these are
+            // deleted, and then has no space for them.
+            let more = fill(other, count, count + count / 4).await;
+            if more > count && self.world().rng(|rng| rng.chance(2, 3)) {
+                self.heal.notify_all();
+                self.sleep(SERVICE_NS_MAX).await;
+            }
+            let (router, count) = (self.nodes.routers(other).remove(0), more);
+            for number in 1..=count {
+                let found = get(&router, key(number)).await;
+                let deleted = delete(&router, key(number)).await;
+                let is_well = found.as_ref().is_ok_and(|found| *found == number) && deleted.is_ok();
+                assert!(
+                    is_well,
+                    "object {number} on a full drive: {found:?}, {deleted:?}{}",
+                    self.nodes.describe()
+                );
+            }
+            self.heal.notify_all();
+        };
+        both(self.inject(node, fault, CLEAN_SECONDS * SECOND_NS), empty).await;
+    }
+
+    /// Cuts the power of all nodes at once and restarts them one by one. Often one primary keeps
+    /// its power, but loses contact with the control plane.
+    pub(crate) async fn blackout(self: &Rc<Self>) {
+        let pg = self.any_pg();
+        let spared = Some(self.nodes.primary(pg)).filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
+        let is_over = Rc::new(Cell::new(false));
+        self.world().spawn(self.clone().probe(pg, is_over.clone()));
+        if let Some(primary) = spared.filter(|_| self.world().rng(|rng| rng.chance(2, 3))) {
+            self.write_with_slow_replicas(pg, primary).await;
+        }
+        let most_ns = self.world().rng(|rng| *rng.pick(&[SECOND_NS / 5, 3 * SECOND_NS]));
+        let faults = (1..=self.nodes.count()).map(|node| {
+            let ns = self.world().rng(|rng| rng.below(most_ns));
+            match spared == Some(node) {
+                true => self.inject(node, Fault::NoControlPlane, ns + 3 * SECOND_NS),
+                false => self.inject(node, Fault::PowerCut, ns),
+            }
+        });
+        join_all(faults).await;
+        is_over.set(true);
+    }
+
+    /// Writes the keys of a PG while the drives of all other replicas are slow. A write that they
+    /// acknowledged prematurely is then not yet durable when this returns.
+    async fn write_with_slow_replicas(&self, pg: PgId, primary: u16) {
+        let others = || (1..=self.nodes.count()).filter(|node| *node != primary);
+        others().for_each(|node| self.nodes.slow_down(node, 300));
+        let keys = (0..KEYS).filter(|key| pg_of(*key) == pg);
+        join_all(keys.map(|key| self.clients.write(primary, key, SECOND_NS))).await;
+        others().for_each(|node| self.nodes.slow_down(node, 1));
+    }
+}
+
+/// Runs two futures concurrently.
+async fn both(one: impl Future<Output = ()>, other: impl Future<Output = ()>) {
+    let all: [Pin<Box<dyn Future<Output = ()>>>; 2] = [Box::pin(one), Box::pin(other)];
+    join_all(all).await;
+}
+
+/// Returns the connectivity to the control plane during a fault.
+fn reachability(fault: Fault) -> Reachability {
+    match fault {
+        Fault::Crash | Fault::PowerCut | Fault::Corruption(_) | Fault::NoPeers | Fault::Slow => {
+            Reachability::GOOD
+        }
+        Fault::Pause | Fault::Isolated | Fault::NoControlPlane => {
+            Reachability { receives_maps: false, sends_heartbeats: false }
+        }
+        Fault::StaleMap => Reachability { receives_maps: false, sends_heartbeats: true },
+        Fault::FalseDown => Reachability { receives_maps: true, sends_heartbeats: false },
+    }
+}
+
+fn name(fault: Fault) -> &'static str {
+    match fault {
+        Fault::Crash => "node crashes",
+        Fault::PowerCut => "node loses power",
+        Fault::Corruption(_) => "node dies with a corrupt last frame",
+        Fault::Pause => "node is paused",
+        Fault::Isolated => "node is isolated",
+        Fault::NoControlPlane => "node loses contact with the control plane",
+        Fault::StaleMap => "node receives no new maps",
+        Fault::FalseDown => "node is wrongly marked down",
+        Fault::NoPeers => "node cannot reach its peers",
+        Fault::Slow => "node has slow drives",
+    }
+}
