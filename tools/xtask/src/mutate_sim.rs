@@ -295,7 +295,7 @@ fn test_all(
     let mut verdicts = Vec::new();
     while let Some(patch) = patches.get(next.fetch_add(1, Ordering::Relaxed)) {
         // A patch that does not apply or build any more counts as not caught, and the others are still tried.
-        let caught = test_mutant(place, patch).flatten().filter(|caught| sound.misses(caught));
+        let caught = test_mutant(dir, patch).flatten().filter(|caught| sound.misses(caught));
         let verdict = Verdict { name: copies::name(patch), caught };
         copies::refresh(&dir.copy)?;
         let should_continue = report(&verdict);

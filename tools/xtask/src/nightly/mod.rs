@@ -24,7 +24,7 @@ use self::{
 use crate::{
     conformance, copies, mutate_sim,
     packages::Packages,
-    run::{OWN_PROGRAM, Profile, Programs, cargo, command, exit, output, succeeds, target, top},
+    run::{OWN_PROGRAM, Profile, Programs, cargo, command, exit, output, succeeds, target},
     suites,
 };
 
