@@ -1,4 +1,4 @@
-//! What the simulated clients store: values that can be recognised when they are read, and bodies
+//! The test data of the simulated clients: values that are recognizable when read, and bodies
 //! that can be computed from a number.
 //!
 //! Invariant: a value's metadata decodes to the value, and its body can be made again from its
