@@ -72,6 +72,11 @@ pub async fn execute_for_core(request: &LockRequest, cluster: Option<&ClusterHan
     execute(request, cluster, &exemption).await
 }
 
+fn is_valid_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte))
+}
+
 async fn execute(
     request: &LockRequest,
     cluster: Option<&ClusterHandle>,
@@ -83,14 +88,9 @@ async fn execute(
             "locks need a cluster, and this server is standalone: see docs/cluster.md",
         );
     };
-    let path = &request.path;
-    let mut parts = path.split('/').skip(1);
+    let mut parts = request.path.split('/').skip(1);
     let (name, ticket) = (parts.next().unwrap_or_default(), parts.next());
-    let is_name = |name: &str| {
-        name.len() <= NAME_BYTES_MAX
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte))
-    };
-    if !is_name(name) || parts.next().is_some() {
+    if !is_valid_name(name) || parts.next().is_some() {
         return text_response(
             StatusCode::BAD_REQUEST,
             "a lock name may have at most 128 characters: letters, digits and -_.:",

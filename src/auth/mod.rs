@@ -218,7 +218,7 @@ pub fn may_list_all_buckets(request: &Request<'_>) -> Result<bool, S3Error> {
     let Some(rights) = principal.and_then(|principal| principal.permissions.as_deref()) else {
         return Err(error);
     };
-    let question = AccessRequest {
+    let access = AccessRequest {
         action: ListAllMyBuckets,
         resource: "*",
         principal,
@@ -226,7 +226,7 @@ pub fn may_list_all_buckets(request: &Request<'_>) -> Result<bool, S3Error> {
     };
     let mut of_aws = rights.policies().filter(|policy| policy.dialect() == Dialect::Aws);
     let is_filtered = rights.policies().any(|policy| policy.dialect() == Dialect::Minio)
-        && !of_aws.any(|policy| policy.evaluate(&question) == Verdict::Denied);
+        && !of_aws.any(|policy| policy.evaluate(&access) == Verdict::Denied);
     if is_filtered { Ok(false) } else { Err(error) }
 }
 

@@ -335,6 +335,12 @@ impl Reader<'_> {
     }
 }
 
+/// Returns the default of `index-memory`. A cluster node gets less, because it also buffers records
+/// for its replicas, and with a small budget the program itself takes a large part.
+fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
+    if is_in_cluster { (memory_bytes - (64 << 20).min(memory_bytes / 4)) / 3 } else { memory_bytes / 2 }
+}
+
 fn build(values: &Values) -> Result<Config, ConfigError> {
     let read = Reader(values);
     let (root_access_key, root_secret_key) = root_keys(&read)?;
@@ -351,12 +357,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
     let levels = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
     let cluster = cluster::read(&read, sync(&read)?)?;
-    // A cluster node also buffers records for its replicas. With a small budget, the program itself
-    // takes a large part.
-    let index_bytes = match cluster {
-        Some(_) => (memory_bytes - (64 << 20).min(memory_bytes / 4)) / 3,
-        None => memory_bytes / 2,
-    };
+    let index_bytes = default_index_bytes(memory_bytes, cluster.is_some());
     Ok(Config {
         given: values.keys().copied().collect(),
         notes: Vec::new(),

@@ -141,16 +141,14 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let Start { config, shared, port, inbox, control, snapshot, ready, tls, shard_handle, .. } = start;
     let router = Router::start(env.clone(), port);
     let stats = shard_handle.as_ref().map(|(shard_handle, _)| shard_handle.stats.clone());
-    let store = StoreFiles {
-        identity: start.identity,
-        volumes: start.volumes,
-        allow_missing_volumes: start.allow_missing_volumes,
-    };
+    let Start { identity, volumes, allow_missing_volumes, .. } = start;
+    let store = StoreFiles { identity, volumes, allow_missing_volumes };
     let is_in_cluster = shard_handle.is_some();
     let joining =
         shard_handle.map(|shard_handle| joining(shard_handle, &env, &config, shares.pg_log, &snapshot));
     let state = (snapshot.clone(), joining, control.clone());
-    let opened = match open_core(&router, &config, &shared, store, state, shares).await {
+    let opened = open_core(&router, &config, &shared, store, state, shares).await;
+    let OpenCore { events, listener, how, beginning } = match opened {
         Ok(opened) => opened,
         Err(error) => {
             router.stop().await;
@@ -161,7 +159,6 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
             return true;
         }
     };
-    let OpenCore { events, listener, how, beginning } = opened;
     let identities = Identities::new(shared.identities.clone(), snapshot.accounts.clone());
     let state = Rc::new(CoreState {
         logs: CoreLogs::new(&env, &shared.logs),
@@ -171,7 +168,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         shared,
         control,
         identities: RefCell::new(Rc::new(identities)),
-        snapshot: RefCell::new(snapshot),
+        snapshot: RefCell::new(snapshot.clone()),
         sessions: RefCell::default(),
         keys: RefCell::new(KeyCache::new()),
         tls: RefCell::new(tls),
@@ -187,8 +184,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         shares: FairShare::new(shares.budgets()),
         connections: Cell::new(0),
     });
-    let first = state.snapshot.borrow().clone();
-    state.install_snapshot(first);
+    state.install_snapshot(snapshot);
     let (fresh, is_fresh) = oneshot();
     env.spawn(handle_messages(state.clone(), inbox, fresh));
     let (starting, timeout_ns) = (state.clone(), config.shutdown_timeout_s * 1_000_000_000);
@@ -205,8 +201,13 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         is_fresh.await;
         state.shared.cores_with_pending_bodies.fetch_add(1, Ordering::Relaxed);
     }
-    accept(&state, &listener).await;
-    match race(end(&state, timeout_ns), reject_new_connections(&state, &listener)).await {
+    serve_until_stopped(&state, &listener, timeout_ns).await
+}
+
+/// Accepts connections until the server stops, then shuts down. Returns whether all writes are durable.
+async fn serve_until_stopped(state: &Rc<CoreState>, listener: &TcpListener, timeout_ns: u64) -> bool {
+    accept(state, listener).await;
+    match race(end(state, timeout_ns), reject_new_connections(state, listener)).await {
         Either::First(is_durable) => is_durable,
         Either::Second(never) => match never {},
     }

@@ -114,10 +114,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     note_settled(&ready, &mut record, config.cores)?;
     directory.write_store(&record)?;
     let watched = Arc::new(WatchedFile::all(&volumes, &directory.meta_path()?));
-    let about = ServerInfo {
-        cluster: consensus.cluster_handle(),
-        ..about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone())
-    };
+    let about = about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone());
+    let about = ServerInfo { cluster: consensus.cluster_handle(), ..about };
     let control = Control {
         consensus,
         cores: cores.inboxes,
