@@ -114,7 +114,7 @@ fn a_stopped_store_is_copied_too_and_nothing_is_overwritten() {
     drop(server);
     let (code, said) = run(&mut stria(&["backup", text(&copy)], &data));
     assert!(code == 0 && said.contains("stria serve --data"), "{said}");
-    assert!(said.contains("not in it       the server's options and root's credentials"), "{said}");
+    assert!(said.contains("not included    the server's options and root's credentials"), "{said}");
     let (code, said) = run(&mut stria(&["backup", text(&copy)], &data));
     assert!(code == 1 && said.contains("is not empty"), "{said}");
     let server = Server::start(&copy);

@@ -62,7 +62,7 @@ fn the_phases_of_requests_sum_up_to_their_time() {
     let bucket = |bound: &str| {
         sum(&page, &format!("stria_request_duration_seconds_bucket{{operation=\"PutObject\",le=\"{bound}\""))
     };
-    assert_eq!((bucket("0.25"), bucket("60.0"), bucket("+Inf")), (0.0, 1.0, 1.0));
+    assert_eq!((bucket("0.25"), bucket("60"), bucket("+Inf")), (0.0, 1.0, 1.0));
 }
 
 #[test]

@@ -119,7 +119,7 @@ fn nothing_is_served_when_rows_may_lie_elsewhere_or_all_volumes_are_missing() {
     server.stop();
     hide(folder.path());
     let said = refused(&mut on_cores(folder.path(), "1"));
-    assert!(said.contains("0001") && said.contains("drive may be missing"), "{said}");
+    assert!(said.contains("0001") && said.contains("if a drive is missing"), "{said}");
     fs::rename(folder.path().join("volumes/0000"), folder.path().join("hidden-too")).expect("moved");
     let said = refused(&mut command(Ports::free(), folder.path()));
     assert!(said.contains("no volume of the store can be read"), "{said}");
@@ -182,7 +182,7 @@ fn after_a_drive_is_gone_for_good_the_loss_is_named_and_the_rest_goes_on() {
     assert!(code == 0 && said.contains("nothing is lost"), "{said}");
     hide(folder.path());
     let (code, said) = replace(folder.path(), &[]);
-    assert!(code == 3 && said.contains("half: ") && said.contains("nothing was written"), "{said}");
+    assert!(code == 3 && said.contains("half: ") && said.contains("nothing was changed"), "{said}");
     let (code, said) = replace(folder.path(), &["--accept-loss"]);
     assert!(code == 0 && said.contains("volumes/0001-1"), "{said}");
     // The old drive comes back too late: it is not taken for the new one.

@@ -241,7 +241,7 @@ fn what_is_fixed_or_missing_is_named_at_the_start() {
     Server::start_with(&data, &["--pg-count", "64"]).stop();
     assert!(
         refused(&["--pg-count", "128"])
-            .contains("pg-count is fixed when a store is made, and this one was made with 64")
+            .contains("pg-count is fixed when a store is created, and this one was created with 64")
     );
     Server::start_with(&data, &["--pg-count", "64"]).stop();
     let keys = data.join("encryption.keys");
@@ -255,7 +255,7 @@ fn what_is_fixed_or_missing_is_named_at_the_start() {
         "{said}"
     );
     let said = refused(&["--tls-cert", "/nowhere", "--tls-key", "/nowhere"]);
-    assert!(said.contains("there is no file /nowhere"), "{said}");
+    assert!(said.contains("cannot read /nowhere"), "{said}");
 }
 
 /// A former bug: every start took another segment for the log, so 25 small objects occupied hundreds of megabytes

@@ -99,7 +99,7 @@ fn a_log_that_was_moved_away_begins_anew_and_the_server_goes_on() {
     assert_eq!(lines(&moved, 1).len(), 1);
     let nowhere = folder.path().join("none/log").to_str().expect("UTF-8").to_owned();
     let said = refused_with(&data, &["--request-log".to_owned(), nowhere]);
-    assert!(said.contains("give a file in a folder that is there, with --request-log"), "{said}");
+    assert!(said.contains("set --request-log to a file in an existing directory"), "{said}");
 }
 
 #[test]

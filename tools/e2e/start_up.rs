@@ -29,7 +29,7 @@ fn a_readable_configuration_file_is_reported_if_it_has_secrets() {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("set");
         Server::start_logged_with(&data, &log, &["--config", file.to_str().expect("UTF-8")]).stop();
         assert_eq!(
-            fs::read_to_string(&log).expect("a log").contains("stria.toml has mode 0644"),
+            fs::read_to_string(&log).expect("a log").contains("stria.toml contains secrets but is accessible to other users (mode 0644)"),
             is_reported
         );
     }
@@ -41,5 +41,5 @@ fn a_small_memory_budget_names_fewer_cores_than_were_asked_for() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
     command.args(["serve", "--cores=128", "--memory=4G", "--data"]).arg(folder.path()).stdout(Stdio::null());
     let said = refused(&mut command);
-    assert!(said.contains("room for 126 cores, not 128"), "{said}");
+    assert!(said.contains("enough for 126 cores, not 128"), "{said}");
 }
