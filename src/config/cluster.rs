@@ -195,7 +195,7 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         }
         _ => {
             let wanted = format!(
-                "use {BROADCAST}:N or {DNS}:N:NAME as the only seed, where nodes 1 to N bootstrap the cluster and N is at least {NODES_MIN}; the port is taken from node-listen"
+                "use {BROADCAST}:3 or {DNS}:3:NAME as the only seed, where 3 (at least {NODES_MIN}) is the number of nodes that bootstrap the cluster; the port is taken from node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }

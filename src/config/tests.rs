@@ -228,7 +228,7 @@ fn common_variables_of_clusters_are_options_or_refused() {
     let addresses = [config.listen, cluster.listen, config.admin_listen].map(|address| address.to_string());
     assert_eq!(addresses, ["0.0.0.0:9001", "127.0.0.1:7001", "127.0.0.1:81"]);
     assert_eq!((config.data.to_str(), cluster.is_witness, cluster.seeds.len()), (Some("/srv/s"), true, 3));
-    assert_eq!(config.notes, ["CLUSTER_NAME has no effect: nodes know their cluster by its secret"]);
+    assert_eq!(config.notes, ["CLUSTER_NAME has no effect: a cluster is identified by its secret"]);
     for (name, value) in [
         ("REPLICATION_FACTOR", "1"),
         ("REPLICATION_STRATEGY", "async"),

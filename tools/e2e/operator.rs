@@ -37,7 +37,7 @@ fn wait_for(log: &Path, words: &str) {
 }
 
 /// Number of requests that the server works on, on all its cores.
-fn under_way(server: &Server) -> usize {
+fn in_flight(server: &Server) -> usize {
     let metrics = admin(server.ports, "/metrics").expect(200).text();
     let of_core = |line: &str| {
         let (name, count) = line.rsplit_once(' ')?;
@@ -53,7 +53,7 @@ pub fn half_sent(server: &Server, request: &Request) -> (Connection, Vec<u8>) {
     let (first, rest) = body.split_at(body.len() / 2);
     connection.write(&head);
     connection.write(first);
-    while under_way(server) != 1 {
+    while in_flight(server) != 1 {
         sleep(Duration::from_millis(20));
     }
     (connection, rest.to_vec())
@@ -67,7 +67,7 @@ fn a_stop_says_what_it_waits_for_and_turns_load_balancers_away() {
     put("/kept", "").send_to(server.ports.s3).expect(200);
     let (mut slow, rest) = half_sent(&server, &put("/kept/slow", body(200_000, 1)));
     server.signal("INT");
-    wait_for(&log, "stopping: 1 requests under way; Ctrl-C again stops now");
+    wait_for(&log, "stopping: 1 requests in flight; press Ctrl-C again to stop immediately");
     assert!(admin(server.ports, "/health").expect(503).text().contains("\"status\":\"stopping\""));
     let mut check = Connection::open_to(server.ports.s3);
     check.write(b"GET /-/health HTTP/1.1\r\nhost: x\r\n\r\n");
@@ -89,7 +89,7 @@ fn a_second_signal_does_not_wait_and_loses_nothing() {
     }
     let _slow = half_sent(&server, &put("/kept/slow", body(200_000, 1)));
     server.signal("TERM");
-    wait_for(&log, "stopping: 1 requests under way");
+    wait_for(&log, "stopping: 1 requests in flight");
     server.signal("TERM");
     assert!(server.wait().success());
     wait_for(&log, "stopping now");
@@ -105,7 +105,7 @@ const COPIED_BYTES: usize = 64 << 20;
 /// Starts this many copies of one object, every other one as a part of an upload, and waits until the server works on
 /// `served_min` of them: of many copies of one client it refuses some. Returns the targets and connections of the copies,
 /// and the id of the upload.
-fn copies_under_way(server: &Server, count: usize, served_min: usize) -> (Vec<(String, Connection)>, String) {
+fn copies_in_flight(server: &Server, count: usize, served_min: usize) -> (Vec<(String, Connection)>, String) {
     let port = server.ports.s3;
     let upload = post("/kept/whole?uploads", "").send_to(port).expect(200);
     let id = upload.element("UploadId").expect("an id");
@@ -119,7 +119,7 @@ fn copies_under_way(server: &Server, count: usize, served_min: usize) -> (Vec<(S
         (target, connection)
     };
     let copies = (0..count).map(copy).collect();
-    crate::client::wait_for("copies", || (under_way(server) >= served_min).then_some(()));
+    crate::client::wait_for("copies", || (in_flight(server) >= served_min).then_some(()));
     (copies, id)
 }
 
@@ -131,7 +131,7 @@ fn a_stop_lets_copies_end_and_loses_none() {
     let data = body(COPIED_BYTES, 1);
     put("/kept", "").send_to(server.ports.s3).expect(200);
     put("/kept/from", data.clone()).send_to(server.ports.s3).expect(200);
-    let (copies, id) = copies_under_way(&server, 4, 4);
+    let (copies, id) = copies_in_flight(&server, 4, 4);
     server.signal("TERM");
     let answer = |(target, mut copy): (String, Connection)| (target, copy.answer("PUT").expect(200));
     let answers: Vec<_> = copies.into_iter().map(answer).collect();
@@ -153,7 +153,7 @@ fn a_stop_ends_copies_that_take_too_long() {
     let mut server = Server::start_with(folder.path(), &["--shutdown-timeout", "0s"]);
     put("/kept", "").send_to(server.ports.s3).expect(200);
     put("/kept/from", data.clone()).send_to(server.ports.s3).expect(200);
-    let (mut copies, _) = copies_under_way(&server, 24, 12);
+    let (mut copies, _) = copies_in_flight(&server, 24, 12);
     server.signal("TERM");
     assert!(server.wait().success());
     assert!(copies.iter_mut().any(|(_, copy)| copy.try_answer("PUT").is_none()), "the stop waited for all");
@@ -228,7 +228,7 @@ fn inspect_shows_parts_and_says_when_there_is_nothing() {
     fs::write(&text, vec![b'x'; 5 << 20]).expect("written");
     for nothing in [text.to_str().expect("UTF-8"), "/nowhere"] {
         let (code, said) = stria(&["inspect", nothing]);
-        assert!(code == 1 && said.contains("is no store"), "{said}");
+        assert!(code == 1 && said.contains("is not a store"), "{said}");
     }
 }
 

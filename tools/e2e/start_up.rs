@@ -29,7 +29,9 @@ fn a_readable_configuration_file_is_reported_if_it_has_secrets() {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("set");
         Server::start_logged_with(&data, &log, &["--config", file.to_str().expect("UTF-8")]).stop();
         assert_eq!(
-            fs::read_to_string(&log).expect("a log").contains("stria.toml contains secrets but is accessible to other users (mode 0644)"),
+            fs::read_to_string(&log)
+                .expect("a log")
+                .contains("stria.toml contains secrets but is accessible to other users (mode 0644)"),
             is_reported
         );
     }

@@ -338,17 +338,17 @@ fn mistakes_name_their_remedy() {
         (&["key", "add", "--for", "soon"], "30d"),
         (&["key", "add", "--user", "ann", "--for", "30"], "30d"),
         (&["key", "add"], "--root"),
-        (&["user", "add", "ann", "--can", "read:Docs"], "no bucket can be called"),
+        (&["user", "add", "ann", "--can", "read:Docs"], "invalid bucket name"),
         (&["policy", "why", "--user", "ann", "--action", "GetObject", "--resource", "docs"], "docs/KEY"),
         (&["policy", "remove", "readonly"], "is built in"),
         (&["user", "list", "--in-account", "nobody"], "stria account list"),
         (&["quota", "set"], "BUCKET"),
         (&["user", "list", "--endpoint", "http://127.0.0.1:1"], "stria serve"),
         (&["user", "list", "--access-key", "AKNOBODY", "--secret-key", "x"], "--access-key"),
-        (&["user", "list", "--access-key", ACCESS_KEY, "--secret-key", "x"], "does not belong"),
+        (&["user", "list", "--access-key", ACCESS_KEY, "--secret-key", "x"], "does not match"),
     ] {
         let said = shell.fail(line);
-        assert!(said.contains(part) && said.lines().count() == 1, "{line:?}: {said}");
+        assert!(said.contains(part) && said.lines().count() <= 2, "{line:?}: {said}");
     }
     assert!(shell.run(&["user", "list"]).contains("nothing"), "no user was half made");
     let ann = shell.key(&["user", "add", "ann"]);

@@ -200,8 +200,8 @@ fn invalid_frame_closes_the_connection_after_earlier_frames() {
             (bytes[..9].to_vec(), cut),
             (bytes[..40].to_vec(), cut),
             (bytes[..bytes.len() - 1].to_vec(), cut),
-            (wrong_checksum, LinkError::Malformed("a wrong checksum")),
-            (too_long, LinkError::Malformed("a length above the limit")),
+            (wrong_checksum, LinkError::Malformed("frame checksum mismatch")),
+            (too_long, LinkError::Malformed("frame length exceeds the limit")),
         ];
         for (end, expected) in cases {
             send_raw(node, [&bytes[..], &end].concat());
