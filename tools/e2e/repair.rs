@@ -85,7 +85,7 @@ fn damaged_runs_come_from_the_log() {
         flip_at(&run, at + 70);
     }
     let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 2 && said.contains("runs of 3 placement groups"), "{code} {said}");
+    assert!(code == 2 && said.contains("index checkpoints of 3 PGs"), "{code} {said}");
     let (code, said) = stria(folder.path(), &["fsck", "--repair"]);
     assert!(code == 0 && said.contains("rebuilt the index"), "{code} {said}");
     let server = Server::start(folder.path());
