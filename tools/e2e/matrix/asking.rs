@@ -23,7 +23,7 @@ pub const BUCKET: &str = "/matrix";
 pub const KEYS: [&str; 2] = ["key", "missing"];
 /// Kinds of calls to storage that do not count, because an earlier read or scrubbing makes them, not the
 /// request.
-const BESIDE: [&str; 2] = ["Unpin", "NameSpace"];
+const BESIDE: [&str; 2] = ["Unpin", "GetReferencedSpace"];
 
 /// How a request says who sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
