@@ -105,6 +105,9 @@ pub struct SimCluster {
     pub log_bytes_max: Cell<usize>,
     /// Whether nodes that start from now on scrub continuously.
     pub scrubs: Cell<bool>,
+    /// Whether heartbeats include the WAL flush latency, from which the supervisor detects slow and
+    /// hung drives.
+    pub reports_flush_latency: Cell<bool>,
     /// Longest delay until a map change is committed, in nanoseconds.
     decision_ns_max: Cell<u64>,
     watch: InvariantChecker,
@@ -140,6 +143,7 @@ impl SimCluster {
             config,
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             scrubs: Cell::new(true),
+            reports_flush_latency: Cell::new(true),
             decision_ns_max: Cell::new(DECISION_NS_MAX),
             watch: InvariantChecker::new(machines.len(), config.pg_count),
             world,
@@ -403,6 +407,7 @@ impl SimCluster {
                     .filter_map(of_core)
                     .fold(NodeStats::default(), NodeStats::merge);
             }
+            peer.heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
             peer.heartbeat.reachable = reachable;
             peer.last_seen = MonoTime::from_nanos(self.last_heartbeat_ns[nth].get());
         }

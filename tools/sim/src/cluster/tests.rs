@@ -220,6 +220,8 @@ fn slow_backfill_spares_the_last_complete_replica() {
                 break (target, 5 - target);
             }
         };
+        // The node must stay up. The supervisor would mark it down for a hung drive after 10 s.
+        nodes.reports_flush_latency.set(false);
         nodes.slow_down(target, 100_000);
         for _ in 0..24_000 {
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 2_000).await;
