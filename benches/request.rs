@@ -169,7 +169,8 @@ fn authorization(criterion: &mut Criterion, identities: &Identities, head: &Head
     });
     let signer = identities.by_access_key("AK1").expect("the key works");
     measure(criterion, "policies", || authorize(signer));
-    // A signature hashes the canonical request (5 blocks of 64 bytes here), then signs a text with its digest (3 blocks and 1).
+    // A signature hashes the canonical request (5 blocks of 64 bytes here), then signs a text with
+    // its digest (3 blocks and 1).
     measure(criterion, "sigv4 baseline: SHA-256 of 9 blocks", || {
         black_box(stria_s3::checksum::Hasher::of(Algorithm::Sha256, black_box(&[7; 9 * 64 - 9])));
     });

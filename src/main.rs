@@ -263,7 +263,8 @@ fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     show_response(&order(config, "POST", "/cluster/token")?, flags, cli::cluster::render_token)
 }
 
-/// Prints a JSON response of the admin port: pretty-printed with `--json`, or else through `render`.
+/// Prints a JSON response of the admin port: pretty-printed with `--json`, or else through
+/// `render`.
 fn show_response<T: serde::de::DeserializeOwned>(
     body: &str,
     flags: &ArgMatches,

@@ -1,8 +1,8 @@
 //! Access control of the admin port, as axum middleware.
 //!
-//! Requests from the server's own machine are trusted. Remote requests need root's signature, except
-//! for health checks and `/metrics`. A request that a proxy has forwarded is remote, even if the
-//! proxy is local.
+//! Requests from the server's own machine are trusted. Remote requests need root's signature,
+//! except for health checks and `/metrics`. A request that a proxy has forwarded is remote, even if
+//! the proxy is local.
 //!
 //! Two checks keep web pages in a local browser out. The `Host` check defeats DNS rebinding, and
 //! [`ADMIN_HEADER`] defeats cross-site requests. Runs on the control thread.
@@ -105,8 +105,8 @@ fn has_token(headers: &HeaderMap, wanted: Option<&Secret>) -> bool {
     })
 }
 
-/// Whether a `Host` header cannot be an attacker's domain: it is an IP address, a name without a dot
-/// (`localhost` or a container), or the configured `name` of the admin port.
+/// Whether a `Host` header cannot be an attacker's domain: it is an IP address, a name without a
+/// dot (`localhost` or a container), or the configured `name` of the admin port.
 fn is_own_host(host: &[u8], name: Option<&str>) -> bool {
     let Ok(host) = str::from_utf8(host) else { return false };
     if let Some((address, _)) = host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {

@@ -32,7 +32,8 @@ pub struct BackupStarted {
 pub struct Image {
     volume: u16,
     bytes: u64,
-    /// The copies of superblock and device map, each as its offset in the volume, bytes, and its content in base64.
+    /// The copies of superblock and device map, each as its offset in the volume, bytes, and its
+    /// content in base64.
     header: Vec<(u64, String)>,
     ranges: Vec<(u64, u64)>,
 }

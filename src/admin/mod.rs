@@ -108,7 +108,8 @@ struct AdminState {
 
 type Shared = State<Arc<AdminState>>;
 
-/// Root's verified signature, if the request has one. [`access::authorize`] adds it to each request.
+/// Root's verified signature, if the request has one. [`access::authorize`] adds it to each
+/// request.
 #[derive(Clone)]
 struct RootSignature(Option<Verified>);
 
@@ -159,7 +160,8 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: Server
     let mut limiter = ConnectionLimiter::default();
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
-            // `accept` usually fails for lack of file descriptors. Leave the next free one to the S3 port.
+            // `accept` usually fails for lack of file descriptors. Leave the next free one to the
+            // S3 port.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };

@@ -24,7 +24,8 @@ pub fn head_of<B>(request: &Request<B>) -> Option<stria_http::Head> {
     Some(stria_http::head::parse(&head).ok()??.0)
 }
 
-/// Returns the signer of a request that was signed with one of these secrets in the last 15 minutes.
+/// Returns the signer of a request that was signed with one of these secrets in the last 15
+/// minutes.
 pub fn signer<B>(request: &Request<B>, secrets: &dyn SecretSource) -> Option<Verified> {
     let head = head_of(request)?;
     let options = VerifyOptions {

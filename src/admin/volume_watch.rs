@@ -67,7 +67,8 @@ impl WatchedFile {
         volumes.iter().filter_map(watched).collect()
     }
 
-    /// Opens the volumes that are in place now, and the metadata database in the directory `database`, to watch them.
+    /// Opens the volumes that are in place now, and the metadata database in the directory
+    /// `database`, to watch them.
     #[must_use]
     pub fn all(volumes: &[VolumePath], database: &Path) -> Vec<Self> {
         let mut all = Self::volumes(volumes);

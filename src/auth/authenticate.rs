@@ -169,7 +169,8 @@ pub fn authenticate_api_call<'a>(
 /// The identity that signed the policy of a form; `None` for a form without a policy.
 ///
 /// # Errors
-/// `InvalidArgument` when a field of the signature is missing or malformed, else S3's authentication errors.
+/// `InvalidArgument` when a field of the signature is missing or malformed, else S3's
+/// authentication errors.
 pub fn authenticate_form<'a>(
     state: &CoreState,
     identities: &'a Identities,

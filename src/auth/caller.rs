@@ -1,7 +1,7 @@
 //! The global condition keys, which describe the caller and the connection in every API.
 //!
-//! Invariant: S3, IAM, STS, MinIO's admin API and locks all take these values from here. Runs on the
-//! accepting core.
+//! Invariant: S3, IAM, STS, MinIO's admin API and locks all take these values from here. Runs on
+//! the accepting core.
 
 use std::{borrow::Cow, net::IpAddr};
 

@@ -34,12 +34,14 @@ pub fn remaining_days(until_ms: u64, now_ms: u64) -> String {
 pub struct ConditionContext<'a> {
     /// The request whose permissions are checked.
     pub request: &'a Request<'a>,
-    /// The bucket for which the request is authorized: its own, or the source of a copy. `None` for a request about an account.
+    /// The bucket for which the request is authorized: its own, or the source of a copy. `None` for
+    /// a request about an account.
     pub bucket: Option<&'a Bucket>,
     /// The resource being accessed in `bucket`: the bucket itself, or an object version with its
     /// metadata.
     pub target: &'a Target<'a>,
-    /// Whether the condition keys that come with the request's body, such as tags, are known already.
+    /// Whether the condition keys that come with the request's body, such as tags, are known
+    /// already.
     pub has_body_values: bool,
 }
 
@@ -117,8 +119,8 @@ impl<'a> ConditionContext<'a> {
         })
     }
 
-    /// The signature version of the request, as policies name it: version 2 shows in a parameter of a presigned URL, or in a
-    /// field of a form.
+    /// The signature version of the request, as policies name it: version 2 shows in a parameter of
+    /// a presigned URL, or in a field of a form.
     fn signature_version(&self) -> &'static str {
         let is_v2 = match self.request.route.op() {
             Op::PostObject => self.request.head.contains("awsaccesskeyid"),
@@ -127,7 +129,8 @@ impl<'a> ConditionContext<'a> {
         if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }
     }
 
-    /// Milliseconds since the request was signed, by the date that the signature covers; `None` for an anonymous request.
+    /// Milliseconds since the request was signed, by the date that the signature covers; `None` for
+    /// an anonymous request.
     fn signature_age_ms(&self) -> Option<String> {
         let signed = match self.auth_type()? {
             "REST-QUERY-STRING" => {
@@ -141,7 +144,8 @@ impl<'a> ConditionContext<'a> {
     }
 }
 
-/// `true` for an operation that makes an object, `false` for one that begins an upload or adds a part; `None` for all others.
+/// `true` for an operation that makes an object, `false` for one that begins an upload or adds a
+/// part; `None` for all others.
 fn creates_object(op: Op) -> Option<&'static str> {
     match op {
         Op::PutObject | Op::CopyObject | Op::PostObject | Op::CompleteMultipartUpload => Some("true"),

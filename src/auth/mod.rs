@@ -67,8 +67,8 @@ impl<'a> Target<'a> {
     }
 }
 
-/// The access control list (ACL) of an object, even where its bucket disables ACLs; `None` when the bucket's owner alone has
-/// access, or when the ACL cannot be decoded.
+/// The access control list (ACL) of an object, even where its bucket disables ACLs; `None` when the
+/// bucket's owner alone has access, or when the ACL cannot be decoded.
 pub fn object_acl(meta: &ObjectMeta) -> Option<Acl> {
     (!meta.acl.is_empty()).then(|| Acl::decode(&meta.acl)).flatten()
 }
@@ -156,14 +156,15 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
         _ => {}
     }
     let bucket = request.bucket()?;
-    // A malformed version id is treated like the id of a version when the request is authorized; the handler rejects it
-    // later.
+    // A malformed version id is treated like the id of a version when the request is authorized;
+    // the handler rejects it later.
     let version = || requested_version(request).unwrap_or(VersionSelector::Null);
     match op {
         // The signer and the key are in the form fields, so `post_object` authorizes the request.
         Op::PostObject => return Ok(()),
         Op::PutObject | Op::CopyObject | Op::CreateMultipartUpload => check_write(request, bucket)?,
-        // The handler authorizes each key of the body. Callers that could not delete any key are rejected here.
+        // The handler authorizes each key of the body. Callers that could not delete any key are
+        // rejected here.
         Op::DeleteObjects => {
             if !stria_bucket::authorize::could(request.principal(), &bucket.view(), required_access::DELETE) {
                 return Err(ErrorCode::AccessDenied.into());
@@ -198,7 +199,8 @@ fn check_account(
     if may(&request.signer()?.principal, action, resource, &context) { Ok(()) } else { Err(denied(request)) }
 }
 
-/// Authorizes CreateBucket. `values` are the condition keys from its body; `None` before it is read.
+/// Authorizes CreateBucket. `values` are the condition keys from its body; `None` before it is
+/// read.
 ///
 /// # Errors
 /// `AccessDenied`
@@ -206,9 +208,9 @@ pub fn check_creation(request: &Request<'_>, values: Option<&[(Key, &str)]>) -> 
     check_account(request, CreateBucket, request.route.bucket(), values)
 }
 
-/// Returns whether ListBuckets shows the caller all buckets of its account. Otherwise it shows those
-/// for which [`may_see_bucket`] holds, as MinIO does. That takes a MinIO policy, and no explicit
-/// denial in an AWS policy.
+/// Returns whether ListBuckets shows the caller all buckets of its account. Otherwise it shows
+/// those for which [`may_see_bucket`] holds, as MinIO does. That takes a MinIO policy, and no
+/// explicit denial in an AWS policy.
 ///
 /// # Errors
 /// `AccessDenied` if the caller may not list buckets at all.
@@ -422,7 +424,8 @@ pub async fn find_version(
     let lookup = Lookup { locator: request.locator(bucket), version, body };
     let found = look_up(request, bucket, lookup, required_access::of(request.route.op())).await?;
     found.map_err(|error| match error {
-        // These operations return `MethodNotAllowed` for a delete marker, even when the request does not name its version.
+        // These operations return `MethodNotAllowed` for a delete marker, even when the request
+        // does not name its version.
         EngineError::IsDeleteMarker { version, modified_ms, .. } if is_about_marker(request.route.op()) => {
             EngineError::IsDeleteMarker { version, modified_ms, named: true }.into()
         }
@@ -487,7 +490,8 @@ impl<'a> Owners<'a> {
         Self { identities, bucket: identities.shown(&bucket.owner), lists_count }
     }
 
-    /// The owner of an object whose row stores the id `stored`; the bucket's owner when `stored` is empty or ACLs are disabled.
+    /// The owner of an object whose row stores the id `stored`; the bucket's owner when `stored` is
+    /// empty or ACLs are disabled.
     pub fn shown(&self, stored: &'a [u8]) -> Owner<'a> {
         if self.lists_count { self.writer(stored) } else { self.bucket }
     }

@@ -44,8 +44,8 @@ pub struct Request<'a> {
     pub signer: Option<&'a Identity>,
     /// The bucket that the request names; `None` when it does not exist.
     pub named_bucket: Option<&'a Arc<Bucket>>,
-    /// Tags from the request's body or from the copied object; `None` until they are known. Tags in a header of the request are
-    /// not here, but parsed where they are needed.
+    /// Tags from the request's body or from the copied object; `None` until they are known. Tags in
+    /// a header of the request are not here, but parsed where they are needed.
     pub tags: Option<&'a TagSet>,
     /// Address of the client; `None` when it is not known.
     pub peer: Option<IpAddr>,
@@ -85,7 +85,8 @@ impl Request<'_> {
         self.signer.ok_or_else(|| ErrorCode::AccessDenied.into())
     }
 
-    /// The request's signer as a principal of policies and access control lists; `None` for an anonymous request.
+    /// The request's signer as a principal of policies and access control lists; `None` for an
+    /// anonymous request.
     pub fn principal(&self) -> Option<&Principal> {
         self.signer.map(|identity| &identity.principal)
     }

@@ -1,5 +1,5 @@
-//! The permissions that operations need, in the terms of policies and of access control lists (ACLs): one row for each
-//! operation.
+//! The permissions that operations need, in the terms of policies and of access control lists
+//! (ACLs): one row for each operation.
 
 use stria_bucket::{Needs, Permission, RequiredAccess};
 use stria_iam::Action::{self, *};
@@ -34,10 +34,12 @@ pub const BYPASS: RequiredAccess = owner(&[BypassGovernanceRetention]);
 /// must not learn about an object's content. A caller that may list the bucket sees all ETags
 /// anyway.
 pub const COMPARE: RequiredAccess = want(Needs::Bucket(Permission::Read), &[GetObject]);
-/// Permission to delete one version of an object: an ACL cannot grant it, because ACL grants cover the current version only.
+/// Permission to delete one version of an object: an ACL cannot grant it, because ACL grants cover
+/// the current version only.
 pub const DELETE_VERSION: RequiredAccess = owner(&[DeleteObject]);
 
-/// The permissions that an operation needs. Source: S3 user guide, "Required permissions for Amazon S3 API operations".
+/// The permissions that an operation needs. Source: S3 user guide, "Required permissions for Amazon
+/// S3 API operations".
 pub fn of(op: Op) -> RequiredAccess {
     match op {
         Op::HeadBucket | Op::ListObjects | Op::ListObjectsV2 => LIST,

@@ -30,7 +30,8 @@ pub struct Options {
     /// Whether to rewrite a corrupt index and corrupt copies of the superblock, device map and
     /// manifest, where the correct content is known.
     pub repairs: bool,
-    /// Numbers of the read-only placement groups that are made writable again, although changes to them may be lost.
+    /// Numbers of the read-only placement groups that are made writable again, although changes to
+    /// them may be lost.
     pub accept_loss: Vec<u16>,
 }
 
@@ -221,8 +222,8 @@ fn check_head(volume: u16, head: &VolumeHead, findings: &mut Findings) -> bool {
     head.info.is_some() && head.map.is_some() && !head.lacks_agreement
 }
 
-/// Reports the placement groups that are read-only because changes to them may be lost: those with known losses one by one, the
-/// others in one line.
+/// Reports the placement groups that are read-only because changes to them may be lost: those with
+/// known losses one by one, the others in one line.
 fn note_lost(pgs: &[RecoveredPg], options: &Options, findings: &mut Findings) {
     let mut perhaps = Vec::new();
     for pg in pgs.iter().filter(|pg| pg.state == PgState::NeedsRepair) {

@@ -43,8 +43,8 @@ pub fn info(config: &Config) -> Result<String, ServeError> {
             options(config, &mut line);
             offline(&directory, &mut line)?;
         }
-        // A server holds the data directory. The options of this command are not shown then, because the server may
-        // have others.
+        // A server holds the data directory. The options of this command are not shown then,
+        // because the server may have others.
         Err(DataDirError::Held { pid, admin, .. }) => {
             describe_running_server(config, (pid, admin), &mut line)
         }
@@ -113,7 +113,8 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
     Ok(())
 }
 
-/// Reads the heads (superblock, device map, manifest) of all volumes; `None` for a volume that cannot be read.
+/// Reads the heads (superblock, device map, manifest) of all volumes; `None` for a volume that
+/// cannot be read.
 ///
 /// # Errors
 /// When the reactor cannot start.

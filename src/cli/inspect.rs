@@ -46,7 +46,8 @@ pub enum Structure {
 }
 
 impl Structure {
-    /// Parses the words that follow the path on the command line; `None` when they name no structure.
+    /// Parses the words that follow the path on the command line; `None` when they name no
+    /// structure.
     #[must_use]
     pub fn parse(words: &[&str]) -> Option<Self> {
         match words {
@@ -66,7 +67,8 @@ impl Structure {
     }
 }
 
-/// The tables that were requested, and whether a running server may be changing the store meanwhile.
+/// The tables that were requested, and whether a running server may be changing the store
+/// meanwhile.
 ///
 /// # Errors
 /// When there is no store, or it cannot be read.
@@ -87,7 +89,8 @@ pub fn inspect(path: &Path, what: Structure) -> Result<(Vec<Table>, bool), Serve
                 return Err(error.into());
             }
             let head = read_head(&env, disk).await?;
-            // A volume that is inspected without its data directory has its number in its own superblock.
+            // A volume that is inspected without its data directory has its number in its own
+            // superblock.
             if let (true, Some(info)) = (is_alone, &head.info) {
                 path.id = info.identity.volume;
             }
@@ -109,8 +112,8 @@ pub fn inspect(path: &Path, what: Structure) -> Result<(Vec<Table>, bool), Serve
     }
 }
 
-/// The error when a frame or key was requested and the store does not have it; `None` for lists, which may be empty
-/// without an error.
+/// The error when a frame or key was requested and the store does not have it; `None` for lists,
+/// which may be empty without an error.
 fn nothing(what: &Structure) -> Option<String> {
     match what {
         Structure::Frame(number) => {
@@ -373,7 +376,8 @@ async fn key_rows(
     let Some((&number, _)) = buckets.iter().find(|(_, name)| *name == bucket) else { return Ok(table) };
     let bucket = BucketId(number);
     for pg in replay(env, uuid_of(heads), disks).await?.into_recovered_pgs() {
-        // The bytes of a multipart object are in part rows, which have the id of its upload instead of the key.
+        // The bytes of a multipart object are in part rows, which have the id of its upload instead
+        // of the key.
         let mut uploads = Vec::new();
         pg.each(|found, row| {
             let upload = keys::upload_parts_of(bucket, found).filter(|(of, _)| of == key).map(|(_, id)| id);

@@ -51,7 +51,8 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
         return error;
     };
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
-    // An argument without an option is probably the path of the data directory, except for commands that take other arguments.
+    // An argument without an option is probably the path of the data directory, except for commands
+    // that take other arguments.
     let takes_others = ["inspect", "options"].contains(&name) || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
@@ -100,8 +101,8 @@ fn serve() -> Command {
     config::flags_command(Command::new("serve").about(about).after_help(examples), None)
 }
 
-/// Makes a command that works on the same store as `serve`: it takes all options of `serve`, and its help shows only `--data`
-/// and `--admin-listen`.
+/// Makes a command that works on the same store as `serve`: it takes all options of `serve`, and
+/// its help shows only `--data` and `--admin-listen`.
 fn with_server_options(command: Command) -> Command {
     let note = "Accepts all options of `stria serve`, so both can share a configuration file or environment.";
     config::flags_command(command.after_help(note), Some(&["data", "admin-listen"]))

@@ -28,15 +28,16 @@ use stria_store::{
 
 use crate::server::{ServeError, load_store, read_store};
 
-/// Memory for the I/O buffers of a command, in bytes; little is enough, because bodies are read a piece at a time.
+/// Memory for the I/O buffers of a command, in bytes; little is enough, because bodies are read a
+/// piece at a time.
 const SLAB_BYTES: usize = 64 << 20;
 /// Maximum number of checkpoints that [`write_index`] writes. Migrating all rows takes fewer.
 const CHECKPOINTS_MAX: usize = 8;
 
 /// A store that a command reads or repairs.
 pub struct Opened {
-    /// The data directory, locked by this command; `None` for a volume that is opened alone, or while a server uses the
-    /// store.
+    /// The data directory, locked by this command; `None` for a volume that is opened alone, or
+    /// while a server uses the store.
     pub directory: Option<DataDir>,
     /// The store's record; `None` for a volume that is opened without its data directory.
     pub record: Option<StoreRecord>,
@@ -44,7 +45,8 @@ pub struct Opened {
     pub paths: Vec<VolumePath>,
     /// Names of the buckets by bucket number.
     pub buckets: BTreeMap<u64, String>,
-    /// The server that uses the store now, by its process id: `None` when there is none, `Some(None)` when its id is not known.
+    /// The server that uses the store now, by its process id: `None` when there is none,
+    /// `Some(None)` when its id is not known.
     pub served_by: Option<Option<u32>>,
 }
 
@@ -81,8 +83,8 @@ pub fn hold(data: &Path) -> Result<Opened, ServeError> {
     Ok(opened)
 }
 
-/// Verifies the metadata store of a data directory that this process holds. Returns the names of the
-/// buckets by their ids.
+/// Verifies the metadata store of a data directory that this process holds. Returns the names of
+/// the buckets by their ids.
 ///
 /// # Errors
 /// When the metadata store is missing or corrupt.
@@ -100,7 +102,8 @@ pub fn hold_volumes(data: &Path) -> Result<Opened, ServeError> {
     if data.join(INCOMPLETE).exists() {
         return Err(DataDirError::Incomplete { path: data.to_owned() }.into());
     }
-    // This is checked before `DataDir::hold` is called, because that makes the data directory when it is missing.
+    // This is checked before `DataDir::hold` is called, because that makes the data directory when
+    // it is missing.
     if !data.join("store.json").exists() {
         return Err(ServeError::NoStore(data.to_owned()));
     }

@@ -37,10 +37,11 @@ pub struct Loss {
     pgs: Option<Vec<u16>>,
     /// Number of placement groups of the store.
     pg_count: u16,
-    /// For each bucket: name, number of its placement groups that are lost, number of all its placement groups, number
-    /// of objects left.
+    /// For each bucket: name, number of its placement groups that are lost, number of all its
+    /// placement groups, number of objects left.
     buckets: Vec<(String, usize, usize, u64)>,
-    /// Names of objects that are still listed and have lost their content; beyond a hundred they are only counted.
+    /// Names of objects that are still listed and have lost their content; beyond a hundred they
+    /// are only counted.
     bodies: Vec<String>,
     /// Number of objects that have lost their content.
     bodies_count: u64,
@@ -98,7 +99,8 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     Ok(Some(loss))
 }
 
-/// Finds out what is lost with the volume `lost`, by reading the other volumes; `None` when `lost` can be read.
+/// Finds out what is lost with the volume `lost`, by reading the other volumes; `None` when `lost`
+/// can be read.
 async fn look(
     env: &LinuxEnv,
     uuid: u128,
@@ -160,7 +162,8 @@ fn note_groups(loss: &mut Loss, record: &StoreRecord, number: u16, meta: &MetaSt
 /// Estimates a bucket's lost objects, given that `left` objects remain and `lost` of its `pgs` PGs
 /// are gone.
 fn lost_of_bucket(left: u64, lost: usize, pgs: usize) -> String {
-    /// Smallest number of remaining objects in a bucket from which the number of its lost objects is estimated.
+    /// Smallest number of remaining objects in a bucket from which the number of its lost objects
+    /// is estimated.
     const SAMPLE_MIN: u64 = 100;
     match lost {
         0 => "none is lost".to_owned(),

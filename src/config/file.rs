@@ -54,7 +54,8 @@ pub(super) fn read(path: PathBuf) -> Result<(Values, Vec<IdentityConfig>), Confi
     Ok((values, identities))
 }
 
-/// Advice for a line that is not valid TOML only because its value has no quotes; `None` for any other line.
+/// Advice for a line that is not valid TOML only because its value has no quotes; `None` for any
+/// other line.
 fn quoted(line: &str) -> Option<String> {
     let (key, value) = line.split_once('=')?;
     let value = value.split(" #").next().unwrap_or_default().trim();
@@ -78,7 +79,8 @@ fn remedy(key: &str, value: &toml::Value) -> String {
     }
 }
 
-/// Number of the line, from 1, in which `key` gets its value; of the first line when it is written in an unusual way.
+/// Number of the line, from 1, in which `key` gets its value; of the first line when it is written
+/// in an unusual way.
 fn line_of(text: &str, key: &str) -> usize {
     let mut table = String::new();
     let found = text.lines().position(|line| {
@@ -94,7 +96,8 @@ fn line_of(text: &str, key: &str) -> usize {
     found.map_or(1, |at| at + 1)
 }
 
-/// The keys and values of a configuration file. A key inside a table gets the table's name in front: `s3.region`.
+/// The keys and values of a configuration file. A key inside a table gets the table's name in
+/// front: `s3.region`.
 fn flattened(table: toml::Table) -> impl Iterator<Item = (String, toml::Value)> {
     table.into_iter().flat_map(|(key, value)| match value {
         toml::Value::Table(inner) if key != "identity" => {
@@ -104,7 +107,8 @@ fn flattened(table: toml::Table) -> impl Iterator<Item = (String, toml::Value)> 
     })
 }
 
-/// Name of the option that a key of the configuration file means: `_` and `.` become `-`, and the table name `s3` is left out.
+/// Name of the option that a key of the configuration file means: `_` and `.` become `-`, and the
+/// table name `s3` is left out.
 fn option_name(key: &str) -> String {
     key.strip_prefix("s3.").unwrap_or(key).replace(['_', '.'], "-")
 }

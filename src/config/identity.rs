@@ -1,7 +1,8 @@
 //! `[[identity]]` tables of the configuration file: further accounts beside root.
 //!
-//! Invariant: every identity has an access key and a secret key. No two identities share an access key or an e-mail address,
-//! and only identities of one account share a canonical id. Read once at start.
+//! Invariant: every identity has an access key and a secret key. No two identities share an access
+//! key or an e-mail address, and only identities of one account share a canonical id. Read once at
+//! start.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -41,7 +42,8 @@ pub struct IdentityConfig {
     pub access_key: String,
     /// Secret key that belongs to the access key.
     pub secret_key: Secret,
-    /// Canonical user id, which grants and listings show; derived from the account or access key when the file gives none.
+    /// Canonical user id, which grants and listings show; derived from the account or access key
+    /// when the file gives none.
     pub canonical_id: String,
     /// Display name, which listings show beside the canonical id.
     pub display_name: String,
@@ -49,7 +51,8 @@ pub struct IdentityConfig {
     pub email: Option<String>,
     /// Account of the identity, or `None`: identities of one account own what any of them made.
     pub account: Option<String>,
-    /// Tenant of the identity, which policies may name instead of the account; `None` when the file gives none.
+    /// Tenant of the identity, which policies may name instead of the account; `None` when the file
+    /// gives none.
     pub tenant: Option<String>,
     /// Whether the identity is the root user of its account.
     pub root: bool,
@@ -70,7 +73,8 @@ struct Table {
     root: bool,
 }
 
-/// Derives a canonical id, 64 hex digits, from a text such as an account or access key. The same text always gives the same id.
+/// Derives a canonical id, 64 hex digits, from a text such as an account or access key. The same
+/// text always gives the same id.
 #[must_use]
 pub fn canonical_id_of(text: &str) -> String {
     let word = |n: u64| stria_base::hash::hash64(n, text.as_bytes());
@@ -110,8 +114,8 @@ pub(super) fn parse(path: &Path, text: &str, value: toml::Value) -> Result<Vec<I
             identity.email.as_ref().map(|email| format!("email {email}")),
         ];
         for id in ids.into_iter().flatten() {
-            // Identities of one account may share a canonical id, so it is no mistake when another identity of the same
-            // account has the id already.
+            // Identities of one account may share a canonical id, so it is no mistake when another
+            // identity of the same account has the id already.
             let shared = id.starts_with("canonical_id")
                 && all.iter().any(|other| {
                     other.canonical_id == identity.canonical_id
@@ -130,7 +134,8 @@ pub(super) fn parse(path: &Path, text: &str, value: toml::Value) -> Result<Vec<I
 fn complete(table: Table) -> Result<IdentityConfig, (String, String)> {
     let Table { name, access_key, secret_key, canonical_id, display_name, email, account, tenant, root } =
         table;
-    // An empty text counts as no value. Otherwise two identities with an empty account would share that account.
+    // An empty text counts as no value. Otherwise two identities with an empty account would share
+    // that account.
     let [canonical_id, email, account, tenant] = [canonical_id, email, account, tenant]
         .map(|text| text.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()));
     if name.is_empty() {

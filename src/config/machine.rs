@@ -10,11 +10,12 @@ use stria_base::MIB;
 
 use super::Config;
 
-/// Smallest default of the memory budget, in bytes; a machine with less than twice as much memory gets half of its memory instead.
+/// Smallest default of the memory budget, in bytes; a machine with less than twice as much memory
+/// gets half of its memory instead.
 const BUDGET_BYTES_MIN: u64 = 256 * MIB;
 
-/// Memory that this process may use, in bytes: all of the machine, or less when a cgroup around the process has a lower limit. 0
-/// when neither can be read.
+/// Memory that this process may use, in bytes: all of the machine, or less when a cgroup around the
+/// process has a lower limit. 0 when neither can be read.
 pub fn memory_bytes() -> u64 {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let of_machine = mem_total_bytes(&read("/proc/meminfo"));
@@ -37,12 +38,15 @@ pub fn memory_budget(available_bytes: u64) -> u64 {
     }
 }
 
-/// Raises the soft limit of file descriptors, 1,024 on many systems, to the hard one, because each connection needs a
-/// descriptor. `connections-max` is lowered to what fits, so that volumes and the admin port find descriptors too.
+/// Raises the soft limit of file descriptors, 1,024 on many systems, to the hard one, because each
+/// connection needs a descriptor. `connections-max` is lowered to what fits, so that volumes and
+/// the admin port find descriptors too.
 pub fn limit_connections(config: &mut Config) {
-    /// Number of file descriptors for the control thread and its database, for standard streams and libraries.
+    /// Number of file descriptors for the control thread and its database, for standard streams and
+    /// libraries.
     const OTHERS: u64 = 64;
-    /// Number of file descriptors that each core needs for its reactor, its listener and its wakers.
+    /// Number of file descriptors that each core needs for its reactor, its listener and its
+    /// wakers.
     const OF_CORE: u64 = 16;
     let Ok(limit) = stria_runtime::raise_descriptor_limit() else { return };
     let cores = u64::from(config.cores);
@@ -86,10 +90,11 @@ struct Group {
 }
 
 impl Group {
-    /// The smallest memory limit, bytes, from this cgroup up to the root of the hierarchy, as far as it is visible; `None`
-    /// without a limit.
+    /// The smallest memory limit, bytes, from this cgroup up to the root of the hierarchy, as far
+    /// as it is visible; `None` without a limit.
     fn limit_bytes(&self) -> Option<u64> {
-        // `memory.high` counts as a limit too: above it the kernel slows a process down until it hardly moves.
+        // `memory.high` counts as a limit too: above it the kernel slows a process down until it
+        // hardly moves.
         let files: &[&str] =
             if self.is_v2 { &["memory.max", "memory.high"] } else { &["memory.limit_in_bytes"] };
         let folders = self.folder.ancestors().take_while(|folder| folder.starts_with(&self.mounted_at));
@@ -98,8 +103,8 @@ impl Group {
     }
 }
 
-/// The cgroups, of version 1 and 2, that limit this process's memory, from the texts of /proc/self/cgroup and
-/// /proc/self/mountinfo.
+/// The cgroups, of version 1 and 2, that limit this process's memory, from the texts of
+/// /proc/self/cgroup and /proc/self/mountinfo.
 fn groups(cgroup: &str, mountinfo: &str) -> Vec<Group> {
     let member_of = |line: &str| {
         let mut parts = line.splitn(3, ':');
@@ -111,8 +116,9 @@ fn groups(cgroup: &str, mountinfo: &str) -> Vec<Group> {
     found.filter_map(|(is_v2, path)| mounted(mountinfo, is_v2, Path::new(&path))).collect()
 }
 
-/// Finds the directory with the files of the cgroup `path`; `None` when it is not mounted. A container may see its own cgroup as
-/// the root of the mount, while `path` is known only on the host.
+/// Finds the directory with the files of the cgroup `path`; `None` when it is not mounted. A
+/// container may see its own cgroup as the root of the mount, while `path` is known only on the
+/// host.
 fn mounted(mountinfo: &str, is_v2: bool, path: &Path) -> Option<Group> {
     mountinfo.lines().find_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
@@ -155,7 +161,8 @@ mod tests {
         let v2 = "30 23 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
         assert_eq!(folders("0::/a.slice/b.scope\n", v2), ["/sys/fs/cgroup/a.slice/b.scope"]);
         assert_eq!(folders("0::/\n", v2), ["/sys/fs/cgroup"], "a namespace of its own");
-        // /proc/self/cgroup has the path on the host, and the container sees only the part below its own cgroup.
+        // /proc/self/cgroup has the path on the host, and the container sees only the part below
+        // its own cgroup.
         let docker = "36 32 0:33 /docker/77 /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n";
         assert_eq!(folders("4:memory:/docker/77\n", docker), ["/sys/fs/cgroup/memory"]);
         assert_eq!(folders("4:memory:/docker/77/in\n", docker), ["/sys/fs/cgroup/memory/in"]);

@@ -115,7 +115,8 @@ pub struct Config {
     pub file_with_secrets: Option<PathBuf>,
     /// Path of the data directory.
     pub data: PathBuf,
-    /// Raw block devices for the volumes of the store; when empty, a new store has its volumes as files in the data directory.
+    /// Raw block devices for the volumes of the store; when empty, a new store has its volumes as
+    /// files in the data directory.
     pub devices: Vec<PathBuf>,
     /// Address on which S3 is served.
     pub listen: SocketAddr,
@@ -141,7 +142,8 @@ pub struct Config {
     pub spin_us: u32,
     /// Number of placement groups of a new store.
     pub pg_count: u16,
-    /// Number of placement groups over which a new bucket spreads; `None` when it is chosen from the number of cores.
+    /// Number of placement groups over which a new bucket spreads; `None` when it is chosen from
+    /// the number of cores.
     pub bucket_pgs: Option<u16>,
     /// Maximum number of client connections, over all cores.
     pub connections_max: u32,

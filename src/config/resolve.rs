@@ -59,7 +59,8 @@ pub enum ConfigError {
     Value {
         /// Name of the option with the wrong value.
         option: &'static str,
-        /// Where the wrong value came from: the configuration file, an environment variable, a flag or the default.
+        /// Where the wrong value came from: the configuration file, an environment variable, a flag
+        /// or the default.
         origin: String,
         /// The refused value; for a secret `...` stands here instead.
         value: String,
@@ -76,8 +77,8 @@ pub enum ConfigError {
         /// The reason, followed by a `hint:` line.
         wanted: String,
     },
-    /// An identity of the configuration file is incomplete, or has an access key, canonical id or e-mail address that
-    /// belongs to another identity.
+    /// An identity of the configuration file is incomplete, or has an access key, canonical id or
+    /// e-mail address that belongs to another identity.
     #[error("{}, line {line}: {which}: {why}", path.display())]
     Identity {
         /// Path of the configuration file.
@@ -113,11 +114,12 @@ pub(super) type Values = BTreeMap<&'static str, Raw>;
 
 /// The source of a value that was not set.
 pub(super) const DEFAULT: &str = "the default";
-/// An unknown name counts as a misspelling of an option when it is at least this similar to the option's name, from 0 to 1.
+/// An unknown name counts as a misspelling of an option when it is at least this similar to the
+/// option's name, from 0 to 1.
 const LIKENESS_MIN: f64 = 0.7;
 
-/// Adds to `command` one argument per option, and `--config`. The help shows the options in `shown`; when that is `None`, all
-/// options, under the headings of the option table.
+/// Adds to `command` one argument per option, and `--config`. The help shows the options in
+/// `shown`; when that is `None`, all options, under the headings of the option table.
 #[must_use]
 pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
     let config = Arg::new("config")
@@ -154,7 +156,8 @@ fn help_line(option: &OptionRow) -> String {
     format!("{}{words}{default} [env: {}]", option.help, env_names(option))
 }
 
-/// The configuration from the flags, the environment (`env` gives the value of a variable) and the configuration file.
+/// The configuration from the flags, the environment (`env` gives the value of a variable) and the
+/// configuration file.
 ///
 /// # Errors
 /// The first value that is wrong, and where it came from.
@@ -203,8 +206,8 @@ pub(super) fn nearest(name: &str) -> Option<&'static OptionRow> {
     (likeness(best) >= LIKENESS_MIN).then_some(best)
 }
 
-/// Rejects environment variables whose names are misspelt options. Other variables that begin with `STRIA_` are left alone,
-/// because tools and containers set variables named after a service.
+/// Rejects environment variables whose names are misspelt options. Other variables that begin with
+/// `STRIA_` are left alone, because tools and containers set variables named after a service.
 ///
 /// # Errors
 /// `ConfigError::Unknown`, for the first misspelt variable.
@@ -471,8 +474,8 @@ fn host_name(read: &Reader<'_>, name: &'static str) -> Result<Vec<String>, Confi
     }
 }
 
-/// Base domains of websites. One that is also given as `domain` is rejected, because a host cannot be both an endpoint of S3 and
-/// a website.
+/// Base domains of websites. One that is also given as `domain` is rejected, because a host cannot
+/// be both an endpoint of S3 and a website.
 fn website_domains(read: &Reader<'_>) -> Result<Vec<String>, ConfigError> {
     const NAME: &str = "website-domain";
     let domains = host_name(read, NAME)?;
@@ -492,7 +495,8 @@ fn website_domains(read: &Reader<'_>) -> Result<Vec<String>, ConfigError> {
 
 fn sync(read: &Reader<'_>) -> Result<Sync, ConfigError> {
     let preset = read.choice("preset")?.unwrap_or(0);
-    // For each of the presets durable, balanced and performance: the index of the word that it chooses for the option `sync`.
+    // For each of the presets durable, balanced and performance: the index of the word that it
+    // chooses for the option `sync`.
     let index = read.choice("sync")?.unwrap_or([0, 2, 3][preset]);
     Ok(match index {
         0 => Sync::Always,

@@ -1,5 +1,5 @@
-//! The option table. Adding a row here adds the flag, the environment variable, the file key, its line
-//! of `--help` and of docs/config.md.
+//! The option table. Adding a row here adds the flag, the environment variable, the file key, its
+//! line of `--help` and of docs/config.md.
 
 /// Length of a real day, in seconds.
 pub const DAY_SECONDS: u32 = 86_400;
@@ -58,8 +58,8 @@ pub enum Scope {
 /// One option of the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct OptionRow {
-    /// Name of the flag and of the key in the file. The environment variable is `STRIA_` and this name in upper case, with `_`
-    /// for `-`.
+    /// Name of the flag and of the key in the file. The environment variable is `STRIA_` and this
+    /// name in upper case, with `_` for `-`.
     pub name: &'static str,
     /// Placeholder for the value in `--help`.
     pub value: &'static str,

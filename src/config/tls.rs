@@ -107,7 +107,8 @@ impl CertificateFiles {
         Self { certificate: certificate.to_owned(), key: key.to_owned(), changed: [None; 2] }
     }
 
-    /// Reads the files into TLS settings: TLS 1.2 and 1.3, HTTP/1.1, resumption by tickets that any core accepts.
+    /// Reads the files into TLS settings: TLS 1.2 and 1.3, HTTP/1.1, resumption by tickets that any
+    /// core accepts.
     ///
     /// # Errors
     /// See [`TlsError`].
@@ -138,7 +139,8 @@ impl CertificateFiles {
         Ok(Arc::new(config))
     }
 
-    /// Reads the files of certificate and key again when they were changed; `None` when they were not.
+    /// Reads the files of certificate and key again when they were changed; `None` when they were
+    /// not.
     pub fn reload(&mut self) -> Option<Result<Arc<ServerConfig>, TlsError>> {
         let now = [changed(&self.certificate), changed(&self.key)];
         // A missing file is probably being replaced, so leave it to the next check.

@@ -122,7 +122,9 @@ pub(super) fn read(
                 if values.get(option).is_some_and(|given| given.source.starts_with("--")) => {}
             Effect::Sets(option) => drop(values.insert(option, raw(value))),
             Effect::SetsPort(option) => {
-                let port: u16 = value.parse().map_err(|_| refused("it is not a port number".to_owned()))?;
+                let port: u16 = value.parse().map_err(|_| {
+                    refused("it is not a port number\nhint: use a number up to 65535".to_owned())
+                })?;
                 let host = value_of(values, option).rsplit_once(':').map_or("", |(host, _)| host);
                 values.insert(option, raw(format!("{host}:{port}")));
             }

@@ -39,12 +39,13 @@ pub struct Body<'c> {
     frame: Frame,
     aws: Option<Box<aws_chunked::Decoder>>,
     expects_continue: bool,
-    /// Number of payload bytes that the client declared; `None` for a chunked body without a declared length.
+    /// Number of payload bytes that the client declared; `None` for a chunked body without a
+    /// declared length.
     declared: Option<u64>,
     payload_bytes: u64,
     rate: Rate,
-    /// Whether the client will probably send the body that it announced: with GET, HEAD or DELETE clients often announce one
-    /// and do not send it.
+    /// Whether the client will probably send the body that it announced: with GET, HEAD or DELETE
+    /// clients often announce one and do not send it.
     is_expected: bool,
     /// The memory reservation of a body that [`Body::read_all`] has buffered. It lasts until the
     /// request ends.
@@ -52,7 +53,8 @@ pub struct Body<'c> {
     done: bool,
 }
 
-/// How many bytes a client sent, and how long the server waited for them, in the current time window.
+/// How many bytes a client sent, and how long the server waited for them, in the current time
+/// window.
 #[derive(Default)]
 struct Rate {
     waited_ns: u64,
@@ -76,7 +78,8 @@ impl Rate {
 }
 
 impl<'c> Body<'c> {
-    /// The body of the request with the head `head`. `aws` decodes an aws-chunked payload, and is `None` for any other.
+    /// The body of the request with the head `head`. `aws` decodes an aws-chunked payload, and is
+    /// `None` for any other.
     pub fn new(input: &'c mut Input, env: LinuxEnv, head: &Head, aws: Option<aws_chunked::Decoder>) -> Self {
         let framing = head.framing();
         let frame = match framing {
@@ -194,7 +197,8 @@ impl<'c> Body<'c> {
     /// `too_large` if the rest is longer, `SlowDown` if the reservation times out, and the errors
     /// of [`Body::fill`].
     pub async fn read_all(&mut self, bytes_max: usize, too_large: ErrorCode) -> Result<Vec<u8>, Failure> {
-        // Payload that `fill` took before is subtracted: perhaps only the end of the framing is left.
+        // Payload that `fill` took before is subtracted: perhaps only the end of the framing is
+        // left.
         let left = self.declared.map(|bytes| bytes.saturating_sub(self.payload_bytes));
         if left.is_some_and(|bytes| bytes > bytes_max as u64) {
             return Err(S3Error::from(too_large).into());
@@ -303,8 +307,8 @@ impl<'c> Body<'c> {
         }
     }
 
-    /// Waits for received bytes and decodes some of them into `out`. Returns the number of payload bytes, perhaps 0, because
-    /// the received bytes may be framing only.
+    /// Waits for received bytes and decodes some of them into `out`. Returns the number of payload
+    /// bytes, perhaps 0, because the received bytes may be framing only.
     async fn decode_some(&mut self, out: &mut [u8]) -> Result<usize, Failure> {
         let before_ns = self.env.runtime().now_ns();
         match self.input.fill(STALL_TIMEOUT_MS).await {
@@ -324,8 +328,8 @@ impl<'c> Body<'c> {
                 Ok(piece.len())
             }
         };
-        // The bytes are consumed even when decoding failed: `frame` counts them as read, and bytes that stay in the input would
-        // be taken for the next request.
+        // The bytes are consumed even when decoding failed: `frame` counts them as read, and bytes
+        // that stay in the input would be taken for the next request.
         self.input.consume(taken);
         let copied = copied?;
         self.payload_bytes += copied as u64;
@@ -333,8 +337,8 @@ impl<'c> Body<'c> {
         Ok(copied)
     }
 
-    /// Marks the body done once its framing ended and the aws-chunked decoder, if there is one, accepts the payload as
-    /// complete.
+    /// Marks the body done once its framing ended and the aws-chunked decoder, if there is one,
+    /// accepts the payload as complete.
     fn check_end(&mut self) -> Result<(), Failure> {
         if self.done || !matches!(self.frame, Frame::End | Frame::Length(0)) {
             return Ok(());
@@ -385,7 +389,8 @@ fn unframe<'w>(frame: &mut Frame, window: &'w [u8]) -> Result<(usize, &'w [u8]),
     }
 }
 
-/// Decodes all of the aws-chunked `piece` into `out`, which is at least as long. Returns the number of bytes written to `out`.
+/// Decodes all of the aws-chunked `piece` into `out`, which is at least as long. Returns the number
+/// of bytes written to `out`.
 fn decode_aws_chunked(
     decoder: &mut aws_chunked::Decoder,
     piece: &[u8],

@@ -46,9 +46,11 @@ pub struct Input {
     /// Whether each request may come from another client, because a proxy opened the connection.
     is_proxied: bool,
     peer: Option<IpAddr>,
-    /// When the head of the last request began to arrive, nanoseconds of the core's monotonic clock.
+    /// When the head of the last request began to arrive, nanoseconds of the core's monotonic
+    /// clock.
     pub(super) head_begun_ns: u64,
-    /// Number of bytes that were received for the last request: its head, and its body as it was framed.
+    /// Number of bytes that were received for the last request: its head, and its body as it was
+    /// framed.
     pub(super) received_bytes: u64,
     /// Number of bytes sent in the last response.
     pub(super) sent_bytes: u64,
@@ -67,7 +69,8 @@ pub enum HeadReadError {
 }
 
 impl Input {
-    /// The receiving side of a new connection that the client at `peer` opened, or a trusted proxy for many clients.
+    /// The receiving side of a new connection that the client at `peer` opened, or a trusted proxy
+    /// for many clients.
     pub fn new(
         core: Core,
         wire: Wire,
@@ -176,15 +179,16 @@ impl Input {
         }
     }
 
-    /// Drops the next `bytes` bytes, the unread rest of a request's body: those that were received already at once, the others
-    /// when they arrive.
+    /// Drops the next `bytes` bytes, the unread rest of a request's body: those that were received
+    /// already at once, the others when they arrive.
     pub fn expect_unread(&mut self, bytes: u64) {
         let here = self.data().len().min(usize::try_from(bytes).unwrap_or(usize::MAX));
         self.consume(here);
         self.unread_bytes = bytes - here as u64;
     }
 
-    /// Waits for the unread rest of the last request's body, and drops it. False when the client does not send it.
+    /// Waits for the unread rest of the last request's body, and drops it. False when the client
+    /// does not send it.
     async fn drop_unread(&mut self) -> bool {
         while self.unread_bytes > 0 {
             if !matches!(self.fill(LINGER_SILENCE_MS).await, Ok(true)) {
@@ -197,7 +201,8 @@ impl Input {
         true
     }
 
-    /// Waits for bytes of the client when [`Input::data`] is empty. False when the client has closed the stream.
+    /// Waits for bytes of the client when [`Input::data`] is empty. False when the client has
+    /// closed the stream.
     ///
     /// # Errors
     /// Errors of the socket; `TimedOut` after `timeout_ms` milliseconds.
@@ -265,8 +270,8 @@ impl Input {
         let _ = self.core.timeout(LINGER_SILENCE_MS * NS_PER_MS, self.wire.notify_end()).await;
     }
 
-    /// Receives straight into `buf[from..to]`, for bodies whose bytes need no decoding. Allowed only when [`Input::data`] is
-    /// empty.
+    /// Receives straight into `buf[from..to]`, for bodies whose bytes need no decoding. Allowed
+    /// only when [`Input::data`] is empty.
     pub async fn receive_into(
         &mut self,
         buf: SlabBuf,
@@ -286,7 +291,8 @@ impl Input {
         }
     }
 
-    /// Waits for the next request head: at most `idle_ms` milliseconds until it begins, then `head_ms` until it is complete.
+    /// Waits for the next request head: at most `idle_ms` milliseconds until it begins, then
+    /// `head_ms` until it is complete.
     pub async fn head(&mut self, idle_ms: u64, head_ms: u64) -> Result<Head, HeadReadError> {
         self.holder.waits(self.core.now_ns());
         if !self.drop_unread().await {
@@ -296,7 +302,8 @@ impl Input {
         self.head_begun_ns = self.core.now_ns();
         let mut may_be_empty = true;
         loop {
-            // The client may stay idle for `idle_ms` milliseconds until a head begins, also after an empty line.
+            // The client may stay idle for `idle_ms` milliseconds until a head begins, also after
+            // an empty line.
             if self.data().is_empty() {
                 match self.receive_head(idle_ms).await {
                     Ok(received) if !received.is_empty() => self.current = Some(received),
@@ -337,8 +344,8 @@ impl Input {
         }
     }
 
-    /// Moves the received bytes into `carry`, so that more can be appended. The parser rejects a head above its limit, so
-    /// `carry` never grows beyond that limit and one receive.
+    /// Moves the received bytes into `carry`, so that more can be appended. The parser rejects a
+    /// head above its limit, so `carry` never grows beyond that limit and one receive.
     fn carry_over(&mut self) {
         if let Some(received) = self.current.take() {
             assert!(self.carry.is_empty(), "carried bytes precede received bytes");

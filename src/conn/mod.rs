@@ -66,13 +66,13 @@ const SMALL_PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// How a request ended.
 pub enum Outcome {
-    /// The request has a response. The flag says whether the connection can carry another request: it cannot when the
-    /// body of this one was not read to its end.
+    /// The request has a response. The flag says whether the connection can carry another request:
+    /// it cannot when the body of this one was not read to its end.
     Reply(Reply, bool),
     /// The request failed, and the connection closes.
     Failed(Failure),
-    /// The request is answered with an error. Its body was read to the end, so the connection can carry another
-    /// request.
+    /// The request is answered with an error. Its body was read to the end, so the connection can
+    /// carry another request.
     FailedKeepAlive(S3Error),
 }
 

@@ -14,7 +14,8 @@ const V1_START: &[u8] = b"PROXY ";
 const V1_BYTES_MAX: usize = 107;
 const V2_START: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const V2_HEADER_BYTES: usize = 16;
-/// Longest PROXY header of version 2 that is accepted, without its fixed start, in bytes: addresses, and what proxies add.
+/// Longest PROXY header of version 2 that is accepted, without its fixed start, in bytes:
+/// addresses, and what proxies add.
 const V2_BYTES_MAX: usize = 4096;
 
 /// The result of parsing the first bytes of a connection.
@@ -24,8 +25,8 @@ enum HeaderParse {
     Open,
     /// The connection does not begin with a PROXY header.
     Other,
-    /// The connection begins with a PROXY header: its length in bytes, and the client's address; `None` when it names no
-    /// client.
+    /// The connection begins with a PROXY header: its length in bytes, and the client's address;
+    /// `None` when it names no client.
     Proxy(usize, Option<IpAddr>),
     /// The connection begins with a malformed PROXY header.
     Broken,
@@ -53,8 +54,8 @@ fn first_version(bytes: &[u8]) -> HeaderParse {
     }
 }
 
-/// Parses a PROXY header of version 2. After its fixed start it has version and command, address family, length of the
-/// rest (big-endian), and the rest, which begins with the client's address.
+/// Parses a PROXY header of version 2. After its fixed start it has version and command, address
+/// family, length of the rest (big-endian), and the rest, which begins with the client's address.
 fn second_version(bytes: &[u8]) -> HeaderParse {
     let Some((header, rest)) = bytes.split_first_chunk::<V2_HEADER_BYTES>() else { return HeaderParse::Open };
     let (command, family) = (header[12], header[13]);
@@ -73,8 +74,8 @@ fn second_version(bytes: &[u8]) -> HeaderParse {
     client.map_or(HeaderParse::Broken, |client| HeaderParse::Proxy(V2_HEADER_BYTES + rest_bytes, client))
 }
 
-/// Takes the PROXY header off the start of a connection, if there is one. Returns the client's address, or `None` when none is
-/// named.
+/// Takes the PROXY header off the start of a connection, if there is one. Returns the client's
+/// address, or `None` when none is named.
 ///
 /// # Errors
 /// Errors of the connection; `InvalidData` when the PROXY header is malformed.

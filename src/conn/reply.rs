@@ -109,7 +109,8 @@ impl ReplyTo<'_> {
     /// Adds the CORS headers to the response, even if it is an error.
     pub fn set_cors(&self, allowed: Option<cors::Allowed>) {
         if let Some(allowed) = allowed {
-            // `set` fails only when a value is there already, and this function is called once per request.
+            // `set` fails only when a value is there already, and this function is called once per
+            // request.
             let _ = self.cors.set(allowed);
         }
     }
@@ -185,8 +186,8 @@ impl ReplyTo<'_> {
     }
 }
 
-/// Writes a header line whose value came from outside. An illegal value is left out; the parser of request heads rejects such
-/// values already, so this is only a second check.
+/// Writes a header line whose value came from outside. An illegal value is left out; the parser of
+/// request heads rejects such values already, so this is only a second check.
 pub fn field(head: &mut response::Head<'_>, name: &str, value: &[u8]) {
     if let (Ok(name), Ok(value)) = (FieldName::new(name), FieldValue::new(value)) {
         head.field(name, value);

@@ -238,7 +238,8 @@ impl ObjectStream {
         }
     }
 
-    /// The whole body, from the cache or read into the cache now; `None` when it is not to be cached.
+    /// The whole body, from the cache or read into the cache now; `None` when it is not to be
+    /// cached.
     async fn whole(&mut self, body: &BodySource<LinuxEnv>) -> Result<Option<Bytes>, EngineError> {
         if let Some(whole) = body.cached() {
             // The cache counts the memory of this body, so it does not count as held by the client.
@@ -289,8 +290,8 @@ fn buffer_bytes(stored: &Stored) -> u64 {
     READ_CHUNK_BYTES.max(stored.body.body().block_bytes())
 }
 
-/// Reads `bytes` bytes of a body from offset `from` on. Of a body that is not encrypted it may return fewer, up to the end of
-/// an extent.
+/// Reads `bytes` bytes of a body from offset `from` on. Of a body that is not encrypted it may
+/// return fewer, up to the end of an extent.
 async fn read_piece(state: &CoreState, stored: &Stored, from: u64, bytes: u64) -> Result<Bytes, EngineError> {
     let Some(opener) = &stored.opener else {
         return stored.body.read(from, bytes).await;

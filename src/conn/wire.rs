@@ -45,11 +45,13 @@ impl Wire {
     /// Accepts a connection, with TLS when there are settings for it.
     ///
     /// # Errors
-    /// When the handshake fails, or the client does not speak TLS; such a client gets an error as plain HTTP.
+    /// When the handshake fails, or the client does not speak TLS; such a client gets an error as
+    /// plain HTTP.
     pub async fn accept(stream: TcpStream, settings: Option<Arc<ServerConfig>>) -> io::Result<Self> {
         match settings {
             None => Ok(Self::Plain(stream)),
-            // The handshake is boxed, so that the future of a connection without TLS does not contain its state.
+            // The handshake is boxed, so that the future of a connection without TLS does not
+            // contain its state.
             Some(settings) => Ok(Self::Tls(Box::new(Box::pin(Session::accept(stream, settings)).await?))),
         }
     }
@@ -153,7 +155,8 @@ impl Wire {
 impl Session {
     async fn accept(stream: TcpStream, settings: Arc<ServerConfig>) -> io::Result<Self> {
         let mut tls = ServerConnection::new(settings).map_err(io::Error::other)?;
-        // The buffer for bytes to encrypt needs no limit: `Wire::send` fills it with one slice at a time.
+        // The buffer for bytes to encrypt needs no limit: `Wire::send` fills it with one slice at a
+        // time.
         tls.set_buffer_limit(None);
         let mut session = Self { stream, tls, plain: Vec::new(), is_ended: false };
         let mut is_first = true;
@@ -193,7 +196,8 @@ impl Session {
     /// Decrypts received bytes into `plain`.
     fn take(&mut self, mut received: &[u8]) -> io::Result<()> {
         while !received.is_empty() {
-            // After the client's closing message TLS reads nothing more, and later bytes are dropped.
+            // After the client's closing message TLS reads nothing more, and later bytes are
+            // dropped.
             if self.tls.read_tls(&mut received)? == 0 {
                 break;
             }

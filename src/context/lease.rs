@@ -74,8 +74,8 @@ impl MetadataLease {
         mono_ns() < self.0.confirmed_at.load(Ordering::Relaxed) + (LEASE + GRACE).as_nanos() as u64
     }
 
-    /// Waits for the lease while that is worthwhile, calling `pause` between checks. Returns whether
-    /// it is valid.
+    /// Waits for the lease while that is worthwhile, calling `pause` between checks. Returns
+    /// whether it is valid.
     pub async fn wait<F: Future>(&self, pause: impl Fn(Duration) -> F) -> bool {
         while !self.is_valid() {
             if !self.is_worth_waiting_for() {

@@ -340,8 +340,8 @@ impl CoreState {
     /// Changes an account or a quota. Every core has the change before this returns.
     ///
     /// # Errors
-    /// As [`Self::change`], and `ServiceUnavailable` if the change could not be committed. The inner
-    /// error says why the change was refused.
+    /// As [`Self::change`], and `ServiceUnavailable` if the change could not be committed. The
+    /// inner error says why the change was refused.
     pub async fn change_meta(
         &self,
         caller: Caller<'_>,

@@ -19,8 +19,8 @@ impl Proxies {
         self.0.iter().any(|network| network.contains(address))
     }
 
-    /// Address of the client of a request that came from the address `from`: where that is a trusted proxy, `X-Forwarded-For`
-    /// names the client.
+    /// Address of the client of a request that came from the address `from`: where that is a
+    /// trusted proxy, `X-Forwarded-For` names the client.
     #[must_use]
     pub fn client_of(&self, head: &Head, from: IpAddr) -> IpAddr {
         let lines: Vec<&[u8]> = head.get_all("x-forwarded-for").collect();

@@ -30,8 +30,8 @@ use crate::{
     conn::{body::Body, failure::Failure, reply::Reply},
 };
 
-/// Returns the ACL of the bucket or object. Where there is none or ACLs are disabled, it shows full control of the
-/// bucket's owner.
+/// Returns the ACL of the bucket or object. Where there is none or ACLs are disabled, it shows full
+/// control of the bucket's owner.
 pub async fn get_acl(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     let identities = request.identities;
@@ -111,15 +111,15 @@ fn check_public(bucket: &Bucket, acl: &Acl) -> Result<(), S3Error> {
 /// The ACL of an object that this request writes, as its row stores it.
 ///
 /// # Errors
-/// `AccessControlListNotSupported` where ACLs are disabled, `AccessDenied` for a public ACL where those are blocked, else the
-/// errors of `acl::from_headers`.
+/// `AccessControlListNotSupported` where ACLs are disabled, `AccessDenied` for a public ACL where
+/// those are blocked, else the errors of `acl::from_headers`.
 pub fn of_write(request: &Request<'_>, bucket: &Bucket) -> Result<Box<[u8]>, S3Error> {
     let acl = of_upload(request, bucket)?;
     Ok(of_completed(bucket, &acl))
 }
 
-/// The ACL of a multipart upload that this request begins, as its row stores it. An upload belongs to its writer until it is
-/// completed.
+/// The ACL of a multipart upload that this request begins, as its row stores it. An upload belongs
+/// to its writer until it is completed.
 ///
 /// # Errors
 /// The same as for [`of_write`].
@@ -140,8 +140,8 @@ pub fn of_upload(request: &Request<'_>, bucket: &Bucket) -> Result<Box<[u8]>, S3
     Ok(stored(&acl, bucket_owner).into_bytes().into())
 }
 
-/// The ACL of a delete marker that this request puts, as its row stores it: the marker belongs to the caller, as an
-/// object would.
+/// The ACL of a delete marker that this request puts, as its row stores it: the marker belongs to
+/// the caller, as an object would.
 pub fn of_marker(request: &Request<'_>, bucket: &Bucket) -> Box<[u8]> {
     if bucket.settings.versioning == Versioning::Off {
         return Box::default();
@@ -150,9 +150,9 @@ pub fn of_marker(request: &Request<'_>, bucket: &Bucket) -> Box<[u8]> {
     of_completed(bucket, acl.as_bytes())
 }
 
-/// Makes the ACL of a completed object from the ACL of its upload. The object belongs to the bucket's owner where ACLs
-/// are disabled. With the setting BucketOwnerPreferred it also belongs to the bucket's owner when the upload gives that
-/// owner full control.
+/// Makes the ACL of a completed object from the ACL of its upload. The object belongs to the
+/// bucket's owner where ACLs are disabled. With the setting BucketOwnerPreferred it also belongs to
+/// the bucket's owner when the upload gives that owner full control.
 pub fn of_completed(bucket: &Bucket, upload: &[u8]) -> Box<[u8]> {
     let bucket_owner = &*bucket.owner;
     if bucket.settings.ownership == Ownership::Enforced {

@@ -74,7 +74,8 @@ async fn handle(
     operation: &mut Option<Op>,
 ) -> Outcome {
     if let Some(bucket) = stria_s3::website_bucket(head, &state.shared.route) {
-        // The visit is boxed, so that the future of an API request does not contain the state of a website visit.
+        // The visit is boxed, so that the future of an API request does not contain the state of a
+        // website visit.
         return Box::pin(bucket::website::handle(state, input, head, to, operation, bucket)).await;
     }
     if let Some(reply) = health::of_request(state, head, to) {
@@ -135,8 +136,8 @@ async fn handle(
     }
 }
 
-/// Ends a request with an error. The connection can carry another request when the unread rest of the body is small
-/// enough to be dropped; otherwise it closes.
+/// Ends a request with an error. The connection can carry another request when the unread rest of
+/// the body is small enough to be dropped; otherwise it closes.
 async fn refused(body: &mut Body<'_>, failure: Failure) -> Outcome {
     match failure {
         Failure::Gone => Outcome::Failed(Failure::Gone),
@@ -145,10 +146,11 @@ async fn refused(body: &mut Body<'_>, failure: Failure) -> Outcome {
     }
 }
 
-/// Lets writes wait after a start until every core has read its index, because only then free space is known. Reads are served
-/// at once.
+/// Lets writes wait after a start until every core has read its index, because only then free space
+/// is known. Reads are served at once.
 async fn wait_for_index(request: &Request<'_>) -> Result<(), Failure> {
-    /// Maximum wait for the index, in nanoseconds: shorter than the time after which common clients give up.
+    /// Maximum wait for the index, in nanoseconds: shorter than the time after which common clients
+    /// give up.
     const NS_MAX: u64 = 30_000_000_000;
     let is_read = matches!(request.head.method(), Method::Get | Method::Head);
     if is_read
@@ -178,8 +180,8 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
 /// Reserves memory for a listing before it is built, because a client could request many listings
 /// and read none of them. Returns `None` for other operations.
 async fn reserve_listing_memory(request: &Request<'_>) -> Result<Option<MemoryReservation>, Failure> {
-    /// Memory that is reserved for a listing, in bytes. Most listings are shorter; the rest of a longer one is counted
-    /// when it is sent.
+    /// Memory that is reserved for a listing, in bytes. Most listings are shorter; the rest of a
+    /// longer one is counted when it is sent.
     const BYTES: u64 = 256 << 10;
     let lists = matches!(
         request.route.op(),

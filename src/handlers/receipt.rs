@@ -23,7 +23,8 @@ const LSN: &str = "x-stria-lsn";
 pub struct Receipt {
     /// Id of the process that gave the receipt.
     pub process_id: String,
-    /// Cores that may have written for the request, and for each the number of the last frame that its log had then.
+    /// Cores that may have written for the request, and for each the number of the last frame that
+    /// its log had then.
     pub frames: Vec<(CoreId, u64)>,
 }
 
@@ -66,8 +67,8 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
     reply.add_lines(lines.as_bytes());
 }
 
-/// The cores whose logs a request wrote to. `None` for reads, and for changes of buckets: these are durable before the response
-/// whatever `sync` says.
+/// The cores whose logs a request wrote to. `None` for reads, and for changes of buckets: these are
+/// durable before the response whatever `sync` says.
 fn cores_written(request: &Request<'_>) -> Option<Vec<CoreId>> {
     let router = &request.state.router;
     match request.route.op() {

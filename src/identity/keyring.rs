@@ -39,8 +39,8 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Loads the root keys from the file that the option `encryption-keys` names, or else from the data directory. `known` are
-    /// the ids of all root keys that earlier starts had.
+    /// Loads the root keys from the file that the option `encryption-keys` names, or else from the
+    /// data directory. `known` are the ids of all root keys that earlier starts had.
     ///
     /// # Errors
     /// When the root keys cannot be read.
@@ -63,8 +63,8 @@ impl Keyring {
         self.roots.ids().map(|id| id.to_string()).collect()
     }
 
-    /// Adds the ids of the present root keys to `known`, the ids of all root keys that may have encrypted something. Returns
-    /// those ids in `known` whose keys are missing.
+    /// Adds the ids of the present root keys to `known`, the ids of all root keys that may have
+    /// encrypted something. Returns those ids in `known` whose keys are missing.
     pub fn note(&self, known: &mut Vec<String>) -> Vec<String> {
         let there = self.ids();
         let lost = known.iter().filter(|id| !there.contains(id)).cloned().collect();
@@ -80,7 +80,8 @@ impl Keyring {
         name == KMS_KEY_DEFAULT || self.kms_keys.iter().any(|known| kms_key_name(known) == name)
     }
 
-    /// The key that encrypts the keys of a bucket's bodies; `None` when the client keeps it, or the root key is missing.
+    /// The key that encrypts the keys of a bucket's bodies; `None` when the client keeps it, or the
+    /// root key is missing.
     pub fn kek(&self, method: &Method, bucket: BucketId) -> Option<Kek> {
         match method {
             Method::Bucket { root } => self.roots.kek(*root, &[b"bucket", &bucket.0.to_le_bytes()]),
@@ -171,8 +172,9 @@ impl BodyEncryption {
         Encryptor::new(&self.key)
     }
 
-    /// The digest that the ETag shows. When the body is encrypted under its bucket's key, it is the body's MD5, as clients
-    /// expect. Under a KMS key or a client's key it is a value that does not reveal the MD5.
+    /// The digest that the ETag shows. When the body is encrypted under its bucket's key, it is the
+    /// body's MD5, as clients expect. Under a KMS key or a client's key it is a value that does not
+    /// reveal the MD5.
     pub fn etag(&self, md5: [u8; 16]) -> [u8; 16] {
         match self.seal.method {
             Method::Bucket { .. } => md5,

@@ -27,7 +27,8 @@ use crate::config::IdentityConfig;
 pub struct StaticIdentities {
     all: Vec<Identity>,
     by_access_key: BTreeMap<Box<str>, usize>,
-    /// For each canonical id, the index in `all` of the first identity that has it: identities of one account may share an id.
+    /// For each canonical id, the index in `all` of the first identity that has it: identities of
+    /// one account may share an id.
     by_canonical_id: BTreeMap<Box<str>, usize>,
     /// Whether responses show the names of owners.
     show_names: bool,
@@ -78,13 +79,14 @@ impl StaticIdentities {
         &self.all[0]
     }
 
-    /// Makes the operator the root user of the store's first account, unless the configuration names another one.
+    /// Makes the operator the root user of the store's first account, unless the configuration
+    /// names another one.
     pub fn join(&mut self, account: &str) {
         self.all[0].principal.account.get_or_insert_with(|| account.into());
     }
 
-    /// The canonical id of a bucket's owner. `owner` is what the bucket stores: a canonical id or, in buckets of the first
-    /// releases, an access key. `None` when no identity has this id or key.
+    /// The canonical id of a bucket's owner. `owner` is what the bucket stores: a canonical id or,
+    /// in buckets of the first releases, an access key. `None` when no identity has this id or key.
     #[must_use]
     pub fn canonical_owner(&self, owner: &str) -> Option<String> {
         let named = self.by_canonical_id(owner).or_else(|| self.by_access_key(owner))?;
@@ -175,7 +177,8 @@ impl Identities {
         self.fixed.by_access_key(access_key).is_some()
     }
 
-    /// The identity with this access key; `None` when there is none, or when the key may not be used.
+    /// The identity with this access key; `None` when there is none, or when the key may not be
+    /// used.
     #[must_use]
     pub fn by_access_key(&self, access_key: &str) -> Option<&Identity> {
         let temporary = || self.of_session(access_key).map(|(identity, _)| identity);

@@ -15,7 +15,8 @@ const FILE: &str = "owners.json";
 /// The name under which the id of root is kept; no identity has an empty name.
 const ROOT: &str = "";
 
-/// Gives every identity without a configured id the id that this store keeps for its name. Returns the id of root.
+/// Gives every identity without a configured id the id that this store keeps for its name. Returns
+/// the id of root.
 ///
 /// # Errors
 /// When the file of kept ids cannot be read or written.
@@ -51,8 +52,8 @@ pub fn keep(
     Ok(root_id)
 }
 
-/// The id that is kept for a name. A new id is derived from the access key, as earlier releases derived it at every start; if
-/// another name has that id already, it is derived from the name too.
+/// The id that is kept for a name. A new id is derived from the access key, as earlier releases
+/// derived it at every start; if another name has that id already, it is derived from the name too.
 fn id_of(kept: &mut BTreeMap<String, String>, name: &str, access_key: &str) -> String {
     if let Some(id) = kept.get(name) {
         return id.clone();

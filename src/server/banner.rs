@@ -32,7 +32,8 @@ pub struct Banner<'a> {
     pub ready: &'a [Ready],
     /// Why io_uring is not used; `None` when it is used, or not wanted.
     pub backend_note: Option<&'a str>,
-    /// Ids of the root keys that may have encrypted something and are missing in the file of encryption keys.
+    /// Ids of the root keys that may have encrypted something and are missing in the file of
+    /// encryption keys.
     pub lost_keys: &'a [String],
     /// When the process started.
     pub started: Instant,
@@ -153,8 +154,9 @@ impl Banner<'_> {
     }
 }
 
-/// An address at which clients reach a server that listens on `listen`. For the unspecified address (0.0.0.0) this is the
-/// machine's address towards other networks, or the loopback address when it has none.
+/// An address at which clients reach a server that listens on `listen`. For the unspecified address
+/// (0.0.0.0) this is the machine's address towards other networks, or the loopback address when it
+/// has none.
 fn reachable(listen: SocketAddr) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;

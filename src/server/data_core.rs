@@ -104,8 +104,8 @@ pub struct Ready {
     pub is_reading: bool,
 }
 
-/// Runs one core on this thread until the process ends. An error that keeps the core from starting is sent to `start.ready`.
-/// Returns whether everything that this core acknowledged is on disk.
+/// Runs one core on this thread until the process ends. An error that keeps the core from starting
+/// is sent to `start.ready`. Returns whether everything that this core acknowledged is on disk.
 ///
 /// # Errors
 /// When the reactor fails.
@@ -204,7 +204,8 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     serve_until_stopped(&state, &listener, timeout_ns).await
 }
 
-/// Accepts connections until the server stops, then shuts down. Returns whether all writes are durable.
+/// Accepts connections until the server stops, then shuts down. Returns whether all writes are
+/// durable.
 async fn serve_until_stopped(state: &Rc<CoreState>, listener: &TcpListener, timeout_ns: u64) -> bool {
     accept(state, listener).await;
     match race(end(state, timeout_ns), reject_new_connections(state, listener)).await {
@@ -265,7 +266,8 @@ struct OpenCore<F> {
     beginning: Option<F>,
 }
 
-/// Opens the store and binds the port. The core is ready for writes before it binds the port, unless it can serve reads early.
+/// Opens the store and binds the port. The core is ready for writes before it binds the port,
+/// unless it can serve reads early.
 async fn open_core(
     router: &Router,
     config: &Config,
@@ -303,8 +305,8 @@ async fn open_core(
     Ok(OpenCore { events, listener, how, beginning })
 }
 
-/// Reads the runs that are still unread, removes the rows of buckets whose deletion was interrupted, and counts this core among
-/// those that accept writes.
+/// Reads the runs that are still unread, removes the rows of buckets whose deletion was
+/// interrupted, and counts this core among those that accept writes.
 async fn begin_writes(
     router: Router,
     (snapshot, joining, control): (Arc<Snapshot>, Option<ClusterJoin<LinuxEnv>>, ControlSender),
@@ -338,7 +340,8 @@ async fn report_ready(
     mut how: Ready,
     ready: mpsc::Sender<(CoreId, Result<Ready, OpenError>)>,
 ) -> bool {
-    /// Maximum time that the report waits for the runs to be read, in nanoseconds: so short that an operator does not notice it.
+    /// Maximum time that the report waits for the runs to be read, in nanoseconds: so short that an
+    /// operator does not notice it.
     const SOON_NS: u64 = 200_000_000;
     let me = state.env.core();
     let Some(beginning) = beginning else {
@@ -488,7 +491,8 @@ async fn report_to_map(state: Rc<CoreState>) {
     }
 }
 
-/// Makes the log durable up to the frame `frame`. When no such frame was written yet, nothing is flushed.
+/// Makes the log durable up to the frame `frame`. When no such frame was written yet, nothing is
+/// flushed.
 async fn flush_through(store: &Store<LinuxEnv>, frame: u64) -> Flushed {
     if frame > store.last_written_frame() {
         return Flushed::Never;
@@ -566,6 +570,7 @@ async fn end(state: &Rc<CoreState>, timeout_ns: u64) -> bool {
             state.env.core().0
         );
     }
-    // With `sync = always` acknowledged writes are durable even if the log was not sealed: the next start replays them.
+    // With `sync = always` acknowledged writes are durable even if the log was not sealed: the next
+    // start replays them.
     sealed.is_ok() || state.shared.is_sync_always
 }

@@ -29,8 +29,8 @@ pub struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// Returns the store's index memory limit. Index paging starts an eighth below the limit at which
-    /// writes that add rows are rejected.
+    /// Returns the store's index memory limit. Index paging starts an eighth below the limit at
+    /// which writes that add rows are rejected.
     pub(crate) fn store_index_bytes(&self) -> u64 {
         (self.index - self.index / 8) as u64
     }
@@ -48,8 +48,9 @@ impl MemoryShares {
         }
     }
 
-    /// The shares of one core, where `memory_bytes` is the budget of the whole process. 48 MiB, at most a quarter, and an eighth of the
-    /// rest are kept for code, stacks, connection state and the control thread; the others are for rows (`index_bytes`, half of the budget at most), I/O
+    /// The shares of one core, where `memory_bytes` is the budget of the whole process. 48 MiB, at
+    /// most a quarter, and an eighth of the rest are kept for code, stacks, connection state and
+    /// the control thread; the others are for rows (`index_bytes`, half of the budget at most), I/O
     /// buffers (a quarter), and for cached bodies and those of requests (an eighth).
     #[must_use]
     pub fn of(memory_bytes: u64, index_bytes: u64, cores: u16) -> Self {

@@ -67,7 +67,8 @@ const MESH_CAPACITY: usize = 1024;
 const INBOX_CAPACITY: usize = 256;
 /// Maximum number of connections of other nodes that wait for a core.
 const LINKS_CAPACITY: usize = 256;
-/// Smallest memory for I/O buffers with which a core can work, in bytes: log buffer, replay, a few requests.
+/// Smallest memory for I/O buffers with which a core can work, in bytes: log buffer, replay, a few
+/// requests.
 const SLAB_BYTES_MIN: usize = 8 << 20;
 
 /// Serves until a signal stops the process. `print` outputs one line for the operator.
@@ -176,8 +177,8 @@ fn end(
     if is_durable { Ok(()) } else { Err(ServeError::NotDurable) }
 }
 
-/// Records in `record` whether every core's rows are on its own volume, because only then a volume may be missing at the next
-/// start. Fails when the volumes of all cores are missing at this start.
+/// Records in `record` whether every core's rows are on its own volume, because only then a volume
+/// may be missing at the next start. Fails when the volumes of all cores are missing at this start.
 fn note_settled(ready: &[Ready], record: &mut StoreRecord, cores: u16) -> Result<(), ServeError> {
     let missing: Vec<&String> = ready.iter().filter_map(|core| core.missing.as_ref()).collect();
     match missing.first() {
@@ -236,8 +237,9 @@ fn check_budget(config: &Config) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Waits until the last writes of a killed process have reached the volumes, which may be after the process is reported dead.
-/// Replay must not read the volumes before, because later the space of these writes may belong to other data.
+/// Waits until the last writes of a killed process have reached the volumes, which may be after the
+/// process is reported dead. Replay must not read the volumes before, because later the space of
+/// these writes may belong to other data.
 pub(crate) fn wait_for_last_writes(volumes: &[VolumePath]) -> Result<(), ServeError> {
     const WAIT: std::time::Duration = std::time::Duration::from_secs(30);
     const RETRY: std::time::Duration = std::time::Duration::from_millis(5);
@@ -255,7 +257,8 @@ pub(crate) fn wait_for_last_writes(volumes: &[VolumePath]) -> Result<(), ServeEr
     Ok(())
 }
 
-/// Checks that all volumes are in place, because a change of the number of cores moves rows between them.
+/// Checks that all volumes are in place, because a change of the number of cores moves rows between
+/// them.
 fn check_all_there(volumes: &[VolumePath], cores: u16) -> Result<(), ServeError> {
     for volume in volumes.iter().filter(|volume| !volume.is_new()) {
         if let Err(error) = std::fs::File::open(&volume.path) {
@@ -266,7 +269,8 @@ fn check_all_there(volumes: &[VolumePath], cores: u16) -> Result<(), ServeError>
     Ok(())
 }
 
-/// Why io_uring is not used although the option `io-backend` allows it; `None` when it is used, or not wanted.
+/// Why io_uring is not used although the option `io-backend` allows it; `None` when it is used, or
+/// not wanted.
 fn check_backend(config: &Config) -> Result<Option<String>, ServeError> {
     match (config.io_backend, stria_runtime::probe()) {
         (IoBackend::Epoll, _) | (_, Ok(_)) => Ok(None),
@@ -319,7 +323,8 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
     Ok((credentials, are_made || directory.store()?.is_none()))
 }
 
-/// The record of the store, with volumes added for cores that have none, and how every volume is opened.
+/// The record of the store, with volumes added for cores that have none, and how every volume is
+/// opened.
 fn store_record(
     config: &Config,
     directory: &DataDir,
@@ -429,8 +434,8 @@ fn record_core_count_change(
     // Record this before any core writes. From then on, a start with the old core count would not
     // find all rows.
     record.settled_cores = None;
-    // Volumes that are still to be made are left out of the record: if the process were killed before it made them, the store
-    // would miss them.
+    // Volumes that are still to be made are left out of the record: if the process were killed
+    // before it made them, the store would miss them.
     let there = volumes.iter().filter(|volume| !volume.is_new()).count();
     let volumes_there = record.volumes[..there].to_vec();
     Ok(directory.write_store(&StoreRecord { volumes: volumes_there, ..record.clone() })?)
@@ -474,8 +479,9 @@ fn shared(
     }
 }
 
-/// Number of placement groups over which a new bucket spreads, never above the store's. By default it is the smallest
-/// power of two that is at least four times the number of cores, between 8 and 64.
+/// Number of placement groups over which a new bucket spreads, never above the store's. By default
+/// it is the smallest power of two that is at least four times the number of cores, between 8 and
+/// 64.
 fn bucket_pgs(config: &Config, pg_count: u16) -> u16 {
     let wanted = config.bucket_pgs.unwrap_or_else(|| (config.cores * 4).next_power_of_two().clamp(8, 64));
     wanted.min(pg_count)

@@ -12,8 +12,8 @@ use std::{
 
 use crate::server::ServeError;
 
-/// How long to wait for a port that no living process holds: the kernel reports a killed process dead before it removes the
-/// process's io_uring, which keeps the listeners open until then.
+/// How long to wait for a port that no living process holds: the kernel reports a killed process
+/// dead before it removes the process's io_uring, which keeps the listeners open until then.
 const BIND_WAIT: Duration = Duration::from_secs(3);
 /// How long to wait for a port that a living process holds: the process may be about to end.
 const HOLDER_WAIT: Duration = Duration::from_millis(300);
@@ -49,8 +49,8 @@ pub fn bind(option: &'static str, address: SocketAddr) -> Result<TcpListener, Se
     }
 }
 
-/// The living process whose listener keeps `address` from being bound; `None` when there is none, or this user may not
-/// see it.
+/// The living process whose listener keeps `address` from being bound; `None` when there is none,
+/// or this user may not see it.
 fn holder(address: SocketAddr) -> Option<ListeningProcess> {
     let mut inodes: Vec<String> = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
@@ -80,8 +80,8 @@ fn holder(address: SocketAddr) -> Option<ListeningProcess> {
     Some(ListeningProcess { pid, name: name.trim().to_owned() })
 }
 
-/// The inode in a line of /proc/net/tcp, when the line is of a listener that keeps `address` from being bound; else
-/// `None`.
+/// The inode in a line of /proc/net/tcp, when the line is of a listener that keeps `address` from
+/// being bound; else `None`.
 fn listener(line: &str, address: SocketAddr) -> Option<&str> {
     const LISTEN: &str = "0A";
     let mut fields = line.split_whitespace();
@@ -91,13 +91,15 @@ fn listener(line: &str, address: SocketAddr) -> Option<&str> {
         return None;
     }
     let is_same = match (ip.len(), address.ip()) {
-        // /proc/net/tcp has the address in the machine's own byte order, that is as little-endian words.
+        // /proc/net/tcp has the address in the machine's own byte order, that is as little-endian
+        // words.
         (8, IpAddr::V4(wanted)) => {
             let bound = Ipv4Addr::from(u32::from_str_radix(ip, 16).ok()?.to_le_bytes());
             bound == wanted || bound.is_unspecified() || wanted.is_unspecified()
         }
-        // The address of other listeners (IPv6, or another family than `address`) does not tell whether they keep
-        // `address` from being bound. One of them must, because the kernel refused to bind.
+        // The address of other listeners (IPv6, or another family than `address`) does not tell
+        // whether they keep `address` from being bound. One of them must, because the kernel
+        // refused to bind.
         _ => true,
     };
     // Five fields come before the inode: queues, timer, retransmits, uid, timeout.

@@ -76,7 +76,8 @@ pub fn has_terminal() -> bool {
 
 /// The field of /proc/self/stat with this number, from 1, as proc(5) counts them.
 fn field_of_stat(text: &str, nth: usize) -> Option<f64> {
-    // The name of the program is the second field, and may contain anything, also spaces and brackets.
+    // The name of the program is the second field, and may contain anything, also spaces and
+    // brackets.
     let (_, rest) = text.rsplit_once(')')?;
     rest.split_ascii_whitespace().nth(nth - 3)?.parse().ok()
 }

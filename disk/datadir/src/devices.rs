@@ -37,8 +37,9 @@ const fn signature(name: &'static str, at: u64, bytes: &'static [u8]) -> Signatu
     Signature { name, at, bytes }
 }
 
-/// Signatures of file systems, volume managers and others, as their documentation gives them. Partition tables come last,
-/// because the boot code of a file system ends in the same two bytes as a partition table.
+/// Signatures of file systems, volume managers and others, as their documentation gives them.
+/// Partition tables come last, because the boot code of a file system ends in the same two bytes as
+/// a partition table.
 const SIGNATURES: &[Signature] = &[
     signature("an ext2, ext3 or ext4 file system", 0x438, b"\x53\xef"),
     signature("an XFS file system", 0, b"XFSB"),
@@ -173,7 +174,8 @@ fn check(path: &Path) -> Result<u64, DeviceError> {
     if !std::fs::metadata(path).map_err(failed)?.file_type().is_block_device() {
         return Err(DeviceError::NoBlockDevice { path: path.to_owned() });
     }
-    // The device is opened exclusively: the kernel rejects that while a file system, swap, RAID or mapper holds it.
+    // The device is opened exclusively: the kernel rejects that while a file system, swap, RAID or
+    // mapper holds it.
     let opened = OpenOptions::new().read(true).write(true).custom_flags(libc::O_EXCL).open(path);
     let device = match opened {
         Ok(device) => device,

@@ -78,7 +78,8 @@ pub struct StoreRecord {
 pub struct VolumeRecord {
     /// Path of the volume: a file below the data directory, or a device.
     pub path: PathBuf,
-    /// Offset in the file or device at which the volume begins, in bytes; above 0 only when several volumes share a device.
+    /// Offset in the file or device at which the volume begins, in bytes; above 0 only when several
+    /// volumes share a device.
     #[serde(default)]
     pub base_bytes: u64,
     /// Fixed size of a volume on a device, in bytes; `None` for a file, which grows.
@@ -122,27 +123,30 @@ pub struct DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // If this write fails, the next start does not know that the server was shut down cleanly, which matters only
-        // for copies of the directory. The file is never emptied, so that it keeps its disk block.
+        // If this write fails, the next start does not know that the server was shut down cleanly,
+        // which matters only for copies of the directory. The file is never emptied, so that it
+        // keeps its disk block.
         let _ = write_lock(&self.lock, self.unclean_lock_id.as_deref().unwrap_or("\n"));
     }
 }
 
-/// Overwrites the lock file in place and then truncates it. Truncating it first would free its block,
-/// and a full file system could not allocate a new one.
+/// Overwrites the lock file in place and then truncates it. Truncating it first would free its
+/// block, and a full file system could not allocate a new one.
 fn write_lock(lock: &File, text: &str) -> io::Result<()> {
     lock.write_all_at(text.as_bytes(), 0)?;
     lock.set_len(text.len() as u64)
 }
 
-/// Identity of a file as one line: inode number and time of creation. Copies of the file have another identity.
+/// Identity of a file as one line: inode number and time of creation. Copies of the file have
+/// another identity.
 fn identity(file: &File) -> io::Result<String> {
     let found = file.metadata()?;
     let made = found.created().ok().and_then(|made| made.duration_since(std::time::UNIX_EPOCH).ok());
     Ok(format!("{}-{}", found.ino(), made.map_or(0, |made| made.as_nanos())))
 }
 
-/// Creates a directory, and its missing parents, for the owner only. An existing one keeps its mode.
+/// Creates a directory, and its missing parents, for the owner only. An existing one keeps its
+/// mode.
 ///
 /// # Errors
 /// Errors of the file system.
@@ -199,8 +203,8 @@ impl DataDir {
         }
         let (mut text, this) = (String::new(), identity(&lock).map_err(failed("read", &lock_path))?);
         lock.read_to_string(&mut text).map_err(failed("read", &lock_path))?;
-        // An earlier server may have left the identity of its lock file in the text: in the line after the process id, or
-        // alone.
+        // An earlier server may have left the identity of its lock file in the text: in the line
+        // after the process id, or alone.
         let unclean_lock_id = text.lines().find(|line| line.contains('-')).map(str::to_owned);
         let holder = format!("{}\n{}", std::process::id(), unclean_lock_id.as_deref().unwrap_or_default());
         write_lock(&lock, &holder).map_err(failed("write", &lock_path))?;
@@ -227,7 +231,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Whether the directory is a copy that was created while a server wrote to the original, or after that server had crashed.
+    /// Whether the directory is a copy that was created while a server wrote to the original, or
+    /// after that server had crashed.
     #[must_use]
     pub fn is_copy(&self) -> bool {
         self.unclean_lock_id.as_ref().is_some_and(|file| *file != self.this)
@@ -260,8 +265,8 @@ impl DataDir {
         read_store(&self.path)
     }
 
-    /// Writes store.json, durably. The store exists from then on. An unchanged record is not written again, and so needs no
-    /// space.
+    /// Writes store.json, durably. The store exists from then on. An unchanged record is not
+    /// written again, and so needs no space.
     ///
     /// # Errors
     /// When store.json cannot be written.
@@ -420,7 +425,8 @@ pub fn read_store(directory: &Path) -> Result<Option<StoreRecord>, DataDirError>
     serde_json::from_str(&text).map_err(record).map(Some)
 }
 
-/// Reads the root credentials that a data directory keeps; `None` when it keeps none. Another process may hold the directory.
+/// Reads the root credentials that a data directory keeps; `None` when it keeps none. Another
+/// process may hold the directory.
 ///
 /// # Errors
 /// When credentials.json cannot be read or parsed.
@@ -429,7 +435,8 @@ pub fn read_credentials(directory: &Path) -> Result<Option<Credentials>, DataDir
     Ok(kept.map(|kept| Credentials { access_key: kept.access_key, secret_key: Secret(kept.secret_key) }))
 }
 
-/// Random root credentials from the kernel's generator: an access key of 20 characters, a secret key of 40.
+/// Random root credentials from the kernel's generator: an access key of 20 characters, a secret
+/// key of 40.
 ///
 /// # Panics
 /// When the kernel gives no random bytes: nothing secure can be done then.
@@ -471,7 +478,8 @@ pub fn same_file(a: &Path, b: &Path) -> io::Result<bool> {
     Ok((a.dev(), a.ino(), a.rdev()) == (b.dev(), b.ino(), b.rdev()))
 }
 
-/// Opens the metadata database for a command. Owners of buckets are not looked up, because no command needs them.
+/// Opens the metadata database for a command. Owners of buckets are not looked up, because no
+/// command needs them.
 ///
 /// # Errors
 /// When the metadata store fails.

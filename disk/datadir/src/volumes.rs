@@ -24,7 +24,8 @@ pub struct VolumePath {
     pub id: VolumeId,
     /// Path of the file or device that holds the volume.
     pub path: PathBuf,
-    /// Offset in the file or device at which the volume begins, in bytes; above 0 only when several volumes share a device.
+    /// Offset in the file or device at which the volume begins, in bytes; above 0 only when several
+    /// volumes share a device.
     pub base_bytes: u64,
     /// Fixed size of a volume on a device, in bytes; `None` for a file, which grows.
     pub bytes: Option<u64>,
@@ -179,7 +180,8 @@ pub struct StoreFiles {
 }
 
 impl StoreFiles {
-    /// Opens the part of the store that belongs to the core of `router`, together with the other cores.
+    /// Opens the part of the store that belongs to the core of `router`, together with the other
+    /// cores.
     ///
     /// # Errors
     /// See [`OpenError`].

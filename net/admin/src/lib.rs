@@ -7,6 +7,6 @@ pub mod cluster;
 /// cannot send a custom header to another origin, so this prevents cross-site request forgery.
 pub const ADMIN_HEADER: &str = "x-stria-admin";
 
-/// The SigV4 service name of the admin API. It differs from S3's, so that a signed S3 request cannot
-/// be replayed on the admin port.
+/// The SigV4 service name of the admin API. It differs from S3's, so that a signed S3 request
+/// cannot be replayed on the admin port.
 pub const SERVICE: &str = "stria";

@@ -36,7 +36,8 @@ pub enum DurableMethod {
 pub enum Caching {
     /// Reads and writes bypass the page cache (O_DIRECT).
     Direct,
-    /// Reads and writes go through the page cache, because the file system or device refused O_DIRECT.
+    /// Reads and writes go through the page cache, because the file system or device refused
+    /// O_DIRECT.
     Buffered,
 }
 

@@ -80,7 +80,8 @@ impl Timing {
         self.ns.iter().sum()
     }
 
-    /// Charges the time until `now_ns` to the current phase, and begins `next`. Returns the phase that ended.
+    /// Charges the time until `now_ns` to the current phase, and begins `next`. Returns the phase
+    /// that ended.
     fn enter(&mut self, next: Phase, now_ns: u64) -> Phase {
         // `now_ns` can precede the last charge if it comes from the clock that is cached per task
         // poll.

@@ -316,7 +316,8 @@ impl FairShare {
         self.may_take(holder, pool, bytes).then(|| self.hold(holder, pool, bytes))
     }
 
-    /// Reserves memory for optional work, such as reading ahead; `None` unless at least half of the pool stays free.
+    /// Reserves memory for optional work, such as reading ahead; `None` unless at least half of the
+    /// pool stays free.
     #[must_use]
     pub fn take_spare(
         self: &Rc<Self>,

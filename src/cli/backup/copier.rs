@@ -19,7 +19,8 @@ use crate::cli::offline::Progress;
 
 /// Number of bytes that are read at once.
 const PIECE_BYTES: usize = 1 << 20;
-/// A piece of this many bytes that has only zeros is not written, so that the copy has a hole there.
+/// A piece of this many bytes that has only zeros is not written, so that the copy has a hole
+/// there.
 const HOLE_BYTES: usize = 64 << 10;
 /// Smallest number of bytes that a drive reads or writes at once; offsets are multiples of it.
 const BLOCK_BYTES: usize = 4096;
@@ -104,8 +105,8 @@ impl Copier {
     }
 }
 
-/// Opens a volume for reading without the page cache, because a copy would push out pages that the server needs. Where
-/// the file system rejects that, the page cache is used.
+/// Opens a volume for reading without the page cache, because a copy would push out pages that the
+/// server needs. Where the file system rejects that, the page cache is used.
 fn open(path: &Path) -> io::Result<File> {
     let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path);
     let mut memory = vec![0; 2 * BLOCK_BYTES];
@@ -117,7 +118,8 @@ fn open(path: &Path) -> io::Result<File> {
     direct.ok().filter(works).map_or_else(|| File::open(path), Ok)
 }
 
-/// Fills `piece` with the bytes from `at` on. What the drive cannot read is filled with zeros; returns how many bytes that are.
+/// Fills `piece` with the bytes from `at` on. What the drive cannot read is filled with zeros;
+/// returns how many bytes that are.
 fn read_piece(
     mut read: impl FnMut(&mut [u8], u64) -> io::Result<()>,
     piece: &mut [u8],

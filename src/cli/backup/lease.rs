@@ -35,8 +35,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Begins a lease at the server with the admin port `admin`, and waits while this server is still starting. Also
-    /// returns what has to be copied of each volume.
+    /// Begins a lease at the server with the admin port `admin`, and waits while this server is
+    /// still starting. Also returns what has to be copied of each volume.
     ///
     /// # Errors
     /// When the server does not respond, or rejects.
@@ -84,7 +84,8 @@ impl Lease {
         Ok((Self { admin, id, is_lost, _alive: alive }, images))
     }
 
-    /// Whether the server has ended the lease: then the rest need not be copied, because the backup cannot succeed.
+    /// Whether the server has ended the lease: then the rest need not be copied, because the backup
+    /// cannot succeed.
     pub fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }
@@ -92,7 +93,8 @@ impl Lease {
     /// Ends the lease.
     ///
     /// # Errors
-    /// `Refused` when the server had ended the lease before: the copy may then mix old and new data, and is no backup.
+    /// `Refused` when the server had ended the lease before: the copy may then mix old and new
+    /// data, and is no backup.
     pub fn end(self) -> Result<(), BackupError> {
         let path = format!("/backup/end?id={}", self.id);
         match self.admin.request("POST", &path).map_err(BackupError::Admin)? {

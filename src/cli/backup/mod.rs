@@ -82,7 +82,8 @@ pub struct BackupReport {
     pub path: PathBuf,
     /// Number of bytes that were read from the volumes.
     pub bytes: u64,
-    /// Of a node of a cluster: how many placement groups it stores, and how many there are; `None` without a cluster.
+    /// Of a node of a cluster: how many placement groups it stores, and how many there are; `None`
+    /// without a cluster.
     pub part: Option<(usize, usize)>,
     /// Number of bytes that the drives could not read; they are zeros in the backup.
     pub unreadable_bytes: u64,
@@ -144,8 +145,8 @@ impl BackupReport {
     }
 }
 
-/// Copies the store in the data directory of `config` into the directory `target`, which is created when it is missing,
-/// reading at most `rate` bytes a second.
+/// Copies the store in the data directory of `config` into the directory `target`, which is created
+/// when it is missing, reading at most `rate` bytes a second.
 ///
 /// # Errors
 /// See [`BackupError`]. What was copied until then stays, with a note that it is incomplete.
@@ -267,14 +268,14 @@ fn copy(
     Ok(())
 }
 
-/// The entry in store.json for a volume of the backup. There every volume is a file, also when the original is a
-/// device.
+/// The entry in store.json for a volume of the backup. There every volume is a file, also when the
+/// original is a device.
 fn volume_record(number: u16) -> VolumeRecord {
     VolumeRecord { path: format!("volumes/{number:04}").into(), base_bytes: 0, bytes: None }
 }
 
-/// Turns the copied files into a store that can be served: writes store.json and removes the note that the backup is
-/// incomplete.
+/// Turns the copied files into a store that can be served: writes store.json and removes the note
+/// that the backup is incomplete.
 fn finish(data: &Path, target: &Path) -> Result<(), BackupError> {
     let record = stria_datadir::read_store(data)?.ok_or_else(|| ServeError::NoStore(data.to_owned()))?;
     let volumes = (0..record.volumes.len()).map(|number| volume_record(number as u16)).collect();

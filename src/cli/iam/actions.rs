@@ -56,7 +56,8 @@ pub fn action(asked: &str) -> String {
     format!("s3:{}", known.map_or(name, |(action, _)| *action))
 }
 
-/// Whether an action is about objects, buckets or the whole service; `None` when no operation tells.
+/// Whether an action is about objects, buckets or the whole service; `None` when no operation
+/// tells.
 #[must_use]
 pub fn scope(wanted: &str) -> Option<Scope> {
     let rows = OPERATIONS.iter().filter(|row| action(row.op.name()).eq_ignore_ascii_case(wanted));

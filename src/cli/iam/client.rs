@@ -172,7 +172,8 @@ fn server_of(data: &Path) -> Option<String> {
     health["s3"].as_str().filter(|_| is_holder).map(str::to_owned)
 }
 
-/// The address of the server that the flags, the environment or the data directory `data` name, without a slash at its end.
+/// The address of the server that the flags, the environment or the data directory `data` name,
+/// without a slash at its end.
 fn endpoint(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>, data: &str) -> String {
     let given = flags.get_one::<String>("endpoint").cloned().or_else(|| env("AWS_ENDPOINT_URL"));
     let listen = || {

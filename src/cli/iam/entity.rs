@@ -147,8 +147,8 @@ impl<'a> IamEntity<'a> {
     /// Revokes permissions that [`IamEntity::allow`] granted, and returns them.
     ///
     /// # Errors
-    /// If one of them was not granted in this way, and those of [`Client::call`]. Nothing is revoked
-    /// then.
+    /// If one of them was not granted in this way, and those of [`Client::call`]. Nothing is
+    /// revoked then.
     pub fn disallow(&self, client: &Client, words: &str) -> Result<String, IamError> {
         let (gone, mut all) = (Allowed::parse(words)?, self.allowed(client)?);
         if let Some(unknown) = gone.rights.iter().find(|right| !all.rights.contains(right)) {

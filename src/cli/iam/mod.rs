@@ -39,7 +39,8 @@ impl Output {
     }
 }
 
-/// Runs a command that `flags::commands` describes; `noun` is its name, such as `user`. Returns what is to be printed.
+/// Runs a command that `flags::commands` describes; `noun` is its name, such as `user`. Returns
+/// what is to be printed.
 ///
 /// # Errors
 /// Why the command did not do what it was requested.

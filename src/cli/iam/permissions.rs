@@ -70,8 +70,8 @@ static WORDS: [Verb; 4] = [
     },
 ];
 
-/// Bucket and key in a name of S3: those of `docs/k`, `s3://docs/k` and `arn:aws:s3:::docs/k` are the same. The key is empty when the name
-/// is that of a bucket.
+/// Bucket and key in a name of S3: those of `docs/k`, `s3://docs/k` and `arn:aws:s3:::docs/k` are
+/// the same. The key is empty when the name is that of a bucket.
 ///
 /// # Errors
 /// When no bucket can be called like that; `*` and `?` stand for other letters.
@@ -100,7 +100,8 @@ pub fn arn(bucket: &str, key: &str) -> String {
 pub struct Permission {
     word: &'static Verb,
     bucket: String,
-    /// Key of the folder, or of a single object, without a slash at its end; empty for the whole bucket.
+    /// Key of the folder, or of a single object, without a slash at its end; empty for the whole
+    /// bucket.
     folder: String,
 }
 
@@ -229,7 +230,8 @@ impl Allowed {
     }
 }
 
-/// The word that allows this action, such as `s3:GetObject`, and little else; `None` when none does.
+/// The word that allows this action, such as `s3:GetObject`, and little else; `None` when none
+/// does.
 #[must_use]
 pub fn word_for(action: &str) -> Option<&'static str> {
     let allows = |word: &&Verb| word.actions.contains(&action) || word.listing.contains(&action);

@@ -37,7 +37,8 @@ pub fn name_of(arn: &str) -> String {
     arn.rsplit('/').next().unwrap_or_default().to_owned()
 }
 
-/// Name that a policy from a file gets: that of the file, with a dash for each letter that names cannot have.
+/// Name that a policy from a file gets: that of the file, with a dash for each letter that names
+/// cannot have.
 #[must_use]
 pub fn name_of_file(file: &str) -> String {
     let name = name_of(file);

@@ -79,8 +79,8 @@ async fn put(request: &Request<'_>, body: &mut Body<'_>, kind: &'static Kind) ->
     // An empty document removes the configuration.
     let stored = Some(kind.stored(&document)).filter(|stored| !stored.is_empty());
     let is_set = stored.is_some();
-    // The parsed document is dropped first, because it takes many times the memory of its text, and the change may have
-    // to wait for other changes.
+    // The parsed document is dropped first, because it takes many times the memory of its text, and
+    // the change may have to wait for other changes.
     drop((document, xml));
     set(request, bucket, stored_name(kind, id.as_deref()), stored).await?;
     if is_set && NOT_RUN.contains(&kind.name) {
@@ -93,7 +93,8 @@ async fn put(request: &Request<'_>, body: &mut Body<'_>, kind: &'static Kind) ->
     Ok(request.to.empty(kind.put_status, |out| lifecycle::write_beside(out, kind.name)))
 }
 
-/// Checks of a new configuration that need more than its document: the request, this bucket or other buckets.
+/// Checks of a new configuration that need more than its document: the request, this bucket or
+/// other buckets.
 fn check_here(
     request: &Request<'_>,
     bucket: &Bucket,
@@ -128,7 +129,8 @@ fn check_here(
     }
 }
 
-/// Rejects a replication to a bucket that does not exist or keeps no versions; the control thread checks the source bucket.
+/// Rejects a replication to a bucket that does not exist or keeps no versions; the control thread
+/// checks the source bucket.
 fn check_replication(request: &Request<'_>, document: &Element) -> Result<(), S3Error> {
     let refused = |message| Err(S3Error::new(ErrorCode::InvalidRequest, message));
     for name in replication::destinations(document) {
@@ -160,7 +162,8 @@ fn list(request: &Request<'_>, kind: &'static Kind) -> Result<Reply, Failure> {
     Ok(request.to.xml(200, out))
 }
 
-/// The request's parameter `id`, for kinds of which a bucket can have several configurations; `None` for other kinds.
+/// The request's parameter `id`, for kinds of which a bucket can have several configurations;
+/// `None` for other kinds.
 fn id(request: &Request<'_>, kind: &Kind) -> Result<Option<String>, S3Error> {
     if kind.list.is_none() {
         return Ok(None);
@@ -185,7 +188,8 @@ fn stored_name(kind: &Kind, id: Option<&str>) -> String {
     }
 }
 
-/// Sets a configuration of a bucket, or removes it when `value` is `None`. When this returns, every core knows the change.
+/// Sets a configuration of a bucket, or removes it when `value` is `None`. When this returns, every
+/// core knows the change.
 ///
 /// # Errors
 /// `NoSuchBucket` when the bucket was deleted meanwhile, `SlowDown`, `ServiceUnavailable`.

@@ -1,6 +1,8 @@
-//! The S3 operations PutBucketPolicy, GetBucketPolicy, DeleteBucketPolicy and GetBucketPolicyStatus.
+//! The S3 operations PutBucketPolicy, GetBucketPolicy, DeleteBucketPolicy and
+//! GetBucketPolicyStatus.
 //!
-//! Invariant: a stored policy compiles, names known principals only, and is returned byte for byte. Runs on the accepting core.
+//! Invariant: a stored policy compiles, names known principals only, and is returned byte for byte.
+//! Runs on the accepting core.
 
 use stria_bucket::{AuthzRequest, authorize::would_reveal};
 use stria_iam::{Policy, PolicyError, Verdict, join_bindings, split_bindings};
@@ -18,12 +20,13 @@ use crate::{
 /// changes.
 const CONFIRM_HEADER: &str = "x-amz-confirm-remove-self-bucket-access";
 
-/// Puts, gets or deletes the policy of the bucket, or answers whether the policy makes the bucket public.
+/// Puts, gets or deletes the policy of the bucket, or answers whether the policy makes the bucket
+/// public.
 pub async fn bucket_policy(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     if !request.owns(bucket) {
-        // Callers of other accounts are rejected even when the policy allows them: in S3 only the owner's account manages the
-        // policy.
+        // Callers of other accounts are rejected even when the policy allows them: in S3 only the
+        // owner's account manages the policy.
         return Err(ErrorCode::MethodNotAllowed.into());
     }
     if request.route.op() == Op::PutBucketPolicy {

@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// The CORS rule that applies to a browser's request, for the headers of its response; `None` without `Origin` or a matching
-/// rule.
+/// The CORS rule that applies to a browser's request, for the headers of its response; `None`
+/// without `Origin` or a matching rule.
 pub fn of_request(bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
     let origin = text(head, "origin")?;
     let method = std::str::from_utf8(head.method_bytes()).ok()?;

@@ -76,7 +76,8 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
     Ok(made(request))
 }
 
-/// Id of the user that makes the bucket; `None` for root users, roles and identities of the configuration file.
+/// Id of the user that makes the bucket; `None` for root users, roles and identities of the
+/// configuration file.
 fn maker(request: &Request<'_>) -> Option<String> {
     let principal = request.principal()?;
     let account = request.identities.accounts().account(principal.account.as_deref()?)?;
@@ -128,15 +129,16 @@ fn configs(
     Ok(configs)
 }
 
-/// The access control list that the request's headers ask for; `None` without such headers, or when the list gives access to
-/// the owner alone.
+/// The access control list that the request's headers ask for; `None` without such headers, or when
+/// the list gives access to the owner alone.
 fn list_of(request: &Request<'_>, owner: &str) -> Result<Option<stria_bucket::Acl>, S3Error> {
     let parties = Parties { owner, bucket_owner: None, directory: request.identities };
     Ok(from_headers(request.head, &parties)?.filter(|acl| !acl.is_private_of(owner)))
 }
 
-/// Handles a request to create a bucket that exists already. In us-east-1 the request of the bucket's owner succeeds, and its
-/// access control list replaces the bucket's, if the caller may do that.
+/// Handles a request to create a bucket that exists already. In us-east-1 the request of the
+/// bucket's owner succeeds, and its access control list replaces the bucket's, if the caller may do
+/// that.
 async fn recreate(
     request: &Request<'_>,
     bucket: &Bucket,

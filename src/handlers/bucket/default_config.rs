@@ -8,7 +8,8 @@ use crate::{
     conn::{failure::Failure, reply::Reply},
 };
 
-/// Checks that the bucket exists, and also the object when the request names one, then answers that nothing is set.
+/// Checks that the bucket exists, and also the object when the request names one, then answers that
+/// nothing is set.
 pub async fn unset(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     if request.route.operation.scope == Scope::Object {

@@ -13,8 +13,8 @@ use crate::{
     conn::{failure::Failure, reply::Reply},
 };
 
-/// Returns the buckets of the caller's account, in order of their names; the operator sees all. A caller
-/// with MinIO policies may see only some of them.
+/// Returns the buckets of the caller's account, in order of their names; the operator sees all. A
+/// caller with MinIO policies may see only some of them.
 pub fn list_buckets(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = ListBuckets::parse(request.route)?;
     let asking = request.signer()?;

@@ -17,7 +17,8 @@ use crate::{
     handlers::object::{encryption, object_meta::stored_headers},
 };
 
-/// Maximum number of entries on a page with metadata. Each costs a look-up and up to about 20 KiB of XML.
+/// Maximum number of entries on a page with metadata. Each costs a look-up and up to about 20 KiB
+/// of XML.
 const PAGE_ENTRIES_MAX: usize = 100;
 
 /// Returns the size of the page for a listing that asks for `max_keys` entries.

@@ -37,8 +37,8 @@ pub async fn list_objects(request: &Request<'_>) -> Result<Reply, Failure> {
         prefix: wanted.prefix.as_bytes().into(),
         delimiter: wanted.delimiter.as_deref().unwrap_or_default().as_bytes().into(),
         after: wanted.marker.as_deref().map(|marker| {
-            // The page begins after the marker. When that is inside a common prefix, the page begins after the whole
-            // prefix.
+            // The page begins after the marker. When that is inside a common prefix, the page
+            // begins after the whole prefix.
             let end = rolled_up(marker, &wanted.prefix, wanted.delimiter.as_deref());
             marker.as_bytes()[..end.unwrap_or(marker.len())].into()
         }),
@@ -56,7 +56,8 @@ pub async fn list_objects(request: &Request<'_>) -> Result<Reply, Failure> {
         delimiter: wanted.delimiter.as_deref(),
         max_keys: wanted.max_keys,
         is_truncated: more,
-        // A marker is sent only when the request has a delimiter: other clients continue from the last key that they got.
+        // A marker is sent only when the request has a delimiter: other clients continue from the
+        // last key that they got.
         next_marker: next.filter(|_| more && wanted.delimiter.is_some()),
         encode_url: wanted.encode_url,
         contents: &rows.keys,
@@ -102,7 +103,8 @@ pub async fn list_objects_v2(request: &Request<'_>) -> Result<Reply, Failure> {
     Ok(request.to.xml(200, out))
 }
 
-/// Length of the common prefix that stands for `key` in a listing, in bytes; `None` when the key is listed itself.
+/// Length of the common prefix that stands for `key` in a listing, in bytes; `None` when the key is
+/// listed itself.
 pub fn rolled_up(key: &str, prefix: &str, delimiter: Option<&str>) -> Option<usize> {
     let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty())?;
     let rest = key.strip_prefix(prefix)?;
@@ -118,8 +120,9 @@ pub fn pgs_of<'r>(request: &Request<'r>, bucket: &Bucket) -> impl Iterator<Item 
 /// One page of a listing: its entries in order, and whether more follow.
 pub type Page<T> = (Vec<T>, bool);
 
-/// Longest page of a listing, bytes of XML, as far as keys make it long. A thousand keys of a kilobyte fit; only keys full of
-/// characters that XML has to escape make a page end earlier, which S3 allows.
+/// Longest page of a listing, bytes of XML, as far as keys make it long. A thousand keys of a
+/// kilobyte fit; only keys full of characters that XML has to escape make a page end earlier, which
+/// S3 allows.
 const PAGE_XML_BYTES_MAX: usize = 2 << 20;
 
 /// Ends a page where its XML would become too long. `key` gives the key of an entry.
@@ -141,7 +144,8 @@ pub fn shorten<T>(page: &mut Page<T>, key: impl Fn(&T) -> &[u8]) {
     }
 }
 
-/// Merges one page of at most `entries_max` entries from all cores that own placement groups of the bucket.
+/// Merges one page of at most `entries_max` entries from all cores that own placement groups of the
+/// bucket.
 ///
 /// # Errors
 /// Errors of the engine.
@@ -174,7 +178,8 @@ async fn entries(
     Ok(page)
 }
 
-/// The entries of a listing, sorted into objects and common prefixes for the XML. Keys are UTF-8: the router takes no others.
+/// The entries of a listing, sorted into objects and common prefixes for the XML. Keys are UTF-8:
+/// the router takes no others.
 struct Rows<'e> {
     keys: Vec<Contents<'e>>,
     prefixes: Vec<&'e str>,

@@ -132,8 +132,8 @@ fn website_of<'r>(request: &'r Request<'_>) -> Result<(&'r Website, String), S3E
     Ok((website, key))
 }
 
-/// Returns the object of a key, or with the redirect that the object stores. With `error_status` the object is an error
-/// document, and is sent whole with that status.
+/// Returns the object of a key, or with the redirect that the object stores. With `error_status`
+/// the object is an error document, and is sent whole with that status.
 async fn object(request: &Request<'_>, key: &str, error_status: Option<u16>) -> Result<Reply, Failure> {
     check_key(Some(key))?;
     let route = route_of(request.route.op(), request.route.bucket(), Some(key));
@@ -168,7 +168,8 @@ fn moved(request: &Request<'_>, redirect: &Redirect) -> Reply {
     request.to.empty(redirect.status, |out| field(out, "Location", &redirect.location))
 }
 
-/// An error as an HTML page; `second` is the error that kept the website's own error document from being shown.
+/// An error as an HTML page; `second` is the error that kept the website's own error document from
+/// being shown.
 fn error_page(request: &Request<'_>, error: &S3Error, second: Option<&S3Error>) -> Reply {
     let to = request.to;
     let mut html = Vec::with_capacity(512);

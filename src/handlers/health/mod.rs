@@ -29,7 +29,8 @@ pub fn is_health_check(state: &CoreState, head: &Head) -> bool {
     is_path && matches!(head.method(), Method::Get | Method::Head) && !is_key(state, head)
 }
 
-/// Whether the path of a request is a key of the bucket in its host name (virtual-host style), whatever else it could mean.
+/// Whether the path of a request is a key of the bucket in its host name (virtual-host style),
+/// whatever else it could mean.
 pub fn is_key(state: &CoreState, head: &Head) -> bool {
     stria_s3::route(head, &state.shared.route).is_ok_and(|route| route.virtual_host)
 }

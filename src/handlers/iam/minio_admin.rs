@@ -185,7 +185,8 @@ impl AdminRequest<'_> {
         }
     }
 
-    /// The change that gives a bucket another quota in bytes; its quota in objects stays. `None` when the bucket is gone.
+    /// The change that gives a bucket another quota in bytes; its quota in objects stays. `None`
+    /// when the bucket is gone.
     fn quota(&self, wanted: &BucketQuota) -> Option<Command> {
         let bucket = self.state.bucket(&wanted.bucket)?;
         let quota = Quota { bytes: wanted.bytes_max, objects: bucket.quota.and_then(|quota| quota.objects) };

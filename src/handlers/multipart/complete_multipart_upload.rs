@@ -44,8 +44,8 @@ struct Assembled {
     meta: ObjectMeta,
 }
 
-/// Completes an upload: checks the parts, computes size, ETag and checksum of the object, and writes the object in one log
-/// record.
+/// Completes an upload: checks the parts, computes size, ETag and checksum of the object, and
+/// writes the object in one log record.
 pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let Request { state, head, route, .. } = request;
     let bucket = request.bucket()?;
@@ -127,7 +127,8 @@ async fn completed_before(
     }
 }
 
-/// Picks the wanted parts among the uploaded ones, and computes size, ETag and checksum of the object.
+/// Picks the wanted parts among the uploaded ones, and computes size, ETag and checksum of the
+/// object.
 fn assemble(
     wanted: &CompleteMultipartUpload,
     upload: &ObjectMeta,
@@ -200,9 +201,9 @@ fn part_checksum(part: &ObjectMeta, algorithm: Algorithm) -> Option<Checksum> {
     .filter(|checksum| checksum.algorithm == algorithm)
 }
 
-/// The checksum of a completed object: of the algorithm and type that its upload was started with, by default CRC64NVME
-/// over the whole object. `None` when a part lacks this checksum, because an earlier release stored the part with
-/// another one.
+/// The checksum of a completed object: of the algorithm and type that its upload was started with,
+/// by default CRC64NVME over the whole object. `None` when a part lacks this checksum, because an
+/// earlier release stored the part with another one.
 fn object_checksum(
     wanted: &CompleteMultipartUpload,
     upload: &ObjectMeta,
@@ -236,7 +237,8 @@ fn object_checksum(
     Ok(of_whole(algorithm, kind, parts).map(|checksum| (checksum, kind)))
 }
 
-/// The checksum of the object that parts make; `None` when it does not follow from what is known of them.
+/// The checksum of the object that parts make; `None` when it does not follow from what is known of
+/// them.
 fn of_whole(algorithm: Algorithm, kind: ChecksumType, parts: &[&PartEntry]) -> Option<Checksum> {
     let of_parts: Option<Vec<(Checksum, u64)>> =
         parts.iter().map(|part| Some((part_checksum(&part.meta, algorithm)?, part.meta.size))).collect();

@@ -23,7 +23,8 @@ use crate::{
     },
 };
 
-/// Begins a multipart upload: stores the metadata that the object will have, and gives the upload its id.
+/// Begins a multipart upload: stores the metadata that the object will have, and gives the upload
+/// its id.
 pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Failure> {
     let Request { state, head, route, to, .. } = request;
     let wanted = CreateMultipartUpload::parse(head)?;
@@ -37,7 +38,8 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
     // SSE-C key.
     meta.seal = encryption::stored(encryption_key.as_ref());
     let seal = meta.seal.clone();
-    // A checksum with an empty value only names the algorithm; the parts and CompleteMultipartUpload compute the checksums.
+    // A checksum with an empty value only names the algorithm; the parts and
+    // CompleteMultipartUpload compute the checksums.
     meta.checksum = wanted.checksum.map(|(algorithm, kind)| StoredChecksum {
         algorithm: stored_algorithm(algorithm),
         composite: kind == ChecksumType::Composite,

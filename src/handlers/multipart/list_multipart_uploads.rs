@@ -137,8 +137,8 @@ struct Page<'w> {
 }
 
 impl<'w> Page<'w> {
-    /// Makes an empty page that begins after the request's markers. When these are inside a common prefix, the page
-    /// begins after the whole prefix.
+    /// Makes an empty page that begins after the request's markers. When these are inside a common
+    /// prefix, the page begins after the whole prefix.
     fn new(wanted: &'w ListMultipartUploads, marker_id: Option<UploadId>) -> Self {
         let after = wanted.key_marker.as_deref().map(|key| match prefix_of(key, wanted) {
             Some(end) => (behind(&key[..end]), None),
@@ -147,8 +147,9 @@ impl<'w> Page<'w> {
         Self { wanted, entries: Vec::new(), after }
     }
 
-    /// Takes the uploads that follow `after`; `more` says whether the cores have others after them. Returns whether
-    /// more entries follow the page once the page is finished; `None` when the cores have to be asked again.
+    /// Takes the uploads that follow `after`; `more` says whether the cores have others after them.
+    /// Returns whether more entries follow the page once the page is finished; `None` when the
+    /// cores have to be asked again.
     fn take(&mut self, found: Vec<UploadEntry>, more: bool) -> Option<bool> {
         let mut rolled: Option<String> = None;
         for upload in found {

@@ -27,7 +27,8 @@ use crate::{
     },
 };
 
-/// Stores a part of an upload: receives its body, makes it durable, then writes the row of the part.
+/// Stores a part of an upload: receives its body, makes it durable, then writes the row of the
+/// part.
 pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let Request { state, head, route, payload, to, .. } = request;
     let wanted = UploadPart::parse(route, head, payload.has_trailer())?;
@@ -42,7 +43,8 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let encryption_key = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
     let mut hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), default);
     if asked.is_none() {
-        // The checksum of the whole object will be its CRC64NVME, which follows from those of the parts.
+        // The checksum of the whole object will be its CRC64NVME, which follows from those of the
+        // parts.
         hasher = hasher.with_crc64nvme();
     }
     let destination =
@@ -71,9 +73,9 @@ pub fn asked_algorithm(upload: &ObjectMeta) -> Option<Algorithm> {
     upload.checksum.as_ref().map(|checksum| wire_algorithm(checksum.algorithm))
 }
 
-/// Rejects the checksum algorithm `given` of a part, or of the whole object, when it does not fit the upload. An upload
-/// that was started with the algorithm `asked` takes only that one. An upload that was started without one rejects
-/// those that must be declared at its start.
+/// Rejects the checksum algorithm `given` of a part, or of the whole object, when it does not fit
+/// the upload. An upload that was started with the algorithm `asked` takes only that one. An upload
+/// that was started without one rejects those that must be declared at its start.
 ///
 /// # Errors
 /// `InvalidRequest`

@@ -61,8 +61,8 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
             Target { key: Some(&wanted.source.key), version, object: Some(&found.meta), ..Target::BUCKET };
         check(request, &source_bucket, required_access::READ_TAGS, &source)?;
     }
-    // The tags of the copy are known only once the source was found. Copied tags are authorized as if the request had
-    // sent them.
+    // The tags of the copy are known only once the source was found. Copied tags are authorized as
+    // if the request had sent them.
     let tags = if copies_tags { &TagSet::decode(&found.meta.tags) } else { &wanted.content.tags };
     check_write(&Request { tags: Some(tags), ..*request }, bucket)?;
     let meta = target_meta(&wanted, &found.meta)?;
@@ -139,8 +139,8 @@ pub async fn find_source(
     Ok((bucket, locator, found, (pin, keys)))
 }
 
-/// Metadata of the copy: from the source or from the request, as the request's directives say. Storage class and redirect
-/// always come from the request.
+/// Metadata of the copy: from the source or from the request, as the request's directives say.
+/// Storage class and redirect always come from the request.
 fn target_meta(wanted: &CopyObject, source: &ObjectMeta) -> Result<ObjectMeta, S3Error> {
     let mut meta = ObjectMeta::new(source.size, [0; 16]);
     match wanted.metadata_directive {

@@ -21,8 +21,8 @@ use crate::{
     handlers::acl,
 };
 
-/// Deletes the object or one version of it, or puts a delete marker over the object. The deletion of a missing key
-/// succeeds too.
+/// Deletes the object or one version of it, or puts a delete marker over the object. The deletion
+/// of a missing key succeeds too.
 pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = DeleteObject::parse(request.route, request.head)?;
     let version = parse_version(wanted.version_id.as_deref())?;
@@ -52,12 +52,14 @@ pub struct Deletion {
     mode: Versioning,
     /// Whether the deletion bypasses governance retention, a kind of object lock.
     bypass: bool,
-    /// The owner of the delete marker that this deletion may put, in the form of a stored access control list.
+    /// The owner of the delete marker that this deletion may put, in the form of a stored access
+    /// control list.
     owner: Box<[u8]>,
 }
 
 impl Deletion {
-    /// Prepares the deletion of the key at `locator`, or of the version of that key that `version` names.
+    /// Prepares the deletion of the key at `locator`, or of the version of that key that `version`
+    /// names.
     pub fn new(
         request: &Request<'_>,
         bucket: &Bucket,

@@ -25,11 +25,12 @@ use crate::{
     },
 };
 
-/// Maximum time for which keys are checked before other tasks of the core get a turn, in nanoseconds.
+/// Maximum time for which keys are checked before other tasks of the core get a turn, in
+/// nanoseconds.
 const TURN_NS_MAX: u64 = 200_000;
 
-/// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of the log, so a thousand
-/// deletions cost a few flushes, not a thousand.
+/// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of
+/// the log, so a thousand deletions cost a few flushes, not a thousand.
 pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let xml = read_xml(request, body, DeleteObjects::BODY_BYTES_MAX).await?;
     let has_trailer = request.payload.has_trailer();
@@ -41,7 +42,8 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let mut waiting = Vec::with_capacity(wanted.entries.len());
     let mut since_ns = request.state.env.mono_ns();
     for entry in &wanted.entries {
-        // A policy may take long to decide about a thousand keys: other tasks of the core get a turn in between.
+        // A policy may take long to decide about a thousand keys: other tasks of the core get a
+        // turn in between.
         if request.state.env.mono_ns() - since_ns > TURN_NS_MAX {
             let runtime = request.state.env.runtime();
             runtime.yield_now().await;

@@ -27,8 +27,8 @@ fn invalid(message: &'static str) -> S3Error {
     S3Error::new(ErrorCode::InvalidRequest, message)
 }
 
-/// How a new object, or an upload, is encrypted: as the request asks, or as its bucket does by default. `None` when it is not
-/// encrypted.
+/// How a new object, or an upload, is encrypted: as the request asks, or as its bucket does by
+/// default. `None` when it is not encrypted.
 ///
 /// # Errors
 /// S3's errors for a key that does not exist or may not be used here.
@@ -66,10 +66,12 @@ pub fn of_write(
     Ok(Some(BodyEncryption::new(method, &kek)))
 }
 
-/// How a part is encrypted: by the method of its upload, with a data key of its own. `None` when the upload is not encrypted.
+/// How a part is encrypted: by the method of its upload, with a data key of its own. `None` when
+/// the upload is not encrypted.
 ///
 /// # Errors
-/// `InvalidRequest` when the client's key is missing, or is not the one that the upload was started with.
+/// `InvalidRequest` when the client's key is missing, or is not the one that the upload was started
+/// with.
 pub fn of_part(
     request: &Request<'_>,
     bucket: &Bucket,
@@ -91,10 +93,12 @@ pub fn of_part(
     Ok(keys.map(|(seal, keys)| BodyEncryption::new(seal.method, keys.kek())))
 }
 
-/// The keys that decrypt an object; `None` when it is not encrypted. A small body in `found` is decrypted here.
+/// The keys that decrypt an object; `None` when it is not encrypted. A small body in `found` is
+/// decrypted here.
 ///
 /// # Errors
-/// `InvalidRequest` when the client's key is missing or the object needs none, `AccessDenied` for a wrong key.
+/// `InvalidRequest` when the client's key is missing or the object needs none, `AccessDenied` for a
+/// wrong key.
 pub fn open(
     request: &Request<'_>,
     bucket: &Bucket,
@@ -164,7 +168,8 @@ fn keys_of(
     }
 }
 
-/// Logs that a root key is missing in the file of encryption keys, and returns the error for the client.
+/// Logs that a root key is missing in the file of encryption keys, and returns the error for the
+/// client.
 fn no_root_key() -> S3Error {
     tracing::error!("a root encryption key is missing from the key file; restore it and restart");
     ErrorCode::InternalError.into()

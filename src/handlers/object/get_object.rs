@@ -47,7 +47,8 @@ pub async fn get_object(request: &Request<'_>) -> Result<Reply, Failure> {
     send_object(request, &wanted, bucket, found, 200).await
 }
 
-/// Checks the conditions and sends the wanted range of an object that was found; `status` is the status for the whole object.
+/// Checks the conditions and sends the wanted range of an object that was found; `status` is the
+/// status for the whole object.
 ///
 /// # Errors
 /// `PreconditionFailed`, `InvalidRange`, `InvalidPartNumber`, and errors of reading the object.
@@ -93,8 +94,8 @@ pub async fn send_object(
         _ => None,
     };
     let matcher = RuleMatcher::of(bucket, &found.meta);
-    // `x-amz-expiration` is sent for current objects only, and a version that was requested by its id may not be the current
-    // one.
+    // `x-amz-expiration` is sent for current objects only, and a version that was requested by its
+    // id may not be the current one.
     let matcher = matcher.filter(|_| matches!(request.version_id(), Ok(None)));
     let has_own =
         length == found.meta.size && found.meta.parts.as_ref().is_none_or(|_| wanted.part_number.is_none());
@@ -135,15 +136,16 @@ async fn checksum_of_part(
 }
 
 async fn first_piece(mut stream: ObjectStream) -> Result<ReplyBody, Failure> {
-    // The first piece is verified before the head is sent, so that an error in this piece can still be answered.
+    // The first piece is verified before the head is sent, so that an error in this piece can still
+    // be answered.
     match stream.next().await? {
         Some(first) => Ok(ReplyBody::Object(first, Box::new(stream))),
         None => Ok(ReplyBody::None),
     }
 }
 
-/// Whether the requested range applies, by the header `If-Range`: a client that resumes a download gets the whole object when
-/// that has changed.
+/// Whether the requested range applies, by the header `If-Range`: a client that resumes a download
+/// gets the whole object when that has changed.
 fn range_applies(head: &stria_http::Head, etag: &[u8], modified_unix_s: u64) -> bool {
     head.get("if-range")
         .is_none_or(|known| known == etag || stria_http::date::parse_http(known) == Some(modified_unix_s))
@@ -168,7 +170,8 @@ fn select(
     }
 }
 
-/// Selects the bytes of one part by its place among the object's parts, from 1; an object put in one piece is its own part 1.
+/// Selects the bytes of one part by its place among the object's parts, from 1; an object put in
+/// one piece is its own part 1.
 fn select_part(number: u16, meta: &ObjectMeta) -> Result<Selected, S3Error> {
     let unknown = || {
         S3Error::from(ErrorCode::InvalidPartNumber)

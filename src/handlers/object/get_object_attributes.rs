@@ -27,7 +27,8 @@ use crate::{
 pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = GetObjectAttributes::parse(request.route, request.head)?;
     let bucket = request.bucket()?;
-    // The object is pinned as for a read, so that the rows of its parts stay until they were looked up.
+    // The object is pinned as for a read, so that the rows of its parts stay until they were looked
+    // up.
     let (mut found, _pin) = find(request, bucket, wanted.parts).await?;
     encryption::open(request, bucket, &mut found, wanted.key.as_ref())?;
     let locator = request.locator(bucket);
@@ -52,8 +53,8 @@ pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failu
     }))
 }
 
-/// One page of the parts of an object. S3 lists parts only when the upload requested a checksum. CRC64NVME over the whole
-/// object does not count as requested, because it is also the default.
+/// One page of the parts of an object. S3 lists parts only when the upload requested a checksum.
+/// CRC64NVME over the whole object does not count as requested, because it is also the default.
 async fn parts_of(
     request: &Request<'_>,
     locator: &ObjectLocator,

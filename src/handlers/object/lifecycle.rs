@@ -18,7 +18,8 @@ use stria_s3::S3Error;
 
 use crate::{auth::request::Request, conn::reply::field};
 
-/// Header that says from which size on objects change their storage class by lifecycle rules, and its only supported value.
+/// Header that says from which size on objects change their storage class by lifecycle rules, and
+/// its only supported value.
 const MINIMUM: (&str, &str) = ("x-amz-transition-default-minimum-object-size", "all_storage_classes_128K");
 
 /// A bucket's lifecycle rules, with the size and tags of the object to match against them.
@@ -29,14 +30,16 @@ pub struct RuleMatcher<'b> {
 }
 
 impl<'b> RuleMatcher<'b> {
-    /// The rules for an object with the metadata `meta`; `None` in a bucket without lifecycle rules.
+    /// The rules for an object with the metadata `meta`; `None` in a bucket without lifecycle
+    /// rules.
     pub fn of(bucket: &'b Bucket, meta: &ObjectMeta) -> Option<Self> {
         let rules = bucket.settings.lifecycle.as_ref()?;
         Some(Self { rules, bytes: meta.size, tags: TagSet::decode(&meta.tags) })
     }
 }
 
-/// Writes the header that says when the current object of the request's key expires, if a lifecycle rule makes it expire.
+/// Writes the header that says when the current object of the request's key expires, if a lifecycle
+/// rule makes it expire.
 pub fn write_expiry(
     out: &mut response::Head<'_>,
     request: &Request<'_>,
@@ -61,7 +64,8 @@ pub fn write_expiry(
     field(out, "x-amz-expiration", &value);
 }
 
-/// Writes the headers that say when an upload that began at `begun_ms` is aborted, if a lifecycle rule aborts it.
+/// Writes the headers that say when an upload that began at `begun_ms` is aborted, if a lifecycle
+/// rule aborts it.
 pub fn write_abort(out: &mut response::Head<'_>, request: &Request<'_>, bucket: &Bucket, begun_ms: u64) {
     let Some(rules) = &bucket.settings.lifecycle else { return };
     let Some((due_ms, id)) = rules.abort(request.route.key().as_bytes(), begun_ms, DAY_MS) else { return };

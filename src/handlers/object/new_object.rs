@@ -123,7 +123,8 @@ impl<'r> CreatedObject<'r> {
 
     /// Writes the header lines that every response about a new object has.
     pub fn write(&self, out: &mut response::Head<'_>) {
-        // While versioning is suspended a write replaces the null version, and S3 does not name that version in the response.
+        // While versioning is suspended a write replaces the null version, and S3 does not name
+        // that version in the response.
         let is_enabled = self.bucket.settings.versioning == Versioning::Enabled;
         if let Some(version) = self.version.filter(|version| is_enabled || !version.is_null) {
             field(out, "x-amz-version-id", print_version(version).as_bytes());
@@ -134,7 +135,8 @@ impl<'r> CreatedObject<'r> {
     }
 }
 
-/// Writes the row of a new object: as one more version or in place of the old object, as the bucket's versioning demands.
+/// Writes the row of a new object: as one more version or in place of the old object, as the
+/// bucket's versioning demands.
 async fn put_in(
     request: &Request<'_>,
     bucket: &Bucket,

@@ -1,7 +1,8 @@
-//! Object lock: retention and legal hold of versions, by headers, by their own operations, by the bucket's default.
+//! Object lock: retention and legal hold of versions, by headers, by their own operations, by the
+//! bucket's default.
 //!
-//! Invariant: the accepting core decides whether a caller may bypass governance retention, the owner core whether a lock
-//! protects a version. Runs on the accepting core.
+//! Invariant: the accepting core decides whether a caller may bypass governance retention, the
+//! owner core whether a lock protects a version. Runs on the accepting core.
 
 use stria_bucket::{LockSettings, settings::DefaultRetention};
 use stria_engine::{
@@ -68,7 +69,8 @@ pub fn asked(request: &Request<'_>, bucket: &Bucket) -> Result<Lock, S3Error> {
     Ok(Lock { retention: headers.retention.map(stored), hold: headers.hold })
 }
 
-/// The lock of a new object: the one that was requested, else the default retention of its bucket, counted from now.
+/// The lock of a new object: the one that was requested, else the default retention of its bucket,
+/// counted from now.
 pub fn of_new(request: &Request<'_>, bucket: &Bucket, asked: Lock) -> Lock {
     const DAY_MS: u64 = 86_400_000;
     let by_default = || {
@@ -86,8 +88,8 @@ pub fn bypasses(request: &Request<'_>, bucket: &Bucket, target: &Target<'_>) -> 
 /// Handles GetObjectRetention and GetObjectLegalHold.
 pub async fn get(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
-    // The object is looked up before the bucket's configuration is checked: a caller that may not see the object learns nothing
-    // of its bucket.
+    // The object is looked up before the bucket's configuration is checked: a caller that may not
+    // see the object learns nothing of its bucket.
     let (found, _) = find(request, bucket, false).await?;
     settings(bucket)?;
     let mut out = Vec::with_capacity(256);

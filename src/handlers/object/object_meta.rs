@@ -45,7 +45,8 @@ fn stored_header(header: ContentHeader) -> Stored {
     }
 }
 
-/// Copies what a request says of an object (storage class, tags, headers) into the object's metadata.
+/// Copies what a request says of an object (storage class, tags, headers) into the object's
+/// metadata.
 ///
 /// # Errors
 /// `InvalidStorageClass` for a class of directory buckets.
@@ -103,14 +104,16 @@ pub fn stored_checksum(checksum: &Checksum, kind: ChecksumType) -> StoredChecksu
     }
 }
 
-/// A stored checksum and what it covers; `None` when it has no value, because an upload only names the algorithm.
+/// A stored checksum and what it covers; `None` when it has no value, because an upload only names
+/// the algorithm.
 pub fn wire_checksum(stored: &StoredChecksum) -> Option<(Checksum, ChecksumType)> {
     let checksum =
         Checksum { algorithm: wire_algorithm(stored.algorithm), digest: Digest::new(&stored.value)? };
     Some((checksum, checksum_type(stored.composite)))
 }
 
-/// The S3 name of what a checksum covers: the checksums of the parts (`composite`), or the whole object.
+/// The S3 name of what a checksum covers: the checksums of the parts (`composite`), or the whole
+/// object.
 pub fn checksum_type(composite: bool) -> ChecksumType {
     if composite { ChecksumType::Composite } else { ChecksumType::FullObject }
 }
@@ -120,7 +123,8 @@ pub fn etag_text(etag: &Etag) -> EtagText {
     EtagText::new(&etag.md5, etag.part_count)
 }
 
-/// Parses an ETag that a client sent, without quotes; `None` for a text that is no ETag of this server.
+/// Parses an ETag that a client sent, without quotes; `None` for a text that is no ETag of this
+/// server.
 pub fn parse_etag(text: &str) -> Option<Etag> {
     let (hex, count) = match text.split_once('-') {
         Some((hex, count)) => (hex, count.parse().ok().filter(|count| *count > 0)?),

@@ -57,7 +57,8 @@ const HEADER_FIELDS: [&str; 10] = [
 struct FilePieces<'b, 'c> {
     body: &'b mut Body<'c>,
     file: FormFile,
-    /// Bytes of the file that were received together with the form's fields; `None` once they are used.
+    /// Bytes of the file that were received together with the form's fields; `None` once they are
+    /// used.
     first: Option<Vec<u8>>,
 }
 
@@ -135,8 +136,8 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     Ok(answer(request, &form, &key, made.etag().text(), |out| made.write(out)))
 }
 
-/// Checks the form against its policy, and returns the bounds that the policy sets for the file's length. A form without a
-/// policy is anonymous: only the access rules of the bucket limit it.
+/// Checks the form against its policy, and returns the bounds that the policy sets for the file's
+/// length. A form without a policy is anonymous: only the access rules of the bucket limit it.
 fn bounds(request: &Request<'_>, form: &Form, key: &str) -> Result<Option<(u64, u64)>, S3Error> {
     let Some(policy) = form.get("policy") else { return Ok(None) };
     let now_unix_s = request.state.now_ms() / 1000;
@@ -170,8 +171,8 @@ fn key_of(form: &Form) -> Result<String, S3Error> {
     Ok(key.replace("${filename}", name))
 }
 
-/// Makes the form's fields the head of a request, so that they are parsed like headers. Headers about the request itself are
-/// copied from its head `own`.
+/// Makes the form's fields the head of a request, so that they are parsed like headers. Headers
+/// about the request itself are copied from its head `own`.
 fn as_head(own: &Head, form: &Form) -> Result<Head, S3Error> {
     let mut text = [b"POST / HTTP/1.1\r\nHost: ", own.host(), b"\r\n"].concat();
     for name in ["user-agent", "referer", "x-amz-expected-bucket-owner", "x-amz-request-payer"] {
@@ -208,7 +209,8 @@ fn as_head(own: &Head, form: &Form) -> Result<Head, S3Error> {
     }
 }
 
-/// The response to a form whose file is stored: a redirect, or the status the form asks for, 204 unless that is 200 or 201.
+/// The response to a form whose file is stored: a redirect, or the status the form asks for, 204
+/// unless that is 200 or 201.
 fn answer(
     request: &Request<'_>,
     form: &Form,

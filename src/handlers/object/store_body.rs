@@ -32,7 +32,8 @@ use crate::{
 
 /// Number of bytes that are written to disk at once.
 const PIECE_BYTES: usize = 256 * KIB as usize;
-/// Number of bytes that are hashed before other tasks of the core get a turn: up to 40 us of SHA-256.
+/// Number of bytes that are hashed before other tasks of the core get a turn: up to 40 us of
+/// SHA-256.
 const HASH_SLICE_BYTES: usize = 64 * KIB as usize;
 /// Maximum wait for a buffer in the middle of a body, in nanoseconds.
 const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
@@ -75,7 +76,8 @@ impl Destination<'_> {
     }
 }
 
-/// The SHA-256 that a payload must have, as its signature demands; `None` when the signature does not cover the payload's hash.
+/// The SHA-256 that a payload must have, as its signature demands; `None` when the signature does
+/// not cover the payload's hash.
 pub fn payload_sha256(payload: PayloadMode) -> Option<[u8; 32]> {
     match payload {
         PayloadMode::Hex(digest) => Some(digest),
@@ -144,7 +146,8 @@ fn small(
     StoredBody { body, digests: shown(digests, encryption_key), room }
 }
 
-/// The digests that clients may see: the MD5 of some encrypted bodies is replaced (see `BodyEncryption::etag`).
+/// The digests that clients may see: the MD5 of some encrypted bodies is replaced (see
+/// `BodyEncryption::etag`).
 fn shown(digests: BodyDigests, encryption_key: Option<&BodyEncryption>) -> BodyDigests {
     BodyDigests {
         md5: encryption_key.map_or(digests.md5, |encryption_key| encryption_key.etag(digests.md5)),
@@ -152,7 +155,8 @@ fn shown(digests: BodyDigests, encryption_key: Option<&BodyEncryption>) -> BodyD
     }
 }
 
-/// Reads the end of a body's framing (last chunk, trailers), which may still be missing when the whole payload was read.
+/// Reads the end of a body's framing (last chunk, trailers), which may still be missing when the
+/// whole payload was read.
 async fn finish_framing(body: &mut Body<'_>) -> Result<(), Failure> {
     if body.is_done() {
         return Ok(());
@@ -162,7 +166,8 @@ async fn finish_framing(body: &mut Body<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reserves memory for the bytes that a client sends. New work is rejected at the limit of the memory budget.
+/// Reserves memory for the bytes that a client sends. New work is rejected at the limit of the
+/// memory budget.
 async fn hold(
     state: &CoreState,
     client: &Rc<ConnBudget>,
@@ -180,10 +185,12 @@ pub trait Pieces {
     async fn next(&mut self, out: &mut Vec<u8>) -> Result<bool, Failure>;
 }
 
-/// Stores a body of `min..=max` bytes whose length is known only at its end. Returns that length too.
+/// Stores a body of `min..=max` bytes whose length is known only at its end. Returns that length
+/// too.
 ///
 /// # Errors
-/// `EntityTooSmall`, `EntityTooLarge`; errors of the pieces, the digests or the store. After an error no space stays taken.
+/// `EntityTooSmall`, `EntityTooLarge`; errors of the pieces, the digests or the store. After an
+/// error no space stays taken.
 pub async fn from_pieces(
     state: &Rc<CoreState>,
     to: &Destination<'_>,
@@ -251,11 +258,12 @@ fn check_length(bytes: u64, min: u64, max: u64) -> Result<u64, Failure> {
     }
 }
 
-/// Stores `length` bytes that come from another object. A copy takes its share of the buffers like any other transfer.
+/// Stores `length` bytes that come from another object. A copy takes its share of the buffers like
+/// any other transfer.
 ///
 /// # Errors
-/// `SlowDown` when the client already uses its share of the buffers; `Gone` when the process ends; errors of the source
-/// or the store. After an error no space stays taken.
+/// `SlowDown` when the client already uses its share of the buffers; `Gone` when the process ends;
+/// errors of the source or the store. After an error no space stays taken.
 pub async fn from_object(
     state: &Rc<CoreState>,
     to: &Destination<'_>,
@@ -312,8 +320,9 @@ pub async fn from_object(
     }
 }
 
-/// Hashes a buffer. It is hashed in slices, so that a large body does not hold the core, for all digests but MD5. That one is
-/// most of the work and cannot be split, so it is computed together with the MD5s of other bodies.
+/// Hashes a buffer. It is hashed in slices, so that a large body does not hold the core, for all
+/// digests but MD5. That one is most of the work and cannot be split, so it is computed together
+/// with the MD5s of other bodies.
 async fn hash(state: &CoreState, hasher: &mut BodyHasher, buf: SlabBuf) -> SlabBuf {
     for (i, slice) in buf.chunks(HASH_SLICE_BYTES).enumerate() {
         if i > 0 {
@@ -360,7 +369,8 @@ impl<'a> Sink<'a> {
         }
     }
 
-    /// A buffer for the next piece of a body that has `left` bytes to come; waits until one is free.
+    /// A buffer for the next piece of a body that has `left` bytes to come; waits until one is
+    /// free.
     async fn buffer(&self, left: u64) -> Result<SlabBuf, Failure> {
         let left = if self.sealer.is_some() { encrypted_bytes(left) } else { left };
         let bytes = (left.min(PIECE_BYTES as u64)) as usize;
@@ -428,8 +438,8 @@ fn check_signed(payload: PayloadMode, body: &[u8]) -> Result<(), Failure> {
 /// Reads the body of a call of MinIO's admin API, which has to be signed.
 ///
 /// # Errors
-/// `InvalidRequest` when the signature does not cover the body, `MaxMessageLengthExceeded`, `XAmzContentSHA256Mismatch`, or errors
-/// of the body.
+/// `InvalidRequest` when the signature does not cover the body, `MaxMessageLengthExceeded`,
+/// `XAmzContentSHA256Mismatch`, or errors of the body.
 pub async fn read_admin_call(payload: PayloadMode, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
     if payload_sha256(payload).is_none() {
         let text = "The signature has to cover the body: send its SHA-256 in x-amz-content-sha256.";
@@ -440,8 +450,8 @@ pub async fn read_admin_call(payload: PayloadMode, body: &mut Body<'_>) -> Resul
     Ok(text)
 }
 
-/// Reads the form of a request to IAM, STS or SNS. The limit for its length is low, because the caller is not authenticated
-/// yet; it is enough for any policy.
+/// Reads the form of a request to IAM, STS or SNS. The limit for its length is low, because the
+/// caller is not authenticated yet; it is enough for any policy.
 ///
 /// # Errors
 /// `MaxMessageLengthExceeded`, or errors of the body.
@@ -449,8 +459,8 @@ pub async fn read_form(body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
     body.read_all(stria_base::limits::FORM_BYTES_MAX, ErrorCode::MaxMessageLengthExceeded).await
 }
 
-/// Reads the XML document in a request's body, and verifies the digests that the client sent: Content-MD5, a checksum as header
-/// or trailer, the payload's SHA-256.
+/// Reads the XML document in a request's body, and verifies the digests that the client sent:
+/// Content-MD5, a checksum as header or trailer, the payload's SHA-256.
 ///
 /// # Errors
 /// `BadDigest`, or as [`read_xml`].

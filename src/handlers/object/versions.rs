@@ -147,8 +147,8 @@ fn row<'r>(
     }
 }
 
-/// The id of a key's null version, so that a page of the listing can begin after it; `None` when there is no such
-/// version.
+/// The id of a key's null version, so that a page of the listing can begin after it; `None` when
+/// there is no such version.
 async fn null_of(request: &Request<'_>, bucket: &Bucket, key: &str) -> Result<Option<VersionId>, Failure> {
     let lookup =
         Lookup { locator: request.locator_of(bucket, key), version: VersionSelector::Null, body: false };

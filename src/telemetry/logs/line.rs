@@ -39,7 +39,8 @@ impl Format {
     }
 }
 
-/// Whether a value needs no quotes: it has no character that could be taken for the end of the value or for an escape.
+/// Whether a value needs no quotes: it has no character that could be taken for the end of the
+/// value or for an escape.
 fn is_plain(text: &[u8]) -> bool {
     !text.is_empty()
         && text.iter().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'=' | b'\\'))

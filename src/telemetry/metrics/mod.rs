@@ -49,7 +49,8 @@ pub struct Served {
     pub status: u16,
     /// Time from the first byte of the head to the end of the response, by phase.
     pub timing: Timing,
-    /// Time from the first byte of the head until the response began to be sent, in nanoseconds; `None` without a response.
+    /// Time from the first byte of the head until the response began to be sent, in nanoseconds;
+    /// `None` without a response.
     pub first_byte_ns: Option<u64>,
     /// Number of bytes received: the head, and the body as it was framed.
     pub received_bytes: u64,
@@ -77,7 +78,8 @@ pub struct Counters {
     pub handshakes_failed: Cell<u64>,
     /// Number of changes of buckets and their configurations that requests requested.
     pub bucket_changes: Cell<u64>,
-    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`LifecycleAction::ALL`].
+    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of
+    /// [`LifecycleAction::ALL`].
     pub lifecycle: [Cell<u64>; LifecycleAction::ALL.len()],
 }
 
@@ -141,7 +143,8 @@ impl Counters {
         InFlight(&self.in_flight)
     }
 
-    /// Counts one request that is over; `operation` is `None` when the request named no S3 operation.
+    /// Counts one request that is over; `operation` is `None` when the request named no S3
+    /// operation.
     pub fn served(&self, operation: Option<Op>, served: &Served) {
         let Some(operation) = operation else {
             self.unrouted.set(self.unrouted.get() + 1);
@@ -193,13 +196,15 @@ pub struct CoreReport {
     pub handshakes_failed: u64,
     /// Body cache statistics: bytes in use, hits and misses.
     pub cache: (usize, u64, u64),
-    /// How many calls of each kind the core made to the engines of all cores, in the order of [`CallKind::NAMES`].
+    /// How many calls of each kind the core made to the engines of all cores, in the order of
+    /// [`CallKind::NAMES`].
     pub calls: [u64; CallKind::NAMES.len()],
     /// Number of changes of buckets and their configurations that requests requested.
     pub bucket_changes: u64,
     /// How many changes of each kind the core committed, in the order of [`EventKind::ALL`].
     pub events: [u64; EventKind::ALL.len()],
-    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of [`LifecycleAction::ALL`].
+    /// How often lifecycle rules expired, deleted, aborted or moved something, in the order of
+    /// [`LifecycleAction::ALL`].
     pub lifecycle: ActionCounts,
     /// Counters of the core's reactor (its event loop).
     pub runtime: CoreStats,

@@ -1,12 +1,12 @@
-//! Fills a stopped store with small objects, many times as fast as clients could, to measure a store of a
-//! given size.
+//! Fills a stopped store with small objects, many times as fast as clients could, to measure a
+//! store of a given size.
 //!
-//! `cargo run --release -p stria-load --example fill -- BUCKET OBJECTS BYTES --data DIR --cores N [other options of serve]`
-//! OBJECTS is the number of objects, or `FROM..TO` to add only those from number FROM up to TO to a store
-//! that has the earlier ones.
+//! `cargo run --release -p stria-load --example fill -- BUCKET OBJECTS BYTES --data DIR --cores N
+//! [other options of serve]` OBJECTS is the number of objects, or `FROM..TO` to add only those from
+//! number FROM up to TO to a store that has the earlier ones.
 //!
-//! Invariant: objects are written through the engine, as requests write them; the store is shut down cleanly.
-//! Runs on all data cores, each writing the objects of the PGs it owns.
+//! Invariant: objects are written through the engine, as requests write them; the store is shut
+//! down cleanly. Runs on all data cores, each writing the objects of the PGs it owns.
 
 use std::{cell::Cell, ops::Range, rc::Rc, thread};
 
@@ -39,7 +39,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Number of writes in flight on each core.
 const WRITERS: u64 = 256;
 
-/// What to write and where; every core gets a copy.
+/// The objects to write and their destination; every core gets a copy.
 #[derive(Clone)]
 struct Job {
     config: Config,

@@ -10,7 +10,8 @@ use super::Source;
 /// Maximum number of files directly in the root package's `src/`.
 const TOP_LEVEL_FILES_MAX: usize = 3;
 
-/// Checks all crates that have layers, by the output of `cargo metadata` and the files of the checkout.
+/// Checks all crates that have layers, by the output of `cargo metadata` and the files of the
+/// checkout.
 pub fn check(metadata: &str, top: &str, tree: &[Source]) -> Vec<String> {
     let metadata: Value = serde_json::from_str(metadata).unwrap_or_default();
     let mut complaints = Vec::new();
@@ -42,7 +43,8 @@ pub fn check(metadata: &str, top: &str, tree: &[Source]) -> Vec<String> {
     complaints
 }
 
-/// The names that stand directly behind `crate::`, alone or in braces, in a file without its tests and comments.
+/// The names that stand directly behind `crate::`, alone or in braces, in a file without its tests
+/// and comments.
 fn imports(text: &str) -> Vec<&str> {
     let text = text.split("#[cfg(test)]\nmod ").next().unwrap_or_default();
     let is_code = |line: &&str| !line.trim_start().starts_with("//");
@@ -73,7 +75,8 @@ fn imports(text: &str) -> Vec<&str> {
     names
 }
 
-/// Checks that every folder of the root package's `src/` is a layer, and that few files are outside the layers.
+/// Checks that every folder of the root package's `src/` is a layer, and that few files are outside
+/// the layers.
 fn check_root_layout(layers: &[&str], tree: &[Source]) -> Vec<String> {
     let paths = || tree.iter().filter_map(|file| file.path.strip_prefix("src/"));
     let folders: BTreeSet<&str> = paths().filter_map(|path| Some(path.split_once('/')?.0)).collect();
