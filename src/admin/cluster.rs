@@ -1,8 +1,8 @@
 //! The `/cluster` routes of the admin port: status, admin commands and join tokens.
 //!
-//! Commands and tokens require the root user's signature, and the cluster accepts each signature only
-//! once, so a captured request cannot be replayed. Tokens are issued only to local clients, because
-//! the admin port uses plain HTTP. Runs on the control thread.
+//! Commands and tokens require the root user's signature, and the cluster accepts each signature
+//! only once, so a captured request cannot be replayed. Tokens are issued only to local clients,
+//! because the admin port uses plain HTTP. Runs on the control thread.
 
 mod handle;
 mod pg;
@@ -191,8 +191,8 @@ fn storage_page(status: &ClusterStatus) -> serde_json::Value {
     json!({ "used_bytes": used_bytes, "nodes": status.nodes.iter().map(of_node).collect::<Vec<_>>() })
 }
 
-/// Parses an admin command. Commands name their target node explicitly, because a signature does not
-/// identify the node to which the request was sent.
+/// Parses an admin command. Commands name their target node explicitly, because a signature does
+/// not identify the node to which the request was sent.
 fn parse_command(method: &Method, route: &str, query: Option<&str>) -> Option<MapChange> {
     match (method, route) {
         (&Method::POST, "leave") => {

@@ -1,4 +1,5 @@
-//! Starts the control plane: opens the metadata store, starts consensus and creates the first account.
+//! Starts the control plane: opens the metadata store, starts consensus and creates the first
+//! account.
 //!
 //! All of this completes on the main thread before the data cores start.
 
@@ -123,7 +124,8 @@ pub(super) fn start(
     }
 }
 
-/// Reopens buckets whose deletion was interrupted by a restart. The client got no response and can retry.
+/// Reopens buckets whose deletion was interrupted by a restart. The client got no response and can
+/// retry.
 fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreError> {
     for bucket in meta.snapshot().buckets.values().filter(|bucket| bucket.is_deleting) {
         let (name, id) = (bucket.name.clone(), bucket.bucket_id());
@@ -133,10 +135,11 @@ fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreErro
     Ok(())
 }
 
-/// Returns the id of the first account, whose root user is the operator, and creates it if necessary.
+/// Returns the id of the first account, whose root user is the operator, and creates it if
+/// necessary.
 ///
-/// The id is random, because policies in different deployments may refer to each other's accounts. In a
-/// cluster, one node creates the account and the others wait for it.
+/// The id is random, because policies in different deployments may refer to each other's accounts.
+/// In a cluster, one node creates the account and the others wait for it.
 pub(super) fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
     let first = |state: &Snapshot| {
         let first = state.accounts.all().min_by_key(|account| account.record.created_ms);

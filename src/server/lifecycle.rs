@@ -130,7 +130,8 @@ fn may_expire(state: &CoreState) -> bool {
     state.shared.lease.is_valid() && !clock::is_wrong()
 }
 
-/// A version of a key, and whether it is current, noncurrent or a delete marker without older versions.
+/// A version of a key, and whether it is current, noncurrent or a delete marker without older
+/// versions.
 struct ListedVersion {
     key: Box<[u8]>,
     version: (VersionId, RowHead),
@@ -142,11 +143,12 @@ struct ListedVersion {
 #[derive(Default)]
 struct VersionClassifier {
     key: Box<[u8]>,
-    /// Time of the version that was listed just before, milliseconds since 1970; `None` before the first one. If that
-    /// version has the same key, it is the next newer version.
+    /// Time of the version that was listed just before, milliseconds since 1970; `None` before the
+    /// first one. If that version has the same key, it is the next newer version.
     newer_ms: Option<u64>,
     noncurrent: u64,
-    /// The newest version of the key, if it is a delete marker and no older version was listed yet; else `None`.
+    /// The newest version of the key, if it is a delete marker and no older version was listed yet;
+    /// else `None`.
     marker: Option<(VersionId, RowHead)>,
 }
 
@@ -172,7 +174,8 @@ impl VersionClassifier {
         self.newer_ms = modified_ms;
     }
 
-    /// Ends the listing of a key that has no more versions. When its only version is a delete marker, that is added to `listed`.
+    /// Ends the listing of a key that has no more versions. When its only version is a delete
+    /// marker, that is added to `listed`.
     fn end(&mut self, listed: &mut Vec<ListedVersion>) {
         let marker = self.marker.take();
         listed.extend(marker.map(|version| ListedVersion {
@@ -217,8 +220,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Applies the rules to all versions and uploads. Returns when the rules have to be applied next, milliseconds
-    /// since 1970: at midnight, or sooner when something failed.
+    /// Applies the rules to all versions and uploads. Returns when the rules have to be applied
+    /// next, milliseconds since 1970: at midnight, or sooner when something failed.
     async fn run(self) -> u64 {
         let Some(prefix) = self.rules.prefix() else { return u64::MAX };
         let count = self.state.shared.pg_count;
@@ -250,8 +253,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether the bucket still has the lifecycle rules that this pass applies; false too when the process is stopping.
-    /// A pass that may not continue counts as failed, so that it is repeated.
+    /// Whether the bucket still has the lifecycle rules that this pass applies; false too when the
+    /// process is stopping. A pass that may not continue counts as failed, so that it is repeated.
     fn may_continue(&self) -> bool {
         if !may_expire(self.state) {
             self.record_error(Err(EngineError::Unreachable));
@@ -396,8 +399,8 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Remembers the first failure of the store. Other errors are expected: a client changed the version first, or a lock
-    /// protects it.
+    /// Remembers the first failure of the store. Other errors are expected: a client changed the
+    /// version first, or a lock protects it.
     fn record_error(&self, outcome: Result<(), EngineError>) {
         if let Err(
             error @ (EngineError::Store(_)

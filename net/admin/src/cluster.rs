@@ -1,7 +1,7 @@
 //! The JSON responses of the `/cluster` routes.
 //!
-//! The server, the CLI, the metrics page and the load generator all use these types. Field names are
-//! part of the public admin API. Nodes are identified by their `--node-id`.
+//! The server, the CLI, the metrics page and the load generator all use these types. Field names
+//! are part of the public admin API. Nodes are identified by their `--node-id`.
 
 use std::fmt;
 
@@ -227,8 +227,8 @@ pub struct ReplicaDetail {
     pub is_up: bool,
     /// The replica's own view; `None` if its node did not respond.
     pub reported: Option<ReplicaState>,
-    /// The last record that the replica has acknowledged to the primary in this epoch. `None` if the
-    /// primary is not replicating or did not respond.
+    /// The last record that the replica has acknowledged to the primary in this epoch. `None` if
+    /// the primary is not replicating or did not respond.
     pub acknowledged: Option<LogPosition>,
     /// Whether the primary considers the replica caught up. `None` like `acknowledged`.
     pub is_caught_up: Option<bool>,
@@ -275,8 +275,8 @@ pub struct JoinTokenResponse {
     pub command: String,
 }
 
-/// A client lock with its holders and waiters. Response of `GET /cluster/locks/NAME`, and an element
-/// of the response of `GET /cluster/locks`.
+/// A client lock with its holders and waiters. Response of `GET /cluster/locks/NAME`, and an
+/// element of the response of `GET /cluster/locks`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockStatus {
     /// The account that owns the lock. Present only in listings.

@@ -7,8 +7,8 @@
 //! reaches the node that it names, or no node at all.
 //!
 //! Each connection sends a heartbeat every [`HEARTBEAT_INTERVAL`] and records the response in the
-//! [`PeerTable`]. If no response arrives within [`HEARTBEAT_TIMEOUT`], the connection is closed, its
-//! pending requests fail, and the address is dialed again.
+//! [`PeerTable`]. If no response arrives within [`HEARTBEAT_TIMEOUT`], the connection is closed,
+//! its pending requests fail, and the address is dialed again.
 
 use std::{
     cell::RefCell,
@@ -220,7 +220,8 @@ pub(crate) async fn maintain_all<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
     }
 }
 
-/// Connects to `address` and reconnects after every failure. Returns if the address is this node's own.
+/// Connects to `address` and reconnects after every failure. Returns if the address is this node's
+/// own.
 async fn maintain<N: LocalNode>(address: String, endpoint: Rc<Endpoint<N>>) {
     let (connections, mut has_warned) = (&endpoint.connections, false);
     loop {
@@ -269,7 +270,8 @@ pub(crate) async fn connect(
     TlsConnector::from(tls).connect(identity::any_node_server_name(), stream).await
 }
 
-/// Opens a control connection and performs the handshake. Returns `None` if it leads to this process.
+/// Opens a control connection and performs the handshake. Returns `None` if it leads to this
+/// process.
 async fn dial<N: LocalNode>(
     address: &str,
     endpoint: &Endpoint<N>,
@@ -296,7 +298,8 @@ async fn dial<N: LocalNode>(
     if peer.node == options.identity.node {
         return Err(PeerError::SameNodeId(peer.node));
     }
-    // The peer table could hold only one of the two, and the other may know why this node must not join.
+    // The peer table could hold only one of the two, and the other may know why this node must not
+    // join.
     let other = endpoint.connections.other_connection(peer.node, address);
     if let Some((other_address, _)) = other.filter(|(_, process_id)| *process_id != peer.process_id) {
         return Err(PeerError::DuplicateNodeId { node: peer.node, other_address });

@@ -1,7 +1,7 @@
 //! Peer discovery by UDP broadcast or DNS, for clusters whose addresses are not listed as seeds.
 //!
-//! Discovery yields only candidate addresses. The TLS handshake of the control connection proves who
-//! is there, so a forged DNS record or a replayed datagram merely causes a failed connection.
+//! Discovery yields only candidate addresses. The TLS handshake of the control connection proves
+//! who is there, so a forged DNS record or a replayed datagram merely causes a failed connection.
 //!
 //! A node searches once before it creates its store. Afterwards it searches whenever it has no
 //! cluster or misses a peer, because that peer's address may have changed. Broadcasts go to the UDP
@@ -149,7 +149,8 @@ async fn run_dns<N: LocalNode>(name: &str, endpoint: &Endpoint<N>) {
 /// Resolves `name` to candidate addresses. All nodes use the same port and IP version as `listen`.
 async fn resolve(name: &str, listen: SocketAddr) -> io::Result<Vec<String>> {
     let all = lookup_host((name, listen.port())).await?;
-    // Bootstrap would wait forever for addresses of the other IP version. Only `[::]` listens on both.
+    // Bootstrap would wait forever for addresses of the other IP version. Only `[::]` listens on
+    // both.
     let is_dual_stack = listen.is_ipv6() && listen.ip().is_unspecified();
     let usable = all.filter(|address| is_dual_stack || address.is_ipv4() == listen.is_ipv4());
     let found: Vec<String> = usable.take(DISCOVERED_MAX).map(|address| address.to_string()).collect();

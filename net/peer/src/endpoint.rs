@@ -12,7 +12,8 @@ use crate::{
     join::JoinBundle, listener,
 };
 
-/// The parts of the server that control connections need. All methods run on the peer thread, and must not block.
+/// The parts of the server that control connections need. All methods run on the peer thread, and
+/// must not block.
 pub trait LocalNode: 'static {
     /// Returns a heartbeat with the node's state: incarnation, store, Raft status, statistics and
     /// cluster map. This crate fills in the identity, clock and connection fields.
@@ -104,8 +105,8 @@ impl<N: LocalNode> Endpoint<N> {
 
     /// Checks that a peer speaks this protocol version and belongs to this cluster.
     ///
-    /// A matching secret is not enough. The peer may belong to a cluster that was recreated with the
-    /// same secret, whose elections must not affect this one. It may also have lost its data
+    /// A matching secret is not enough. The peer may belong to a cluster that was recreated with
+    /// the same secret, whose elections must not affect this one. It may also have lost its data
     /// directory, and would then vote without the entries that it acknowledged.
     pub fn check_peer(&self, peer: &Heartbeat) -> Result<(), PeerError> {
         if peer.protocol_version != self.options.protocol_version {
@@ -124,8 +125,8 @@ impl<N: LocalNode> Endpoint<N> {
 
 /// Whether a connection that was opened to `dialed` was accepted at that same address.
 ///
-/// Discovery can lead to an attacker who merely relays the bytes. The relay's address must not enter
-/// the cluster map, because all traffic would then depend on it.
+/// Discovery can lead to an attacker who merely relays the bytes. The relay's address must not
+/// enter the cluster map, because all traffic would then depend on it.
 pub(crate) fn is_direct(dialed: SocketAddr, accepted: SocketAddr) -> bool {
     let canonical = |address: SocketAddr| (address.ip().to_canonical(), address.port());
     canonical(dialed) == canonical(accepted)

@@ -1,8 +1,9 @@
 //! Messages on control and join connections, carried in the frames of `stria-rpc`.
 //!
-//! A Raft message can exceed the frame size limit. It is then split into consecutive frames, all but
-//! the last of which have the [`FLAG_CONTINUED`] flag. These connections use neither attachments nor
-//! window updates: the listener limits the number of requests in progress, and TCP does the rest.
+//! A Raft message can exceed the frame size limit. It is then split into consecutive frames, all
+//! but the last of which have the [`FLAG_CONTINUED`] flag. These connections use neither
+//! attachments nor window updates: the listener limits the number of requests in progress, and TCP
+//! does the rest.
 
 use std::io;
 
@@ -11,12 +12,14 @@ use serde::Serialize;
 use stria_rpc::frame::{HEAD_BYTES, Head, MESSAGE_BYTES_MAX, decode};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Maximum size of a message body. It fits several Raft entries with the largest bucket configurations.
+/// Maximum size of a message body. It fits several Raft entries with the largest bucket
+/// configurations.
 pub(crate) const BODY_BYTES_MAX: usize = 128 << 20;
 /// Indicates that the next frame continues this message.
 const FLAG_CONTINUED: u16 = 1;
 
-/// The type of a request and of its response. An empty response means that the request was declined.
+/// The type of a request and of its response. An empty response means that the request was
+/// declined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKind {
     /// Exchanges heartbeats. It is also the first message on every control connection.
@@ -26,7 +29,8 @@ pub enum MessageKind {
     /// Requests the join bundle. On the join channel, the request carries a token, and the response
     /// also includes the cluster secret.
     Join = 3,
-    /// Requests the status of the receiver's replica of a PG. The body is the PG id, as u16 little-endian.
+    /// Requests the status of the receiver's replica of a PG. The body is the PG id, as u16
+    /// little-endian.
     ReplicaStatus = 4,
 }
 
@@ -99,7 +103,8 @@ pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), message: &Message)
     }
 }
 
-/// Sends a request on a connection that has no other request in flight, and returns the response body.
+/// Sends a request on a connection that has no other request in flight, and returns the response
+/// body.
 pub(crate) async fn round_trip(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     kind: MessageKind,

@@ -1,17 +1,17 @@
 //! The join protocol, by which a new node obtains the settings and keys of an existing cluster.
 //!
-//! Before a new node creates its store, it needs the cluster's [`JoinBundle`]: the PG count, the root
-//! credentials and the encryption keys. There are two ways to get it:
+//! Before a new node creates its store, it needs the cluster's [`JoinBundle`]: the PG count, the
+//! root credentials and the encryption keys. There are two ways to get it:
 //!
 //! - A node that knows the cluster secret opens an ordinary control connection to each seed and
-//!   requests the bundle ([`fetch_bundle`]). If no seed has a cluster, the node is one of the initial
-//!   nodes, and derives its keys from the secret.
-//! - A node that has only a join token has no certificate. It connects to the join channel, verifies
-//!   the server against the certificate authority in the token, and presents the token. It receives
-//!   the bundle and the cluster secret ([`redeem_token`]).
+//!   requests the bundle ([`fetch_bundle`]). If no seed has a cluster, the node is one of the
+//!   initial nodes, and derives its keys from the secret.
+//! - A node that has only a join token has no certificate. It connects to the join channel,
+//!   verifies the server against the certificate authority in the token, and presents the token. It
+//!   receives the bundle and the cluster secret ([`redeem_token`]).
 //!
-//! Keys are thus sent only over TLS, only by a node that knows the secret, and only to a client that
-//! has the secret or a valid token. They never pass through Raft, whose log would retain them.
+//! Keys are thus sent only over TLS, only by a node that knows the secret, and only to a client
+//! that has the secret or a valid token. They never pass through Raft, whose log would retain them.
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -31,7 +31,8 @@ use crate::{
     token::{self, CREDENTIAL_BYTES, JoinToken, TokenError},
 };
 
-/// Time to wait for a bundle from the seeds. The bootstrap of a new cluster is delayed by up to this long.
+/// Time to wait for a bundle from the seeds. The bootstrap of a new cluster is delayed by up to
+/// this long.
 const BUNDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time to wait for a node's response to a join token.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,8 +71,8 @@ enum TokenResponse {
     Rejected(TokenError),
 }
 
-/// Requests the join bundle from all `seeds` at once, and returns the first one. Returns `None` if no
-/// seed belongs to a cluster or responds in time.
+/// Requests the join bundle from all `seeds` at once, and returns the first one. Returns `None` if
+/// no seed belongs to a cluster or responds in time.
 pub async fn fetch_bundle(
     seeds: Vec<String>,
     identity: &Identity,

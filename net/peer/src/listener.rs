@@ -1,4 +1,5 @@
-//! The listener of the node port, which authenticates inbound connections and serves their requests.
+//! The listener of the node port, which authenticates inbound connections and serves their
+//! requests.
 //!
 //! Control requests are accepted only from a peer whose certificate matches the node id that it
 //! claims. Until a connection is authenticated, it is subject to a timeout and a connection limit,
@@ -60,8 +61,8 @@ pub(crate) async fn accept_connections<N: LocalNode>(listener: TcpListener, endp
     }
 }
 
-/// Reads the preamble and handles the connection accordingly. Returns the authenticated peer and the
-/// stream for a control connection, and `None` for the other channels.
+/// Reads the preamble and handles the connection accordingly. Returns the authenticated peer and
+/// the stream for a control connection, and `None` for the other channels.
 async fn dispatch<N: LocalNode>(
     mut stream: TcpStream,
     endpoint: &Endpoint<N>,
@@ -98,7 +99,8 @@ async fn control_handshake<N: LocalNode>(
     let uses_discovery = endpoint.options.discovery.is_some() || peer.uses_discovery;
     peer.listener_address =
         peer.listener_address.filter(|dialed| !uses_discovery || is_direct(*dialed, accepted));
-    // Respond before the check, so that a rejected peer can make the same check and report the reason.
+    // Respond before the check, so that a rejected peer can make the same check and report the
+    // reason.
     let body = to_json(&Heartbeat { listener_address: Some(accepted), ..endpoint.heartbeat() });
     frames::write(&mut stream, &Message { body, ..request }).await?;
     endpoint.check_peer(&peer)?;
@@ -164,7 +166,8 @@ async fn handle_request<N: LocalNode>(
             None
         }
         MessageKind::Join => endpoint.node.heartbeat().has_cluster.then(|| to_json(&endpoint.options.bundle)),
-        // A removed leader is still served, because it may have to finish replicating its own removal.
+        // A removed leader is still served, because it may have to finish replicating its own
+        // removal.
         _ if state == Some(NodeState::Removed) && endpoint.node.raft_status().leader != Some(node) => None,
         MessageKind::Raft => endpoint.node.handle_raft_request(body).await,
         MessageKind::ReplicaStatus => {

@@ -1,8 +1,8 @@
 //! The cluster secret: the keys that derive from it, and a check that it is strong enough.
 //!
 //! Keys are derived without stretching, and any client that reaches the node port can test guesses
-//! offline. The secret must therefore be a random key, not a password. The purpose strings passed to
-//! [`derive_key`] must never change, because existing clusters depend on the resulting keys.
+//! offline. The secret must therefore be a random key, not a password. The purpose strings passed
+//! to [`derive_key`] must never change, because existing clusters depend on the resulting keys.
 
 use std::collections::BTreeSet;
 
@@ -36,8 +36,8 @@ pub fn root_credentials(secret: &Secret) -> Credentials {
     Credentials { access_key: format!("STRIA{}", &access[..15]), secret_key }
 }
 
-/// Derives the cluster's first root encryption key, as a line of the key file. All nodes need the same
-/// key in order to decrypt each other's data, such as the secrets of access keys.
+/// Derives the cluster's first root encryption key, as a line of the key file. All nodes need the
+/// same key in order to decrypt each other's data, such as the secrets of access keys.
 #[must_use]
 pub fn encryption_key(secret: &Secret) -> Zeroizing<String> {
     Zeroizing::new(const_hex::encode(&derive_key(secret, b"encryption at rest")[..]))

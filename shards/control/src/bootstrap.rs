@@ -4,9 +4,9 @@
 //! A starting node is in one of four situations:
 //!
 //! 1. It has a Raft log, so it is a member already and simply rejoins.
-//! 2. It is empty, and so are all other initial nodes. Once all of them have responded, the one with
-//!    the lowest id initializes Raft with all of them as voters. The initial nodes are the seed list,
-//!    or nodes 1 to N if peers are discovered by broadcast or DNS.
+//! 2. It is empty, and so are all other initial nodes. Once all of them have responded, the one
+//!    with the lowest id initializes Raft with all of them as voters. The initial nodes are the
+//!    seed list, or nodes 1 to N if peers are discovered by broadcast or DNS.
 //! 3. It is empty, and the cluster exists. It waits for the leader to add it as a learner.
 //! 4. It was a standalone server with data. It initializes Raft as the only voter, and the other
 //!    nodes join as in case 3.
@@ -138,7 +138,8 @@ impl StartingNode {
         if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && self.has_different_keys(peer)) {
             return Err(BootstrapError::KeyMismatch);
         }
-        // A peer that was down itself may know only an incarnation whose boot id this node has dropped.
+        // A peer that was down itself may know only an incarnation whose boot id this node has
+        // dropped.
         let forgotten_up_to = self.node.incarnation.saturating_sub(self.node.boot_ids.len() as u64);
         for recorded in heartbeats().filter_map(|peer| peer.nodes.get(&self.id)) {
             match recorded.check_restart(&self.node) {
@@ -184,7 +185,8 @@ impl StartingNode {
     }
 
     /// Whether every initial node has responded. With a seed list, one seed must be this node. With
-    /// discovery, every discovered address must respond too, because it may have a duplicate node id.
+    /// discovery, every discovered address must respond too, because it may have a duplicate node
+    /// id.
     fn have_all_responded(&self, table: &PeerTable) -> bool {
         let is_own = |address: &String| table.own_addresses.contains(address);
         let has_responded =

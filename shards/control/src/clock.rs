@@ -1,13 +1,13 @@
 //! Cluster time: the wall clock on which a majority of the Raft voters agree.
 //!
 //! Lifecycle expiry, object locks and timestamps depend on the wall clock, so one wrong clock could
-//! delete data on all replicas. Heartbeats therefore carry each node's clock. When more than half of
-//! the voters are within [`TOLERANCE_MS`] of one another, their median is the cluster time.
+//! delete data on all replicas. Heartbeats therefore carry each node's clock. When more than half
+//! of the voters are within [`TOLERANCE_MS`] of one another, their median is the cluster time.
 //!
 //! A node keeps that time as an offset from its monotonic clock, so a jump of the local wall clock
 //! does not affect it. While there is no majority, the last offset stays in force. A starting node
-//! without a majority adopts the cluster time of a running node, or else waits. The supervisor marks
-//! nodes with a wrong clock in the cluster map, which moves their primaries to other nodes.
+//! without a majority adopts the cluster time of a running node, or else waits. The supervisor
+//! marks nodes with a wrong clock in the cluster map, which moves their primaries to other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,8 @@ use crate::{MonoTime, Peers, reachable_peers};
 /// of a heartbeat, which is at most two seconds.
 pub const TOLERANCE_MS: u64 = 10_000;
 
-/// A wall clock minus the local monotonic clock, in milliseconds. It is constant while both run normally.
+/// A wall clock minus the local monotonic clock, in milliseconds. It is constant while both run
+/// normally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClockOffset(pub i64);
 
@@ -67,8 +68,8 @@ pub fn majority_clock(
     agreed.get(agreed.len().checked_sub(1)? / 2).copied()
 }
 
-/// Returns the change that sets or clears a node's wrong-clock flag. The flag is cleared only at half
-/// the tolerance, so that a clock near the limit does not move primaries back and forth.
+/// Returns the change that sets or clears a node's wrong-clock flag. The flag is cleared only at
+/// half the tolerance, so that a clock near the limit does not move primaries back and forth.
 pub(crate) fn next_change(map: &ClusterMap, skew_ms: &BTreeMap<NodeId, i64>) -> Option<MapChange> {
     map.nodes.iter().find_map(|(id, node)| {
         let limit_ms = if node.has_wrong_clock { TOLERANCE_MS / 2 } else { TOLERANCE_MS };

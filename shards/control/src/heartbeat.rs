@@ -1,10 +1,10 @@
 //! Heartbeats: the message in which a node describes itself to its peers.
 //!
 //! Every node opens a control connection to every other node and sends a [`Heartbeat`] on it each
-//! [`HEARTBEAT_INTERVAL`]. The receiver responds with its own heartbeat. A peer is *reachable* while
-//! it has responded within [`HEARTBEAT_TIMEOUT`]. Reachability is local and directional: it says
-//! that requests from this node to the peer work. Whether a node is *up* is a cluster-wide fact in
-//! the cluster map, which only the Raft leader's supervisor changes.
+//! [`HEARTBEAT_INTERVAL`]. The receiver responds with its own heartbeat. A peer is *reachable*
+//! while it has responded within [`HEARTBEAT_TIMEOUT`]. Reachability is local and directional: it
+//! says that requests from this node to the peer work. Whether a node is *up* is a cluster-wide
+//! fact in the cluster map, which only the Raft leader's supervisor changes.
 //!
 //! The first exchange on a connection also serves as the handshake, in which both sides check the
 //! protocol version and that they belong to the same cluster. Later heartbeats carry the inputs of
@@ -69,8 +69,8 @@ pub struct Heartbeat {
     pub uses_discovery: bool,
     /// The address at which peers should connect to the sender, if it knows one.
     pub advertised_address: Option<String>,
-    /// Set only in the handshake: the listening end of the connection, as the sender sees it. Behind
-    /// NAT, the two sides see different addresses.
+    /// Set only in the handshake: the listening end of the connection, as the sender sees it.
+    /// Behind NAT, the two sides see different addresses.
     pub listener_address: Option<SocketAddr>,
     /// The nodes in the sender's copy of the cluster map.
     pub nodes: BTreeMap<NodeId, Node>,
@@ -196,8 +196,8 @@ mod tests {
         }
     }
 
-    /// If this fails, increment the cluster protocol version. `node` and `protocol_version` must keep
-    /// their names, so that different releases can report the mismatch.
+    /// If this fails, increment the cluster protocol version. `node` and `protocol_version` must
+    /// keep their names, so that different releases can report the mismatch.
     #[test]
     fn heartbeats_keep_their_encoding() {
         let json = concat!(

@@ -2,7 +2,8 @@
 //!
 //! All nodes apply the same Raft log, so their metadata must be identical at the same log index.
 //! Checksums cannot detect a state that was computed wrongly, for example after a memory error.
-//! Heartbeats therefore carry a digest of the sender's state, which each node compares with its own.
+//! Heartbeats therefore carry a digest of the sender's state, which each node compares with its
+//! own.
 //!
 //! A node discards its state only if a majority of the voters agree on one other digest. With a
 //! weaker rule, several nodes could discard their state at once and leave no copy to recover from.

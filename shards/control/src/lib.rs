@@ -2,10 +2,12 @@
 //!
 //! Nodes exchange [`Heartbeat`]s and keep the latest one of each peer in a [`PeerTable`]. From that
 //! table, a starting node decides whether it may bootstrap or join a cluster ([`bootstrap`]), and
-//! the Raft leader's [`Supervisor`] decides how the cluster map and the Raft membership must change.
+//! the Raft leader's [`Supervisor`] decides how the cluster map and the Raft membership must
+//! change.
 //!
 //! This crate performs no I/O and reads no clock. Callers pass in the time and their observations,
-//! and execute the commands that come back. The server and the simulator therefore run the same code.
+//! and execute the commands that come back. The server and the simulator therefore run the same
+//! code.
 
 pub mod bootstrap;
 pub mod clock;

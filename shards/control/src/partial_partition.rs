@@ -2,8 +2,9 @@
 //! reaches both.
 //!
 //! This happens, for example, when the link between two sites fails and the leader is at a third
-//! site. Both nodes look healthy to the leader, yet every operation that needs both hangs: all writes
-//! if they hold the only two replicas, and otherwise the requests that one must forward to the other.
+//! site. Both nodes look healthy to the leader, yet every operation that needs both hangs: all
+//! writes if they hold the only two replicas, and otherwise the requests that one must forward to
+//! the other.
 //!
 //! Each heartbeat lists the peers that its sender reaches, which gives the leader the full
 //! connectivity matrix. The leader resolves the partition by marking one node down, so that its PGs
@@ -39,7 +40,8 @@ impl PartialPartitionDetector {
         let most = broken.values().max().copied();
         let candidates =
             broken.iter().filter(|(id, count)| Some(**count) == most && !map.is_last_replica(**id));
-        // Prefer a node that is already down, then one with incomplete replicas, then the highest id.
+        // Prefer a node that is already down, then one with incomplete replicas, then the highest
+        // id.
         let preference = |id: &NodeId| {
             let is_backfilling = stats.get(id).is_some_and(|stats| stats.pgs_backfilling > 0);
             (!map.nodes[id].is_up, is_backfilling, *id)
@@ -67,8 +69,9 @@ pub(crate) fn connectivity(peers: &Peers, leader: NodeId, now: MonoTime) -> Conn
         .collect()
 }
 
-/// Counts, for each storage node, the other storage nodes with which it cannot communicate. A failure
-/// in either direction counts, because each node sends its requests over connections that it opened.
+/// Counts, for each storage node, the other storage nodes with which it cannot communicate. A
+/// failure in either direction counts, because each node sends its requests over connections that
+/// it opened.
 fn broken_connections(map: &ClusterMap, connectivity: &Connectivity) -> BTreeMap<NodeId, usize> {
     let nodes = || connectivity.keys().filter(|id| map.nodes.get(id).is_some_and(is_storage_node));
     let are_connected = |one, other| connectivity[one].contains(other) && connectivity[other].contains(one);

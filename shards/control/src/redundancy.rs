@@ -1,7 +1,8 @@
 //! Counts of missing replicas and of degraded and unavailable PGs, for status, metrics and the log.
 //!
 //! A replica is usable if its node is up, it has caught up, and it has no known corruption. The
-//! cluster map gives the first condition for each PG. Heartbeats carry the other two as totals per node.
+//! cluster map gives the first condition for each PG. Heartbeats carry the other two as totals per
+//! node.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +17,8 @@ pub struct RedundancySummary {
     pub missing_replicas: u64,
     /// Number of replicas with known corruption. They are included in `missing_replicas`.
     pub corrupt_replicas: u64,
-    /// Number of PGs with too few usable replicas. This is a lower bound while replicas are corrupt,
-    /// because heartbeats do not say which PGs are affected.
+    /// Number of PGs with too few usable replicas. This is a lower bound while replicas are
+    /// corrupt, because heartbeats do not say which PGs are affected.
     pub degraded_pgs: u64,
 }
 
@@ -35,7 +36,8 @@ impl RedundancySummary {
         let up = stats.iter().filter(|(id, _)| map.count_up(&[**id]) == 1).map(|(_, stats)| stats);
         let corrupt = up.clone().map(|stats| stats.corrupt_replicas);
         let lagging: u64 = up.clone().map(|stats| stats.lagging_replicas).sum();
-        // A backfilling replica usually also appears as a shortfall or as lagging, so do not add them up.
+        // A backfilling replica usually also appears as a shortfall or as lagging, so do not add
+        // them up.
         let backfilling: u64 = up.map(|stats| stats.pgs_backfilling).sum();
         let incomplete = backfilling.max(shortfalls.clone().sum::<u64>() + lagging);
         let short_pgs = shortfalls.filter(|missing| *missing > 0).count() as u64;

@@ -1,9 +1,10 @@
 //! Detection of nodes whose drives are slow or hung, from the WAL flush latency in heartbeats.
 //!
 //! A write needs only a quorum of replicas, but it always needs the primary. A node with a slow
-//! drive therefore delays every PG of which it is primary. If its flushes stay far slower than those
-//! of the other nodes, the leader flags it as slow, which moves its primaries elsewhere. Clearing the
-//! flag takes longer and uses a lower threshold, so that primaries do not move back and forth.
+//! drive therefore delays every PG of which it is primary. If its flushes stay far slower than
+//! those of the other nodes, the leader flags it as slow, which moves its primaries elsewhere.
+//! Clearing the flag takes longer and uses a lower threshold, so that primaries do not move back
+//! and forth.
 //!
 //! A node whose flushes do not complete at all cannot even hand over its primaries, because that
 //! requires its drive. The leader marks such a node down instead.
@@ -17,7 +18,8 @@ use stria_placement::{ClusterMap, Node, NodeId, NodeState};
 
 use crate::MonoTime;
 
-/// A node is slow if its flush latency exceeds both this minimum and [`SLOW_FACTOR`] times the typical latency.
+/// A node is slow if its flush latency exceeds both this minimum and [`SLOW_FACTOR`] times the
+/// typical latency.
 const SLOW_LATENCY_MIN: Duration = Duration::from_millis(10);
 const SLOW_FACTOR: u32 = 5;
 /// How long a node must be slow before it is flagged.
@@ -45,8 +47,8 @@ pub(crate) struct LatencyComparison {
 }
 
 impl LatencyComparison {
-    /// Returns `None` unless `id` and at least two other nodes report a latency. The median is rounded
-    /// up, so that two slow nodes out of three are not both compared with the fast one.
+    /// Returns `None` unless `id` and at least two other nodes report a latency. The median is
+    /// rounded up, so that two slow nodes out of three are not both compared with the fast one.
     fn of(latencies: &FlushLatencies, id: NodeId) -> Option<Self> {
         let mut others: Vec<Duration> =
             latencies.iter().filter(|(other, _)| **other != id).map(|(_, latency)| *latency).collect();
@@ -107,7 +109,8 @@ pub(crate) fn hung_node(map: &ClusterMap, latencies: &FlushLatencies) -> Option<
     (are_others_up && !map.is_last_replica(id)).then_some(id)
 }
 
-/// Whether the node is meant to store PGs, as opposed to a witness or a node that is out or leaving.
+/// Whether the node is meant to store PGs, as opposed to a witness or a node that is out or
+/// leaving.
 pub(crate) fn is_storage_node(node: &Node) -> bool {
     matches!(node.state, NodeState::Active | NodeState::Drained)
 }
@@ -138,8 +141,8 @@ mod tests {
         })
     }
 
-    /// Runs the detector for `seconds`, with flush latencies `ms` on nodes 1, 2 and so on (0 means idle).
-    /// Returns the resulting map, and after how many seconds it changed.
+    /// Runs the detector for `seconds`, with flush latencies `ms` on nodes 1, 2 and so on (0 means
+    /// idle). Returns the resulting map, and after how many seconds it changed.
     fn run(
         detector: &mut SlowNodeDetector,
         at: &mut MonoTime,

@@ -13,8 +13,8 @@
 //! 4. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
 //!    been stable for [`SupervisorConfig::rebalance_delay`].
 //! 5. Mark a leaving node as removed, once it stores nothing and does not vote.
-//! 6. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that its
-//!    replicas are rebuilt elsewhere.
+//! 6. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that
+//!    its replicas are rebuilt elsewhere.
 //! 7. Flag a slow node, or clear that flag.
 //!
 //! The supervisor keeps only timers. It derives each command from the current state, so a command
@@ -45,12 +45,14 @@ use crate::{
     voters::{next_membership_change, next_removal},
 };
 
-/// The leader aborts a bucket deletion that takes longer than this, assuming that its node has failed.
+/// The leader aborts a bucket deletion that takes longer than this, assuming that its node has
+/// failed.
 ///
 /// A live node must give up well before then. Otherwise its outdated emptiness check could complete
 /// a later deletion of the same bucket, and objects written in between would be lost.
 pub const BUCKET_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node receives no new PGs for this long after it was last full, because it would soon fill up again.
+/// A node receives no new PGs for this long after it was last full, because it would soon fill up
+/// again.
 const FULL_COOLDOWN: Duration = Duration::from_secs(600);
 
 /// The settings of a [`Supervisor`].
@@ -133,7 +135,8 @@ pub enum SupervisorCommand {
     Exit(ExitReason),
 }
 
-/// A finding of the supervisor that operators need in the log and that the cluster map does not record.
+/// A finding of the supervisor that operators need in the log and that the cluster map does not
+/// record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SupervisorEvent {
     /// The supervisor is about to mark a node down.
@@ -418,7 +421,8 @@ impl Supervisor {
         let id = buckets
             .deleting()
             .find(|id| now.duration_since(*deletions.entry(*id).or_insert(now)) >= BUCKET_DELETION_TIMEOUT)?;
-        // Restart the timer, because a duplicate command could abort a later deletion of this bucket.
+        // Restart the timer, because a duplicate command could abort a later deletion of this
+        // bucket.
         deletions.insert(id, now);
         Some(id)
     }

@@ -2,16 +2,16 @@
 //!
 //! A new node is first added as a learner, so that it has the metadata before it registers in the
 //! cluster map. Learners are promoted so that the number of voters is odd, because an even number
-//! tolerates no more failures than the odd number below it. There are at most [`VOTERS_MAX`] voters,
-//! since every metadata change waits for a majority of them.
+//! tolerates no more failures than the odd number below it. There are at most [`VOTERS_MAX`]
+//! voters, since every metadata change waits for a majority of them.
 //!
-//! If nodes share zones, voters are chosen so that a majority survives the loss of any one zone. With
-//! an odd number `n` of voters, a zone may have at most `n / 2` of them, and the largest feasible `n`
-//! wins. For example, five nodes in zones a, a, a, b, c yield three voters and two learners. A node
-//! without a zone is a zone of its own.
+//! If nodes share zones, voters are chosen so that a majority survives the loss of any one zone.
+//! With an odd number `n` of voters, a zone may have at most `n / 2` of them, and the largest
+//! feasible `n` wins. For example, five nodes in zones a, a, a, b, c yield three voters and two
+//! learners. A node without a zone is a zone of its own.
 //!
-//! A voter that is being removed keeps its vote until it stores no PG, and until the remaining voters
-//! have a reachable majority. The leader makes one membership change at a time.
+//! A voter that is being removed keeps its vote until it stores no PG, and until the remaining
+//! voters have a reachable majority. The leader makes one membership change at a time.
 
 use std::collections::BTreeSet;
 
@@ -89,7 +89,8 @@ fn may_join(map: &ClusterMap, id: NodeId, peer: &Heartbeat) -> bool {
     if let Some(node) = map.nodes.get(&id) {
         return node.state != NodeState::Removed;
     }
-    // A peer that has this cluster's map was added by an earlier leader whose change was never committed.
+    // A peer that has this cluster's map was added by an earlier leader whose change was never
+    // committed.
     let is_known_to_peer =
         |(id, node): (&NodeId, &Node)| peer.nodes.get(id).is_some_and(|known| known.store == node.store);
     !peer.has_cluster || map.nodes.iter().any(is_known_to_peer)
@@ -147,7 +148,8 @@ mod tests {
     use super::*;
     use crate::Peer;
 
-    /// Each letter of `zones` is the zone of one node, numbered from 1. Capitals are down. Node 2 leads.
+    /// Each letter of `zones` is the zone of one node, numbered from 1. Capitals are down. Node 2
+    /// leads.
     fn chosen(zones: &str, voters: &[u16]) -> Option<Vec<u16>> {
         let node = |zone: char| Node {
             zone: zone.to_lowercase().filter(|zone| *zone != '-').collect(),

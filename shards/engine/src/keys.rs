@@ -1,5 +1,5 @@
-//! Row keys inside a PG. Their byte order is the order of listings, so the encoding is part of the disk
-//! format (docs/format/rows.md).
+//! Row keys inside a PG. Their byte order is the order of listings, so the encoding is part of the
+//! disk format (docs/format/rows.md).
 //!
 //! ```text
 //! object   bucket:8be 01 key
@@ -7,8 +7,8 @@
 //! upload   bucket:8be 03 escaped(key) id:16be
 //! part     bucket:8be 04 id:16be number:2be
 //! ```
-//! Versions sort newest first, because their ids are inverted. `escaped` ends a key so that a longer key sorts after a shorter
-//! one whatever follows: `00` becomes `00 ff`, the end is `00 01`.
+//! Versions sort newest first, because their ids are inverted. `escaped` ends a key so that a
+//! longer key sorts after a shorter one whatever follows: `00` becomes `00 ff`, the end is `00 01`.
 
 use serde::{Deserialize, Serialize};
 use stria_base::BucketId;

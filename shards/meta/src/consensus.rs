@@ -57,7 +57,8 @@ pub trait Consensus {
     }
 
     /// Verifies the stored state. A standalone server rewrites corrupt records from memory, and so
-    /// does a sole voter. Any other node stops its Raft instance, and has to recover the state from the other nodes.
+    /// does a sole voter. Any other node stops its Raft instance, and has to recover the state from
+    /// the other nodes.
     ///
     /// # Errors
     /// [`ControlError::Store`] if the store is corrupt and was not repaired.

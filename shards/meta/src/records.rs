@@ -131,7 +131,8 @@ pub(crate) fn read_header(records: &StateRecords<'_>) -> Result<StoreHeader, Met
     Ok(header.map(|(_, value)| serde_json::from_slice(value)).transpose()?.unwrap_or_default())
 }
 
-/// Builds the state from its records. `owner_of` maps the owner in a bucket record to a canonical id.
+/// Builds the state from its records. `owner_of` maps the owner in a bucket record to a canonical
+/// id.
 pub(crate) fn load(
     records: &StateRecords<'_>,
     compile: Compile,

@@ -62,8 +62,8 @@ impl Bucket {
         BucketView { name: &self.record.name, owner: &self.record.owner, settings: &self.settings }
     }
 
-    /// Returns the bytes that count towards the account's quota on configurations. A compiled policy
-    /// counts too, because it can be many times as large as its text.
+    /// Returns the bytes that count towards the account's quota on configurations. A compiled
+    /// policy counts too, because it can be many times as large as its text.
     fn config_bytes(&self) -> usize {
         self.record.config_bytes() + self.settings.policy.as_ref().map_or(0, |policy| policy.memory_bytes())
     }
@@ -106,8 +106,8 @@ pub struct BucketRecord {
     pub region: String,
     /// Number of PGs over which the bucket spreads: a power of two.
     pub pgs: u16,
-    /// Configurations by kind, or kind and id (`inventory/weekly`): the content of the document's root
-    /// element, checked and escaped (`stria_s3::config`). Since format 2.
+    /// Configurations by kind, or kind and id (`inventory/weekly`): the content of the document's
+    /// root element, checked and escaped (`stria_s3::config`). Since format 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub configs: BTreeMap<String, String>,
     /// Id of the IAM user that created the bucket; `None` if it was not created by an IAM user.

@@ -1,8 +1,8 @@
 //! The durable state of the control plane.
 //!
 //! A batch of commands is evaluated in memory first, and then written in one synced LMDB
-//! transaction. A command whose records could not be stored is refused during the evaluation, in the
-//! same way on every node. Only an I/O error can therefore make a committed command fail.
+//! transaction. A command whose records could not be stored is refused during the evaluation, in
+//! the same way on every node. Only an I/O error can therefore make a committed command fail.
 
 use std::{path::Path, sync::Arc};
 
@@ -54,8 +54,8 @@ impl MetaStore {
     /// Opens or creates the store in `directory` for a process that holds the data directory.
     /// Verifies all of it, and adds checksums to a store of an earlier release.
     ///
-    /// `compile` interprets bucket configurations, `owner_of` maps the owner in a bucket record to a
-    /// canonical id, and `opener` decrypts the secrets of access keys.
+    /// `compile` interprets bucket configurations, `owner_of` maps the owner in a bucket record to
+    /// a canonical id, and `opener` decrypts the secrets of access keys.
     ///
     /// # Errors
     /// If the store is corrupt or of a newer format, or on an I/O error.
@@ -141,7 +141,8 @@ impl MetaStore {
         self.current.clone()
     }
 
-    /// The data directory that last opened this store; `None` if it is new or of an earlier release.
+    /// The data directory that last opened this store; `None` if it is new or of an earlier
+    /// release.
     #[must_use]
     pub fn owner(&self) -> Option<&StoreOwner> {
         self.owner.as_ref()
@@ -213,7 +214,8 @@ impl MetaStore {
     /// Applies `command` and makes it durable. Blocks for a sync of the file.
     ///
     /// # Errors
-    /// The outer error means that LMDB failed and nothing changed, the inner one that the command was refused.
+    /// The outer error means that LMDB failed and nothing changed, the inner one that the command
+    /// was refused.
     pub fn apply(&mut self, command: &Command) -> Result<Result<Arc<Snapshot>, MetaError>, MetaStoreError> {
         let (transaction, mut outcomes) = self.evaluate([command]);
         let outcome = outcomes.pop().expect("one command has one outcome");

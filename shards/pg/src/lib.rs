@@ -2,8 +2,8 @@
 //! and replicates PGs across nodes.
 //!
 //! Callers name a PG and never a location: only this crate knows which core and node own it. All
-//! types here belong to one core, and all I/O goes through [`stria_env::Env`], so the simulator runs
-//! this code unchanged.
+//! types here belong to one core, and all I/O goes through [`stria_env::Env`], so the simulator
+//! runs this code unchanged.
 //!
 //! The modules, each of which depends only on those listed before it:
 //!

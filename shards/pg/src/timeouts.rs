@@ -53,7 +53,8 @@ pub(crate) const URGENT_LEASE_RENEWAL: Duration = ms(20);
 pub(crate) const PRIMARY_WAIT: Duration = secs(10);
 /// Delay before a call is retried if nothing has changed in the meantime.
 pub(crate) const CALL_RETRY: Duration = ms(50);
-/// Shortest delay before a call is retried. Without it, changes in other PGs would cause a busy loop.
+/// Shortest delay before a call is retried. Without it, changes in other PGs would cause a busy
+/// loop.
 pub(crate) const CALL_RETRY_MIN: Duration = ms(5);
 /// How long a client's read waits for one replica before it tries another.
 pub(crate) const REPLICA_READ: Duration = secs(3);

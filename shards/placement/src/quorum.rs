@@ -2,8 +2,8 @@
 
 /// Returns how many of `replicas` must make a record durable before it is committed.
 ///
-/// This is a majority, so any two write quorums intersect. A primary needs read leases from the same
-/// number of replicas, itself included.
+/// This is a majority, so any two write quorums intersect. A primary needs read leases from the
+/// same number of replicas, itself included.
 #[must_use]
 pub const fn write(replicas: usize) -> usize {
     replicas / 2 + 1

@@ -69,7 +69,8 @@ impl ClusterHandle {
         self.cores.get()?.pg_status(pg).await
     }
 
-    /// Creates a join token that is valid for an hour from `issued_at_s` (seconds since the Unix epoch).
+    /// Creates a join token that is valid for an hour from `issued_at_s` (seconds since the Unix
+    /// epoch).
     pub(super) fn create_token(&self, issued_at_s: u64) -> JoinTokenResponse {
         let (map, valid_until_s) = (self.state().cluster.clone(), issued_at_s + token::LIFETIME_S);
         let up = map.nodes.values().filter(|node| node.is_up).map(|node| node.address.clone());
@@ -120,7 +121,8 @@ impl ClusterHandle {
         Err(error)
     }
 
-    /// Records a request's signature without changing anything else, so that no node accepts it again.
+    /// Records a request's signature without changing anything else, so that no node accepts it
+    /// again.
     pub(super) async fn consume_signature(&self, signature: String) -> Result<(), ControlError> {
         self.propose_signed(signature, MapChange::SetMappings(Vec::new())).await
     }

@@ -1,8 +1,8 @@
 //! `GET /cluster/pgs/ID`: the state of one PG, collected from all nodes that store it.
 //!
-//! The cluster map says where a PG should be, but only its replicas know how far they have come. This
-//! node requests each replica's status over the control connections, in parallel. A node that does
-//! not respond in time is reported without a status, so the route also works during an outage.
+//! The cluster map says where a PG should be, but only its replicas know how far they have come.
+//! This node requests each replica's status over the control connections, in parallel. A node that
+//! does not respond in time is reported without a status, so the route also works during an outage.
 
 use std::{collections::BTreeMap, time::Duration};
 

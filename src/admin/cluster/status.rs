@@ -22,8 +22,8 @@ use super::ClusterHandle;
 /// Maximum number of unavailable buckets in the status.
 const BUCKETS_MAX: usize = 1_000;
 
-/// Returns the cluster map with the best available liveness information. Without a quorum the map is
-/// not updated, so peers that this node cannot reach are shown as down.
+/// Returns the cluster map with the best available liveness information. Without a quorum the map
+/// is not updated, so peers that this node cannot reach are shown as down.
 pub(super) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
     let mut map = cluster.state().cluster.clone();
     if !cluster.lease.has_quorum() {

@@ -48,8 +48,8 @@ impl ControlPlane {
         }
     }
 
-    /// Whether this node creates the first account. In a cluster, only the node with the lowest id does,
-    /// so that there is exactly one.
+    /// Whether this node creates the first account. In a cluster, only the node with the lowest id
+    /// does, so that there is exactly one.
     #[must_use]
     pub fn creates_first_account(&self) -> bool {
         match self {

@@ -1,9 +1,10 @@
 //! Detects that this node's metadata is corrupt, and replaces it with a copy from the other nodes.
 //!
 //! Checksums detect corruption on the drive. The digests in heartbeats also detect a state that has
-//! diverged although its checksums are valid (see `stria_control::integrity`). In both cases the node
-//! renames its metadata store and re-executes itself. It then starts with an empty store, which Raft
-//! fills using the recovery protocol in `stria_meta`. The node's objects are not affected.
+//! diverged although its checksums are valid (see `stria_control::integrity`). In both cases the
+//! node renames its metadata store and re-executes itself. It then starts with an empty store,
+//! which Raft fills using the recovery protocol in `stria_meta`. The node's objects are not
+//! affected.
 
 use std::{
     collections::BTreeSet, fs, io, os::unix::process::CommandExt, path::Path, process::Command,
@@ -76,7 +77,8 @@ pub(super) fn restart_to_recover(directory: &Path, reason: &str) -> io::Error {
     if let Err(error) = set_aside(directory, reason) {
         return error;
     }
-    // Executing the real path preserves the process name. It is gone if the binary was replaced on disk.
+    // Executing the real path preserves the process name. It is gone if the binary was replaced on
+    // disk.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = std::env::args_os();
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));

@@ -1,5 +1,5 @@
-//! Adapters between the node port and Raft: inbound requests and heartbeat contents in one direction,
-//! outbound Raft requests in the other.
+//! Adapters between the node port and Raft: inbound requests and heartbeat contents in one
+//! direction, outbound Raft requests in the other.
 
 use std::{
     os::fd::OwnedFd,

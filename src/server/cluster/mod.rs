@@ -1,5 +1,5 @@
-//! The server as a member of a cluster. This module wires together Raft (`stria-meta`), the node port
-//! (`stria-peer`) and the control plane's decisions (`stria-control`).
+//! The server as a member of a cluster. This module wires together Raft (`stria-meta`), the node
+//! port (`stria-peer`) and the control plane's decisions (`stria-control`).
 //!
 //! ```text
 //! "metadata" thread   Raft and LMDB; may block on the drive
@@ -7,8 +7,8 @@
 //! control thread      metadata changes from the cores, admin port; calls the other two
 //! ```
 //!
-//! Each start of the process is a new *incarnation* of the node. The incarnation number is durable in
-//! the data directory before any peer learns of it, and the node serves requests only after the
+//! Each start of the process is a new *incarnation* of the node. The incarnation number is durable
+//! in the data directory before any peer learns of it, and the node serves requests only after the
 //! cluster map has recorded it.
 
 mod control_plane;
@@ -86,7 +86,8 @@ pub struct ClusterNode {
 }
 
 impl ClusterNode {
-    /// Starts Raft and the node port, and blocks until the cluster map has recorded this incarnation.
+    /// Starts Raft and the node port, and blocks until the cluster map has recorded this
+    /// incarnation.
     ///
     /// # Errors
     /// If the cluster rejects this node, or a thread cannot be spawned.
@@ -147,7 +148,8 @@ impl ClusterNode {
     }
 
     /// Hands this node's primaries to other nodes before a graceful shutdown. The new primaries can
-    /// then peer with this node at once, instead of waiting for its leases to expire as after a crash.
+    /// then peer with this node at once, instead of waiting for its leases to expire as after a
+    /// crash.
     async fn hand_over_primaries(&self) {
         let (raft, node) = (&self.local.cluster.raft, self.local.cluster.node);
         let has_primaries_to_move = |state: &Arc<Snapshot>| {
@@ -162,7 +164,8 @@ impl ClusterNode {
             return;
         }
         self.local.is_stopping.store(true, Ordering::Relaxed);
-        // The leader must first see in a heartbeat that this node stopped serving, or it would mark it up again.
+        // The leader must first see in a heartbeat that this node stopped serving, or it would mark
+        // it up again.
         sleep(HEARTBEAT_INTERVAL * 2).await;
         let shutdown = MapChange::Shutdown { node, incarnation: self.shard_handle.incarnation };
         let _ = raft.propose(Command::Cluster(shutdown)).await;
@@ -187,7 +190,8 @@ fn map_entry(record: &NodeRecord, config: &ClusterConfig, cores: u16) -> Node {
     }
 }
 
-/// Warns if `--witness` contradicts the cluster map. The flag takes effect only at a node's first start.
+/// Warns if `--witness` contradicts the cluster map. The flag takes effect only at a node's first
+/// start.
 fn warn_if_witness_flag_is_ignored(cluster: &ClusterHandle, config: &ClusterConfig) {
     let role = match cluster.state().cluster.nodes.get(&config.node).map(|node| node.state) {
         Some(NodeState::Witness) if !config.is_witness => "witness",
@@ -200,7 +204,8 @@ fn warn_if_witness_flag_is_ignored(cluster: &ClusterHandle, config: &ClusterConf
     );
 }
 
-/// The thread that runs the node port, the supervisor and the integrity checks. Dropping it stops them.
+/// The thread that runs the node port, the supervisor and the integrity checks. Dropping it stops
+/// them.
 struct PeerThread {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
@@ -255,8 +260,8 @@ impl Drop for PeerThread {
     }
 }
 
-/// Runs `work`, then shuts the runtime down without waiting for DNS lookups, which cannot be cancelled
-/// and may take a minute.
+/// Runs `work`, then shuts the runtime down without waiting for DNS lookups, which cannot be
+/// cancelled and may take a minute.
 fn block_on_and_shut_down<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
     let output = LocalSet::new().block_on(&runtime, work);
     runtime.shutdown_background();

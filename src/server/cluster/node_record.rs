@@ -1,9 +1,9 @@
 //! `node.json`: the file that makes a data directory a node of a cluster.
 //!
-//! Every start increments the incarnation, appends a random *boot id*, and syncs the file before the
-//! node contacts a peer. The cluster map records the boot id of the last incarnation that registered.
-//! A data directory whose list lacks that boot id is a diverged or outdated copy, and is rejected.
-//! After a successful registration, the list is cut back to the current boot id.
+//! Every start increments the incarnation, appends a random *boot id*, and syncs the file before
+//! the node contacts a peer. The cluster map records the boot id of the last incarnation that
+//! registered. A data directory whose list lacks that boot id is a diverged or outdated copy, and
+//! is rejected. After a successful registration, the list is cut back to the current boot id.
 
 use std::path::Path;
 
@@ -30,7 +30,8 @@ pub struct NodeRecord {
     /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the node
     /// creates uses it as its UUID.
     pub store: String,
-    /// Whether this was a standalone server with data, which bootstraps its cluster as the only voter.
+    /// Whether this was a standalone server with data, which bootstraps its cluster as the only
+    /// voter.
     #[serde(default, rename = "founds")]
     pub bootstraps_alone: bool,
     /// The boot ids from the last incarnation known to have registered up to the current one.
@@ -59,7 +60,8 @@ impl NodeRecord {
         if bootstraps_alone && secret::is_weak(config.secret()) {
             return Err(JoinError::WeakSecret.into());
         }
-        // A fresh id distinguishes a restored backup that starts a new cluster from the original node.
+        // A fresh id distinguishes a restored backup that starts a new cluster from the original
+        // node.
         let store = format!("{:032x}", stria_datadir::random_uuid());
         Ok(Self {
             node: config.node,
@@ -142,7 +144,8 @@ pub fn read_node_id(directory: &Path) -> Result<Option<NodeId>, DataDirError> {
 /// Checks that an offline repair may discard data from this data directory.
 ///
 /// # Errors
-/// If the directory belongs to a cluster node. Its peers would treat the missing objects as deleted.
+/// If the directory belongs to a cluster node. Its peers would treat the missing objects as
+/// deleted.
 pub fn check_may_discard_data(directory: &Path) -> Result<(), ServeError> {
     read_node_id(directory)?.map_or(Ok(()), |node| Err(JoinError::WouldLoseAcknowledgedData(node).into()))
 }

@@ -6,8 +6,8 @@
 //! 4. Wait until the cluster time is known.
 //! 5. Wait until the leader has created the initial PG mappings.
 //!
-//! Each step waits indefinitely for other nodes, and periodically logs what it is waiting for. Runs on
-//! the main thread.
+//! Each step waits indefinitely for other nodes, and periodically logs what it is waiting for. Runs
+//! on the main thread.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -121,7 +121,8 @@ async fn register(
     loop {
         let table = cluster.connections.table();
         starting.check_identity(&table)?;
-        // A node that bootstraps alone has no peer to report its address. The supervisor corrects it later.
+        // A node that bootstraps alone has no peer to report its address. The supervisor corrects
+        // it later.
         let own_seed = table.own_seed.filter(|_| starting.bootstraps_alone).map(|own| own.resolved);
         if let Some(address) = table.external_address.or(own_seed) {
             // In an existing cluster, the supervisor marks the node up once its cores serve.

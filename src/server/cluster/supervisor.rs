@@ -1,4 +1,5 @@
-//! Runs `stria_control::Supervisor` in the server: collects its observations and executes its commands.
+//! Runs `stria_control::Supervisor` in the server: collects its observations and executes its
+//! commands.
 
 use std::time::Duration;
 

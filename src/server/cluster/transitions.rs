@@ -1,8 +1,8 @@
 //! Logs every change of a node's state, of the Raft membership and of the Raft leader.
 //!
-//! Each node derives these events from its own copy of the replicated state, so any node's log shows
-//! the history of the whole cluster. The reason why a node was marked down appears only in the
-//! leader's log. A change that is reverted before this task runs may be missed.
+//! Each node derives these events from its own copy of the replicated state, so any node's log
+//! shows the history of the whole cluster. The reason why a node was marked down appears only in
+//! the leader's log. A change that is reverted before this task runs may be missed.
 
 use std::collections::BTreeSet;
 

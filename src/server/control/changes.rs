@@ -54,8 +54,8 @@ impl<C: Consensus + 'static> MetadataWriter<C> {
         changes
     }
 
-    /// Verifies the stored state every hour, and whenever `requested` is notified. Sets `is_lost` if
-    /// it is corrupt beyond repair.
+    /// Verifies the stored state every hour, and whenever `requested` is notified. Sets `is_lost`
+    /// if it is corrupt beyond repair.
     pub async fn scrub_periodically(self: Rc<Self>, requested: Arc<Notify>, is_lost: Arc<AtomicBool>) {
         loop {
             let _ = timeout(SCRUB_INTERVAL, requested.notified()).await;

@@ -21,9 +21,11 @@ use crate::{
 
 /// Number of steps that run at the same time.
 const WORKERS: usize = 2;
-/// Number of lines of a failed step's output that the summary repeats: a CI page shows the end of what was printed.
+/// Number of lines of a failed step's output that the summary repeats: a CI page shows the end of
+/// what was printed.
 const TAIL_LINES: usize = 30;
-/// The text that begins the last line of a step's log, which has the processor time of all its processes together.
+/// The text that begins the last line of a step's log, which has the processor time of all its
+/// processes together.
 const CPU_LINE: &str = "processor seconds: ";
 
 struct Step {
@@ -42,7 +44,8 @@ const fn first(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
     Step { name, after: None, cpu_s_max, run }
 }
 
-/// All steps, in the order in which they begin. Steps that mostly wait stand next to steps that compute.
+/// All steps, in the order in which they begin. Steps that mostly wait stand next to steps that
+/// compute.
 const STEPS: &[Step] = &[
     first("build", 1280, suites::build),
     first("format", 10, || succeeds(&mut cargo(&["fmt", "--all", "--check"]))),
@@ -105,8 +108,8 @@ fn of_sockets_and_disks() -> Vec<suites::Suite> {
     suites
 }
 
-/// Checks that the runtime and the server use epoll by themselves where io_uring is refused, as many
-/// container run times do.
+/// Checks that the runtime and the server use epoll by themselves where io_uring is refused, as
+/// many container run times do.
 fn seccomp() -> bool {
     let refused = suites::without_uring();
     let mut suites = suites::built();
@@ -188,7 +191,8 @@ fn chosen(only: &[String]) -> Vec<&'static Step> {
     STEPS.iter().filter(|step| names.contains(&step.name)).collect()
 }
 
-/// The next step that can begin: `Ok(None)` when none is left, `Err` when those that are left have to wait.
+/// The next step that can begin: `Ok(None)` when none is left, `Err` when those that are left have
+/// to wait.
 fn next(steps: &[&Step], states: &[State]) -> Result<Option<usize>, ()> {
     let needed = |step: &Step| {
         let needed = steps.iter().position(|other| Some(other.name) == step.after);
@@ -229,7 +233,8 @@ fn log(step: &Step) -> PathBuf {
     target().join("ci").join(format!("{}.log", step.name.replace(", ", "-").replace(' ', "-")))
 }
 
-/// Runs one step as a process of its own, so that everything it prints is kept, and prints how long it took.
+/// Runs one step as a process of its own, so that everything it prints is kept, and prints how long
+/// it took.
 fn run_step(step: &Step) -> bool {
     let (begun, log) = (Instant::now(), log(step));
     let passed = run_logged(step, &log);
@@ -269,8 +274,8 @@ fn cpu_seconds() -> u64 {
     /// Unit of the times in `/proc`, the same on every Linux.
     const TICKS_PER_SECOND: u64 = 100;
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The program's name may have spaces, so fields are counted from the end of the name, after which field 3 comes.
-    // The times are fields 14 to 17.
+    // The program's name may have spaces, so fields are counted from the end of the name, after
+    // which field 3 comes. The times are fields 14 to 17.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     fields.skip(11).take(4).filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() / TICKS_PER_SECOND
 }

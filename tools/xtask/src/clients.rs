@@ -1,9 +1,9 @@
-//! `cargo xtask clients`: tests a server with real S3 clients, each of which has a program of its own in
-//! `tools/clients` or `tools/clients-rust`.
+//! `cargo xtask clients`: tests a server with real S3 clients, each of which has a program of its
+//! own in `tools/clients` or `tools/clients-rust`.
 //!
-//! Invariant: a client counts as passed only when its program ran to its end and printed what it checked; a
-//! client that cannot be installed is "not available", never passed. The server and its data are removed
-//! afterwards.
+//! Invariant: a client counts as passed only when its program ran to its end and printed what it
+//! checked; a client that cannot be installed is "not available", never passed. The server and its
+//! data are removed afterwards.
 
 mod page;
 mod process;
@@ -281,7 +281,8 @@ fn run_one(client: &'static Client, places: &Places, server: &Server, quick: boo
         Some((version, what)) if passed => {
             (row.version, row.what, row.verdict) = (version.into(), what.into(), Verdict::Passed);
         }
-        // A program that has not printed its last line, `RESULT`, ended early, whatever its exit status is.
+        // A program that has not printed its last line, `RESULT`, ended early, whatever its exit
+        // status is.
         _ => {
             print!("{printed}");
             row.what = "see the output of the run".into();

@@ -1,9 +1,10 @@
-//! `cargo xtask conformance`: tests a server against the documented rules of S3. `cargo xtask mutate-s3`:
-//! breaks one of these rules at a time in the server, which the same test suite has to notice.
+//! `cargo xtask conformance`: tests a server against the documented rules of S3.
+//! `cargo xtask mutate-s3`: breaks one of these rules at a time in the server, which the same test
+//! suite has to notice.
 //!
-//! Invariant: `conformance` passes only when the suite passes, with the server that was given or with one
-//! just built from this checkout; a mutant, that is, a server with a broken rule, counts as caught only when
-//! it was built and the suite failed.
+//! Invariant: `conformance` passes only when the suite passes, with the server that was given or
+//! with one just built from this checkout; a mutant, that is, a server with a broken rule, counts
+//! as caught only when it was built and the suite failed.
 
 use std::{
     fs,
@@ -27,8 +28,8 @@ pub fn run(arguments: &[String]) -> ExitCode {
     }))
 }
 
-/// The command that runs the suite of a build, with the server of that build unless the arguments name
-/// another.
+/// The command that runs the suite of a build, with the server of that build unless the arguments
+/// name another.
 pub fn start(programs: Programs, arguments: &[&str]) -> Command {
     let mut suite = Command::new(programs.path("stria-conformance"));
     suite.args(arguments);
@@ -67,8 +68,8 @@ pub fn mutants(text: &str) -> Result<Vec<Mutant>, String> {
     lines.map(read).collect()
 }
 
-/// The mutants of this checkout; none when a line of the file is not understood, which `cargo xtask tidy`
-/// reports.
+/// The mutants of this checkout; none when a line of the file is not understood, which
+/// `cargo xtask tidy` reports.
 pub fn all() -> Vec<Mutant> {
     let text = fs::read_to_string(top().join(MUTANTS)).unwrap_or_default();
     mutants(&text).unwrap_or_default()
@@ -121,8 +122,8 @@ fn builds(base: &Path) -> bool {
     quiet(build.current_dir(base).env("CARGO_TARGET_DIR", target().join("mutants")))
 }
 
-/// The cases of the suite that fail with the server that was built last. `None` when the suite did not run to
-/// its end.
+/// The cases of the suite that fail with the server that was built last. `None` when the suite did
+/// not run to its end.
 fn failures(suite: &str, filter: &[&str]) -> Option<Vec<String>> {
     let mut asked = Command::new(suite);
     asked.arg("--binary").arg(target().join("mutants/debug/stria")).args(filter).stderr(Stdio::null());
@@ -133,8 +134,8 @@ fn failures(suite: &str, filter: &[&str]) -> Option<Vec<String>> {
     (printed.status.success() == failed.is_empty()).then_some(failed)
 }
 
-/// Whether the suite passes with the unchanged server. If it does not, it would catch every mutant and prove
-/// nothing.
+/// Whether the suite passes with the unchanged server. If it does not, it would catch every mutant
+/// and prove nothing.
 fn is_sound(base: &Path, suite: &str) -> bool {
     let sound = builds(base) && failures(suite, &[]).is_some_and(|failed| failed.is_empty());
     if !sound {
@@ -143,8 +144,8 @@ fn is_sound(base: &Path, suite: &str) -> bool {
     sound
 }
 
-/// Runs the suite with the server that was built last, which has a broken rule of these areas, and returns
-/// the verdict as text.
+/// Runs the suite with the server that was built last, which has a broken rule of these areas, and
+/// returns the verdict as text.
 fn verdict(suite: &str, areas: &str) -> String {
     let report = |word: &str, failed: &[String]| match failed {
         [one] => format!("{word} by {one}"),

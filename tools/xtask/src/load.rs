@@ -1,8 +1,8 @@
-//! `cargo xtask crash`, `restart`, `index`, `limits`, `churn`, `devices` and `fault-disk`: tests of the whole server
-//! from outside, by `tools/load`.
+//! `cargo xtask crash`, `restart`, `index`, `limits`, `churn`, `devices` and `fault-disk`: tests of
+//! the whole server from outside, by `tools/load`.
 //!
-//! Invariant: a command passes only when `stria-load` passes, with the server that was given or with the one built
-//! beside it.
+//! Invariant: a command passes only when `stria-load` passes, with the server that was given or
+//! with the one built beside it.
 
 use std::process::{Command, ExitCode};
 
@@ -16,8 +16,8 @@ pub fn run(command: &str, arguments: &[String]) -> ExitCode {
     }))
 }
 
-/// The command that starts `stria-load COMMAND` of a build, with the server of that build unless the
-/// arguments name another.
+/// The command that starts `stria-load COMMAND` of a build, with the server of that build unless
+/// the arguments name another.
 pub fn start(programs: Programs, command: &str, arguments: &[&str]) -> Command {
     let mut load = Command::new(programs.path("stria-load"));
     load.arg(command).args(arguments);

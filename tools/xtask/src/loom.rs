@@ -49,8 +49,8 @@ fn catches_mutants(only: &[String]) -> Option<bool> {
     Some(all_seen)
 }
 
-/// Builds and runs the models of the checkout in `root`. Returns the name of the model that fails, if one
-/// does.
+/// Builds and runs the models of the checkout in `root`. Returns the name of the model that fails,
+/// if one does.
 fn models(root: &Path) -> Result<Option<String>, &'static str> {
     let target = target();
     let mut build = cargo(&["build", "--quiet", "--locked", "--manifest-path"]);

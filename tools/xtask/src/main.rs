@@ -1,7 +1,7 @@
 //! The build tool: `cargo xtask COMMAND`. What CI runs is what a developer runs.
 //!
-//! Invariant: a command exits with 0 only when everything it stands for was run and passed. The tool links no
-//! code of the product; it starts the product's programs as a user does.
+//! Invariant: a command exits with 0 only when everything it stands for was run and passed. The
+//! tool links no code of the product; it starts the product's programs as a user does.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a build tool is no data core")]
 

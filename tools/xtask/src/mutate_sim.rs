@@ -147,7 +147,8 @@ fn print_table(verdicts: &[Verdict]) {
 /// The check that must catch the mutants.
 #[derive(Clone, Copy)]
 pub enum Check {
-    /// The simulator runs seeds of all workloads, its own tests, and all states that power cuts leave, until one of them notices the bug.
+    /// The simulator runs seeds of all workloads, its own tests, and all states that power cuts
+    /// leave, until one of them notices the bug.
     Seeds,
     /// The simulator tries all states that power cuts can leave of short sequences of operations.
     CrashStates,
@@ -246,8 +247,9 @@ impl BuildDir {
         again.is_none()
     }
 
-    /// A Cargo command for the simulator in the copy. All of the store is compiled into the simulator's own crate: without optimisation that takes
-    /// seconds instead of minutes, and most bugs are caught within seconds.
+    /// A Cargo command for the simulator in the copy. All of the store is compiled into the
+    /// simulator's own crate: without optimisation that takes seconds instead of minutes, and most
+    /// bugs are caught within seconds.
     fn cargo(&self, what: &str) -> Command {
         let mut cargo = cargo(&[what, "--quiet", "--package", "stria-sim"]);
         for setting in ["opt-level=0", "debug=0"] {
@@ -257,8 +259,8 @@ impl BuildDir {
         cargo
     }
 
-    /// Runs the simulator's own tests, or one of them, because some bugs need a case that only one in thousands of seeds has. Those
-    /// that run seeds take minutes, and seeds were tried before.
+    /// Runs the simulator's own tests, or one of them, because some bugs need a case that only one
+    /// in thousands of seeds has. Those that run seeds take minutes, and seeds were tried before.
     fn tests(&self, only: Option<&str>) -> Option<Caught> {
         let seeds = ["tests::invariants_hold_over_a_few_seeds", "tests::a_seed_is_one_trace"];
         let skipped = seeds.into_iter().flat_map(|name| ["--skip", name]);
@@ -294,7 +296,8 @@ fn test_all(
     copies::refresh(&dir.copy)?;
     let mut verdicts = Vec::new();
     while let Some(patch) = patches.get(next.fetch_add(1, Ordering::Relaxed)) {
-        // A patch that does not apply or build any more counts as not caught, and the others are still tried.
+        // A patch that does not apply or build any more counts as not caught, and the others are
+        // still tried.
         let caught = test_mutant(dir, patch).flatten().filter(|caught| sound.misses(caught));
         let verdict = Verdict { name: copies::name(patch), caught };
         copies::refresh(&dir.copy)?;

@@ -1,7 +1,7 @@
 //! The packages of the workspace: which folder belongs to which, and which depends on which.
 //!
-//! Invariant: everything comes from `cargo metadata`, so that no list has to be kept in step with the
-//! manifests.
+//! Invariant: everything comes from `cargo metadata`, so that no list has to be kept in step with
+//! the manifests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use crate::run::{cargo, output, top};
 
 /// The workspace's packages according to `cargo metadata`.
 pub struct Packages {
-    /// By the name of a package: its folder, as a path from the top folder of the checkout (empty for the root
-    /// package), and the packages of the workspace on which it depends.
+    /// By the name of a package: its folder, as a path from the top folder of the checkout (empty
+    /// for the root package), and the packages of the workspace on which it depends.
     all: BTreeMap<String, (String, BTreeSet<String>)>,
 }
 
@@ -38,8 +38,8 @@ impl Packages {
         Some(Self { all })
     }
 
-    /// The packages to which files belong: for each file, the one with the innermost folder around it. Manifest and
-    /// lock file of the workspace belong to all packages.
+    /// The packages to which files belong: for each file, the one with the innermost folder around
+    /// it. Manifest and lock file of the workspace belong to all packages.
     pub fn owners(&self, files: &[String]) -> BTreeSet<String> {
         if files
             .iter()
@@ -65,8 +65,8 @@ impl Packages {
         })
     }
 
-    /// The folders with the sources of these packages and of all packages of the workspace on which they
-    /// depend.
+    /// The folders with the sources of these packages and of all packages of the workspace on which
+    /// they depend.
     pub fn sources(&self, names: &[&str]) -> Vec<String> {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         let all = closure(&names, |name| {

@@ -1,7 +1,7 @@
 //! Starts programs in the top folder of the checkout, and builds those of the workspace.
 //!
-//! Invariant: the whole workspace is built, never one package of it: Cargo unifies features over the packages that a
-//! command selects, and would build dependencies again for each selection.
+//! Invariant: the whole workspace is built, never one package of it: Cargo unifies features over
+//! the packages that a command selects, and would build dependencies again for each selection.
 
 use std::{
     path::{Path, PathBuf},
@@ -29,7 +29,8 @@ pub fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// A command of the same Cargo that started this tool. It will run in the top folder of the checkout.
+/// A command of the same Cargo that started this tool. It will run in the top folder of the
+/// checkout.
 pub fn cargo(arguments: &[&str]) -> Command {
     command(&std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()), arguments)
 }

@@ -9,7 +9,8 @@ use std::{
 
 use crate::run::{Profile, Programs, exit, output, succeeds, top};
 
-/// The page with the table of single faults. [`TABLE_BEGIN`] and [`TABLE_END`] stand around the table there.
+/// The page with the table of single faults. [`TABLE_BEGIN`] and [`TABLE_END`] stand around the
+/// table there.
 const PAGE: &str = "docs/reliability.md";
 const TABLE_BEGIN: &str = "<!-- `cargo xtask faults --write` -->\n";
 const TABLE_END: &str = "<!-- end -->";
@@ -30,8 +31,8 @@ pub fn crash_states(arguments: &[String]) -> ExitCode {
     exit(Programs::build(profile).is_some_and(|programs| succeeds(&mut start(programs, &all))))
 }
 
-/// Makes every single fault, and compares the table of what became of them with the one in the page; with
-/// `--write`, writes it there instead.
+/// Makes every single fault, and compares the table of what became of them with the one in the
+/// page; with `--write`, writes it there instead.
 pub fn faults(arguments: &[String]) -> ExitCode {
     let is_written = arguments.iter().any(|word| word == "--write");
     exit(Programs::build(Profile::Dev).is_some_and(|programs| faults_match(programs, is_written)))

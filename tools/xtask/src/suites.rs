@@ -1,7 +1,7 @@
 //! The test programs of the workspace, built by one command and then run without Cargo.
 //!
-//! Invariant: test programs are started directly, so they never wait for Cargo's lock while something else is compiled.
-//! Each runs in the folder in which `cargo test` would run it.
+//! Invariant: test programs are started directly, so they never wait for Cargo's lock while
+//! something else is compiled. Each runs in the folder in which `cargo test` would run it.
 
 use std::{
     collections::BTreeSet,
@@ -57,15 +57,16 @@ fn parse(line: &str) -> Option<Suite> {
     message["profile"]["test"].as_bool().filter(|is_test| *is_test)?;
     let program = message["executable"].as_str()?.into();
     let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_path_buf();
-    // `path+file:///x/sim#stria-sim@0.1.0`, and `path+file:///x/xtask#0.1.0` where the folder has the package's name.
+    // `path+file:///x/sim#stria-sim@0.1.0`, and `path+file:///x/xtask#0.1.0` where the folder has
+    // the package's name.
     let (path, id) = message["package_id"].as_str()?.split_once('#')?;
     let package =
         id.split_once('@').map_or_else(|| path.rsplit('/').next(), |(name, _)| Some(name))?.to_owned();
     Some(Suite { package, name: message["target"]["name"].as_str()?.to_owned(), program, folder })
 }
 
-/// Runs test programs one after the other, also after one has failed. If `under` is not empty, it is a command that
-/// starts them. Returns whether there was at least one, and all passed.
+/// Runs test programs one after the other, also after one has failed. If `under` is not empty, it
+/// is a command that starts them. Returns whether there was at least one, and all passed.
 pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) -> bool {
     let mut failed = BTreeSet::new();
     for suite in suites {

@@ -52,7 +52,8 @@ pub(crate) fn take_varint(bytes: &mut &[u8]) -> u64 {
     }
 }
 
-/// A leaf: neighbouring entries of the map as one string of bytes. Columns: offset, field, length in bytes.
+/// A leaf: neighbouring entries of the map as one string of bytes. Columns: offset, field, length
+/// in bytes.
 /// ```text
 /// 0  entries     2
 /// 2  prefix      2   bytes every key starts with

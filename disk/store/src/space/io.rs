@@ -1,4 +1,5 @@
-//! Reads and writes the metadata of a volume (superblock, device map, manifest) through small buffers.
+//! Reads and writes the metadata of a volume (superblock, device map, manifest) through small
+//! buffers.
 
 use stria_base::{VolumeId, units::align_up};
 use stria_env::{Disk, Durability, Env};

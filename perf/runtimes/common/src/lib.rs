@@ -1,15 +1,15 @@
-//! What the benchmarks of all runtimes share: command-line flags, the request parser, the response, and the
-//! plan of which bytes of a file to read or write.
+//! What the benchmarks of all runtimes share: command-line flags, the request parser, the response,
+//! and the plan of which bytes of a file to read or write.
 //!
-//! Invariant: nothing here differs between runtimes, so a difference in the result is the runtime's.
-//! Measurement code, not part of the product.
+//! Invariant: nothing here differs between runtimes, so a difference in the result is the
+//! runtime's. Measurement code, not part of the product.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes of the file that the disk benchmark reads or writes.
 pub const FILE_BYTES: u64 = 1 << 30;
-/// Number of reads or writes that the disk benchmark has in flight, but for the mode `durable`, which has
-/// one.
+/// Number of reads or writes that the disk benchmark has in flight, but for the mode `durable`,
+/// which has one.
 pub const QUEUE_DEPTH: usize = 32;
 
 /// The command line: `http --port P --body N --cpu C` or `disk --path F --mode M --ops N --cpu C`.
@@ -87,7 +87,8 @@ pub fn parse(bytes: &[u8]) -> (usize, usize) {
     (requests, used)
 }
 
-/// Head and body of the response that every request gets; `body` is the length of the body in bytes.
+/// Head and body of the response that every request gets; `body` is the length of the body in
+/// bytes.
 pub fn response(body: usize) -> Vec<u8> {
     let head = format!(
         "HTTP/1.1 200 OK\r\nServer: x\r\nContent-Type: application/octet-stream\r\nETag: \
@@ -98,7 +99,8 @@ pub fn response(body: usize) -> Vec<u8> {
     all
 }
 
-/// What the disk benchmark does: `tasks` tasks at once, each reading or writing `bytes` bytes at a time.
+/// What the disk benchmark does: `tasks` tasks at once, each reading or writing `bytes` bytes at a
+/// time.
 #[derive(Clone, Copy)]
 pub struct Plan {
     pub write: bool,
@@ -107,8 +109,8 @@ pub struct Plan {
     pub tasks: usize,
 }
 
-/// The plan of a mode: `rr4k` reads 4 KiB at random places, `sw64k` writes 64 KiB one after the other,
-/// `durable` writes 4 KiB and flushes them before the next write.
+/// The plan of a mode: `rr4k` reads 4 KiB at random places, `sw64k` writes 64 KiB one after the
+/// other, `durable` writes 4 KiB and flushes them before the next write.
 pub fn plan(mode: &str) -> Plan {
     let bulk = |write, bytes| Plan { write, durable: false, bytes, tasks: QUEUE_DEPTH };
     match mode {
@@ -119,7 +121,8 @@ pub fn plan(mode: &str) -> Plan {
     }
 }
 
-/// Where in the file the next read or write begins, in bytes, or `None` when all `ops` were given out.
+/// Where in the file the next read or write begins, in bytes, or `None` when all `ops` were given
+/// out.
 pub fn next_offset(plan: Plan, ops: u64, issued: &AtomicU64) -> Option<u64> {
     let n = issued.fetch_add(1, Ordering::Relaxed);
     let blocks = FILE_BYTES / plan.bytes as u64;
@@ -141,7 +144,8 @@ pub fn cpu_ns() -> u64 {
         .sum()
 }
 
-/// Measures the disk benchmark and prints its result: CPU time per operation, and operations per second.
+/// Measures the disk benchmark and prints its result: CPU time per operation, and operations per
+/// second.
 pub struct Meter(u64, std::time::Instant);
 
 impl Meter {

@@ -1,8 +1,8 @@
-//! The client of the HTTP benchmark: keep-alive connections, each of which sends a request, reads the whole
-//! answer, and sends the next request.
+//! The client of the HTTP benchmark: keep-alive connections, each of which sends a request, reads
+//! the whole answer, and sends the next request.
 //!
-//! Invariant: every server under test gets the same load, and each answer is read to its end. Measurement
-//! code.
+//! Invariant: every server under test gets the same load, and each answer is read to its end.
+//! Measurement code.
 
 use bytes::Bytes;
 use common::Args;

@@ -1,8 +1,8 @@
-//! A benchmark of the runtime compio: an HTTP server with one fixed response, and a loop that reads or writes
-//! a file. The ring has those io_uring flags that compio's builder offers.
+//! A benchmark of the runtime compio: an HTTP server with one fixed response, and a loop that reads
+//! or writes a file. The ring has those io_uring flags that compio's builder offers.
 //!
-//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so that only
-//! the runtimes differ. Measurement code, one core.
+//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so
+//! that only the runtimes differ. Measurement code, one core.
 
 use common::{Args, Meter, next_offset, parse, plan, response};
 use compio::{

@@ -1,8 +1,8 @@
-//! A benchmark of the runtime glommio: an HTTP server with one fixed response, and a loop that reads or
-//! writes a file.
+//! A benchmark of the runtime glommio: an HTTP server with one fixed response, and a loop that
+//! reads or writes a file.
 //!
-//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so that only
-//! the runtimes differ. Measurement code, one core.
+//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so
+//! that only the runtimes differ. Measurement code, one core.
 
 use common::{Args, Meter, next_offset, parse, plan, response};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};

@@ -1,8 +1,8 @@
-//! A benchmark of the runtime monoio: an HTTP server with one fixed response, and a loop that reads or writes
-//! a file. The ring has those io_uring flags that monoio's builder accepts.
+//! A benchmark of the runtime monoio: an HTTP server with one fixed response, and a loop that reads
+//! or writes a file. The ring has those io_uring flags that monoio's builder accepts.
 //!
-//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so that only
-//! the runtimes differ. Measurement code, one core.
+//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so
+//! that only the runtimes differ. Measurement code, one core.
 
 use common::{Args, Meter, next_offset, parse, plan, response};
 use monoio::{
@@ -62,7 +62,8 @@ struct Buf(Vec<Block>);
 #[expect(dead_code, reason = "read and written through its address")]
 struct Block([u8; 4096]);
 
-// SAFETY: the vector's memory does not move while the runtime holds it, and all of it is initialised.
+// SAFETY: the vector's memory does not move while the runtime holds it, and all of it is
+// initialised.
 unsafe impl monoio::buf::IoBuf for Buf {
     fn read_ptr(&self) -> *const u8 {
         self.0.as_ptr().cast()

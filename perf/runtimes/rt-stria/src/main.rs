@@ -1,8 +1,8 @@
-//! A benchmark of Stria's own runtime: an HTTP server with one fixed response, and a loop that reads or
-//! writes a file.
+//! A benchmark of Stria's own runtime: an HTTP server with one fixed response, and a loop that
+//! reads or writes a file.
 //!
-//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so that only
-//! the runtimes differ. Measurement code, one core.
+//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so
+//! that only the runtimes differ. Measurement code, one core.
 
 use bytes::Bytes;
 use common::{Args, Meter, Plan, next_offset, parse, plan, response};

@@ -1,9 +1,9 @@
-//! A benchmark of the runtime tokio, with one thread and epoll: an HTTP server with one fixed response, and a
-//! loop that reads or writes a file. The file is used from tokio's pool of blocking threads, because tokio
-//! has nothing else for files.
+//! A benchmark of the runtime tokio, with one thread and epoll: an HTTP server with one fixed
+//! response, and a loop that reads or writes a file. The file is used from tokio's pool of blocking
+//! threads, because tokio has nothing else for files.
 //!
-//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so that only
-//! the runtimes differ. Measurement code, one core.
+//! Invariant: takes the same command line and does the same work as the other programs `rt-*`, so
+//! that only the runtimes differ. Measurement code, one core.
 
 use common::{Args, Meter, next_offset, parse, plan, response};
 use std::{

@@ -137,7 +137,8 @@ fn nodes_that_respond_but_cannot_work_are_marked_down() {
     assert!(cluster.run(3).contains(&marking_down(3, DownReason::PartialPartition)));
 
     let mut cluster = TestCluster::new(3);
-    // The leader is a witness here. As a storage node, it would be reported as partially partitioned.
+    // The leader is a witness here. As a storage node, it would be reported as partially
+    // partitioned.
     cluster.map.nodes.get_mut(&LEADER).expect("exists").state = NodeState::Witness;
     cluster.running.values_mut().for_each(|heartbeat| heartbeat.reachable.retain(|id| *id != LEADER));
     assert!(cluster.run(5).contains(&marking_down(1, DownReason::NoInboundConnections)));

@@ -46,7 +46,8 @@ fn ensure(holds: bool, page: u64, otherwise: &str) -> VerifyResult {
     if holds { Ok(()) } else { Err(MetaStoreError::Corrupt(format!("LMDB page {page}: {otherwise}"))) }
 }
 
-/// Reads the little-endian integer of `width` bytes at `offset`; bytes beyond the end count as zero.
+/// Reads the little-endian integer of `width` bytes at `offset`; bytes beyond the end count as
+/// zero.
 fn integer(bytes: &[u8], offset: usize, width: usize) -> u64 {
     bytes.iter().skip(offset).take(width).rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
 }

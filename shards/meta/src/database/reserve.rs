@@ -30,7 +30,8 @@ impl SpaceReserve {
         Ok(Self { file: File::options().write(true).open(data_file)?, allocated: AtomicU64::new(0) })
     }
 
-    /// Extends the reserve to its full size. Returns `false` if the file system is too full for that.
+    /// Extends the reserve to its full size. Returns `false` if the file system is too full for
+    /// that.
     pub fn replenish(&self) -> bool {
         let Ok(length) = self.file.metadata().map(|found| found.len()) else { return true };
         if length + RESERVE_BYTES <= self.allocated.load(Relaxed) {

@@ -54,8 +54,8 @@ pub(super) enum RaftRequest {
     ReadIndex,
     /// Announces that this incarnation of a node serves no more requests.
     ReleaseLease(NodeId, u64),
-    /// Asks the leader to commit an empty command for a recovering node. The response is its log id,
-    /// or `None` as for `ReadIndex`.
+    /// Asks the leader to commit an empty command for a recovering node. The response is its log
+    /// id, or `None` as for `ReadIndex`.
     Recover,
     /// Asks a voter to start an election, because the leader is shutting down.
     Campaign,

@@ -102,8 +102,8 @@ impl RaftNode {
         Ok((node, thread))
     }
 
-    /// Marks an empty store as the replacement of a lost one. A node that starts with it recovers its
-    /// state from the other nodes before it votes.
+    /// Marks an empty store as the replacement of a lost one. A node that starts with it recovers
+    /// its state from the other nodes before it votes.
     ///
     /// # Errors
     /// When the mark cannot be written.

@@ -36,7 +36,8 @@ use crate::{
 type StorageResult<T> = Result<T, StorageError<NodeId>>;
 
 const APPLIED_KEY: &str = "applied";
-/// Every node computes a digest at log indexes that are multiples of this, however it batches entries.
+/// Every node computes a digest at log indexes that are multiples of this, however it batches
+/// entries.
 const CHECKPOINT_ENTRIES: u64 = 64;
 
 /// The last applied log id, and the Raft membership at that point.

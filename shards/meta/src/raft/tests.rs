@@ -340,7 +340,8 @@ async fn a_stopping_leader_transfers_leadership() {
 #[tokio::test]
 async fn a_node_that_lost_its_state_votes_only_after_it_has_recovered() {
     let mut cluster = Cluster::form().await;
-    // Node 3 misses a command that only nodes 1 and 2 have. Then node 2 loses its store, and node 1 stops.
+    // Node 3 misses a command that only nodes 1 and 2 have. Then node 2 loses its store, and node 1
+    // stops.
     cluster.stop(3);
     let made = cluster.create(1, "a").await.expect("two of three are a majority");
     [1, 2].into_iter().for_each(|id| cluster.stop(id));

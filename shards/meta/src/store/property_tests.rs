@@ -1,6 +1,6 @@
-//! Property test: every command that the control plane accepts can be sent to another node, applied,
-//! stored and loaded again. Names come from a small pool, so that commands meet existing state, and
-//! the pool has the names that are hard to store.
+//! Property test: every command that the control plane accepts can be sent to another node,
+//! applied, stored and loaded again. Names come from a small pool, so that commands meet existing
+//! state, and the pool has the names that are hard to store.
 
 use proptest::{collection::vec, option, prelude::*, sample::select};
 use serde_json::json;

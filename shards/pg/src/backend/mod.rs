@@ -1,8 +1,8 @@
 //! Redundancy of large bodies.
 //!
 //! Rows and small bodies travel inside records. A large body is stored in extents, and its record
-//! only references it, so the body needs its own way to the other nodes. [`BodyBackend`] is all that
-//! replication and recovery know about that. [`replicated`] implements it with a full copy on
+//! only references it, so the body needs its own way to the other nodes. [`BodyBackend`] is all
+//! that replication and recovery know about that. [`replicated`] implements it with a full copy on
 //! every replica.
 
 pub(crate) mod replicated;

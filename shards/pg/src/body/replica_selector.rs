@@ -106,7 +106,8 @@ impl<E: Env> ReplicaSelector<E> {
                 Ok(read_extents(volumes, body, offset, bytes).await?)
             }
             BodyLocation::Local => {
-                // The primary's copy is a ready alternative, so a hanging drive need not stall the client.
+                // The primary's copy is a ready alternative, so a hanging drive need not stall the
+                // client.
                 let (volumes, body) = (volumes.clone(), body.clone());
                 let read = async move { read_extents(&volumes, &body, offset, bytes).await };
                 Ok(self.plane.reads.with_timeout(read).await.ok_or(RpcError::NoResponse)??)
@@ -148,7 +149,8 @@ impl<E: Env> ReplicaSelector<E> {
         None
     }
 
-    /// Finds and pins the local copy. Slow local drives are used only after another copy has failed.
+    /// Finds and pins the local copy. Slow local drives are used only after another copy has
+    /// failed.
     async fn local_copy(&self, router: &Router<E>) -> Option<SelectedCopy<E>> {
         if self.failed.borrow().is_empty() && self.plane.reads.are_local_drives_slow() {
             return None;

@@ -29,7 +29,8 @@ use crate::{
 const ALLOCATION_BYTES_MIN: u64 = MIB;
 /// Largest allocation for a body of known length, in bytes.
 const ALLOCATION_BYTES_MAX: u64 = 64 * MIB;
-/// Largest allocation for a body of unknown length, in bytes. Most of the last one is released again.
+/// Largest allocation for a body of unknown length, in bytes. Most of the last one is released
+/// again.
 const OPEN_ENDED_ALLOCATION_BYTES_MAX: u64 = 4 * MIB;
 /// Each allocation is this multiple of all earlier ones together, so that a slow client cannot
 /// reserve much more space than it has filled.
@@ -93,8 +94,8 @@ impl<E: Env> BodySink<E> {
         Self { router: router.clone(), header, target }
     }
 
-    /// Writes the next chunk. Returns as soon as few enough writes are in flight, which may be before
-    /// this one completes.
+    /// Writes the next chunk. Returns as soon as few enough writes are in flight, which may be
+    /// before this one completes.
     ///
     /// # Errors
     /// If there is no space, a drive fails, or the primary is unreachable.

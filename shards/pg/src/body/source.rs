@@ -27,8 +27,8 @@ pub struct BodySource<E: Env> {
 }
 
 impl<E: Env> BodySource<E> {
-    /// Creates a reader of `body`, which a row of `pg` references. `keys` returns the keys that this
-    /// row may have; a cluster uses them to find the body on other replicas.
+    /// Creates a reader of `body`, which a row of `pg` references. `keys` returns the keys that
+    /// this row may have; a cluster uses them to find the body on other replicas.
     #[must_use]
     pub fn new(
         router: &Router<E>,
@@ -82,8 +82,8 @@ impl<E: Env> BodySource<E> {
     /// Reads up to `bytes` bytes at `offset`. A read stops at the end of an extent.
     ///
     /// # Errors
-    /// If no I/O buffer is free, a block fails its checksum, or a drive fails. In a cluster, the last
-    /// two are errors only if no other replica can be read either.
+    /// If no I/O buffer is free, a block fails its checksum, or a drive fails. In a cluster, the
+    /// last two are errors only if no other replica can be read either.
     pub async fn read(&self, offset: u64, bytes: u64) -> Result<Bytes, EngineError> {
         match &self.replicas {
             Some(replicas) => Ok(replicas.read(&self.router, offset, bytes).await?),

@@ -1,4 +1,5 @@
-//! Connects the components of one core's data plane, and feeds them the cluster map and timer ticks.
+//! Connects the components of one core's data plane, and feeds them the cluster map and timer
+//! ticks.
 
 mod server;
 
@@ -161,7 +162,8 @@ impl<E: Env> DataPlane<E> {
     }
 }
 
-/// Passes the store's events to the applier. The reference is weak because the applier owns the store.
+/// Passes the store's events to the applier. The reference is weak because the applier owns the
+/// store.
 struct StoreListener<E: Env>(Weak<Applier<E>>);
 
 impl<E: Env> Replicator for StoreListener<E> {
@@ -206,8 +208,8 @@ impl<E: Env> Cluster<E> {
 
     /// Applies a new cluster map.
     ///
-    /// The map must already be durable on this node. Promises to reject older epochs are not written
-    /// to the WAL: after a restart they follow from the epochs in the map.
+    /// The map must already be durable on this node. Promises to reject older epochs are not
+    /// written to the WAL: after a restart they follow from the epochs in the map.
     pub fn on_map(&self, map: Arc<ClusterMap>) {
         let shard = &self.0.shard;
         let before = shard.set_map(map.clone());
@@ -297,8 +299,8 @@ impl<E: Env> Cluster<E> {
         self.0.shard.is_serving(pg)
     }
 
-    /// Whether clients of other nodes are uploading bodies to this core or reading bodies from it. A
-    /// graceful shutdown waits for them.
+    /// Whether clients of other nodes are uploading bodies to this core or reading bodies from it.
+    /// A graceful shutdown waits for them.
     #[must_use]
     pub fn has_peer_transfers(&self) -> bool {
         self.0.staging.is_in_use_by_peers()

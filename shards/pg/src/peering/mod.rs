@@ -2,8 +2,8 @@
 //!
 //! The protocol is primary-backup replication with an external configuration service, like Ceph's
 //! RADOS or PacificA. Raft holds only the [`PgMapping`]: for each *epoch*, the primary and the
-//! *acting set* of replicas. The primary orders all writes as *records* in its log and sends them to
-//! the replicas. A record is *committed* once a majority of the acting set has it on disk.
+//! *acting set* of replicas. The primary orders all writes as *records* in its log and sends them
+//! to the replicas. A record is *committed* once a majority of the acting set has it on disk.
 //!
 //! # Peering
 //!
@@ -22,9 +22,9 @@
 //! # Leases
 //!
 //! The primary serves reads from its own index. To rule out a stale read, it needs an unexpired
-//! lease from a quorum of the acting set. A replica does not reply to a `Fence` while a lease that it
-//! granted may be valid, so two primaries never serve at the same time. The wait is skipped when the
-//! previous primary itself confirms that it has stopped, which makes a planned transfer fast.
+//! lease from a quorum of the acting set. A replica does not reply to a `Fence` while a lease that
+//! it granted may be valid, so two primaries never serve at the same time. The wait is skipped when
+//! the previous primary itself confirms that it has stopped, which makes a planned transfer fast.
 //!
 //! # Incomplete replicas
 //!
@@ -36,9 +36,9 @@
 //!
 //! Crash recovery cannot tell a torn write from an acknowledged frame that was corrupted later. A
 //! replica that discards the tail of its WAL may therefore lack records that were committed with
-//! its vote. Until it is *confirmed*, it accepts records and grants leases as usual, and its log can
-//! be authoritative. But its reply does not count towards the peering quorum, because it does not
-//! prove that no longer log exists.
+//! its vote. Until it is *confirmed*, it accepts records and grants leases as usual, and its log
+//! can be authoritative. But its reply does not count towards the peering quorum, because it does
+//! not prove that no longer log exists.
 //!
 //! A new primary without a quorum of confirmed replicas waits for all replicas instead. A committed
 //! record was on a majority, so the longest of all logs has it unless every copy was corrupted. A

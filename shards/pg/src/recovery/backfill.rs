@@ -70,7 +70,8 @@ impl<E: Env> Backfiller<E> {
         let history = first_page.history.clone();
         run.base = history.last();
         self.applier.pause(pg).await;
-        // A quorum may rely on the local records above the base, so the source must pass them first.
+        // A quorum may rely on the local records above the base, so the source must pass them
+        // first.
         if run.base < store.last_record(pg) {
             self.applier.resume(pg);
             return Err(ReplicationError::SourceBehind);
@@ -204,7 +205,8 @@ impl<E: Env> Backfiller<E> {
                     RemoteBody::Extents(body) => self.backend.recover(row, *body).await?,
                     RemoteBody::Unreadable(body) => Some(self.backend.rescue(row, *body).await?),
                 };
-                // A row that was replaced in the meantime is skipped. Its change follows in the log.
+                // A row that was replaced in the meantime is skipped. Its change follows in the
+                // log.
                 let Some(body) = body else { continue };
                 if let NewBody::Extents(body) = &body {
                     allocated.extend(body.extents.iter().copied());

@@ -8,8 +8,8 @@
 //! been trimmed, or when the local rows reflect records that were rolled back. [`Recovery`] decides
 //! between the two and limits concurrent backfills. [`RecoverySource`] serves the other end.
 //!
-//! [`StrayRemover`] deletes the rows of PGs that have moved away, and [`TailConfirmer`] confirms the
-//! logs after crash recovery has discarded the tail of the WAL.
+//! [`StrayRemover`] deletes the rows of PGs that have moved away, and [`TailConfirmer`] confirms
+//! the logs after crash recovery has discarded the tail of the WAL.
 
 mod backfill;
 mod source;
@@ -45,7 +45,8 @@ use crate::{
 const BACKFILLS_MAX: usize = 4;
 /// The same limit for backfills without which a PG cannot commit writes.
 const URGENT_BACKFILLS_MAX: usize = 16;
-/// Number of keys that are compared or deleted at a time. A record with as many fits into a WAL frame.
+/// Number of keys that are compared or deleted at a time. A record with as many fits into a WAL
+/// frame.
 const KEYS_PER_PAGE: usize = 1_000;
 
 /// Identifies the version of a row. The timestamp alone does not: two primaries may have assigned
@@ -171,8 +172,8 @@ impl<E: Env> Recovery<E> {
         }
     }
 
-    /// Backfills a new primary from `source`. If `source` is in the acting set, this node steps down
-    /// in its favor instead, which is faster and keeps the local replica complete.
+    /// Backfills a new primary from `source`. If `source` is in the acting set, this node steps
+    /// down in its favor instead, which is faster and keeps the local replica complete.
     async fn backfill_primary(&self, pg: PgId, epoch: Epoch, source: NodeId) -> bool {
         if self.shard.is_current(pg, epoch) && self.shard.replica(pg).mapping().acting.contains(&source) {
             self.shard.replica_mut(pg).step_down(Some(source));

@@ -149,8 +149,8 @@ impl<E: Env> RecoverySource<E> {
         })
     }
 
-    /// Returns the last record that the visible rows reflect. Epoch records change no rows, so those
-    /// that directly follow the last published record are included.
+    /// Returns the last record that the visible rows reflect. Epoch records change no rows, so
+    /// those that directly follow the last published record are included.
     fn last_visible(&self, pg: PgId) -> PgSeq {
         let published = self.shard.store().published_seq(pg);
         let unpublished = self.shard.log.borrow().records_after(pg, published).unwrap_or_default();

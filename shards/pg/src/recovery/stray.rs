@@ -74,7 +74,8 @@ impl<E: Env> StrayRemover<E> {
 
     fn is_stray(&self, pg: PgId, replica: &PgReplica, min_replicas: usize, now: Duration) -> bool {
         let mapping = replica.mapping();
-        // A PG with too few replicas is likely to return here, and its rows then shorten the backfill.
+        // A PG with too few replicas is likely to return here, and its rows then shorten the
+        // backfill.
         let is_settled = mapping.epoch > 0
             && mapping.last_acting == mapping.acting
             && mapping.acting.len() >= min_replicas;

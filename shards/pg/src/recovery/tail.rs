@@ -54,7 +54,8 @@ impl<E: Env> TailConfirmer<E> {
             join_all(requests.into_iter().map(|(peer, pgs)| self.fetch_log_ends(peer, pgs))).await;
             shard.env.sleep_for(timeouts::RECOVERY_RETRY).await;
         }
-        // After an error the mark stays in the superblock, and the next start confirms the logs again.
+        // After an error the mark stays in the superblock, and the next start confirms the logs
+        // again.
         if shard.store().confirm_tail().await.is_ok() {
             tracing::info!(core, "the logs of all placement groups are confirmed");
         }

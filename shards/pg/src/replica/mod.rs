@@ -161,7 +161,8 @@ impl PgReplica {
     /// in the WAL. To the protocol this looks like a restart. Running tasks are unaffected.
     pub(crate) fn reset(&mut self, last: PgSeq, was_full: bool, now: Duration) -> Vec<WalWrite> {
         assert_eq!(self.writer, Writer::Applying, "only the applying task resets a replica");
-        // With an incarnation that matches no process, this node does not resume the epoch as primary.
+        // With an incarnation that matches no process, this node does not resume the epoch as
+        // primary.
         let mapping = PgMapping { incarnation: u64::MAX, ..self.peering.mapping().clone() };
         let peering = self.peering.restarted(EpochHistory::ending_with(last));
         let mut full = if was_full { self.full } else { Attempts::default() };

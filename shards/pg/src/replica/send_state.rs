@@ -53,8 +53,8 @@ impl SendState {
 
     /// Returns `None` if there is nothing to send to `to`, and otherwise whether it is urgent.
     ///
-    /// New records are not urgent and may be batched. A new commit point alone is no reason to send:
-    /// it travels with the next records, or with the next tick.
+    /// New records are not urgent and may be batched. A new commit point alone is no reason to
+    /// send: it travels with the next records, or with the next tick.
     pub(crate) fn pending_for(&self, peering: &PeeringState, to: NodeId) -> Option<bool> {
         if peering.replicates_to(to) {
             let sent = self.appends.get(&to);

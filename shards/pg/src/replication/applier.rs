@@ -2,8 +2,8 @@
 //! starts and stops serving.
 //!
 //! Every change of a PG's [`PeeringState`](crate::peering::PeeringState) is followed by a call of
-//! [`Applier::apply`]. That queues the requested writes, which one task per PG performs in order, and
-//! reconciles the store and the outbox with the new state.
+//! [`Applier::apply`]. That queues the requested writes, which one task per PG performs in order,
+//! and reconciles the store and the outbox with the new state.
 
 use std::{
     cell::{Cell, RefCell},
@@ -116,8 +116,8 @@ impl<E: Env> Applier<E> {
         self.reconcile(pg);
     }
 
-    /// Returns whether the receive window has space for an append. If it has none, the records after
-    /// `after` are requested again later.
+    /// Returns whether the receive window has space for an append. If it has none, the records
+    /// after `after` are requested again later.
     pub(crate) fn admit_append(&self, pg: PgId, primary: NodeId, epoch: Epoch, after: PgSeq) -> bool {
         let mut window = self.window.borrow_mut();
         let is_full = window.is_full();
@@ -182,8 +182,8 @@ impl<E: Env> Applier<E> {
         }
     }
 
-    /// Starts to serve an active PG, after the calls of earlier epochs have ended and the engine has
-    /// swept up what interrupted operations left behind.
+    /// Starts to serve an active PG, after the calls of earlier epochs have ended and the engine
+    /// has swept up what interrupted operations left behind.
     ///
     /// Both waits end early if a new epoch begins. The calls and the sweep may then be waiting for
     /// that epoch's writes, which are held back until this function returns.

@@ -75,7 +75,8 @@ impl<E: Env> CallExecutor<E> {
     /// Executes a call if this core is the primary of all `pgs`.
     ///
     /// # Errors
-    /// After `WrongShard` the caller still owns the call's large body. After `Unreachable` it does not.
+    /// After `WrongShard` the caller still owns the call's large body. After `Unreachable` it does
+    /// not.
     pub(crate) async fn execute(self: &Rc<Self>, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
         let timeout =
             self.shard.env.sleep_for(timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes)));
@@ -108,7 +109,8 @@ impl<E: Env> CallExecutor<E> {
         }
     }
 
-    /// Executes a write. If its body was uploaded to an earlier primary, a local copy is made first.
+    /// Executes a write. If its body was uploaded to an earlier primary, a local copy is made
+    /// first.
     async fn import_body_and_execute(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
         let body = call.extent_body_mut().map(|body| (BodyLocation::of(body), body));
         let Some((BodyLocation::Remote(source), body)) = body else {

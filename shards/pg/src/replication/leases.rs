@@ -1,8 +1,8 @@
 //! Renews the leases of one core's primaries, and grants leases to the primaries on other nodes.
 //!
 //! A primary relies on a lease for [`timeouts::LEASE`] from when it *sent* the request. The replica
-//! does not help a successor for [`timeouts::LEASE_WAIT`] from when it *replied*. Network delay thus
-//! only shortens the time in which the primary may serve.
+//! does not help a successor for [`timeouts::LEASE_WAIT`] from when it *replied*. Network delay
+//! thus only shortens the time in which the primary may serve.
 //!
 //! One request covers all PGs that two cores share, and also serves as their heartbeat: without a
 //! response, the connections to the node are closed.

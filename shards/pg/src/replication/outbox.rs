@@ -89,7 +89,8 @@ impl<E: Env> Outbox<E> {
         }
     }
 
-    /// Lets the next batch leave, because the core that owns `pg` on `node` has acknowledged records.
+    /// Lets the next batch leave, because the core that owns `pg` on `node` has acknowledged
+    /// records.
     pub(crate) fn on_acknowledged(&self, node: NodeId, pg: PgId) {
         let Some(peer) = self.shard.peer(node, pg) else { return };
         if let Some(queue) = self.queues.borrow().get(&peer) {

@@ -1,7 +1,7 @@
 //! Limits the memory of replicated records that a core has accepted but not yet made durable.
 //!
-//! When the window is full, appends are dropped without a reply, and requested again once half of it
-//! is free. A slow drive therefore cannot exhaust memory. The primary needs no immediate reply:
+//! When the window is full, appends are dropped without a reply, and requested again once half of
+//! it is free. A slow drive therefore cannot exhaust memory. The primary needs no immediate reply:
 //! either the other replicas form a quorum, or its clients wait.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -48,8 +48,8 @@ impl ReceiveWindow {
         self.dropped.insert(pg, append);
     }
 
-    /// Removes a PG's records up to `last`, which are durable or were discarded. Returns the dropped
-    /// appends once half of the window is free.
+    /// Removes a PG's records up to `last`, which are durable or were discarded. Returns the
+    /// dropped appends once half of the window is free.
     #[must_use]
     pub(super) fn release(&mut self, pg: PgId, last: PgSeq) -> BTreeMap<PgId, DroppedAppend> {
         if let Some(records) = self.records.get_mut(&pg) {

@@ -1,4 +1,5 @@
-//! Forwards a call to the primary of its PGs, on this node or another, and retries across failovers.
+//! Forwards a call to the primary of its PGs, on this node or another, and retries across
+//! failovers.
 
 use std::sync::Arc;
 
@@ -47,8 +48,8 @@ impl<E: Env> CallForwarder<'_, E> {
     /// Executes a call on the core that is the primary of all `pgs`.
     ///
     /// # Errors
-    /// `WrongShard` if no primary accepted the call within [`timeouts::PRIMARY_WAIT`], or at once if
-    /// the PGs no longer share a primary. `Unreachable` if the outcome is unknown.
+    /// `WrongShard` if no primary accepted the call within [`timeouts::PRIMARY_WAIT`], or at once
+    /// if the PGs no longer share a primary. `Unreachable` if the outcome is unknown.
     pub(super) async fn call(self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
         let (router, shard) = (self.router, &self.plane.shard);
         let deadline = shard.env.now() + timeouts::PRIMARY_WAIT;
@@ -62,7 +63,8 @@ impl<E: Env> CallForwarder<'_, E> {
             }
             let is_remote = matches!(primary, Some(PrimaryLocation::Remote(_)));
             if let Some(body) = call.extent_body_mut().filter(|_| owns_body) {
-                // This node was the primary during the upload. A new primary copies the body from here.
+                // This node was the primary during the upload. A new primary copies the body from
+                // here.
                 let location =
                     if is_remote { BodyLocation::Remote(shard.node()) } else { BodyLocation::Local };
                 location.assign_to(body);

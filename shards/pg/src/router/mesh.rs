@@ -125,8 +125,8 @@ impl<E: Env> CoreMesh<E> {
     pub(super) async fn next_request(&self) -> (CoreId, RouterMessage) {
         loop {
             let (from, message) = self.port.recv().await;
-            // A message that waited for ring space may arrive after its sender's `Stopped`. Once this
-            // core has stopped, its requests have failed and only the stops of others matter.
+            // A message that waited for ring space may arrive after its sender's `Stopped`. Once
+            // this core has stopped, its requests have failed and only the stops of others matter.
             let is_relevant = !self.has_stopped(self.core) || matches!(message, RouterMessage::Stopped);
             if !is_relevant || self.has_stopped(from) {
                 continue;

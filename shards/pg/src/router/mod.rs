@@ -48,7 +48,8 @@ struct RouterState<E: Env> {
     call_counts: [Cell<u64>; CallKind::NAMES.len()],
 }
 
-/// Executes calls on the engine of any core or node. It is cheap to clone and never leaves its core.
+/// Executes calls on the engine of any core or node. It is cheap to clone and never leaves its
+/// core.
 #[derive(Clone)]
 pub struct Router<E: Env>(Rc<RouterState<E>>);
 
@@ -161,8 +162,9 @@ impl<E: Env> Router<E> {
         self.run(self.owner(pg), Some(pg), operation).await?
     }
 
-    /// Executes one call on each core that owns some of `pgs`, concurrently, and returns the results.
-    /// `operation` builds the call for one core's PGs. PGs that fail over meanwhile are regrouped.
+    /// Executes one call on each core that owns some of `pgs`, concurrently, and returns the
+    /// results. `operation` builds the call for one core's PGs. PGs that fail over meanwhile are
+    /// regrouped.
     ///
     /// # Errors
     /// The first error of any call, as for [`Router::call`].
@@ -224,8 +226,8 @@ impl<E: Env> Router<E> {
         self.0.mesh.request_limit(coordinator, request).await
     }
 
-    /// Performs an all-to-all exchange: sends `parts[n]` to core `n`, and returns the part that each
-    /// core sent to this one. All cores must perform the same exchanges in the same order.
+    /// Performs an all-to-all exchange: sends `parts[n]` to core `n`, and returns the part that
+    /// each core sent to this one. All cores must perform the same exchanges in the same order.
     ///
     /// # Errors
     /// If this core has stopped, or another stopped before it sent its part.
@@ -236,8 +238,8 @@ impl<E: Env> Router<E> {
         self.0.mesh.exchange(parts).await
     }
 
-    /// Announces that this core has stopped. All pending and future calls between it and other cores
-    /// fail with `Unreachable`.
+    /// Announces that this core has stopped. All pending and future calls between it and other
+    /// cores fail with `Unreachable`.
     pub async fn stop(&self) {
         self.0.mesh.stop().await;
     }

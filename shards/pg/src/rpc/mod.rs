@@ -19,8 +19,8 @@ pub(crate) use self::{
 };
 use crate::error::PgError;
 
-/// Cluster protocol version. Increment it when an RPC message, an engine call, a Raft command or the
-/// cluster map changes. Peers with another version are rejected.
+/// Cluster protocol version. Increment it when an RPC message, an engine call, a Raft command or
+/// the cluster map changes. Peers with another version are rejected.
 pub const PROTOCOL_VERSION: u16 = 9;
 
 /// A request, paired with the type of its response.

@@ -337,10 +337,12 @@ impl SimCluster {
         }
     }
 
-    /// Runs the server's supervisor. It runs on a Raft leader that is not one of the simulated nodes.
+    /// Runs the server's supervisor. It runs on a Raft leader that is not one of the simulated
+    /// nodes.
     async fn supervise(self: Rc<Self>) {
         let now = || MonoTime::from_nanos(self.world.now_ns());
-        // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small steps.
+        // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small
+        // steps.
         let config = SupervisorConfig {
             rebalance_delay: Duration::ZERO,
             rebalance_limits: PACE,
@@ -379,8 +381,8 @@ impl SimCluster {
         }
     }
 
-    /// Updates `peers` with the heartbeats that reach the leader now. `connected_at` holds the time at
-    /// which each pair of nodes could last exchange a heartbeat.
+    /// Updates `peers` with the heartbeats that reach the leader now. `connected_at` holds the time
+    /// at which each pair of nodes could last exchange a heartbeat.
     fn receive_heartbeats(&self, peers: &mut Peers, connected_at: &mut BTreeMap<(u16, u16), MonoTime>) {
         let now = MonoTime::from_nanos(self.world.now_ns());
         let is_cut = |from, to| self.network.is_cut(address(from), address(to));

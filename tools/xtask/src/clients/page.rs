@@ -1,7 +1,8 @@
 //! Writes and checks the table of docs/clients.md.
 //!
-//! Invariant: the table has a row for each client of `CLIENTS`, in the same order, with what its last full test
-//! printed. If a test finds another pinned version than the page has, `cargo xtask clients` fails.
+//! Invariant: the table has a row for each client of `CLIENTS`, in the same order, with what its
+//! last full test printed. If a test finds another pinned version than the page has,
+//! `cargo xtask clients` fails.
 
 use std::path::PathBuf;
 
@@ -18,8 +19,8 @@ pub fn write(rows: &[Row]) -> Result<(), String> {
     std::fs::write(path(), merged(&old, rows)?).map_err(|error| format!("docs/clients.md: {error}"))
 }
 
-/// Where the page has another version than the test has found, as lines for the user. Clients from Debian
-/// packages are left out, because their versions differ from machine to machine.
+/// Where the page has another version than the test has found, as lines for the user. Clients from
+/// Debian packages are left out, because their versions differ from machine to machine.
 pub fn stale(rows: &[Row]) -> Result<Vec<String>, String> {
     let text = read()?;
     let mut lines = Vec::new();

@@ -54,7 +54,8 @@ impl Process {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Stops the process with SIGTERM, as an operator does. It must end in time and have logged no error.
+    /// Stops the process with SIGTERM, as an operator does. It must end in time and have logged no
+    /// error.
     pub fn stop(mut self) -> Result<(), String> {
         if let Ok(Some(status)) = self.child.try_wait() {
             return Err(format!("it ended while clients ran ({status}):\n{}", self.log()));

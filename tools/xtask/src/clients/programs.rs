@@ -1,9 +1,10 @@
-//! Installs, builds and starts the programs of clients: with Python environments, Go, Debian packages, Cargo,
-//! npm, Maven and micromamba.
+//! Installs, builds and starts the programs of clients: with Python environments, Go, Debian
+//! packages, Cargo, npm, Maven and micromamba.
 //!
-//! Invariant: every version is pinned in a file of `tools/clients` (requirements.txt, conda.txt, go-tools.txt, go.mod,
-//! package-lock.json, pom.xml) or of `tools/clients-rust` (Cargo.lock); only Debian packages have the version that the
-//! machine's archive offers. What is installed is kept below `target/clients`.
+//! Invariant: every version is pinned in a file of `tools/clients` (requirements.txt, conda.txt,
+//! go-tools.txt, go.mod, package-lock.json, pom.xml) or of `tools/clients-rust` (Cargo.lock); only
+//! Debian packages have the version that the machine's archive offers. What is installed is kept
+//! below `target/clients`.
 
 use std::{
     path::{Path, PathBuf},
@@ -115,12 +116,13 @@ impl Places {
         Ok(())
     }
 
-    /// The folder of a Python environment with its pinned packages. It is made when it does not exist or the
-    /// pinned versions have changed.
+    /// The folder of a Python environment with its pinned packages. It is made when it does not
+    /// exist or the pinned versions have changed.
     fn venv(&self, environment: Environment) -> Result<PathBuf, &'static str> {
         let (name, file) = environment.names();
         let (venv, pins) = (self.folder.join(name), top().join("tools/clients").join(file));
-        // The other lists of packages refer to requirements.txt, so a change of that file counts, too.
+        // The other lists of packages refer to requirements.txt, so a change of that file counts,
+        // too.
         let base = pins.with_file_name("requirements.txt");
         let wanted = std::fs::read(&pins).and_then(|pins| Ok([pins, std::fs::read(base)?].concat()));
         let (wanted, mark) = (wanted.map_err(|_| "no list of its packages")?, venv.join("installed"));
@@ -175,8 +177,9 @@ impl Places {
             .as_ref()
             .and_then(|found| found["Dir"].as_str())
             .ok_or("the Go module proxy refuses it")?;
-        // The tool is built in its own module, with the versions that its authors chose. `go install` would also ask
-        // the module proxy for the list of all versions, which it refuses for some modules.
+        // The tool is built in its own module, with the versions that its authors chose.
+        // `go install` would also ask the module proxy for the list of all versions, which it
+        // refuses for some modules.
         let mut build = self.go_command()?;
         build.current_dir(source).args(["build", "-mod=readonly", "-modcacherw", "-buildvcs=false", "-o"]);
         build.arg(&binary).arg(folder);
@@ -200,8 +203,8 @@ impl Places {
         self.folder.join("go/tools")
     }
 
-    /// The command of the JavaScript client. Its packages, pinned by package-lock.json, are installed if
-    /// necessary.
+    /// The command of the JavaScript client. Its packages, pinned by package-lock.json, are
+    /// installed if necessary.
     fn node(&self) -> Result<Command, &'static str> {
         if output(&mut command("npm", &["--version"])).is_none() {
             return Err("no Node.js");
@@ -230,8 +233,8 @@ impl Places {
         Ok(program)
     }
 
-    /// The command of the Java client. Its packages, pinned by pom.xml, are installed and the program is compiled
-    /// when one of the two files has changed.
+    /// The command of the Java client. Its packages, pinned by pom.xml, are installed and the
+    /// program is compiled when one of the two files has changed.
     fn java(&self) -> Result<Command, &'static str> {
         let (source, kept) = (top().join("tools/clients/java"), self.folder.join("java"));
         let (pom, program) = (source.join("pom.xml"), source.join("Client.java"));
@@ -261,7 +264,8 @@ impl Places {
     }
 }
 
-/// `MODULE@VERSION` of a Go tool and the folder of its command: the line of go-tools.txt that starts with its name.
+/// `MODULE@VERSION` of a Go tool and the folder of its command: the line of go-tools.txt that
+/// starts with its name.
 fn go_pin(name: &str) -> Option<(String, String)> {
     let pins = std::fs::read_to_string(top().join("tools/clients/go-tools.txt")).ok()?;
     let mut lines = pins.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());

@@ -1,7 +1,7 @@
 //! The server that the clients are tested with, or three nodes behind nginx.
 //!
-//! Invariant: it has an empty store, ports and credentials of its own; the tests pass only if it stops in time and
-//! has logged no error.
+//! Invariant: it has an empty store, ports and credentials of its own; the tests pass only if it
+//! stops in time and has logged no error.
 
 use std::{
     net::TcpListener,
@@ -13,7 +13,8 @@ use super::{process::Process, programs::debian};
 use crate::run::top;
 
 const REGION: &str = "us-east-1";
-/// Words of the last line that a server prints at its start. It listens earlier, before it handles signals.
+/// Words of the last line that a server prints at its start. It listens earlier, before it handles
+/// signals.
 const READY: &str = "ready after";
 
 /// A server with an empty store, its own ports and credentials; or one that runs already.
@@ -29,7 +30,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server that runs already, such as a cluster behind a proxy. `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` are its root credentials.
+    /// A server that runs already, such as a cluster behind a proxy. `AWS_ACCESS_KEY_ID` and
+    /// `AWS_SECRET_ACCESS_KEY` are its root credentials.
     pub fn running(endpoint: &str, folder: &Path) -> Result<Self, String> {
         let folder = folder.join("run");
         std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -39,8 +41,8 @@ impl Server {
         Ok(Self { processes: Vec::new(), folder, endpoint: endpoint.into(), credentials, authority: None })
     }
 
-    /// Starts a server whose files lie below `folder`, and waits until it serves; an error is a message for
-    /// the user.
+    /// Starts a server whose files lie below `folder`, and waits until it serves; an error is a
+    /// message for the user.
     pub fn start(mut start: Command, folder: &Path, tls: bool) -> Result<Self, String> {
         let [listen, admin] = free_ports()?;
         let mut server = Self::empty(folder, listen, tls)?;
@@ -57,7 +59,8 @@ impl Server {
         Ok(server)
     }
 
-    /// As [`Server::start`], but three nodes of `program`, and nginx, which sends each request to the next of them.
+    /// As [`Server::start`], but three nodes of `program`, and nginx, which sends each request to
+    /// the next of them.
     pub fn start_cluster(program: &Path, folder: &Path) -> Result<Self, String> {
         debian("nginx", "nginx").map_err(|why| format!("nginx: {why}"))?;
         let [front, ports @ ..] = free_ports::<10>()?;
@@ -122,8 +125,8 @@ impl Server {
             .env("NO_PROXY", "127.0.0.1")
             .env("no_proxy", "127.0.0.1");
         if let Some(authority) = &self.authority {
-            /// Variables that tell clients of further authorities: those of AWS, Python, OpenSSL and Go, curl,
-            /// and Node.
+            /// Variables that tell clients of further authorities: those of AWS, Python, OpenSSL
+            /// and Go, curl, and Node.
             const NAMES: [&str; 5] = [
                 "AWS_CA_BUNDLE",
                 "REQUESTS_CA_BUNDLE",
@@ -145,7 +148,8 @@ impl Server {
     }
 }
 
-/// Starts nginx as docs/proxies.md configures it, on the port `front` and with a server on each of the ports `behind`.
+/// Starts nginx as docs/proxies.md configures it, on the port `front` and with a server on each of
+/// the ports `behind`.
 fn nginx(folder: &Path, front: u16, behind: impl Iterator<Item = u16>) -> Result<Process, String> {
     let site = std::fs::read_to_string(top().join("docs/proxies/nginx.conf")).unwrap_or_default();
     // A node that fails is not passed over: the clients have to see it.

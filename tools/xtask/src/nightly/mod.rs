@@ -146,8 +146,8 @@ fn clean_up() {
     let _ = fs::remove_dir_all(left);
 }
 
-/// Gives each part its turn until everything is done or no unit fits the time that is left. Returns whether
-/// no unit failed.
+/// Gives each part its turn until everything is done or no unit fits the time that is left. Returns
+/// whether no unit failed.
 fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
     let packages = Packages::of_workspace().ok_or("cargo metadata failed")?;
     let commit =
@@ -198,8 +198,8 @@ fn title() -> String {
     format!("Nightly tests: kernel {}, {cores} cores, {}", kernel.trim(), model.map_or("-", |(_, name)| name))
 }
 
-/// All units of a part. Their keys are hashes of git's ids of the sources that they test, and so change when
-/// the sources do.
+/// All units of a part. Their keys are hashes of git's ids of the sources that they test, and so
+/// change when the sources do.
 fn units(part: &Part, packages: &Packages) -> Vec<Unit> {
     let mut paths = packages.sources(part.packages);
     paths.extend(part.folders.iter().map(|folder| (*folder).to_owned()));

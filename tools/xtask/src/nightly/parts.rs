@@ -37,16 +37,18 @@ pub enum Work {
 /// A part of the nightly tier. It has one row on the results page.
 pub struct Part {
     pub name: &'static str,
-    /// Packages whose sources the part tests, with those of all packages of the workspace that they depend
-    /// on.
+    /// Packages whose sources the part tests, with those of all packages of the workspace that they
+    /// depend on.
     pub packages: &'static [&'static str],
     /// Other folders on which the result depends.
     pub folders: &'static [&'static str],
     pub units: fn() -> Vec<String>,
-    /// How many seconds one unit of work usually takes. A unit that would not end in time is not begun.
+    /// How many seconds one unit of work usually takes. A unit that would not end in time is not
+    /// begun.
     pub seconds: u64,
     pub work: Work,
-    /// Words in the output of the tests: the numbers that stand before them are added up over all units of work.
+    /// Words in the output of the tests: the numbers that stand before them are added up over all
+    /// units of work.
     pub sums: &'static [&'static str],
 }
 

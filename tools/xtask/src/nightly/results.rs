@@ -51,7 +51,8 @@ impl Line {
         .to_string()
     }
 
-    /// The number that stands before `words` in the last lines that the tests printed; 0 when there is none.
+    /// The number that stands before `words` in the last lines that the tests printed; 0 when there
+    /// is none.
     fn number_before(&self, words: &str) -> u64 {
         let before = self.printed.split_once(&format!(" {words}")).map_or("", |(before, _)| before);
         before.rsplit(|c: char| !c.is_ascii_digit()).next().and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -69,7 +70,8 @@ pub struct Summary<'a> {
     pub name: &'a str,
     /// The part's units of work, each as the hash of its sources and its name.
     pub units: BTreeSet<(String, String)>,
-    /// Words in the output of the tests: the numbers that stand before them are added up over all units of work.
+    /// Words in the output of the tests: the numbers that stand before them are added up over all
+    /// units of work.
     pub sums: &'a [&'a str],
 }
 

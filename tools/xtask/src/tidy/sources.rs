@@ -39,8 +39,8 @@ pub fn file_lengths(tree: &[Source]) -> Vec<String> {
         .collect()
 }
 
-/// Checks that functions are short enough to be read on one screen. Counts lines from the line of `fn` to
-/// the closing brace at the same indentation, which rustfmt guarantees.
+/// Checks that functions are short enough to be read on one screen. Counts lines from the line of
+/// `fn` to the closing brace at the same indentation, which rustfmt guarantees.
 pub fn function_lengths(tree: &[Source]) -> Vec<String> {
     let mut complaints = Vec::new();
     for file in rust(tree) {
@@ -108,7 +108,8 @@ pub fn comments(tree: &[Source]) -> Vec<String> {
     complaints
 }
 
-/// Checks that no type in the cluster code has too many inherent methods, over all its `impl` blocks.
+/// Checks that no type in the cluster code has too many inherent methods, over all its `impl`
+/// blocks.
 pub fn type_sizes(tree: &[Source]) -> Vec<String> {
     let mut methods: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for file in rust(tree) {

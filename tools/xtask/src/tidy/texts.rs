@@ -8,9 +8,9 @@ fn text<'a>(tree: &'a [Source], path: &str) -> Option<&'a str> {
     tree.iter().find(|file| file.path == path).map(|file| file.text.as_str())
 }
 
-/// Checks that every `name()` in back quotes in docs/data-path.md is a function of the product, and is where the page
-/// says: `Type::name()` in a file with an `impl` of the type, `module::name()` in that module or crate, and "`name()`
-/// in `file`" in that file.
+/// Checks that every `name()` in back quotes in docs/data-path.md is a function of the product, and
+/// is where the page says: `Type::name()` in a file with an `impl` of the type, `module::name()` in
+/// that module or crate, and "`name()` in `file`" in that file.
 pub fn data_path(tree: &[Source]) -> Vec<String> {
     const PAGE: &str = "docs/data-path.md";
     const PRODUCT: [&str; 4] = ["src/", "shards/", "net/", "disk/"];
@@ -49,8 +49,8 @@ fn defines(source: &Source, name: &str) -> bool {
     found.any(|(at, _)| source.text[at + defined.len()..].starts_with(['(', '<']))
 }
 
-/// Whether a file belongs to the module or crate `place`, or has an `impl` of the type `place`. True for every
-/// file if `place` is empty.
+/// Whether a file belongs to the module or crate `place`, or has an `impl` of the type `place`.
+/// True for every file if `place` is empty.
 fn is_in(source: &Source, place: &str) -> bool {
     let place = place.rsplit("::").next().unwrap_or(place);
     if place.starts_with(|first: char| first.is_uppercase()) {
@@ -62,7 +62,8 @@ fn is_in(source: &Source, place: &str) -> bool {
     module.is_empty() || source.path.trim_end_matches(".rs").split('/').any(|part| part == module)
 }
 
-/// Checks docs/features.md: each id is there once and has a state; a feature that works names its test.
+/// Checks docs/features.md: each id is there once and has a state; a feature that works names its
+/// test.
 pub fn features(tree: &[Source]) -> Vec<String> {
     const PAGE: &str = "docs/features.md";
     let Some(page) = text(tree, PAGE) else { return vec![format!("{PAGE} is missing")] };
@@ -111,8 +112,9 @@ pub fn dependencies(tree: &[Source]) -> Vec<String> {
         .collect()
 }
 
-/// Checks that every package in Cargo.lock comes from crates.io or from this repository. cargo-deny also checks
-/// licences and banned crates, but takes minutes to build, so it runs only in the nightly tier.
+/// Checks that every package in Cargo.lock comes from crates.io or from this repository. cargo-deny
+/// also checks licences and banned crates, but takes minutes to build, so it runs only in the
+/// nightly tier.
 pub fn locked(tree: &[Source]) -> Vec<String> {
     const ALLOWED: &str = "source = \"registry+https://github.com/rust-lang/crates.io-index\"";
     let lock = text(tree, "Cargo.lock").unwrap_or_default();

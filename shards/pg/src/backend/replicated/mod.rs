@@ -11,8 +11,8 @@
 //!    This stalls the later records of the PG, which is why the other two ways exist.
 //!
 //! The sending node verifies block checksums when it reads, and each RPC frame has a checksum of
-//! its own. A body that waits for its record is *staged* ([`BodyStaging`]), and is freed if no record
-//! comes.
+//! its own. A body that waits for its record is *staged* ([`BodyStaging`]), and is freed if no
+//! record comes.
 
 mod pins;
 mod relay;
@@ -300,8 +300,8 @@ impl<E: Env> ReplicatedBackend<E> {
     /// Copies the body of a row from its source, and follows the body if it was moved there.
     ///
     /// The source does not pin the body, so its extents may have been reused. That shows as a
-    /// checksum mismatch, and the current row then tells whether the body was moved, replaced, or is
-    /// really corrupt.
+    /// checksum mismatch, and the current row then tells whether the body was moved, replaced, or
+    /// is really corrupt.
     async fn fetch(
         &self,
         row: SourceRow<'_>,

@@ -104,7 +104,8 @@ impl<E: Env> ReplicaReads<E> {
         }
     }
 
-    /// Fetches the small body that `call` reads into the engine's cache. Returns whether it found one.
+    /// Fetches the small body that `call` reads into the engine's cache. Returns whether it found
+    /// one.
     async fn cache_small_body(&self, pg: PgId, call: &Call) -> bool {
         let (engine, store) = (&self.shard.engine, self.shard.store());
         let keys = match call {
@@ -146,7 +147,8 @@ impl<E: Env> ReplicaReads<E> {
     }
 }
 
-/// Reads a local row in the form in which it is sent to other nodes, with its body if that is small.
+/// Reads a local row in the form in which it is sent to other nodes, with its body if that is
+/// small.
 pub(crate) async fn export_row<E: Env>(
     store: &Store<E>,
     pg: PgId,

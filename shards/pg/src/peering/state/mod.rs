@@ -293,7 +293,8 @@ impl PeeringState {
         self.role.is_replicating() && to != self.node && (acting.contains(&to) || learners.contains(&to))
     }
 
-    /// Records that a write has become durable. Flushes must be reported in the order of the writes.
+    /// Records that a write has become durable. Flushes must be reported in the order of the
+    /// writes.
     #[must_use]
     pub fn on_flushed(&mut self, flushed: Flushed) -> Vec<WalWrite> {
         match flushed {
@@ -391,7 +392,8 @@ impl PeeringState {
         writes
     }
 
-    /// Whether this node is the active primary and holds leases from a quorum, so that it may serve.
+    /// Whether this node is the active primary and holds leases from a quorum, so that it may
+    /// serve.
     #[must_use]
     pub fn has_lease(&self) -> bool {
         let acting = &self.mapping.acting;
@@ -475,8 +477,8 @@ impl PeeringState {
         }
     }
 
-    /// Whether this replica may reply to the current epoch's `Fence`: its promise is durable, and no
-    /// older primary can rely on its lease.
+    /// Whether this replica may reply to the current epoch's `Fence`: its promise is durable, and
+    /// no older primary can rely on its lease.
     fn is_fenced(&self) -> bool {
         self.promised_durably >= self.mapping.epoch
             && (!self.may_have_granted_lease || self.previous_primary_stopped)
