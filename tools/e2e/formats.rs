@@ -93,3 +93,49 @@ fn a_store_of_format_1_opens_and_goes_on() {
 fn a_store_of_format_2_opens_and_goes_on() {
     opens_and_goes_on(2);
 }
+
+/// Unpacks the data directories that commit f68fdcd2 wrote, before names in the code were changed.
+///
+/// `single` is a standalone store, and `1` to `3` are a cluster. Node 3 is drained, a node 4 was
+/// removed, and rebalancing is paused. All were killed with SIGKILL.
+fn unpack_f68fdcd2(into: &Path) {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/e2e/fixtures/f68fdcd2.tar.xz");
+    assert!(
+        Command::new("tar").arg("-xJSf").arg(archive).arg("-C").arg(into).status().expect("tar").success()
+    );
+}
+
+/// Checks the objects, the versioned bucket and the user that both f68fdcd2 fixtures contain.
+fn check_f68fdcd2(port: u16, (access_key, secret_key): (&'static str, &'static str)) {
+    for (number, bytes) in (0..24).zip([0, 700, 33_000, 300_000].into_iter().cycle()) {
+        let request = get(&format!("/fixture/{number}")).by(access_key, secret_key);
+        request.send_to(port).expect(200).expect_body(&fixture_body(bytes, number));
+    }
+    get("/fixture/encrypted").send_to(port).expect(200).expect_body(&fixture_body(5_000, 99));
+    put("/fixture/new", "").by(access_key, secret_key).send_to(port).expect_error(403, "AccessDenied");
+    put("/versioned/key", "new").send_to(port).expect(200);
+    let versions = get("/versioned?versions").send_to(port).expect(200).text();
+    assert_eq!(elements(&versions, "VersionId").len(), 3, "{versions}");
+}
+
+#[test]
+fn standalone_store_of_f68fdcd2_serves_its_objects_and_users() {
+    let folder = tempfile::tempdir().expect("a directory");
+    unpack_f68fdcd2(folder.path());
+    let server = Server::start(&folder.path().join("single"));
+    check_f68fdcd2(server.ports.s3, ("AKIAO64TBE3J6C7XWT4V", "SFDTC7VOVYGHMARJPH6R6YXLMDZL6GCSWH7QF3JF"));
+}
+
+#[test]
+fn cluster_of_f68fdcd2_keeps_its_objects_users_and_node_states() {
+    let nodes = crate::cluster::Nodes::new();
+    unpack_f68fdcd2(nodes.folder.path());
+    let [one, two, _three] = nodes.start_three();
+    wait_for("all PGs to be served", || (get("/fixture").send_to(two.ports.s3).status == 200).then_some(()));
+    check_f68fdcd2(two.ports.s3, ("AKIAAJFW74C7ZXPFD52Q", "56FV34N3S4IIUHCGUJCLAW37QABUEP2CPPM5UZHA"));
+    let states = [1, 2, 3].map(|id| crate::cluster::node(id, &one)["state"].clone());
+    assert_eq!(states, ["active", "active", "drained"]);
+    assert!(crate::cluster::node(4, &one).is_null(), "a removed node stays removed");
+    let status = crate::cluster::cluster(&one, &["status"]);
+    assert!(status.contains("paused"), "{status}");
+}

@@ -145,7 +145,11 @@ fn link_resolves(tree: &[Source], page: &Source, target: &str) -> bool {
         parts.pop();
     }
     for part in relative.split('/').filter(|part| !["", "."].contains(part)) {
-        if part == ".." { parts.pop(); } else { parts.push(part); }
+        if part == ".." {
+            parts.pop();
+        } else {
+            parts.push(part);
+        }
     }
     let path = parts.join("/");
     let Some(text) = text(tree, &path) else {
