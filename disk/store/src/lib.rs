@@ -17,7 +17,8 @@
 //!
 //! Invariant: a row becomes visible only once its record is as durable as the sync policy promises.
 //! An extent is reused only when no durable row references it and no read is in progress. A `Store`
-//! never leaves its core. Formats: docs/format/volume.md, docs/format/wal.md, docs/format/rows.md.
+//! never leaves its core. Formats: docs/internals/format/volume.md, docs/internals/format/wal.md,
+//! docs/internals/format/rows.md.
 
 mod error;
 mod index;

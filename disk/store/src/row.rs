@@ -1,4 +1,5 @@
-//! Rows, and the bodies and extents that they reference. Stored layout: docs/format/rows.md.
+//! Rows, and the bodies and extents that they reference. Stored layout:
+//! docs/internals/format/rows.md.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

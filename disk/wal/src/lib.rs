@@ -5,7 +5,7 @@
 //!
 //! Invariant: a frame decodes only at the offset, in the store and in the segment generation for
 //! which it was written. Decoding never panics. This crate does no I/O and allocates no segments.
-//! Format: docs/format/wal.md.
+//! Format: docs/internals/format/wal.md.
 
 mod frame;
 mod record;

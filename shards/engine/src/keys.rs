@@ -1,5 +1,5 @@
 //! Row keys inside a PG. Their byte order is the order of listings, so the encoding is part of the
-//! disk format (docs/format/rows.md).
+//! disk format (docs/internals/format/rows.md).
 //!
 //! ```text
 //! object   bucket:8be 01 key

@@ -1,7 +1,7 @@
 //! The key envelope: the field of a row that describes how its body is encrypted.
 //!
-//! Invariant: decoding any bytes ends in a value or in `None`. Layout: docs/format/rows.md. Any
-//! core may use this module.
+//! Invariant: decoding any bytes ends in a value or in `None`. Layout:
+//! docs/internals/format/rows.md. Any core may use this module.
 
 use crate::{KeyId, WRAPPED_BYTES};
 

@@ -1,7 +1,8 @@
 //! A server on a disk that fails under it: what a client is told, what goes on, and that nothing acknowledged is lost.
 //!
-//! Invariant: passes only when every scenario ended as docs/reliability.md says and every acknowledged operation was
-//! there after a restart on a sound disk; without FUSE it says that it was skipped, and why. One thread drives.
+//! Invariant: passes only when every scenario ended as docs/internals/testing.md says and every
+//! acknowledged operation was there after a restart on a sound disk; without FUSE it says that it
+//! was skipped, and why. One thread drives.
 
 use std::{
     collections::BTreeMap,

@@ -11,7 +11,7 @@ use crate::run::{Profile, Programs, exit, output, succeeds, top};
 
 /// The page with the table of single faults. [`TABLE_BEGIN`] and [`TABLE_END`] stand around the
 /// table there.
-const PAGE: &str = "docs/reliability.md";
+const PAGE: &str = "docs/internals/testing.md";
 const TABLE_BEGIN: &str = "<!-- `cargo xtask faults --write` -->\n";
 const TABLE_END: &str = "<!-- end -->";
 

@@ -1,5 +1,5 @@
 //! Manifests: which runs make up the PGs of a volume. Encoding and decoding only. Layout:
-//! docs/format/runs.md.
+//! docs/internals/format/runs.md.
 //!
 //! Invariant: a manifest is decoded only when it has the hash that the superblock references;
 //! decoding never panics, whatever the bytes. Runs on any core.

@@ -1,5 +1,5 @@
 //! The run format. A run is a sorted checkpoint file of one PG: blocks of rows followed by a block
-//! index. This module does no I/O. Layout: docs/format/runs.md.
+//! index. This module does no I/O. Layout: docs/internals/format/runs.md.
 //!
 //! Invariant: a row is decoded only from a block that matches its checksum in the index, and the
 //! index only if it matches its hash in the manifest. Decoding never panics. Runs on any core.

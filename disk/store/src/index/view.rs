@@ -1,5 +1,5 @@
 //! Lookups in a run: finds the block that may hold a key, and decodes the rows of a verified block.
-//! This module does no I/O. Layout: docs/format/runs.md.
+//! This module does no I/O. Layout: docs/internals/format/runs.md.
 //!
 //! Invariant: rows come only from a block that matches its checksum in the index, and the index is
 //! used only if it matches its hash in the manifest. The Bloom filter has no false negatives.

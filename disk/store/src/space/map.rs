@@ -1,5 +1,5 @@
 //! The device map, which records the use of each segment of a volume. Layout:
-//! docs/format/volume.md.
+//! docs/internals/format/volume.md.
 
 use std::ops::RangeInclusive;
 

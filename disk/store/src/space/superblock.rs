@@ -1,5 +1,5 @@
 //! The superblock, which identifies a volume and points to its last checkpoint. Layout:
-//! docs/format/volume.md.
+//! docs/internals/format/volume.md.
 
 use stria_base::{Hlc, PgId, VolumeId, checksum::crc32c, hash::hash64};
 

@@ -1,5 +1,5 @@
-//! Checks the layers of docs/ARCHITECTURE.md: every crate has a number, its layer, and depends only
-//! on crates of lower layers.
+//! Checks the layers of docs/internals/architecture.md: every crate has a number, its layer, and
+//! depends only on crates of lower layers.
 
 use std::collections::BTreeMap;
 

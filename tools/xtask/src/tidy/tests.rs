@@ -34,7 +34,7 @@ fn leftovers_and_machine_paths_are_named() {
 
 #[test]
 fn a_renamed_function_makes_the_data_path_false() {
-    let mut tree = file("docs/data-path.md", "first `Engine::put_object()`");
+    let mut tree = file("docs/internals/data-path.md", "first `Engine::put_object()`");
     assert_eq!(texts::data_path(&tree).len(), 1);
     tree.extend(file("src/a.rs", "impl<E> Engine<E> {\n    pub async fn put_object(&self) {}\n}"));
     assert!(texts::data_path(&tree).is_empty());
@@ -43,7 +43,7 @@ fn a_renamed_function_makes_the_data_path_false() {
 #[test]
 fn a_function_of_that_name_elsewhere_does_not_make_the_data_path_true() {
     let found = |page: &str, path: &str, text: &str| {
-        let mut tree = file("docs/data-path.md", page);
+        let mut tree = file("docs/internals/data-path.md", page);
         tree.extend(file(path, text));
         texts::data_path(&tree).is_empty()
     };
@@ -102,8 +102,8 @@ fn a_dependency_without_its_line_is_named() {
         "Cargo.toml",
         "[workspace.dependencies]\nbytes = \"1\"\nstria-base = { path = \"x\" }\n\n[profile.dev]\n",
     );
-    tree.extend(file("docs/dependencies.md", "| `crc-fast` | x |"));
-    assert_eq!(texts::dependencies(&tree), ["docs/dependencies.md: no line for `bytes`"]);
+    tree.extend(file("docs/internals/dependencies.md", "| `crc-fast` | x |"));
+    assert_eq!(texts::dependencies(&tree), ["docs/internals/dependencies.md: no line for `bytes`"]);
 }
 
 #[test]

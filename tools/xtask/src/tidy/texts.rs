@@ -8,11 +8,11 @@ fn text<'a>(tree: &'a [Source], path: &str) -> Option<&'a str> {
     tree.iter().find(|file| file.path == path).map(|file| file.text.as_str())
 }
 
-/// Checks that every `name()` in back quotes in docs/data-path.md is a function of the product, and
-/// is where the page says: `Type::name()` in a file with an `impl` of the type, `module::name()` in
-/// that module or crate, and "`name()` in `file`" in that file.
+/// Checks that every `name()` in back quotes in docs/internals/data-path.md is a function of the
+/// product, and is where the page says: `Type::name()` in a file with an `impl` of the type,
+/// `module::name()` in that module or crate, and "`name()` in `file`" in that file.
 pub fn data_path(tree: &[Source]) -> Vec<String> {
-    const PAGE: &str = "docs/data-path.md";
+    const PAGE: &str = "docs/internals/data-path.md";
     const PRODUCT: [&str; 4] = ["src/", "shards/", "net/", "disk/"];
     let Some(page) = text(tree, PAGE) else { return vec![format!("{PAGE} is missing")] };
     let product: Vec<&Source> = tree
@@ -96,9 +96,9 @@ pub fn features(tree: &[Source]) -> Vec<String> {
     complaints
 }
 
-/// Checks that every dependency has its line in docs/dependencies.md.
+/// Checks that every dependency has its line in docs/internals/dependencies.md.
 pub fn dependencies(tree: &[Source]) -> Vec<String> {
-    const PAGE: &str = "docs/dependencies.md";
+    const PAGE: &str = "docs/internals/dependencies.md";
     let Some(page) = text(tree, PAGE) else { return vec![format!("{PAGE} is missing")] };
     let manifest = text(tree, "Cargo.toml").unwrap_or_default();
     let table = manifest.split("[workspace.dependencies]").nth(1).unwrap_or_default();

@@ -95,7 +95,7 @@ struct Baseline {
     promised: Expected,
 }
 
-/// The whole table, as text for docs/reliability.md.
+/// The whole table, as text for docs/internals/testing.md.
 ///
 /// # Panics
 /// At a fault that is neither made up for nor reported.
