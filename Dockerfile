@@ -1,4 +1,4 @@
-# Stria as a container image. The commit is for `stria --version`; the build takes some minutes:
+# Container image of Stria. STRIA_COMMIT appears in `stria --version`. See docs/how-to/deploy-docker.md.
 #
 #   docker build -t stria --build-arg STRIA_COMMIT=$(git rev-parse --short=12 HEAD) .
 #   docker run -d --name stria -p 9000:9000 -v stria:/data --stop-timeout 60 \
@@ -12,9 +12,9 @@ ARG STRIA_COMMIT
 RUN cargo build --release --locked --bin stria
 
 FROM debian:bookworm-slim
-# Certificates are for HTTPS to others: login providers, receivers of the audit log.
+# CA certificates are needed for outgoing HTTPS to OIDC providers and audit log collectors.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
-# A directory of the host in the place of the volume has to belong to this number too.
+# A host directory that is mounted at /data must be owned by this UID.
 RUN useradd --system --uid 9000 --home-dir /data stria && install -d -o stria -g stria -m 700 /data
 COPY --from=build /stria/target/release/stria /usr/local/bin/stria
 
@@ -22,10 +22,10 @@ USER stria
 WORKDIR /data
 VOLUME /data
 ENV STRIA_DATA=/data STRIA_LISTEN=0.0.0.0:9000 STRIA_ADMIN_LISTEN=0.0.0.0:8080 STRIA_NODE_LISTEN=0.0.0.0:7000
-# S3, administration, other nodes.
+# The S3, admin and node ports.
 EXPOSE 9000 8080 7000
 
-# The image has no curl; bash asks the admin port, which speaks plain HTTP whatever S3 speaks.
+# The image has no curl, so bash sends the request. The admin port always uses plain HTTP.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["bash", "-c", \
     "exec 3<>/dev/tcp/127.0.0.1/8080; printf 'GET /health HTTP/1.0\\r\\n\\r\\n' >&3; read -r _ code _ <&3; [ \"$code\" = 200 ]"]
 STOPSIGNAL SIGTERM

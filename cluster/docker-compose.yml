@@ -1,22 +1,22 @@
-# Two nodes that store, a witness that decides with them, and nginx before them, on one machine. start.sh starts them, docs/cluster.md says
-# more. From this machine:
+# Two storage nodes, a witness and nginx on one machine. Start them with start.sh; see
+# docs/how-to/deploy-docker.md. The published ports are:
 #
-#   S3     http://localhost:9000 through nginx, :9001 and :9002 at the nodes themselves
+#   S3     http://localhost:9000 through nginx, :9001 and :9002 directly
 #   admin  http://localhost:8001 and :8002
 
 x-node: &node
   image: stria
   build: ..
   restart: unless-stopped
-  # Longer than --shutdown-timeout: Docker kills after ten seconds otherwise.
+  # Must exceed --shutdown-timeout. By default, Docker kills a container after ten seconds.
   stop_grace_period: 60s
-  # Permits io_uring, which newer versions of Docker refuse.
+  # Allow io_uring, which recent versions of Docker block.
   security_opt: ["seccomp=seccomp.json", "no-new-privileges=true"]
   cap_drop: [ALL]
 
 x-options: &options
   CLUSTER_SEEDS: 10.5.0.5:7000,10.5.0.6:7000,10.5.0.7:7000
-  CLUSTER_SECRET: ${CLUSTER_SECRET:?is missing, cluster/start.sh makes it}
+  CLUSTER_SECRET: ${CLUSTER_SECRET:?is not set, run cluster/start.sh to generate it}
   STRIA_MEMORY: ${STRIA_MEMORY:-512M}
   STRIA_TRUSTED_PROXIES: 10.5.0.4
 
@@ -33,7 +33,7 @@ services:
     ports: ["127.0.0.1:9002:9000", "127.0.0.1:8002:8080"]
     volumes: ["node2:/data"]
     networks: { stria: { ipv4_address: 10.5.0.6 } }
-  # For three nodes that store leave out STRIA_WITNESS before the first start, and name this one in nginx.conf too.
+  # For three storage nodes, remove STRIA_WITNESS before the first start and add this node to nginx.conf.
   witness:
     <<: *node
     environment: { <<: *options, STRIA_NODE_ID: 3, STRIA_WITNESS: "true" }
@@ -48,7 +48,7 @@ services:
 
 volumes: { node1: , node2: , witness: }
 
-# Addresses are fixed because nginx looks names up only once, when it starts.
+# Addresses are fixed because nginx resolves names only at startup.
 networks:
   stria:
     ipam: { config: [{ subnet: 10.5.0.0/16 }] }

@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
-# Starts the containers of docker-compose.yml, or only those that are named. Returns when S3 answers and all nodes are up.
+# Starts all containers of docker-compose.yml, or the named ones. Waits until the cluster is healthy.
 #
 #   cluster/start.sh [node1|node2|witness|nginx]...
 #
-# S3_PORT is the port of nginx (9000), STRIA_MEMORY what each node may take (512M). The first start builds the image.
+# S3_PORT sets the port of nginx (default 9000), and STRIA_MEMORY each node's memory budget (default
+# 512M). The first start builds the image.
 set -euo pipefail
 cd "$(dirname "$0")"
 
 docker compose version >/dev/null 2>&1 && compose="docker compose" || compose=docker-compose
 if ! docker info >/dev/null 2>&1; then
-    echo "Docker does not answer: start it, or become a member of the group docker" >&2
+    echo "error: cannot connect to Docker" >&2
+    echo "hint: start Docker, or add your user to the docker group" >&2
     exit 1
 fi
-# Compose reads .env. Without this secret the data of the nodes cannot be used any more.
+# Compose reads .env. Keep the file: the nodes need this secret for as long as their volumes exist.
 if [ ! -e .env ]; then
     (umask 077 && echo "CLUSTER_SECRET=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')" >.env)
 fi

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Stops the containers of docker-compose.yml, or only those that are named. The data stays in the volumes.
+# Stops all containers of docker-compose.yml, or the named ones. The volumes keep the data.
 #
 #   cluster/stop.sh [node1|node2|witness|nginx]...
 set -euo pipefail

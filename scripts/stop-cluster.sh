@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 
 data=${CLUSTER_DATA:-cluster-data}
 is_running() {
-    # After a restart of the machine another program may have the number.
+    # Check the command line too, because the PID may have been reused after a reboot.
     grep -qsa -e --node-id "/proc/$1/cmdline"
 }
 
@@ -18,7 +18,7 @@ for n in ${1:-1 2 3}; do
         nodes="$nodes $n"
         if is_running "$(cat "$file")"; then kill "$(cat "$file")"; fi
     else
-        echo "node $n does not run"
+        echo "node $n is not running"
     fi
 done
 for n in $nodes; do

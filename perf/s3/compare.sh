@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Two or more builds side by side: each case runs against every build in turn, so that what the machine does meanwhile
-# meets them alike. Servers on CPU 0, load on CPU 1.
+# Compares two or more builds. Each case runs against every build in turn, so that background noise
+# affects all builds equally. The servers run on CPU 0 and the load generator on CPU 1.
 #
 #   LOAD='LOADER ... {endpoint} {op} {size} {connections} {seconds} {pid} ... --json' \
-#     perf/s3/compare.sh OUT ROUNDS SECONDS 'get:1KiB:64;put:1MiB:16;get:1MiB:16:--objects 64' before=PATH after=PATH
+#     perf/s3/compare.sh OUT ROUNDS SECONDS 'get:1KiB:64;get:1MiB:16:--objects 64' before=PATH after=PATH
 #
-# A case is operation, size, connections and further options of the load, separated by colons. LOAD is as in run.sh; it
-# is given `--no-prepare` from the second round on, except for puts. OUT/OP-SIZE-CONNECTIONS-BUILD-ROUND.json keeps
-# its output.
+# A case is OPERATION:SIZE:CONNECTIONS[:OPTIONS]. LOAD is described in run.sh. From the second round
+# on, it also gets `--no-prepare`, except for PUT. Its output is saved as
+# OUT/OP-SIZE-CONNECTIONS-BUILD-ROUND.json.
 set -eu
 out=$1 rounds=$2 seconds=$3 IFS=';' ; read -ra cases <<< "$4"; unset IFS; shift 4
 export AWS_ACCESS_KEY_ID=stria AWS_SECRET_ACCESS_KEY=secretsecret

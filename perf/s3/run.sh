@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# PUT and GET by size and connections against one core: interleaved rounds, server on CPU 0, load on CPU 1.
+# Measures PUT and GET on one core for several sizes and connection counts, in interleaved rounds. The
+# server runs on CPU 0 and the load generator on CPU 1.
 #
 #   STRIA=target/release/stria LOAD='LOADER ... {endpoint} {op} {size} {connections} {seconds} {pid}' \
 #     perf/s3/run.sh OUT [ROUNDS [SECONDS]]
 #
-# LOAD is any S3 load generator; the words in braces are filled in, keys are in AWS_ACCESS_KEY_ID and
-# AWS_SECRET_ACCESS_KEY, the bucket is `bench`. Its output is kept as OUT/OP-SIZE-CONNECTIONS-ROUND.txt.
-# The server's CPU time around each run is written beside it (.cpu: microseconds before and after).
+# LOAD is the command line of any S3 load generator; the placeholders in braces are replaced. It must
+# use the bucket `bench` and the keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Its output is
+# saved as OUT/OP-SIZE-CONNECTIONS-ROUND.txt. The matching .cpu file has the server's CPU time before
+# and after the run, in microseconds.
 set -eu
 out=$1 rounds=${2:-3} seconds=${3:-3}
 sizes=${SIZES:-1KiB 64KiB 1MiB 16MiB} connections=${CONNECTIONS:-1 16 64} ops=${OPS:-put get}
