@@ -63,7 +63,7 @@ pub async fn handle<B>(
     let Some(cluster) = cluster else {
         return text_response(
             StatusCode::NOT_FOUND,
-            "this is a standalone server; start it with --seeds to form a cluster (see docs/cluster.md)",
+            "this is a standalone server; start it with --seeds to form a cluster (see docs/tutorial/three-node-cluster.md)",
         );
     };
     let (route, query) = (request.uri().path().strip_prefix(PATH).unwrap_or_default(), request.uri().query());

@@ -1,5 +1,5 @@
 //! The option table. Adding a row here adds the flag, the environment variable, the file key, its
-//! line of `--help` and of docs/config.md.
+//! line of `--help` and of docs/reference/configuration.md.
 
 /// Length of a real day, in seconds.
 pub const DAY_SECONDS: u32 = 86_400;

@@ -33,7 +33,7 @@ const YES: &[&str] = &["true", "yes", "1"];
 const WITNESS: &str = "witness";
 const FIXED_TIMES: Effect = Effect::None("timeouts between nodes are fixed by the protocol");
 
-/// All these variables, in the order of docs/config.md.
+/// All these variables, in the order of docs/reference/configuration.md.
 pub(super) const VARIABLES: &[(&str, Effect)] = &[
     (ENABLED, Effect::Is(YES, "seeds or a join token make this server a cluster node")),
     ("CLUSTER_NODES", Effect::Sets("seeds")),

@@ -1,4 +1,4 @@
-"""boto3 through a proxy of docs/proxies.md, named by the argument, with the configuration that stands there."""
+"""boto3 through a proxy of docs/how-to/tls-and-proxies.md, named by the argument, with the configuration that stands there."""
 
 import pathlib
 import re
@@ -17,7 +17,7 @@ from botocore.exceptions import ClientError
 
 from common import *
 
-PAGES = pathlib.Path(__file__).parents[2] / "docs" / "proxies"
+PAGES = pathlib.Path(__file__).parents[2] / "docs" / "how-to" / "proxies"
 LARGE = (20 if QUICK else 100) * MIB
 KEYS = ["a//b", "per%2Fcent", "plus+plus", "with space", "umlaut-äöü", "dot/./dot", "trailing/"]
 

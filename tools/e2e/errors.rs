@@ -1,4 +1,4 @@
-//! Errors have the codes, the statuses and the XML that clients rely on (B-01 to B-03 in docs/features.md).
+//! Errors have the codes, the statuses and the XML that clients rely on (B-01 to B-03 in docs/reference/features.md).
 
 use crate::client::*;
 

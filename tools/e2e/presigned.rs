@@ -1,5 +1,5 @@
 //! Presigned URLs allow what was signed, for as long as was signed, and nothing else (B-04 in
-//! docs/features.md).
+//! docs/reference/features.md).
 
 use stria_s3::checksum::{Algorithm, Hasher, base64_encode};
 use stria_sigv4::sign::Request as Signable;

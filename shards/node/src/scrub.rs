@@ -47,7 +47,7 @@ pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfi
     }
     for pg in store.pgs().filter(|pg| store.pg_state(*pg) == PgState::NeedsRepair) {
         tracing::error!(
-            "placement group {} needs repair and is read-only: an acknowledged write may be lost. Stop the server, run `stria fsck`, then `stria fsck --repair`; docs/integrity.md explains the consequences of each remedy",
+            "placement group {} needs repair and is read-only: an acknowledged write may be lost. Stop the server, run `stria fsck`, then `stria fsck --repair`; docs/how-to/recover-from-failures.md explains the consequences of each remedy",
             pg.0
         );
     }

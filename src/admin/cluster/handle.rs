@@ -152,7 +152,7 @@ impl ClusterHandle {
                 format!("draining node {node}; it can be stopped once it has no primary PGs")
             }
             MapChange::SetState(node, _) => format!(
-                "removing node {node} once its PGs have been moved; follow the progress with `stria cluster status`. Its machine still has the cluster secret: to lock it out, change the secret (docs/cluster.md, Security)"
+                "removing node {node} once its PGs have been moved; follow the progress with `stria cluster status`. Its machine still has the cluster secret: to lock it out, change the secret (docs/how-to/manage-nodes.md)"
             ),
             _ => "rebalancing is resumed".to_owned(),
         }

@@ -46,7 +46,7 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
     let (cluster, mut poller) = (&local.cluster, Poller { logged_at: Instant::now() });
     become_raft_member(starting, local, &mut poller).await?;
     while cluster.raft_status().is_recovering {
-        poller.wait(|| tracing::warn!("waiting to recover the metadata: a majority of the other nodes must elect a leader; if this is the only node, see docs/integrity.md")).await;
+        poller.wait(|| tracing::warn!("waiting to recover the metadata: a majority of the other nodes must elect a leader; if this is the only node, see docs/how-to/recover-from-failures.md")).await;
     }
     register(starting, cluster, &mut poller).await?;
     while !clock::update(starting.id, &cluster.connections.table().peers, &cluster.raft_status().voters) {

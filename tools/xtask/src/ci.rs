@@ -120,13 +120,15 @@ fn seccomp() -> bool {
     passed && clients::starts_with(server, "I/O epoll")
 }
 
-/// Checks that docs/config.md is what the server prints about its options.
+/// Checks that docs/reference/configuration.md is what the server prints about its options.
 fn config_page() -> bool {
     let printed = output(&mut command(&TESTED.path("stria"), &["options", "--markdown"]));
-    let kept = fs::read_to_string(top().join("docs/config.md")).ok();
+    let kept = fs::read_to_string(top().join("docs/reference/configuration.md")).ok();
     let same = printed.is_some() && printed == kept;
     if !same {
-        println!("docs/config.md differs from the output of `stria options --markdown`; regenerate it");
+        println!(
+            "docs/reference/configuration.md differs from the output of `stria options --markdown`; regenerate it"
+        );
     }
     same
 }

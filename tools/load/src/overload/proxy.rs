@@ -1,4 +1,4 @@
-//! nginx between the clients and the server, with the configuration that `docs/proxies.md` recommends.
+//! nginx between the clients and the server, with the configuration that `docs/how-to/tls-and-proxies.md` recommends.
 //!
 //! Invariant: nginx ends when its [`Proxy`] is dropped.
 
@@ -13,7 +13,7 @@ use std::{
 
 use crate::server::free_ports;
 
-const CONFIGURATION: &str = include_str!("../../../../docs/proxies/nginx.conf");
+const CONFIGURATION: &str = include_str!("../../../../docs/how-to/proxies/nginx.conf");
 /// Connections that nginx may have: two for each client.
 const CONNECTIONS: usize = 8_192;
 

@@ -1,4 +1,4 @@
-//! Writes and checks the table of docs/clients.md.
+//! Writes and checks the table of docs/how-to/clients.md.
 //!
 //! Invariant: the table has a row for each client of `CLIENTS`, in the same order, with what its
 //! last full test printed. If a test finds another pinned version than the page has,
@@ -16,7 +16,7 @@ const HEAD: &str = "| client | version | runs in | result | what ran |\n|---|---
 /// Writes the rows of the clients that were tested; those of other clients stay as they are.
 pub fn write(rows: &[Row]) -> Result<(), String> {
     let old = read()?;
-    std::fs::write(path(), merged(&old, rows)?).map_err(|error| format!("docs/clients.md: {error}"))
+    std::fs::write(path(), merged(&old, rows)?).map_err(|error| format!("docs/how-to/clients.md: {error}"))
 }
 
 /// Where the page has another version than the test has found, as lines for the user. Clients from
@@ -31,7 +31,7 @@ pub fn stale(rows: &[Row]) -> Result<Vec<String>, String> {
         if !matches!(row.client.source, Source::Debian(..)) && documented != "-" && documented != row.version
         {
             lines.push(format!(
-                "docs/clients.md has {documented} for {name} {}: cargo xtask clients --write {name}",
+                "docs/how-to/clients.md has {documented} for {name} {}: cargo xtask clients --write {name}",
                 row.version
             ));
         }
@@ -40,11 +40,11 @@ pub fn stale(rows: &[Row]) -> Result<Vec<String>, String> {
 }
 
 fn path() -> PathBuf {
-    top().join("docs/clients.md")
+    top().join("docs/how-to/clients.md")
 }
 
 fn read() -> Result<String, String> {
-    std::fs::read_to_string(path()).map_err(|error| format!("docs/clients.md: {error}"))
+    std::fs::read_to_string(path()).map_err(|error| format!("docs/how-to/clients.md: {error}"))
 }
 
 fn row_of<'a>(text: &'a str, name: &str) -> Option<&'a str> {
@@ -53,8 +53,9 @@ fn row_of<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 }
 
 fn merged(old: &str, rows: &[Row]) -> Result<String, String> {
-    let begin = old.find(BEGIN).ok_or("docs/clients.md has no table")? + BEGIN.len();
-    let end = old.find(END).filter(|end| *end >= begin).ok_or("docs/clients.md has no end of its table")?;
+    let begin = old.find(BEGIN).ok_or("docs/how-to/clients.md has no table")? + BEGIN.len();
+    let end =
+        old.find(END).filter(|end| *end >= begin).ok_or("docs/how-to/clients.md has no end of its table")?;
     let mut text = old[..begin].to_owned() + HEAD;
     for client in CLIENTS {
         let runs_in = if client.in_ci { "CI" } else { "nightly" };

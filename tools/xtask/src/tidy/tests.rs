@@ -84,14 +84,17 @@ fn a_bug_that_no_longer_fits_is_named() {
 #[test]
 fn a_feature_that_works_names_its_test() {
     let page = |state: &str, proof: &str| {
-        file("docs/features.md", &format!("| API-01 | Buckets | {state} | {proof} |"))
+        file("docs/reference/features.md", &format!("| API-01 | Buckets | {state} | {proof} |"))
     };
     assert!(texts::features(&page("works", "tools/e2e")).is_empty());
     assert_eq!(texts::features(&page("works", "")).len(), 1);
     assert_eq!(texts::features(&page("nearly", "x")).len(), 1);
     assert_eq!(
-        texts::features(&file("docs/features.md", "| API-01 | a | not yet | |\n| API-01 | b | not yet | |"))
-            .len(),
+        texts::features(&file(
+            "docs/reference/features.md",
+            "| API-01 | a | not yet | |\n| API-01 | b | not yet | |"
+        ))
+        .len(),
         1
     );
 }
