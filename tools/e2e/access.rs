@@ -1,5 +1,5 @@
-//! Ways around access control that were found and closed. Most of them worked because the value that was
-//! judged was not the value that was used.
+//! Regression tests for access control bypasses. In most of them, the value that was authorized was
+//! not the value that was used.
 
 use crate::{
     acls::{self, alice, bob, unsigned},
@@ -49,9 +49,9 @@ fn the_id_of_nobody_is_a_name_for_everybody() {
         .expect_error(403, "AccessDenied");
 }
 
-/// Two former bugs of CreateBucket for a bucket that the caller owns already: it replaced the access control list
-/// without asking the bucket's policy or public access block, and it answered 200 to a request for Object Lock, which
-/// the bucket did not have.
+/// Regression: CreateBucket on a bucket that the caller already owns replaced the ACL without
+/// checking the bucket policy or public access block. It also returned 200 to a request for Object
+/// Lock, which the bucket did not have.
 #[test]
 fn making_a_bucket_again_is_judged_as_a_change() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -71,7 +71,8 @@ fn making_a_bucket_again_is_judged_as_a_change() {
     bob(put("/bkt/k", "x")).send_to(port).expect(200);
 }
 
-/// A former bug: of two header lines with the same name, policies judged the first, and the server used both.
+/// Regression: with a repeated header, policies evaluated the first value, but the server used
+/// both.
 #[test]
 fn all_lines_of_a_header_are_judged() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -90,8 +91,8 @@ fn all_lines_of_a_header_are_judged() {
     alice(twice).send_to(port).expect_error(400, "InvalidArgument");
 }
 
-/// A former bug: only who may list a bucket learns that a key is missing (404 instead of 403). With
-/// `?prefix=home/` in a GetObject, a permission to list `home/` was enough for that, whatever the key.
+/// Regression: only a caller who may list a bucket may learn that a key is missing (404 instead of
+/// 403). With `?prefix=home/` in a GetObject, permission to list `home/` was enough for any key.
 #[test]
 fn parameters_of_listings_say_nothing_about_a_read() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -164,7 +165,7 @@ fn identities_are_names_not_keys() {
     get("/hers/k").by("AKEVE2", "a-secret").send_to(server.ports.s3).expect(200).expect_body(b"x");
 }
 
-/// A former bug: a document was parsed before it was judged whether the caller may send it, so a stranger could keep a
+/// Regression: a document was parsed before the request was authorized, so any client could keep a
 /// core busy for a second with 2 MB of XML.
 #[test]
 fn a_document_is_not_parsed_before_its_sender_may_send_it() {
@@ -184,8 +185,8 @@ fn a_document_is_not_parsed_before_its_sender_may_send_it() {
     }
 }
 
-/// A former bug: a policy with a condition on the new tags refused all of them, because it was judged before
-/// the tags were read from the body, and not again afterwards.
+/// Regression: a policy with a condition on the new tags denied all of them, because it was
+/// evaluated only before the tags were read from the body.
 #[test]
 fn new_tags_are_judged_once_they_are_known() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -210,8 +211,8 @@ fn new_tags_are_judged_once_they_are_known() {
     }
     unsigned(port, &tags("open")).expect_error(403, "AccessDenied");
     assert_eq!(alice(get("/bkt/k?tagging")).send_to(port).element("Value").as_deref(), Some("open"));
-    // A former bug of CopyObject: the policy was judged before the tags were known that a copy takes over from its
-    // source.
+    // Regression: CopyObject evaluated the policy before the tags inherited from the source were
+    // known.
     alice(put("/bkt/plain", "x")).send_to(port).expect(200);
     policy(
         port,

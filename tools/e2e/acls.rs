@@ -36,7 +36,7 @@ pub fn bob(request: Request) -> Request {
     request.by("AKBOB", "secret-of-bob")
 }
 
-/// Sends a request that nobody signed.
+/// Sends an anonymous request.
 pub fn unsigned(port: u16, request: &Request) -> Answer {
     let (head, body) = request.unsigned_parts();
     let mut connection = Connection::open_to(port);
@@ -296,7 +296,7 @@ fn who_may_not_list_is_not_told_what_is_missing() {
     copy("/bkt/k").expect(200);
     copy("/ckt/secret").expect_error(403, "AccessDenied");
     copy("/ckt/missing").expect_error(403, "AccessDenied");
-    // An unsigned form uploads only into a bucket that everybody may write to.
+    // An unsigned form can upload only into a publicly writable bucket.
     let form = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nformed\r\n--x\r\nContent-Disposition: form-data; name=\"acl\"\r\n\r\npublic-read\r\n--x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"f\"\r\n\r\nbody\r\n--x--\r\n";
     let form = || post("/ckt", form).with("content-type", "multipart/form-data; boundary=x");
     unsigned(port, &form()).expect_error(403, "AccessDenied");

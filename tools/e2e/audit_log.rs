@@ -1,4 +1,5 @@
-//! The audit log: who was refused, and who changed buckets, settings and rights, in a file or at a collector.
+//! The audit log records denied requests and changes to buckets, settings and permissions, in a
+//! file or at a collector.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -48,7 +49,7 @@ fn refusals_and_changes_are_in_it_and_nothing_else() {
     assert_eq!(all[2]["access_key"], "AKNOBODY");
 }
 
-/// Takes one POST and answers it with this status. Returns its body.
+/// Accepts one POST and responds with this status. Returns the request body.
 fn take(listener: &TcpListener, status: u16) -> String {
     listener.set_nonblocking(true).expect("a socket");
     let (stream, _) = wait_for("lines for the collector", || listener.accept().ok());

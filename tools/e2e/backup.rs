@@ -46,7 +46,7 @@ fn write_all(port: u16, round: u64) {
     }
 }
 
-/// Checks that every object is there, whole, and of this round or a later one.
+/// Checks that every object exists, is intact, and was written in this round or a later one.
 fn read_all(port: u16, round_min: u64) {
     for nth in 0..LARGE + SMALL {
         let answer = get(&format!("/kept/{nth}")).send_to(port).expect(200);
@@ -184,7 +184,8 @@ fn is_whole(port: u16, name: &str) -> bool {
     are_missing == [false, false]
 }
 
-/// A former bug: a backup began anew whenever buckets changed while it copied them, and gave up in the end.
+/// Regression: a backup restarted whenever buckets changed while it copied them, and finally
+/// failed.
 #[test]
 fn a_copy_has_each_bucket_as_before_or_as_after_a_change() {
     /// So many clients that hardly a moment passes without a change.

@@ -1,5 +1,5 @@
-//! Input that no client should send: the server answers with an S3 error or closes the connection, never keeps
-//! half an object, and goes on serving.
+//! Malformed input: the server responds with an S3 error or closes the connection, never stores a
+//! partial object, and keeps serving.
 
 use std::thread;
 

@@ -1,5 +1,5 @@
-//! Configurations of buckets are stored, given back, removed and refused as in S3, and answers get the
-//! headers of the bucket's CORS rules.
+//! Bucket configurations are stored, returned, deleted and rejected as in S3, and responses carry
+//! the headers of the bucket's CORS rules.
 
 use crate::client::*;
 

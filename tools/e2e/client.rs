@@ -23,7 +23,7 @@ pub fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs()
 }
 
-/// Asks `found` again and again until it has something; the test fails when that takes too long.
+/// Polls `found` until it returns a value. Fails the test on timeout.
 #[track_caller]
 pub fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();

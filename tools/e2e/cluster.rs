@@ -1,4 +1,4 @@
-//! Three servers that form a cluster: what one is told, all know, and two of them go on without the third.
+//! Replication and failover in a three-node cluster, and the helpers that start such a cluster.
 
 use std::{process::Command, thread};
 
@@ -53,7 +53,8 @@ impl Nodes {
         })
     }
 
-    /// The first three nodes found the cluster. Another one names itself and those that it knows.
+    /// The first three nodes bootstrap the cluster. Any other node lists itself and the nodes it
+    /// knows.
     pub fn flags(&self, id: usize) -> [String; 5] {
         let seeds: Vec<String> =
             self.links.iter().take(id.max(3)).map(|port| format!("127.0.0.1:{port}")).collect();
@@ -67,7 +68,7 @@ impl Nodes {
     }
 }
 
-/// What `asked` says of the node `id`; null when it is no part of the cluster.
+/// Returns the status of node `id` as reported by `asked`; null if it is not in the cluster.
 pub fn node(id: usize, asked: &Server) -> serde_json::Value {
     let status: serde_json::Value =
         serde_json::from_str(&admin(asked.ports, "/cluster/status").expect(200).text()).expect("JSON");
@@ -88,7 +89,7 @@ fn primary_of(key: u32, asked: &Server) -> u64 {
     place(&format!("bucket=made-0&key={key}")).1["primary"].as_u64().expect("a number")
 }
 
-/// Runs `stria cluster` beside the server of a data directory. Returns what it says.
+/// Runs `stria cluster` on the data directory of a running server. Returns its output.
 pub fn cluster(of: &Server, words: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
     command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
@@ -132,13 +133,13 @@ fn any_two_nodes_go_on_without_the_third() {
     wait_for("its return", || state_of(2, &one).0.then_some(()));
     assert_eq!(get("/made-0/large").send_to(two.ports.s3).expect(200).text(), large);
 
-    // A drive that is gone takes its node along, and the others go on.
+    // A node that loses its drive stops, and the others keep serving.
     std::fs::remove_file(three.data().join("volumes/0000")).expect("removed");
     wait_for("the end of the third", || (!state_of(3, &one).0).then_some(()));
     for key in 0..20 {
         put(&format!("/made-0/{key}"), "written without the third node").send_to(two.ports.s3).expect(200);
     }
-    // It may not come back without what it acknowledged.
+    // The node must not rejoin without the data that it acknowledged.
     assert!(refused_with(three.data(), &nodes.flags(3)).contains("volumes/0000"));
     let replaced = Command::new(env!("CARGO_BIN_EXE_stria"))
         .args(["replace-volume", "0", "--accept-loss", "--data"])
@@ -180,7 +181,7 @@ fn who_ends_in_order_hands_over_and_who_is_cut_off_says_so() {
     let health = || get("/-/health").send_to(one.ports.s3);
     wait_for("the cut", || (health().text() == "partitioned\n").then_some(()));
     assert_eq!(health().status, 503);
-    // What others decided since is not known here, such as that a key is no longer valid.
+    // A partitioned node may have missed changes, such as the revocation of an access key.
     let refused = get("/").send_to(one.ports.s3).expect(503).text();
     assert!(refused.contains("partitioned from its cluster"), "{refused}");
     three.signal("CONT");
@@ -248,7 +249,7 @@ fn a_store_with_objects_becomes_a_cluster() {
     head("/after").send_to(three.ports.s3).expect(200);
 }
 
-/// Asks the admin port of a node as root. Returns status and JSON of the answer.
+/// Sends a request to a node's admin port as root. Returns the status and the JSON body.
 pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
     let address = ([127, 0, 0, 1], node.ports.admin).into();
@@ -264,7 +265,7 @@ fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
     assert_eq!((status, &first["holds"]), (200, &true.into()));
     let (status, second) = ask(&two, "POST", "/cluster/locks/job?owner=b&lease=60");
     assert_eq!((status, &second["ahead"]), (202, &0.into()));
-    // Nobody renews the first claim; the node that judges that may die too.
+    // The first lock is not renewed, and the leader that would expire it may die too.
     let (leader, others) = match ask(&one, "GET", "/cluster/leader").1["node"].as_u64() {
         Some(1) => (one, [two, three]),
         Some(2) => (two, [one, three]),
@@ -285,7 +286,7 @@ fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
     assert!(cluster(&others[1], &["status"]).contains("PAUSED"));
 }
 
-/// A copy of a node that came back in its place would have forgotten what the node acknowledged since.
+/// A copy that replaced its node would lack the writes that the node acknowledged after the copy.
 #[test]
 fn a_copy_of_a_node_does_not_take_its_place_and_serves_on_its_own() {
     let nodes = Nodes::new();

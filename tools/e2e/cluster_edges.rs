@@ -1,4 +1,4 @@
-//! What has gone wrong in clusters at their edges: a node that wakes, a node that stops, orders and locks on the admin port.
+//! Regression tests for clusters: paused and stopping nodes, admin commands, and locks.
 
 use std::{
     io::{Read, Write},
@@ -16,7 +16,7 @@ use crate::{
     users::{Key, allowing, do_all},
 };
 
-/// The requests that have waited for a node are there before it hears what has changed.
+/// Requests that queued up while a node was paused reach it before the metadata changes do.
 #[test]
 fn a_node_that_wakes_does_not_go_by_what_it_knew() {
     let nodes = Nodes::new();
@@ -115,7 +115,7 @@ fn locks_are_for_whom_a_policy_lets_and_many_may_wait() {
                 let path = format!("/cluster/locks/start?owner={party}&parties={PARTIES}&lease=600&wait=30");
                 wait_for("all parties", || (ask(one, "POST", &path).0 == 200).then_some(()));
             });
-            // Connections that have not said yet whose they are give way to newer ones.
+            // Connections that have not authenticated yet are evicted in favour of newer ones.
             thread::sleep(Duration::from_millis(20));
         }
     });

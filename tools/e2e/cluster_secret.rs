@@ -1,4 +1,4 @@
-//! The cluster secret: which ones are accepted, and what a change or a removal revokes.
+//! Validation of the cluster secret, and revocation after a new secret or the removal of a node.
 
 use std::{fs, thread};
 

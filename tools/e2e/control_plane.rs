@@ -335,7 +335,7 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
         versions.iter().for_each(|version| drop(available(&delete(version), &one).expect(403)));
     };
 
-    // What is written while the clock is behind must not look old once it is right again.
+    // Objects written while the clock is behind must not look old once it is correct again.
     clock.set(-40 * DAY_S);
     put_keys("expiring", &three);
     let versions = put_locked_versions(&three);

@@ -11,7 +11,8 @@ use std::{
 
 use crate::{client::*, server::Server};
 
-/// What was acknowledged is never lost to a deletion that began when the bucket was still empty, whichever core took the write.
+/// An acknowledged write is never lost to a DeleteBucket that began while the bucket was empty,
+/// regardless of which core served the write.
 #[test]
 fn a_bucket_that_took_a_write_stays() {
     const WRITERS: usize = 6;
@@ -53,7 +54,7 @@ fn a_bucket_that_took_a_write_stays() {
     println!("{deleted} of 60 buckets were deleted, {refused:?} writes refused meanwhile");
 }
 
-/// A bucket whose deletion was under way when the server died is gone or takes writes; it never stays closed.
+/// After a crash during DeleteBucket, the bucket is either deleted or writable again.
 #[test]
 fn a_bucket_outlives_an_interrupted_deletion() {
     const BUCKETS: usize = 48;

@@ -1,5 +1,5 @@
-//! Nodes that find each other without a list of their addresses. They lie on addresses of their own that only this machine has, as in a network of their
-//! own, and share the number of a port.
+//! Peer discovery without a list of addresses. Each node has its own loopback address, and all use
+//! the same port.
 
 use std::{
     io,
@@ -76,7 +76,8 @@ impl Names {
         may.then(|| Self { folder: tempfile::tempdir().expect("a directory"), port: Ports::free().s3 })
     }
 
-    /// From now on the name has these addresses `127.0.0.N` for all that look through `view`.
+    /// Makes the name resolve to the addresses `127.0.0.N` for all nodes that use the hosts file
+    /// `view`.
     fn show(&self, view: &str, addresses: &[usize]) {
         let lines: String = addresses.iter().map(|last| format!("127.0.0.{last} all\n")).collect();
         std::fs::write(self.folder.path().join(view), lines + "::1 all\n").expect("written");

@@ -1,5 +1,5 @@
-//! Edge cases of HTTP and of the admin port: which answers announce that the connection closes, when the server gives
-//! up a slow client, and what the health page says of a core that hangs.
+//! Edge cases of HTTP and of the admin port: `Connection: close`, timeouts for slow clients, and
+//! health checks with a hung core.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -30,7 +30,7 @@ fn an_answer_says_that_the_connection_closes() {
         assert_eq!(answer.must("connection"), "close", "{method}");
         assert!(connection.is_closed(), "{method}");
     }
-    // A small body is read and dropped, and the connection goes on.
+    // A small body is read and discarded, and the connection stays open.
     put(&format!("{bucket}/key"), "x").expect(200);
     let mut small = get(&format!("{bucket}/key")).payload(Payload::Unsigned);
     small.body = body(1000, 1);
@@ -141,7 +141,7 @@ impl Hung {
 
 impl Drop for Hung {
     fn drop(&mut self) {
-        // The Python program ends with its input, and the kernel lets the thread go on.
+        // The Python program exits when its stdin closes, and the kernel then resumes the thread.
         drop(self.0.stdin.take());
         let _ = self.0.wait();
     }
@@ -266,8 +266,8 @@ fn a_killed_server_can_be_started_again_at_once() {
         server.signal("KILL");
         server.wait();
         server = Server::start_on(ports, folder.path());
-        // The admin port is asked, because that io_uring instance may still accept connections on the S3
-        // port, and nobody answers them.
+        // Use the admin port: the killed server's io_uring instance may still accept connections on
+        // the S3 port without ever serving them.
         admin(ports, "/health").expect(200);
     }
 }

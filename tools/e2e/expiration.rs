@@ -1,4 +1,4 @@
-//! Lifecycle rules, on a server for which a day lasts one second: what is due is removed, and nothing else.
+//! Lifecycle rules, on a server for which a day lasts one second: only expired objects are removed.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ fn versions(port: u16, bucket: &str) -> Vec<(String, bool)> {
     found
 }
 
-/// Calls `ask` again and again until it returns `wanted`; the test fails after [`PATIENCE`].
+/// Polls `ask` until it returns `wanted`. Fails the test after [`EXPIRY_TIMEOUT`].
 fn until<T: PartialEq + std::fmt::Debug>(wanted: &T, ask: impl Fn() -> T) {
     let begun = Instant::now();
     loop {

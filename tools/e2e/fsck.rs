@@ -62,7 +62,7 @@ fn a_flipped_bit_is_found_named_and_never_served() {
         let served = answer.windows(4).position(|window| window == b"\r\n\r\n").expect("a head") + 4;
         let status = &answer[9..12];
         let (body, written) = (&answer[served..], body(bytes, bytes as u64));
-        // The answer is an error, or it breaks off after the last whole block before the damage: no wrong byte is
+        // The response is an error, or is truncated after the last intact block. No corrupt byte is
         // sent.
         assert!(status == b"500" || (body.len() < bytes && written.starts_with(body)), "{name}");
     }

@@ -134,7 +134,8 @@ fn copies_leave_buffers_to_others() {
     }
 }
 
-/// A former bug: a request of 350 bytes made the server keep an answer of 6 MB for as long as nobody read it.
+/// Regression: a request of 350 bytes made the server hold a 6 MB response until the client read
+/// it.
 #[test]
 fn listings_that_nobody_reads_stay_within_the_budget() {
     let (_folder, server) = start(&[]);
@@ -172,7 +173,8 @@ fn writers_that_trickle_leave_buffers_and_space_to_others() {
     assert!(bytes < 2 << 30, "{} MiB for writers that sent 90", bytes >> 20);
 }
 
-/// The pace of an access key makes the server wait on its own. Afterwards it waits for the client again, who gives way like others.
+/// The rate limit of an access key delays the request inside the server. Afterwards the server
+/// waits for the client again, which can then be evicted like any other.
 #[test]
 fn writers_whose_key_has_a_pace_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
@@ -317,7 +319,7 @@ fn the_admin_port_answers_whoever_holds_it() {
     let connect = |_| {
         let mut stream = TcpStream::connect(("127.0.0.1", server.ports.admin)).expect("the server listens");
         stream.set_write_timeout(Some(Duration::from_millis(100))).expect("a timeout");
-        // The server takes only a part of the requests, because nobody reads its answers.
+        // The server accepts only some of the requests, because its responses are never read.
         let _ = stream.write_all(&ask);
         stream
     };

@@ -80,7 +80,7 @@ fn sigterm_lets_a_request_in_flight_end() {
         half_sent(&server, &put("/flight/key", data.clone()).payload(Payload::Unsigned));
     server.signal("TERM");
     assert!(idle.is_closed(), "an idle connection closes at once");
-    // Each core learns of the stop by itself. This line is printed when all have.
+    // Each core is notified of the shutdown separately. This line is printed once all have been.
     wait_for("the stop", || {
         std::fs::read_to_string(&log).expect("a log").contains("stopping:").then_some(())
     });
@@ -125,7 +125,7 @@ fn a_second_server_on_one_directory() {
 
 #[test]
 fn a_directory_that_cannot_be_written() {
-    // The test may run as root, who may write everywhere, so the directory is a path below a file.
+    // The test may run as root, which ignores file modes, so the directory is a path below a file.
     let file = tempfile::NamedTempFile::new().expect("a file");
     one_error(&refused(&mut command(Ports::free(), &file.path().join("data"))), "data");
     let on_proc = Path::new("/proc/stria-data");

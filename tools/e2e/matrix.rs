@@ -1,10 +1,11 @@
-//! Tests who may do what: every operation of the table `OPERATIONS` is requested by every kind of caller and with every
-//! way to sign, in a bucket whose policy is about this operation only. A caller who is allowed gets the same answer
-//! with every way to sign. One who is not allowed is refused before a body is sent, a row is read or anything changes,
-//! and does not learn whether a key exists.
+//! The authorization matrix: every operation in `OPERATIONS` is requested by every kind of caller
+//! with every signing mode, in a bucket whose policy covers only this operation. An allowed caller
+//! gets the same response in every signing mode. A denied caller is rejected before a body is sent,
+//! a row is read or anything changes, and does not learn whether a key exists.
 //!
-//! Invariant: the cases come from the table of operations, so a new operation is tested here without a new test;
-//! [`action_of`] and [`expected`] follow the S3 documentation and share no code with the server.
+//! Invariant: the cases come from the table of operations, so a new operation is covered
+//! automatically. [`action_of`] and [`expected`] follow the S3 documentation and share no code with
+//! the server.
 
 mod asking;
 mod lists;
@@ -24,7 +25,7 @@ const ASK_NOTHING: [&str; 4] = ["PreflightService", "PreflightBucket", "Prefligh
 enum Who {
     /// The root user of the account that owns the bucket.
     Owner,
-    /// A user of the bucket owner's account of whom the policy says nothing.
+    /// A user of the bucket owner's account that the policy does not mention.
     Member,
     /// A user of the bucket owner's account to whom the policy denies the operation.
     Denied,
@@ -32,9 +33,9 @@ enum Who {
     Partner,
     /// A user of another account to whom the policy allows everything but the operation.
     Rest,
-    /// A user of another account of whom the policy says nothing.
+    /// A user of another account that the policy does not mention.
     Stranger,
-    /// Nobody signed the request.
+    /// The request is unsigned.
     Nobody,
 }
 
@@ -48,10 +49,10 @@ const SIGNERS: [(Who, &str, &str); 6] = [
 ];
 const SECRET: &str = "a-secret-of-the-matrix";
 
-/// What an answer has to be.
+/// The expected response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expected {
-    /// The status and error code that the bucket's owner gets, who is never refused.
+    /// The same status and error code as for the bucket owner, who is never denied.
     AsOwner,
     /// This status and error code, before the server has read the body of the request.
     Refused(u16, &'static str),
@@ -158,7 +159,7 @@ fn expected(row: &Operation, way: Way, who: Who) -> Expected {
     match name {
         _ if who == Who::Nobody => DENIED,
         _ if row.scope == Scope::Service => Expected::AsOwner,
-        // The bucket exists, and everybody may know that; its owner may create it again.
+        // The existence of a bucket is public, and its owner may create it again.
         "CreateBucket" if owns => Expected::AsOwner,
         "CreateBucket" => Expected::Error("BucketAlreadyExists"),
         // Policies have no action for operations that the server does not implement yet.
@@ -169,7 +170,7 @@ fn expected(row: &Operation, way: Way, who: Who) -> Expected {
                 DENIED
             }
         }
-        // If the caller may delete any key at all, each key in the body is judged by itself.
+        // If the caller may delete any key at all, each key in the body is authorized separately.
         "DeleteObjects" if matches!(who, Who::Denied | Who::Rest) => Expected::Error("AccessDenied"),
         // Only the account that owns the bucket may read or change its policy, whatever the policy says.
         _ if who == Who::Partner && name.contains("BucketPolicy") => {

@@ -162,7 +162,7 @@ fn the_page_tells_of_process_and_drives_to_who_has_the_token() {
 fn who_may_ask_is_told_how_long_each_phase_took() {
     let bucket = bucket("explained");
     let asked = |request: Request| request.with("x-stria-explain", "1").send();
-    // A small body lies in the log, a large one in space of its own.
+    // A small body is stored in the log, a large one in extents.
     for bytes in [1_000, 50_000] {
         let answer = asked(put(&format!("{bucket}/a"), body(bytes, 1))).expect(200);
         let phases: Vec<(&str, u64)> = answer

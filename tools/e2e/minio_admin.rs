@@ -61,7 +61,7 @@ fn a_user_made_by_mc_may_do_what_its_policies_say_on_every_core() {
     let part = |name: &str| &*key[name].as_str().expect("a text").to_owned().leak();
     let (key, its_secret) = (part("accessKey"), part("secretKey"));
     get("/docs/k").by(key, its_secret).send_to(port).expect(200);
-    // Whoever had the old secret may have made himself a session with it.
+    // The holder of the old secret may have used it to create a session.
     let session = TemporaryKey::of(&ann(iam("Action=GetSessionToken")).expect(200));
     get("/docs/k").by_session(&session).send_to(port).expect(200);
     let other = json!({ "secretKey": "another-secret-of-ann", "status": "enabled" });
@@ -99,7 +99,7 @@ fn calls_are_refused_in_the_form_that_mc_reads() {
     let info: Value =
         serde_json::from_slice(&call("GET", "info", "").send_to(port).expect(200).body).expect("JSON");
     assert_eq!((&info["mode"], &info["objects"]["count"]), (&json!("online"), &json!(1)));
-    // Whoever may make users may not give them more than that.
+    // Permission to create users does not include granting them further permissions.
     call("PUT", "add-canned-policy?name=makes", &json!({ "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": "admin:CreateUser" }] }).to_string()).send_to(port).expect(200);
     let made = json!({ "secretKey": "secret-of-mia", "policy": "makes", "status": "enabled" });
     sealed("PUT", "add-user?accessKey=mia", SECRET_KEY, &made).send_to(port).expect(200);

@@ -1,4 +1,4 @@
-//! When a drive is missing at the start, only what lies on it cannot be served.
+//! When a drive is missing at start-up, only the keys stored on it are unavailable.
 
 use std::{fs, path::Path, process::Command};
 
@@ -71,8 +71,8 @@ fn a_missing_volume_takes_only_its_own_keys_with_it() {
     assert_eq!(put_all(port), (whole, KEYS - whole), "writes go where reads do");
     get("/half?list-type=2").send_to(port).expect(503);
     get("/half?versions").send_to(port).expect(503);
-    // Objects of the bucket may lie on the missing volume, so the server cannot know whether the bucket is
-    // empty.
+    // Objects of the bucket may be on the missing volume, so the server cannot know whether the
+    // bucket is empty.
     delete("/half-empty").send_to(port).expect(503);
     let health = crate::edges::admin(server.ports, "/health").expect(503);
     let health = String::from_utf8_lossy(&health.body).into_owned();
@@ -185,7 +185,7 @@ fn after_a_drive_is_gone_for_good_the_loss_is_named_and_the_rest_goes_on() {
     assert!(code == 3 && said.contains("half: ") && said.contains("nothing was changed"), "{said}");
     let (code, said) = replace(folder.path(), &["--accept-loss"]);
     assert!(code == 0 && said.contains("volumes/0001-1"), "{said}");
-    // The old drive comes back too late: it is not taken for the new one.
+    // The old drive returns after its replacement, and must not be mistaken for the new one.
     bring_back(folder.path());
     let server = Server::start(folder.path());
     let port = server.ports.s3;

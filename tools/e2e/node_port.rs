@@ -1,4 +1,4 @@
-//! Who is heard on the port for other nodes: only a node of the cluster, and only under its own number.
+//! The peer port accepts only nodes of the cluster, and each only under its own node id.
 
 use std::{
     io::{Read, Write},
@@ -44,10 +44,11 @@ fn only_a_node_is_heard_and_only_under_its_own_number() {
     let _servers = nodes.start_three();
     let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
     let two = Identity::new(NodeId(2), &secret);
-    // Whether the control thread and a data core answer who says that he is this node. The proof before TLS is that of a node, as if overheard.
+    // Whether the control thread and a data core respond to a peer that claims this node id. The
+    // proof sent before TLS is a valid one, as if captured from the network.
     let heard = |settings: &Arc<ClientConfig>, says: u16| {
         let heartbeat = frame(MessageKind::Heartbeat as u16, 0, 0, format!("{{\"node\":{says}}}").as_bytes());
-        // A greeting, and a question for grants in no placement group.
+        // A handshake, and a lease renewal for an empty set of PGs.
         let question = [frame(1, PROTOCOL_VERSION, says.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
         let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
         [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, question)]

@@ -1,5 +1,5 @@
-//! What an operator does and sees: commands that find the server of a data directory, a stop that reports what it waits
-//! for, and errors about options that cannot change any more.
+//! Operator workflows: commands that find the server of a data directory, progress reports during
+//! shutdown, and errors about immutable options.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! Bucket policies: whom a principal names, that policies outlive a restart, and that owners cannot lock
-//! themselves out of a bucket for good.
+//! Bucket policies: principals, persistence across restarts, and protection of owners against
+//! locking themselves out.
 
 use crate::{
     acls::unsigned,

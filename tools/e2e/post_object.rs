@@ -216,8 +216,8 @@ fn a_field_that_is_there_twice_is_refused() {
     form().file("x").post(&bucket).expect(204);
 }
 
-/// A former bug: a form could lock an object that the bucket's policy forbids to lock, because the policy was
-/// judged without the object's key.
+/// Regression: a form could lock an object against the bucket policy, because the policy was
+/// evaluated without the object's key.
 #[test]
 fn locks_of_a_form_are_judged_for_its_key() {
     let bucket = "/form-locks".to_owned();

@@ -76,8 +76,8 @@ fn parameters_stand_for_headers() {
     assert_eq!(head(&target).expect(200).header("x-amz-tagging-count"), None);
 }
 
-/// A former bug: a URL with `x-amz-signature` in small letters was valid, but the headers among its parameters were
-/// ignored. Whoever had a URL with a signed condition could get rid of the condition that way.
+/// Regression: a URL with `x-amz-signature` in lower case was valid, but the headers among its
+/// parameters were ignored. This let the holder of a URL remove a signed condition.
 #[test]
 fn conditions_hold_however_the_signature_is_spelt() {
     let target = bucket("presigned-spelling") + "/key";

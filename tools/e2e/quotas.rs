@@ -64,7 +64,7 @@ impl Dice {
     }
 }
 
-/// A write that succeeded or had no room.
+/// Whether a write succeeded. The only failure allowed is an exceeded quota.
 fn has_room(answer: &Answer) -> bool {
     if answer.status == 200 {
         return true;
@@ -165,7 +165,7 @@ fn objects_are_counted_one_by_one_and_a_key_that_has_one_needs_no_room() {
             });
         }
     });
-    // Two writers of one new key had room for two objects, so some may be left.
+    // Two writers of the same new key reserved two objects, so some quota may be left.
     let more =
         (0..).take_while(|nth| has_room(&insist(port, &put(&format!("/few/more-{nth}"), "x")))).count();
     assert!(more <= 32, "{more} were left");
@@ -202,7 +202,7 @@ fn room_is_held_while_a_body_comes_and_given_back_when_its_client_leaves() {
     other.expect_error(403, "QuotaExceeded");
     drop(connection);
     wait_for("room", || (other.send().status == 200).then_some(()));
-    // The length of a form's file shows at its end, so it takes its room as it comes.
+    // The length of a form's file is known only at its end, so quota is reserved as it arrives.
     let form = |bytes| Form::by(&signer(), "2099-01-01T00:00:00Z", &bucket, "form", "").file(body(bytes, 1));
     form(300_000).post(&bucket).expect_error(403, "QuotaExceeded");
     form(80_000).post(&bucket).expect(204);
@@ -251,7 +251,7 @@ fn quotas_of_users_and_accounts_count_their_buckets_also_after_a_restart() {
     put("/other/b", body(50_000, 1)).send_to(port).expect(200);
     let listed = iam("Action=ListQuotas").send_to(port).expect(200);
     assert_eq!(elements(&listed.text(), "Resource"), [&root, &user].map(String::as_str));
-    // Her policies permit her nothing of this, and a bucket of somebody else is none to whom it does not belong.
+    // Her policies allow none of this, and the buckets of other accounts are hidden from her.
     ann.send(port, iam(&format!("Action=DeleteQuota&Resource={user}"))).expect_error(403, "AccessDenied");
 }
 
@@ -286,7 +286,7 @@ fn a_limit_that_changes_while_others_write_holds_at_once() {
         for more in [1_000_000, 500_000, 2_000_000] {
             let limit = used(port, resource).0 + more;
             set(limit);
-            // Writes that were promised room before the change may still end.
+            // Writes that reserved quota before the change may still complete.
             let most = limit.max(used(port, resource).0 + 16 * BYTES as u64);
             wait_for("use of what is left", || (used(port, resource).0 >= limit / 100 * 98).then_some(()));
             sleep(Duration::from_millis(100));

@@ -1,5 +1,4 @@
-//! Receipts: what an answer to a write says of its durability, and how a client waits on the admin port until
-//! the write is durable.
+//! Durability receipts in write responses, and waiting on the admin port until a write is durable.
 
 use crate::{client::*, server::Server};
 

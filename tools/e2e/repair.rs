@@ -188,7 +188,7 @@ fn every_structure_can_be_looked_at() {
 fn a_repaired_store_misses_no_volume_before_it_has_settled() {
     let folder = stopped("settled");
     let record = || std::fs::read_to_string(folder.path().join("store.json")).expect("a record");
-    // The second start notes in `store.json` that all rows lie on the volumes of their cores
+    // The second start records in `store.json` that all rows are on the volumes of their cores
     // (`settled_cores`).
     Server::start(folder.path()).stop();
     assert!(record().contains("settled_cores"), "{}", record());

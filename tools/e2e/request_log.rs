@@ -1,4 +1,4 @@
-//! The request log: a line for each request, which nobody can forge, in a file that can be moved away.
+//! The request log has one line per request, cannot be forged by clients, and can be rotated.
 
 use std::{
     fs,
@@ -92,7 +92,7 @@ fn a_log_that_was_moved_away_begins_anew_and_the_server_goes_on() {
     wait_for("new log", || log.exists().then_some(()));
     put("/moved/a", "a").send_to(port).expect(200);
     lines(&log, 1);
-    // What is gathered when the server stops is written before it ends.
+    // Buffered lines are written before the server exits.
     get("/moved/a").send_to(port).expect(200);
     server.stop();
     assert_eq!(fs::read_to_string(&log).expect("the log").lines().count(), 2);
@@ -107,7 +107,7 @@ fn a_reader_that_reads_nothing_stops_no_core() {
     let folder = tempfile::tempdir().expect("a directory");
     let ports = Ports::free();
     let mut server = command(ports, folder.path());
-    // Nobody reads the pipe: it is full after 64 KiB.
+    // The pipe is never read, so it is full after 64 KiB.
     let server = server.args(["--request-log", "-"]).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut server = server.spawn().expect("the server");
     wait_for("server", || std::net::TcpStream::connect(("127.0.0.1", ports.s3)).ok());

@@ -187,7 +187,8 @@ fn accounts_share_nothing_until_both_sides_say_so() {
 /// A key of the curve P-256 for these tests (PKCS#8).
 pub const SIGNING_KEY: &str = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg/1r9hDKuIsORMsk1IvXnPabsG3LSoYvdSHxIFKqSQB2hRANCAASSdbO/fJYlRcamHs8e0EOqlNV/t3Lg4jaOx5vVmwJPBn6m3ceiyMAHKnIKMqu7Inftf6mSO6f7MluBrCL6H209";
 
-/// Answers as a provider of identities until the test ends, and returns the provider's address. Calls `asked` before it gives its keys.
+/// Runs an identity provider until the test ends, and returns its address. Calls `asked` before it
+/// serves its keys.
 fn provider(key: &EncodingKey, asked: impl Fn() + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}/realm", listener.local_addr().expect("bound"));
@@ -292,7 +293,8 @@ fn a_token_of_a_provider_gives_the_role_that_trusts_it() {
     role.ask("nonsense").expect_error(400, "InvalidIdentityToken");
 }
 
-/// A former bug: the role was given by the trust policy from before its provider of identities answered.
+/// Regression: the role was granted by the trust policy as it was before the identity provider
+/// responded.
 #[test]
 fn a_role_trusts_whom_it_trusts_when_the_provider_has_answered() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -305,12 +307,13 @@ fn a_role_trusts_whom_it_trusts_when_the_provider_has_answered() {
     role.ask(&role.token("ann", "app", 600)).expect_error(403, "AccessDenied");
 }
 
-/// Whoever is refused comes again at once: behind a proxy, refusals without a pause would keep all others waiting.
+/// Rejected clients retry at once. Behind a proxy, rejections without a delay would starve all
+/// other clients.
 #[test]
 fn who_has_too_much_waiting_is_refused_late() {
     /// The shortest time that such a refusal takes.
     const REFUSAL_MIN: Duration = Duration::from_millis(500);
-    /// More than one client may have under way and waiting on a core.
+    /// More requests than one client may have in flight and queued on a core.
     const REQUESTS: usize = 80;
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_on_cores(folder.path(), "1");

@@ -34,8 +34,8 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Two ports on which nobody listens now. They lie below those that the kernel gives to outgoing
-    /// connections, because such a connection could take a port before the server does.
+    /// Returns two free ports. They are below the kernel's ephemeral range, because an outgoing
+    /// connection could otherwise take a port before the server binds it.
     pub fn free() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let start = std::process::id().wrapping_mul(97);
@@ -134,7 +134,8 @@ impl Server {
         Self::start_so(Ports::free(), data, flags)
     }
 
-    /// Starts a server with `text` as its configuration file. File and data directory lie in `folder`.
+    /// Starts a server with `text` as its configuration file. The file and the data directory are
+    /// in `folder`.
     pub fn configured(folder: &Path, text: &str, flags: &[&str]) -> Self {
         let file = folder.join("stria.toml");
         std::fs::write(&file, text).expect("written");

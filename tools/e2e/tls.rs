@@ -77,7 +77,7 @@ fn the_same_answers() {
     connection.write(&[one.bytes(), two.bytes()].concat());
     connection.answer("HEAD").expect(200);
     assert_eq!(elements(&connection.answer("GET").expect(200).text(), "Key"), ["k"]);
-    // Encryption keys of clients (SSE-C) are accepted, because nobody can read them under TLS.
+    // SSE-C keys are accepted, because TLS protects them.
     let keyed = put("/secret/own", "text")
         .with("x-amz-server-side-encryption-customer-algorithm", "AES256")
         .with("x-amz-server-side-encryption-customer-key", "MzJieXRlc2xvbmdzZWNyZXRrZXltdXN0cHJvdmlkZWQ=")

@@ -1,4 +1,4 @@
-//! Tokens with which new nodes join a cluster: what they open, what they do not, and for how long.
+//! Join tokens: their scope and their expiry.
 
 use std::{
     io::{Read, Write},
@@ -29,7 +29,7 @@ fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs()
 }
 
-/// Opens a connection for `core` of a node, as somebody who has a token, and sends a message. Returns all that comes back.
+/// Connects to `core` of a node with a join token and sends a message. Returns all bytes received.
 fn answer(
     port: u16,
     core: CoreId,
@@ -100,7 +100,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     assert_eq!(get("/joined/after").send_to(four.ports.s3).expect(200).text(), "written at the new node");
     wait_for("its return", || (node(4, &three)["is_up"] == true).then_some(()));
     four.stop();
-    // A unit of a service may bear the token for ever.
+    // A service unit may keep passing the token after the node has joined.
     let four = start(&first);
     assert_eq!(get("/joined/before").send_to(four.ports.s3).expect(200).text(), "written before");
 }

@@ -1,4 +1,4 @@
-//! `stria top` for scripts: what the server did within a second.
+//! `stria top` in scripts: the server's activity during one second.
 
 use std::{
     process::Command,

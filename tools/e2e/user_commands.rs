@@ -1,4 +1,5 @@
-//! `stria user`, `group`, `policy` and `key` as a newcomer uses them: what they say is true, and what they advise works.
+//! `stria user`, `group`, `policy` and `key` as a new user runs them: their output is correct, and
+//! their hints work.
 
 use std::{
     path::Path,
@@ -214,7 +215,7 @@ fn what_was_allowed_is_taken_back_one_by_one() {
     let said = shell.run(&["user", "allow", "ann", "all:s3://docs"]);
     let (_, advice) = said.trim().rsplit_once("To undo that: stria ").expect("a remedy");
     shell.send(ann, put("/docs/k", "x")).expect(200);
-    // Who may do everything with the objects cannot give himself more, or remove the bucket.
+    // Full access to the objects allows neither escalating permissions nor deleting the bucket.
     for refused in [put("/docs?policy", "{}"), get("/docs?policy"), delete("/docs")] {
         shell.send(ann, refused).expect_error(403, "AccessDenied");
     }

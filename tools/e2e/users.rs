@@ -101,7 +101,7 @@ fn groups_managed_policies_and_bucket_policies_work_together() {
     );
     let ann = Key::of(port, "ann");
     ann.send(port, put("/docs/new", "x")).expect(200);
-    // What a user makes belongs to the account.
+    // Resources that a user creates belong to the account.
     ann.send(port, put("/hers", "")).expect(200);
     get("/hers").send_to(port).expect(200);
     let who = iam("Action=GetCallerIdentity").send_to(port).expect(200);
@@ -151,7 +151,7 @@ fn accounts_survive_a_restart_and_their_secrets_are_not_stored_in_clear() {
     ann.send(port, get("/hers")).expect_error(403, "InvalidAccessKeyId");
 }
 
-/// Forms are signed as a whole, so who signed one is known only once it has arrived, which may take its sender long.
+/// The signer of a form is known only once the form has arrived, which the sender can delay.
 #[test]
 fn a_key_that_goes_while_a_form_arrives_signs_nothing() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -204,10 +204,11 @@ fn a_key_that_goes_while_a_document_arrives_deletes_nothing() {
     get("/docs/k").send_to(port).expect(200);
 }
 
-/// Changes of one client wait for each other. Those that still wait when their signer loses his key are not made.
+/// Changes from one client are queued. Those still queued when the signer's key is revoked are not
+/// applied.
 #[test]
 fn what_waits_is_not_done_for_whoever_lost_his_key() {
-    /// Number of changes that one client has under way at the same time on the server's two cores.
+    /// Number of changes that one client can have in flight on the server's two cores.
     const IN_FLIGHT_MAX: usize = 8;
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
@@ -235,7 +236,7 @@ fn what_waits_is_not_done_for_whoever_lost_his_key() {
         do_all(port, &[&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)]);
         let known = groups().len();
         sleep(Duration::from_secs(1));
-        // What a core had passed on before it learned of the change still ends.
+        // Changes that a core submitted before it learned of the revocation still complete.
         let more = groups().len() - known;
         assert!(more <= IN_FLIGHT_MAX, "{more} after the key was gone");
     });

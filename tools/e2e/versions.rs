@@ -421,7 +421,7 @@ fn a_lock_ends() {
     }
 }
 
-/// A former bug: such requests went by the versioning of the moment at which their head came.
+/// Regression: such requests used the versioning state from the time their head arrived.
 #[test]
 fn requests_that_began_before_a_lock_do_not_remove_its_object() {
     let with_md5 = |request: Request, text: &str| {

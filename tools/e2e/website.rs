@@ -143,7 +143,7 @@ fn a_visitor_is_nobody() {
     let site = site("site-private", INDEX);
     put(&format!("{site}/index.html"), "secret").expect(200);
     expect_page(visit(&site, "/"), 403, "AccessDenied");
-    // A signature does not help: a website treats every visitor as nobody.
+    // A signature has no effect: a website treats every visitor as anonymous.
     let mut signed = get("/").with("host", &host(&site)).send();
     assert_eq!(signed.status, 403);
     // A visitor who may not list the bucket does not learn whether a key exists.

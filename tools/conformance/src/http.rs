@@ -1,6 +1,6 @@
-//! One connection to an endpoint: bytes out, answers in, read strictly.
+//! A connection to an endpoint that sends raw bytes and parses responses strictly.
 //!
-//! Invariant: an answer is complete or an error; nobody waits longer than the timeout. Any thread.
+//! Invariant: a response is either complete or an error, and no read outlasts the timeout.
 
 use std::{
     io::{Read, Write},

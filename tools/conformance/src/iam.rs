@@ -1,14 +1,14 @@
-//! What cases about IAM need around them: an administrator who asks, and nothing left of them at the end.
+//! Set-up and clean-up for the IAM cases: creates an administrator, and removes a case's entities.
 //!
-//! Invariant: only users, groups, roles and policies with the names of the case are removed. Any thread.
+//! Invariant: only users, groups, roles and policies with the names of the case are removed.
 
 use crate::{check::elements, expand::Names, run::Session, target::Target};
 
 /// Names of users, groups, roles and policies that the lines of a case can use. Nothing of that name exists when the case begins.
 pub const NAMES: [&str; 7] = ["user", "user2", "group", "group2", "role", "policy", "policy2"];
 
-/// An operation that lists what hangs on a user or group, the element with its name, and the operation and parameter that take it
-/// away.
+/// A dependency of a user or group: the operation that lists it, the XML element with its name, and
+/// the operation and parameter that remove it.
 type Rest = (&'static str, &'static str, &'static str, &'static str);
 
 const OF_USERS: [Rest; 4] = [
@@ -28,7 +28,7 @@ const OF_ROLES: [Rest; 2] = [
     ("ListRolePolicies", "PolicyNames/member", "DeleteRolePolicy", "PolicyName"),
 ];
 
-/// Asks IAM, and returns the text of the answer when it is none of an error.
+/// Calls IAM. Returns the response body on success.
 fn ask(session: &mut Session<'_>, names: &Names, action: &str, fields: &[(&str, &str)]) -> Option<String> {
     let fields = fields.iter().map(|(name, value)| format!("{name}={value}"));
     let segments: Vec<String> = [format!("IAM {action}")].into_iter().chain(fields).collect();
@@ -36,10 +36,11 @@ fn ask(session: &mut Session<'_>, names: &Names, action: &str, fields: &[(&str, 
     (answer.status == 200).then(|| answer.text())
 }
 
-/// Makes a user who may do everything, as the operator of a server that was just started. Returns the user's access key and secret.
+/// Creates an administrator with the operator's credentials of a new server. Returns the
+/// administrator's access key and secret.
 ///
 /// # Errors
-/// Which operation failed.
+/// Names the operation that failed.
 pub fn make_administrator(operator: &Target) -> Result<(String, String), String> {
     let (mut session, names) = (Session::new(operator), Names::new());
     let user = ("UserName", "conformance-administrator");

@@ -1,8 +1,8 @@
-//! Tests any S3 endpoint against the documented rules of S3, one case for each rule: a case sends requests
-//! and compares status, headers and XML of the answers.
+//! Tests any S3 endpoint against the documented rules of S3, with one case per rule. A case sends
+//! requests and compares the status, headers and XML of the responses.
 //!
-//! Invariant: exits 0 only when no case failed and at least one passed. It uses no crate of the server: with
-//! shared code, a mistake would be in the requests and in the server alike, and nobody would see it.
+//! Invariant: exits 0 only when no case failed and at least one passed. It uses no crate of the
+//! server, because a bug in shared code would affect both sides and stay undetected.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a tool is no data core")]
 

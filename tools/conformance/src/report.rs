@@ -1,7 +1,6 @@
-//! Reports the verdicts of all cases: as text with the failures and a table by area, as JUnit XML and as
-//! JSON.
+//! Reports the outcomes of all cases as text (failures and a table by area), JUnit XML and JSON.
 //!
-//! Invariant: every case counts in exactly one column of the table. Any thread.
+//! Invariant: every case is counted in exactly one column of the table.
 
 use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 
@@ -23,7 +22,7 @@ fn areas<'a>(cases: &'a [Case], verdicts: &[Verdict]) -> Areas<'a> {
     areas
 }
 
-/// The failures and the table by area, as text for people.
+/// Formats the failures and the table by area as human-readable text.
 pub fn table(cases: &[Case], verdicts: &[Verdict], took: Duration) -> String {
     let mut out = String::new();
     for (case, verdict) in cases.iter().zip(verdicts) {

@@ -27,7 +27,7 @@ const CONNECTIONS_EVERYWHERE: usize = 8;
 pub enum Verdict {
     Passed,
     Skipped,
-    /// What did not hold, at which request, and the answer.
+    /// The failed expectation, its request and the response.
     Failed(String),
 }
 
@@ -107,7 +107,7 @@ pub struct Session<'a> {
     target: &'a Target,
     /// A connection to each node, in the order of `Target::addresses`.
     connections: Vec<Option<Connection>>,
-    /// The node that was asked last.
+    /// The node that received the last request.
     node: usize,
 }
 

@@ -13,7 +13,7 @@
 //! and `rows` are repeated for each line between `rows` and `end`: its columns, separated by `;;`, replace `{0}`,
 //! `{1}` and so on.
 
-/// A request and what must come back.
+/// A request and its expected response.
 #[derive(Clone, Debug)]
 pub struct Step {
     /// The segments of the request's line: method and target, then headers, flags and body.
@@ -27,7 +27,8 @@ pub struct Step {
 pub struct Case {
     pub id: String,
     pub rule: String,
-    /// What the endpoint has to offer for this case beside one account: `alt`, `alt-email`, `iam` or `domain`.
+    /// Features that the endpoint must offer besides one account: `alt`, `alt-email`, `iam` or
+    /// `domain`.
     pub needs: Vec<String>,
     pub steps: Vec<Step>,
 }

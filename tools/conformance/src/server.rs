@@ -12,15 +12,16 @@ use std::{
 
 use crate::{iam, target::Target};
 
-/// Access key and secret key of the operator. He makes the administrator of the cases about IAM; no case uses his
-/// credentials, because he may do everything in every bucket, and no refusal could be tested.
+/// Access key and secret key of the operator, used only to create the administrator of the IAM
+/// cases. The operator may do everything in every bucket, so no case could test a denial with these
+/// credentials.
 const OPERATOR: (&str, &str) = ("conformance-operator", "conformance-operator-secret");
 const ACCESS_KEY: &str = "conformance-first";
 const SECRET: &str = "conformance-first-secret";
 const ALT: (&str, &str) = ("conformance-alt", "conformance-alt-secret");
 const ALT_EMAIL: &str = "second@s3.test";
 const DOMAIN: &str = "s3.test";
-/// What the nodes of a cluster prove to each other that they know.
+/// The secret with which the nodes of a cluster authenticate each other.
 const CLUSTER_SECRET: &str = "16692741e9651d38cd070d2a1013916d982f1b85ca97c7f992fd91aac0f3f93a";
 const START_S_MAX: u64 = 60;
 
@@ -109,7 +110,7 @@ fn serve(binary: &Path, data: &Path, (node, address): (usize, &str)) -> Result<C
     Ok(command)
 }
 
-/// Whether a server says that it takes requests.
+/// Whether a server reports that it is ready.
 fn is_ready(address: &str) -> bool {
     let ask = || -> std::io::Result<bool> {
         let mut stream = TcpStream::connect(address)?;

@@ -1,6 +1,6 @@
-//! The endpoint under test: where it is and who asks.
+//! The endpoint under test: its address and the credentials to use.
 //!
-//! Invariant: nothing here changes during a run. Any thread.
+//! Invariant: nothing here changes during a run.
 
 use crate::{date, sign::Signer};
 
@@ -34,7 +34,8 @@ impl Target {
         }
     }
 
-    /// The same endpoint for a case with these needs: those about IAM are asked by the administrator.
+    /// Returns the target for a case with these needs. IAM cases use the administrator's
+    /// credentials.
     pub fn for_case(&self, needs: &[String]) -> Self {
         match &self.administrator {
             Some((access_key, secret)) if needs.iter().any(|need| need == "iam") => {

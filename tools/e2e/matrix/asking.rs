@@ -25,7 +25,7 @@ pub const KEYS: [&str; 2] = ["key", "missing"];
 /// request.
 const BESIDE: [&str; 2] = ["Unpin", "GetReferencedSpace"];
 
-/// How a request says who sends it.
+/// The way in which a request is signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Header,
@@ -118,8 +118,8 @@ fn sent(request: &Request, way: Way) -> (Vec<u8>, Vec<u8>) {
     }
 }
 
-/// What a caller can learn from an answer, without ids and times. The header `Connection` does not count, because it
-/// depends on how much of the body has arrived.
+/// Summarizes what a response reveals to the caller, without ids and times. `Connection` is
+/// ignored, because it depends on how much of the body has arrived.
 pub fn told(answer: &Answer) -> String {
     let names = answer.headers.iter().map(|(name, _)| name.as_str()).filter(|name| *name != "Connection");
     let names: Vec<&str> = names.collect();

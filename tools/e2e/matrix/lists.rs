@@ -1,5 +1,5 @@
-//! Tests who may do what by access control lists: every operation of the table `OPERATIONS` is requested by
-//! nobody, by another account and by the owner, with each predefined access control list.
+//! The authorization matrix for ACLs: every operation in `OPERATIONS` is requested anonymously, by
+//! another account and by the owner, under each canned ACL.
 //!
 //! Invariant: operations that [`allows`] does not name are allowed to the owner only.
 
@@ -67,8 +67,8 @@ fn decided_by(row: &Operation) -> &'static str {
     }
 }
 
-/// Undoes what earlier requests did: writes the bucket and its object anew, both with the predefined access
-/// control list `list`, and begins a new upload, whose id is returned.
+/// Resets the state: recreates the bucket and its object with the canned ACL `list`, and starts a
+/// new upload. Returns the upload id.
 fn restore(port: u16, list: &str) -> String {
     let send = |request: Request| acls::alice(request).send_to(port).expect(200);
     send(put(BUCKET, "").with("x-amz-acl", list));
@@ -100,8 +100,8 @@ fn everybody_may_what_the_lists_say_and_nothing_else() {
         let mut upload = restore(port, list);
         for row in OPERATIONS.iter().filter(|row| !ASK_NOTHING.contains(&row.op.name())) {
             let name = row.op.name();
-            // The signature of a form is in its fields, which are unsigned here, so PostObject is requested
-            // by nobody only.
+            // A form carries its signature in its fields, which are unsigned here, so PostObject is
+            // only requested anonymously.
             let all = [Who::Nobody, Who::Other, Who::Owner];
             let all = if name == "PostObject" { &all[..1] } else { &all[..] };
             let (allowed, denied): (Vec<Who>, Vec<Who>) =

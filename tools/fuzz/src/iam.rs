@@ -19,7 +19,7 @@ impl Context for Same {
     }
 }
 
-/// Parses the input as the document of a bucket policy, and judges some questions by that policy.
+/// Parses the input as a bucket policy, and evaluates some requests against it.
 pub fn bucket_policy(bytes: &[u8]) {
     let Ok(policy) = Policy::parse(bytes, "bkt") else { return };
     assert_eq!(Policy::parse(bytes, "bkt").as_ref(), Ok(&policy));

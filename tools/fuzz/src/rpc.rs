@@ -6,7 +6,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use stria_rpc::frame::{HEAD_BYTES, Head, MESSAGE_BYTES_MAX, decode};
 
-/// Reads the input as what one end of a link receives.
+/// Parses the input as the bytes received on a peer connection.
 pub fn link_frame(bytes: &[u8]) {
     let found = frames(bytes, bytes.len());
     assert_eq!(found, frames(bytes, 7));

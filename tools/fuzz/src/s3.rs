@@ -13,9 +13,9 @@ fn head_of(line: &[u8]) -> Option<Head> {
     head::parse(&text).ok().flatten().map(|(head, _)| head)
 }
 
-/// Routes the input as a request line. A request that is routed has a legal bucket and key, and after its
-/// key was percent-encoded anew it is routed to the same operation and key. The parsers of single operations
-/// must take any query without a panic.
+/// Routes the input as a request line. A routed request has a valid bucket and key, and is routed
+/// to the same operation and key after the key is percent-encoded again. The parsers of individual
+/// operations must not panic on any query.
 pub fn route(line: &[u8]) {
     let config = RouteConfig { base_domains: vec!["s3.local".into()], ..RouteConfig::default() };
     let Some(head) = head_of(line) else {

@@ -1,8 +1,9 @@
 //! Fuzz targets of `disk/wal`.
 //!
-//! Invariant: a frame that decodes is complete, encodes to the same bytes and does not decode at any other place
-//! of a volume; every slice that a record names lies in the frame's payload. A fuzzer hardly ever finds a right
-//! checksum, so each input is decoded a second time with its checksums corrected.
+//! Invariant: a frame that decodes is complete, encodes to the same bytes and does not decode at
+//! any other offset of a volume. Every slice that a record references is within the frame's
+//! payload. A fuzzer hardly ever finds a valid checksum, so each input is decoded a second time
+//! with corrected checksums.
 
 use stria_wal::{
     BodyKind, Chain, End, FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, INLINE_HEADER_BYTES,

@@ -1,7 +1,8 @@
-//! The corpus of the fuzz target `wal_frame`: log segments, sound and damaged, and what each is read as.
+//! The corpus of the fuzz target `wal_frame`: intact and corrupt log segments, with their expected
+//! decoding.
 //!
-//! Invariant: every file of `corpus/wal_frame` is what this builds with today's encoder, so that the corpus follows
-//! the format. After a change of the format, write it anew with `WAL_CORPUS_WRITE=1`.
+//! Invariant: every file of `corpus/wal_frame` matches the current encoder. After a format change,
+//! regenerate the corpus with `WAL_CORPUS_WRITE=1`.
 
 use std::path::Path;
 
@@ -9,8 +10,8 @@ use stria_base::{DataId, Hlc, PgId};
 use stria_fuzz::{WAL_GENERATION, WAL_STORE, segment};
 use stria_wal::{End, FrameHeader, InlineHeader, RecordBuilder, RecordKind, Seed, frame_bytes};
 
-/// The payload of a frame: a record with a body in the log, a body in extents, a row without a body and a
-/// deletion, and a record of a row that cleaning has moved.
+/// The payload of a frame: a record with a body in the log, a body in extents, a row without a body
+/// and a deletion, and a record of a row that compaction has moved.
 fn payload(frame: u64, body_bytes: usize) -> Vec<u8> {
     let (pg, hlc) = (PgId(3), Hlc(1_000 + frame));
     let mut record = RecordBuilder::new(RecordKind::Changes, pg, frame, hlc);

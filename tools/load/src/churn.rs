@@ -1,10 +1,9 @@
-//! `churn` overwrites and deletes objects of a store that is nearly full. It measures whether space comes back, how
-//! many bytes the server writes for each byte it accepts, and how long requests take while the server cleans its
-//! log.
+//! `churn` overwrites and deletes objects of a nearly full store. It measures space reclamation,
+//! write amplification, and request latency during log compaction.
 //!
-//! Invariant: every request starts when its turn comes by the clock, not when the one before ended, so that waiting
-//! counts; passes only when every object reads back as it was written last and all space returns at the end. The
-//! times are reported, not judged.
+//! Invariant: the load is open-loop, so latencies include queueing time. The test passes only when
+//! every object reads back as last written and all space is reclaimed at the end. Latencies are
+//! reported but not checked.
 
 use std::{
     io,
@@ -31,9 +30,9 @@ const DEVICE_BYTES: u64 = 4 << 30;
 const WORKERS: u64 = 16;
 /// How much of the devices the bodies of all objects take, in percent.
 const FULL_PERCENT: u64 = 80;
-/// Time between two looks at the server's counters.
+/// Time between two samples of the server's counters.
 const LOOK: Duration = Duration::from_millis(250);
-/// Number of looks at the counters between two lines of the report.
+/// Number of samples per line of the report.
 const LOOKS_PER_LINE: u64 = 120;
 /// Share of the space, from 0 to 1, that may be in use when no object is left: the ends of the two logs, and
 /// the index.
@@ -41,7 +40,7 @@ const EMPTY_IN_USE_MAX: f64 = 0.15;
 /// How long it may take until space has returned after everything was deleted.
 const RETURN_SECONDS_MAX: u64 = 120;
 
-/// What the server's counters say.
+/// A sample of the server's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Counters {
     volume_bytes: f64,
@@ -78,14 +77,14 @@ impl Counters {
         )
     }
 
-    /// Whether the server has cleaned its log or written a checkpoint since the counters were as in `before`.
+    /// Whether the server has compacted its log or written a checkpoint since the sample `before`.
     fn is_cleaning_since(&self, before: &Self) -> bool {
         (self.cleaned, self.relocated_bytes, self.checkpoint_bytes)
             != (before.cleaned, before.relocated_bytes, before.checkpoint_bytes)
     }
 }
 
-/// What all workers share.
+/// State shared by all workers.
 struct Run {
     setup: Setup,
     seed: u64,
@@ -98,7 +97,7 @@ struct Run {
     ends: AtomicBool,
     accepted_bytes: AtomicU64,
     refused: AtomicU64,
-    /// Latencies since the last look, microseconds: of writes and of reads.
+    /// Write and read latencies since the last sample, in microseconds.
     fresh: Mutex<[Vec<u32>; 2]>,
 }
 
@@ -139,7 +138,8 @@ impl<'r> Worker<'r> {
         Random::new(self.run.seed ^ (self.number << 56) ^ ((nth as u64) << 32) ^ version).bytes(bytes)
     }
 
-    /// Writes an object. Returns false when the server refused it with 503 or 507, for want of room.
+    /// Writes an object. Returns false when the server rejected it with 503 or 507 for lack of
+    /// space.
     fn put(&mut self, nth: usize) -> io::Result<bool> {
         let (version, before) = self.objects[nth];
         let bytes = size(&mut self.random);
@@ -326,8 +326,8 @@ fn on_devices(options: &Options, home: &Path, devices: [&Loop; 2]) -> io::Result
 fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration) -> io::Result<()> {
     let (accepted, written) = (run.accepted_bytes.load(Relaxed), written_bytes(server)?);
     let began = *run.began.get_or_init(Instant::now);
-    // Microseconds that requests took: first those while the server neither cleaned nor wrote a checkpoint,
-    // then those while it did. Each has writes first, then reads.
+    // Request latencies in microseconds: first without, then during compaction or a checkpoint.
+    // Each has writes first, then reads.
     let mut latencies: [[Vec<u32>; 2]; 2] = Default::default();
     thread::scope(|scope| {
         let running: Vec<_> =

@@ -12,7 +12,7 @@ use std::{
 use stria_http::base64;
 use stria_sigv4::sign::{Request, Signer};
 
-/// How long a client waits at most for the server to send or take bytes, unless told otherwise.
+/// Default timeout for the server to send or accept bytes.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Access key of the operator, which the tools give to their servers.
 pub const ACCESS_KEY: &str = "stria";
@@ -50,7 +50,7 @@ impl Response {
 /// One connection to a server, made when first needed and again after it broke.
 pub struct Client {
     address: SocketAddr,
-    /// Address to ask from; `None` leaves it to the kernel.
+    /// Source address; `None` lets the kernel choose.
     source: Option<IpAddr>,
     /// How long the client waits at most for the server to send or take bytes.
     patience: Duration,
@@ -187,8 +187,8 @@ impl Client {
         let joined = body.len().min(64 << 10);
         first.extend_from_slice(&body[..joined]);
         let sent = stream.write_all(&first).and_then(|()| stream.write_all(&body[joined..]));
-        // A server that refuses a request may answer before the whole body was sent. Then its answer counts,
-        // and not the failed write.
+        // A server may reject a request before the whole body was sent. Its response then takes
+        // precedence over the failed write.
         match read_response(stream, method == "HEAD") {
             Ok(response) => Ok(response),
             Err(error) => Err(sent.err().unwrap_or(error)),

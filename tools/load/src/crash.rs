@@ -26,11 +26,11 @@ use crate::{
 const WORKERS: u64 = 6;
 /// How long the server is under load before each kill, milliseconds.
 const LOAD_MS: std::ops::Range<u64> = 30..1_500;
-/// After this many kills, the test goes on with a new store and other options, so that it does not need ever
-/// more space.
+/// After this many kills, the test continues with a new store and other options, to bound its disk
+/// usage.
 const KILLS_PER_STORE: u64 = 25;
 
-/// What the test has counted.
+/// Counters of the whole run.
 #[derive(Default)]
 struct Totals {
     kills: u64,
@@ -43,11 +43,11 @@ struct Totals {
     findings: Findings,
 }
 
-/// The command `crash [--kills N] [--binary PATH] [--seed S] [--data DIR]`. Returns whether nothing was found
-/// to be wrong.
+/// The command `crash [--kills N] [--binary PATH] [--seed S] [--data DIR]`. Returns whether the
+/// test passed.
 ///
 /// # Errors
-/// When the test itself cannot go on.
+/// When the test itself cannot continue.
 pub fn run(options: &Options) -> io::Result<bool> {
     let seed = options.seed;
     let folder = options.data.join(format!("crash-{seed}"));

@@ -1,8 +1,8 @@
-//! A file system whose files fail when a test wants it, under a running server: errors, short transfers,
-//! slowness, a full disk, a disk that is gone. The data lies in a folder of a real file system.
+//! A FUSE file system that injects faults under a running server: errors, short transfers, delays,
+//! a full disk and a lost disk. The data is stored in a folder of a real file system.
 //!
-//! Invariant: a call to which no rule applies does what it would do on the real file. Own threads (FUSE);
-//! unmounted when dropped.
+//! Invariant: a call that matches no rule behaves as on the real file. Runs on its own threads, and
+//! is unmounted when dropped.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -36,7 +36,7 @@ pub enum On {
     Any,
 }
 
-/// What a rule does to a call.
+/// The effect of a rule on a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The call fails with this errno.
@@ -47,7 +47,7 @@ pub enum Fault {
     Slow(Duration),
 }
 
-/// A fault and where it strikes.
+/// A fault and the calls that it applies to.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
     /// Number of the file in its name (`0001`); `None` for all.
@@ -57,14 +57,14 @@ pub struct Rule {
     /// The part of the file in which the rule applies to reads and writes: offsets of its first byte and of
     /// the byte after its last.
     pub range: (u64, u64),
-    /// What the rule does to the calls that it applies to.
+    /// The fault to inject into matching calls.
     pub fault: Fault,
-    /// How many more calls the rule strikes.
+    /// Remaining number of injections.
     pub times: u64,
 }
 
 impl Rule {
-    /// A rule that always strikes, anywhere in every file.
+    /// Creates a rule that always applies, at any offset of any file.
     #[must_use]
     pub fn new(on: On, fault: Fault) -> Self {
         Self { file: None, on, range: (0, u64::MAX), fault, times: u64::MAX }
@@ -118,7 +118,7 @@ impl FaultDisk {
         state.struck = 0;
     }
 
-    /// How often any rule has struck since the rules were set.
+    /// Number of faults injected since the rules were set.
     #[must_use]
     pub fn struck(&self) -> u64 {
         locked(&self.state).struck
@@ -184,8 +184,7 @@ impl FaultFs {
         })
     }
 
-    /// The fault that strikes this call, if any. [`Fault::Slow`] is not returned: this function waits for so
-    /// long instead.
+    /// Returns the fault to inject into this call, if any. For [`Fault::Slow`], sleeps instead.
     fn strike(&self, nth: usize, on: On, from: u64, to: u64) -> Option<Fault> {
         let struck = {
             let mut state = locked(&self.state);

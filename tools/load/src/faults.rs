@@ -1,8 +1,9 @@
-//! A server on a disk that fails under it: what a client is told, what goes on, and that nothing acknowledged is lost.
+//! Runs a server on a failing disk, and checks its responses, its availability and the durability
+//! of acknowledged writes.
 //!
-//! Invariant: passes only when every scenario ended as docs/internals/testing.md says and every
-//! acknowledged operation was there after a restart on a sound disk; without FUSE it says that it
-//! was skipped, and why. One thread drives.
+//! Invariant: passes only when every scenario ends as docs/internals/testing.md describes and every
+//! acknowledged operation survives a restart on a healthy disk. Without FUSE, the test is reported
+//! as skipped.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +29,7 @@ const WORKERS: u64 = 6;
 const LOAD_MS: u64 = 500;
 const EIO: Fault = Fault::Error(libc::EIO);
 
-/// What is broken, and what must come of it.
+/// A disk fault and the expected behaviour of the server.
 struct Scenario {
     name: &'static str,
     /// Makes the rules of the fault. It is called when the load has run for a while, because some rules
@@ -44,7 +45,7 @@ struct Scenario {
     fills: bool,
     /// Backend of the server's I/O.
     backend: &'static str,
-    /// A figure of /metrics that must be above zero while the fault lasts.
+    /// A metric that must be above zero while the fault lasts.
     shows: Option<&'static str>,
 }
 
@@ -147,8 +148,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Calls `work` with a new folder, in which `data` is a data directory whose volumes lie on a fault disk. Returns false when this
-/// machine cannot mount one.
+/// Calls `work` with a new folder, in which `data` is a data directory with its volumes on a fault
+/// disk. Returns false when this machine cannot mount one.
 ///
 /// # Errors
 /// Those of `work`, and those of the file system.
@@ -191,8 +192,8 @@ fn setup(options: &Options, home: &Path, flags: &[&str]) -> io::Result<Setup> {
     Ok(setup)
 }
 
-/// Puts load on the server while its disk is sound, broken, and mended again; then restarts it and checks
-/// every acknowledged operation.
+/// Puts load on the server before, during and after the fault. Then restarts it and checks every
+/// acknowledged operation.
 fn one_scenario(
     setup: &Setup,
     home: &Path,
@@ -247,7 +248,7 @@ fn one_scenario(
     Ok(format!("struck {struck} times, {} refused, {acknowledged} acknowledged, 0 lost", broken.slow_downs))
 }
 
-/// Lets a write to the log hang, and demands that its core answers another client meanwhile.
+/// Makes a log write hang, and checks that its core serves another client meanwhile.
 fn hang(setup: &Setup, home: &Path, disk: &FaultDisk) -> io::Result<String> {
     const HANG: Duration = Duration::from_secs(5);
     let (server, _) = setup.start(1, &home.join("server.log"))?;
@@ -267,14 +268,13 @@ fn hang(setup: &Setup, home: &Path, disk: &FaultDisk) -> io::Result<String> {
         }
         io::Result::Ok(answered)
     })?;
-    // A core that waits for the write answers the first one with it.
+    // Even a core that blocks on the write responds to the first request once the write completes.
     demand(answered > 2, || format!("only {answered} requests were answered meanwhile"))?;
     server.stop()?;
     Ok(format!("{answered} requests were answered meanwhile"))
 }
 
-/// Writes objects of 4 MiB until one is refused for want of space, and checks that reads and deletions still
-/// work.
+/// Writes objects of 4 MiB until the disk is full, and checks that reads and deletions still work.
 fn fill(setup: &Setup) -> io::Result<()> {
     let (mut client, body) = (Client::new(setup.listen), vec![7; 4 << 20]);
     for nth in 0..200 {
@@ -307,8 +307,8 @@ fn put_large(setup: &Setup) -> io::Result<()> {
     demand(put.is_success(), || format!("a large PUT on a sound disk: {}", put.status))
 }
 
-/// Reads the large object from a failing disk. The answer may be whole, refused or broken off, but must not
-/// have other bytes.
+/// Reads the large object from a failing disk. The response may be complete, an error or truncated,
+/// but must not contain wrong bytes.
 fn get_large(setup: &Setup) -> io::Result<()> {
     match Client::new(setup.listen).request("GET", LARGE, b"") {
         Ok(got) if got.status == 200 => {

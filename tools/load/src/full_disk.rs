@@ -1,9 +1,9 @@
-//! A store on a file system that another program fills up: the server reports that it is full, and deletions work
-//! and make room.
+//! A store on a file system that another program fills up: the server reports that it is full, and
+//! deletions succeed and free space.
 //!
-//! Invariant: passes only when every DELETE on the full file system was answered with success, also after a kill, and
-//! the store took new objects afterwards although nobody else gave space back. The file system lies on a loop device of
-//! its own, which is removed when the run ends. One thread.
+//! Invariant: passes only when every DELETE on the full file system succeeded, also after a kill,
+//! and the store then accepted new objects although the other program freed nothing. The file
+//! system is on its own loop device, which is removed when the run ends.
 
 use std::{
     fs::File,
@@ -27,7 +27,8 @@ const DEVICE_BYTES: u64 = 828 << 20;
 const SIZES: [usize; 3] = [1000, 30_000, 3_000_000];
 /// How much of the file system the objects must take at least before the server refuses more, in percent.
 const STORED_PERCENT_MIN: u64 = 70;
-/// How long health page and metrics may take to report that the volumes are full, or have room again.
+/// Time within which `/health` and the metrics must report that the volumes are full, or no longer
+/// full.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 
 /// A mounted file system; unmounted when dropped.
@@ -62,7 +63,7 @@ pub fn run(options: &Options, home: &Path) -> io::Result<bool> {
     let percent = stored_bytes * 100 / DEVICE_BYTES;
     demand(percent >= STORED_PERCENT_MIN, || format!("full with {percent} % of the file system stored"))?;
     let taken = take_the_rest(&mounted.0)?;
-    // Cleaning of the log may have made room meanwhile.
+    // Log compaction may have freed space meanwhile.
     fill(&mut client, &mut random, &mut keys)?;
     told(&setup, "full", |full| full > 0.0)?;
     let half = keys.split_off(keys.len() / 2);

@@ -1,8 +1,8 @@
-//! `index` measures how long the server takes to restart with many rows: when it reads them from the log
-//! alone, and when it reads them from runs.
+//! `index` measures the restart time of a server with many rows, loaded either from the log alone
+//! or from runs.
 //!
-//! Invariant: the same store is started each time, so that the figures compare. With `--before`, another
-//! `stria` program fills the store and is measured first.
+//! Invariant: the same store is started each time, so the results are comparable. With `--before`,
+//! another `stria` binary fills the store and is measured first.
 
 use std::{
     io, thread,
@@ -20,7 +20,7 @@ const OBJECT_BYTES: usize = 1 << 10;
 const CONNECTIONS: u64 = 16;
 const TRIALS: u32 = 3;
 
-/// The command `index`. It prints figures and always returns true.
+/// The command `index`. It prints measurements and always returns true.
 ///
 /// # Errors
 /// When a server cannot be run.

@@ -15,7 +15,7 @@ use aws_lc_rs::digest;
 /// A SHA-256 hash.
 pub type Sha = [u8; 32];
 
-/// Size and hash of an object's body, which tell it from all other bodies.
+/// Size and hash of an object's body, which identify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Content {
     /// Size in bytes.
@@ -34,21 +34,21 @@ impl Content {
     }
 }
 
-/// What a key may hold.
+/// The contents that a key may legally have.
 #[derive(Clone, Debug, Default)]
 struct KeyState {
-    /// What the key held after the last acknowledged operation; `None` when it had no object.
+    /// The content after the last acknowledged operation; `None` when there was no object.
     settled: Option<Content>,
-    /// If an operation got no answer yet: what the key holds once it is done, `Some(None)` after a deletion.
+    /// The result of the operation in flight, if any; `Some(None)` for a deletion.
     undecided: Option<Option<Content>>,
-    /// For each operation that failed without saying whether it was done: what the key holds if it was. After a
-    /// restart, any of these operations may turn out to be done.
+    /// The results of operations that failed with an unknown outcome. After a restart, any of them
+    /// may turn out to have been applied.
     open: Vec<Option<Content>>,
     /// Hashes of all bodies ever sent under this key, which tell an old object from a torn one.
     history: BTreeSet<Sha>,
 }
 
-/// What a check of one key found.
+/// The result of checking one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The key holds what the last acknowledged operation left, or what an operation without an answer would
@@ -56,7 +56,7 @@ pub enum Verdict {
     Good,
     /// An acknowledged operation is lost: the key has no object, or an earlier one.
     Lost,
-    /// The key holds bytes that nobody ever sent under it.
+    /// The key holds bytes that were never written to it.
     Torn,
 }
 
@@ -106,7 +106,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Notes that the operation on `key` was refused, in a way that says that nothing was done.
+    /// Records that the operation on `key` was rejected and certainly not applied.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -116,8 +116,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Notes that the operation on `key` failed, in a way that does not say whether it was done. Its effect may
-    /// show at any time until a later operation is acknowledged.
+    /// Records that the operation on `key` failed with an unknown outcome. It may take effect at
+    /// any time until a later operation is acknowledged.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -128,8 +128,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Judges what a GET of `key` found. It also shows whether an operation without an answer was done, and
-    /// this must not change any more.
+    /// Checks the result of a GET of `key`. The result also decides whether an unacknowledged
+    /// operation was applied, and that must not change afterwards.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -166,7 +166,7 @@ impl Ledger {
     }
 }
 
-/// What a key holds, in words.
+/// Describes the content of a key.
 pub fn describe(content: Option<&Content>) -> String {
     let Some(content) = content else { return "absent".to_owned() };
     let sha: String = content.sha.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -1,7 +1,7 @@
-//! `limits` puts load on the server, then opens many idle connections: the server must keep to its memory
-//! budget and go on answering.
+//! `limits` puts load on the server, then opens many idle connections. The server must stay within
+//! its memory budget and keep responding.
 //!
-//! Invariant: memory is what the kernel counts for the process (VmHWM), not what the server believes.
+//! Invariant: memory is measured by the kernel (VmHWM), not by the server.
 
 use std::{
     fmt, io,

@@ -1,9 +1,10 @@
-//! Tests the whole server from outside: `crash` kills it under load and audits, `cluster` does so to several that serve as
-//! one, `restart` times replay, `limits` looks at memory and connections, `devices` runs on block devices, `churn` overwrites a full
-//! store, `fault-disk` on a disk that fails. Started by `cargo xtask`.
+//! Black-box tests of the whole server, started by `cargo xtask`. `crash` kills it under load and
+//! audits the data, and `cluster` does the same to a cluster. `restart` times log replay, `limits`
+//! checks memory and connection limits, `devices` runs on block devices, `churn` overwrites a full
+//! store, and `fault-disk` runs on a failing disk.
 //!
-//! Invariant: exits with 0 only when the server passed the test. Of the server's crates it uses only the
-//! signer and base64, so that it shares no mistakes with the rest.
+//! Invariant: exits with 0 only when the server passed the test. Of the server's crates it uses
+//! only the signer and base64, so that it shares no bugs with the rest.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a tool is no data core")]
 

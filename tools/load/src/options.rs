@@ -31,11 +31,11 @@ pub struct Options {
     pub has_small_objects: bool,
     /// Whether `cluster` lets nodes join and leave instead.
     pub grows: bool,
-    /// How fast nodes of `cluster` copy what moves to them; `None` leaves it to them.
+    /// Backfill rate of the nodes of `cluster`; `None` uses their default.
     pub rebalance_rate: Option<String>,
-    /// Whether `cluster` tells what requests cost instead.
+    /// Whether `cluster` measures the cost of requests instead.
     pub tells_cost: bool,
-    /// Whether `cluster` tells how long writes wait when its nodes are far from each other.
+    /// Whether `cluster` measures write latency with network delay between the nodes.
     pub is_far: bool,
     /// How long `churn` and `container` put load on the server.
     pub seconds: u64,

@@ -18,10 +18,10 @@ use crate::{
 
 const CONNECTIONS: u64 = 16;
 
-/// The command `scale`. It prints figures and always returns true.
+/// The command `scale`. It prints measurements and always returns true.
 ///
 /// # Errors
-/// When the server cannot be run or answers an error.
+/// When the server cannot be run or returns an error.
 pub fn run(options: &Options) -> io::Result<bool> {
     let mut setup = Setup::new(&options.binary, &options.data)?;
     setup.flags = ["--sync", "none", "--memory"].map(str::to_owned).to_vec();
@@ -132,7 +132,7 @@ fn phase(
     Ok(())
 }
 
-/// Prints figures of the index, summed over the cores.
+/// Prints the index metrics, summed over the cores.
 fn figures(setup: &Setup) -> io::Result<()> {
     let metrics = Metrics::read(setup)?;
     for name in [

@@ -39,7 +39,7 @@ pub struct Server {
     started: Instant,
 }
 
-/// What the server printed while it started.
+/// The server's start-up banner, parsed.
 #[derive(Clone, Debug, Default)]
 pub struct Banner {
     /// Log read at start, bytes (rounded as printed).
@@ -114,7 +114,7 @@ impl Setup {
     }
 }
 
-/// The page of figures that the admin port shows.
+/// The `/metrics` page of the admin port.
 pub struct Metrics(String);
 
 impl Metrics {
@@ -127,7 +127,7 @@ impl Metrics {
         Ok(Self(String::from_utf8_lossy(&page).into_owned()))
     }
 
-    /// A figure, summed over the cores.
+    /// Returns a metric, summed over the cores.
     #[must_use]
     pub fn sum(&self, name: &str) -> f64 {
         let of = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{'));

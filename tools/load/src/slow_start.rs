@@ -1,7 +1,7 @@
-//! A server that starts on slow disks answers reads before it has read its whole index, and lets writes wait
-//! until it has.
+//! A server that starts on slow disks serves reads before it has loaded its whole index, and delays
+//! writes until it has.
 //!
-//! Invariant: passes only when reads were answered while the server said that it was starting. One thread drives.
+//! Invariant: passes only when reads were served while `/health` reported `starting`.
 
 use std::{io, path::Path, thread, time::Duration};
 

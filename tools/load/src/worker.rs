@@ -1,7 +1,7 @@
-//! The load of one connection, and the audit of what the server acknowledged to it.
+//! The load of one connection, and the audit of the operations that the server acknowledged on it.
 //!
-//! Invariant: nobody but the worker writes its keys. Its load ends when the connection breaks; the caller
-//! judges whether that was allowed. One thread each.
+//! Invariant: only the worker writes its keys. Its load ends when the connection breaks, and the
+//! caller decides whether that was allowed. Each worker has its own thread.
 
 use std::{
     collections::BTreeMap,
@@ -29,12 +29,12 @@ const SIZES: &[(u64, usize)] =
 const MULTIPART_BYTES: usize = 6 << 20;
 const PART_BYTES: usize = 5 << 20;
 
-/// What a load or an audit found to be wrong.
+/// Violations found by a load or an audit.
 #[derive(Clone, Debug, Default)]
 pub struct Findings {
     /// Number of acknowledged operations whose result is gone.
     pub lost: u64,
-    /// Number of objects with bytes that nobody sent.
+    /// Number of objects with bytes that no client wrote.
     pub torn: u64,
     /// Everything else that was wrong, described in words.
     pub wrong: Vec<String>,

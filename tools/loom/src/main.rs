@@ -174,8 +174,8 @@ fn message_to_sleeper() {
     assert!(!asleep || rang, "a message came, and the core sleeps");
 }
 
-/// Two buffers and the list through which they are returned. Whoever owns a buffer writes to it without a
-/// lock.
+/// Two buffers and the list through which they are returned. The owner of a buffer writes to it
+/// without a lock.
 struct Memory {
     returns: Returns,
     bytes: [UnsafeCell<u32>; 2],
@@ -236,7 +236,8 @@ fn returned_while_closing() {
             memory.write(id);
             let is_last = memory.returns.give(id);
             if is_last {
-                // Whoever returns the last buffer frees the memory; writing to both buffers stands for that.
+                // The thread that returns the last buffer frees the memory, modelled as a write to
+                // both buffers.
                 memory.write(0);
                 memory.write(1);
             }

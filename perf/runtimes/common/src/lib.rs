@@ -1,8 +1,8 @@
-//! What the benchmarks of all runtimes share: command-line flags, the request parser, the response,
-//! and the plan of which bytes of a file to read or write.
+//! Code shared by the benchmarks of all runtimes: command-line flags, the request parser, the
+//! response, and the plan of which bytes of a file to read or write.
 //!
-//! Invariant: nothing here differs between runtimes, so a difference in the result is the
-//! runtime's. Measurement code, not part of the product.
+//! Invariant: nothing here differs between runtimes, so a difference in the result is caused by the
+//! runtime. Measurement code, not part of the product.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -99,8 +99,7 @@ pub fn response(body: usize) -> Vec<u8> {
     all
 }
 
-/// What the disk benchmark does: `tasks` tasks at once, each reading or writing `bytes` bytes at a
-/// time.
+/// The disk workload: `tasks` concurrent tasks, each reading or writing `bytes` bytes at a time.
 #[derive(Clone, Copy)]
 pub struct Plan {
     pub write: bool,

@@ -1,7 +1,8 @@
-//! Clients of a cluster: each writes and reads the same keys, through the next node after an error, and all that was asked and
-//! answered goes into one history.
+//! Cluster clients that write and read the same keys, switch to the next node after an error, and
+//! record all operations in one history.
 //!
-//! Invariant: a request of which bytes were sent is in the history, unless it was a read without an answer. One thread each.
+//! Invariant: every request of which any bytes were sent is in the history, except reads without a
+//! response. Each client has its own thread.
 
 use std::{
     cell::Cell,
@@ -35,17 +36,18 @@ const SIZES: [usize; 12] =
     [0, 1, 100, 100, 1_000, 1_000, 4_096, 20_000, 32 << 10, 40 << 10, 300_000, 1 << 20];
 /// How many of them are taken when there are to be many writes.
 const SMALL: usize = 7;
-/// Every other client gives a request up after this time or an error, and goes on with another key. The others ask until they are
-/// answered, as the clients of most languages do, and so all wait for the same few groups when a node dies.
+/// Half of the clients abandon a request after this time or after an error, and continue with
+/// another key. The others retry until they succeed, as most SDKs do, so they all end up waiting
+/// for the same few PGs when a node dies.
 const IMPATIENCE: Duration = Duration::from_secs(1);
-/// A call that took longer is told with all its attempts.
+/// A call that takes longer is reported with all its attempts.
 const LONG_NS: u64 = 15_000_000_000;
-/// Attempts that failed sooner are not told: of a node that is dead there are many.
+/// Attempts that fail sooner are not reported, because a dead node causes many of them.
 const SOON_NS: u64 = 500_000_000;
 /// Pause of a client after an error.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What a key holds; `None` when it has no object.
+/// The content of a key; `None` when it has no object.
 pub type Held = Option<Content>;
 
 /// The time that a call took, all its attempts together: nanoseconds since the record began.
@@ -57,18 +59,18 @@ pub struct Wait {
     pub ended: u64,
 }
 
-/// What all clients have done.
+/// The operations of all clients.
 #[derive(Default)]
 pub struct History {
     /// The operations on each key.
     pub keys: BTreeMap<String, Vec<Operation<Held>>>,
-    /// Answered writes.
+    /// Acknowledged writes.
     pub writes: Vec<Wait>,
-    /// Answered reads.
+    /// Completed reads.
     pub reads: Vec<Wait>,
     /// Calls that took long, in words.
     pub long: Vec<String>,
-    /// Answers that no server may give.
+    /// Responses that a correct server never sends.
     pub findings: Findings,
 }
 
@@ -103,9 +105,9 @@ impl Record {
 /// A client, and the nodes that it knows.
 pub struct Caller<'a> {
     nodes: Vec<Client>,
-    /// The node that is asked next.
+    /// The node that receives the next request.
     at: usize,
-    /// Whether the client asks until it is answered.
+    /// Whether the client retries until it succeeds.
     is_patient: bool,
     /// The attempts of the present call that failed after [`SOON_NS`], in words.
     failed: Vec<String>,
@@ -114,7 +116,8 @@ pub struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    /// A client that asks the first of these nodes first. `seed` decides its random choices.
+    /// Creates a client that starts with the first of these nodes. `seed` determines its random
+    /// choices.
     #[must_use]
     pub fn new(nodes: &[SocketAddr], seed: u64, record: &'a Record) -> Self {
         let nodes = nodes.iter().copied().map(Client::new).collect();
@@ -145,18 +148,20 @@ impl<'a> Caller<'a> {
                 }
             }
             if self.random.below(20) == 0 {
-                // Otherwise nobody would ask a node that has returned.
+                // Without this, no client would return to a node that has restarted.
                 self.at = self.random.below(self.nodes.len() as u64) as usize;
             }
         }
     }
 
-    /// Writes a new body of so many bytes, or deletes the object, until a node answers that it is done or `goes_on` says no.
+    /// Writes a new body of `bytes` bytes, or deletes the object. Retries until a node acknowledges
+    /// or `should_try` returns false.
     fn write(&mut self, key: &str, bytes: Option<usize>, goes_on: &dyn Fn() -> bool) {
         let first = self.record.now();
         self.failed.clear();
         while goes_on() {
-            // Each attempt has another body, so that a read tells which of them it sees.
+            // Each attempt has a different body, so that a read identifies the attempt that it
+            // sees.
             let body = bytes.map(|bytes| self.random.bytes(bytes));
             let call = Call::Write(body.as_deref().map(Content::of));
             let method = if body.is_some() { "PUT" } else { "DELETE" };
@@ -177,7 +182,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Reads a key until a node answers or `goes_on` says no, and returns what the key holds; `None` without an answer.
+    /// Reads a key, retrying until a node responds or `should_try` returns false. Returns `None`
+    /// without a response.
     pub fn read(&mut self, key: &str, goes_on: &dyn Fn() -> bool) -> Option<Held> {
         let first = self.record.now();
         self.failed.clear();
@@ -213,7 +219,7 @@ impl<'a> Caller<'a> {
         self.failed.join(", ")
     }
 
-    /// The time of a call that was answered at last.
+    /// Returns the latency of a call that has finally succeeded.
     fn answered(&mut self, key: &str, begun: u64, ended: u64) -> Wait {
         if ended - begun >= LONG_NS {
             let [from, to] = [begun, ended].map(|ns| ns as f64 / 1e9);
@@ -224,7 +230,7 @@ impl<'a> Caller<'a> {
         Wait { begun, ended }
     }
 
-    /// Goes on to the next node after an attempt that failed.
+    /// Switches to the next node after a failed attempt.
     fn turn(&mut self, key: &str, begun: u64, outcome: io::Result<Response>) {
         let took = self.record.now() - begun;
         if took >= SOON_NS {

@@ -1,6 +1,8 @@
-//! What a small write costs in a cluster, beside a server on its own; and what requests cost such a server, beside an earlier program.
+//! Compares the cost of a small write in a cluster with a standalone server, and the cost of
+//! requests on a standalone server with an earlier binary.
 //!
-//! Invariant: only processor time and waits are told, and nothing is demanded of them here; `distance` has a demand of its own. Each server has one data core. One thread drives.
+//! CPU time and latency are reported but not checked here; `latency` has its own check. Each server
+//! has one data core.
 
 use std::{io, path::Path};
 

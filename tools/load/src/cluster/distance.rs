@@ -55,7 +55,8 @@ pub fn tell(options: &Options, home: &Path, report: &mut Report) -> io::Result<(
     demand(round_trips.round() == 1.0, || format!("a write takes {round_trips:.2} round trips"))
 }
 
-/// Tells what a write costs a backup when many come at once: at a distance they gather, so that few wake-ups and flushes are left in that figure.
+/// Reports a replica's cost per write under high concurrency. With network delay, writes are
+/// batched, so few wake-ups and flushes remain in that number.
 fn tell_of_batches(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
     let backups: Vec<&Server> = nodes.servers().skip(1).collect();
     let rounds = (0..ROUNDS).map(|_| round("PUT", nodes.endpoints()[0], MANY_CONNECTIONS, &backups));
@@ -66,7 +67,7 @@ fn tell_of_batches(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends back what comes, for one connection after the other, as long as the process lasts.
+/// Starts an echo server that serves one connection at a time until the process exits.
 fn start_echo() -> io::Result<SocketAddr> {
     let listener = TcpListener::bind((CLIENTS, 0))?;
     let address = listener.local_addr()?;

@@ -27,7 +27,7 @@ const OLD: &str = "old";
 const THREADS: usize = 16;
 /// Every so many objects one is large enough to lie outside the log.
 const LARGE_EVERY: u64 = 200;
-/// How long the load goes on before something happens, to know what is usual.
+/// Duration of the baseline load before the cluster changes.
 const USUAL: Duration = Duration::from_secs(20);
 /// Between two groups that move nothing may move for less than this.
 const CALM: Duration = Duration::from_secs(3);
@@ -145,7 +145,7 @@ fn fill(setup: &Setup, home: &Path, count: u64, report: &mut Report) -> io::Resu
     server.stop()
 }
 
-/// Compares every object with what was put. A group whose primary has just died is asked again.
+/// Compares every object with what was written. Retries while a PG fails over.
 fn compare(endpoints: &[SocketAddr], count: u64, at: &str, report: &mut Report) -> io::Result<()> {
     let begun = Instant::now();
     for_each(endpoints, count, |client, nth| {
@@ -172,7 +172,8 @@ fn compare(endpoints: &[SocketAddr], count: u64, at: &str, report: &mut Report) 
     Ok(())
 }
 
-/// Waits until a cluster of so many nodes says for a while that all copies are complete, and that each node has its part.
+/// Waits until a cluster of `count` nodes has reported for a while that all replicas are complete
+/// and the PGs are balanced.
 fn complete(nodes: &mut Nodes, count: usize) -> io::Result<()> {
     let (begun, mut since) = (Instant::now(), Instant::now());
     loop {

@@ -1,11 +1,11 @@
-//! Judges whether the calls of several clients on one key can have happened one after the other, each between its begin
-//! and its answer: linearizability of a register, by the search of Wing and Gong with memoisation.
+//! Checks that the operations on one key are linearizable as a register, using the search of Wing
+//! and Gong with memoisation.
 //!
-//! Invariant: a write without an answer may take effect once, at any time after its begin, or never. Pure.
+//! Invariant: an unacknowledged write may take effect once, at any time after its start, or never.
 
 use std::collections::BTreeSet;
 
-/// What a client asked of the key.
+/// An operation on the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call<V> {
     /// The client read this value.
@@ -19,18 +19,18 @@ pub enum Call<V> {
 pub struct Operation<V> {
     /// When the call was sent.
     pub begun: u64,
-    /// When its answer arrived; `None` when no answer said that it was done.
+    /// The time of the response; `None` when the operation was not acknowledged.
     pub ended: Option<u64>,
-    /// What was called.
+    /// The operation and its value.
     pub call: Call<V>,
 }
 
 /// A state of the search: some operations have their place in the order, and the key holds a value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct State<V> {
-    /// All answered operations before this one have their place.
+    /// All completed operations before this index are linearized.
     from: usize,
-    /// Answered operations behind `from` that have their place too, in order of their numbers.
+    /// Completed operations after `from` that are also linearized, in ascending order.
     ahead: Vec<usize>,
     /// Open writes that have taken effect, in order of their numbers.
     shown: Vec<usize>,

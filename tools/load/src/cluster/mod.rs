@@ -1,8 +1,8 @@
-//! `cluster`: nodes of a cluster are killed under load, cut off from each other, or have a slow disk. The cluster has to
-//! behave as one store all the same.
+//! `cluster` kills nodes under load, partitions them, or slows down a disk. The cluster must still
+//! behave as a single store.
 //!
-//! Invariant: passes only when every answered write was found at every node and every history is linearizable. It sees the
-//! nodes only from outside.
+//! Invariant: passes only when every acknowledged write is readable through every node and every
+//! history is linearizable. It observes the nodes only from outside.
 
 mod clients;
 mod cost;

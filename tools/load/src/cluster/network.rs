@@ -38,8 +38,9 @@ fn address(nth: usize) -> Ipv4Addr {
 }
 
 impl Network {
-    /// Makes the namespaces, and takes this thread into that of the clients. Threads and processes that it starts from then on are
-    /// there too. When this machine makes no namespaces, or this user may not, it says that the test is skipped.
+    /// Creates the namespaces and moves this thread into the clients' namespace, which its later
+    /// threads and processes inherit. Reports the test as skipped when namespaces cannot be
+    /// created.
     #[must_use]
     pub fn unless_refused(nodes: u8) -> Option<Self> {
         let skip =
@@ -48,7 +49,7 @@ impl Network {
     }
 
     fn new(nodes: u8) -> io::Result<Self> {
-        // Whoever finds one can tell by the number of the process whether it is in use.
+        // The process id in the name shows whether a leftover namespace is still in use.
         let names = (0..=nodes).map(|nth| format!("stria-load-{}-{nth}", std::process::id())).collect();
         // Made first, so that a failure in between leaves nothing behind.
         let network = Self { names };

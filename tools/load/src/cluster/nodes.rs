@@ -24,7 +24,7 @@ use crate::{
 };
 
 const SECRET: &str = "c31e6892e53dde02ee2b0a774bfabf5b3f294fb08fc30d5c292a61a5141c9204";
-/// Data cores of each node, unless told otherwise.
+/// Default number of data cores per node.
 const CORES: u16 = 2;
 /// Longest time from the start of a node until it serves, while most of the others live.
 const START_MAX: Duration = Duration::from_secs(120);
@@ -40,7 +40,7 @@ pub struct Place {
     pub admin: SocketAddr,
     /// Address for the links of other nodes.
     pub links: SocketAddr,
-    /// What [`Setup::through`] has to be.
+    /// The value for [`Setup::through`].
     pub through: Vec<String>,
 }
 
@@ -71,7 +71,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Prepares nodes at these places. Their data and logs lie in `home`.
+    /// Prepares nodes at these addresses, with their data and logs in `home`.
     #[must_use]
     pub fn new(options: &Options, home: &Path, places: Vec<Place>) -> Self {
         let seeds = places.iter().map(|place| place.links.to_string()).collect::<Vec<_>>().join(",");
@@ -168,10 +168,10 @@ impl Nodes {
         Ok(())
     }
 
-    /// What a node says of the cluster.
+    /// Returns the cluster status as reported by one node.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// When the node does not respond.
     pub fn status(&self, nth: usize) -> io::Result<ClusterStatus> {
         let answer = Client::of_admin(self.nodes[nth].setup.admin).request("GET", "/cluster/status", b"")?;
         Ok(serde_json::from_slice(&answer.body)?)
@@ -255,7 +255,7 @@ impl Nodes {
         self.servers().map(|server| server.status_kib("VmHWM")).fold(self.peak_kib, u64::max)
     }
 
-    /// The errors in the logs of the nodes: each is something that a person has to look into.
+    /// Returns the error lines in the nodes' logs. Each one needs investigation.
     #[must_use]
     pub fn errors(&self) -> Vec<String> {
         let texts = self.nodes.iter().filter_map(|node| std::fs::read_to_string(&node.log).ok());
@@ -266,7 +266,7 @@ impl Nodes {
         texts.flat_map(errors).collect()
     }
 
-    /// Writes the pages of all admin ports into files in `home`: what the nodes say of themselves before they are stopped.
+    /// Saves the admin pages of all nodes in `home`, to record their state before they are stopped.
     pub fn keep_pages(&self, home: &Path) {
         for (node, id) in self.nodes.iter().zip(1..) {
             for (path, name) in

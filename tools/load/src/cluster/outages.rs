@@ -1,6 +1,6 @@
-//! What is done to a cluster under load: nodes are killed, or packets between them are dropped.
+//! Faults injected into a cluster under load: node crashes and network partitions.
 //!
-//! Invariant: after an outage all nodes serve again and every packet passes. The thread that drives the nodes.
+//! Invariant: after an outage, all nodes serve again and no packets are dropped.
 
 use std::{
     io, thread,
@@ -26,7 +26,7 @@ const WATCH_PAUSE_MS: u64 = 50;
 
 /// An outage that is over.
 pub struct Outage {
-    /// What happened, in words.
+    /// A description of the outage.
     pub what: String,
     /// How many kills or cuts it was.
     pub count: u64,
@@ -36,7 +36,7 @@ fn pause(ms: u64) {
     thread::sleep(Duration::from_millis(ms));
 }
 
-/// The number of a node for people, and whether it leads.
+/// Formats the id of a node, and marks the leader.
 fn name(nth: usize, leader: Option<usize>) -> String {
     format!("node {}{}", nth + 1, if leader == Some(nth) { " (leader)" } else { "" })
 }
@@ -78,8 +78,8 @@ pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
     Ok(Outage { what: dead.iter().map(told).collect::<Vec<_>>().join(", ") + &reads, count: kills })
 }
 
-/// Reads keys again and again while the node `dead` is dead, each for itself, and only those whose primary is another node. Says how many of them never waited
-/// for a takeover, and how long they waited at most.
+/// Reads keys repeatedly and independently while the node `dead` is down, but only keys with
+/// another primary. Reports how many never waited for a failover, and their maximum latency.
 fn watch_reads(nodes: &Nodes, dead: usize, time: Duration) -> String {
     let (begun, at) = (Instant::now(), nodes.living()[0]);
     let of_others = |key: &usize| nodes.primary_of(&format!("k{key}")) != Some(dead);

@@ -1,7 +1,7 @@
-//! Distance between nodes: a relay that passes bytes of TCP connections on late.
+//! A TCP relay that adds network delay between nodes.
 //!
-//! Invariant: bytes keep their order, and the delay does not limit how many are under way. Four threads for each connection; listeners last
-//! as long as the process.
+//! Invariant: bytes keep their order, and the delay does not limit how many are in flight. Each
+//! connection has four threads; listeners last as long as the process.
 
 use std::{
     io::{self, Read, Write},
@@ -39,7 +39,7 @@ impl Relay {
         let address = listener.local_addr()?;
         thread::spawn(move || {
             for near in listener.incoming().flatten() {
-                // After an error the connection is closed, and whoever opened it tries again.
+                // After an error the connection is closed, and the peer reconnects.
                 let _ = TcpStream::connect(to).and_then(|far| relay.join(near, far));
             }
         });

@@ -25,12 +25,12 @@ use crate::{
 pub const BODY: [u8; 1024] = [b'x'; 1024];
 /// Number of keys that each connection writes, one after the other.
 const KEYS: u64 = 100;
-/// Number of rounds whose median is told.
+/// Number of rounds whose median is reported.
 pub const ROUNDS: usize = 5;
 /// How long requests are sent in each round.
 pub const ROUND: Duration = Duration::from_secs(1);
 
-/// What one round of requests took.
+/// Measurements of one round of requests.
 pub struct Round {
     /// Processor time of each server that was watched, for each request, nanoseconds.
     pub cpu_ns: Vec<u64>,
@@ -58,7 +58,7 @@ pub fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAdd
     Ok((server, setup.listen))
 }
 
-/// The median of one figure of all rounds.
+/// Returns the median of one measurement over all rounds.
 pub fn median<R>(rounds: &[R], of: &dyn Fn(&R) -> u64) -> u64 {
     percentile(&mut rounds.iter().map(of).collect::<Vec<_>>(), 500).unwrap_or(0)
 }
@@ -70,7 +70,7 @@ pub fn round(method: &str, at: SocketAddr, connections: usize, watched: &[&Serve
     let begun = Instant::now();
     let send = |connection: usize| {
         let (mut client, mut waits) = (Client::new(at), Vec::new());
-        // What is read was written before.
+        // Every key that is read has been written before.
         while begun.elapsed() < ROUND || (waits.len() as u64) < KEYS {
             let (key, asked) = (waits.len() as u64 % KEYS, Instant::now());
             let answer = client.request(method, &format!("/{BUCKET}/{connection}-{key}"), body)?;

@@ -1,7 +1,7 @@
-//! A cluster of which one member has a slow disk, beside the same cluster while that disk is as fast as the others.
+//! Compares a cluster in which one replica has a slow disk with the same cluster at normal speed.
 //!
-//! Invariant: passes only when the slow member keeps to its memory budget, and all histories are linearizable; without FUSE it
-//! says that it was skipped. One thread drives.
+//! Invariant: passes only when the slow node stays within its memory budget and all histories are
+//! linearizable. Without FUSE, the test is reported as skipped.
 
 use std::{
     io, thread,
@@ -22,7 +22,7 @@ use crate::{
 /// How long each call of the disk takes at least, milliseconds, one after the other. With the last one the member cannot follow: the others
 /// must not need it, and their records for it must not fill its memory or theirs.
 const CALLS_MS: [u64; 3] = [0, 30, 500];
-/// How long the load goes on with each.
+/// Duration of the load at each disk speed.
 const PHASE: Duration = Duration::from_secs(30);
 
 /// The command `cluster --slow`. Returns true; whatever goes wrong is an error.

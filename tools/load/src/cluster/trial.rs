@@ -1,8 +1,8 @@
-//! A trial of a cluster: it forms, clients put load on it while something happens, and at the end every node is asked for every
-//! key.
+//! The harness of a cluster test: forms a cluster, runs clients while faults are injected, and
+//! finally reads every key through every node.
 //!
-//! Invariant: a trial is good only when an order of all operations explains every answer, the nodes list what they return, and
-//! each kept to its memory budget.
+//! Invariant: a run passes only when all histories are linearizable, each node's listing matches
+//! its reads, and each node stayed within its memory budget.
 
 use std::{
     collections::BTreeMap,
@@ -27,9 +27,9 @@ use crate::{
     worker::{BUCKET, Findings, audit_list},
 };
 
-/// Longest time until a node has answered the last reads of all keys.
+/// Timeout for the final reads of all keys through one node.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
-/// After this time the other keys come first.
+/// After this time on one key, the other keys are read first.
 const KEY_MAX: Duration = Duration::from_secs(2);
 
 /// Lines that are printed at once, and kept for a file.
@@ -62,7 +62,7 @@ pub fn form(nodes: &mut Nodes, report: &mut Report) -> io::Result<()> {
     demand(made.is_success(), || format!("the bucket was not made: {}", made.status))
 }
 
-/// Lets clients send requests while `work` goes on.
+/// Runs the clients while `work` runs.
 ///
 /// # Errors
 /// Those of `work`.
@@ -95,8 +95,8 @@ pub fn waits(waits: &[Wait]) -> String {
     format!("p50 {p50:.1}, p99 {p99:.1}, longest {longest:.0} ms")
 }
 
-/// Asks every node for every key, stops the nodes, judges the history of each key and reports. What is needed to look into a
-/// fault is left in `home`. Returns whether the trial was good.
+/// Reads every key through every node, stops the nodes, checks each key's history and reports.
+/// Leaves the files needed for debugging in `home`. Returns whether the run passed.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -142,8 +142,9 @@ fn read_all(nodes: &[SocketAddr], record: &Record) -> Findings {
     })
 }
 
-/// Reads every key at one node, and compares its listing with what it returned, again and again until all is well or [`SETTLE_MAX`] is
-/// over: a group may still be on its way to another primary, and a write that its client gave up may take effect in between.
+/// Reads every key through one node and compares its listing with the results. Repeats until they
+/// match or [`SETTLE_MAX`] has passed, because a PG may still be changing its primary, and an
+/// abandoned write may take effect in between.
 fn read_node(node: SocketAddr, keys: &[String], record: &Record) -> Findings {
     let begun = Instant::now();
     loop {

@@ -1,7 +1,7 @@
-//! What the history of a key says about the cluster, after every node was asked for the key at last.
+//! Classifies consistency violations in the history of a key, which ends with a read through every
+//! node.
 //!
-//! Invariant: a history that some order of its operations explains is never held against the cluster. Pure, but for the file
-//! with a history that is.
+//! Invariant: a linearizable history is never reported as a violation.
 
 use std::{fmt::Write as _, io, path::Path};
 
@@ -14,16 +14,17 @@ use crate::ledger::describe;
 /// Why no order explains the history of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A node returned bytes that nobody wrote.
+    /// A node returned bytes that no client wrote.
     Torn,
-    /// At the end a node lacked a write that had been answered, or had one that others had replaced.
+    /// At the end, a node lacked an acknowledged write or returned an overwritten one.
     Lost,
-    /// A read during the load saw what an answered write had replaced, or went back behind another read.
+    /// A read during the load returned a value that an acknowledged write had replaced, or an older
+    /// value than an earlier read.
     Stale,
 }
 
-/// Judges the operations on a key that had no object at first. Those from `settled` on are the last reads at the nodes. The
-/// number is the time near which the order breaks off.
+/// Checks the operations on a key that initially had no object. Those from `settled` on are the
+/// final reads. An error includes the approximate time of the violation.
 pub fn judge(operations: &[Operation<Held>], settled: u64) -> Result<(), (Fault, u64)> {
     let Err(at) = check(None, operations) else { return Ok(()) };
     let is_write = |one: &Operation<Held>| matches!(one.call, Call::Write(_));
@@ -40,8 +41,8 @@ pub fn judge(operations: &[Operation<Held>], settled: u64) -> Result<(), (Fault,
     Err((fault, at))
 }
 
-/// Judges all keys, and adds what is wrong to the findings of the history. Writes the operations on such a key into a file of
-/// its own in `home`.
+/// Checks all keys and adds violations to the history's findings. Writes the operations of each
+/// failing key to a file in `home`.
 ///
 /// # Errors
 /// When the file cannot be written.

@@ -1,7 +1,8 @@
-//! The hostile side of a overload: connections that send the bytes of an attack and never read an answer.
+//! The attacking side of the overload test: connections that send hostile requests and never read a
+//! response.
 //!
-//! Invariant: a connection that the server closes is replaced by a new one, so that the attack goes on. One thread
-//! for all of them.
+//! Invariant: a connection that the server closes is replaced, so the attack continues. One thread
+//! drives all connections.
 
 use std::{
     io::{self, Write},
@@ -24,14 +25,14 @@ const TURN: Duration = Duration::from_millis(20);
 /// How many new connections replace closed ones in one turn at most. With more, the machine would be busy
 /// with opening connections, and the server's part could not be seen.
 const REMADE_PER_TURN: usize = 50;
-/// Bytes that the kernel keeps for an attacker until the server's side takes them. Attackers have machines of their own, so what waits
-/// there must not fill the memory for sockets on the server's.
+/// Size of an attacker's socket send buffer. Real attackers run on other machines, so their unsent
+/// bytes must not use up the socket memory of the server's machine.
 const SEND_BUFFER: usize = 16 << 10;
 const LARGE: &str = "/overload/large";
 const SMALL: &str = "/overload/small";
-/// A bucket whose policy takes long to judge.
+/// A bucket whose policy is expensive to evaluate.
 const COSTLY: &str = "/overload-costly";
-/// Number of patterns in the policy of [`COSTLY`]: nearly as many as a policy has room for.
+/// Number of patterns in the policy of [`COSTLY`], close to the size limit of a policy.
 const PATTERNS: usize = 350;
 /// Number of keys in one batch of deletions.
 const KEYS: usize = 1_000;
@@ -95,8 +96,8 @@ pub const ATTACKS: &[Attack] = &[
     Attack {
         name: "costly policies",
         first: |client| {
-            // Every pattern of the policy matches this key but for the pattern's end, so the server has to
-            // try every place of the key in vain.
+            // Every pattern of the policy matches this key except for its end, so the server has to
+            // try every position in the key.
             let key = "a".repeat(200);
             let entries = format!("<Object><Key>{key}</Key></Object>").repeat(KEYS);
             let body = format!("<Delete><Quiet>true</Quiet>{entries}</Delete>");
@@ -154,7 +155,7 @@ pub fn prepare(setup: &Setup) -> io::Result<()> {
     Ok(())
 }
 
-/// Figures of an attack that has ended.
+/// Statistics of a finished attack.
 #[derive(Default)]
 pub struct Report {
     /// Number of connections that were open at the end.
@@ -165,7 +166,7 @@ pub struct Report {
     pub bytes: u64,
 }
 
-/// An attack under way.
+/// A running attack.
 pub struct Attackers {
     is_over: Arc<AtomicBool>,
     thread: JoinHandle<Report>,
@@ -200,8 +201,8 @@ struct Connection {
     trickled: Instant,
 }
 
-/// Gives the calling thread the lowest priority: attackers have machines of their own, and take the server's processor time
-/// only by what it does for them.
+/// Gives the calling thread the lowest priority. Real attackers run on other machines, and use the
+/// server's CPU only through their requests.
 fn yield_processor() {
     const LOWEST: i32 = 19;
     rustix::process::nice(LOWEST).expect("every thread may lower its priority");

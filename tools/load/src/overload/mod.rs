@@ -38,7 +38,7 @@ const SLOWER_MAX: u32 = 5;
 const SLOW_ENOUGH: Duration = Duration::from_millis(50);
 /// No single request of the innocent client may take longer, with `--nightly` or without.
 const REQUEST_MAX: Duration = Duration::from_secs(15);
-/// Longest time until the admin port says how the server is: monitoring gives up later.
+/// Timeout for `/health`, shorter than that of typical monitoring.
 const HEALTH_MAX: Duration = Duration::from_secs(10);
 
 /// How long the innocent client's requests of one kind took.

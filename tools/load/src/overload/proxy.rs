@@ -21,8 +21,8 @@ const CONNECTIONS: usize = 8_192;
 pub struct Proxy(Child);
 
 impl Proxy {
-    /// Starts nginx in front of the server at `server`, and returns the address at which nginx listens. Its
-    /// files lie in `home`.
+    /// Starts nginx in front of the server at `server`, with its files in `home`. Returns the
+    /// address on which nginx listens.
     ///
     /// # Errors
     /// When nginx is not installed, or does not listen within 5 seconds.
@@ -64,7 +64,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // nginx is stopped with SIGTERM, because after SIGKILL its worker processes would go on.
+        // nginx is stopped with SIGTERM, because its worker processes would survive SIGKILL.
         let _ = Command::new("kill").arg(self.0.id().to_string()).status();
         let _ = self.0.wait();
     }
