@@ -84,14 +84,14 @@ def policies():
     statement = {"Sid": "read", "Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
                  "Resource": f"arn:aws:s3:::{BUCKET}/public/*"}
     policy = {"Version": "2012-10-17", "Statement": [statement]}
-    check("read by nobody", status(), 403)
+    check("anonymous read denied", status(), 403)
     s3.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps(policy))
-    check("read by everybody", status(), 200)
+    check("anonymous read allowed", status(), 200)
     check("policy", json.loads(s3.get_bucket_policy(Bucket=BUCKET)["Policy"]), policy)
     check("public", s3.get_bucket_policy_status(Bucket=BUCKET)["PolicyStatus"]["IsPublic"], True)
     check("malformed", code_of(s3.put_bucket_policy, Bucket=BUCKET, Policy="{}"), ("MalformedPolicy", 400))
     s3.delete_bucket_policy(Bucket=BUCKET)
-    check("read by nobody again", status(), 403)
+    check("anonymous read denied again", status(), 403)
 
 
 def sizes():

@@ -1,4 +1,4 @@
-"""What the Python client programs share: where the server is, and checks that say what was wrong."""
+"""Shared by the Python client programs: the server address, and checks with descriptive failures."""
 
 import hashlib
 import os

@@ -33,7 +33,7 @@ def refused(what, call, code):
 
 
 def reads(credentials):
-    """What somebody with temporary or permanent credentials reads."""
+    """Reads with temporary or permanent credentials."""
     client = boto3.client(
         "s3",
         aws_access_key_id=credentials["AccessKeyId"],

@@ -13,7 +13,7 @@ from common import *
 
 BUCKET, LOCK, STATE = "lock-race", "env:/prod/terraform.tfstate.tflock", "env:/prod/terraform.tfstate"
 PROCESSES = 4 if QUICK else 8
-# Acquisitions by each process; and races in which all start at once and nobody releases.
+# Acquisitions by each process; and races in which all start at once and none releases.
 TURNS, ROUNDS = (5, 20) if QUICK else (25, 100)
 
 

@@ -39,7 +39,7 @@ m mv "stria/$bucket/copy" "stria/$bucket/moved" >"$dir/mc.out"
 if m stat "stria/$bucket/copy" >"$dir/mc.out" 2>&1; then fail "a key is there after mv"; fi
 head -c 30M "$dir/mc-large" | m pipe "stria/$bucket/piped" >"$dir/mc.out"
 equal "piped" "$(m cat "stria/$bucket/piped" | sha256sum)" "$(head -c 30M "$dir/mc-large" | sha256sum)"
-for key in 'with space' 'plus+plus' 'per%2Fcent' 'umlaut-äöü' 'hash#tag' 'a=b&c=d' 'question?mark' 'star*'; do
+for key in 'with space' 'plus+plus' 'per%2Fcent' 'umlaut-äöü' 'hash#tag' 'a=b&c=d' 'query?mark' 'star*'; do
     echo "$key" >"$dir/mc-key"
     m pipe "stria/$bucket/odd/$key" <"$dir/mc-key" >"$dir/mc.out"
     equal "key '$key'" "$(m cat "stria/$bucket/odd/$key")" "$key"
@@ -51,10 +51,10 @@ curl -sfS -X DELETE --aws-sigv4 "aws:amz:$AWS_DEFAULT_REGION:s3" --user "$AWS_AC
     -H "x-amz-content-sha256: UNSIGNED-PAYLOAD" "$STRIA_ENDPOINT/$bucket?publicAccessBlock="
 m anonymous set download "stria/$bucket/open" >"$dir/mc.out"
 echo open | m pipe "stria/$bucket/open/key" >"$dir/mc.out"
-equal "read by everybody" "$(curl -sfS "$STRIA_ENDPOINT/$bucket/open/key")" open
+equal "anonymous read allowed" "$(curl -sfS "$STRIA_ENDPOINT/$bucket/open/key")" open
 m anonymous get "stria/$bucket/open" | grep -q download || fail "anonymous get"
 m anonymous set none "stria/$bucket/open" >"$dir/mc.out"
-if curl -sfS "$STRIA_ENDPOINT/$bucket/open/key" >"$dir/mc.out" 2>&1; then fail "read by everybody, still"; fi
+if curl -sfS "$STRIA_ENDPOINT/$bucket/open/key" >"$dir/mc.out" 2>&1; then fail "anonymous read still succeeds"; fi
 checks=$((checks + 3))
 m tag set "stria/$bucket/piped" "a=b&c=d" >"$dir/mc.out"
 m tag list --json "stria/$bucket/piped" | grep -q '"c": *"d"' || fail "tags"

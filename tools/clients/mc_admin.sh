@@ -56,7 +56,7 @@ refuses "readonly does not write" "denied\|permission" m cp "$dir/noise" "ann/$b
 refuses "readonly is no administrator" "denied\|permission" a user list ann
 says "user list" "ann" a user list root
 says "user info" "readonly" a user info root ann
-refuses "an unknown user" "does not exist" a user info root nobody
+refuses "an unknown user" "does not exist" a user info root unknown
 does "user disable" a user disable root ann
 refuses "a disabled user cannot sign" "." m cat "ann/$bucket/key"
 says "user list" "disabled" a user list root

@@ -75,7 +75,7 @@ def users(root):
     check("disabled", json.loads(root.user_info("ann"))["status"], "disabled")
     root.user_enable("ann")
     check("enabled", reads("ann", SECRET), b"text")
-    refused("an unknown user", lambda: root.user_info("nobody"), "XMinioAdminNoSuchUser")
+    refused("an unknown user", lambda: root.user_info("unknown"), "XMinioAdminNoSuchUser")
 
 
 def policies(root):

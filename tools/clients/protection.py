@@ -38,7 +38,7 @@ def server_keys():
             check("encryption of the object", {name: got[name] for name in kind}, kind)
             check_bytes(f"{kind['ServerSideEncryption']}, {size} bytes", got["Body"].read(), data)
     check("a key that is not there", refused(s3.put_object, Bucket=PLAIN, Key="k", ServerSideEncryption="aws:kms",
-                                             SSEKMSKeyId="nobody"), 400)
+                                             SSEKMSKeyId="unknown"), 400)
     rule = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "aws:kms", "KMSMasterKeyID": "clients"}}
     s3.put_bucket_encryption(Bucket=PLAIN, ServerSideEncryptionConfiguration={"Rules": [rule]})
     s3.put_object(Bucket=PLAIN, Key="default", Body=b"x")

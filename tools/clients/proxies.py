@@ -75,7 +75,7 @@ def wait_for(port, process):
 
 
 def uses(name, port):
-    """What clients do through a proxy that changes paths, headers or bodies when it is set up wrongly."""
+    """Sends the requests whose paths, headers or bodies a misconfigured proxy would change."""
     for mode in ["when_supported", "when_required"]:
         s3 = boto3.client(
             "s3",
@@ -146,8 +146,8 @@ def main():
         finally:
             process.terminate()
             process.wait()
-    said = subprocess.run([START.__name__, VERSION], capture_output=True, text=True)
-    version = re.search(r"\d+\.\d+\.\d+", said.stdout + said.stderr)
+    output = subprocess.run([START.__name__, VERSION], capture_output=True, text=True)
+    version = re.search(r"\d+\.\d+\.\d+", output.stdout + output.stderr)
     done(version[0], "through this proxy: bodies, metadata, odd keys, presigned URLs, parts, rejected uploads")
 
 

@@ -77,12 +77,12 @@ def push_blob(name, data, step):
     for start in range(0, len(data), step):
         part = data[start:start + step]
         kind = "application/octet-stream"
-        status, headers, said = call("PATCH", headers["Location"], part, Content_Type=kind)
-        check(f"bytes from {start} of {len(data)}: {said!r}", status, 202)
+        status, headers, output = call("PATCH", headers["Location"], part, Content_Type=kind)
+        check(f"bytes from {start} of {len(data)}: {output!r}", status, 202)
     location = headers["Location"]
     url = f"{location}{'&' if '?' in location else '?'}digest={digest(data)}"
-    status, _, said = call("PUT", url, b"")
-    check(f"a blob of {len(data)}: {said!r}", status, 201)
+    status, _, output = call("PUT", url, b"")
+    check(f"a blob of {len(data)}: {output!r}", status, 201)
 
 
 def push_image(name, tag, layers):
@@ -98,8 +98,8 @@ def push_image(name, tag, layers):
         "schemaVersion": 2, "mediaType": MANIFEST, "config": described(config, "config.v1+json"),
         "layers": [described(layer, "layer.v1.tar") for layer in layers],
     }).encode()
-    status, _, said = call("PUT", f"/v2/{name}/manifests/{tag}", manifest, Content_Type=MANIFEST)
-    check(f"a manifest: {said!r}", status, 201)
+    status, _, output = call("PUT", f"/v2/{name}/manifests/{tag}", manifest, Content_Type=MANIFEST)
+    check(f"a manifest: {output!r}", status, 201)
     return manifest
 
 

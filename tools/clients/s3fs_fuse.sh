@@ -20,7 +20,7 @@ attach() {
 }
 detach() { fusermount -u "$mount" || umount "$mount"; }
 trap 'mountpoint -q "$mount" && umount -l "$mount"' EXIT
-# Mounts the bucket anew, so that what was written before comes from the server and not from a cache.
+# Remounts the bucket, so that earlier writes are read from the server and not from a cache.
 again() { detach && attach; }
 
 tree "$dir/s3fs" 100

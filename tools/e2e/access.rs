@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The canonical id under which unsigned requests own objects, as a grantee.
-const NOBODY: &str = "id=65a011a29cdf8ec533ec3d1ccaae921c";
+const ANONYMOUS_ID: &str = "id=65a011a29cdf8ec533ec3d1ccaae921c";
 const ALL_USERS: &str = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
 
 /// Creates a bucket of alice's whose objects belong to their writers. Public access is blocked, as in every new
@@ -23,15 +23,15 @@ fn policy(port: u16, statements: &str) {
     alice(put("/bkt?policy", text)).send_to(port).expect(204);
 }
 
-/// A former bug: unsigned requests own objects under a canonical id, and a grant to this id was not seen as
+/// Regression: unsigned requests own objects under a canonical id, and a grant to this id was not seen as
 /// public, so it passed all four switches of the public access block.
 #[test]
-fn the_id_of_nobody_is_a_name_for_everybody() {
+fn grant_to_the_anonymous_id_counts_as_public() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::configured(folder.path(), acls::FILE, &[]);
     let port = server.ports.s3;
     blocked(port, "/bkt");
-    let grants = |request: Request| alice(request.with("x-amz-grant-read", NOBODY)).send_to(port);
+    let grants = |request: Request| alice(request.with("x-amz-grant-read", ANONYMOUS_ID)).send_to(port);
     grants(put("/bkt/k", "x")).expect_error(403, "AccessDenied");
     grants(put("/bkt?acl", "")).expect_error(403, "AccessDenied");
     grants(put("/other", "").with("x-amz-object-ownership", "ObjectWriter"))
@@ -53,7 +53,7 @@ fn the_id_of_nobody_is_a_name_for_everybody() {
 /// checking the bucket policy or public access block. It also returned 200 to a request for Object
 /// Lock, which the bucket did not have.
 #[test]
-fn making_a_bucket_again_is_judged_as_a_change() {
+fn recreating_a_bucket_is_authorized_as_a_change() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::configured(folder.path(), acls::FILE, &[]);
     let port = server.ports.s3;
@@ -74,7 +74,7 @@ fn making_a_bucket_again_is_judged_as_a_change() {
 /// Regression: with a repeated header, policies evaluated the first value, but the server used
 /// both.
 #[test]
-fn all_lines_of_a_header_are_judged() {
+fn all_values_of_a_repeated_header_are_authorized() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = acls::classic(folder.path());
     let port = server.ports.s3;
@@ -94,7 +94,7 @@ fn all_lines_of_a_header_are_judged() {
 /// Regression: only a caller who may list a bucket may learn that a key is missing (404 instead of
 /// 403). With `?prefix=home/` in a GetObject, permission to list `home/` was enough for any key.
 #[test]
-fn parameters_of_listings_say_nothing_about_a_read() {
+fn listing_parameters_do_not_affect_get_authorization() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = acls::classic(folder.path());
     let port = server.ports.s3;
@@ -111,9 +111,9 @@ fn parameters_of_listings_say_nothing_about_a_read() {
     }
 }
 
-/// A former bug: CopyObject took over tags from its source that the policy forbids to write.
+/// Regression: CopyObject took over tags from its source that the policy forbids to write.
 #[test]
-fn tags_that_a_copy_brings_are_judged() {
+fn tags_inherited_by_a_copy_are_authorized() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = acls::classic(folder.path());
     let port = server.ports.s3;
@@ -129,10 +129,10 @@ fn tags_that_a_copy_brings_are_judged() {
     alice(copy().with("x-amz-tagging-directive", "REPLACE")).send_to(port).expect(200);
 }
 
-/// Two former bugs: identities with an empty `account` in the configuration counted as one account, and an
+/// Two regressions: identities with an empty `account` in the configuration counted as one account, and an
 /// identity lost its buckets when it got a new access key.
 #[test]
-fn identities_are_names_not_keys() {
+fn policies_match_identity_names_not_access_keys() {
     let folder = tempfile::tempdir().expect("a directory");
     let file = |key: &str| {
         let identity = |name: &str, key: &str| {
@@ -145,30 +145,30 @@ fn identities_are_names_not_keys() {
     let server = Server::configured(folder.path(), &file("AKEVE"), &[]);
     let port = server.ports.s3;
     get("/").by("AKEVE", "a-secret").send_to(port).expect(200);
-    put("/hers", "").by("AKEVE", "a-secret").send_to(port).expect(200);
-    put("/hers/k", "x").by("AKEVE", "a-secret").send_to(port).expect(200);
-    get("/hers/k").by("AKFRED", "a-secret").send_to(port).expect_error(403, "AccessDenied");
+    put("/alices", "").by("AKEVE", "a-secret").send_to(port).expect(200);
+    put("/alices/k", "x").by("AKEVE", "a-secret").send_to(port).expect(200);
+    get("/alices/k").by("AKFRED", "a-secret").send_to(port).expect_error(403, "AccessDenied");
     server.stop();
     let server = Server::configured(folder.path(), &file("AKEVE2"), &[]);
     let port = server.ports.s3;
-    get("/hers/k").by("AKEVE2", "a-secret").send_to(port).expect(200).expect_body(b"x");
-    assert_eq!(elements(&get("/").by("AKEVE2", "a-secret").send_to(port).text(), "Name"), ["hers"]);
+    get("/alices/k").by("AKEVE2", "a-secret").send_to(port).expect(200).expect_body(b"x");
+    assert_eq!(elements(&get("/").by("AKEVE2", "a-secret").send_to(port).text(), "Name"), ["alices"]);
     assert_eq!(
         elements(&get("/").send_to(port).expect(200).text(), "Name"),
-        ["hers"],
+        ["alices"],
         "the operator sees all"
     );
     server.stop();
     // Identity `eve` joins an account, and keeps her bucket.
     let joined = file("AKEVE2").replacen("account = \"\"", "account = \"123456789012\"", 1);
     let server = Server::configured(folder.path(), &joined, &[]);
-    get("/hers/k").by("AKEVE2", "a-secret").send_to(server.ports.s3).expect(200).expect_body(b"x");
+    get("/alices/k").by("AKEVE2", "a-secret").send_to(server.ports.s3).expect(200).expect_body(b"x");
 }
 
 /// Regression: a document was parsed before the request was authorized, so any client could keep a
 /// core busy for a second with 2 MB of XML.
 #[test]
-fn a_document_is_not_parsed_before_its_sender_may_send_it() {
+fn document_is_authorized_before_it_is_parsed() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::configured(folder.path(), acls::FILE, &[]);
     let port = server.ports.s3;
@@ -188,7 +188,7 @@ fn a_document_is_not_parsed_before_its_sender_may_send_it() {
 /// Regression: a policy with a condition on the new tags denied all of them, because it was
 /// evaluated only before the tags were read from the body.
 #[test]
-fn new_tags_are_judged_once_they_are_known() {
+fn new_tags_are_authorized_after_the_body_is_read() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::configured(folder.path(), acls::FILE, &[]);
     let port = server.ports.s3;
@@ -225,19 +225,19 @@ fn new_tags_are_judged_once_they_are_known() {
     copy("/bkt/k").with("x-amz-tagging-directive", "REPLACE").send_to(port).expect_error(403, "AccessDenied");
 }
 
-/// A former bug: a bucket with Requester Pays also answered unsigned requests, and requests without
+/// Regression: a bucket with Requester Pays also answered unsigned requests, and requests without
 /// `x-amz-request-payer`.
 #[test]
-fn requesters_agree_to_pay() {
+fn requester_pays_needs_the_payer_header() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = acls::classic(folder.path());
     let port = server.ports.s3;
     alice(put("/bkt", "").with("x-amz-acl", "public-read")).send_to(port).expect(200);
     alice(put("/bkt/k", "x").with("x-amz-acl", "public-read")).send_to(port).expect(200);
-    bob(put("/his", "")).send_to(port).expect(200);
+    bob(put("/bobs", "")).send_to(port).expect(200);
     let payment = "<RequestPaymentConfiguration><Payer>Requester</Payer></RequestPaymentConfiguration>";
     alice(put("/bkt?requestPayment", payment)).send_to(port).expect(200);
-    let copy = || put("/his/k", "").with("x-amz-copy-source", "/bkt/k");
+    let copy = || put("/bobs/k", "").with("x-amz-copy-source", "/bkt/k");
     for request in [get("/bkt/k"), get("/bkt"), copy()] {
         bob(request.clone()).send_to(port).expect_error(403, "AccessDenied");
         let agreed = request.with("x-amz-request-payer", "requester");
@@ -253,24 +253,24 @@ fn requesters_agree_to_pay() {
 /// A copy needs the permission to read its source, in whatever way the request names the source, and also when
 /// the policy of the source's bucket has a condition on tags, which are known late.
 #[test]
-fn nobody_copies_what_he_may_not_read() {
+fn copy_needs_read_permission_on_the_source() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::configured(folder.path(), acls::FILE, &[]);
     let port = server.ports.s3;
-    alice(put("/hers", "")).send_to(port).expect(200);
-    alice(put("/hers/secret", "x")).send_to(port).expect(200);
+    alice(put("/alices", "")).send_to(port).expect(200);
+    alice(put("/alices/secret", "x")).send_to(port).expect(200);
     let waits = r#"{"Version": "2012-10-17", "Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject*",
         "Resource": "arn:aws:s3:::hers/*", "Condition": {"StringEquals": {"s3:RequestObjectTag/a": "1"}}}}"#;
-    alice(put("/hers?policy", waits)).send_to(port).expect(204);
+    alice(put("/alices?policy", waits)).send_to(port).expect(204);
     for key in ["secret", "missing"] {
-        bob(put(&format!("/hers/{key}?tagging"), "x")).send_to(port).expect_error(403, "AccessDenied");
+        bob(put(&format!("/alices/{key}?tagging"), "x")).send_to(port).expect_error(403, "AccessDenied");
     }
-    bob(put("/his", "")).send_to(port).expect(200);
-    bob(put("/his/own", "y")).send_to(port).expect(200);
-    let upload = bob(post("/his/parts?uploads", "")).send_to(port).expect(200).element("UploadId");
-    let part = format!("/his/parts?partNumber=1&uploadId={}", upload.expect("an id"));
-    for source in ["/hers/secret", "hers%2Fsecret", "%2fhers/secret", "/hers/secret?versionId=null"] {
-        for target in ["/his/copy", &part] {
+    bob(put("/bobs", "")).send_to(port).expect(200);
+    bob(put("/bobs/own", "y")).send_to(port).expect(200);
+    let upload = bob(post("/bobs/parts?uploads", "")).send_to(port).expect(200).element("UploadId");
+    let part = format!("/bobs/parts?partNumber=1&uploadId={}", upload.expect("an id"));
+    for source in ["/alices/secret", "hers%2Fsecret", "%2fhers/secret", "/alices/secret?versionId=null"] {
+        for target in ["/bobs/copy", &part] {
             let request = bob(put(target, "").with("x-amz-copy-source", source));
             request.send_to(port).expect_error(403, "AccessDenied");
             unsigned(port, &request.presigned()).expect_error(403, "AccessDenied");
@@ -278,9 +278,9 @@ fn nobody_copies_what_he_may_not_read() {
             let source = source.replace('%', "%25").replace('?', "%3F").replace('=', "%3D");
             let named = bob(put(&format!("{target}{mark}x-amz-copy-source={source}"), "")).presigned();
             unsigned(port, &named).expect_error(403, "AccessDenied");
-            let twice = named.with("x-amz-copy-source", "/his/own");
+            let twice = named.with("x-amz-copy-source", "/bobs/own");
             assert!(unsigned(port, &twice).status >= 400, "a header that is not signed");
         }
     }
-    assert_eq!(elements(&bob(get("/his")).send_to(port).expect(200).text(), "Key"), ["own"]);
+    assert_eq!(elements(&bob(get("/bobs")).send_to(port).expect(200).text(), "Key"), ["own"]);
 }

@@ -37,12 +37,12 @@ pub fn bob(request: Request) -> Request {
 }
 
 /// Sends an anonymous request.
-pub fn unsigned(port: u16, request: &Request) -> Answer {
+pub fn unsigned(port: u16, request: &Request) -> Response {
     let (head, body) = request.unsigned_parts();
     let mut connection = Connection::open_to(port);
     connection.write(&head);
     connection.write(&body);
-    connection.answer(request.method)
+    connection.response(request.method)
 }
 
 fn policy(owner: &str, grants: &[(&str, &str)]) -> String {
@@ -58,7 +58,7 @@ fn policy(owner: &str, grants: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn lists_are_kept_and_given_back() {
+fn acls_round_trip() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = classic(folder.path());
     let port = server.ports.s3;
@@ -80,7 +80,7 @@ fn lists_are_kept_and_given_back() {
         assert_eq!(elements(&text, "DisplayName"), ["Alice", "bob", "bob"]);
         alice(put(target, read().body)).send_to(port).expect(200);
         alice(put(target, policy("b0b", &all))).send_to(port).expect_error(403, "AccessDenied");
-        let stranger = policy("a11ce", &[("<ID>nobody</ID>", "READ")]);
+        let stranger = policy("a11ce", &[("<ID>unknown</ID>", "READ")]);
         alice(put(target, stranger)).send_to(port).expect_error(400, "InvalidArgument");
         let unknown = policy("a11ce", &[("<EmailAddress>x@y</EmailAddress>", "READ")]);
         alice(put(target, unknown)).send_to(port).expect_error(400, "UnresolvableGrantByEmailAddress");
@@ -104,7 +104,7 @@ fn lists_are_kept_and_given_back() {
 }
 
 #[test]
-fn lists_come_with_writes() {
+fn writes_accept_acl_headers() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = classic(folder.path());
     let port = server.ports.s3;
@@ -169,13 +169,13 @@ fn objects_belong_to_their_writers() {
     let server = classic(folder.path());
     let port = server.ports.s3;
     alice(put("/bkt", "").with("x-amz-acl", "public-read-write")).send_to(port).expect(200);
-    bob(put("/bkt/his", "x")).send_to(port).expect(200);
-    bob(get("/bkt/his")).send_to(port).expect(200);
-    alice(get("/bkt/his")).send_to(port).expect_error(403, "AccessDenied");
-    alice(put("/bkt/his?acl", "").with("x-amz-acl", "private"))
+    bob(put("/bkt/bobs", "x")).send_to(port).expect(200);
+    bob(get("/bkt/bobs")).send_to(port).expect(200);
+    alice(get("/bkt/bobs")).send_to(port).expect_error(403, "AccessDenied");
+    alice(put("/bkt/bobs?acl", "").with("x-amz-acl", "private"))
         .send_to(port)
         .expect_error(403, "AccessDenied");
-    assert_eq!(bob(get("/bkt/his?acl")).send_to(port).expect(200).element("ID").as_deref(), Some("b0b"));
+    assert_eq!(bob(get("/bkt/bobs?acl")).send_to(port).expect(200).element("ID").as_deref(), Some("b0b"));
     let shared = || put("/bkt/shared", "x").with("x-amz-acl", "bucket-owner-full-control");
     let owner = || alice(get("/bkt/shared?acl")).send_to(port).expect(200).element("ID").expect("an owner");
     bob(shared()).send_to(port).expect(200);
@@ -194,15 +194,15 @@ fn objects_belong_to_their_writers() {
     controls("BucketOwnerEnforced").expect_error(400, "InvalidBucketAclWithObjectOwnership");
     alice(put("/bkt?acl", "").with("x-amz-acl", "private")).send_to(port).expect(200);
     controls("BucketOwnerEnforced").expect(200);
-    alice(get("/bkt/his")).send_to(port).expect(200);
-    bob(get("/bkt/his")).send_to(port).expect_error(403, "AccessDenied");
-    get("/bkt/his").send_to(port).expect(200);
+    alice(get("/bkt/bobs")).send_to(port).expect(200);
+    bob(get("/bkt/bobs")).send_to(port).expect_error(403, "AccessDenied");
+    get("/bkt/bobs").send_to(port).expect(200);
 }
 
-/// A former bug: ListParts named the writer as the owner, although the object will belong to the bucket's
+/// Regression: ListParts named the writer as the owner, although the object will belong to the bucket's
 /// owner.
 #[test]
-fn an_upload_into_the_bucket_of_another() {
+fn multipart_upload_into_another_accounts_bucket() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = classic(folder.path());
     let port = server.ports.s3;
@@ -222,7 +222,7 @@ fn an_upload_into_the_bucket_of_another() {
 }
 
 #[test]
-fn a_delete_marker_belongs_to_whoever_put_it() {
+fn delete_marker_belongs_to_its_creator() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = classic(folder.path());
     let port = server.ports.s3;
@@ -239,7 +239,7 @@ fn a_delete_marker_belongs_to_whoever_put_it() {
 }
 
 #[test]
-fn what_is_blocked_is_not_public() {
+fn public_access_block_overrides_acls() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = classic(folder.path());
     let port = server.ports.s3;
@@ -274,7 +274,7 @@ fn what_is_blocked_is_not_public() {
 }
 
 #[test]
-fn who_may_not_list_is_not_told_what_is_missing() {
+fn missing_keys_are_hidden_without_list_permission() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = classic(folder.path());
     let port = server.ports.s3;
@@ -306,7 +306,7 @@ fn who_may_not_list_is_not_told_what_is_missing() {
 }
 
 #[test]
-fn new_buckets_are_closed_by_default() {
+fn new_buckets_are_private_by_default() {
     let bucket = bucket("closed-by-default");
     let read = |name: &str| get(&format!("{bucket}?{name}")).expect(200).text();
     assert!(read("ownershipControls").contains("<ObjectOwnership>BucketOwnerEnforced</ObjectOwnership>"));

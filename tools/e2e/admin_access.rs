@@ -38,10 +38,10 @@ fn proxy(port: u16, header: &'static str) -> (u16, mpsc::Receiver<String>) {
 fn send(port: u16, request: &str) -> u16 {
     let mut connection = Connection::open_to(port);
     connection.write(request.as_bytes());
-    connection.answer("GET").status
+    connection.response("GET").status
 }
 
-fn order_as_root(port: u16, path: &str) -> u16 {
+fn command_as_root(port: u16, path: &str) -> u16 {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
     client::request_signed(([127, 0, 0, 1], port).into(), "POST", path, &root).expect("a response").0
 }
@@ -67,7 +67,7 @@ fn other_machines_need_a_signature_for_all_but_health_and_metrics() {
     assert_eq!(status("GET /top", "accept: */*"), 200, "from this machine");
 
     let (remote, requests) = proxy(server.ports.admin, "x-forwarded-for: 192.0.2.7\r\n");
-    assert_eq!(order_as_root(remote, "/scrub/light"), 202);
+    assert_eq!(command_as_root(remote, "/scrub/light"), 202);
     assert_eq!(send(remote, &requests.recv().expect("overheard")), 409, "a replay");
 
     let backup = folder.path().join("backup");
@@ -91,12 +91,12 @@ fn other_machines_need_a_signature_for_all_but_health_and_metrics() {
 }
 
 #[test]
-fn a_request_for_a_join_token_works_once() {
+fn join_token_request_cannot_be_replayed() {
     let nodes = Nodes::new();
     let [one, two, _three] = nodes.start_three();
     for (header, first) in [("", 200), ("x-forwarded-for: 192.0.2.7\r\n", 403)] {
         let (port, requests) = proxy(one.ports.admin, header);
-        assert_eq!(order_as_root(port, "/cluster/token"), first);
+        assert_eq!(command_as_root(port, "/cluster/token"), first);
         let overheard = requests.recv().expect("overheard");
         assert_eq!([&one, &two].map(|node| send(node.ports.admin, &overheard)), [409, 409]);
     }

@@ -20,7 +20,7 @@ fn names(lines: &[Value]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn refusals_and_changes_are_in_it_and_nothing_else() {
+fn audit_log_records_only_denials_and_changes() {
     let folder = tempfile::tempdir().expect("a directory");
     let log = folder.path().join("audit");
     let server =
@@ -30,7 +30,7 @@ fn refusals_and_changes_are_in_it_and_nothing_else() {
     let mut connection = Connection::open_to(port);
     let mut ask = |request: &Request, status: u16| {
         connection.write(&request.bytes());
-        connection.answer(request.method).expect(status);
+        connection.response(request.method).expect(status);
     };
     ask(&put("/audited", ""), 200);
     ask(&put("/audited/object", "text"), 200);
@@ -40,13 +40,13 @@ fn refusals_and_changes_are_in_it_and_nothing_else() {
     ask(&put("/audited?tagging", tags), 204);
     ask(&get("/audited?tagging"), 200);
     ask(&delete("/audited/object"), 204);
-    ask(&get("/audited/object").by("AKNOBODY", "wrong"), 403);
+    ask(&get("/audited/object").by("AKUNKNOWN", "wrong"), 403);
     ask(&delete("/audited"), 204);
     let all = read(&lines(&log, 4));
     let wanted =
         [("CreateBucket", 200), ("PutBucketTagging", 204), ("GetObject", 403), ("DeleteBucket", 204)];
     assert_eq!(names(&all), wanted.map(|(name, status)| (name.to_owned(), status)));
-    assert_eq!(all[2]["access_key"], "AKNOBODY");
+    assert_eq!(all[2]["access_key"], "AKUNKNOWN");
 }
 
 /// Accepts one POST and responds with this status. Returns the request body.
@@ -66,13 +66,13 @@ fn take(listener: &TcpListener, status: u16) -> String {
     assert!(head.starts_with("POST /in?a=b HTTP/1.1\r\n"), "{head}");
     let mut body = vec![0; length];
     reader.read_exact(&mut body).expect("a body");
-    let answer = format!("HTTP/1.1 {status} x\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-    reader.get_mut().write_all(answer.as_bytes()).expect("answered");
+    let response = format!("HTTP/1.1 {status} x\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+    reader.get_mut().write_all(response.as_bytes()).expect("answered");
     String::from_utf8(body).expect("UTF-8")
 }
 
 #[test]
-fn a_collector_gets_lines_again_until_it_takes_them() {
+fn delivery_to_a_collector_is_retried() {
     let folder = tempfile::tempdir().expect("a directory");
     let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let url = format!("http://{}/in?a=b", listener.local_addr().expect("an address"));

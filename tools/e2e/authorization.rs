@@ -132,10 +132,10 @@ fn locks_have_the_same_conditions_sessions_and_rates_on_both_ports() {
     let claims =
         || routes.map(|(port, path)| lock("POST", format!("{path}/job?owner=a&lease=600")).send_to(port));
     let allow = statement("Allow", "stria:UseLock", "arn:stria:stria:::lock/job");
-    assert_eq!(claims().map(|answer| answer.status), [403, 403]);
+    assert_eq!(claims().map(|response| response.status), [403, 403]);
     put_aws_policy(port, allow.clone());
     let tickets =
-        claims().map(|answer| serde_json::from_slice::<Value>(&answer.expect(200).body).expect("JSON"));
+        claims().map(|response| serde_json::from_slice::<Value>(&response.expect(200).body).expect("JSON"));
     assert_eq!(tickets[0]["ticket"], tickets[1]["ticket"], "both ports serve the same locks");
     let session = TemporaryKey::of(&ann.send(port, iam("Action=GetSessionToken")).expect(200));
     for (port, path) in routes {
@@ -148,7 +148,7 @@ fn locks_have_the_same_conditions_sessions_and_rates_on_both_ports() {
     ] {
         let deny = json!({ "Effect": "Deny", "Action": "*", "Resource": "*", "Condition": condition });
         put_aws_policy(port, json!([allow, deny]));
-        assert_eq!(claims().map(|answer| answer.status), [403, 403], "{condition}");
+        assert_eq!(claims().map(|response| response.status), [403, 403], "{condition}");
     }
     limit_to_one_request_a_second(port, ann);
     for (port, path) in routes {
@@ -190,7 +190,7 @@ fn a_policy_from_minio_keeps_its_semantics_across_a_restart() {
 }
 
 #[test]
-fn permission_to_write_is_no_permission_to_publish() {
+fn write_permission_does_not_allow_public_acls() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--bucket-defaults", "classic"]);
     let (port, ann) = (server.ports.s3, create_ann(server.ports.s3));
@@ -208,7 +208,7 @@ fn permission_to_write_is_no_permission_to_publish() {
 }
 
 #[test]
-fn minio_policies_list_the_buckets_that_they_open() {
+fn minio_policies_list_the_buckets_they_grant_access_to() {
     let (_folder, server) = start();
     let (port, ann) = (server.ports.s3, create_ann(server.ports.s3));
     put("/other", "").send_to(port).expect(200);

@@ -29,8 +29,8 @@ fn stria(args: &[&str], data: &Path) -> Command {
 /// Runs a command; returns its exit code and what it printed.
 fn run(command: &mut Command) -> (i32, String) {
     let out = command.output().expect("it runs");
-    let said = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
-    (out.status.code().expect("it ended by itself"), said)
+    let output = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
+    (out.status.code().expect("an exit code"), output)
 }
 
 fn text(path: &Path) -> &str {
@@ -49,17 +49,17 @@ fn write_all(port: u16, round: u64) {
 /// Checks that every object exists, is intact, and was written in this round or a later one.
 fn read_all(port: u16, round_min: u64) {
     for nth in 0..LARGE + SMALL {
-        let answer = get(&format!("/kept/{nth}")).send_to(port).expect(200);
+        let response = get(&format!("/kept/{nth}")).send_to(port).expect(200);
         let round: u64 =
-            answer.header("x-amz-meta-round").expect("written with it").parse().expect("a number");
+            response.header("x-amz-meta-round").expect("written with it").parse().expect("a number");
         assert!(round >= round_min, "object {nth} of round {round}");
         let bytes = if nth < LARGE { LARGE_BYTES } else { 3_000 };
-        answer.expect_body(&body(bytes, round * 1_000 + nth as u64));
+        response.expect_body(&body(bytes, round * 1_000 + nth as u64));
     }
 }
 
 #[test]
-fn a_copy_of_a_served_store_is_whole_while_writes_go_on() {
+fn online_backup_is_consistent_under_writes() {
     let folder = tempfile::tempdir().expect("a directory");
     let copy = folder.path().join("copy");
     let server = Server::start(&folder.path().join("data"));
@@ -68,7 +68,7 @@ fn a_copy_of_a_served_store_is_whole_while_writes_go_on() {
     write_all(port, 1);
     write_all(port, 2);
     let is_done = AtomicBool::new(false);
-    let (code, said) = scope(|scope| {
+    let (code, output) = scope(|scope| {
         scope.spawn(|| {
             for round in 3.. {
                 if is_done.load(Relaxed) {
@@ -82,11 +82,11 @@ fn a_copy_of_a_served_store_is_whole_while_writes_go_on() {
         is_done.store(true, Relaxed);
         done
     });
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("\"has_encryption_keys\": true"), "{said}");
-    assert!(said.contains("\"has_credentials\": false"), "root's come from the environment: {said}");
-    let (code, said) = run(&mut stria(&["fsck"], &copy));
-    assert_eq!(code, 0, "{said}");
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("\"has_encryption_keys\": true"), "{output}");
+    assert!(output.contains("\"has_credentials\": false"), "root's come from the environment: {output}");
+    let (code, output) = run(&mut stria(&["fsck"], &copy));
+    assert_eq!(code, 0, "{output}");
     let has_holes = || {
         let volumes = crate::scrub::volumes(&copy).into_iter().map(|path| path.metadata().expect("a volume"));
         volumes.filter(|volume| volume.blocks() * 512 < volume.len()).count() > 0
@@ -95,35 +95,35 @@ fn a_copy_of_a_served_store_is_whole_while_writes_go_on() {
     let copied = Server::start(&copy);
     assert!(!has_holes(), "a store that is served has its space");
     read_all(copied.ports.s3, 2);
-    put("/kept/more", "goes on").send_to(copied.ports.s3).expect(200);
+    put("/kept/more", "still writable").send_to(copied.ports.s3).expect(200);
     copied.stop();
     read_all(port, 3);
     server.stop();
 }
 
 #[test]
-fn a_stopped_store_is_copied_too_and_nothing_is_overwritten() {
+fn offline_backup_works_and_overwrites_nothing() {
     let folder = tempfile::tempdir().expect("a directory");
     let (data, copy) = (folder.path().join("data"), folder.path().join("copy"));
-    let (code, said) = run(&mut stria(&["backup", text(&copy)], &data));
-    assert!(code == 1 && said.contains("holds no store") && !copy.exists(), "{said}");
+    let (code, output) = run(&mut stria(&["backup", text(&copy)], &data));
+    assert!(code == 1 && output.contains("holds no store") && !copy.exists(), "{output}");
     let server = Server::start(&data);
     put("/kept", "").send_to(server.ports.s3).expect(200);
     write_all(server.ports.s3, 1);
     // The server is killed instead of stopped, so that the copy has a log to replay.
     drop(server);
-    let (code, said) = run(&mut stria(&["backup", text(&copy)], &data));
-    assert!(code == 0 && said.contains("stria serve --data"), "{said}");
-    assert!(said.contains("not included    the server's options and root's credentials"), "{said}");
-    let (code, said) = run(&mut stria(&["backup", text(&copy)], &data));
-    assert!(code == 1 && said.contains("is not empty"), "{said}");
+    let (code, output) = run(&mut stria(&["backup", text(&copy)], &data));
+    assert!(code == 0 && output.contains("stria serve --data"), "{output}");
+    assert!(output.contains("not included    the server's options and root's credentials"), "{output}");
+    let (code, output) = run(&mut stria(&["backup", text(&copy)], &data));
+    assert!(code == 1 && output.contains("is not empty"), "{output}");
     let server = Server::start(&copy);
     read_all(server.ports.s3, 1);
     server.stop();
 }
 
 #[test]
-fn a_backup_that_was_broken_off_is_no_store() {
+fn interrupted_backup_is_rejected_as_a_store() {
     let folder = tempfile::tempdir().expect("a directory");
     let (data, copy) = (folder.path().join("data"), folder.path().join("copy"));
     let server = Server::start(&data);
@@ -138,8 +138,8 @@ fn a_backup_that_was_broken_off_is_no_store() {
     }
     slow.kill().expect("killed");
     slow.wait().expect("ended");
-    let said = refused(&mut command(Ports::free(), &copy));
-    assert!(said.contains("is an incomplete backup"), "{said}");
+    let output = refused(&mut command(Ports::free(), &copy));
+    assert!(output.contains("is an incomplete backup"), "{output}");
     write_all(server.ports.s3, 2);
     read_all(server.ports.s3, 2);
     server.stop();
@@ -169,7 +169,7 @@ fn change_buckets(port: u16, writer: usize, rounds: &AtomicU64, is_done: &Atomic
 
 /// Checks that a bucket of a copied store is as it was at some moment: it has its tags or none, and its object or none.
 /// Returns whether it has both.
-fn is_whole(port: u16, name: &str) -> bool {
+fn is_complete(port: u16, name: &str) -> bool {
     let round: u64 = name.rsplit('-').next().and_then(|round| round.parse().ok()).expect("a round");
     let (tagged, found) =
         (get(&format!("/{name}?tagging")).send_to(port), get(&format!("/{name}/object")).send_to(port));
@@ -180,14 +180,14 @@ fn is_whole(port: u16, name: &str) -> bool {
     if !are_missing[1] {
         found.expect(200).expect_body(&body(LARGE_BYTES, round));
     }
-    put(&format!("/{name}/more"), "goes on").send_to(port).expect(200);
+    put(&format!("/{name}/more"), "still writable").send_to(port).expect(200);
     are_missing == [false, false]
 }
 
 /// Regression: a backup restarted whenever buckets changed while it copied them, and finally
 /// failed.
 #[test]
-fn a_copy_has_each_bucket_as_before_or_as_after_a_change() {
+fn backup_captures_bucket_changes_atomically() {
     /// So many clients that hardly a moment passes without a change.
     const TAGGERS: u64 = 4;
     let folder = tempfile::tempdir().expect("a directory");
@@ -197,7 +197,7 @@ fn a_copy_has_each_bucket_as_before_or_as_after_a_change() {
     put("/kept", "").send_to(port).expect(200);
     write_all(port, 1);
     let (rounds, is_done) = ([const { AtomicU64::new(0) }; 3], AtomicBool::new(false));
-    let (before, (code, said)) = scope(|scope| {
+    let (before, (code, output)) = scope(|scope| {
         for (writer, rounds) in rounds.iter().enumerate() {
             let is_done = &is_done;
             scope.spawn(move || change_buckets(port, writer, rounds, is_done));
@@ -217,12 +217,12 @@ fn a_copy_has_each_bucket_as_before_or_as_after_a_change() {
         is_done.store(true, Relaxed);
         (before, done)
     });
-    assert_eq!(code, 0, "{said}");
+    assert_eq!(code, 0, "{output}");
     server.stop();
     let logged = std::fs::read_to_string(&log).expect("the log");
     assert_eq!(logged.matches("backup started").count(), 1, "{logged}");
-    let (code, said) = run(&mut stria(&["fsck"], &copy));
-    assert_eq!(code, 0, "{said}");
+    let (code, output) = run(&mut stria(&["fsck"], &copy));
+    assert_eq!(code, 0, "{output}");
     let copied = Server::start(&copy);
     let port = copied.ports.s3;
     read_all(port, 1);
@@ -230,7 +230,7 @@ fn a_copy_has_each_bucket_as_before_or_as_after_a_change() {
     assert!(value.parse::<u64>().is_ok_and(|writer| writer < TAGGERS), "{value}");
     let mut names = elements(&get("/").send_to(port).expect(200).text(), "Name");
     names.retain(|name| name != "kept");
-    let whole: BTreeSet<&String> = names.iter().filter(|name| is_whole(port, name)).collect();
+    let whole: BTreeSet<&String> = names.iter().filter(|name| is_complete(port, name)).collect();
     for (writer, before) in before.into_iter().enumerate() {
         for round in 1..=before {
             assert!(whole.contains(&format!("stays-{writer}-{round}")), "{whole:?}");

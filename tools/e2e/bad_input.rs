@@ -5,25 +5,25 @@ use std::thread;
 
 use crate::client::*;
 
-/// Sends bytes and closes the sending direction. Returns the status of the answer, or `None` when the server
+/// Sends bytes and closes the sending direction. Returns the status of the response, or `None` when the server
 /// closed the connection without one.
-fn maltreat(bytes: &[u8]) -> Option<u16> {
+fn send_raw(bytes: &[u8]) -> Option<u16> {
     let mut connection = Connection::open();
     connection.write(bytes);
     connection.end_writing();
-    connection.try_answer("GET").map(|answer| answer.status)
+    connection.try_response("GET").map(|response| response.status)
 }
 
 #[track_caller]
 fn refused(bytes: &[u8]) {
-    let status = maltreat(bytes);
+    let status = send_raw(bytes);
     let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(300)]);
     assert!(status.is_none_or(|status| (400..600).contains(&status)), "{status:?} to {shown:?}");
     assert_ne!(status, Some(500), "{shown:?}");
 }
 
 #[test]
-fn heads_that_are_none() {
+fn malformed_request_heads_are_rejected() {
     for head in [
         "\r\n\r\n\r\n",
         "GET\r\n\r\n",
@@ -49,7 +49,7 @@ fn heads_that_are_none() {
 }
 
 #[test]
-fn heads_that_are_too_large() {
+fn oversized_request_heads_are_rejected() {
     let long = "a".repeat(20_000);
     refused(format!("GET /{long} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes());
     refused(format!("GET / HTTP/1.1\r\nhost: x\r\na: {long}\r\n\r\n").as_bytes());
@@ -61,7 +61,7 @@ fn heads_that_are_too_large() {
 
 /// Every request below smuggles a second one if its framing is read in two ways.
 #[test]
-fn framings_that_smuggle() {
+fn request_smuggling_is_rejected() {
     let bucket = bucket("smuggle");
     let target = format!("{bucket}/key");
     let smuggled = String::from_utf8(put(&format!("{bucket}/smuggled"), "").bytes()).expect("ASCII");
@@ -107,7 +107,7 @@ fn framings_that_smuggle() {
 }
 
 #[test]
-fn bodies_cut_off_keep_nothing() {
+fn truncated_bodies_store_nothing() {
     let bucket = bucket("cut-off");
     for payload in [
         Payload::Sha256,
@@ -120,7 +120,7 @@ fn bodies_cut_off_keep_nothing() {
             let (head, framed) = put(&format!("{bucket}/key"), body(size, 1)).payload(payload).parts();
             for keep in [0, 1, framed.len() / 2, framed.len() - 2, framed.len() - 1] {
                 let cut = [&head[..], &framed[..keep]].concat();
-                let status = maltreat(&cut);
+                let status = send_raw(&cut);
                 assert!(status.is_none_or(|status| status >= 400), "{payload:?} {keep} of {}", framed.len());
             }
         }
@@ -130,7 +130,7 @@ fn bodies_cut_off_keep_nothing() {
 }
 
 #[test]
-fn chunk_sizes_and_signatures_that_lie() {
+fn wrong_chunk_sizes_and_signatures_are_rejected() {
     let bucket = bucket("lying-chunks");
     let target = format!("{bucket}/key");
     for size in [100usize, 100_000] {
@@ -159,8 +159,11 @@ fn chunk_sizes_and_signatures_that_lie() {
             ("\r\n0;chunk-signature=", "\r\n1;chunk-signature=".into()),
             ("\r\n0;chunk-signature=", "\r\n0;chunk-signature=f".into()),
         ] {
-            let answer = maltreat(&[&head[..], &replace(from, &to)].concat());
-            assert!(answer.is_none_or(|status| (400..404).contains(&status)), "{answer:?}: {from} -> {to}");
+            let response = send_raw(&[&head[..], &replace(from, &to)].concat());
+            assert!(
+                response.is_none_or(|status| (400..404).contains(&status)),
+                "{response:?}: {from} -> {to}"
+            );
         }
         get(&target).expect_error(404, "NoSuchKey");
     }
@@ -168,7 +171,7 @@ fn chunk_sizes_and_signatures_that_lie() {
 }
 
 #[test]
-fn bytes_behind_the_end_of_a_chunked_body() {
+fn trailing_bytes_after_a_chunked_body_are_handled() {
     let bucket = bucket("surplus");
     for payload in [Payload::Chunks, Payload::UnsignedChunksTrailer(stria_s3::checksum::Algorithm::Crc32)] {
         let target = format!("{bucket}/key");
@@ -179,7 +182,7 @@ fn bytes_behind_the_end_of_a_chunked_body() {
             &format!("content-length: {}\r\n\r\n", framed.len() + 50),
         );
         assert_ne!(head, longer);
-        let status = maltreat(&[longer.as_bytes(), &framed, &[b'x'; 50]].concat());
+        let status = send_raw(&[longer.as_bytes(), &framed, &[b'x'; 50]].concat());
         assert!(status.is_none_or(|status| (400..404).contains(&status)), "{payload:?}: {status:?}");
         get(&target).expect_error(404, "NoSuchKey");
     }
@@ -187,7 +190,7 @@ fn bytes_behind_the_end_of_a_chunked_body() {
 }
 
 #[test]
-fn signatures_that_are_none() {
+fn malformed_signatures_are_rejected() {
     let target = bucket("bad-signatures") + "/key";
     put(&target, "x").expect(200);
     for value in [
@@ -213,7 +216,7 @@ fn signatures_that_are_none() {
 }
 
 #[test]
-fn bytes_of_noise() {
+fn server_survives_random_bytes() {
     for seed in 1..60 {
         refused(&body((seed as usize * 97) % 5000 + 1, seed));
     }
@@ -224,13 +227,13 @@ fn bytes_of_noise() {
         let mut changed = valid.clone();
         let at = (i * 7919) % changed.len();
         changed[at] ^= 1 << (i % 8);
-        let _ = maltreat(&changed);
+        let _ = send_raw(&changed);
     }
     still_serves();
 }
 
 #[test]
-fn clients_that_leave() {
+fn server_survives_client_disconnects() {
     let target = bucket("leavers") + "/key";
     let data = body(4 << 20, 1);
     put(&target, data.clone()).payload(Payload::Unsigned).expect(200);

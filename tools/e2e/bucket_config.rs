@@ -10,7 +10,7 @@ fn xml(root: &str, content: &str) -> String {
 const CORS: &str = "<CORSRule><ID>web</ID><AllowedMethod>GET</AllowedMethod><AllowedMethod>PUT</AllowedMethod><AllowedOrigin>https://*.example.org</AllowedOrigin><AllowedHeader>x-amz-*</AllowedHeader><ExposeHeader>ETag</ExposeHeader><MaxAgeSeconds>60</MaxAgeSeconds></CORSRule>";
 
 #[test]
-fn every_kind_is_stored_and_given_back() {
+fn every_configuration_round_trips() {
     let bucket = bucket("configured");
     let target = bucket.trim_start_matches('/');
     let logging = format!(
@@ -130,18 +130,18 @@ fn logging_needs_a_target_bucket() {
 }
 
 #[test]
-fn a_browser_is_told_what_the_rules_allow() {
+fn responses_have_the_cors_headers_of_the_rules() {
     let bucket = bucket("cors");
     let target = format!("{bucket}/key");
     let origin = "https://www.example.org";
     put(&target, "x").expect(200);
     assert!(get(&target).with("origin", origin).expect(200).header("access-control-allow-origin").is_none());
     put(&format!("{bucket}?cors"), xml("CORSConfiguration", CORS)).expect(200);
-    let answer = get(&target).with("origin", origin).expect(200);
-    assert_eq!(answer.must("access-control-allow-origin"), origin);
-    assert_eq!(answer.must("access-control-expose-headers"), "ETag");
-    assert_eq!(answer.must("access-control-allow-credentials"), "true");
-    assert!(answer.must("vary").contains("Origin"));
+    let response = get(&target).with("origin", origin).expect(200);
+    assert_eq!(response.must("access-control-allow-origin"), origin);
+    assert_eq!(response.must("access-control-expose-headers"), "ETag");
+    assert_eq!(response.must("access-control-allow-credentials"), "true");
+    assert!(response.must("vary").contains("Origin"));
     let missing = get(&format!("{bucket}/missing")).with("origin", origin).expect_error(404, "NoSuchKey");
     assert_eq!(
         missing.must("access-control-allow-origin"),
@@ -156,24 +156,24 @@ fn a_browser_is_told_what_the_rules_allow() {
 }
 
 #[test]
-fn a_preflight_is_answered_without_a_signature() {
+fn cors_preflight_needs_no_signature() {
     let bucket = bucket("preflight");
     let ask = |target: &str, lines: &str| {
         let mut connection = Connection::open();
         connection.write(format!("OPTIONS {target} HTTP/1.1\r\nhost: 127.0.0.1\r\n{lines}\r\n").as_bytes());
-        connection.answer("OPTIONS")
+        connection.response("OPTIONS")
     };
     let origin = "origin: https://www.example.org\r\n";
     let method = |name: &str| format!("{origin}access-control-request-method: {name}\r\n");
     ask(&bucket, &method("GET")).expect_error(403, "AccessForbidden");
     put(&format!("{bucket}?cors"), xml("CORSConfiguration", CORS)).expect(200);
     let key = format!("{bucket}/key");
-    let answer =
+    let response =
         ask(&key, &format!("{}access-control-request-headers: X-Amz-Date\r\n", method("PUT"))).expect(200);
-    assert_eq!(answer.must("access-control-allow-origin"), "https://www.example.org");
-    assert_eq!(answer.must("access-control-allow-methods"), "GET, PUT");
-    assert_eq!(answer.must("access-control-allow-headers"), "x-amz-date");
-    assert_eq!(answer.must("access-control-max-age"), "60");
+    assert_eq!(response.must("access-control-allow-origin"), "https://www.example.org");
+    assert_eq!(response.must("access-control-allow-methods"), "GET, PUT");
+    assert_eq!(response.must("access-control-allow-headers"), "x-amz-date");
+    assert_eq!(response.must("access-control-max-age"), "60");
     ask(&key, &method("DELETE")).expect_error(403, "AccessForbidden");
     let other = format!("{}access-control-request-headers: content-type\r\n", method("PUT"));
     ask(&key, &other).expect_error(403, "AccessForbidden");

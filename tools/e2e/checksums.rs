@@ -11,7 +11,7 @@ use crate::client::*;
 const SIZES: [usize; 6] = [0, 1, 32 << 10, (32 << 10) + 1, 256 << 10, 1_000_000];
 
 #[test]
-fn every_payload_mode_at_every_size() {
+fn every_payload_mode_works_at_every_size() {
     let bucket = bucket("payload-modes");
     for size in SIZES {
         let data = body(size, 1);
@@ -26,15 +26,15 @@ fn every_payload_mode_at_every_size() {
         .enumerate()
         {
             let target = format!("{bucket}/{size}-{i}");
-            let answer = put(&target, data.clone()).payload(payload).send();
-            assert_eq!(answer.status, 200, "{payload:?} {size}: {}", answer.text());
+            let response = put(&target, data.clone()).payload(payload).send();
+            assert_eq!(response.status, 200, "{payload:?} {size}: {}", response.text());
             get(&target).expect(200).expect_body(&data);
         }
     }
 }
 
 #[test]
-fn every_algorithm_as_header_and_as_trailer() {
+fn every_algorithm_works_as_header_and_trailer() {
     let target = bucket("algorithms") + "/key";
     for size in [1000, 100_000] {
         let data = body(size, 2);
@@ -45,10 +45,10 @@ fn every_algorithm_as_header_and_as_trailer() {
                 .map(|payload| put(&target, data.clone()).payload(payload));
             for request in [vec![header], trailers.to_vec()].concat() {
                 assert_eq!(request.expect(200).must(algorithm.header()), value);
-                let answer =
+                let response =
                     get(&target).with("x-amz-checksum-mode", "ENABLED").expect(200).expect_body(&data);
-                assert_eq!(answer.must(algorithm.header()), value, "{algorithm:?}");
-                assert_eq!(answer.must("x-amz-checksum-type"), "FULL_OBJECT");
+                assert_eq!(response.must(algorithm.header()), value, "{algorithm:?}");
+                assert_eq!(response.must("x-amz-checksum-type"), "FULL_OBJECT");
                 delete(&target).expect(204);
             }
         }
@@ -56,15 +56,18 @@ fn every_algorithm_as_header_and_as_trailer() {
 }
 
 #[test]
-fn without_one_the_server_makes_crc64nvme() {
+fn default_checksum_is_crc64nvme() {
     let (target, data) = (bucket("default-sum") + "/key", body(70_000, 3));
     put(&target, data.clone()).expect(200);
-    let answer = head(&target).with("x-amz-checksum-mode", "ENABLED").expect(200);
-    assert_eq!(answer.must("x-amz-checksum-crc64nvme"), Hasher::of(Algorithm::Crc64Nvme, &data).to_base64());
+    let response = head(&target).with("x-amz-checksum-mode", "ENABLED").expect(200);
+    assert_eq!(
+        response.must("x-amz-checksum-crc64nvme"),
+        Hasher::of(Algorithm::Crc64Nvme, &data).to_base64()
+    );
 }
 
 #[test]
-fn wrong_digests_keep_nothing() {
+fn wrong_digests_store_nothing() {
     let bucket = bucket("wrong-digests");
     for size in [10, 100_000] {
         let (target, data) = (format!("{bucket}/{size}"), body(size, 4));
@@ -85,7 +88,7 @@ fn wrong_digests_keep_nothing() {
 }
 
 #[test]
-fn a_payload_that_is_not_what_was_signed() {
+fn payload_must_match_its_signature() {
     let bucket = bucket("other-payload");
     for (i, payload) in [
         Payload::Sha256,
@@ -104,8 +107,8 @@ fn a_payload_that_is_not_what_was_signed() {
             framed[98] ^= 1;
             let mut connection = Connection::open();
             connection.write(&[head, framed].concat());
-            let answer = connection.answer("PUT");
-            assert!((400..404).contains(&answer.status), "{payload:?} {size}: {}", answer.text());
+            let response = connection.response("PUT");
+            assert!((400..404).contains(&response.status), "{payload:?} {size}: {}", response.text());
             get(&target).expect_error(404, "NoSuchKey");
         }
     }
@@ -113,7 +116,7 @@ fn a_payload_that_is_not_what_was_signed() {
 }
 
 #[test]
-fn checksums_of_multipart_objects() {
+fn multipart_objects_have_checksums() {
     use crate::multipart::{PART_BYTES, complete};
     let bucket = bucket("multi-sums");
     let data = body(PART_BYTES + 1000, 6);
@@ -155,9 +158,9 @@ fn checksums_of_multipart_objects() {
         let second =
             head(&format!("{target}?partNumber=2")).with("x-amz-checksum-mode", "ENABLED").expect(206);
         assert_eq!(second.must(algorithm.header()), Hasher::of(algorithm, &data[PART_BYTES..]).to_base64());
-        let answer = head(&target).with("x-amz-checksum-mode", "ENABLED").expect(200);
-        assert_eq!(answer.must("x-amz-checksum-type"), kind);
-        let found = answer.must(algorithm.header());
+        let response = head(&target).with("x-amz-checksum-mode", "ENABLED").expect(200);
+        assert_eq!(response.must("x-amz-checksum-type"), kind);
+        let found = response.must(algorithm.header());
         if kind == "FULL_OBJECT" {
             assert_eq!(found, Hasher::of(algorithm, &data).to_base64());
         } else {
@@ -178,7 +181,7 @@ fn unsigned_payload_is_not_aws_chunked() {
 }
 
 #[test]
-fn a_streaming_payload_says_its_length() {
+fn streaming_payload_needs_its_decoded_length() {
     let target = bucket("no-decoded-length") + "/key";
     let (head, framed) = put(&target, "x").payload(Payload::Chunks).parts();
     let head = String::from_utf8(head)
@@ -186,6 +189,6 @@ fn a_streaming_payload_says_its_length() {
         .replace("x-amz-decoded-content-length: 1", "x-amz-decoded-content-length: 2");
     let mut connection = Connection::open();
     connection.write(&[head.into_bytes(), framed].concat());
-    connection.answer("PUT").expect_error(403, "SignatureDoesNotMatch");
+    connection.response("PUT").expect_error(403, "SignatureDoesNotMatch");
     get(&target).expect_error(404, "NoSuchKey");
 }

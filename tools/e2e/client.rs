@@ -1,6 +1,6 @@
 //! An S3 client that can also send what no client should: requests are bytes, answers are read strictly.
 //!
-//! Invariant: an answer is complete or the test fails; a reader never waits longer than its timeout.
+//! Invariant: a response is complete or the test fails; a reader never waits longer than its timeout.
 
 use std::{
     io::{Read, Write},
@@ -55,9 +55,9 @@ pub struct TemporaryKey {
 }
 
 impl TemporaryKey {
-    /// The credentials in an answer of STS.
-    pub fn of(answer: &Answer) -> Self {
-        let part = |name| &*answer.element(name).expect("the answer has it").leak();
+    /// The credentials in a response of STS.
+    pub fn of(response: &Response) -> Self {
+        let part = |name| &*response.element(name).expect("the response has it").leak();
         Self { access_key: part("AccessKeyId"), secret: part("SecretAccessKey"), token: part("SessionToken") }
     }
 }
@@ -247,26 +247,26 @@ impl Request {
     }
 
     /// Sends the request to the shared server over a new connection.
-    pub fn send(&self) -> Answer {
+    pub fn send(&self) -> Response {
         self.send_to(server::shared())
     }
 
     /// Sends the request to the server on this port over a new connection.
-    pub fn send_to(&self, port: u16) -> Answer {
+    pub fn send_to(&self, port: u16) -> Response {
         let mut connection = Connection::open_to(port);
         connection.write(&self.bytes());
-        connection.answer(self.method)
+        connection.response(self.method)
     }
 
-    /// Sends the request to the shared server; the test fails if the answer has another status.
+    /// Sends the request to the shared server; the test fails if the response has another status.
     #[track_caller]
-    pub fn expect(&self, status: u16) -> Answer {
+    pub fn expect(&self, status: u16) -> Response {
         self.send().expect(status)
     }
 
-    /// Sends the request to the shared server; the test fails if the answer is not this error.
+    /// Sends the request to the shared server; the test fails if the response is not this error.
     #[track_caller]
-    pub fn expect_error(&self, status: u16, code: &str) -> Answer {
+    pub fn expect_error(&self, status: u16, code: &str) -> Response {
         self.send().expect_error(status, code)
     }
 }
@@ -276,15 +276,15 @@ fn start_line(request: &Request) -> Vec<u8> {
     format!("{} {}{mark}{} HTTP/1.1\r\n", request.method, request.path, request.query).into_bytes()
 }
 
-/// An answer read to its end.
+/// A response read to its end.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
@@ -401,7 +401,7 @@ impl Connection {
     }
 
     /// Ends TLS with `close_notify`, and sends `more` without TLS directly after it.
-    pub fn say_goodbye_and(&mut self, more: &[u8]) {
+    pub fn send_close_notify_and(&mut self, more: &[u8]) {
         let tls = self.tls.as_mut().expect("a connection under TLS");
         tls.send_close_notify();
         let mut bytes = Vec::new();
@@ -444,15 +444,15 @@ impl Connection {
         self.stream.peek(&mut [0]).expect("a response");
     }
 
-    /// Reads the next answer, to a request of this method; the test fails if the server closes the connection
+    /// Reads the next response, to a request of this method; the test fails if the server closes the connection
     /// instead.
     #[track_caller]
-    pub fn answer(&mut self, method: &str) -> Answer {
-        self.try_answer(method).expect("an answer, not a closed connection")
+    pub fn response(&mut self, method: &str) -> Response {
+        self.try_response(method).expect("a response, not a closed connection")
     }
 
-    /// Reads the next answer, or returns `None` when the server closed the connection without one.
-    pub fn try_answer(&mut self, method: &str) -> Option<Answer> {
+    /// Reads the next response, or returns `None` when the server closed the connection without one.
+    pub fn try_response(&mut self, method: &str) -> Option<Response> {
         let end = loop {
             match self.buffer.windows(4).position(|window| window == b"\r\n\r\n") {
                 Some(at) => break at + 4,
@@ -475,15 +475,15 @@ impl Connection {
             .map(|line| line.split_once(": ").expect("a header line"))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect();
-        let mut answer = Answer { status, headers, body: Vec::new() };
+        let mut response = Response { status, headers, body: Vec::new() };
         if method != "HEAD" && status >= 200 && !matches!(status, 204 | 304) {
-            let length: usize = answer.must("content-length").parse().expect("a length");
+            let length: usize = response.must("content-length").parse().expect("a length");
             while self.buffer.len() < length {
                 assert!(self.fill(), "{} of {length} bytes of the body, then the end", self.buffer.len());
             }
-            answer.body = self.buffer.drain(..length).collect();
+            response.body = self.buffer.drain(..length).collect();
         }
-        Some(answer)
+        Some(response)
     }
 
     /// Waits until the server sends something or closes the connection, and returns whether it closed.

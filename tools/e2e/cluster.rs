@@ -98,7 +98,7 @@ pub fn cluster(of: &Server, words: &[&str]) -> String {
 }
 
 #[test]
-fn any_two_nodes_go_on_without_the_third() {
+fn any_two_of_three_nodes_keep_serving() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
     for (nth, node) in [&one, &two, &three].into_iter().enumerate() {
@@ -125,8 +125,8 @@ fn any_two_nodes_go_on_without_the_third() {
     head("/without-two").send_to(one.ports.s3).expect(200);
     wait_for("other primaries", || (state_of(2, &one) == (false, 0)).then_some(()));
     assert_ne!(primary_of(of_two, &one), 2);
-    let said = cluster(&one, &["status"]);
-    assert!(said.contains("2 of 3 nodes are up") && said.contains("DOWN"), "{said}");
+    let output = cluster(&one, &["status"]);
+    assert!(output.contains("2 of 3 nodes are up") && output.contains("DOWN"), "{output}");
 
     let two = nodes.start(2);
     wait_for("the third", || head("/without-two").send_to(two.ports.s3).status.eq(&200).then_some(()));
@@ -145,8 +145,8 @@ fn any_two_nodes_go_on_without_the_third() {
         .args(["replace-volume", "0", "--accept-loss", "--data"])
         .arg(three.data())
         .output();
-    let said = String::from_utf8(replaced.expect("it runs").stderr).expect("text");
-    assert!(said.contains("must not rejoin without data that it has acknowledged"), "{said}");
+    let output = String::from_utf8(replaced.expect("it runs").stderr).expect("text");
+    assert!(output.contains("must not rejoin without data that it has acknowledged"), "{output}");
 
     // Another node takes its place.
     assert!(cluster(&one, &["remove-node", "3"]).contains("removing node 3"));
@@ -154,13 +154,13 @@ fn any_two_nodes_go_on_without_the_third() {
         cluster(&one, &["status"]).contains("still needed to hold replicas").then_some(())
     });
     let four = nodes.start(4);
-    put("/made-0/later", "written while the fourth node learns").send_to(four.ports.s3).expect(200);
+    put("/made-0/later", "written while the fourth node backfills").send_to(four.ports.s3).expect(200);
     wait_for("the end of the replacement", || node(3, &one).is_null().then_some(()));
     wait_for("node 2 to see the new replicas", || (node(4, &two)["pgs"] == 64).then_some(()));
     one.signal("KILL");
     drop(one);
     for (key, text) in
-        [("small", "some bytes"), ("large", &large), ("later", "written while the fourth node learns")]
+        [("small", "some bytes"), ("large", &large), ("later", "written while the fourth node backfills")]
     {
         assert_eq!(get(&format!("/made-0/{key}")).send_to(four.ports.s3).expect(200).text(), text);
     }
@@ -168,7 +168,7 @@ fn any_two_nodes_go_on_without_the_third() {
 }
 
 #[test]
-fn who_ends_in_order_hands_over_and_who_is_cut_off_says_so() {
+fn graceful_shutdown_hands_over_and_partitioned_node_reports_it() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
     put("/bucket", "").send_to(one.ports.s3).expect(200);
@@ -190,7 +190,7 @@ fn who_ends_in_order_hands_over_and_who_is_cut_off_says_so() {
 }
 
 #[test]
-fn one_of_two_nodes_goes_on_with_a_witness() {
+fn one_of_two_nodes_keeps_serving_with_a_witness() {
     let nodes = Nodes::new();
     let start = |id: usize, more: &str| {
         let flags = [nodes.flags(id).to_vec(), vec![more.to_owned()]].concat();
@@ -235,13 +235,13 @@ fn a_store_with_objects_becomes_a_cluster() {
     let one = Server::start_with(&data, &bootstrap);
     put("/before/0", "written alone").send_to(one.ports.s3).expect(200);
     let (two, three) = (nodes.start(2), nodes.start(3));
-    put("/before/1", "written while others learn").send_to(three.ports.s3).expect(200);
+    put("/before/1", "written while others backfill").send_to(three.ports.s3).expect(200);
     put("/after", "").send_to(two.ports.s3).expect(200);
     wait_for("all copies", || (node(2, &one)["pgs"] == 32 && node(3, &one)["pgs"] == 32).then_some(()));
     one.signal("KILL");
     drop(one);
     assert_eq!(get("/before/0").send_to(two.ports.s3).expect(200).text(), "written alone");
-    assert_eq!(get("/before/1").send_to(two.ports.s3).expect(200).text(), "written while others learn");
+    assert_eq!(get("/before/1").send_to(two.ports.s3).expect(200).text(), "written while others backfill");
     for key in 2..40 {
         let found = get(&format!("/before/{key}")).send_to(three.ports.s3).expect(200).text();
         assert_eq!(found.len(), key * 3_000);
@@ -258,7 +258,7 @@ pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) 
 }
 
 #[test]
-fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
+fn locks_survive_the_failure_of_a_holder_or_node() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
     let (status, first) = ask(&one, "POST", "/cluster/locks/job?owner=a&lease=2");
@@ -288,7 +288,7 @@ fn a_lock_goes_on_when_its_holder_or_a_node_dies() {
 
 /// A copy that replaced its node would lack the writes that the node acknowledged after the copy.
 #[test]
-fn a_copy_of_a_node_does_not_take_its_place_and_serves_on_its_own() {
+fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
     put("/copied", "").send_to(one.ports.s3).expect(200);
@@ -325,13 +325,13 @@ fn a_copy_of_a_node_does_not_take_its_place_and_serves_on_its_own() {
     let bootstrap = [others.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
     let bootstrap: Vec<&str> = bootstrap.iter().map(String::as_str).collect();
     let alone = Server::start_with(&folder("backup"), &bootstrap);
-    put("/copied/founded", "in another cluster").send_to(alone.ports.s3).expect(200);
+    put("/copied/bootstrapped", "in another cluster").send_to(alone.ports.s3).expect(200);
     assert_eq!(get("/copied/alone").send_to(alone.ports.s3).expect(200).text(), "on its own");
     drop((one, two));
 }
 
 #[test]
-fn a_store_does_not_change_between_a_cluster_and_its_own() {
+fn store_cannot_switch_between_cluster_and_standalone() {
     let (nodes, folder) = (Nodes::new(), tempfile::tempdir().expect("a directory"));
     let data = folder.path().join("alone");
     Server::start(&data).stop();

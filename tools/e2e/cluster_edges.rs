@@ -18,7 +18,7 @@ use crate::{
 
 /// Requests that queued up while a node was paused reach it before the metadata changes do.
 #[test]
-fn a_node_that_wakes_does_not_go_by_what_it_knew() {
+fn resumed_node_does_not_use_stale_metadata() {
     let nodes = Nodes::new();
     let [one, _two, three] = nodes.start_three();
     let port = one.ports.s3;
@@ -34,14 +34,14 @@ fn a_node_that_wakes_does_not_go_by_what_it_knew() {
     connections.iter_mut().for_each(|connection| connection.write(&head("/docs").by(ann.0, ann.1).bytes()));
     three.signal("CONT");
     for mut connection in connections {
-        let status = connection.answer("HEAD").status;
+        let status = connection.response("HEAD").status;
         assert!([403, 503].contains(&status), "{status}");
     }
     wait_for("its return", || (head("/docs").send_to(three.ports.s3).status == 200).then_some(()));
 }
 
 #[test]
-fn uploads_through_other_nodes_outlive_an_orderly_stop() {
+fn uploads_through_other_nodes_survive_a_graceful_shutdown() {
     let nodes = Nodes::new();
     let [one, mut two, _three] = nodes.start_three();
     put("/docs", "").send_to(one.ports.s3).expect(200);
@@ -62,13 +62,13 @@ fn uploads_through_other_nodes_outlive_an_orderly_stop() {
         connection
     };
     for mut connection in uploads.into_iter().map(finish).collect::<Vec<_>>() {
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
     }
     assert!(two.wait().success());
     (0..12).for_each(|key| drop(get(&format!("/docs/{key}")).send_to(one.ports.s3).expect_body(&bytes)));
 }
 
-/// Sends the bytes of a request to an admin port, and returns the status of the answer.
+/// Sends the bytes of a request to an admin port, and returns the status of the response.
 fn status_of(port: u16, request: &[u8]) -> String {
     let (mut stream, mut line) = (TcpStream::connect(("127.0.0.1", port)).expect("connects"), [0; 12]);
     stream.write_all(request).and_then(|()| stream.read_exact(&mut line)).expect("an answer");
@@ -76,7 +76,7 @@ fn status_of(port: u16, request: &[u8]) -> String {
 }
 
 #[test]
-fn an_order_that_was_refused_cannot_be_sent_again_later() {
+fn rejected_admin_command_cannot_be_replayed() {
     let nodes = Nodes::new();
     let [one, _two, _three] = nodes.start_three();
     let mut order = delete("/cluster/nodes/4");
@@ -89,7 +89,7 @@ fn an_order_that_was_refused_cannot_be_sent_again_later() {
 }
 
 #[test]
-fn locks_are_for_whom_a_policy_lets_and_many_may_wait() {
+fn locks_are_authorized_by_policy_and_allow_many_waiters() {
     const PARTIES: usize = 80;
     let nodes = Nodes::new();
     let [one, _two, _three] = nodes.start_three();

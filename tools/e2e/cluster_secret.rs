@@ -40,7 +40,7 @@ fn a_new_secret_invalidates_session_tokens() {
 }
 
 #[test]
-fn a_weak_secret_founds_no_cluster_but_an_existing_one_runs_and_grows() {
+fn weak_secret_cannot_bootstrap_but_existing_cluster_runs_and_grows() {
     let nodes = Nodes::new();
     let (weak, data) = (flags_with(&nodes, 1, WEAK_SECRET), |name: &str| nodes.folder.path().join(name));
     assert!(refused_with(&data("1"), &weak).contains("openssl rand -hex 32"));

@@ -5,7 +5,7 @@ use std::thread;
 use crate::client::*;
 
 #[test]
-fn conditions_of_reads() {
+fn reads_honour_preconditions() {
     let target = bucket("read-conditions") + "/key";
     let etag = put(&target, "x").expect(200).must("etag").to_owned();
     let modified = head(&target).expect(200).must("last-modified").to_owned();
@@ -27,17 +27,17 @@ fn conditions_of_reads() {
     ] {
         for request in [get(&target), head(&target)] {
             let request = conditions.iter().fold(request, |request, (name, value)| request.with(name, value));
-            let answer = request.send();
-            assert_eq!(answer.status, status, "{} {conditions:?}", request.method);
+            let response = request.send();
+            assert_eq!(response.status, status, "{} {conditions:?}", request.method);
             if status == 304 {
-                assert_eq!(answer.must("etag"), etag);
+                assert_eq!(response.must("etag"), etag);
             }
         }
     }
 }
 
 #[test]
-fn conditions_of_writes() {
+fn writes_honour_preconditions() {
     let target = bucket("write-conditions") + "/key";
     let other = "\"00000000000000000000000000000000\"";
     put(&target, "0").with("if-match", other).expect_error(404, "NoSuchKey");
@@ -51,7 +51,7 @@ fn conditions_of_writes() {
 }
 
 #[test]
-fn a_large_body_refused_by_its_condition_leaves_nothing() {
+fn failed_precondition_on_a_large_body_stores_nothing() {
     let target = bucket("large-condition") + "/key";
     put(&target, "first").expect(200);
     put(&target, body(2 << 20, 1)).with("if-none-match", "*").expect_error(412, "PreconditionFailed");
@@ -59,7 +59,7 @@ fn a_large_body_refused_by_its_condition_leaves_nothing() {
 }
 
 #[test]
-fn conditional_deletes() {
+fn deletes_honour_preconditions() {
     let target = bucket("delete-conditions") + "/key";
     let etag = put(&target, "x").expect(200).must("etag").to_owned();
     delete(&target)
@@ -73,7 +73,7 @@ fn conditional_deletes() {
 }
 
 #[test]
-fn one_of_many_creates_wins() {
+fn one_of_many_concurrent_creates_wins() {
     let bucket = bucket("create-race");
     for round in 0..10 {
         let target = format!("{bucket}/{round}");

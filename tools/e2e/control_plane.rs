@@ -20,9 +20,9 @@ const KEYS: u32 = 24;
 const DAY_S: i64 = 86_400;
 
 /// Sends a request until the response is not 503, as a client would during a failover.
-fn available(request: &Request, server: &Server) -> Answer {
+fn available(request: &Request, server: &Server) -> Response {
     wait_for("available server", || {
-        Some(request.send_to(server.ports.s3)).filter(|answer| answer.status != 503)
+        Some(request.send_to(server.ports.s3)).filter(|response| response.status != 503)
     })
 }
 
@@ -58,7 +58,7 @@ fn start_scrub(server: &Server) {
     let mut connection = Connection::open_to(server.ports.admin);
     connection
         .write(b"POST /scrub/shallow HTTP/1.1\r\nhost: x\r\nx-stria-admin: 1\r\ncontent-length: 0\r\n\r\n");
-    connection.answer("POST").expect(202);
+    connection.response("POST").expect(202);
 }
 
 fn wait_for_primaries(id: usize, asked: &Server) {
@@ -85,8 +85,8 @@ fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
     let data = one.data().to_owned();
     one.stop();
     corrupt_bucket_id(&data);
-    let (code, said) = stria(&["fsck"], &data);
-    assert!(code == Some(3) && said.contains("checksum mismatch in table buckets"), "{said}");
+    let (code, output) = stria(&["fsck"], &data);
+    assert!(code == Some(3) && output.contains("checksum mismatch in table buckets"), "{output}");
     let one = nodes.start(1);
     wait_for_primaries(1, &two);
     expect_keys("photos", &one);
@@ -158,8 +158,8 @@ fn a_standalone_server_keeps_objects_that_its_metadata_does_not_know() {
     server.stop();
     fs::copy(&file, &new).expect("copied");
     corrupt_bucket_id(&data);
-    let said = refused_with(&data, &[]);
-    assert!(said.contains("the metadata store is corrupt") && said.contains("hint:"), "{said}");
+    let output = refused_with(&data, &[]);
+    assert!(output.contains("the metadata store is corrupt") && output.contains("hint:"), "{output}");
 
     let other = folder.path().join("other");
     Server::start(&other).stop();
@@ -192,7 +192,7 @@ fn a_paused_node_serves_no_request_with_old_settings() {
         available(&change, leader).expect(204);
         connection.write(&request.bytes());
         paused.signal("CONT");
-        connection.answer("PUT").status
+        connection.response("PUT").status
     };
     let status = while_paused(put("/guarded?policy", deny), put("/guarded/key", "denied"));
     assert!([403, 503].contains(&status), "{status}");
@@ -218,7 +218,7 @@ fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
     delete("/tagged?tagging").send_to(leader.ports.s3).expect(204);
     reader.write(&get("/tagged?tagging").bytes());
     paused.signal("CONT");
-    assert_ne!(reader.answer("GET").status, 200);
+    assert_ne!(reader.response("GET").status, 200);
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn large_changes_do_not_fill_the_raft_log() {
 }
 
 #[test]
-fn a_lone_founder_repairs_its_metadata_from_memory() {
+fn single_node_cluster_repairs_its_metadata_from_memory() {
     let nodes = Nodes::new();
     let data = nodes.folder.path().join("1");
     let alone = Server::start_with(&data, &["--pg-count=64"]);
@@ -255,11 +255,11 @@ fn a_lone_founder_repairs_its_metadata_from_memory() {
     alone.stop();
     let flags = [nodes.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
     let (flags, log) = (Vec::from_iter(flags.iter().map(String::as_str)), nodes.folder.path().join("log"));
-    let founder = Server::start_logged_with(&data, &log, &flags);
+    let server = Server::start_logged_with(&data, &log, &flags);
     corrupt_bucket_id(&data);
-    start_scrub(&founder);
+    start_scrub(&server);
     wait_for("repair", || fs::read_to_string(&log).expect("a log").contains("from memory").then_some(()));
-    founder.stop();
+    server.stop();
     expect_keys("photos", &Server::start_with(&data, &flags));
 }
 
@@ -349,8 +349,8 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
     expect_locked(&versions);
     wait_for("other primaries", || (node(3, &one)["primary_pgs"] == 0).then_some(()));
     assert_eq!((&*health(&one), &*health(&three)), ("ok\n", "wrong clock\n"));
-    let said = cluster(&one, &["status"]);
-    assert!(said.contains("WRONG CLOCK") && said.contains("the clock of node 3 is 345"), "{said}");
+    let output = cluster(&one, &["status"]);
+    assert!(output.contains("WRONG CLOCK") && output.contains("the clock of node 3 is 345"), "{output}");
     assert!(admin(one.ports, "/metrics").text().contains("stria_cluster_node_clock_wrong{node=\"3\"} 1"));
 
     drop(three);

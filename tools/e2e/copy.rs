@@ -7,13 +7,13 @@ fn copy(from: &str, to: &str) -> Request {
 }
 
 #[test]
-fn copies_of_every_kind_of_body() {
+fn every_kind_of_body_can_be_copied() {
     let (from, to) = (bucket("copy-from"), bucket("copy-to"));
     for size in [0, 1, 32 << 10, (32 << 10) + 1, 1 << 20, (5 << 20) + 1] {
         let (source, data) = (format!("{from}/a%20%2B%C3%A4{size}"), body(size, 1));
         let etag = put(&source, data.clone()).expect(200).must("etag").to_owned();
-        let answer = copy(&source, &format!("{to}/{size}")).expect(200);
-        assert_eq!(answer.element("ETag").map(|etag| etag.replace("&quot;", "\"")), Some(etag.clone()));
+        let response = copy(&source, &format!("{to}/{size}")).expect(200);
+        assert_eq!(response.element("ETag").map(|etag| etag.replace("&quot;", "\"")), Some(etag.clone()));
         assert_eq!(get(&format!("{to}/{size}")).expect(200).expect_body(&data).must("etag"), etag);
         delete(&source).expect(204);
         get(&format!("{to}/{size}")).expect(200).expect_body(&data);
@@ -21,7 +21,7 @@ fn copies_of_every_kind_of_body() {
 }
 
 #[test]
-fn metadata_as_the_directive_says() {
+fn copy_follows_the_metadata_directive() {
     let bucket = bucket("copy-metadata");
     let (from, to) = (format!("{bucket}/from"), format!("{bucket}/to"));
     put(&from, "x").with("x-amz-meta-a", "1").with("content-type", "a/b").expect(200);
@@ -45,7 +45,7 @@ fn a_copy_onto_itself_must_change_something() {
 }
 
 #[test]
-fn conditions_of_the_source() {
+fn copy_honours_source_preconditions() {
     let bucket = bucket("copy-conditions");
     let (from, to) = (format!("{bucket}/from"), format!("{bucket}/to"));
     let etag = put(&from, "x").expect(200).must("etag").to_owned();
@@ -57,20 +57,20 @@ fn conditions_of_the_source() {
         ("x-amz-copy-source-if-unmodified-since", "Mon, 01 Jan 2001 00:00:00 GMT", 412),
         ("x-amz-copy-source-if-modified-since", "Mon, 01 Jan 2001 00:00:00 GMT", 200),
     ] {
-        let answer = copy(&from, &to).with(name, value).send();
-        assert_eq!(answer.status, status, "{name}: {}", answer.text());
+        let response = copy(&from, &to).with(name, value).send();
+        assert_eq!(response.status, status, "{name}: {}", response.text());
     }
 }
 
 #[test]
-fn sources_that_are_none() {
+fn invalid_copy_sources_are_rejected() {
     let bucket = bucket("copy-nothing");
     let to = format!("{bucket}/to");
     copy(&format!("{bucket}/missing"), &to).expect_error(404, "NoSuchKey");
     copy("/no-such-bucket/key", &to).expect_error(404, "NoSuchBucket");
     for source in ["", "/", "nothing", "/%zz/a"] {
-        let answer = copy(source, &to).send();
-        assert!((400..500).contains(&answer.status), "'{source}': {}", answer.status);
+        let response = copy(source, &to).send();
+        assert!((400..500).contains(&response.status), "'{source}': {}", response.status);
     }
     get(&to).expect_error(404, "NoSuchKey");
 }

@@ -14,7 +14,7 @@ use crate::{client::*, server::Server};
 /// An acknowledged write is never lost to a DeleteBucket that began while the bucket was empty,
 /// regardless of which core served the write.
 #[test]
-fn a_bucket_that_took_a_write_stays() {
+fn bucket_deletion_never_loses_an_acknowledged_write() {
     const WRITERS: usize = 6;
     let (mut deleted, refused) = (0, AtomicUsize::new(0));
     for round in 0..60 {
@@ -28,10 +28,10 @@ fn a_bucket_that_took_a_write_stays() {
                         all.wait();
                         // The first write comes later from round to round, and the others follow over the time of a deletion.
                         thread::sleep(Duration::from_micros((round * 100 + nth * 300) as u64));
-                        let answer = put(&format!("{bucket}/{nth}"), "x").send();
-                        assert!([200, 404, 503].contains(&answer.status), "{}", answer.text());
-                        refused.fetch_add(usize::from(answer.status == 503), Ordering::Relaxed);
-                        answer.status == 200
+                        let response = put(&format!("{bucket}/{nth}"), "x").send();
+                        assert!([200, 404, 503].contains(&response.status), "{}", response.text());
+                        refused.fetch_add(usize::from(response.status == 503), Ordering::Relaxed);
+                        response.status == 200
                     })
                 })
                 .collect();
@@ -56,7 +56,7 @@ fn a_bucket_that_took_a_write_stays() {
 
 /// After a crash during DeleteBucket, the bucket is either deleted or writable again.
 #[test]
-fn a_bucket_outlives_an_interrupted_deletion() {
+fn interrupted_bucket_deletion_completes_or_rolls_back() {
     const BUCKETS: usize = 48;
     let folder = tempfile::tempdir().expect("a directory");
     for round in 0..4 {
@@ -71,7 +71,7 @@ fn a_bucket_outlives_an_interrupted_deletion() {
                     loop {
                         let nth = next.fetch_add(1, Ordering::Relaxed);
                         connection.write(&delete(&name(nth)).bytes());
-                        if nth >= BUCKETS || connection.try_answer("DELETE").is_none() {
+                        if nth >= BUCKETS || connection.try_response("DELETE").is_none() {
                             return;
                         }
                         answered.fetch_add(1, Ordering::Relaxed);

@@ -44,14 +44,14 @@ fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) 
         started.reverse();
         started
     });
-    put("/heard", "").send_to(one.ports.s3).expect(200);
-    put("/heard/all", "by all").send_to(four.ports.s3).expect(200);
-    assert_eq!(get("/heard/all").send_to(two.ports.s3).expect(200).text(), "by all");
+    put("/discovered", "").send_to(one.ports.s3).expect(200);
+    put("/discovered/all", "by all").send_to(four.ports.s3).expect(200);
+    assert_eq!(get("/discovered/all").send_to(two.ports.s3).expect(200).text(), "by all");
     drop(four);
     three.stop();
     let three = start(3);
     wait_for("its return", || (node(3, &one)["is_up"] == true).then_some(()));
-    assert_eq!(get("/heard/all").send_to(three.ports.s3).expect(200).text(), "by all");
+    assert_eq!(get("/discovered/all").send_to(three.ports.s3).expect(200).text(), "by all");
 }
 
 #[test]
@@ -60,12 +60,12 @@ fn nodes_find_each_other_by_broadcast() {
 }
 
 /// Nodes with mounts of their own, in which files of the test stand for DNS: it has the name `all`.
-struct Names {
+struct FakeDns {
     folder: tempfile::TempDir,
     port: u16,
 }
 
-impl Names {
+impl FakeDns {
     /// `None` for a user who may not mount.
     fn new() -> Option<Self> {
         let may =
@@ -119,8 +119,8 @@ impl Names {
 
 /// The name does not have the address of the fourth node.
 #[test]
-fn nodes_find_each_other_by_one_name() {
-    let Some(names) = Names::new() else { return };
+fn nodes_find_each_other_by_dns() {
+    let Some(names) = FakeDns::new() else { return };
     names.show("dns", &[1, 2, 3]);
     form_a_cluster("dns:3:all", |data, flags| names.start_with("dns", data, flags));
 }
@@ -141,8 +141,8 @@ fn relay(from: (&str, u16), to: (String, u16)) {
 }
 
 #[test]
-fn a_stranger_whom_the_name_leads_to_does_not_get_into_the_map() {
-    let Some(names) = Names::new() else { return };
+fn relay_address_from_dns_stays_out_of_the_cluster_map() {
+    let Some(names) = FakeDns::new() else { return };
     for id in 1..=3 {
         relay((&format!("127.0.0.1{id}"), names.port), (format!("127.0.0.{id}"), names.port));
     }
@@ -154,8 +154,8 @@ fn a_stranger_whom_the_name_leads_to_does_not_get_into_the_map() {
 }
 
 #[test]
-fn nodes_that_moved_and_met_in_pairs_look_for_the_rest() {
-    let Some(names) = Names::new() else { return };
+fn readdressed_nodes_keep_discovering_after_meeting_in_pairs() {
+    let Some(names) = FakeDns::new() else { return };
     names.show("dns", &[1, 2, 3, 4]);
     drop(names.start([1, 2, 3, 4].map(|id| (id, id, "dns")), || {}));
     names.show("left", &[11, 12]);
@@ -166,7 +166,7 @@ fn nodes_that_moved_and_met_in_pairs_look_for_the_rest() {
 }
 
 #[test]
-fn a_secret_that_was_wrong_at_first_leaves_nothing_behind() {
+fn node_joins_after_its_wrong_secret_is_corrected() {
     let (folder, port) = (tempfile::tempdir().expect("a directory"), Ports::free().s3);
     let data = |id: usize| folder.path().join(id.to_string());
     let mut wrong = flags(3, (3, port), "broadcast:3");

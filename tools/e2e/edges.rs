@@ -17,7 +17,7 @@ use crate::{
 const UNREAD_BYTES: usize = 200_000;
 
 #[test]
-fn an_answer_says_that_the_connection_closes() {
+fn response_announces_connection_close() {
     let bucket = bucket("says-close");
     put(&format!("{bucket}/key"), "x").expect(200);
     // These requests succeed, but the server has no use for their body and does not read it.
@@ -26,8 +26,8 @@ fn an_answer_says_that_the_connection_closes() {
         request.body = body(UNREAD_BYTES, 1);
         let mut connection = Connection::open();
         connection.write(&request.bytes());
-        let answer = connection.answer(method).expect(status);
-        assert_eq!(answer.must("connection"), "close", "{method}");
+        let response = connection.response(method).expect(status);
+        assert_eq!(response.must("connection"), "close", "{method}");
         assert!(connection.is_closed(), "{method}");
     }
     // A small body is read and discarded, and the connection stays open.
@@ -37,12 +37,12 @@ fn an_answer_says_that_the_connection_closes() {
     let mut connection = Connection::open();
     for _ in 0..3 {
         connection.write(&small.bytes());
-        assert_eq!(connection.answer("GET").expect(200).header("connection"), None);
+        assert_eq!(connection.response("GET").expect(200).header("connection"), None);
     }
 }
 
 #[test]
-fn heads_and_bodies_that_trickle_are_given_up() {
+fn slow_heads_and_bodies_time_out() {
     let target = bucket("trickle") + "/key";
     let (head, _) = put(&target, body(100_000, 1)).payload(Payload::Unsigned).parts();
     let (mut slow_head, mut slow_body) = (Connection::open(), Connection::open());
@@ -55,15 +55,15 @@ fn heads_and_bodies_that_trickle_are_given_up() {
         std::thread::sleep(Duration::from_millis(250));
     }
     for (connection, what) in [(&mut slow_head, "head"), (&mut slow_body, "body")] {
-        let answer = connection.answer("PUT").expect_error(400, "RequestTimeout");
-        assert_eq!(answer.must("connection"), "close", "{what}");
+        let response = connection.response("PUT").expect_error(400, "RequestTimeout");
+        assert_eq!(response.must("connection"), "close", "{what}");
         assert!(connection.is_closed(), "{what}");
     }
     get(&target).expect_error(404, "NoSuchKey");
 }
 
 #[test]
-fn what_is_pipelined_behind_an_error() {
+fn pipelined_requests_after_an_error_are_served_or_dropped() {
     let bucket = bucket("behind-errors");
     put(&format!("{bucket}/key"), "here").expect(200);
     // The server reads the body of a request that fails, so the requests that follow on the connection are answered.
@@ -77,9 +77,9 @@ fn what_is_pipelined_behind_an_error() {
     let mut connection = Connection::open();
     connection.write(&all);
     for _ in 0..5 {
-        connection.answer("GET").expect_error(404, "NoSuchKey");
-        connection.answer("PUT").expect_error(404, "NoSuchBucket");
-        connection.answer("GET").expect(200).expect_body(b"here");
+        connection.response("GET").expect_error(404, "NoSuchKey");
+        connection.response("PUT").expect_error(404, "NoSuchBucket");
+        connection.response("GET").expect(200).expect_body(b"here");
     }
     // When an error closes the connection, nothing that follows is taken for a request: neither the rest of a body
     // nor what follows a malformed head.
@@ -88,17 +88,17 @@ fn what_is_pipelined_behind_an_error() {
     for (bytes, status) in [(large, 404), ([b"GET / HTTP/1.1\r\nbad\r\n\r\n", &good[..]].concat(), 400)] {
         let mut connection = Connection::open();
         connection.write(&[&good[..], &bytes].concat());
-        connection.answer("GET").expect(200);
-        let answer = connection.answer("PUT");
-        assert_eq!((answer.status, answer.must("connection")), (status, "close"));
-        assert!(connection.is_closed(), "something behind an error that closes was answered");
+        connection.response("GET").expect(200);
+        let response = connection.response("PUT");
+        assert_eq!((response.status, response.must("connection")), (status, "close"));
+        assert!(connection.is_closed(), "a request after a closing error was served");
     }
 }
 
-pub fn admin(ports: Ports, path: &str) -> Answer {
+pub fn admin(ports: Ports, path: &str) -> Response {
     let mut connection = Connection::open_to(ports.admin);
     connection.write(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes());
-    connection.answer("GET")
+    connection.response("GET")
 }
 
 /// A Python program that stops one thread of another process, as a debugger does, until its own standard
@@ -117,9 +117,9 @@ sys.stdin.read()
 "#;
 
 /// Keeps one thread of the server stopped until this value is dropped.
-struct Hung(Child);
+struct HungCore(Child);
 
-impl Hung {
+impl HungCore {
     /// Stops the thread of a core. Returns `None` when the kernel does not allow it to this user, or there is
     /// no Python.
     fn core(server: &Server, core: u16) -> Option<Self> {
@@ -139,7 +139,7 @@ impl Hung {
     }
 }
 
-impl Drop for Hung {
+impl Drop for HungCore {
     fn drop(&mut self) {
         // The Python program exits when its stdin closes, and the kernel then resumes the thread.
         drop(self.0.stdin.take());
@@ -148,13 +148,13 @@ impl Drop for Hung {
 }
 
 #[test]
-fn health_names_a_core_that_hangs() {
+fn health_reports_a_hung_core() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let ask = || admin(server.ports, "/health");
     let well = ask().expect(200).text();
     assert!(well.contains("\"status\":\"ok\"") && well.contains("\"cores_not_responding\":[]"), "{well}");
-    let Some(hung) = Hung::core(&server, 1) else {
+    let Some(hung) = HungCore::core(&server, 1) else {
         writeln!(std::io::stderr(), "SKIPPED: nobody may be traced here, so no core can be made to hang")
             .expect("stderr");
         return;
@@ -195,7 +195,7 @@ fn events_are_counted_by_kind() {
 }
 
 #[test]
-fn the_region_is_given_back() {
+fn configured_region_is_reported() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--region", "eu-west-1"]);
     let port = server.ports.s3;
@@ -229,7 +229,7 @@ fn events<const N: usize>(server: &Server, kinds: [&str; N]) -> [u64; N] {
 }
 
 #[test]
-fn a_list_that_changes_is_an_event() {
+fn acl_change_emits_an_event() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--bucket-defaults", "classic"]);
     let port = server.ports.s3;
@@ -244,16 +244,16 @@ fn a_list_that_changes_is_an_event() {
 }
 
 #[test]
-fn a_taken_port_is_reported_with_its_holder() {
+fn port_conflict_names_the_owning_process() {
     let (folder, other) =
         (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     let server = Server::start(folder.path());
-    let said = server::refused(&mut command(server.ports, other.path()));
-    assert!(said.contains(&format!("pid {}, stria", server.pid())), "{said}");
+    let output = server::refused(&mut command(server.ports, other.path()));
+    assert!(output.contains(&format!("pid {}, stria", server.pid())), "{output}");
 }
 
 #[test]
-fn a_killed_server_can_be_started_again_at_once() {
+fn killed_server_restarts_immediately() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start(folder.path());
     for round in 0..3 {
@@ -273,7 +273,7 @@ fn a_killed_server_can_be_started_again_at_once() {
 }
 
 #[test]
-fn a_signal_right_after_the_banner_is_heeded_also_when_nobody_reads_on() {
+fn signal_right_after_the_banner_is_handled_with_stdout_unread() {
     let folder = tempfile::tempdir().expect("a directory");
     for _ in 0..5 {
         let mut start = command(Ports::free(), folder.path());
@@ -286,6 +286,6 @@ fn a_signal_right_after_the_banner_is_heeded_also_when_nobody_reads_on() {
                 break;
             }
         }
-        assert!(child.wait().expect("a child").success(), "an orderly stop");
+        assert!(child.wait().expect("a child").success(), "a graceful shutdown");
     }
 }

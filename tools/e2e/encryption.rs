@@ -66,11 +66,11 @@ const METHODS: [Method; 4] = [
 ];
 
 #[track_caller]
-fn check_says(method: &Method, answer: &Answer) {
+fn check_output(method: &Method, response: &Response) {
     for (name, value) in method.says {
-        assert_eq!(answer.must(name), *value, "{}", method.name);
+        assert_eq!(response.must(name), *value, "{}", method.name);
     }
-    assert_eq!(answer.header(SSE).is_some(), method.says.iter().any(|(name, _)| *name == SSE));
+    assert_eq!(response.header(SSE).is_some(), method.says.iter().any(|(name, _)| *name == SSE));
 }
 
 /// Sizes in bytes around those at which a stored body changes its form: 32,752 is the largest in the log,
@@ -79,19 +79,19 @@ const SIZES: [usize; 12] =
     [0, 1, 32_751, 32_752, 32_753, 65_520, 65_521, 262_080, 262_081, 1_048_576, 1_100_000, 3_000_000];
 
 #[test]
-fn every_size_comes_back_by_every_method() {
+fn every_size_round_trips_with_every_method() {
     let bucket = bucket("encrypted-sizes");
     for method in &METHODS {
         for bytes in SIZES {
             let (target, text) = (format!("{bucket}/{}-{bytes}", method.name), body(bytes, bytes as u64));
             let stored = (method.write)(put(&target, text.clone())).expect(200);
-            check_says(method, &stored);
+            check_output(method, &stored);
             let etag = stored.must("etag").trim_matches('"').to_owned();
             assert_eq!(etag == md5_hex(&text), method.tells_md5, "{target}");
-            // Read twice, because the second answer may come from a cache.
+            // Read twice, because the second response may come from a cache.
             for _ in 0..2 {
                 let read = (method.read)(get(&target)).expect(200);
-                check_says(method, &read);
+                check_output(method, &read);
                 assert_eq!(read.must("etag").trim_matches('"'), etag);
                 read.expect_body(&text);
             }
@@ -108,27 +108,27 @@ fn every_size_comes_back_by_every_method() {
 }
 
 #[test]
-fn parts_and_copies() {
+fn multipart_uploads_and_copies_are_encrypted() {
     let bucket = bucket("encrypted-parts");
     let (first, second) = (body(5 << 20, 1), body(70_000, 2));
     let whole = [&first[..], &second].concat();
     for method in &METHODS {
         let target = format!("{bucket}/{}", method.name);
         let started = (method.write)(post(&format!("{target}?uploads"), "")).expect(200);
-        check_says(method, &started);
+        check_output(method, &started);
         let id = started.element("UploadId").expect("an id");
         let part = |number: u8, text: &[u8]| {
             let request = put(&format!("{target}?partNumber={number}&uploadId={id}"), text);
-            let answer = (method.read)(request).expect(200);
-            check_says(method, &answer);
-            let etag = answer.must("etag").to_owned();
+            let response = (method.read)(request).expect(200);
+            check_output(method, &response);
+            let etag = response.must("etag").to_owned();
             format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
         };
         let parts = part(1, &first) + &part(2, &second);
         let document = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
         post(&format!("{target}?uploadId={id}"), document).expect(200);
         let read = (method.read)(get(&target)).expect(200);
-        check_says(method, &read);
+        check_output(method, &read);
         read.expect_body(&whole);
         let range = (method.read)(get(&target).with("range", "bytes=5242870-5242890"));
         range.expect(206).expect_body(&whole[5_242_870..5_242_891]);
@@ -141,7 +141,7 @@ fn parts_and_copies() {
                 "client" => keyed(request, CLIENT_OF_SOURCE, (KEY, KEY_MD5)),
                 _ => request,
             };
-            check_says(to, &request.expect(200));
+            check_output(to, &request.expect(200));
             (to.read)(get(&copied)).expect(200).expect_body(&whole);
         }
     }
@@ -153,7 +153,7 @@ fn parts_and_copies() {
 }
 
 #[test]
-fn a_clients_key_is_asked_for_everywhere() {
+fn sse_c_key_is_required_by_every_operation() {
     let bucket = bucket("client-keys");
     let target = format!("{bucket}/k");
     with_key(put(&target, "text")).expect(200);
@@ -194,7 +194,7 @@ fn by_default(algorithm: &str) -> String {
 }
 
 #[test]
-fn a_bucket_encrypts_what_asks_for_nothing() {
+fn bucket_default_encryption_applies() {
     let bucket = bucket("encrypted-by-default");
     let target = format!("{bucket}/k");
     get(&format!("{bucket}?encryption")).expect_error(404, "ServerSideEncryptionConfigurationNotFoundError");
@@ -210,10 +210,10 @@ fn a_bucket_encrypts_what_asks_for_nothing() {
     assert_eq!((stored.must(SSE), stored.must(KMS_KEY)), ("aws:kms", "e2e"));
     assert_eq!(stored.must("x-amz-server-side-encryption-bucket-key-enabled"), "true");
     let asked = put(&target, "text").with(SSE, "AES256").expect(200);
-    assert_eq!(asked.must(SSE), "AES256", "who asks is heard");
+    assert_eq!(asked.must(SSE), "AES256", "the request overrides the default");
     put(&target, "text")
         .with(SSE, "aws:kms")
-        .with(KMS_KEY, "nobody's")
+        .with(KMS_KEY, "unknown")
         .expect_error(400, "KMS.NotFoundException");
 
     let blocked = "<BlockedEncryptionTypes><EncryptionType>SSE-C</EncryptionType></BlockedEncryptionTypes>";
@@ -236,7 +236,7 @@ fn is_on_disk(data: &std::path::Path, text: &str) -> bool {
 }
 
 #[test]
-fn nothing_of_it_is_readable_on_the_drive() {
+fn no_plaintext_reaches_the_disk() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
     let server = Server::start_with(&data, &[]);
@@ -262,7 +262,7 @@ fn nothing_of_it_is_readable_on_the_drive() {
 }
 
 #[test]
-fn keys_outlive_a_restart_change_and_are_missed() {
+fn keys_survive_restart_and_rotation_and_their_loss_is_detected() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
     let keys = data.join("encryption.keys");
@@ -291,7 +291,7 @@ fn keys_outlive_a_restart_change_and_are_missed() {
 }
 
 #[test]
-fn keys_of_clients_do_not_travel_in_the_clear_unless_told() {
+fn sse_c_over_plain_http_is_rejected_by_default() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(&folder.path().join("data"), &["--ssec-over-http", "false"]);
     let port = server.ports.s3;

@@ -3,29 +3,29 @@
 use crate::client::*;
 
 #[test]
-fn the_form_of_an_error() {
-    let answer = get("/no-such-bucket/key").expect_error(404, "NoSuchBucket");
-    assert_eq!(answer.must("content-type"), "application/xml");
-    assert_eq!(answer.element("RequestId").as_deref(), answer.header("x-amz-request-id"));
-    assert_eq!(answer.element("HostId").as_deref(), answer.header("x-amz-id-2"));
-    assert_eq!(answer.element("Resource").as_deref(), Some("/no-such-bucket/key"));
-    assert!(answer.element("Message").is_some_and(|message| !message.is_empty()));
+fn errors_have_the_s3_xml_format() {
+    let response = get("/no-such-bucket/key").expect_error(404, "NoSuchBucket");
+    assert_eq!(response.must("content-type"), "application/xml");
+    assert_eq!(response.element("RequestId").as_deref(), response.header("x-amz-request-id"));
+    assert_eq!(response.element("HostId").as_deref(), response.header("x-amz-id-2"));
+    assert_eq!(response.element("Resource").as_deref(), Some("/no-such-bucket/key"));
+    assert!(response.element("Message").is_some_and(|message| !message.is_empty()));
 }
 
 #[test]
-fn an_error_of_head_has_no_body() {
+fn head_errors_have_no_body() {
     let target = bucket("head-error") + "/missing";
     let mut connection = Connection::open();
     connection.write(&head(&target).bytes());
-    let answer = connection.answer("HEAD").expect(404);
-    answer.must("x-amz-request-id");
-    // If the first answer had a body, it would be read here as the beginning of the second answer.
+    let response = connection.response("HEAD").expect(404);
+    response.must("x-amz-request-id");
+    // If the first response had a body, it would be read here as the beginning of the second response.
     connection.write(&head(&target).bytes());
-    connection.answer("HEAD").expect(404);
+    connection.response("HEAD").expect(404);
 }
 
 #[test]
-fn sub_resources_that_were_never_set() {
+fn unset_sub_resources_return_404() {
     let bucket = bucket("unset");
     for (query, code) in [
         ("policy", "NoSuchBucketPolicy"),
@@ -46,11 +46,11 @@ fn sub_resources_that_were_never_set() {
 }
 
 #[test]
-fn who_may_not_enter() {
+fn unauthenticated_requests_are_rejected() {
     let target = bucket("closed") + "/key";
     put(&target, "x").expect(200);
     let mut stranger = get(&target);
-    stranger.signer.access_key = "nobody";
+    stranger.signer.access_key = "unknown";
     stranger.expect_error(403, "InvalidAccessKeyId");
     let mut liar = get(&target);
     liar.signer.secret = "another secret";
@@ -62,11 +62,11 @@ fn who_may_not_enter() {
     }
     let mut connection = Connection::open();
     connection.write(format!("GET {target} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes());
-    connection.answer("GET").expect_error(403, "AccessDenied");
+    connection.response("GET").expect_error(403, "AccessDenied");
 }
 
 #[test]
-fn what_is_signed_cannot_be_changed() {
+fn tampering_with_a_signed_request_is_rejected() {
     let target = bucket("tampered") + "/key";
     put(&target, "x").with("x-amz-meta-a", "1").expect(200);
     let signed = String::from_utf8(put(&target, "y").with("x-amz-meta-a", "1").bytes()).expect("ASCII");
@@ -79,8 +79,8 @@ fn what_is_signed_cannot_be_changed() {
     ] {
         let mut connection = Connection::open();
         connection.write(signed.replacen(from, to, 1).as_bytes());
-        let answer = connection.answer("PUT");
-        assert_eq!(answer.status, 403, "{from} -> {to}: {}", answer.text());
+        let response = connection.response("PUT");
+        assert_eq!(response.status, 403, "{from} -> {to}: {}", response.text());
     }
     assert_eq!(get(&target).expect(200).expect_body(b"x").must("x-amz-meta-a"), "1");
 }
@@ -93,7 +93,7 @@ fn amazon_headers_must_be_signed() {
 }
 
 #[test]
-fn operations_that_are_not_there() {
+fn unsupported_operations_are_rejected() {
     let bucket = bucket("not-there");
     get(&format!("{bucket}?abac")).expect_error(501, "NotImplemented");
     get(&format!("{bucket}/key?torrent")).expect_error(501, "NotImplemented");
@@ -102,7 +102,7 @@ fn operations_that_are_not_there() {
 }
 
 #[test]
-fn xml_that_is_none() {
+fn malformed_xml_is_rejected() {
     let bucket = bucket("bad-xml");
     let target = format!("{bucket}/key");
     let id = crate::multipart::create(&target);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::{client::*, server::Server};
 
 /// A test fails when a rule has not taken effect after this time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start(folder: &std::path::Path) -> Server {
     Server::start_with(&folder.join("data"), &["--lifecycle-day-seconds", "1"])
@@ -46,7 +46,7 @@ fn until<T: PartialEq + std::fmt::Debug>(wanted: &T, ask: impl Fn() -> T) {
         if found == *wanted {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "still {found:?}, expected {wanted:?}");
+        assert!(begun.elapsed() < EXPIRY_TIMEOUT, "still {found:?}, expected {wanted:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -56,7 +56,7 @@ fn texts<const N: usize>(texts: [&str; N]) -> Vec<String> {
 }
 
 #[test]
-fn objects_go_by_prefix_size_and_tags() {
+fn objects_expire_by_prefix_size_and_tags() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;
@@ -90,7 +90,7 @@ fn objects_go_by_prefix_size_and_tags() {
 }
 
 #[test]
-fn versions_markers_and_locks() {
+fn expiration_handles_versions_delete_markers_and_locks() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;
@@ -114,7 +114,7 @@ fn versions_markers_and_locks() {
 }
 
 #[test]
-fn uploads_are_aborted_and_classes_change() {
+fn uploads_are_aborted_and_storage_classes_change() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;
@@ -126,8 +126,8 @@ fn uploads_are_aborted_and_classes_change() {
     let moves = "<Transition><Days>1</Days><StorageClass>GLACIER_IR</StorageClass></Transition>";
     set_rules(port, "mixed", &rule("both", "", &(moves.to_owned() + abort)));
     let class = |key: &str| {
-        let answer = head(&format!("/mixed/{key}")).send_to(port).expect(200);
-        answer.header("x-amz-storage-class").map(str::to_owned)
+        let response = head(&format!("/mixed/{key}")).send_to(port).expect(200);
+        response.header("x-amz-storage-class").map(str::to_owned)
     };
     until(&Some("GLACIER_IR".to_owned()), || class("large"));
     until(&0, || {

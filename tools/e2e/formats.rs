@@ -45,8 +45,8 @@ fn check(port: u16, expected: &str) -> usize {
         if kind != "version" {
             keys.push(name.to_owned());
         }
-        let answer = get(&target).send_to(port).expect(200).expect_body(&wanted);
-        assert!(etag == "-" || answer.must("etag") == etag, "{name}");
+        let response = get(&target).send_to(port).expect(200).expect_body(&wanted);
+        assert!(etag == "-" || response.must("etag") == etag, "{name}");
     }
     let listed = get("/fixture?list-type=2").send_to(port).expect(200).text();
     keys.sort();
@@ -54,7 +54,7 @@ fn check(port: u16, expected: &str) -> usize {
     keys.len()
 }
 
-fn opens_and_goes_on(format: u32) {
+fn opens_and_accepts_writes(format: u32) {
     let folder = tempfile::tempdir().expect("a directory");
     let expected = unpack(format, folder.path());
     let server = Server::start(folder.path());
@@ -64,7 +64,7 @@ fn opens_and_goes_on(format: u32) {
     server.stop();
     let mut server = Server::start(folder.path());
     count += 1;
-    assert_eq!(check(server.ports.s3, &expected), count, "after an orderly stop of this release");
+    assert_eq!(check(server.ports.s3, &expected), count, "after a graceful shutdown of this release");
     put("/fixture/newer", fixture_body(10, 2)).send_to(server.ports.s3).expect(200);
     server.signal("KILL");
     server.wait();
@@ -85,13 +85,13 @@ fn opens_and_goes_on(format: u32) {
 }
 
 #[test]
-fn a_store_of_format_1_opens_and_goes_on() {
-    opens_and_goes_on(1);
+fn format_1_store_opens_and_accepts_writes() {
+    opens_and_accepts_writes(1);
 }
 
 #[test]
-fn a_store_of_format_2_opens_and_goes_on() {
-    opens_and_goes_on(2);
+fn format_2_store_opens_and_accepts_writes() {
+    opens_and_accepts_writes(2);
 }
 
 /// Unpacks the data directories that commit f68fdcd2 wrote, before names in the code were changed.

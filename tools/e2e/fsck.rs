@@ -34,7 +34,7 @@ fn flip(data: &Path, bytes: &[u8]) {
 }
 
 #[test]
-fn a_flipped_bit_is_found_named_and_never_served() {
+fn flipped_bit_is_reported_and_never_served() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -57,11 +57,11 @@ fn a_flipped_bit_is_found_named_and_never_served() {
     for (name, bytes) in [("large", 500_000), ("small", 2_000)] {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
         stream.write_all(&get(&format!("/kept/{name}")).with("connection", "close").bytes()).expect("sent");
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).expect("closed in order");
-        let served = answer.windows(4).position(|window| window == b"\r\n\r\n").expect("a head") + 4;
-        let status = &answer[9..12];
-        let (body, written) = (&answer[served..], body(bytes, bytes as u64));
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).expect("closed gracefully");
+        let served = response.windows(4).position(|window| window == b"\r\n\r\n").expect("a head") + 4;
+        let status = &response[9..12];
+        let (body, written) = (&response[served..], body(bytes, bytes as u64));
         // The response is an error, or is truncated after the last intact block. No corrupt byte is
         // sent.
         assert!(status == b"500" || (body.len() < bytes && written.starts_with(body)), "{name}");

@@ -1,5 +1,5 @@
-//! Hostile clients occupy buffers and connections: they do not read answers, send bodies byte by byte, or stay idle.
-//! Other clients are served all the same.
+//! Hostile clients occupy buffers and connections: they do not read responses, send bodies byte by byte, or stay idle.
+//! Other clients are served nevertheless.
 
 use std::{
     io::{Read, Write},
@@ -18,8 +18,8 @@ use crate::{
     users::{Key, do_all},
 };
 
-/// A test fails when a well-behaved client waits longer than this for an answer.
-const SOON: Duration = Duration::from_secs(15);
+/// A test fails when a well-behaved client waits longer than this for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn start(flags: &[&str]) -> (TempDir, Server) {
     let folder = tempfile::tempdir().expect("a directory");
@@ -28,8 +28,8 @@ fn start(flags: &[&str]) -> (TempDir, Server) {
     (folder, server)
 }
 
-/// Opens `count` connections that send `bytes` and never read an answer.
-fn deaf(server: &Server, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
+/// Opens `count` connections that send `bytes` and never read a response.
+fn stalled_readers(server: &Server, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
     let connect = |_| {
         let mut stream = TcpStream::connect(("127.0.0.1", server.ports.s3)).expect("the server listens");
         stream.write_all(bytes).expect("it fits into the socket");
@@ -38,22 +38,22 @@ fn deaf(server: &Server, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
     (0..count).map(connect).collect()
 }
 
-/// Sends a request from an address that no hostile client uses; the test fails if the answer takes longer
-/// than [`SOON`].
+/// Sends a request from an address that no hostile client uses; the test fails if the response takes longer
+/// than [`RESPONSE_TIMEOUT`].
 #[track_caller]
-fn neighbour(server: &Server, request: &Request) -> Answer {
+fn send_as_neighbour(server: &Server, request: &Request) -> Response {
     let begun = Instant::now();
-    let answer = from(2, server, request);
-    assert!(begun.elapsed() < SOON, "a neighbour waited {:?}", begun.elapsed());
-    answer
+    let response = from(2, server, request);
+    assert!(begun.elapsed() < RESPONSE_TIMEOUT, "a neighbour waited {:?}", begun.elapsed());
+    response
 }
 
 /// Sends a request from 127.0.0.`last`.
 #[track_caller]
-fn from(last: u8, server: &Server, request: &Request) -> Answer {
+fn from(last: u8, server: &Server, request: &Request) -> Response {
     let mut connection = Connection::open_from(IpAddr::from(Ipv4Addr::new(127, 0, 0, last)), server.ports.s3);
     connection.write(&request.bytes());
-    connection.answer(request.method)
+    connection.response(request.method)
 }
 
 /// The address of one of many clients.
@@ -74,34 +74,34 @@ fn rss_mib(server: &Server) -> u64 {
 }
 
 #[test]
-fn unread_answers_pin_no_receive_buffer() {
+fn unread_responses_pin_no_receive_buffer() {
     let (_folder, server) = start(&[]);
     put("/hub/pic", body(1 << 20, 1)).send_to(server.ports.s3).expect(200);
-    let _held = deaf(&server, 400, &get("/hub/pic").bytes().repeat(14));
+    let _held = stalled_readers(&server, 400, &get("/hub/pic").bytes().repeat(14));
     sleep(Duration::from_millis(500));
     for _ in 0..8 {
-        neighbour(&server, &head("/hub/pic")).expect(200);
+        send_as_neighbour(&server, &head("/hub/pic")).expect(200);
     }
 }
 
 #[test]
-fn readers_that_do_not_read_leave_buffers_to_others() {
+fn stalled_readers_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
     put("/hub/big", body(16 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
-    let _held = deaf(&server, 300, &get("/hub/big").bytes());
+    let _held = stalled_readers(&server, 300, &get("/hub/big").bytes());
     sleep(Duration::from_millis(500));
     for seed in 0..8 {
         let data = body(100_000, seed);
-        neighbour(&server, &put("/hub/small", data.clone())).expect(200);
-        neighbour(&server, &get("/hub/small")).expect(200).expect_body(&data);
-        neighbour(&server, &get("/hub/big")).expect(200);
+        send_as_neighbour(&server, &put("/hub/small", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/small")).expect(200).expect_body(&data);
+        send_as_neighbour(&server, &get("/hub/big")).expect(200);
     }
 }
 
-/// A former bug: the server closed connections only of the client that held the most buffers, so 300 clients with one
+/// Regression: the server closed connections only of the client that held the most buffers, so 300 clients with one
 /// connection each kept all buffers.
 #[test]
-fn slow_readers_with_an_address_each_leave_buffers_to_others() {
+fn slow_readers_from_many_addresses_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
     put("/hub/big", body(16 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
     let ask = get("/hub/big").bytes();
@@ -114,39 +114,39 @@ fn slow_readers_with_an_address_each_leave_buffers_to_others() {
     sleep(Duration::from_millis(500));
     for seed in 0..4 {
         let data = body(100_000, seed);
-        neighbour(&server, &put("/hub/small", data.clone())).expect(200);
-        neighbour(&server, &get("/hub/big")).expect(200);
+        send_as_neighbour(&server, &put("/hub/small", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/big")).expect(200);
     }
 }
 
-/// A former bug: copies took buffers without a share, and kept them while they waited for more.
+/// Regression: copies took buffers without a share, and kept them while they waited for more.
 #[test]
 fn copies_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
     put("/hub/big", body(48 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
     let copy =
         |nth: usize| put(&format!("/hub/copy-{nth}"), "").with("x-amz-copy-source", "/hub/big").bytes();
-    let _copies: Vec<TcpStream> = (0..150).flat_map(|nth| deaf(&server, 1, &copy(nth))).collect();
+    let _copies: Vec<TcpStream> = (0..150).flat_map(|nth| stalled_readers(&server, 1, &copy(nth))).collect();
     for seed in 0..4 {
         let data = body(100_000, seed);
-        neighbour(&server, &put("/hub/small", data.clone())).expect(200);
-        neighbour(&server, &get("/hub/small")).expect(200).expect_body(&data);
+        send_as_neighbour(&server, &put("/hub/small", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/small")).expect(200).expect_body(&data);
     }
 }
 
 /// Regression: a request of 350 bytes made the server hold a 6 MB response until the client read
 /// it.
 #[test]
-fn listings_that_nobody_reads_stay_within_the_budget() {
+fn unread_listings_stay_within_the_budget() {
     let (_folder, server) = start(&[]);
     let mut connection = Connection::open_from(Ipv4Addr::LOCALHOST.into(), server.ports.s3);
     for nth in 0..300 {
         let key = format!("{}{nth:04}", "%22".repeat(1_000));
         connection.write(&put(&format!("/hub/{key}"), "").bytes());
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
     }
     // Socket buffers can take a response or two off the server.
-    let _held = deaf(&server, 300, &get("/hub").bytes().repeat(6));
+    let _held = stalled_readers(&server, 300, &get("/hub").bytes().repeat(6));
     // One response for each connection is 540 MB. The server cuts a connection once it has kept as many
     // of them as it may for two seconds.
     wait_for("eviction", || {
@@ -154,19 +154,19 @@ fn listings_that_nobody_reads_stay_within_the_budget() {
         assert!(resident < 256, "{resident} MiB with a budget of 256");
         (metric(&server, "stria_connections_evicted_total") > 0.0).then_some(())
     });
-    neighbour(&server, &get("/hub?max-keys=1")).expect(200);
+    send_as_neighbour(&server, &get("/hub?max-keys=1")).expect(200);
 }
 
 #[test]
-fn writers_that_trickle_leave_buffers_and_space_to_others() {
+fn slow_writers_leave_buffers_and_space_to_others() {
     let (folder, server) = start(&[]);
     let (head, data) = put("/hub/slow", body(80 << 20, 1)).payload(Payload::Unsigned).parts();
-    let _held = deaf(&server, 300, &[&head, &data[..300_000]].concat());
+    let _held = stalled_readers(&server, 300, &[&head, &data[..300_000]].concat());
     sleep(Duration::from_millis(500));
     for seed in 0..8 {
         let data = body(1 << 20, seed);
-        neighbour(&server, &put("/hub/key", data.clone())).expect(200);
-        neighbour(&server, &get("/hub/key")).expect(200).expect_body(&data);
+        send_as_neighbour(&server, &put("/hub/key", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/key")).expect(200).expect_body(&data);
     }
     let volumes = std::fs::read_dir(folder.path().join("data/volumes")).expect("volumes");
     let bytes: u64 = volumes.map(|file| file.expect("a file").metadata().expect("its size").len()).sum();
@@ -176,7 +176,7 @@ fn writers_that_trickle_leave_buffers_and_space_to_others() {
 /// The rate limit of an access key delays the request inside the server. Afterwards the server
 /// waits for the client again, which can then be evicted like any other.
 #[test]
-fn writers_whose_key_has_a_pace_leave_buffers_to_others() {
+fn rate_limited_writers_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
     let port = server.ports.s3;
     let policy = "arn:aws:iam::aws:policy/readwrite";
@@ -200,7 +200,7 @@ fn writers_whose_key_has_a_pace_leave_buffers_to_others() {
     let _held: Vec<Connection> = (0..400).map(writer).collect();
     sleep(Duration::from_millis(500));
     for seed in 0..4 {
-        neighbour(&server, &put("/hub/key", body(1 << 20, seed))).expect(200);
+        send_as_neighbour(&server, &put("/hub/key", body(1 << 20, seed))).expect(200);
     }
 }
 
@@ -225,9 +225,9 @@ fn bodies_read_into_memory_count_against_the_budget() {
     let _held: Vec<_> = senders.into_iter().map(|sender| sender.join().expect("a sender")).collect();
     let grown = rss_mib(&server).saturating_sub(before);
     assert!(grown < 64, "{grown} MiB for bodies of a budget of 256");
-    neighbour(&server, &put("/hub/k", "x")).expect(200);
+    send_as_neighbour(&server, &put("/hub/k", "x")).expect(200);
     let listed = "<Delete><Object><Key>k</Key></Object></Delete>";
-    neighbour(
+    send_as_neighbour(
         &server,
         &post("/hub?delete", listed)
             .with("content-md5", &Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64()),
@@ -236,16 +236,16 @@ fn bodies_read_into_memory_count_against_the_budget() {
 }
 
 #[test]
-fn at_the_limit_of_connections_the_client_that_has_most_gives_way() {
+fn connection_limit_evicts_the_client_with_most_connections() {
     let (_folder, server) = start(&["--connections-max", "100"]);
     let accepted = || metric(&server, "stria_connections_accepted_total");
-    let (before, held) = (accepted(), deaf(&server, 150, b""));
+    let (before, held) = (accepted(), stalled_readers(&server, 150, b""));
     wait_for("all connections", || (accepted() >= before + 150.0).then_some(()));
     // Refusals count from here on only. While the 150 connections arrive all at once, the server may have to
     // refuse some, because it closes only connections on which it already waits for the client.
     let refused = metric(&server, "stria_connections_refused_total");
     for _ in 0..20 {
-        neighbour(&server, &put("/hub/k", "x")).expect(200);
+        send_as_neighbour(&server, &put("/hub/k", "x")).expect(200);
     }
     assert_eq!(metric(&server, "stria_connections_refused_total"), refused);
     // The hostile client loses only the connections that others need, and keeps most of its 100.
@@ -259,7 +259,7 @@ fn at_the_limit_of_connections_the_client_that_has_most_gives_way() {
 }
 
 #[test]
-fn a_body_that_was_fast_once_may_not_trickle_for_ever() {
+fn body_that_slows_down_after_a_fast_start_times_out() {
     let (_folder, server) = start(&[]);
     let (head, data) = put("/hub/slow", body(1 << 20, 1)).payload(Payload::Unsigned).parts();
     let mut connection = Connection::open_to(server.ports.s3);
@@ -270,11 +270,11 @@ fn a_body_that_was_fast_once_may_not_trickle_for_ever() {
         sleep(Duration::from_millis(500));
         connection.write(&[*byte]);
     }
-    connection.answer("PUT").expect_error(400, "RequestTimeout");
+    connection.response("PUT").expect_error(400, "RequestTimeout");
 }
 
 #[test]
-fn an_answer_does_not_wait_for_a_body_that_does_not_come() {
+fn response_does_not_wait_for_a_missing_body() {
     let (_folder, server) = start(&[]);
     put("/hub/k", "x").send_to(server.ports.s3).expect(200);
     for (request, status) in
@@ -283,19 +283,19 @@ fn an_answer_does_not_wait_for_a_body_that_does_not_come() {
         let begun = Instant::now();
         let mut connection = Connection::open_to(server.ports.s3);
         connection.write(&request.clone().unsigned("content-length", "5").bytes());
-        let answer = connection.answer(request.method).expect(status);
-        assert!(begun.elapsed() < SOON, "{} after {:?}", request.method, begun.elapsed());
-        assert_eq!(answer.must("connection"), "close", "where the next request begins nobody knows");
+        let response = connection.response(request.method).expect(status);
+        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{} after {:?}", request.method, begun.elapsed());
+        assert_eq!(response.must("connection"), "close", "the start of the next request is unknown");
     }
     // A request that fails is answered before its body has come; then the body may follow, and the next
     // request.
     let (head, data) = put("/none/k", body(1000, 1)).parts();
     let mut connection = Connection::open_to(server.ports.s3);
     connection.write(&head);
-    connection.answer("PUT").expect_error(404, "NoSuchBucket");
+    connection.response("PUT").expect_error(404, "NoSuchBucket");
     connection.write(&data);
     connection.write(&put("/hub/k", "y").bytes());
-    connection.answer("PUT").expect(200);
+    connection.response("PUT").expect(200);
 }
 
 #[test]
@@ -308,12 +308,12 @@ fn an_empty_line_before_a_request_is_ignored() {
             sleep(Duration::from_millis(50));
         }
         connection.write(&put("/hub/k", "x").bytes());
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
     }
 }
 
 #[test]
-fn the_admin_port_answers_whoever_holds_it() {
+fn admin_port_responds_despite_hostile_connections() {
     let (_folder, server) = start(&[]);
     let ask = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
     let connect = |_| {
@@ -327,24 +327,24 @@ fn the_admin_port_answers_whoever_holds_it() {
     for _ in 0..5 {
         let begun = Instant::now();
         admin(server.ports, "/health").expect(200);
-        assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{:?}", begun.elapsed());
     }
 }
 
 #[test]
-fn the_admin_port_is_no_page_of_somebody_else() {
+fn admin_port_rejects_cross_site_requests() {
     let (_folder, server) = start(&[]);
     for (host, status) in [("rebound.evil.example", 421), ("127.0.0.1:8080", 200), ("localhost", 200)] {
         for path in ["/health", "/metrics", "/scrub"] {
             let mut connection = Connection::open_to(server.ports.admin);
             connection.write(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes());
-            connection.answer("GET").expect(status);
+            connection.response("GET").expect(status);
         }
     }
 }
 
 #[test]
-fn a_trusted_proxy_says_who_the_client_is() {
+fn trusted_proxy_supplies_the_client_address() {
     let only = |address: &str| {
         let condition = format!(r#""Condition": {{"IpAddress": {{"aws:SourceIp": "{address}"}}}}"#);
         format!(
@@ -358,12 +358,12 @@ fn a_trusted_proxy_says_who_the_client_is() {
         let mut connection = Connection::open_from(from.into(), server.ports.s3);
         let head = format!("GET /hub/k HTTP/1.1\r\nhost: x\r\nx-forwarded-for: {forwarded}\r\n\r\n");
         connection.write(&[before, head.as_bytes()].concat());
-        connection.answer("GET").status
+        connection.response("GET").status
     };
     assert_eq!(ask([127, 0, 0, 3], b"", "192.0.2.7"), 200);
     assert_eq!(ask([127, 0, 0, 3], b"", "6.6.6.6, 192.0.2.7, 10.1.1.1"), 200);
     assert_eq!(ask([127, 0, 0, 3], b"", "192.0.2.7, 6.6.6.6"), 403, "the client wrote the first itself");
-    assert_eq!(ask([127, 0, 0, 2], b"", "192.0.2.7"), 403, "anybody can say so");
+    assert_eq!(ask([127, 0, 0, 2], b"", "192.0.2.7"), 403, "the header is not trusted from this address");
     assert_eq!(ask([127, 0, 0, 3], b"PROXY TCP4 192.0.2.7 127.0.0.1 5 9000\r\n", "6.6.6.6"), 200);
     assert_eq!(ask([127, 0, 0, 2], b"PROXY TCP4 192.0.2.7 127.0.0.1 5 9000\r\n", "x"), 400);
     let second =

@@ -45,7 +45,7 @@ fn a_restart_keeps_everything() {
 }
 
 #[test]
-fn a_kill_keeps_what_was_acknowledged() {
+fn acknowledged_writes_survive_a_kill() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start(folder.path());
     write_all(server.ports.s3);
@@ -66,7 +66,7 @@ fn a_kill_keeps_what_was_acknowledged() {
 }
 
 #[test]
-fn sigterm_lets_a_request_in_flight_end() {
+fn sigterm_lets_requests_in_flight_finish() {
     let folder = tempfile::tempdir().expect("a directory");
     let (directory, log) = (folder.path().join("data"), folder.path().join("log"));
     let mut server = Server::start_logged(&directory, &log);
@@ -75,7 +75,7 @@ fn sigterm_lets_a_request_in_flight_end() {
     let data = body(3 << 20, 1);
     let mut idle = Connection::open_to(port);
     idle.write(&head("/flight").bytes());
-    idle.answer("HEAD").expect(200);
+    idle.response("HEAD").expect(200);
     let (mut connection, rest) =
         half_sent(&server, &put("/flight/key", data.clone()).payload(Payload::Unsigned));
     server.signal("TERM");
@@ -85,9 +85,9 @@ fn sigterm_lets_a_request_in_flight_end() {
         std::fs::read_to_string(&log).expect("a log").contains("stopping:").then_some(())
     });
     connection.write(&rest);
-    let answer = connection.answer("PUT").expect(200);
-    assert_eq!(answer.header("x-amz-request-id").map(str::len), Some(16));
-    assert_eq!(answer.must("connection"), "close");
+    let response = connection.response("PUT").expect(200);
+    assert_eq!(response.header("x-amz-request-id").map(str::len), Some(16));
+    assert_eq!(response.must("connection"), "close");
     assert!(connection.is_closed());
     assert!(server.wait().success());
     let server = Server::start(&directory);
@@ -96,14 +96,14 @@ fn sigterm_lets_a_request_in_flight_end() {
 
 /// Checks that a failed start printed one error and at most one hint, which mention `cause`.
 #[track_caller]
-fn one_error(said: &str, cause: &str) {
-    let lines: Vec<&str> = said.lines().filter(|line| !line.trim().is_empty()).collect();
-    assert!(lines.len() <= 2 && lines[1..].iter().all(|line| line.starts_with("hint: ")), "{said}");
-    assert!(lines[0].starts_with("error: ") && said.contains(cause), "{said}");
+fn one_error(output: &str, cause: &str) {
+    let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
+    assert!(lines.len() <= 2 && lines[1..].iter().all(|line| line.starts_with("hint: ")), "{output}");
+    assert!(lines[0].starts_with("error: ") && output.contains(cause), "{output}");
 }
 
 #[test]
-fn a_taken_port() {
+fn start_fails_on_a_port_in_use() {
     let folder = tempfile::tempdir().expect("a directory");
     let ports = Ports::free();
     let taken = std::net::TcpListener::bind(("127.0.0.1", ports.s3)).expect("the port");
@@ -116,7 +116,7 @@ fn a_taken_port() {
 }
 
 #[test]
-fn a_second_server_on_one_directory() {
+fn start_fails_on_a_directory_in_use() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     one_error(&refused(&mut command(Ports::free(), folder.path())), &folder.path().display().to_string());
@@ -124,7 +124,7 @@ fn a_second_server_on_one_directory() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_written() {
+fn start_fails_on_an_unwritable_directory() {
     // The test may run as root, which ignores file modes, so the directory is a path below a file.
     let file = tempfile::NamedTempFile::new().expect("a file");
     one_error(&refused(&mut command(Ports::free(), &file.path().join("data"))), "data");
@@ -133,7 +133,7 @@ fn a_directory_that_cannot_be_written() {
 }
 
 #[test]
-fn options_that_are_none() {
+fn start_fails_on_invalid_options() {
     let folder = tempfile::tempdir().expect("a directory");
     for (flag, value) in [("--cores", "x"), ("--memory", "1"), ("--sync", "sometimes"), ("--pg-count", "7")] {
         let ports = Ports::free();
@@ -146,7 +146,7 @@ fn options_that_are_none() {
 }
 
 #[test]
-fn first_credentials_are_kept_and_private() {
+fn generated_credentials_are_persistent_and_private() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().expect("a directory");
     let ports = Ports::free();
@@ -166,22 +166,22 @@ fn first_credentials_are_kept_and_private() {
 }
 
 #[test]
-fn health_and_metrics() {
+fn health_and_metrics_are_served() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     assert_eq!(server.data(), folder.path());
     for path in ["/health", "/metrics"] {
         let mut connection = Connection::open_to(server.ports.admin);
         connection.write(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes());
-        assert_eq!(connection.answer("GET").status, 200, "{path}");
+        assert_eq!(connection.response("GET").status, 200, "{path}");
     }
 }
 
-/// Stands for the status of an answer that never came.
-const CUT_OFF: u16 = 0;
+/// Stands for the status of a response that never came.
+const NO_RESPONSE: u16 = 0;
 
 #[test]
-fn at_the_memory_bound_work_is_refused_and_not_lost() {
+fn memory_limit_rejects_requests_without_losing_data() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--preset", "performance"]);
     let port = server.ports.s3;
@@ -203,20 +203,20 @@ fn at_the_memory_bound_work_is_refused_and_not_lost() {
             connection.write(&framed[200_000..]);
             // To get buffers back, the server closes the connection of the client that holds most and has
             // kept it waiting longest.
-            let Some(answer) = connection.try_answer("PUT") else { return CUT_OFF };
-            match answer.status {
-                503 => assert_eq!(answer.element("Code").as_deref(), Some("SlowDown")),
+            let Some(response) = connection.try_response("PUT") else { return NO_RESPONSE };
+            match response.status {
+                503 => assert_eq!(response.element("Code").as_deref(), Some("SlowDown")),
                 // On a slow machine the client's pause between the two halves outlasts the body's time limit.
-                400 => assert_eq!(answer.element("Code").as_deref(), Some("RequestTimeout")),
+                400 => assert_eq!(response.element("Code").as_deref(), Some("RequestTimeout")),
                 _ => {}
             }
-            answer.status
+            response.status
         })
         .collect();
-    assert!(statuses.iter().all(|status| matches!(*status, 200 | 400 | 503 | CUT_OFF)), "{statuses:?}");
+    assert!(statuses.iter().all(|status| matches!(*status, 200 | 400 | 503 | NO_RESPONSE)), "{statuses:?}");
     let refused = statuses.iter().filter(|status| **status != 200).count();
     assert!(
-        statuses.iter().any(|status| matches!(*status, 503 | CUT_OFF)),
+        statuses.iter().any(|status| matches!(*status, 503 | NO_RESPONSE)),
         "nothing was refused at the bound"
     );
     assert!((1..statuses.len()).contains(&refused), "{refused} of {} refused", statuses.len());

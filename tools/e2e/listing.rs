@@ -7,7 +7,7 @@ fn fill(bucket: &str, keys: &[&str]) {
     let mut connection = Connection::open();
     for key in keys {
         connection.write(&put(&format!("{bucket}/{key}"), *key).bytes());
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
     }
 }
 
@@ -38,7 +38,7 @@ fn pages_of_every_size_give_every_key_once() {
 }
 
 #[test]
-fn version_1_continues_by_marker() {
+fn list_v1_continues_by_marker() {
     let bucket = bucket("markers");
     fill(&bucket, &["a", "b", "c/1", "c/2", "d"]);
     let page = get(&format!("{bucket}?max-keys=2")).expect(200);
@@ -54,7 +54,7 @@ fn version_1_continues_by_marker() {
 }
 
 #[test]
-fn delimiters_group_and_count() {
+fn delimiters_group_keys_into_common_prefixes() {
     let bucket = bucket("delimiters");
     fill(&bucket, &["a", "b/1", "b/2", "c/d/1", "c/e", "d", "e//x"]);
     for (query, keys, prefixes) in [
@@ -84,7 +84,7 @@ fn owned(words: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn order_is_that_of_the_bytes() {
+fn keys_are_listed_in_byte_order() {
     let bucket = bucket("byte-order");
     let keys = ["%F0%9F%A6%80", "%C3%A4", "a", "Z", "a%20b", "a-b", "a%2Fb", "%EF%BF%BD", "~"];
     fill(&bucket, &keys);
@@ -96,7 +96,7 @@ fn order_is_that_of_the_bytes() {
 }
 
 #[test]
-fn a_list_sees_every_write_before_it() {
+fn listing_includes_every_earlier_write() {
     let bucket = bucket("list-after-write");
     for i in 0..20 {
         put(&format!("{bucket}/{i:02}"), "x").expect(200);
@@ -111,7 +111,7 @@ fn a_list_sees_every_write_before_it() {
 }
 
 #[test]
-fn url_encoding_on_request() {
+fn keys_are_url_encoded_on_request() {
     let bucket = bucket("encoding");
     fill(&bucket, &["a%20b%2Bc", "%01x"]);
     let listed = get(&format!("{bucket}?list-type=2&encoding-type=url")).expect(200);
@@ -124,7 +124,7 @@ fn url_encoding_on_request() {
 }
 
 #[test]
-fn bounds_of_max_keys() {
+fn max_keys_is_bounded() {
     let bucket = bucket("max-keys");
     fill(&bucket, &["a", "b"]);
     let none = get(&format!("{bucket}?list-type=2&max-keys=0")).expect(200);
@@ -141,7 +141,7 @@ fn bounds_of_max_keys() {
 }
 
 #[test]
-fn owners_when_asked() {
+fn owners_are_listed_on_request() {
     let bucket = bucket("owners");
     fill(&bucket, &["a"]);
     let without = get(&format!("{bucket}?list-type=2")).expect(200);

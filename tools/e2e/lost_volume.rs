@@ -1,4 +1,4 @@
-//! A volume that disappears while the server runs: the health page, the server's messages and its answers
+//! A volume that disappears while the server runs: the health page, the server's messages and its responses
 //! report that within seconds.
 
 use std::{
@@ -15,19 +15,19 @@ use crate::{
 };
 
 const KEYS: usize = 40;
-const TOLD_WITHIN: Duration = Duration::from_secs(15);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Waits until the health page contains `words`, and checks that its status is 503 then.
 fn wait_for(ports: Ports, words: &str) {
     let begun = Instant::now();
     loop {
-        let answer = crate::edges::admin(ports, "/health");
-        let health = String::from_utf8_lossy(&answer.body).into_owned();
+        let response = crate::edges::admin(ports, "/health");
+        let health = String::from_utf8_lossy(&response.body).into_owned();
         if health.contains(words) {
-            drop(answer.expect(503));
+            drop(response.expect(503));
             return;
         }
-        assert!(begun.elapsed() < TOLD_WITHIN, "after {TOLD_WITHIN:?}: {health}");
+        assert!(begun.elapsed() < DETECTION_TIMEOUT, "after {DETECTION_TIMEOUT:?}: {health}");
         sleep(Duration::from_millis(100));
     }
 }
@@ -63,7 +63,7 @@ fn a_volume_that_vanishes_is_noticed_within_seconds() {
             put(&key, body(60_000, nth as u64)).send_to(port).status
         })
         .collect();
-    assert!(statuses.contains(&200) && statuses.contains(&503), "one half goes on: {statuses:?}");
+    assert!(statuses.contains(&200) && statuses.contains(&503), "one half is still served: {statuses:?}");
     assert!(statuses.iter().all(|status| [200, 503].contains(status)), "{statuses:?}");
     let log = stopped(server, folder.path());
     assert!(log.contains("volume 1 (") && log.contains("the file was removed"), "{log}");
@@ -71,7 +71,7 @@ fn a_volume_that_vanishes_is_noticed_within_seconds() {
 }
 
 #[test]
-fn buckets_do_not_change_once_their_database_vanished() {
+fn bucket_changes_fail_after_the_metadata_store_vanishes() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = filled(folder.path());
     let port = server.ports.s3;
@@ -84,7 +84,7 @@ fn buckets_do_not_change_once_their_database_vanished() {
 }
 
 #[test]
-fn a_copy_made_while_the_server_wrote_is_told_from_the_original() {
+fn copy_of_a_running_store_is_detected() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = filled(folder.path());
     let (live, later, log) =
@@ -97,11 +97,11 @@ fn a_copy_made_while_the_server_wrote_is_told_from_the_original() {
     // The original starts again after a crash, and must not be taken for a copy.
     drop(server);
     Server::start_logged(&folder.path().join("data"), &log).stop();
-    let said = || fs::read_to_string(&log).expect("the log");
-    assert!(!said().contains("is a copy"), "{}", said());
+    let output = || fs::read_to_string(&log).expect("the log");
+    assert!(!output().contains("is a copy"), "{}", output());
     Server::start_logged(&live, &log).stop();
-    assert!(said().contains("was copied while its server was running"), "{}", said());
+    assert!(output().contains("was copied while its server was running"), "{}", output());
     copy(&later);
     Server::start_logged(&later, &log).stop();
-    assert!(!said().contains("is a copy"), "made of a stopped server: {}", said());
+    assert!(!output().contains("is a copy"), "made of a stopped server: {}", output());
 }

@@ -7,14 +7,14 @@
 //! automatically. [`action_of`] and [`expected`] follow the S3 documentation and share no code with
 //! the server.
 
-mod asking;
 mod lists;
+mod requester;
 
 use std::path::Path;
 
 use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
 
-use self::asking::{Asking, BUCKET, KEYS, Way, request_of, told};
+use self::requester::{BUCKET, KEYS, Requester, SigningMode, request_of, summary};
 use crate::{client::*, server::Server};
 
 /// Operations that are not tested here, because S3's permissions do not apply to them: the preflight requests of
@@ -22,7 +22,7 @@ use crate::{client::*, server::Server};
 const ASK_NOTHING: [&str; 4] = ["PreflightService", "PreflightBucket", "PreflightObject", "QueryApi"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
+enum Caller {
     /// The root user of the account that owns the bucket.
     Owner,
     /// A user of the bucket owner's account that the policy does not mention.
@@ -36,16 +36,16 @@ enum Who {
     /// A user of another account that the policy does not mention.
     Stranger,
     /// The request is unsigned.
-    Nobody,
+    Anonymous,
 }
 
-const SIGNERS: [(Who, &str, &str); 6] = [
-    (Who::Owner, "AKOWNER", "111122223333"),
-    (Who::Member, "AKMEMBER", "111122223333"),
-    (Who::Denied, "AKDENIED", "111122223333"),
-    (Who::Partner, "AKPARTNER", "444455556666"),
-    (Who::Rest, "AKREST", "444455556666"),
-    (Who::Stranger, "AKSTRANGER", "777788889999"),
+const SIGNERS: [(Caller, &str, &str); 6] = [
+    (Caller::Owner, "AKOWNER", "111122223333"),
+    (Caller::Member, "AKMEMBER", "111122223333"),
+    (Caller::Denied, "AKDENIED", "111122223333"),
+    (Caller::Partner, "AKPARTNER", "444455556666"),
+    (Caller::Rest, "AKREST", "444455556666"),
+    (Caller::Stranger, "AKSTRANGER", "777788889999"),
 ];
 const SECRET: &str = "a-secret-of-the-matrix";
 
@@ -150,14 +150,14 @@ fn action_of(operation: &str) -> String {
     action
 }
 
-fn expected(row: &Operation, way: Way, who: Who) -> Expected {
+fn expected(row: &Operation, way: SigningMode, who: Caller) -> Expected {
     const DENIED: Expected = Expected::Refused(403, "AccessDenied");
     let name = row.op.name();
     // PostObject looks for its signer in the fields of the form only, all other operations never do.
-    let who = if (way == Way::Form) == (name == "PostObject") { who } else { Who::Nobody };
-    let owns = matches!(who, Who::Owner | Who::Member | Who::Denied);
+    let who = if (way == SigningMode::Form) == (name == "PostObject") { who } else { Caller::Anonymous };
+    let owns = matches!(who, Caller::Owner | Caller::Member | Caller::Denied);
     match name {
-        _ if who == Who::Nobody => DENIED,
+        _ if who == Caller::Anonymous => DENIED,
         _ if row.scope == Scope::Service => Expected::AsOwner,
         // The existence of a bucket is public, and its owner may create it again.
         "CreateBucket" if owns => Expected::AsOwner,
@@ -171,12 +171,12 @@ fn expected(row: &Operation, way: Way, who: Who) -> Expected {
             }
         }
         // If the caller may delete any key at all, each key in the body is authorized separately.
-        "DeleteObjects" if matches!(who, Who::Denied | Who::Rest) => Expected::Error("AccessDenied"),
+        "DeleteObjects" if matches!(who, Caller::Denied | Caller::Rest) => Expected::Error("AccessDenied"),
         // Only the account that owns the bucket may read or change its policy, whatever the policy says.
-        _ if who == Who::Partner && name.contains("BucketPolicy") => {
+        _ if who == Caller::Partner && name.contains("BucketPolicy") => {
             Expected::Refused(405, "MethodNotAllowed")
         }
-        _ if matches!(who, Who::Owner | Who::Member | Who::Partner) => Expected::AsOwner,
+        _ if matches!(who, Caller::Owner | Caller::Member | Caller::Partner) => Expected::AsOwner,
         _ => DENIED,
     }
 }
@@ -187,27 +187,27 @@ fn looks_up(row: &Operation) -> &'static str {
     if matches!(row.op.name(), "AbortMultipartUpload" | "ListParts") { "FindUpload" } else { "" }
 }
 
-fn signed(request: Request, who: Who) -> Request {
+fn signed(request: Request, who: Caller) -> Request {
     let signer = SIGNERS.iter().find(|signer| signer.0 == who);
     signer.map_or(request.clone(), |(_, access_key, _)| request.by(access_key, SECRET))
 }
 
 struct World {
     server: Server,
-    asking: Asking,
+    requester: Requester,
     upload: String,
 }
 
 impl World {
     fn start(folder: &Path) -> Self {
-        let identity = |(who, access_key, account): &(Who, &str, &str)| {
-            let is_root = *who == Who::Owner;
+        let identity = |(who, access_key, account): &(Caller, &str, &str)| {
+            let is_root = *who == Caller::Owner;
             format!(
                 "[[identity]]\nname = \"{who:?}\"\naccess_key = \"{access_key}\"\nsecret_key = \"{SECRET}\"\naccount = \"{account}\"\nroot = {is_root}\n"
             )
         };
         let server = Server::configured(folder, &SIGNERS.iter().map(identity).collect::<String>(), &[]);
-        let mut world = Self { asking: Asking::new(server.ports), server, upload: String::new() };
+        let mut world = Self { requester: Requester::new(server.ports), server, upload: String::new() };
         for target in ["/readable", BUCKET, "/readable/key", "/matrix/key"] {
             world.owner(put(target, "")).expect(200);
         }
@@ -217,8 +217,8 @@ impl World {
         world
     }
 
-    fn owner(&self, request: Request) -> Answer {
-        signed(request, Who::Owner).send_to(self.server.ports.s3)
+    fn owner(&self, request: Request) -> Response {
+        signed(request, Caller::Owner).send_to(self.server.ports.s3)
     }
 
     /// Gives the bucket the defaults of a new one, and a policy about the operation.
@@ -252,26 +252,36 @@ impl World {
         assert_eq!(stored.status, 204, "{} has no action {actions}: {}", case.name(), stored.text());
     }
 
-    /// Sends requests that have to be refused. Returns what is wrong with the answers, if anything.
-    fn refused(&mut self, case: &Case, (way, who): (Way, Who), status: u16, code: &str) -> Option<String> {
-        let mut answers = Vec::new();
+    /// Sends requests that have to be refused. Returns what is wrong with the responses, if anything.
+    fn refused(
+        &mut self,
+        case: &Case,
+        (way, who): (SigningMode, Caller),
+        status: u16,
+        code: &str,
+    ) -> Option<String> {
+        let mut responses = Vec::new();
         // A caller who may write to the bucket may learn that an upload does not exist.
-        let may_know = who == Who::Rest && !looks_up(case.row).is_empty();
+        let may_know = who == Caller::Rest && !looks_up(case.row).is_empty();
         let keys = if case.row.scope == Scope::Object && !may_know { &KEYS[..] } else { &KEYS[..1] };
         for key in keys {
             let request = signed(case.request(key, &self.upload), who);
             // The signature of a form is in its fields, so the server has to read the body before it can
             // refuse.
             let is_read = case.row.op.name() == "PostObject";
-            let answer =
-                if is_read { self.asking.ask(&request, way) } else { self.asking.ask_first(&request, way) };
-            let is_code = request.method == "HEAD" || answer.element("Code").as_deref() == Some(code);
-            if answer.status != status || !is_code {
-                return Some(told(&answer));
+            let response = if is_read {
+                self.requester.ask(&request, way)
+            } else {
+                self.requester.send_head_first(&request, way)
+            };
+            let is_code = request.method == "HEAD" || response.element("Code").as_deref() == Some(code);
+            if response.status != status || !is_code {
+                return Some(summary(&response));
             }
-            answers.push(told(&answer));
+            responses.push(summary(&response));
         }
-        (answers.first() != answers.last()).then(|| format!("tells whether the key exists: {answers:?}"))
+        (responses.first() != responses.last())
+            .then(|| format!("tells whether the key exists: {responses:?}"))
     }
 
     /// Everything in the bucket that a request could have changed.
@@ -283,18 +293,18 @@ impl World {
 }
 
 #[test]
-fn who_may_not_is_refused_before_anything_is_read_or_changed() {
+fn unauthorized_callers_are_denied_before_any_storage_access() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut world = World::start(folder.path());
     let (mut wrong, mut asked) = (Vec::new(), 0);
-    let mut asks = vec![(Way::Unsigned, Who::Nobody)];
-    for way in [Way::Header, Way::Presigned, Way::Chunked, Way::Form] {
+    let mut asks = vec![(SigningMode::Unsigned, Caller::Anonymous)];
+    for way in [SigningMode::Header, SigningMode::Presigned, SigningMode::Chunked, SigningMode::Form] {
         asks.extend(SIGNERS.iter().map(|(who, ..)| (way, *who)));
     }
     for case in cases() {
         let (row, name) = (case.row, case.name());
         world.prepare(&case);
-        let (contents, before) = (world.contents(), world.asking.calls());
+        let (contents, before) = (world.contents(), world.requester.calls());
         for ask in &asks {
             if let Expected::Refused(status, code) = expected(row, ask.0, ask.1) {
                 asked += 1;
@@ -302,7 +312,7 @@ fn who_may_not_is_refused_before_anything_is_read_or_changed() {
                 wrong.extend(fault.map(|fault| format!("{name}, {ask:?}: {fault}")));
             }
         }
-        let mut called = world.asking.called_since(&before);
+        let mut called = world.requester.called_since(&before);
         called.retain(|kind| kind != looks_up(row));
         if !called.is_empty() {
             wrong.push(format!("{name} was refused after {}", called.join(", ")));
@@ -310,38 +320,38 @@ fn who_may_not_is_refused_before_anything_is_read_or_changed() {
         if world.contents() != contents {
             wrong.push(format!("{name} was refused and changed something"));
         }
-        let signed_way = if row.op.name() == "PostObject" { Way::Form } else { Way::Header };
+        let signed_way = if row.op.name() == "PostObject" { SigningMode::Form } else { SigningMode::Header };
         let mut ask = |way, who| {
             // Later requests need the upload, so the one to abort is looked for at a key without an upload.
             let key = if row.op.name() == "AbortMultipartUpload" { KEYS[1] } else { KEYS[0] };
-            world.asking.ask(&signed(case.request(key, &world.upload), who), way)
+            world.requester.ask(&signed(case.request(key, &world.upload), who), way)
         };
-        let owners = ask(signed_way, Who::Owner);
+        let owners = ask(signed_way, Caller::Owner);
         let is_right = match row.state {
             State::NotYet => owners.status == 501,
             _ => owners.status < 500 && !matches!(owners.status, 401 | 403 | 405),
         };
         if !is_right {
-            wrong.push(format!("{name} by the owner: {}", told(&owners)));
+            wrong.push(format!("{name} by the owner: {}", summary(&owners)));
         }
         for (way, who) in &asks {
-            let answer = match expected(row, *way, *who) {
+            let response = match expected(row, *way, *who) {
                 Expected::Refused(..) => continue,
                 Expected::Error(code) => {
-                    let answer = ask(*way, *who);
-                    if answer.element("Code").as_deref() == Some(code) { continue } else { answer }
+                    let response = ask(*way, *who);
+                    if response.element("Code").as_deref() == Some(code) { continue } else { response }
                 }
                 Expected::AsOwner => {
-                    let answer = ask(*way, *who);
-                    let same =
-                        (answer.status, answer.element("Code")) == (owners.status, owners.element("Code"));
-                    if same { continue } else { answer }
+                    let response = ask(*way, *who);
+                    let same = (response.status, response.element("Code"))
+                        == (owners.status, owners.element("Code"));
+                    if same { continue } else { response }
                 }
             };
             wrong.push(format!(
                 "{name}, {:?}: {}, the owner got {}",
                 (way, who),
-                told(&answer),
+                summary(&response),
                 owners.status
             ));
         }

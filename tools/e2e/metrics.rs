@@ -18,7 +18,7 @@ fn sum(page: &str, start: &str) -> f64 {
     found.iter().sum()
 }
 
-/// The page once `count` requests of this operation are over: an answer arrives before its request is counted.
+/// The page once `count` requests of this operation are over: a response arrives before its request is counted.
 fn page_after(ports: Ports, operation: &str, count: f64) -> String {
     let name = format!("stria_request_duration_seconds_count{{operation=\"{operation}\"");
     let page = wait_for("such request", || {
@@ -30,7 +30,7 @@ fn page_after(ports: Ports, operation: &str, count: f64) -> String {
 }
 
 #[test]
-fn the_phases_of_requests_sum_up_to_their_time() {
+fn request_phases_add_up_to_the_total_duration() {
     const PAUSE: Duration = Duration::from_secs(1);
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
@@ -45,7 +45,7 @@ fn the_phases_of_requests_sum_up_to_their_time() {
     connection.write(&whole[..50_000]);
     sleep(PAUSE);
     connection.write(&whole[50_000..]);
-    connection.answer("PUT").expect(200);
+    connection.response("PUT").expect(200);
     let page = page_after(server.ports, "PutObject", 1.0);
     let phase = |name: &str| {
         sum(&page, &format!("stria_operation_phase_seconds_total{{operation=\"PutObject\",phase=\"{name}\""))
@@ -66,7 +66,7 @@ fn the_phases_of_requests_sum_up_to_their_time() {
 }
 
 #[test]
-fn bytes_and_clients_that_leave_are_counted_by_operation() {
+fn bytes_and_disconnects_are_counted_by_operation() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -74,7 +74,7 @@ fn bytes_and_clients_that_leave_are_counted_by_operation() {
     let sent = put("/counted/object", body(1_000_000, 1)).bytes();
     let mut connection = Connection::open_to(port);
     connection.write(&sent);
-    connection.answer("PUT").expect(200);
+    connection.response("PUT").expect(200);
     let got = get("/counted/object").send_to(port).expect(200);
     let page = page_after(server.ports, "GetObject", 1.0);
     let of = |name: &str, operation: &str| sum(&page, &format!("{name}{{operation=\"{operation}\""));
@@ -93,7 +93,7 @@ fn bytes_and_clients_that_leave_are_counted_by_operation() {
 }
 
 #[test]
-fn what_buckets_have_is_known_after_every_change_and_start() {
+fn bucket_usage_is_current_after_changes_and_restarts() {
     let folder = tempfile::tempdir().expect("a directory");
     let used = |server: &Server, bucket: &str| {
         let page = admin(server.ports, "/metrics").expect(200).text();
@@ -129,13 +129,13 @@ fn what_buckets_have_is_known_after_every_change_and_start() {
 }
 
 #[test]
-fn the_page_tells_of_process_and_drives_to_who_has_the_token() {
+fn process_and_drive_metrics_are_served_with_the_token() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--metrics-token", "secret-token"]);
     let ask = |authorization: &str| {
         let mut connection = Connection::open_to(server.ports.admin);
         connection.write(format!("GET /metrics HTTP/1.1\r\nhost: x\r\n{authorization}\r\n").as_bytes());
-        connection.answer("GET")
+        connection.response("GET")
     };
     for wrong in [
         "",
@@ -159,13 +159,13 @@ fn the_page_tells_of_process_and_drives_to_who_has_the_token() {
 }
 
 #[test]
-fn who_may_ask_is_told_how_long_each_phase_took() {
+fn authorized_callers_get_phase_timings() {
     let bucket = bucket("explained");
     let asked = |request: Request| request.with("x-stria-explain", "1").send();
     // A small body is stored in the log, a large one in extents.
     for bytes in [1_000, 50_000] {
-        let answer = asked(put(&format!("{bucket}/a"), body(bytes, 1))).expect(200);
-        let phases: Vec<(&str, u64)> = answer
+        let response = asked(put(&format!("{bucket}/a"), body(bytes, 1))).expect(200);
+        let phases: Vec<(&str, u64)> = response
             .must("x-stria-explained")
             .split(' ')
             .map(|phase| phase.split_once('=').expect("name and microseconds"))
@@ -182,7 +182,7 @@ fn who_may_ask_is_told_how_long_each_phase_took() {
 }
 
 #[test]
-fn who_may_not_ask_is_told_nothing() {
+fn unauthorized_callers_get_no_phase_timings() {
     const ALICE: &str =
         "[[identity]]\nname = \"alice\"\naccess_key = \"AKALICE\"\nsecret_key = \"alice-secret\"\n";
     let folder = tempfile::tempdir().expect("a directory");
@@ -191,16 +191,16 @@ fn who_may_not_ask_is_told_nothing() {
     put("/lists", "").send_to(port).expect(200);
     put("/lists/private", "a").send_to(port).expect(200);
     put("/lists/public", "a").with("x-amz-acl", "public-read").send_to(port).expect(200);
-    let is_told = |request: Request, status: u16| {
-        let answer = request.with("x-stria-explain", "1").send_to(port).expect(status);
-        answer.header("x-stria-explained").is_some()
+    let has_timings = |request: Request, status: u16| {
+        let response = request.with("x-stria-explain", "1").send_to(port).expect(status);
+        response.header("x-stria-explained").is_some()
     };
     let by_alice = |target: &str| get(target).by("AKALICE", "alice-secret");
-    assert!(is_told(by_alice("/lists/public"), 200));
+    assert!(has_timings(by_alice("/lists/public"), 200));
     // The list of the object refuses her, so the object was looked up before.
-    assert!(!is_told(by_alice("/lists/private"), 403));
-    assert!(!is_told(get("/lists/public").by("AKNOBODY", "wrong"), 403));
+    assert!(!has_timings(by_alice("/lists/private"), 403));
+    assert!(!has_timings(get("/lists/public").by("AKUNKNOWN", "wrong"), 403));
     let mut connection = Connection::open_to(port);
     connection.write(&get("/lists/public").unsigned("x-stria-explain", "1").unsigned_parts().0);
-    assert!(connection.answer("GET").expect(200).header("x-stria-explained").is_none());
+    assert!(connection.response("GET").expect(200).header("x-stria-explained").is_none());
 }

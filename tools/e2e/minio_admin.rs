@@ -19,20 +19,20 @@ pub fn sealed(method: &'static str, target: &str, secret: &str, body: &Value) ->
         .body(stria_madmin::seal(secret, body.to_string().as_bytes()))
 }
 
-fn opened(answer: &Answer, secret: &str) -> Value {
-    let text = stria_madmin::open(secret, &answer.body).expect("encrypted for the caller");
+fn opened(response: &Response, secret: &str) -> Value {
+    let text = stria_madmin::open(secret, &response.body).expect("encrypted for the caller");
     serde_json::from_slice(&text).expect("JSON")
 }
 
-fn refused(answer: Answer, status: u16, code: &str) {
-    let answer = answer.expect(status);
-    let said: Value = serde_json::from_slice(&answer.body).expect("errors are JSON");
-    assert_eq!(said["Code"], code, "{said}");
-    assert!(said["Message"].is_string(), "{said}");
+fn refused(response: Response, status: u16, code: &str) {
+    let response = response.expect(status);
+    let output: Value = serde_json::from_slice(&response.body).expect("errors are JSON");
+    assert_eq!(output["Code"], code, "{output}");
+    assert!(output["Message"].is_string(), "{output}");
 }
 
 #[test]
-fn a_user_made_by_mc_may_do_what_its_policies_say_on_every_core() {
+fn policies_of_a_user_created_by_mc_apply_on_every_core() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -74,7 +74,7 @@ fn a_user_made_by_mc_may_do_what_its_policies_say_on_every_core() {
 }
 
 #[test]
-fn calls_are_refused_in_the_form_that_mc_reads() {
+fn errors_have_the_format_that_mc_expects() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -88,7 +88,7 @@ fn calls_are_refused_in_the_form_that_mc_reads() {
     let (url, _) = call("GET", "list-users", "").presigned().unsigned_parts();
     let mut connection = Connection::open_to(port);
     connection.write(&url);
-    refused(connection.answer("GET"), 403, "AccessDenied");
+    refused(connection.response("GET"), 403, "AccessDenied");
     refused(call("POST", "heal/docs", "").send_to(port), 501, "NotImplemented");
     refused(call("PUT", "set-bucket-quota?bucket=docs", "{}").send_to(port), 404, "NoSuchBucket");
     let users = opened(&call("GET", "list-users", "").send_to(port).expect(200), SECRET_KEY);

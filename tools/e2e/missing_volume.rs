@@ -27,13 +27,13 @@ fn put_all(port: u16) -> (usize, usize) {
 fn readable(port: u16) -> usize {
     let mut whole = 0;
     for nth in 0..KEYS {
-        let answer = get(&name(nth)).send_to(port);
-        match answer.status {
+        let response = get(&name(nth)).send_to(port);
+        match response.status {
             200 => {
-                answer.expect_body(&body(900 + nth, nth as u64));
+                response.expect_body(&body(900 + nth, nth as u64));
                 whole += 1;
             }
-            _ => drop(answer.expect(503)),
+            _ => drop(response.expect(503)),
         }
     }
     whole
@@ -56,7 +56,7 @@ fn on_cores(data: &Path, cores: &str) -> Command {
 }
 
 #[test]
-fn a_missing_volume_takes_only_its_own_keys_with_it() {
+fn missing_volume_affects_only_its_own_keys() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     put("/half", "").send_to(server.ports.s3).expect(200);
@@ -87,7 +87,7 @@ fn a_missing_volume_takes_only_its_own_keys_with_it() {
 
 /// A volume without its end is left by a copy that broke off, or by a clone to a smaller drive.
 #[test]
-fn a_volume_without_its_end_is_as_good_as_missing() {
+fn truncated_volume_is_treated_as_missing() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     put("/half", "").send_to(server.ports.s3).expect(200);
@@ -102,8 +102,8 @@ fn a_volume_without_its_end_is_as_good_as_missing() {
     let left = readable(server.ports.s3);
     assert!(left > 0 && left < KEYS, "{left} of {KEYS}");
     server.stop();
-    let said = refused(&mut on_cores(folder.path(), "1"));
-    assert!(said.contains("is truncated") && said.contains("restore the complete file"), "{said}");
+    let output = refused(&mut on_cores(folder.path(), "1"));
+    assert!(output.contains("is truncated") && output.contains("restore the complete file"), "{output}");
     fs::write(&path, &whole).expect("restored");
     let server = Server::start(folder.path());
     assert_eq!(readable(server.ports.s3), KEYS);
@@ -111,18 +111,18 @@ fn a_volume_without_its_end_is_as_good_as_missing() {
 }
 
 #[test]
-fn nothing_is_served_when_rows_may_lie_elsewhere_or_all_volumes_are_missing() {
+fn start_fails_when_rows_may_be_on_a_missing_volume_or_all_are_missing() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     put("/half", "").send_to(server.ports.s3).expect(200);
     put_all(server.ports.s3);
     server.stop();
     hide(folder.path());
-    let said = refused(&mut on_cores(folder.path(), "1"));
-    assert!(said.contains("0001") && said.contains("if a drive is missing"), "{said}");
+    let output = refused(&mut on_cores(folder.path(), "1"));
+    assert!(output.contains("0001") && output.contains("if a drive is missing"), "{output}");
     fs::rename(folder.path().join("volumes/0000"), folder.path().join("hidden-too")).expect("moved");
-    let said = refused(&mut command(Ports::free(), folder.path()));
-    assert!(said.contains("no volume of the store can be read"), "{said}");
+    let output = refused(&mut command(Ports::free(), folder.path()));
+    assert!(output.contains("no volume of the store can be read"), "{output}");
     fs::rename(folder.path().join("hidden-too"), folder.path().join("volumes/0000")).expect("moved");
     bring_back(folder.path());
     let server = Server::start(folder.path());
@@ -130,10 +130,10 @@ fn nothing_is_served_when_rows_may_lie_elsewhere_or_all_volumes_are_missing() {
     server.stop();
 }
 
-/// A former bug: a start with more cores makes new volumes, and a kill before they were made left a
+/// Regression: a start with more cores makes new volumes, and a kill before they were made left a
 /// `store.json` that named them already.
 #[test]
-fn a_start_with_more_cores_that_is_killed_leaves_the_store_as_it_was() {
+fn killed_start_with_more_cores_leaves_the_store_unchanged() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     put("/half", "").send_to(server.ports.s3).expect(200);
@@ -142,8 +142,8 @@ fn a_start_with_more_cores_that_is_killed_leaves_the_store_as_it_was() {
     // A folder in the place of the new volume makes the start fail at the earliest moment at which a kill
     // could do harm.
     fs::create_dir(folder.path().join("volumes/0002")).expect("in the way");
-    let said = refused(&mut on_cores(folder.path(), "3"));
-    assert!(said.contains("0002"), "{said}");
+    let output = refused(&mut on_cores(folder.path(), "3"));
+    assert!(output.contains("0002"), "{output}");
     let record = fs::read_to_string(folder.path().join("store.json")).expect("store.json");
     assert!(record.contains("0001") && !record.contains("0002"), "{record}");
     fs::remove_dir(folder.path().join("volumes/0002")).expect("out of the way");
@@ -157,41 +157,41 @@ fn replace(data: &Path, flags: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
     let out =
         command.args(["replace-volume", "1", "--data"]).arg(data).args(flags).output().expect("it runs");
-    let said = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
-    (out.status.code().expect("it ended by itself"), said)
+    let output = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
+    (out.status.code().expect("an exit code"), output)
 }
 
 /// The numbers of the keys that still exist; all others must answer 404.
 fn left(port: u16) -> Vec<usize> {
     let is_there = |nth: &usize| {
-        let answer = get(&name(*nth)).send_to(port);
-        assert!([200, 404].contains(&answer.status), "{}", answer.text());
-        answer.status == 200
+        let response = get(&name(*nth)).send_to(port);
+        assert!([200, 404].contains(&response.status), "{}", response.text());
+        response.status == 200
     };
     (0..KEYS).filter(is_there).collect()
 }
 
 #[test]
-fn after_a_drive_is_gone_for_good_the_loss_is_named_and_the_rest_goes_on() {
+fn replacing_a_lost_drive_reports_the_loss_and_keeps_the_rest() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     put("/half", "").send_to(server.ports.s3).expect(200);
     assert_eq!(put_all(server.ports.s3), (KEYS, 0));
     server.stop();
-    let (code, said) = replace(folder.path(), &["--accept-loss"]);
-    assert!(code == 0 && said.contains("nothing is lost"), "{said}");
+    let (code, output) = replace(folder.path(), &["--accept-loss"]);
+    assert!(code == 0 && output.contains("nothing is lost"), "{output}");
     hide(folder.path());
-    let (code, said) = replace(folder.path(), &[]);
-    assert!(code == 3 && said.contains("half: ") && said.contains("nothing was changed"), "{said}");
-    let (code, said) = replace(folder.path(), &["--accept-loss"]);
-    assert!(code == 0 && said.contains("volumes/0001-1"), "{said}");
+    let (code, output) = replace(folder.path(), &[]);
+    assert!(code == 3 && output.contains("half: ") && output.contains("nothing was changed"), "{output}");
+    let (code, output) = replace(folder.path(), &["--accept-loss"]);
+    assert!(code == 0 && output.contains("volumes/0001-1"), "{output}");
     // The old drive returns after its replacement, and must not be mistaken for the new one.
     bring_back(folder.path());
     let server = Server::start(folder.path());
     let port = server.ports.s3;
     let left = left(port);
     assert!(!left.is_empty() && left.len() < KEYS, "{left:?}");
-    assert!(said.contains(&format!("half: {} objects are left", left.len())), "{said}");
+    assert!(output.contains(&format!("half: {} objects are left", left.len())), "{output}");
     let listed = get("/half?list-type=2").send_to(port).expect(200).text();
     assert_eq!(listed.matches("<Key>").count(), left.len(), "{listed}");
     assert_eq!(put_all(port), (KEYS, 0));

@@ -27,7 +27,7 @@ pub fn complete(target: &str, id: &str, parts: &[(u32, &str)]) -> Request {
 }
 
 #[test]
-fn parts_in_any_order_make_the_object() {
+fn parts_can_be_uploaded_in_any_order() {
     let target = bucket("multi") + "/key%20%2B";
     let data = body(2 * PART_BYTES + 77, 1);
     let create = post(&format!("{target}?uploads"), "").with("content-type", "m/p").with("x-amz-meta-a", "1");
@@ -43,7 +43,7 @@ fn parts_in_any_order_make_the_object() {
     assert!(etag.ends_with("-3\""), "{etag}");
     let got = get(&target).expect(200).expect_body(&data);
     assert_eq!((got.must("etag"), got.must("content-type"), got.must("x-amz-meta-a")), (&*etag, "m/p", "1"));
-    // A client that lost the answer may repeat the request.
+    // A client that lost the response may repeat the request.
     complete(&target, &id, &[(2, &first), (5, &second), (9, &last)]).expect(200);
     for (first, last) in
         [(PART_BYTES - 1, PART_BYTES), (0, 2 * PART_BYTES + 10), (2 * PART_BYTES - 3, data.len() - 1)]
@@ -58,7 +58,7 @@ fn parts_in_any_order_make_the_object() {
 }
 
 #[test]
-fn what_complete_refuses() {
+fn complete_rejects_invalid_part_lists() {
     let target = bucket("multi-refused") + "/key";
     let id = create(&target);
     let (one, two) = (part(&target, &id, 1, b"small"), part(&target, &id, 2, b"small too"));
@@ -74,7 +74,7 @@ fn what_complete_refuses() {
 }
 
 #[test]
-fn part_numbers_from_1_to_10000() {
+fn part_numbers_range_from_1_to_10000() {
     let target = bucket("part-numbers") + "/key";
     let id = create(&target);
     for number in ["0", "10001", "-1", "x", ""] {
@@ -125,7 +125,7 @@ fn uploads_and_parts_are_listed() {
 }
 
 #[test]
-fn parts_by_copy() {
+fn parts_can_be_copied() {
     let bucket = bucket("copy-parts");
     let (from, to, data) = (format!("{bucket}/from"), format!("{bucket}/to"), body(PART_BYTES + 1000, 3));
     put(&from, data.clone()).expect(200);
@@ -143,7 +143,7 @@ fn parts_by_copy() {
 }
 
 #[test]
-fn many_parts_and_a_replaced_object() {
+fn upload_with_many_parts_replaces_an_object() {
     let target = bucket("replace-multi") + "/key";
     let data = body(3 * PART_BYTES, 4);
     for round in 0..2 {
@@ -160,7 +160,7 @@ fn many_parts_and_a_replaced_object() {
 }
 
 #[test]
-fn a_conditional_complete() {
+fn complete_honours_preconditions() {
     let target = bucket("multi-condition") + "/key";
     put(&target, "there").expect(200);
     let id = create(&target);
@@ -175,7 +175,7 @@ fn a_conditional_complete() {
     complete(&target, &id, &[(1, &one)]).with("if-none-match", "*").expect(200);
 }
 
-/// A former bug: a client that timed out and repeated CompleteMultipartUpload, while the server was still working on
+/// Regression: a client that timed out and repeated CompleteMultipartUpload, while the server was still working on
 /// the first request, got NoSuchUpload.
 #[test]
 fn two_completes_at_the_same_time_both_succeed() {
@@ -184,12 +184,13 @@ fn two_completes_at_the_same_time_both_succeed() {
         let target = format!("{bucket}/key-{round}");
         let id = create(&target);
         let one = part(&target, &id, 1, b"x");
-        let both: Vec<Answer> = std::thread::scope(|scope| {
+        let both: Vec<Response> = std::thread::scope(|scope| {
             let ask = || scope.spawn(|| complete(&target, &id, &[(1, &one)]).send());
             [ask(), ask()].map(|asked| asked.join().expect("an answer")).into()
         });
-        let told: Vec<_> = both.iter().map(|answer| (answer.status, answer.element("Code"))).collect();
-        assert_eq!(told, [(200, None), (200, None)], "round {round}");
+        let summary: Vec<_> =
+            both.iter().map(|response| (response.status, response.element("Code"))).collect();
+        assert_eq!(summary, [(200, None), (200, None)], "round {round}");
         assert_eq!(both[0].element("ETag"), both[1].element("ETag"));
     }
 }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether anything is answered.
-fn is_answered(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8])>) -> bool {
+fn gets_response(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8])>) -> bool {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connects");
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
     stream.write_all(clear).expect("sends");
@@ -39,23 +39,24 @@ fn frame(kind: u16, flags: u16, number: u32, message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn only_a_node_is_heard_and_only_under_its_own_number() {
+fn peer_port_accepts_only_nodes_under_their_own_id() {
     let nodes = Nodes::new();
     let _servers = nodes.start_three();
     let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
     let two = Identity::new(NodeId(2), &secret);
     // Whether the control thread and a data core respond to a peer that claims this node id. The
     // proof sent before TLS is a valid one, as if captured from the network.
-    let heard = |settings: &Arc<ClientConfig>, says: u16| {
-        let heartbeat = frame(MessageKind::Heartbeat as u16, 0, 0, format!("{{\"node\":{says}}}").as_bytes());
+    let accepts = |settings: &Arc<ClientConfig>, claimed_id: u16| {
+        let heartbeat =
+            frame(MessageKind::Heartbeat as u16, 0, 0, format!("{{\"node\":{claimed_id}}}").as_bytes());
         // A handshake, and a lease renewal for an empty set of PGs.
-        let question = [frame(1, PROTOCOL_VERSION, says.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
+        let renewal = [frame(1, PROTOCOL_VERSION, claimed_id.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
         let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
-        [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, question)]
-            .map(|(clear, hidden)| is_answered(port, &clear, Some((settings, &hidden))))
+        [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, renewal)]
+            .map(|(clear, hidden)| gets_response(port, &clear, Some((settings, &hidden))))
     };
-    assert_eq!(heard(&two.client, 2), [true; 2], "node 2");
-    assert_eq!(heard(&two.client, 3), [false; 2], "node 3 with the certificate of node 2");
+    assert_eq!(accepts(&two.client, 2), [true; 2], "node 2");
+    assert_eq!(accepts(&two.client, 3), [false; 2], "node 3 with the certificate of node 2");
     // These trust the node, so that it is the node that refuses.
     let with_certificate_of = |other: &ClientConfig| {
         let mut settings = ClientConfig::clone(&two.client);
@@ -65,11 +66,11 @@ fn only_a_node_is_heard_and_only_under_its_own_number() {
         Arc::new(settings)
     };
     let foreign = Identity::new(NodeId(2), &Secret("the-secret-of-some-other-cluster!".into()));
-    assert_eq!(heard(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
+    assert_eq!(accepts(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
     assert_eq!(
-        heard(&with_certificate_of(&join_client_config(&authority_key(&secret))), 2),
+        accepts(&with_certificate_of(&join_client_config(&authority_key(&secret))), 2),
         [false; 2],
         "no certificate"
     );
-    assert!(!is_answered(port, &get("/").bytes(), None), "a signed request of a client");
+    assert!(!gets_response(port, &get("/").bytes(), None), "a signed request of a client");
 }

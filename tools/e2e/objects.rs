@@ -21,7 +21,7 @@ const SIZES: [usize; 12] = [
 ];
 
 #[test]
-fn every_size_comes_back() {
+fn every_size_round_trips() {
     let bucket = bucket("sizes");
     for size in SIZES {
         let (target, data) = (format!("{bucket}/{size}"), body(size, 1));
@@ -46,11 +46,11 @@ fn a_put_replaces_and_a_delete_removes() {
 }
 
 #[test]
-fn headers_every_answer_about_an_object_has() {
+fn object_responses_have_the_standard_headers() {
     let target = bucket("headers") + "/key";
     put(&target, "x").expect(200);
     for request in [get(&target), head(&target)] {
-        let answer = request.expect(200);
+        let response = request.expect(200);
         for name in [
             "last-modified",
             "etag",
@@ -60,16 +60,16 @@ fn headers_every_answer_about_an_object_has() {
             "x-amz-id-2",
             "date",
         ] {
-            answer.must(name);
+            response.must(name);
         }
-        assert_eq!(answer.must("content-type"), "binary/octet-stream");
-        assert!(answer.must("last-modified").ends_with(" GMT"));
-        assert_eq!(answer.header("x-amz-checksum-crc64nvme"), None, "only on request");
+        assert_eq!(response.must("content-type"), "binary/octet-stream");
+        assert!(response.must("last-modified").ends_with(" GMT"));
+        assert_eq!(response.header("x-amz-checksum-crc64nvme"), None, "only on request");
     }
 }
 
 #[test]
-fn what_describes_an_object_comes_back() {
+fn object_metadata_round_trips() {
     let target = bucket("described") + "/key";
     let described = [
         ("content-type", "text/plain; charset=utf-8"),
@@ -85,32 +85,32 @@ fn what_describes_an_object_comes_back() {
     let request =
         described.iter().fold(put(&target, "x"), |request, (name, value)| request.with(name, value));
     request.expect(200);
-    for answer in [get(&target).expect(200), head(&target).expect(200)] {
+    for response in [get(&target).expect(200), head(&target).expect(200)] {
         for (name, value) in described {
-            assert_eq!(answer.must(name), value, "{name}");
+            assert_eq!(response.must(name), value, "{name}");
         }
     }
 }
 
 #[test]
-fn overrides_of_a_get() {
+fn get_overrides_response_headers() {
     let target = bucket("overrides") + "/key";
     put(&target, "x").with("content-type", "a/b").expect(200);
-    let answer =
+    let response =
         get(&format!("{target}?response-content-type=c%2Fd&response-cache-control=no-cache")).expect(200);
-    assert_eq!((answer.must("content-type"), answer.must("cache-control")), ("c/d", "no-cache"));
+    assert_eq!((response.must("content-type"), response.must("cache-control")), ("c/d", "no-cache"));
     assert_eq!(get(&target).expect(200).must("content-type"), "a/b");
 }
 
 #[test]
-fn the_framing_of_a_body_is_no_content_encoding() {
+fn aws_chunked_is_not_stored_as_content_encoding() {
     let target = bucket("framing") + "/key";
     put(&target, body(100, 1)).payload(Payload::Chunks).expect(200);
     assert_eq!(get(&target).expect(200).expect_body(&body(100, 1)).header("content-encoding"), None);
 }
 
 #[test]
-fn odd_keys_are_keys() {
+fn unusual_keys_round_trip() {
     let bucket = bucket("odd-keys");
     let keys = [
         "with%20space",
@@ -147,34 +147,34 @@ fn odd_keys_are_keys() {
 }
 
 #[test]
-fn keys_end_at_1024_bytes() {
+fn keys_are_limited_to_1024_bytes() {
     let bucket = bucket("long-keys");
     put(&format!("{bucket}/{}", "k".repeat(1024)), "x").expect(200);
     put(&format!("{bucket}/{}", "k".repeat(1025)), "x").expect_error(400, "KeyTooLongError");
 }
 
 #[test]
-fn user_metadata_ends_at_2_kib() {
+fn user_metadata_is_limited_to_2_kib() {
     let target = bucket("metadata") + "/key";
     put(&target, "x").with("x-amz-meta-a", &"v".repeat(2047)).expect(200);
     put(&target, "x").with("x-amz-meta-a", &"v".repeat(2048)).expect_error(400, "MetadataTooLarge");
 }
 
 #[test]
-fn delete_objects_answers_for_each_key() {
+fn delete_objects_reports_each_key() {
     let bucket = bucket("delete-many");
     put(&format!("{bucket}/a"), "x").expect(200);
     let xml = "<Delete><Object><Key>a</Key></Object><Object><Key>never &amp; was</Key></Object></Delete>";
     let md5 = stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Md5, xml.as_bytes()).to_base64();
-    let answer = post(&format!("{bucket}?delete"), xml).with("content-md5", &md5).expect(200);
-    assert_eq!(elements(&answer.text(), "Key"), ["a", "never &amp; was"]);
-    assert!(!answer.text().contains("<Error>"));
+    let response = post(&format!("{bucket}?delete"), xml).with("content-md5", &md5).expect(200);
+    assert_eq!(elements(&response.text(), "Key"), ["a", "never &amp; was"]);
+    assert!(!response.text().contains("<Error>"));
     get(&format!("{bucket}/a")).expect_error(404, "NoSuchKey");
     let quiet = xml.replace("<Delete>", "<Delete><Quiet>true</Quiet>");
     let md5 =
         stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Md5, quiet.as_bytes()).to_base64();
-    let answer = post(&format!("{bucket}?delete"), quiet).with("content-md5", &md5).expect(200);
-    assert!(!answer.text().contains("<Deleted>"));
+    let response = post(&format!("{bucket}?delete"), quiet).with("content-md5", &md5).expect(200);
+    assert!(!response.text().contains("<Deleted>"));
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn delete_objects_needs_a_digest() {
 }
 
 #[test]
-fn buckets_come_and_go() {
+fn buckets_are_created_and_deleted() {
     let name = bucket("come-and-go");
     put(&name, "").expect(200);
     head(&name).expect(200);
@@ -206,7 +206,7 @@ fn buckets_come_and_go() {
 }
 
 #[test]
-fn names_that_are_no_buckets() {
+fn invalid_bucket_names_are_rejected() {
     for name in ["ab", "UPPER", "a_b", "a..b", "-ab", "192.168.1.1", &"a".repeat(64)] {
         put(&format!("/{name}"), "").expect_error(400, "InvalidBucketName");
     }

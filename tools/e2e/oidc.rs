@@ -85,7 +85,7 @@ impl Login {
         )
     }
 
-    fn send(&self, claims: &Value) -> Answer {
+    fn send(&self, claims: &Value) -> Response {
         unsigned(self.port, &iam(&self.form(claims)))
     }
 }

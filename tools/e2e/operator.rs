@@ -20,18 +20,18 @@ use crate::{
 /// Runs `stria` with these arguments. Returns its exit code and what it printed.
 fn stria(args: &[&str]) -> (i32, String) {
     let out = Command::new(env!("CARGO_BIN_EXE_stria")).args(args).output().expect("it runs");
-    let said = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
-    (out.status.code().expect("it ended by itself"), said)
+    let output = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
+    (out.status.code().expect("an exit code"), output)
 }
 
 fn wait_for(log: &Path, words: &str) {
     let begun = Instant::now();
     loop {
-        let said = fs::read_to_string(log).expect("the log");
-        if said.contains(words) {
+        let output = fs::read_to_string(log).expect("the log");
+        if output.contains(words) {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "no '{words}' in: {said}");
+        assert!(begun.elapsed() < Duration::from_secs(30), "no '{words}' in: {output}");
         sleep(Duration::from_millis(20));
     }
 }
@@ -60,7 +60,7 @@ pub fn half_sent(server: &Server, request: &Request) -> (Connection, Vec<u8>) {
 }
 
 #[test]
-fn a_stop_says_what_it_waits_for_and_turns_load_balancers_away() {
+fn shutdown_reports_progress_and_fails_health_checks() {
     let folder = tempfile::tempdir().expect("a directory");
     let log = folder.path().join("log");
     let mut server = Server::start_logged(&folder.path().join("data"), &log);
@@ -71,15 +71,15 @@ fn a_stop_says_what_it_waits_for_and_turns_load_balancers_away() {
     assert!(admin(server.ports, "/health").expect(503).text().contains("\"status\":\"stopping\""));
     let mut check = Connection::open_to(server.ports.s3);
     check.write(b"GET /-/health HTTP/1.1\r\nhost: x\r\n\r\n");
-    assert_eq!(check.answer("GET").expect(503).text(), "stopping\n");
+    assert_eq!(check.response("GET").expect(503).text(), "stopping\n");
     get("/kept/slow").send_to(server.ports.s3).expect_error(503, "ServiceUnavailable");
     slow.write(&rest);
-    slow.answer("PUT").expect(200);
+    slow.response("PUT").expect(200);
     assert!(server.wait().success());
 }
 
 #[test]
-fn a_second_signal_does_not_wait_and_loses_nothing() {
+fn second_signal_stops_immediately_without_data_loss() {
     let folder = tempfile::tempdir().expect("a directory");
     let (data, log) = (folder.path().join("data"), folder.path().join("log"));
     let mut server = Server::start_logged_with(&data, &log, &["--shutdown-timeout", "1h"]);
@@ -124,7 +124,7 @@ fn copies_in_flight(server: &Server, count: usize, served_min: usize) -> (Vec<(S
 }
 
 #[test]
-fn a_stop_lets_copies_end_and_loses_none() {
+fn shutdown_waits_for_copies() {
     use crate::multipart::complete;
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start(folder.path());
@@ -133,21 +133,21 @@ fn a_stop_lets_copies_end_and_loses_none() {
     put("/kept/from", data.clone()).send_to(server.ports.s3).expect(200);
     let (copies, id) = copies_in_flight(&server, 4, 4);
     server.signal("TERM");
-    let answer = |(target, mut copy): (String, Connection)| (target, copy.answer("PUT").expect(200));
-    let answers: Vec<_> = copies.into_iter().map(answer).collect();
+    let response = |(target, mut copy): (String, Connection)| (target, copy.response("PUT").expect(200));
+    let responses: Vec<_> = copies.into_iter().map(response).collect();
     assert!(server.wait().success());
     let server = Server::start(folder.path());
     let port = server.ports.s3;
-    let etag = |nth: usize| answers[nth].1.element("ETag").expect("an ETag").replace("&quot;", "\"");
+    let etag = |nth: usize| responses[nth].1.element("ETag").expect("an ETag").replace("&quot;", "\"");
     complete("/kept/whole", &id, &[(1, &etag(1)), (3, &etag(3))]).send_to(port).expect(200);
     get("/kept/whole").send_to(port).expect(200).expect_body(&[&*data, &*data].concat());
     for nth in [0, 2] {
-        get(&answers[nth].0).send_to(port).expect(200).expect_body(&data);
+        get(&responses[nth].0).send_to(port).expect(200).expect_body(&data);
     }
 }
 
 #[test]
-fn a_stop_ends_copies_that_take_too_long() {
+fn shutdown_aborts_copies_after_the_timeout() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = body(COPIED_BYTES, 1);
     let mut server = Server::start_with(folder.path(), &["--shutdown-timeout", "0s"]);
@@ -156,14 +156,14 @@ fn a_stop_ends_copies_that_take_too_long() {
     let (mut copies, _) = copies_in_flight(&server, 24, 12);
     server.signal("TERM");
     assert!(server.wait().success());
-    assert!(copies.iter_mut().any(|(_, copy)| copy.try_answer("PUT").is_none()), "the stop waited for all");
+    assert!(copies.iter_mut().any(|(_, copy)| copy.try_response("PUT").is_none()), "the stop waited for all");
     let server = Server::start(folder.path());
     get("/kept/from").send_to(server.ports.s3).expect(200).expect_body(&data);
 }
 
-/// A former bug: the server died with its terminal.
+/// Regression: the server died with its terminal.
 #[test]
-fn closing_the_terminal_is_an_orderly_stop() {
+fn closing_the_terminal_shuts_down_gracefully() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start_in_terminal(folder.path());
     put("/kept", "").send_to(server.ports.s3).expect(200);
@@ -173,7 +173,7 @@ fn closing_the_terminal_is_an_orderly_stop() {
     let is_stopping = || admin(server.ports, "/health").text().contains("\"status\":\"stopping\"");
     crate::client::wait_for("stop", || is_stopping().then_some(()));
     slow.write(&rest);
-    slow.answer("PUT").expect(200);
+    slow.response("PUT").expect(200);
     let has_ended = || TcpStream::connect(("127.0.0.1", server.ports.admin)).is_err();
     crate::client::wait_for("end", || has_ended().then_some(()));
 }
@@ -183,28 +183,31 @@ fn commands_find_the_server_of_their_data_directory() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let data = folder.path().to_str().expect("UTF-8");
-    // A former bug: the options of the command were shown as those of the server.
-    let (_, said) = stria(&["info", "--data", data, "--cores", "1"]);
+    // Regression: the options of the command were shown as those of the server.
+    let (_, output) = stria(&["info", "--data", data, "--cores", "1"]);
     let port = format!("127.0.0.1:{}", server.ports.admin);
-    assert!(said.contains(&port) && said.contains("state           ok"), "{said}");
-    assert!(said.contains("cores           2\n"), "{said}");
-    let (code, said) = stria(&["scrub", "--shallow", "--data", data]);
-    assert!(code == 0 && said.contains("scrub core 1") && !said.contains('{'), "{said}");
-    let (code, said) = stria(&["scrub", "--json", "--data", data]);
-    assert!(code == 0 && said.contains("\"cores\": ["), "{said}");
+    assert!(output.contains(&port) && output.contains("state           ok"), "{output}");
+    assert!(output.contains("cores           2\n"), "{output}");
+    let (code, output) = stria(&["scrub", "--shallow", "--data", data]);
+    assert!(code == 0 && output.contains("scrub core 1") && !output.contains('{'), "{output}");
+    let (code, output) = stria(&["scrub", "--json", "--data", data]);
+    assert!(code == 0 && output.contains("\"cores\": ["), "{output}");
     let other = Server::start(&folder.path().join("other"));
     let other = format!("127.0.0.1:{}", other.ports.admin);
-    let (code, said) = stria(&["scrub", "--data", data, "--admin-listen", &other]);
-    assert!(code == 1 && said.contains("another server"), "{said}");
+    let (code, output) = stria(&["scrub", "--data", data, "--admin-listen", &other]);
+    assert!(code == 1 && output.contains("another server"), "{output}");
     let metrics = admin(server.ports, "/metrics").expect(200).text();
     let free =
         metrics.lines().filter_map(|line| line.strip_prefix("stria_volume_free_bytes{")?.rsplit(' ').next());
     let free: Vec<f64> = free.map(|bytes| bytes.parse().expect("a number")).collect();
-    assert!(free.len() == 2 && free.iter().all(|bytes| *bytes > 1e8), "an empty server has room: {free:?}");
+    assert!(
+        free.len() == 2 && free.iter().all(|bytes| *bytes > 1e8),
+        "an empty server has free space: {free:?}"
+    );
 }
 
 #[test]
-fn inspect_shows_parts_and_says_when_there_is_nothing() {
+fn inspect_shows_parts_and_reports_missing_objects() {
     use crate::multipart::{PART_BYTES, complete};
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
@@ -219,21 +222,21 @@ fn inspect_shows_parts_and_says_when_there_is_nothing() {
     complete("/looked/at", &id, &[(1, &etags[0]), (2, &etags[1])]).send_to(port).expect(200);
     server.stop();
     let data = folder.path().to_str().expect("UTF-8");
-    let (code, said) = stria(&["inspect", data, "key", "looked/at"]);
-    assert!(code == 0 && said.contains("in its parts") && !said.contains("no body"), "{said}");
-    assert!(said.contains("part 1 of upload") && said.contains("part 2 of upload"), "{said}");
-    let (code, said) = stria(&["inspect", data, "key", "looked/for"]);
-    assert!(code == 1 && said.contains("bucket looked has no object for"), "{said}");
+    let (code, output) = stria(&["inspect", data, "key", "looked/at"]);
+    assert!(code == 0 && output.contains("in its parts") && !output.contains("no body"), "{output}");
+    assert!(output.contains("part 1 of upload") && output.contains("part 2 of upload"), "{output}");
+    let (code, output) = stria(&["inspect", data, "key", "looked/for"]);
+    assert!(code == 1 && output.contains("bucket looked has no object for"), "{output}");
     let text = folder.path().join("text");
     fs::write(&text, vec![b'x'; 5 << 20]).expect("written");
     for nothing in [text.to_str().expect("UTF-8"), "/nowhere"] {
-        let (code, said) = stria(&["inspect", nothing]);
-        assert!(code == 1 && said.contains("is not a store"), "{said}");
+        let (code, output) = stria(&["inspect", nothing]);
+        assert!(code == 1 && output.contains("is not a store"), "{output}");
     }
 }
 
 #[test]
-fn what_is_fixed_or_missing_is_named_at_the_start() {
+fn start_reports_immutable_options_and_missing_files() {
     let folder = tempfile::tempdir().expect("a directory");
     let (data, log) = (folder.path().join("data"), folder.path().join("log"));
     let refused =
@@ -249,19 +252,19 @@ fn what_is_fixed_or_missing_is_named_at_the_start() {
     Server::start_logged(&data, &log).stop();
     wait_for(&log, "chmod 600");
     fs::rename(&keys, folder.path().join("away")).expect("moved");
-    let said = refused(&[]);
+    let output = refused(&[]);
     assert!(
-        said.contains("encryption.keys is missing") && said.contains("restore it from a backup"),
-        "{said}"
+        output.contains("encryption.keys is missing") && output.contains("restore it from a backup"),
+        "{output}"
     );
-    let said = refused(&["--tls-cert", "/nowhere", "--tls-key", "/nowhere"]);
-    assert!(said.contains("cannot read /nowhere"), "{said}");
+    let output = refused(&["--tls-cert", "/nowhere", "--tls-key", "/nowhere"]);
+    assert!(output.contains("cannot read /nowhere"), "{output}");
 }
 
-/// A former bug: every start took another segment for the log, so 25 small objects occupied hundreds of megabytes
+/// Regression: every start took another segment for the log, so 25 small objects occupied hundreds of megabytes
 /// after five starts.
 #[test]
-fn starts_take_no_space() {
+fn restarts_use_no_space() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().to_str().expect("UTF-8");
     for life in 0..4 {
@@ -271,7 +274,7 @@ fn starts_take_no_space() {
             put(&format!("/tiny/{life}-{nth}"), body(100, nth)).send_to(server.ports.s3).expect(200);
         }
         server.stop();
-        let (code, said) = stria(&["inspect", data, "map", "--json"]);
-        assert!(code == 0 && said.matches("\"use\": \"log\"").count() == 2, "one for each core: {said}");
+        let (code, output) = stria(&["inspect", data, "map", "--json"]);
+        assert!(code == 0 && output.matches("\"use\": \"log\"").count() == 2, "one for each core: {output}");
     }
 }

@@ -12,11 +12,11 @@ fn name(nth: usize) -> String {
     format!("folder-{:02}/{nth:06}-{}", nth % 16, md5_hex(&nth.to_le_bytes()).repeat(4))
 }
 
-fn requests(port: u16, requests: impl Iterator<Item = Request>, method: &str, status: u16) -> Vec<Answer> {
+fn requests(port: u16, requests: impl Iterator<Item = Request>, method: &str, status: u16) -> Vec<Response> {
     let mut connection = Connection::open_to(port);
     let one = |request: Request| {
         connection.write(&request.bytes());
-        connection.answer(method).expect(status)
+        connection.response(method).expect(status)
     };
     requests.map(one).collect()
 }
@@ -54,15 +54,15 @@ fn check(server: &Server, gone: usize) {
         "GET",
         200,
     );
-    for (nth, answer) in probe.clone().filter(there).zip(found) {
-        answer.expect_body(format!("body {nth}").as_bytes());
+    for (nth, response) in probe.clone().filter(there).zip(found) {
+        response.expect_body(format!("body {nth}").as_bytes());
     }
     let missing = probe.map(|nth| get(&format!("/many/{}x", name(nth))));
     requests(port, missing, "GET", 404);
 }
 
 #[test]
-fn keys_beyond_the_memory_of_the_index() {
+fn index_serves_more_keys_than_fit_in_memory() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &FLAGS);
     let port = server.ports.s3;

@@ -58,7 +58,7 @@ fn policy(effect: &str, principal: &str, action: &str, more: &str) -> Request {
 }
 
 #[test]
-fn a_policy_outlives_a_restart_and_names_people() {
+fn policy_survives_a_restart_and_matches_principals() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;
@@ -87,7 +87,7 @@ fn a_policy_outlives_a_restart_and_names_people() {
 }
 
 #[test]
-fn the_root_user_can_always_mend_the_policy() {
+fn root_user_can_always_replace_the_policy() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;
@@ -108,7 +108,7 @@ fn the_root_user_can_always_mend_the_policy() {
 }
 
 #[test]
-fn a_home_for_everybody() {
+fn policy_variables_give_each_user_a_home_prefix() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;
@@ -127,15 +127,15 @@ fn a_home_for_everybody() {
 }
 
 #[test]
-fn uploads_of_others_are_theirs_until_they_are_objects() {
+fn uploads_belong_to_their_initiator_until_completed() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;
     owner(put("/bkt", "")).send_to(port).expect(200);
     owner(policy("Allow", r#"{"AWS": "AKGUEST"}"#, "s3:PutObject", "")).send_to(port).expect(204);
     let begin = |who: fn(Request) -> Request| {
-        let answer = who(post("/bkt/k?uploads", "")).send_to(port).expect(200);
-        elements(&answer.text(), "UploadId").remove(0)
+        let response = who(post("/bkt/k?uploads", "")).send_to(port).expect(200);
+        elements(&response.text(), "UploadId").remove(0)
     };
     let upload = begin(guest);
     let part = guest(put(&format!("/bkt/k?partNumber=1&uploadId={upload}"), "x")).send_to(port).expect(200);
@@ -154,7 +154,7 @@ fn uploads_of_others_are_theirs_until_they_are_objects() {
 }
 
 #[test]
-fn forms_are_judged_by_their_fields() {
+fn forms_are_authorized_by_their_fields() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let port = server.ports.s3;

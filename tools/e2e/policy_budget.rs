@@ -30,7 +30,7 @@ fn delete_batch(keys: impl Iterator<Item = String>) -> Request {
     post("/docs?delete", xml).with("content-md5", &md5)
 }
 
-fn put_bucket_policy(port: u16, bucket: &str, mut statement: Value) -> Answer {
+fn put_bucket_policy(port: u16, bucket: &str, mut statement: Value) -> Response {
     statement["Principal"] = "*".into();
     put(&format!("/{bucket}?policy"), document(statement)).send_to(port)
 }
@@ -52,16 +52,16 @@ fn the_keys_of_a_batch_share_one_budget() {
     let patterns: Vec<String> = (0..700).map(|nth| format!("arn:aws:s3:::docs/*?{nth}A*")).collect();
     put_bucket_policy(port, "docs", json!({ "Effect": "Deny", "Action": "s3:*", "Resource": patterns }))
         .expect(204);
-    let answer =
+    let response =
         delete_batch((0..1_000).map(|nth| format!("{}{nth}", "z".repeat(100)))).send_to(port).expect(200);
-    let refused = answer.text().matches(EXHAUSTED).count();
+    let refused = response.text().matches(EXHAUSTED).count();
     assert!((900..1_000).contains(&refused), "{refused}");
 
     let prefixes: Vec<String> = (0..700).map(|nth| format!("arn:aws:s3:::docs/{nth}/*")).collect();
     put_bucket_policy(port, "docs", json!({ "Effect": "Deny", "Action": "s3:*", "Resource": prefixes }))
         .expect(204);
-    let answer = delete_batch((0..1_000).map(|nth| format!("{nth}/key"))).send_to(port).expect(200);
-    assert_eq!(answer.text().matches("<Deleted>").count(), 300);
+    let response = delete_batch((0..1_000).map(|nth| format!("{nth}/key"))).send_to(port).expect(200);
+    assert_eq!(response.text().matches("<Deleted>").count(), 300);
 }
 
 #[test]
@@ -76,12 +76,12 @@ fn a_user_with_many_ordinary_policies_deletes_a_full_batch() {
     call("PUT", &format!("set-user-or-group-policy?userOrGroup=ann&policyName={}", names.join(",")), "")
         .send_to(port)
         .expect(200);
-    let answer = ann.send(port, delete_batch((0..1_000).map(|nth| format!("team7/{nth}")))).expect(200);
-    assert_eq!(answer.text().matches("<Deleted>").count(), 1_000);
+    let response = ann.send(port, delete_batch((0..1_000).map(|nth| format!("team7/{nth}")))).expect(200);
+    assert_eq!(response.text().matches("<Deleted>").count(), 1_000);
 }
 
 #[test]
-fn usual_guardrails_leave_room_for_a_full_batch() {
+fn typical_guardrail_policies_allow_a_full_batch() {
     let (_folder, server) = start();
     let port = server.ports.s3;
     let deny = |resource: Value, condition: Value| json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": resource, "Condition": condition });
@@ -100,8 +100,8 @@ fn usual_guardrails_leave_room_for_a_full_batch() {
         "Action=AttachUserPolicy&UserName=ann&PolicyArn=arn:aws:iam::aws:policy/readwrite",
     );
     do_all(port, &[attach]);
-    let answer = ann.send(port, delete_batch((0..1_000).map(key))).expect(200).text();
-    assert_eq!((answer.matches("<Deleted>").count(), answer.matches("<Error>").count()), (999, 1));
+    let response = ann.send(port, delete_batch((0..1_000).map(key))).expect(200).text();
+    assert_eq!((response.matches("<Deleted>").count(), response.matches("<Error>").count()), (999, 1));
 }
 
 #[test]
@@ -121,11 +121,11 @@ fn an_account_full_of_the_largest_policies_stays_within_the_budgets() {
     let attach =
         format!("set-user-or-group-policy?userOrGroup=ann&policyName=readwrite,{}", names[1..].join(","));
     call("PUT", &attach, "").send_to(port).expect(200);
-    let has_room = |nth: &usize| {
+    let is_accepted = |nth: &usize| {
         put(&format!("/bucket{nth}"), "").send_to(port).status == 200
             && put_bucket_policy(port, &format!("bucket{nth}"), deny("arn:aws:s3:::*")).status == 204
     };
-    assert!(!(0..100).all(|nth| has_room(&nth)), "bucket policies have a quota too");
+    assert!(!(0..100).all(|nth| is_accepted(&nth)), "bucket policies have a quota too");
 
     ann.send(port, get("/docs/k")).expect(404);
     let slow = get("/docs/k").with("referer", &format!(":::::{}", "z".repeat(1_000)));

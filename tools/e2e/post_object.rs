@@ -1,4 +1,4 @@
-//! POST Object: browser forms, their policies, their answers.
+//! POST Object: browser forms, their policies, their responses.
 
 use std::fmt::Write;
 
@@ -82,12 +82,12 @@ impl Form {
         out
     }
 
-    pub fn post(&self, bucket: &str) -> Answer {
+    pub fn post(&self, bucket: &str) -> Response {
         send(bucket, &self.bytes())
     }
 }
 
-fn send(bucket: &str, body: &[u8]) -> Answer {
+fn send(bucket: &str, body: &[u8]) -> Response {
     let mut connection = Connection::open();
     let head = format!(
         "POST {bucket} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-type: multipart/form-data; boundary={BOUNDARY}\r\ncontent-length: {}\r\n\r\n",
@@ -95,7 +95,7 @@ fn send(bucket: &str, body: &[u8]) -> Answer {
     );
     connection.write(head.as_bytes());
     connection.write(body);
-    connection.answer("POST")
+    connection.response("POST")
 }
 
 #[test]
@@ -105,10 +105,10 @@ fn a_form_becomes_an_object() {
     // pieces.
     for bytes in [0, 1, 5_000, 32 << 10, (32 << 10) + 1, 300_000, 9 << 20] {
         let content = body(bytes, 3);
-        let answer =
+        let response =
             Form::signed(&bucket, "up/${filename}", "").file(content.clone()).post(&bucket).expect(204);
-        assert_eq!(answer.must("etag"), format!("\"{}\"", md5_hex(&content)));
-        assert!(answer.must("location").ends_with("/up/me.jpg"));
+        assert_eq!(response.must("etag"), format!("\"{}\"", md5_hex(&content)));
+        assert!(response.must("location").ends_with("/up/me.jpg"));
         get(&format!("{bucket}/up/me.jpg")).expect(200).expect_body(&content);
     }
     // Content that looks like the end of the form but is not.
@@ -129,23 +129,23 @@ fn fields_become_headers_and_tags() {
         .with("tagging", "<Tagging><TagSet><Tag><Key>a</Key><Value>1</Value></Tag></TagSet></Tagging>")
         .with("success_action_status", "201")
         .with("x-ignore-this", "whatever");
-    let answer = form.file("hello").post(&bucket).expect(201);
-    assert_eq!(answer.element("Key").as_deref(), Some("key"));
-    assert_eq!(answer.element("Bucket").as_deref(), Some("form-fields"));
-    assert_eq!(answer.element("ETag").as_deref(), Some("&quot;5d41402abc4b2a76b9719d911017c592&quot;"));
+    let response = form.file("hello").post(&bucket).expect(201);
+    assert_eq!(response.element("Key").as_deref(), Some("key"));
+    assert_eq!(response.element("Bucket").as_deref(), Some("form-fields"));
+    assert_eq!(response.element("ETag").as_deref(), Some("&quot;5d41402abc4b2a76b9719d911017c592&quot;"));
     let object = get(&format!("{bucket}/key")).expect(200).expect_body(b"hello");
     assert_eq!((object.must("content-type"), object.must("x-amz-meta-who")), ("text/plain", "me"));
     assert_eq!(object.must("x-amz-tagging-count"), "1");
 }
 
 #[test]
-fn a_form_may_send_the_browser_elsewhere() {
+fn form_can_redirect_the_browser() {
     let bucket = bucket("form-redirect");
     let condition = r#",["starts-with","$success_action_redirect","http"]"#;
     let form = Form::signed(&bucket, "a b", condition)
         .with("success_action_redirect", "http://example.org/done?x=1");
-    let answer = form.file("x").post(&bucket).expect(303);
-    let place = answer.must("location");
+    let response = form.file("x").post(&bucket).expect(303);
+    let place = response.must("location");
     assert!(
         place.starts_with("http://example.org/done?x=1&bucket=form-redirect&key=a%20b&etag=%22"),
         "{place}"
@@ -153,7 +153,7 @@ fn a_form_may_send_the_browser_elsewhere() {
 }
 
 #[test]
-fn policies_hold() {
+fn form_policies_are_enforced() {
     let bucket = bucket("form-policies");
     let denied = |form: Form| form.file("hello").post(&bucket).expect_error(403, "AccessDenied");
     denied(Form::until("2020-01-01T00:00:00Z", &bucket, "key", ""));
@@ -177,7 +177,7 @@ fn policies_hold() {
     forged.fields.iter_mut().find(|(name, _)| name == "Policy").expect("signed").1.insert_str(0, "AAAA");
     forged.file("x").post(&bucket).expect_error(403, "SignatureDoesNotMatch");
     let mut stranger = Form::signed(&bucket, "key", "");
-    stranger.fields[2].1 = "NOBODY/20260101/us-east-1/s3/aws4_request".into();
+    stranger.fields[2].1 = "UNKNOWN/20260101/us-east-1/s3/aws4_request".into();
     stranger.file("x").post(&bucket).expect_error(403, "InvalidAccessKeyId");
     Form::signed("/no-such-form-bucket", "key", "")
         .file("x")
@@ -186,7 +186,7 @@ fn policies_hold() {
 }
 
 #[test]
-fn forms_that_are_none_leave_nothing() {
+fn malformed_forms_store_nothing() {
     let bucket = bucket("form-bad");
     Form::signed(&bucket, "key", "").post(&bucket).expect_error(400, "InvalidArgument");
     Form { fields: Vec::new(), file: Some(b"x".to_vec()) }.post(&bucket).expect_error(400, "InvalidArgument");
@@ -205,10 +205,10 @@ fn forms_that_are_none_leave_nothing() {
     still_serves();
 }
 
-/// A former bug: when a field came twice, the policy was compared with the first value only, and both were
+/// Regression: when a field came twice, the policy was compared with the first value only, and both were
 /// used.
 #[test]
-fn a_field_that_is_there_twice_is_refused() {
+fn duplicate_field_is_rejected() {
     let bucket = bucket("form-twice");
     let conditions = r#",{"x-amz-meta-owner":"a"}"#;
     let form = || Form::signed(&bucket, "k", conditions).with("x-amz-meta-owner", "a");
@@ -219,7 +219,7 @@ fn a_field_that_is_there_twice_is_refused() {
 /// Regression: a form could lock an object against the bucket policy, because the policy was
 /// evaluated without the object's key.
 #[test]
-fn locks_of_a_form_are_judged_for_its_key() {
+fn object_lock_in_a_form_is_authorized_for_its_key() {
     let bucket = "/form-locks".to_owned();
     put(&bucket, "").with("x-amz-bucket-object-lock-enabled", "true").expect(200);
     let until = "2099-01-01T00:00:00Z";
@@ -238,10 +238,10 @@ fn locks_of_a_form_are_judged_for_its_key() {
     form().post(&bucket).expect_error(403, "AccessDenied");
 }
 
-/// A former bug: for conditions on `s3:signatureAge`, the age of a form's signature was taken from the query
+/// Regression: for conditions on `s3:signatureAge`, the age of a form's signature was taken from the query
 /// of the request, into which the sender can write any date.
 #[test]
-fn the_age_of_a_form_is_that_of_its_signature() {
+fn form_age_is_the_age_of_its_signature() {
     let bucket = "/form-age";
     put(bucket, "").expect(200);
     let form = Form::signed(bucket, "k", "").file("x");

@@ -16,16 +16,16 @@ fn presign(method: &'static str, target: &str, expires_s: u64, unix_s: u64) -> S
     format!("{path}?{}", signer().presign(&request, expires_s, unix_s).expect("a decodable target"))
 }
 
-fn plain(method: &str, target: &str, body: &[u8]) -> Answer {
+fn plain(method: &str, target: &str, body: &[u8]) -> Response {
     let head =
         format!("{method} {target} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: {}\r\n\r\n", body.len());
     let mut connection = Connection::open();
     connection.write(&[head.as_bytes(), body].concat());
-    connection.answer(method)
+    connection.response(method)
 }
 
 #[test]
-fn put_and_get() {
+fn presigned_put_and_get_work() {
     let target = bucket("presigned") + "/a%20key%2B";
     let data = body(50_000, 1);
     plain("PUT", &presign("PUT", &target, 60, now()), &data).expect(200);
@@ -37,7 +37,7 @@ fn put_and_get() {
 }
 
 #[test]
-fn for_its_time_only() {
+fn url_is_valid_only_until_it_expires() {
     let target = bucket("presigned-time") + "/key";
     put(&target, "x").expect(200);
     plain("GET", &presign("GET", &target, 60, now() - 61), b"").expect_error(403, "AccessDenied");
@@ -48,7 +48,7 @@ fn for_its_time_only() {
 }
 
 #[test]
-fn for_what_was_signed_only() {
+fn url_allows_only_the_signed_request() {
     let target = bucket("presigned-only") + "/key";
     put(&target, "x").expect(200);
     put(&(target.clone() + "2"), "x").expect(200);
@@ -61,10 +61,10 @@ fn for_what_was_signed_only() {
     plain("GET", &url, b"").expect(200);
 }
 
-/// SDKs put the headers that they sign into the URL as parameters. A former bug: the server ignored them, so
+/// SDKs put the headers that they sign into the URL as parameters. Regression: the server ignored them, so
 /// an object was overwritten in spite of `If-None-Match`.
 #[test]
-fn parameters_stand_for_headers() {
+fn query_parameters_act_as_headers() {
     let target = bucket("presigned-headers") + "/key";
     let url = |query: &str| presign("PUT", &format!("{target}?{query}"), 60, now());
     plain("PUT", &url("x-amz-meta-user=42&x-amz-storage-class=STANDARD_IA&If-None-Match=%2A"), b"one")
@@ -79,7 +79,7 @@ fn parameters_stand_for_headers() {
 /// Regression: a URL with `x-amz-signature` in lower case was valid, but the headers among its
 /// parameters were ignored. This let the holder of a URL remove a signed condition.
 #[test]
-fn conditions_hold_however_the_signature_is_spelt() {
+fn conditions_hold_with_a_lower_case_signature_parameter() {
     let target = bucket("presigned-spelling") + "/key";
     put(&target, "mine").expect(200);
     let url = presign("PUT", &format!("{target}?If-None-Match=%2A"), 60, now());
@@ -89,7 +89,7 @@ fn conditions_hold_however_the_signature_is_spelt() {
     get(&target).expect(200).expect_body(b"mine");
 }
 
-/// A former bug: a header that was not signed replaced the condition that was signed with the URL.
+/// Regression: a header that was not signed replaced the condition that was signed with the URL.
 #[test]
 fn headers_do_not_replace_signed_conditions() {
     let target = bucket("presigned-conditions") + "/key";
@@ -99,7 +99,7 @@ fn headers_do_not_replace_signed_conditions() {
         let (head, body) = request.unsigned_parts();
         let mut connection = Connection::open();
         connection.write(&[head, body].concat());
-        connection.answer("PUT")
+        connection.response("PUT")
     };
     send(&request).expect_error(412, "PreconditionFailed");
     request = request.with("if-match", "*");
@@ -123,10 +123,10 @@ fn presign_v2(method: &str, target: &str, headers: &[(&str, &str)]) -> String {
     format!("{target}?AWSAccessKeyId={ACCESS_KEY}&Expires={expires}&Signature={signature}{parameters}")
 }
 
-/// Signature version 2 does not cover query parameters that are younger than itself. A former bug: with a URL to write
+/// Signature version 2 does not cover query parameters that are younger than itself. Regression: with a URL to write
 /// an object one could also lock the object for years, and to a URL with a grant one could add another grant.
 #[test]
-fn urls_of_version_2_are_for_what_was_signed_only() {
+fn sigv2_url_allows_only_the_signed_request() {
     put("/presigned-v2", "").with("x-amz-bucket-object-lock-enabled", "true").expect(200);
     let target = "/presigned-v2/key";
     let url = presign_v2("PUT", target, &[("x-amz-meta-a", "1")]);

@@ -38,19 +38,19 @@ fn sizes(port: u16, bucket: &str) -> Vec<u64> {
 }
 
 /// Sends a request again and again while the server has no memory for it.
-fn insist(port: u16, request: &Request) -> Answer {
+fn send_with_retries(port: u16, request: &Request) -> Response {
     loop {
-        let answer = request.send_to(port);
-        if answer.status != 503 {
-            return answer;
+        let response = request.send_to(port);
+        if response.status != 503 {
+            return response;
         }
         sleep(Duration::from_millis(20));
     }
 }
 
-struct Dice(u64);
+struct Random(u64);
 
-impl Dice {
+impl Random {
     fn below(&mut self, end: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -65,48 +65,54 @@ impl Dice {
 }
 
 /// Whether a write succeeded. The only failure allowed is an exceeded quota.
-fn has_room(answer: &Answer) -> bool {
-    if answer.status == 200 {
+fn is_accepted(response: &Response) -> bool {
+    if response.status == 200 {
         return true;
     }
     assert_eq!(
-        (answer.status, answer.element("Code").as_deref()),
+        (response.status, response.element("Code").as_deref()),
         (403, Some("QuotaExceeded")),
         "{}",
-        answer.text()
+        response.text()
     );
     false
 }
 
 /// Writes, overwrites, copies, uploads in parts and deletes.
-fn do_something(port: u16, writer: u64, dice: &mut Dice) {
-    let target = format!("/filled/{writer}-{}", dice.below(12));
+fn do_something(port: u16, writer: u64, random: &mut Random) {
+    let target = format!("/filled/{writer}-{}", random.below(12));
     let plain = |target: &str, bytes| put(target, body(bytes, writer)).payload(Payload::Unsigned);
-    match dice.below(8) {
+    match random.below(8) {
         0..4 => {
-            has_room(&insist(port, &plain(&target, dice.size())));
+            is_accepted(&send_with_retries(port, &plain(&target, random.size())));
         }
         4 => {
-            let source = format!("filled/{writer}-{}", dice.below(12));
+            let source = format!("filled/{writer}-{}", random.below(12));
             let copy = put(&target, "")
                 .with("x-amz-copy-source", &source)
                 .with("x-amz-metadata-directive", "REPLACE");
-            let answer = insist(port, &copy);
-            assert!(answer.status == 404 || has_room(&answer) || answer.status == 403, "{}", answer.text());
+            let response = send_with_retries(port, &copy);
+            assert!(
+                response.status == 404 || is_accepted(&response) || response.status == 403,
+                "{}",
+                response.text()
+            );
         }
         5 => {
-            let id = insist(port, &post(&format!("{target}?uploads"), "")).expect(200).element("UploadId");
+            let id = send_with_retries(port, &post(&format!("{target}?uploads"), ""))
+                .expect(200)
+                .element("UploadId");
             let upload = format!("{target}?uploadId={}", id.expect("an upload id"));
-            let part = insist(port, &plain(&format!("{upload}&partNumber=1"), dice.size()));
-            if !has_room(&part) {
-                insist(port, &delete(&upload)).expect(204);
+            let part = send_with_retries(port, &plain(&format!("{upload}&partNumber=1"), random.size()));
+            if !is_accepted(&part) {
+                send_with_retries(port, &delete(&upload)).expect(204);
                 return;
             }
             let part = format!("<Part><PartNumber>1</PartNumber><ETag>{}</ETag></Part>", part.must("etag"));
             let document = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
-            insist(port, &post(&upload, document)).expect(200);
+            send_with_retries(port, &post(&upload, document)).expect(200);
         }
-        _ => drop(insist(port, &delete(&target)).expect(204)),
+        _ => drop(send_with_retries(port, &delete(&target)).expect(204)),
     }
 }
 
@@ -122,14 +128,14 @@ fn many_writers_fill_a_quota_and_never_exceed_it() {
     scope(|threads| {
         for writer in 1..=WRITERS {
             threads.spawn(move || {
-                let mut dice = Dice(writer << 40 | 0x9e37_79b9);
-                (0..6).for_each(|_| do_something(port, writer, &mut dice));
+                let mut random = Random(writer << 40 | 0x9e37_79b9);
+                (0..6).for_each(|_| do_something(port, writer, &mut random));
                 // Then it fills what is left, with smaller and smaller objects.
                 let (mut bytes, mut nth) = (1 << 20, 0);
                 while bytes >= KIB {
                     let target = format!("/filled/last-{writer}-{nth}");
                     let more = put(&target, body(bytes, writer)).payload(Payload::Unsigned);
-                    match has_room(&insist(port, &more)) {
+                    match is_accepted(&send_with_retries(port, &more)) {
                         true => nth += 1,
                         false => bytes /= 4,
                     }
@@ -147,7 +153,7 @@ fn many_writers_fill_a_quota_and_never_exceed_it() {
 }
 
 #[test]
-fn objects_are_counted_one_by_one_and_a_key_that_has_one_needs_no_room() {
+fn object_quota_is_exact_and_allows_overwrites() {
     const LIMIT: usize = 150;
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_on_cores(folder.path(), "4");
@@ -160,14 +166,15 @@ fn objects_are_counted_one_by_one_and_a_key_that_has_one_needs_no_room() {
             let key = move |nth: u64| format!("/few/{}-{nth}", writer / 2 * 2 + writer % 2 * (nth % 2));
             threads.spawn(move || {
                 for nth in 0..8 {
-                    has_room(&insist(port, &put(&key(nth), "x")));
+                    is_accepted(&send_with_retries(port, &put(&key(nth), "x")));
                 }
             });
         }
     });
     // Two writers of the same new key reserved two objects, so some quota may be left.
-    let more =
-        (0..).take_while(|nth| has_room(&insist(port, &put(&format!("/few/more-{nth}"), "x")))).count();
+    let more = (0..)
+        .take_while(|nth| is_accepted(&send_with_retries(port, &put(&format!("/few/more-{nth}"), "x"))))
+        .count();
     assert!(more <= 32, "{more} were left");
     assert_eq!(sizes(port, "/few").len(), LIMIT);
     let page = get("/few?list-type=2&max-keys=1").send_to(port).expect(200);
@@ -180,7 +187,7 @@ fn objects_are_counted_one_by_one_and_a_key_that_has_one_needs_no_room() {
     let (head, _) = put("/few/new", body(500_000, 1)).unsigned("expect", "100-continue").parts();
     let mut connection = Connection::open_to(port);
     connection.write(&head);
-    connection.answer("PUT").expect_error(403, "QuotaExceeded");
+    connection.response("PUT").expect_error(403, "QuotaExceeded");
     delete(&known).send_to(port).expect(204);
     put("/few/new", "x").send_to(port).expect(200);
     do_all(port, &["Action=DeleteQuota&Resource=arn:aws:s3:::few"]);
@@ -189,14 +196,14 @@ fn objects_are_counted_one_by_one_and_a_key_that_has_one_needs_no_room() {
 }
 
 #[test]
-fn room_is_held_while_a_body_comes_and_given_back_when_its_client_leaves() {
+fn quota_is_reserved_during_upload_and_released_on_disconnect() {
     let bucket = bucket("held");
     iam("Action=PutQuota&Resource=arn:aws:s3:::held&MaxBytes=100000").expect(200);
     let (head, whole) =
         put(&format!("{bucket}/a"), body(90_000, 1)).unsigned("expect", "100-continue").parts();
     let mut connection = Connection::open();
     connection.write(&head);
-    assert_eq!(connection.answer("PUT").status, 100);
+    assert_eq!(connection.response("PUT").status, 100);
     connection.write(&whole[..40_000]);
     let other = put(&format!("{bucket}/b"), body(20_000, 1));
     other.expect_error(403, "QuotaExceeded");
@@ -222,7 +229,7 @@ fn quotas_of_users_and_accounts_count_their_buckets_also_after_a_restart() {
         ],
     );
     let ann = Key::of(port, "ann");
-    for bucket in ["/hers", "/hers-too"] {
+    for bucket in ["/alices", "/alices-too"] {
         ann.send(port, put(bucket, "")).expect(200);
     }
     put("/other", "").send_to(port).expect(200);
@@ -236,17 +243,17 @@ fn quotas_of_users_and_accounts_count_their_buckets_also_after_a_restart() {
             &format!("Action=PutQuota&Resource={root}&MaxBytes=150000"),
         ],
     );
-    put("/hers/a", body(60_000, 1)).send_to(port).expect(200);
-    put("/hers-too/a", body(39_000, 1)).send_to(port).expect(200);
-    put("/hers-too/b", body(1_001, 1)).send_to(port).expect_error(403, "QuotaExceeded");
+    put("/alices/a", body(60_000, 1)).send_to(port).expect(200);
+    put("/alices-too/a", body(39_000, 1)).send_to(port).expect(200);
+    put("/alices-too/b", body(1_001, 1)).send_to(port).expect_error(403, "QuotaExceeded");
     put("/other/a", body(50_000, 1)).send_to(port).expect(200);
     put("/other/b", body(1_001, 1)).send_to(port).expect_error(403, "QuotaExceeded");
     server.stop();
     let server = Server::start(folder.path());
     let port = server.ports.s3;
     assert_eq!((used(port, &user), used(port, &root)), ((99_000, 2), (149_000, 3)));
-    put("/hers/b", body(1_001, 1)).send_to(port).expect_error(403, "QuotaExceeded");
-    put("/hers/b", body(1_000, 1)).send_to(port).expect(200);
+    put("/alices/b", body(1_001, 1)).send_to(port).expect_error(403, "QuotaExceeded");
+    put("/alices/b", body(1_000, 1)).send_to(port).expect(200);
     delete("/other/a").send_to(port).expect(204);
     put("/other/b", body(50_000, 1)).send_to(port).expect(200);
     let listed = iam("Action=ListQuotas").send_to(port).expect(200);
@@ -256,7 +263,7 @@ fn quotas_of_users_and_accounts_count_their_buckets_also_after_a_restart() {
 }
 
 #[test]
-fn a_limit_that_changes_while_others_write_holds_at_once() {
+fn quota_change_applies_immediately_under_writes() {
     /// Most bytes of an object.
     const BYTES: usize = 60_000;
     let folder = tempfile::tempdir().expect("a directory");
@@ -271,10 +278,10 @@ fn a_limit_that_changes_while_others_write_holds_at_once() {
         for writer in 0..16 {
             let is_over = &is_over;
             threads.spawn(move || {
-                let mut dice = Dice(writer + 1);
+                let mut random = Random(writer + 1);
                 for nth in 0.. {
-                    let object = put(&format!("/moved/{writer}-{nth}"), body(dice.below(BYTES), 1));
-                    has_room(&insist(port, &object.payload(Payload::Unsigned)));
+                    let object = put(&format!("/moved/{writer}-{nth}"), body(random.below(BYTES), 1));
+                    is_accepted(&send_with_retries(port, &object.payload(Payload::Unsigned)));
                     // The time ends the test also when it has failed.
                     if is_over.load(Relaxed) || begun.elapsed() > Duration::from_secs(60) {
                         break;
@@ -306,12 +313,16 @@ fn seconds_for(port: u16, key: Key, count: u64, request: &(impl Fn() -> Request 
             threads.spawn(|| {
                 while succeeded.load(Relaxed) < count {
                     assert!(begun.elapsed() < Duration::from_secs(60), "the key gets far less than its rate");
-                    let answer = key.send(port, request());
-                    if answer.status == 200 {
+                    let response = key.send(port, request());
+                    if response.status == 200 {
                         succeeded.fetch_add(1, Relaxed);
                         continue;
                     }
-                    answer.expect_error(503, "SlowDown").must("retry-after").parse::<u64>().expect("seconds");
+                    response
+                        .expect_error(503, "SlowDown")
+                        .must("retry-after")
+                        .parse::<u64>()
+                        .expect("seconds");
                     sleep(Duration::from_millis(2));
                 }
             });
@@ -321,7 +332,7 @@ fn seconds_for(port: u16, key: Key, count: u64, request: &(impl Fn() -> Request 
 }
 
 #[test]
-fn an_access_key_keeps_to_its_rates_on_all_cores() {
+fn access_key_rate_limits_hold_across_cores() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_on_cores(folder.path(), "4");
     let port = server.ports.s3;

@@ -30,7 +30,7 @@ fn ranges_are_exact() {
 }
 
 #[test]
-fn ranges_across_every_block_border() {
+fn ranges_work_across_block_boundaries() {
     let (target, data) = (bucket("borders") + "/key", body(1_200_000, 2));
     put(&target, data.clone()).expect(200);
     for border in [4096, 32 << 10, 64 << 10, 128 << 10, 256 << 10, 512 << 10, 1 << 20] {
@@ -45,39 +45,39 @@ fn ranges_across_every_block_border() {
 }
 
 #[test]
-fn ranges_nothing_satisfies() {
+fn unsatisfiable_ranges_return_416() {
     let bucket = bucket("unsatisfiable");
     put(&format!("{bucket}/ten"), body(10, 1)).expect(200);
     put(&format!("{bucket}/none"), "").expect(200);
     for (key, spec) in [("ten", "10-"), ("ten", "10-20"), ("ten", "-0"), ("none", "0-"), ("none", "0-5")] {
-        let answer = get(&format!("{bucket}/{key}")).with("range", &format!("bytes={spec}")).send();
-        let answer = answer.expect_error(416, "InvalidRange");
-        assert!(answer.element("ActualObjectSize").is_some(), "{}", answer.text());
+        let response = get(&format!("{bucket}/{key}")).with("range", &format!("bytes={spec}")).send();
+        let response = response.expect_error(416, "InvalidRange");
+        assert!(response.element("ActualObjectSize").is_some(), "{}", response.text());
     }
 }
 
 #[test]
-fn ranges_that_are_none_give_the_whole() {
+fn malformed_ranges_return_the_whole_object() {
     let (target, data) = (bucket("no-ranges") + "/key", body(100, 1));
     put(&target, data.clone()).expect(200);
     for value in ["bytes=5-2", "bytes=-", "bytes=a-b", "lines=1-2", "bytes=0-1,3-4", "bytes 0-1"] {
-        let answer = get(&target).with("range", value).expect(200).expect_body(&data);
-        assert_eq!(answer.header("content-range"), None, "{value}");
+        let response = get(&target).with("range", value).expect(200).expect_body(&data);
+        assert_eq!(response.header("content-range"), None, "{value}");
     }
 }
 
 #[test]
-fn head_of_a_range() {
+fn head_supports_ranges() {
     let target = bucket("head-range") + "/key";
     put(&target, body(100, 1)).expect(200);
-    let answer = head(&target).with("range", "bytes=10-19").expect(206);
-    assert_eq!((answer.must("content-length"), answer.must("content-range")), ("10", "bytes 10-19/100"));
+    let response = head(&target).with("range", "bytes=10-19").expect(206);
+    assert_eq!((response.must("content-length"), response.must("content-range")), ("10", "bytes 10-19/100"));
 }
 
-/// Some SDKs ask for "from N to the end" with a huge number as the end. A former bug: the server ignored such a
+/// Some SDKs ask for "from N to the end" with a huge number as the end. Regression: the server ignored such a
 /// range and sent the object from its beginning.
 #[test]
-fn an_end_beyond_all_numbers_is_the_end() {
+fn overflowing_range_end_means_end_of_object() {
     let target = bucket("range-end") + "/key";
     put(&target, "0123456789").expect(200);
     for (range, status, content) in [

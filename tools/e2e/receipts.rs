@@ -2,7 +2,7 @@
 
 use crate::{client::*, server::Server};
 
-fn wait(server: &Server, query: &str) -> Answer {
+fn wait(server: &Server, query: &str) -> Response {
     get(&format!("/wait{query}")).send_to(server.ports.admin)
 }
 
@@ -14,15 +14,15 @@ fn unflushed_bytes(server: &Server) -> u64 {
 }
 
 #[test]
-fn a_write_says_that_it_is_durable() {
+fn write_response_reports_durability() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
     assert!(put("/kept", "").send_to(port).expect(200).header("x-stria-lsn").is_none(), "of a bucket");
     for key in 0..8 {
-        let answer = put(&format!("/kept/{key}"), "x").send_to(port).expect(200);
-        assert_eq!(answer.must("x-stria-durable"), "local");
-        wait(&server, &format!("?lsn={}", answer.must("x-stria-lsn"))).expect(200);
+        let response = put(&format!("/kept/{key}"), "x").send_to(port).expect(200);
+        assert_eq!(response.must("x-stria-durable"), "local");
+        wait(&server, &format!("?lsn={}", response.must("x-stria-lsn"))).expect(200);
         assert!(get(&format!("/kept/{key}")).send_to(port).expect(200).header("x-stria-durable").is_none());
     }
     put("/kept/0", "x").with("if-none-match", "*").send_to(port).expect_error(412, "PreconditionFailed");
@@ -31,18 +31,18 @@ fn a_write_says_that_it_is_durable() {
 }
 
 #[test]
-fn a_receipt_is_waited_for() {
+fn client_can_wait_for_a_receipt() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--sync", "none"]);
     let port = server.ports.s3;
     put("/kept", "").send_to(port).expect(200);
     let small = put("/kept/small", "x").send_to(port).expect(200);
     let large = put("/kept/large", body(3 << 20, 1)).send_to(port).expect(200);
-    assert!(unflushed_bytes(&server) > 0, "nobody asked for a flush yet");
-    for answer in [&small, &large] {
-        assert_eq!(answer.must("x-stria-durable"), "none");
+    assert!(unflushed_bytes(&server) > 0, "no flush was requested yet");
+    for response in [&small, &large] {
+        assert_eq!(response.must("x-stria-durable"), "none");
         assert_eq!(
-            wait(&server, &format!("?lsn={}", answer.must("x-stria-lsn"))).expect(200).text(),
+            wait(&server, &format!("?lsn={}", response.must("x-stria-lsn"))).expect(200).text(),
             "durable\n"
         );
     }

@@ -1,4 +1,4 @@
-//! Repair of a stopped store with damaged superblocks, runs, manifests or log frames, and `stria inspect`,
+//! Repair of a stopped store with corrupt superblocks, runs, manifests or log frames, and `stria inspect`,
 //! which shows what is in a store.
 
 use std::{path::Path, process::Command};
@@ -14,7 +14,7 @@ fn stria(data: &Path, args: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
     let out = command.args(args).arg("--data").arg(data).output().expect("runs");
     let text = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
-    (out.status.code().expect("it ended by itself"), text)
+    (out.status.code().expect("an exit code"), text)
 }
 
 fn inspect(path: &Path, what: &[&str]) -> (serde_json::Value, String) {
@@ -58,7 +58,7 @@ fn stopped(bucket: &str) -> tempfile::TempDir {
 }
 
 #[test]
-fn copies_of_the_header_are_written_again() {
+fn corrupt_superblock_copies_are_rewritten() {
     let folder = stopped("copies");
     let volume = volumes(folder.path()).swap_remove(0);
     // Damages three of the four copies of the superblock, so that a server would not start, and one slot of
@@ -68,31 +68,31 @@ fn copies_of_the_header_are_written_again() {
     }
     let (manifest, at) = places(folder.path(), b"STRIAMAN").swap_remove(0);
     flip_at(&manifest, at + 70);
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 2 && said.contains("superblock at offset 4096"), "{code} {said}");
-    let (code, said) = stria(folder.path(), &["fsck", "--repair"]);
-    assert!(code == 0 && said.contains("header copies"), "{code} {said}");
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 0 && said.contains("corruption      none"), "{code} {said}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 2 && output.contains("superblock at offset 4096"), "{code} {output}");
+    let (code, output) = stria(folder.path(), &["fsck", "--repair"]);
+    assert!(code == 0 && output.contains("header copies"), "{code} {output}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 0 && output.contains("corruption      none"), "{code} {output}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "copies");
 }
 
 #[test]
-fn damaged_runs_come_from_the_log() {
+fn corrupt_runs_are_rebuilt_from_the_log() {
     let folder = stopped("runs");
     for (run, at) in places(folder.path(), b"STRIARUN").into_iter().take(3) {
         flip_at(&run, at + 70);
     }
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 2 && said.contains("index checkpoints of 3 PGs"), "{code} {said}");
-    let (code, said) = stria(folder.path(), &["fsck", "--repair"]);
-    assert!(code == 0 && said.contains("rebuilt the index"), "{code} {said}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 2 && output.contains("index checkpoints of 3 PGs"), "{code} {output}");
+    let (code, output) = stria(folder.path(), &["fsck", "--repair"]);
+    assert!(code == 0 && output.contains("rebuilt the index"), "{code} {output}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "runs");
     server.stop();
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 0, "{said}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 0, "{output}");
 }
 
 #[test]
@@ -101,28 +101,28 @@ fn an_index_without_manifests_is_rebuilt() {
     for (manifest, at) in places(folder.path(), b"STRIAMAN") {
         flip_at(&manifest, at + 70);
     }
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 3 && said.contains("rebuild-index"), "{code} {said}");
-    let (code, said) = stria(folder.path(), &["rebuild-index", "--dry-run"]);
-    assert!(code == 0 && said.contains("nothing was written"), "{code} {said}");
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 3, "a dry run repairs nothing: {said}");
-    let (code, said) = stria(folder.path(), &["rebuild-index"]);
-    assert!(code == 0 && said.contains(&format!("{KEYS} rows")), "{code} {said}");
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 0 && said.contains(&format!("{KEYS} objects")), "{code} {said}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 3 && output.contains("rebuild-index"), "{code} {output}");
+    let (code, output) = stria(folder.path(), &["rebuild-index", "--dry-run"]);
+    assert!(code == 0 && output.contains("nothing was written"), "{code} {output}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 3, "a dry run repairs nothing: {output}");
+    let (code, output) = stria(folder.path(), &["rebuild-index"]);
+    assert!(code == 0 && output.contains(&format!("{KEYS} rows")), "{code} {output}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 0 && output.contains(&format!("{KEYS} objects")), "{code} {output}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "rebuilt");
     server.stop();
     // Rebuilt from the log alone, without trusting any run, the index is the same.
-    let (code, said) = stria(folder.path(), &["rebuild-index", "--from-log"]);
-    assert!(code == 0 && said.contains("kept            0"), "{code} {said}");
+    let (code, output) = stria(folder.path(), &["rebuild-index", "--from-log"]);
+    assert!(code == 0 && output.contains("kept            0"), "{code} {output}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "rebuilt");
 }
 
 #[test]
-fn a_lost_frame_is_named_and_its_loss_accepted() {
+fn lost_frame_is_reported_and_its_loss_can_be_accepted() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start(folder.path());
     fill(server.ports.s3, "lost");
@@ -130,21 +130,21 @@ fn a_lost_frame_is_named_and_its_loss_accepted() {
     server.wait();
     let (volume, at) = places(folder.path(), &body(500, 1)[100..200]).swap_remove(0);
     flip_at(&volume, at);
-    let (code, said) = stria(folder.path(), &["fsck"]);
-    assert!(code == 3 && said.contains("sequence numbers of lost writes: "), "{code} {said}");
+    let (code, output) = stria(folder.path(), &["fsck"]);
+    assert!(code == 3 && output.contains("sequence numbers of lost writes: "), "{code} {output}");
     let server = Server::start(folder.path());
-    let answers: Vec<Answer> =
+    let responses: Vec<Response> =
         (0..KEYS).map(|i| put(&format!("/lost/new-{i}"), "x").send_to(server.ports.s3)).collect();
-    let refused: Vec<&Answer> = answers.iter().filter(|answer| answer.status == 503).collect();
-    assert!(!refused.is_empty() && refused.iter().all(|answer| answer.text().contains("needs repair")));
+    let refused: Vec<&Response> = responses.iter().filter(|response| response.status == 503).collect();
+    assert!(!refused.is_empty() && refused.iter().all(|response| response.text().contains("needs repair")));
     get("/health").send_to(server.ports.admin).expect(503);
     server.stop();
-    let (code, said) = stria(folder.path(), &["info"]);
-    assert!(code == 0 && said.contains("READ-ONLY"), "{code} {said}");
-    let (code, said) = stria(folder.path(), &["fsck", "--repair"]);
-    assert!(code == 3 && said.contains("--accept-loss"), "nothing is accepted unasked: {said}");
-    let (_, said) = stria(folder.path(), &["fsck", "--repair", "--accept-loss", "all"]);
-    assert!(said.contains("writable again"), "{said}");
+    let (code, output) = stria(folder.path(), &["info"]);
+    assert!(code == 0 && output.contains("READ-ONLY"), "{code} {output}");
+    let (code, output) = stria(folder.path(), &["fsck", "--repair"]);
+    assert!(code == 3 && output.contains("--accept-loss"), "nothing is accepted unasked: {output}");
+    let (_, output) = stria(folder.path(), &["fsck", "--repair", "--accept-loss", "all"]);
+    assert!(output.contains("writable again"), "{output}");
     let server = Server::start(folder.path());
     for i in 0..KEYS {
         put(&format!("/lost/new-{i}"), "x").send_to(server.ports.s3).expect(200);
@@ -154,7 +154,7 @@ fn a_lost_frame_is_named_and_its_loss_accepted() {
 }
 
 #[test]
-fn every_structure_can_be_looked_at() {
+fn every_structure_can_be_inspected() {
     let folder = stopped("looked");
     let (superblock, _) = inspect(folder.path(), &[]);
     assert_eq!(superblock["copies"].as_array().map(Vec::len), Some(2 * 8), "four, two and two per volume");
@@ -177,7 +177,7 @@ fn every_structure_can_be_looked_at() {
     }
     let alone = volumes(folder.path()).swap_remove(1);
     let (superblock, _) = inspect(&alone, &["superblock"]);
-    assert_eq!(superblock["copies"][0]["volume"], 1, "a volume says itself which it is");
+    assert_eq!(superblock["copies"][0]["volume"], 1, "a volume records its own id");
     let server = Server::start(folder.path());
     let (_, warned) = inspect(folder.path(), &["superblock"]);
     assert!(warned.contains("a server is writing"), "{warned}");
@@ -185,15 +185,15 @@ fn every_structure_can_be_looked_at() {
 }
 
 #[test]
-fn a_repaired_store_misses_no_volume_before_it_has_settled() {
+fn repaired_store_needs_all_volumes_until_migration_ends() {
     let folder = stopped("settled");
     let record = || std::fs::read_to_string(folder.path().join("store.json")).expect("a record");
     // The second start records in `store.json` that all rows are on the volumes of their cores
     // (`settled_cores`).
     Server::start(folder.path()).stop();
     assert!(record().contains("settled_cores"), "{}", record());
-    let (code, said) = stria(folder.path(), &["rebuild-index", "--from-log"]);
-    assert!(code == 0 && !record().contains("settled_cores"), "{said}");
+    let (code, output) = stria(folder.path(), &["rebuild-index", "--from-log"]);
+    assert!(code == 0 && !record().contains("settled_cores"), "{output}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "settled");
 }

@@ -30,7 +30,7 @@ pub fn read(lines: &[String]) -> Vec<Value> {
 }
 
 #[test]
-fn each_request_has_its_line() {
+fn each_request_logs_one_line() {
     let folder = tempfile::tempdir().expect("a directory");
     let log = folder.path().join("requests");
     let flags = ["--request-log", log.to_str().expect("UTF-8"), "--request-log-format", "json"];
@@ -39,23 +39,23 @@ fn each_request_has_its_line() {
     let mut connection = Connection::open_to(server.ports.s3);
     let mut ask = |request: &Request, status: u16| {
         connection.write(&request.bytes());
-        connection.answer(request.method).expect(status)
+        connection.response(request.method).expect(status)
     };
     ask(&put("/logged", ""), 200);
     let agent = "me\" \"status\":200";
     let sent = put("/logged/a%0Ab", body(1000, 1)).with("user-agent", agent);
-    let answer = ask(&sent, 200);
+    let response = ask(&sent, 200);
     ask(&get("/logged/none"), 404);
-    ask(&get("/logged/a").by("AKNOBODY", "wrong"), 403);
+    ask(&get("/logged/a").by("AKUNKNOWN", "wrong"), 403);
     connection.write(b"GET nowhere\r\n\r\n");
-    connection.answer("GET").expect(400);
+    connection.response("GET").expect(400);
     let all = read(&lines(&log, 5));
     let text = |nth: usize, name: &str| all[nth][name].as_str().unwrap_or_default().to_owned();
     let number =
         |nth: usize, name: &str| all[nth][name].as_u64().unwrap_or_else(|| panic!("{name} in {}", all[nth]));
     assert_eq!((text(0, "operation"), text(0, "bucket")), ("CreateBucket".to_owned(), "logged".to_owned()));
     assert_eq!((text(1, "key"), text(1, "agent")), ("a\nb".to_owned(), agent.to_owned()));
-    assert_eq!(text(1, "id"), answer.must("x-amz-request-id"));
+    assert_eq!(text(1, "id"), response.must("x-amz-request-id"));
     assert_eq!(
         (text(1, "access_key"), text(1, "name")),
         (crate::server::ACCESS_KEY.to_owned(), "root".to_owned())
@@ -68,14 +68,14 @@ fn each_request_has_its_line() {
     assert_eq!((number(2, "status"), text(2, "code")), (404, "NoSuchKey".to_owned()));
     assert_eq!(
         (text(3, "access_key"), text(3, "code")),
-        ("AKNOBODY".to_owned(), "InvalidAccessKeyId".to_owned())
+        ("AKUNKNOWN".to_owned(), "InvalidAccessKeyId".to_owned())
     );
-    assert_eq!(all[3].get("name"), None, "nobody proved to be anybody");
+    assert_eq!(all[3].get("name"), None, "the caller is not authenticated");
     assert_eq!((number(4, "status"), all[4].get("operation")), (400, None));
 }
 
 #[test]
-fn a_log_that_was_moved_away_begins_anew_and_the_server_goes_on() {
+fn rotated_log_is_reopened() {
     let folder = tempfile::tempdir().expect("a directory");
     let (log, moved) = (folder.path().join("requests"), folder.path().join("moved"));
     let data = folder.path().join("data");
@@ -98,12 +98,12 @@ fn a_log_that_was_moved_away_begins_anew_and_the_server_goes_on() {
     assert_eq!(fs::read_to_string(&log).expect("the log").lines().count(), 2);
     assert_eq!(lines(&moved, 1).len(), 1);
     let nowhere = folder.path().join("none/log").to_str().expect("UTF-8").to_owned();
-    let said = refused_with(&data, &["--request-log".to_owned(), nowhere]);
-    assert!(said.contains("set --request-log to a file in an existing directory"), "{said}");
+    let output = refused_with(&data, &["--request-log".to_owned(), nowhere]);
+    assert!(output.contains("set --request-log to a file in an existing directory"), "{output}");
 }
 
 #[test]
-fn a_reader_that_reads_nothing_stops_no_core() {
+fn stalled_log_reader_blocks_no_core() {
     let folder = tempfile::tempdir().expect("a directory");
     let ports = Ports::free();
     let mut server = command(ports, folder.path());
@@ -124,7 +124,7 @@ fn a_reader_that_reads_nothing_stops_no_core() {
             let request = get("/-/health").unsigned("user-agent", &long).unsigned_parts().0;
             connection.write(&request.repeat(50));
             for _ in 0..50 {
-                connection.answer("GET").expect(200);
+                connection.response("GET").expect(200);
             }
         }
         assert!(begun.elapsed() < Duration::from_secs(60), "the queue is bounded");

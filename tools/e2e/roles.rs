@@ -28,11 +28,11 @@ pub fn trusting(principal: &str, action: &str, conditions: &str) -> String {
 }
 
 /// Sends a request without a signature in its head.
-pub fn unsigned(port: u16, request: &Request) -> Answer {
+pub fn unsigned(port: u16, request: &Request) -> Response {
     let (head, body) = request.unsigned_parts();
     let mut connection = Connection::open_to(port);
     connection.write(&[head, body].concat());
-    connection.answer(request.method)
+    connection.response(request.method)
 }
 
 pub fn account(port: u16) -> String {
@@ -40,7 +40,7 @@ pub fn account(port: u16) -> String {
 }
 
 #[test]
-fn a_role_is_assumed_narrowed_and_taken_away() {
+fn role_is_assumed_restricted_and_revoked() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -97,7 +97,7 @@ fn a_role_is_assumed_narrowed_and_taken_away() {
 }
 
 #[test]
-fn a_session_has_what_its_user_has() {
+fn session_has_the_permissions_of_its_user() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -118,7 +118,7 @@ fn a_session_has_what_its_user_has() {
     iam("Action=GetSessionToken").by_session(&session).send_to(port).expect_error(403, "AccessDenied");
     // A key that ends or goes takes its sessions along.
     let made = iam("Action=CreateAccessKey&UserName=ann&DurationSeconds=600").send_to(port).expect(200);
-    let part = |name| &*made.element(name).expect("the answer has it").leak();
+    let part = |name| &*made.element(name).expect("the response has it").leak();
     let (short, end) = (Key(part("AccessKeyId"), part("SecretAccessKey")), made.element("ExpirationDate"));
     let made = short.send(port, iam("Action=GetSessionToken&DurationSeconds=900")).expect(200);
     assert_eq!(made.element("Expiration"), end);
@@ -132,14 +132,14 @@ fn a_session_has_what_its_user_has() {
 }
 
 #[test]
-fn accounts_share_nothing_until_both_sides_say_so() {
+fn cross_account_access_needs_both_accounts_to_allow_it() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
     put("/first", "").send_to(port).expect(200);
     put("/first/k", "text").send_to(port).expect(200);
     let made = iam("Action=CreateAccount&AccountName=second").send_to(port).expect(200);
-    let part = |name| &*made.element(name).expect("the answer has it").leak();
+    let part = |name| &*made.element(name).expect("the response has it").leak();
     let (second, root) = (part("Id"), Key(part("AccessKeyId"), part("SecretAccessKey")));
     root.send(port, get("/first/k")).expect_error(403, "AccessDenied");
     root.send(port, put("/second", "")).expect(200);
@@ -151,7 +151,7 @@ fn accounts_share_nothing_until_both_sides_say_so() {
     root.send(port, iam("Action=CreateUser&UserName=eve")).expect(200);
     root.send(port, iam("Action=ListAccounts")).expect_error(403, "AccessDenied");
     let made = root.send(port, iam("Action=CreateAccessKey&UserName=eve")).expect(200);
-    let part = |name| &*made.element(name).expect("the answer has it").leak();
+    let part = |name| &*made.element(name).expect("the response has it").leak();
     let eve = Key(part("AccessKeyId"), part("SecretAccessKey"));
     let policy = format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{{"AWS":"arn:aws:iam::{second}:root"}},"Action":"s3:GetObject","Resource":"arn:aws:s3:::first/*"}}]}}"#
@@ -258,7 +258,7 @@ impl WebRole {
     }
 
     /// Asks for credentials of the role with this token.
-    fn ask(&self, token: &str) -> Answer {
+    fn ask(&self, token: &str) -> Response {
         let role = format!("arn:aws:iam::{}:role/web", self.account);
         let form = format!(
             "Action=AssumeRoleWithWebIdentity&RoleArn={role}&RoleSessionName=app&WebIdentityToken={token}"
@@ -268,7 +268,7 @@ impl WebRole {
 }
 
 #[test]
-fn a_token_of_a_provider_gives_the_role_that_trusts_it() {
+fn web_identity_token_assumes_a_trusting_role() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -296,12 +296,13 @@ fn a_token_of_a_provider_gives_the_role_that_trusts_it() {
 /// Regression: the role was granted by the trust policy as it was before the identity provider
 /// responded.
 #[test]
-fn a_role_trusts_whom_it_trusts_when_the_provider_has_answered() {
+fn trust_policy_is_evaluated_after_the_provider_responds() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
-    let nobody = trusting(r#"{"AWS":"*"}"#, "sts:AssumeRole", r#"{"StringEquals":{"sts:ExternalId":"42"}}"#);
-    let distrust = format!("Action=UpdateAssumeRolePolicy&RoleName=web&PolicyDocument={nobody}");
+    let untrusting =
+        trusting(r#"{"AWS":"*"}"#, "sts:AssumeRole", r#"{"StringEquals":{"sts:ExternalId":"42"}}"#);
+    let distrust = format!("Action=UpdateAssumeRolePolicy&RoleName=web&PolicyDocument={untrusting}");
     let role = WebRole::new(port, move || do_all(port, &[&distrust]));
     role.make();
     role.ask(&role.token("ann", "app", 600)).expect_error(403, "AccessDenied");
@@ -310,7 +311,7 @@ fn a_role_trusts_whom_it_trusts_when_the_provider_has_answered() {
 /// Rejected clients retry at once. Behind a proxy, rejections without a delay would starve all
 /// other clients.
 #[test]
-fn who_has_too_much_waiting_is_refused_late() {
+fn client_with_a_full_queue_is_rejected_after_a_delay() {
     /// The shortest time that such a refusal takes.
     const REFUSAL_MIN: Duration = Duration::from_millis(500);
     /// More requests than one client may have in flight and queued on a core.
@@ -324,12 +325,12 @@ fn who_has_too_much_waiting_is_refused_late() {
         let begun = Instant::now();
         (role.ask(&token).status, begun.elapsed())
     };
-    let answers: Vec<(u16, Duration)> = thread::scope(|threads| {
+    let responses: Vec<(u16, Duration)> = thread::scope(|threads| {
         let asking: Vec<_> = (0..REQUESTS).map(|_| threads.spawn(ask)).collect();
         asking.into_iter().map(|asked| asked.join().expect("an answer")).collect()
     });
     let refused: Vec<Duration> =
-        answers.iter().filter(|(status, _)| *status == 503).map(|(_, waited)| *waited).collect();
-    assert!(!refused.is_empty(), "{answers:?}");
+        responses.iter().filter(|(status, _)| *status == 503).map(|(_, waited)| *waited).collect();
+    assert!(!refused.is_empty(), "{responses:?}");
     assert!(refused.iter().all(|waited| *waited >= REFUSAL_MIN), "{refused:?}");
 }

@@ -64,23 +64,23 @@ fn stria(args: &[&str]) -> String {
 fn wait_for(server: &Server, wanted: impl Fn(&str) -> bool) -> String {
     let deadline = Instant::now() + Duration::from_secs(FOUND_SECONDS_MAX);
     loop {
-        let said = get("/scrub").send_to(server.ports.admin).expect(200).text();
-        if wanted(&said) {
-            return said;
+        let output = get("/scrub").send_to(server.ports.admin).expect(200).text();
+        if wanted(&output) {
+            return output;
         }
-        assert!(Instant::now() < deadline, "not within {FOUND_SECONDS_MAX} s: {said}");
+        assert!(Instant::now() < deadline, "not within {FOUND_SECONDS_MAX} s: {output}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-fn has(said: &str, kind: &str, repaired: bool) -> bool {
-    let page: serde_json::Value = serde_json::from_str(said).expect("JSON");
+fn has(output: &str, kind: &str, repaired: bool) -> bool {
+    let page: serde_json::Value = serde_json::from_str(output).expect("JSON");
     let damage = page["corruptions"].as_array().expect("a list");
     damage.iter().any(|one| one["kind"] == kind && one["repaired"] == repaired)
 }
 
 #[test]
-fn hurt_bodies_are_found_named_and_never_served() {
+fn corrupt_bodies_are_reported_and_never_served() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &FAST);
     let port = server.ports.s3;
@@ -92,19 +92,19 @@ fn hurt_bodies_are_found_named_and_never_served() {
         let (volume, at) = places(folder.path(), &body(bytes, bytes as u64)[1_000..1_100]).swap_remove(0);
         flip_at(&volume, at + 50);
     }
-    let two = |said: &str| said.matches("\"kind\":\"body\"").count() == 2;
+    let two = |output: &str| output.matches("\"kind\":\"body\"").count() == 2;
     wait_for(&server, two);
     for (name, bytes) in [("small", 2_000), ("large", 500_000)] {
         // The cache may still have the body, which was verified when it was read; reading it from the volume
         // fails.
-        let answer = get(&format!("/scrubbed/{name}")).send_to(port);
-        assert!(answer.status == 500 || answer.body == body(bytes, bytes as u64), "{name}");
+        let response = get(&format!("/scrubbed/{name}")).send_to(port);
+        assert!(response.status == 500 || response.body == body(bytes, bytes as u64), "{name}");
     }
     get("/scrubbed/sound").send_to(port).expect(200).expect_body(&body(70_000, 70_000));
     let admin = format!("127.0.0.1:{}", server.ports.admin);
     let data = folder.path().to_str().expect("UTF-8");
-    let said = stria(&["info", "--data", data, "--admin-listen", &admin]);
-    assert!(said.contains("object data is corrupt") && said.contains("placement group"), "{said}");
+    let output = stria(&["info", "--data", data, "--admin-listen", &admin]);
+    assert!(output.contains("object data is corrupt") && output.contains("placement group"), "{output}");
     let metrics = get("/metrics").send_to(server.ports.admin).expect(200).text();
     let found: f64 = metrics
         .lines()
@@ -112,15 +112,15 @@ fn hurt_bodies_are_found_named_and_never_served() {
         .map(|line| line.rsplit(' ').next().and_then(|n| n.parse::<f64>().ok()).expect("a number"))
         .sum();
     assert_eq!(found, 2.0);
-    // When the damaged objects are deleted, their damage is not reported any more.
+    // When the corrupt objects are deleted, their corruption is not reported any more.
     for name in ["small", "large"] {
         delete(&format!("/scrubbed/{name}")).send_to(port).expect(204);
     }
-    wait_for(&server, |said| said.contains("\"corruptions\":[]"));
+    wait_for(&server, |output| output.contains("\"corruptions\":[]"));
 }
 
 #[test]
-fn copies_and_runs_are_repaired() {
+fn redundant_structures_and_runs_are_repaired() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     put("/repaired", "").send_to(server.ports.s3).expect(200);
@@ -139,22 +139,22 @@ fn copies_and_runs_are_repaired() {
     }
     let (run, at) = places(folder.path(), b"STRIARUN").swap_remove(0);
     flip_at(&run, at + 70);
-    let said = stria(&["scrub", "--shallow", "--admin-listen", &admin]);
-    assert!(said.contains("started"), "{said}");
+    let output = stria(&["scrub", "--shallow", "--admin-listen", &admin]);
+    assert!(output.contains("started"), "{output}");
     for kind in ["superblock", "map", "manifest", "run"] {
-        wait_for(&server, |said| has(said, kind, true));
+        wait_for(&server, |output| has(output, kind, true));
     }
-    // The checkpoint that replaces the damaged run may still be being written.
+    // The checkpoint that replaces the corrupt run may still be being written.
     std::thread::sleep(Duration::from_secs(2));
     stria(&["scrub", "--shallow", "--admin-listen", &admin]);
-    wait_for(&server, |said| said.contains("\"corruptions\":[]"));
+    wait_for(&server, |output| output.contains("\"corruptions\":[]"));
     server.stop();
-    let said = stria(&["fsck", "--data", folder.path().to_str().expect("UTF-8")]);
-    assert!(said.contains("corruption      none"), "{said}");
+    let output = stria(&["fsck", "--data", folder.path().to_str().expect("UTF-8")]);
+    assert!(output.contains("corruption      none"), "{output}");
 }
 
 #[test]
-fn a_write_the_drive_lost_is_found_within_a_minute() {
+fn lost_write_is_detected_within_a_minute() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--scrub-readback", "1"]);
     let port = server.ports.s3;
@@ -166,8 +166,8 @@ fn a_write_the_drive_lost_is_found_within_a_minute() {
         let (volume, at) = places(folder.path(), &body(3_000, i)[100..200]).swap_remove(0);
         flip_at(&volume, at);
         std::thread::sleep(Duration::from_secs(15));
-        let said = get("/scrub").send_to(server.ports.admin).expect(200).text();
-        if has(&said, "fresh-write", false) {
+        let output = get("/scrub").send_to(server.ports.admin).expect(200).text();
+        if has(&output, "fresh-write", false) {
             return;
         }
     }
@@ -175,7 +175,7 @@ fn a_write_the_drive_lost_is_found_within_a_minute() {
 }
 
 #[test]
-fn a_pass_is_begun_by_a_request_of_ours_only() {
+fn only_trusted_requests_start_a_scrub() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     post("/scrub/deep", "").send_to(server.ports.admin).expect(403);

@@ -131,7 +131,7 @@ impl Server {
 
     /// Starts a server with further flags.
     pub fn start_with(data: &Path, flags: &[&str]) -> Self {
-        Self::start_so(Ports::free(), data, flags)
+        Self::start_quietly(Ports::free(), data, flags)
     }
 
     /// Starts a server with `text` as its configuration file. The file and the data directory are
@@ -145,7 +145,7 @@ impl Server {
 
     /// Starts a server on these ports.
     pub fn start_on(ports: Ports, data: &Path) -> Self {
-        Self::start_so(ports, data, &[])
+        Self::start_quietly(ports, data, &[])
     }
 
     /// Starts a server that writes its messages into the file `log`.
@@ -190,7 +190,7 @@ impl Server {
         Self::run(ports, data, whole.stdout(Stdio::null()).stderr(Stdio::null()))
     }
 
-    fn start_so(ports: Ports, data: &Path, flags: &[&str]) -> Self {
+    fn start_quietly(ports: Ports, data: &Path, flags: &[&str]) -> Self {
         Self::start_as(ports, data, flags, [Stdio::null(), Stdio::null()])
     }
 
@@ -230,7 +230,7 @@ impl Server {
     /// Stops the server with SIGTERM, as an operator does.
     pub fn stop(mut self) {
         self.signal("TERM");
-        assert!(self.wait().success(), "an orderly stop");
+        assert!(self.wait().success(), "a graceful shutdown");
     }
 }
 
@@ -261,11 +261,11 @@ impl Drop for Server {
 pub fn refused(command: &mut Command) -> String {
     let mut child = command.stderr(Stdio::piped()).spawn().expect("the server");
     let status = wait(&mut child);
-    let mut said = String::new();
-    child.stderr.take().expect("piped").read_to_string(&mut said).expect("text");
+    let mut output = String::new();
+    child.stderr.take().expect("piped").read_to_string(&mut output).expect("text");
     // 78 where another start would not help.
-    assert!(matches!(status.code(), Some(1 | 78)), "{status}: {said}");
-    said
+    assert!(matches!(status.code(), Some(1 | 78)), "{status}: {output}");
+    output
 }
 
 /// Runs a server that must refuse to start with these flags. Returns what it wrote to stderr.

@@ -38,10 +38,10 @@ fn a_readable_configuration_file_is_reported_if_it_has_secrets() {
 }
 
 #[test]
-fn a_small_memory_budget_names_fewer_cores_than_were_asked_for() {
+fn small_memory_budget_suggests_fewer_cores() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
     command.args(["serve", "--cores=128", "--memory=4G", "--data"]).arg(folder.path()).stdout(Stdio::null());
-    let said = refused(&mut command);
-    assert!(said.contains("enough for 126 cores, not 128"), "{said}");
+    let output = refused(&mut command);
+    assert!(output.contains("enough for 126 cores, not 128"), "{output}");
 }

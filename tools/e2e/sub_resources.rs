@@ -11,7 +11,7 @@ fn tagging(pairs: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn tags_of_an_object() {
+fn object_tags_round_trip() {
     let bucket = bucket("tags");
     // New tags leave the body as it is, whether it is stored in the log or in extents, or is empty.
     for (name, bytes) in [("small", 100), ("large", 300_000), ("empty", 0)] {
@@ -62,7 +62,7 @@ fn tags_have_limits() {
 }
 
 #[test]
-fn tags_go_with_a_copy_and_an_upload() {
+fn copies_and_uploads_carry_tags() {
     let bucket = bucket("tag-copies");
     let source = format!("{bucket}/source");
     put(&source, "x").with("x-amz-tagging", "a=1").expect(200);
@@ -92,7 +92,7 @@ fn tags_go_with_a_copy_and_an_upload() {
 }
 
 #[test]
-fn attributes_of_an_object() {
+fn object_attributes_are_returned() {
     let bucket = bucket("attributes");
     let target = format!("{bucket}/key");
     put(&target, "hello")
@@ -116,7 +116,7 @@ fn attributes_of_an_object() {
 }
 
 #[test]
-fn attributes_of_parts() {
+fn part_attributes_are_returned() {
     let target = bucket("attribute-parts") + "/key";
     let start = post(&format!("{target}?uploads"), "")
         .with("x-amz-checksum-algorithm", "SHA256")
@@ -127,8 +127,8 @@ fn attributes_of_parts() {
         let part = put(&format!("{target}?partNumber={number}&uploadId={id}"), body(5 << 20, number))
             .with("x-amz-sdk-checksum-algorithm", "SHA256")
             .payload(Payload::UnsignedChunksTrailer(stria_s3::checksum::Algorithm::Sha256));
-        let answer = part.expect(200);
-        let (etag, sum) = (answer.must("etag"), answer.must("x-amz-checksum-sha256"));
+        let response = part.expect(200);
+        let (etag, sum) = (response.must("etag"), response.must("x-amz-checksum-sha256"));
         list += &format!(
             "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag><ChecksumSHA256>{sum}</ChecksumSHA256></Part>"
         );
@@ -147,7 +147,7 @@ fn attributes_of_parts() {
 }
 
 #[test]
-fn access_control_lists_are_off() {
+fn acls_are_disabled_by_default() {
     let bucket = bucket("acls");
     let target = format!("{bucket}/key");
     put(&target, "x").with("x-amz-acl", "bucket-owner-full-control").expect(200);
@@ -160,7 +160,7 @@ fn access_control_lists_are_off() {
         put(&acl, "").with("x-amz-acl", "bucket-owner-full-control").expect(200);
         put(&acl, "").with("x-amz-acl", "private").expect_error(400, "AccessControlListNotSupported");
         put(&acl, "").with("x-amz-acl", "public-read").expect_error(400, "AccessControlListNotSupported");
-        put(&acl, "").with("x-amz-acl", "everybody").expect_error(400, "InvalidArgument");
+        put(&acl, "").with("x-amz-acl", "no-such-acl").expect_error(400, "InvalidArgument");
         put(&acl, "").with("x-amz-grant-read", "id=1").expect_error(400, "AccessControlListNotSupported");
         put(&acl, "").expect_error(400, "MissingSecurityHeader");
         put(&acl, "<AccessControlPolicy/>").expect_error(400, "MalformedACLError");

@@ -1,4 +1,4 @@
-//! HTTPS: the same answers under TLS, certificates that change while the server runs, and the error that a client
+//! HTTPS: the same responses under TLS, certificates that change while the server runs, and the error that a client
 //! of plain HTTP gets.
 
 use std::{path::Path, sync::Arc, time::Duration};
@@ -53,13 +53,13 @@ fn connect(port: u16) -> Connection {
     Connection::open_tls(port, ClientConnection::new(Arc::new(config), name).expect("a configuration"))
 }
 
-fn ask(connection: &mut Connection, request: &Request) -> Answer {
+fn ask(connection: &mut Connection, request: &Request) -> Response {
     connection.write(&request.bytes());
-    connection.answer(request.method)
+    connection.response(request.method)
 }
 
 #[test]
-fn the_same_answers() {
+fn responses_are_the_same_under_tls() {
     let (_folder, server) = start();
     let mut connection = connect(server.ports.s3);
     ask(&mut connection, &put("/secret", "")).expect(200);
@@ -72,11 +72,11 @@ fn the_same_answers() {
             ask(&mut connection, &range).expect(206).expect_body(&sent[7..20]);
         }
     }
-    // Both requests are sent before the first answer is read.
+    // Both requests are sent before the first response is read.
     let (one, two) = (head("/secret/k"), get("/secret?list-type=2"));
     connection.write(&[one.bytes(), two.bytes()].concat());
-    connection.answer("HEAD").expect(200);
-    assert_eq!(elements(&connection.answer("GET").expect(200).text(), "Key"), ["k"]);
+    connection.response("HEAD").expect(200);
+    assert_eq!(elements(&connection.response("GET").expect(200).text(), "Key"), ["k"]);
     // SSE-C keys are accepted, because TLS protects them.
     let keyed = put("/secret/own", "text")
         .with("x-amz-server-side-encryption-customer-algorithm", "AES256")
@@ -105,7 +105,7 @@ fn policies_see_the_tls_version() {
 }
 
 #[test]
-fn plain_http_is_told() {
+fn plain_http_on_the_tls_port_gets_an_error() {
     let (_folder, server) = start();
     let refused = get("/").send_to(server.ports.s3).expect_error(400, "InvalidRequest");
     assert!(refused.text().contains("https://"), "{}", refused.text());
@@ -115,17 +115,17 @@ fn plain_http_is_told() {
 /// Bytes that a client sends after it has ended TLS belong to no request, and must not keep a core busy. The TLS
 /// library takes 4 KiB at once, so the test sends more.
 #[test]
-fn bytes_after_the_goodbye() {
+fn bytes_after_close_notify_are_handled() {
     let (_folder, server) = start();
     let mut connection = connect(server.ports.s3);
     ask(&mut connection, &get("/")).expect(200);
-    connection.say_goodbye_and(&[0; 8 << 10]);
+    connection.send_close_notify_and(&[0; 8 << 10]);
     assert!(connection.is_closed());
     server.stop();
 }
 
 #[test]
-fn a_new_certificate_without_a_restart() {
+fn certificate_reloads_without_a_restart() {
     let (folder, server) = start();
     let shown = || {
         let mut connection = connect(server.ports.s3);
@@ -136,25 +136,25 @@ fn a_new_certificate_without_a_restart() {
         |name: &str| CertificateDer::from_pem_file(format!("{FIXTURES}/{name}.pem")).expect("a certificate");
     assert_eq!(shown(), file("first"));
     install(folder.path(), "second");
-    let patience = std::time::Instant::now() + Duration::from_secs(90);
+    let deadline = std::time::Instant::now() + Duration::from_secs(90);
     while shown() != file("second") {
-        assert!(std::time::Instant::now() < patience, "the old certificate is still shown");
+        assert!(std::time::Instant::now() < deadline, "the old certificate is still shown");
         std::thread::sleep(Duration::from_millis(200));
     }
     server.stop();
 }
 
 #[test]
-fn what_does_not_fit_is_refused_at_the_start() {
+fn invalid_tls_configuration_fails_the_start() {
     let folder = tempfile::tempdir().expect("a directory");
     install(folder.path(), "first");
     let data = folder.path().join("data");
     std::fs::copy(format!("{FIXTURES}/second.key"), folder.path().join("key.pem")).expect("copied");
-    let said = server::refused_with(&data, &flags(folder.path()));
-    assert!(said.contains("with its key") && said.contains("--tls-key"), "{said}");
+    let output = server::refused_with(&data, &flags(folder.path()));
+    assert!(output.contains("with its key") && output.contains("--tls-key"), "{output}");
     std::fs::write(folder.path().join("key.pem"), "nothing").expect("written");
-    let said = server::refused_with(&data, &flags(folder.path()));
-    assert!(said.contains("is not a private key"), "{said}");
-    let said = server::refused_with(&data, &flags(folder.path())[..2]);
-    assert!(said.contains("only one of tls-cert and tls-key is set"), "{said}");
+    let output = server::refused_with(&data, &flags(folder.path()));
+    assert!(output.contains("is not a private key"), "{output}");
+    let output = server::refused_with(&data, &flags(folder.path())[..2]);
+    assert!(output.contains("only one of tls-cert and tls-key is set"), "{output}");
 }

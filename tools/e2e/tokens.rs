@@ -30,7 +30,7 @@ fn now_s() -> u64 {
 }
 
 /// Connects to `core` of a node with a join token and sends a message. Returns all bytes received.
-fn answer(
+fn response(
     port: u16,
     core: CoreId,
     settings: &Arc<ClientConfig>,
@@ -43,12 +43,12 @@ fn answer(
     let mut link = StreamOwned::new(tls, stream);
     let head = Head { message_bytes: body.len(), attached_bytes: 0, kind: kind as u16, flags: 0, number: 0 };
     let message = [&head.encode(body), body].concat();
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     if link.write_all(&message).and_then(|()| link.flush()).is_ok() {
         // The other end may close the connection without a word.
-        let _ = link.read_to_end(&mut said);
+        let _ = link.read_to_end(&mut output);
     }
-    said
+    output
 }
 
 /// The text of a token whose end was moved by an hour, with the right checksum.
@@ -76,8 +76,8 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     let made: serde_json::Value = serde_json::from_str(&cluster(&one, &["token", "--json"])).expect("JSON");
     let token = made["token"].as_str().expect("a token");
     assert!(made["valid_until_s"].as_u64().is_some_and(|until_s| until_s.abs_diff(now_s() + 3_600) < 60));
-    let said = cluster(&two, &["token"]);
-    assert!(said.contains("CLUSTER_TOKEN=stria1-") && said.contains("--node-id 4 "), "{said}");
+    let output = cluster(&two, &["token"]);
+    assert!(output.contains("CLUSTER_TOKEN=stria1-") && output.contains("--node-id 4 "), "{output}");
 
     let data = nodes.folder.path().join("4");
     let always = ["--node-id=4".to_owned(), format!("--node-listen=127.0.0.1:{}", nodes.links[3])];
@@ -106,7 +106,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
 }
 
 #[test]
-fn a_token_opens_nothing_but_the_join_channel_and_only_for_an_hour() {
+fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     let nodes = Nodes::new();
     let _servers = nodes.start_three();
     let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
@@ -116,20 +116,23 @@ fn a_token_opens_nothing_but_the_join_channel_and_only_for_an_hour() {
     let refused = |text: &str| {
         let link = format!("--node-listen=127.0.0.1:{}", nodes.links[3]);
         let flags = ["--node-id=4".to_owned(), link, format!("--cluster-token={text}")];
-        let said = refused_with(&nodes.folder.path().join("4"), &flags);
-        assert!(!said.contains(text) && !said.contains(SECRET), "{said}");
-        said
+        let output = refused_with(&nodes.folder.path().join("4"), &flags);
+        assert!(!output.contains(text) && !output.contains(SECRET), "{output}");
+        output
     };
     let over = refused(&token(&secret, now_s() - 1).to_text());
     assert!(over.contains("it has expired") && over.contains("stria cluster token"), "{over}");
     assert!(refused(&prolonged(&good.to_text())).contains("it was modified"));
     let foreign = token(&Secret("the secret of some other cluster".replace(' ', "-")), now_s() + 600);
-    let said = refused(&foreign.to_text());
-    assert!(said.contains("no node of the cluster responded") && said.contains("another cluster"), "{said}");
+    let output = refused(&foreign.to_text());
+    assert!(
+        output.contains("no node of the cluster responded") && output.contains("another cluster"),
+        "{output}"
+    );
     assert!(!nodes.folder.path().join("4/node.json").exists(), "a refused start leaves no node behind");
 
     let join_config = join_client_config(&good.authority);
-    let answered = |kind, body: &[u8]| answer(port, JOIN_CHANNEL, &join_config, (kind, body));
+    let answered = |kind, body: &[u8]| response(port, JOIN_CHANNEL, &join_config, (kind, body));
     let granted = answered(MessageKind::Join, good.credential());
     assert!(String::from_utf8_lossy(&granted).contains(SECRET), "what the others do not get");
     let longer = [&good.credential()[..], &[0; 1 << 20]].concat();
@@ -148,7 +151,11 @@ fn a_token_opens_nothing_but_the_join_channel_and_only_for_an_hour() {
             for (kind, body) in
                 [(MessageKind::Heartbeat, &b"{\"node\":4}"[..]), (MessageKind::Join, good.credential())]
             {
-                assert_eq!(answer(port, CoreId(core), &settings, (kind, body)), b"", "core {core}, {kind:?}");
+                assert_eq!(
+                    response(port, CoreId(core), &settings, (kind, body)),
+                    b"",
+                    "core {core}, {kind:?}"
+                );
             }
         }
     }

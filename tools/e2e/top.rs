@@ -12,12 +12,12 @@ use crate::{client::*, edges::admin, server::Server};
 
 fn top(args: &[&str]) -> (bool, String) {
     let out = Command::new(env!("CARGO_BIN_EXE_stria")).arg("top").args(args).output().expect("it runs");
-    let said = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
-    (out.status.success(), said)
+    let output = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
+    (out.status.success(), output)
 }
 
 #[test]
-fn the_hottest_key_and_the_rates_are_there() {
+fn top_reports_the_hottest_key_and_rates() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--metrics-token", "secret-token"]);
     let (port, data) = (server.ports.s3, folder.path().to_str().expect("UTF-8"));
@@ -30,16 +30,16 @@ fn the_hottest_key_and_the_rates_are_there() {
             for nth in 0.. {
                 let key = if nth % 3 == 0 { format!("/busy/cold-{nth}") } else { "/busy/hot".to_owned() };
                 connection.write(&get(&key).bytes());
-                connection.answer("GET");
+                connection.response("GET");
                 if is_over.load(Relaxed) {
                     return;
                 }
             }
         });
-        let said =
+        let output =
             ["--json", "--once"].map(|form| top(&[form, "--data", data, "--metrics-token", "secret-token"]));
         is_over.store(true, Relaxed);
-        let [(true, json), (true, text)] = said else { panic!("{said:?}") };
+        let [(true, json), (true, text)] = output else { panic!("{output:?}") };
         (json, text)
     });
     let found: Value = serde_json::from_str(&json).expect("JSON");
@@ -53,7 +53,7 @@ fn the_hottest_key_and_the_rates_are_there() {
     assert_eq!(found["hottest_keys"][0]["key"], "busy/hot", "{json}");
     assert!(found["cores"].as_array().is_some_and(|cores| cores.len() == 2), "{json}");
     assert!(text.contains("hottest keys") && text.contains("busy/hot") && text.contains("storage"), "{text}");
-    let (is_answered, said) = top(&["--once", "--data", data]);
-    assert!(!is_answered && said.contains("--metrics-token"), "{said}");
+    let (gets_response, output) = top(&["--once", "--data", data]);
+    assert!(!gets_response && output.contains("--metrics-token"), "{output}");
     admin(server.ports, "/top").expect(401);
 }

@@ -29,27 +29,27 @@ impl Shell<'_> {
 
     /// Runs a command that has to succeed, and returns what it prints.
     fn run(&self, line: &[&str]) -> String {
-        let (code, said) = outcome(&mut self.command(line));
-        assert_eq!(code, 0, "{line:?}: {said}");
-        said
+        let (code, output) = outcome(&mut self.command(line));
+        assert_eq!(code, 0, "{line:?}: {output}");
+        output
     }
 
     /// Runs a command that has to fail, and returns why it did.
     fn fail(&self, line: &[&str]) -> String {
-        let (code, said) = outcome(&mut self.command(line));
-        assert_eq!(code, 1, "{line:?}: {said}");
-        said
+        let (code, output) = outcome(&mut self.command(line));
+        assert_eq!(code, 1, "{line:?}: {output}");
+        output
     }
 
     /// Runs a command that makes an access key, and returns the key with its secret.
     fn key(&self, line: &[&str]) -> (&'static str, &'static str) {
-        let said = self.run(&[line, &["--json"]].concat());
-        let made: serde_json::Value = serde_json::from_str(&said).expect("JSON");
+        let output = self.run(&[line, &["--json"]].concat());
+        let made: serde_json::Value = serde_json::from_str(&output).expect("JSON");
         let part = |name: &str| &*made[name].as_str().expect("a text").to_owned().leak();
         (part("access_key"), part("secret_key"))
     }
 
-    fn send(&self, (key, secret): (&'static str, &'static str), request: Request) -> Answer {
+    fn send(&self, (key, secret): (&'static str, &'static str), request: Request) -> Response {
         request.by(key, secret).send_to(self.server.ports.s3)
     }
 }
@@ -70,7 +70,7 @@ fn start(folder: &Path) -> Server {
 }
 
 #[test]
-fn somebody_who_may_read_one_bucket() {
+fn user_can_be_limited_to_reading_one_bucket() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let shell = Shell { server: &server };
@@ -83,16 +83,16 @@ fn somebody_who_may_read_one_bucket() {
         shell.send(ann, refused).expect_error(403, "AccessDenied");
     }
     let why = ["policy", "why", "--user", "ann", "--resource", "docs/k", "--action"];
-    let said = shell.run(&[&why[..], &["GetObject"]].concat());
-    assert!(said.contains("User ann may do s3:GetObject with docs/k"), "{said}");
+    let output = shell.run(&[&why[..], &["GetObject"]].concat());
+    assert!(output.contains("User ann may do s3:GetObject with docs/k"), "{output}");
     assert!(
-        said.contains("The policy can of user ann allows it") && said.contains("\"s3:GetObject\""),
-        "{said}"
+        output.contains("The policy can of user ann allows it") && output.contains("\"s3:GetObject\""),
+        "{output}"
     );
 
-    let said = shell.run(&[&why[..], &["PutObject"]].concat());
-    assert!(said.contains("may not do s3:PutObject"), "{said}");
-    let (_, advice) = said.trim().rsplit_once("To allow it: stria ").expect("a remedy");
+    let output = shell.run(&[&why[..], &["PutObject"]].concat());
+    assert!(output.contains("may not do s3:PutObject"), "{output}");
+    let (_, advice) = output.trim().rsplit_once("To allow it: stria ").expect("a remedy");
     assert_eq!(advice, "user allow ann write:docs/k");
     shell.run(&advice.split(' ').collect::<Vec<_>>());
     shell.send(ann, put("/docs/k", "x")).expect(200);
@@ -105,11 +105,12 @@ fn somebody_who_may_read_one_bucket() {
 
     let deny = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Deny","Principal":{"AWS":"*"},"Action":"s3:PutObject","Resource":"arn:aws:s3:::docs/in/*"}]}"#;
     put("/docs?policy", deny).send_to(server.ports.s3).expect(204);
-    let said =
+    let output =
         shell.run(&["policy", "why", "--user", "ann", "--action", "PutObject", "--resource", "docs/in/new"]);
     assert!(
-        said.contains("The policy of bucket docs denies it") && said.contains("An explicit deny overrides"),
-        "{said}"
+        output.contains("The policy of bucket docs denies it")
+            && output.contains("An explicit deny overrides"),
+        "{output}"
     );
     shell.send(ann, put("/docs/in/new", "x")).expect_error(403, "AccessDenied");
 }
@@ -122,13 +123,13 @@ fn a_user_is_shown_disabled_and_removed() {
     shell.run(&["group", "add", "readers", "--policy", "readonly"]);
     let ann = shell.key(&["user", "add", "ann", "--group", "readers"]);
     shell.send(ann, get("/other/k")).expect(200);
-    let said = shell.run(&["user", "show", "ann"]);
+    let output = shell.run(&["user", "show", "ann"]);
     for part in ["groups  readers", "readonly", "group readers", ann.0, "enabled"] {
-        assert!(said.contains(part), "{part}: {said}");
+        assert!(output.contains(part), "{part}: {output}");
     }
-    assert!(!said.contains(ann.1), "the secret is shown once");
-    let said = shell.run(&["user", "disable", "ann"]);
-    assert!(said.contains("stria user enable ann"), "{said}");
+    assert!(!output.contains(ann.1), "the secret is shown once");
+    let output = shell.run(&["user", "disable", "ann"]);
+    assert!(output.contains("stria user enable ann"), "{output}");
     shell.send(ann, get("/other/k")).expect_error(403, "InvalidAccessKeyId");
     assert!(shell.run(&["user", "list"]).contains("disabled"));
     shell.run(&["user", "enable", "ann"]);
@@ -137,8 +138,8 @@ fn a_user_is_shown_disabled_and_removed() {
     shell.run(&["group", "join", "readers", "ann"]);
     shell.send(ann, get("/other/k")).expect(200);
 
-    let said = shell.fail(&["user", "remove", "ann"]);
-    assert!(said.contains(ann.0) && said.contains("readers") && said.contains("--yes"), "{said}");
+    let output = shell.fail(&["user", "remove", "ann"]);
+    assert!(output.contains(ann.0) && output.contains("readers") && output.contains("--yes"), "{output}");
     shell.send(ann, get("/other/k")).expect(200);
     shell.run(&["user", "remove", "ann", "--yes"]);
     shell.send(ann, get("/other/k")).expect_error(403, "InvalidAccessKeyId");
@@ -147,7 +148,7 @@ fn a_user_is_shown_disabled_and_removed() {
 }
 
 #[test]
-fn keys_with_an_end_and_with_fewer_rights() {
+fn keys_can_expire_and_have_fewer_permissions() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let shell = Shell { server: &server };
@@ -174,7 +175,7 @@ fn keys_with_an_end_and_with_fewer_rights() {
 }
 
 #[test]
-fn a_policy_is_put_and_changed_for_all_who_have_it() {
+fn policy_update_applies_to_all_attached_users() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(&folder.path().join("data"));
     let shell = Shell { server: &server };
@@ -207,13 +208,13 @@ fn a_policy_is_put_and_changed_for_all_who_have_it() {
 }
 
 #[test]
-fn what_was_allowed_is_taken_back_one_by_one() {
+fn permissions_are_revoked_individually() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let shell = Shell { server: &server };
     let ann = shell.key(&["user", "add", "ann", "--can", "read:docs,read:other"]);
-    let said = shell.run(&["user", "allow", "ann", "all:s3://docs"]);
-    let (_, advice) = said.trim().rsplit_once("To undo that: stria ").expect("a remedy");
+    let output = shell.run(&["user", "allow", "ann", "all:s3://docs"]);
+    let (_, advice) = output.trim().rsplit_once("To undo that: stria ").expect("a remedy");
     shell.send(ann, put("/docs/k", "x")).expect(200);
     // Full access to the objects allows neither escalating permissions nor deleting the bucket.
     for refused in [put("/docs?policy", "{}"), get("/docs?policy"), delete("/docs")] {
@@ -222,51 +223,54 @@ fn what_was_allowed_is_taken_back_one_by_one() {
     shell.run(&advice.split(' ').collect::<Vec<_>>());
     shell.send(ann, put("/docs/k", "x")).expect_error(403, "AccessDenied");
     shell.send(ann, get("/docs/k")).expect(200);
-    let said = shell.fail(&["user", "disallow", "ann", "write:docs"]);
-    assert!(said.contains("read:docs,read:other"), "{said}");
+    let output = shell.fail(&["user", "disallow", "ann", "write:docs"]);
+    assert!(output.contains("read:docs,read:other"), "{output}");
     shell.run(&["user", "disallow", "ann", "read:docs,read:other"]);
     shell.send(ann, get("/other/k")).expect_error(403, "AccessDenied");
 }
 
 #[test]
-fn whoever_is_disabled_or_narrowed_is_told_why() {
+fn disabled_or_restricted_callers_get_the_reason() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let shell = Shell { server: &server };
     shell.run(&["group", "add", "readers", "--can", "read:docs"]);
     let ann = shell.key(&["user", "add", "ann", "--group", "readers"]);
     let why = |who: &[&str]| {
-        let question = ["--action", "HeadObject", "--resource", "s3://docs/k"];
-        shell.run(&[&["policy", "why"][..], who, &question].concat())
+        let request_flags = ["--action", "HeadObject", "--resource", "s3://docs/k"];
+        shell.run(&[&["policy", "why"][..], who, &request_flags].concat())
     };
     assert!(why(&["--user", "ann"]).contains("User ann may do s3:GetObject with docs/k"));
     for (noun, name) in [("group", "readers"), ("user", "ann")] {
         shell.run(&[noun, "disable", name]);
-        let said = why(&["--user", "ann"]);
-        assert!(said.contains("may not") && said.contains(&format!("stria {noun} enable {name}")), "{said}");
+        let output = why(&["--user", "ann"]);
+        assert!(
+            output.contains("may not") && output.contains(&format!("stria {noun} enable {name}")),
+            "{output}"
+        );
         assert_ne!(shell.send(ann, get("/docs/k")).status, 200, "{noun}");
         assert!(shell.run(&[noun, "list"]).contains("disabled"));
         shell.run(&[noun, "enable", name]);
         shell.send(ann, get("/docs/k")).expect(200);
     }
-    let said = shell.run(&["key", "add", "--user", "ann", "--can", "write:docs"]);
-    assert!(said.contains("WARNING") && said.contains("stria user allow ann write:docs"), "{said}");
+    let output = shell.run(&["key", "add", "--user", "ann", "--can", "write:docs"]);
+    assert!(output.contains("WARNING") && output.contains("stria user allow ann write:docs"), "{output}");
     let narrow = shell.key(&["key", "add", "--user", "ann", "--can", "read:docs/in"]);
-    let said = why(&["--key", narrow.0]);
-    assert!(said.contains("may not") && said.contains("policy of the access key"), "{said}");
+    let output = why(&["--key", narrow.0]);
+    assert!(output.contains("may not") && output.contains("policy of the access key"), "{output}");
     assert!(why(&["--key", ann.0]).contains("may do"));
-    let said = shell.fail(&["group", "join", "readers", "ann", "bobb"]);
-    assert!(said.contains("bobb"), "{said}");
+    let output = shell.fail(&["group", "join", "readers", "ann", "bobb"]);
+    assert!(output.contains("bobb"), "{output}");
 }
 
 #[test]
-fn limits_that_are_not_named_stay() {
+fn unspecified_limits_stay_unchanged() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let shell = Shell { server: &server };
     let shown = |line: &[&str]| -> serde_json::Value {
-        let said = shell.run(&[line, &["--json"]].concat());
-        serde_json::from_str::<serde_json::Value>(&said).expect("JSON")[0].clone()
+        let output = shell.run(&[line, &["--json"]].concat());
+        serde_json::from_str::<serde_json::Value>(&output).expect("JSON")[0].clone()
     };
     assert!(shell.run(&["quota", "show", "docs"]).contains("No quota limits bucket docs"));
     shell.run(&["quota", "set", "docs", "--bytes", "1M"]);
@@ -287,23 +291,23 @@ fn limits_that_are_not_named_stay() {
 }
 
 #[test]
-fn the_server_and_its_credentials_are_found_or_asked_for() {
+fn server_and_credentials_are_discovered_or_required() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let shell = Shell { server: &server };
     let data = folder.path().to_str().expect("UTF-8");
     let mut asked = shell.command(&["user", "list", "--data", data]);
-    let (code, said) = outcome(asked.env_remove("AWS_ENDPOINT_URL"));
-    assert_eq!(code, 0, "the lock file leads to the server: {said}");
+    let (code, output) = outcome(asked.env_remove("AWS_ENDPOINT_URL"));
+    assert_eq!(code, 0, "the lock file leads to the server: {output}");
     for (missing, option) in
         [("AWS_ACCESS_KEY_ID", "--access-key"), ("AWS_SECRET_ACCESS_KEY", "--secret-key")]
     {
-        let (code, said) = outcome(shell.command(&["user", "list"]).env_remove(missing));
-        assert!(code == 1 && said.contains(option) && said.contains(missing), "{said}");
+        let (code, output) = outcome(shell.command(&["user", "list"]).env_remove(missing));
+        assert!(code == 1 && output.contains(option) && output.contains(missing), "{output}");
     }
     let https = format!("https://127.0.0.1:{}", server.ports.s3);
-    let said = shell.fail(&["user", "list", "--endpoint", &https]);
-    assert!(said.contains("does not use HTTPS"), "{said}");
+    let output = shell.fail(&["user", "list", "--endpoint", &https]);
+    assert!(output.contains("does not use HTTPS"), "{output}");
 }
 
 #[test]
@@ -315,48 +319,48 @@ fn accounts_are_named_and_removed_only_when_empty() {
     let eve = shell.key(&["user", "add", "eve", "--can", "read:docs", "--in-account", "second"]);
     shell.send(eve, get("/docs/k")).expect_error(403, "AccessDenied");
     let why = ["policy", "why", "--user", "eve", "--action", "GetObject", "--resource", "docs/k"];
-    let said = shell.run(&[&why[..], &["--in-account", "second"]].concat());
-    assert!(said.contains("another account") && said.contains("put-bucket-policy"), "{said}");
-    let said = shell.fail(&["account", "remove", "second"]);
-    assert!(said.contains("users: 1") && !said.contains("This removes"), "{said}");
+    let output = shell.run(&[&why[..], &["--in-account", "second"]].concat());
+    assert!(output.contains("another account") && output.contains("put-bucket-policy"), "{output}");
+    let output = shell.fail(&["account", "remove", "second"]);
+    assert!(output.contains("users: 1") && !output.contains("This removes"), "{output}");
     shell.run(&["user", "remove", "eve", "--yes", "--in-account", "second"]);
     shell.run(&["account", "remove", "second", "--yes"]);
 }
 
 #[test]
-fn mistakes_name_their_remedy() {
+fn errors_include_a_hint() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());
     let shell = Shell { server: &server };
     for (line, part) in [
         (&["user", "add", "ann", "--can", "docs"][..], "read:BUCKET"),
         (&["user", "add", "ann", "--policy", "nothing"], "stria policy list"),
-        (&["user", "add", "ann", "--group", "nobody"], "cannot be found"),
+        (&["user", "add", "ann", "--group", "unknown"], "cannot be found"),
         (&["user", "add", "a b"], "UserName"),
         (&["user", "show", "ann"], "cannot be found"),
         (&["policy", "attach", "readonly"], "--user NAME"),
-        (&["key", "remove", "AKNOBODY"], "stria key list"),
+        (&["key", "remove", "AKUNKNOWN"], "stria key list"),
         (&["key", "add", "--for", "soon"], "30d"),
         (&["key", "add", "--user", "ann", "--for", "30"], "30d"),
         (&["key", "add"], "--root"),
         (&["user", "add", "ann", "--can", "read:Docs"], "invalid bucket name"),
         (&["policy", "why", "--user", "ann", "--action", "GetObject", "--resource", "docs"], "docs/KEY"),
         (&["policy", "remove", "readonly"], "is built in"),
-        (&["user", "list", "--in-account", "nobody"], "stria account list"),
+        (&["user", "list", "--in-account", "unknown"], "stria account list"),
         (&["quota", "set"], "BUCKET"),
         (&["user", "list", "--endpoint", "http://127.0.0.1:1"], "stria serve"),
-        (&["user", "list", "--access-key", "AKNOBODY", "--secret-key", "x"], "--access-key"),
+        (&["user", "list", "--access-key", "AKUNKNOWN", "--secret-key", "x"], "--access-key"),
         (&["user", "list", "--access-key", ACCESS_KEY, "--secret-key", "x"], "does not match"),
     ] {
-        let said = shell.fail(line);
-        assert!(said.contains(part) && said.lines().count() <= 2, "{line:?}: {said}");
+        let output = shell.fail(line);
+        assert!(output.contains(part) && output.lines().count() <= 2, "{line:?}: {output}");
     }
     assert!(shell.run(&["user", "list"]).contains("nothing"), "no user was half made");
     let ann = shell.key(&["user", "add", "ann"]);
     let mut asked = shell.command(&["user", "list"]);
-    let (code, said) = outcome(asked.env("AWS_ACCESS_KEY_ID", ann.0).env("AWS_SECRET_ACCESS_KEY", ann.1));
-    assert!(code == 1 && said.contains("iam:ListUsers") && said.contains("root"), "{said}");
+    let (code, output) = outcome(asked.env("AWS_ACCESS_KEY_ID", ann.0).env("AWS_SECRET_ACCESS_KEY", ann.1));
+    assert!(code == 1 && output.contains("iam:ListUsers") && output.contains("root"), "{output}");
     let mut asked = shell.command(&["user", "list", "--data", "/nowhere"]);
-    let (code, said) = outcome(asked.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY"));
-    assert!(code == 1 && said.contains("--access-key") && said.contains("--data"), "{said}");
+    let (code, output) = outcome(asked.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY"));
+    assert!(code == 1 && output.contains("--access-key") && output.contains("--data"), "{output}");
 }

@@ -34,11 +34,11 @@ impl Key {
     /// Makes an access key for a user.
     pub fn of(port: u16, user: &str) -> Self {
         let made = iam(&format!("Action=CreateAccessKey&UserName={user}")).send_to(port).expect(200);
-        let part = |name| &*made.element(name).expect("the answer has it").leak();
+        let part = |name| &*made.element(name).expect("the response has it").leak();
         Self(part("AccessKeyId"), part("SecretAccessKey"))
     }
 
-    pub fn send(self, port: u16, request: Request) -> Answer {
+    pub fn send(self, port: u16, request: Request) -> Response {
         request.by(self.0, self.1).send_to(port)
     }
 }
@@ -50,7 +50,7 @@ pub fn do_all(port: u16, forms: &[&str]) {
 }
 
 #[test]
-fn a_user_may_do_what_policies_say_at_once_on_every_core() {
+fn user_policies_apply_immediately_on_every_core() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -102,8 +102,8 @@ fn groups_managed_policies_and_bucket_policies_work_together() {
     let ann = Key::of(port, "ann");
     ann.send(port, put("/docs/new", "x")).expect(200);
     // Resources that a user creates belong to the account.
-    ann.send(port, put("/hers", "")).expect(200);
-    get("/hers").send_to(port).expect(200);
+    ann.send(port, put("/alices", "")).expect(200);
+    get("/alices").send_to(port).expect(200);
     let who = iam("Action=GetCallerIdentity").send_to(port).expect(200);
     let account = who.element("Account").expect("the first account");
     assert_eq!(account.len(), 12, "{account}");
@@ -113,7 +113,7 @@ fn groups_managed_policies_and_bucket_policies_work_together() {
     put("/docs?policy", deny.as_str()).send_to(port).expect(204);
     ann.send(port, get("/docs/k")).expect_error(403, "AccessDenied");
     get("/docs/k").send_to(port).expect(200);
-    put("/docs?policy", deny.replace("user/ann", "user/nobody"))
+    put("/docs?policy", deny.replace("user/ann", "user/unknown"))
         .send_to(port)
         .expect_error(400, "MalformedPolicy");
     do_all(port, &["Action=RemoveUserFromGroup&GroupName=writers&UserName=ann"]);
@@ -136,7 +136,7 @@ fn accounts_survive_a_restart_and_their_secrets_are_not_stored_in_clear() {
         ],
     );
     let ann = Key::of(port, "ann");
-    ann.send(port, put("/hers", "")).expect(200);
+    ann.send(port, put("/alices", "")).expect(200);
     let account = iam("Action=GetCallerIdentity").send_to(port).expect(200).element("Account");
     server.signal("TERM");
     server.wait();
@@ -145,15 +145,15 @@ fn accounts_survive_a_restart_and_their_secrets_are_not_stored_in_clear() {
     assert!(holds(ann.0) && !holds(ann.1), "the access key is stored, its secret is not");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
-    ann.send(port, get("/hers")).expect(200);
+    ann.send(port, get("/alices")).expect(200);
     assert_eq!(iam("Action=GetCallerIdentity").send_to(port).expect(200).element("Account"), account);
     do_all(port, &[&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)]);
-    ann.send(port, get("/hers")).expect_error(403, "InvalidAccessKeyId");
+    ann.send(port, get("/alices")).expect_error(403, "InvalidAccessKeyId");
 }
 
 /// The signer of a form is known only once the form has arrived, which the sender can delay.
 #[test]
-fn a_key_that_goes_while_a_form_arrives_signs_nothing() {
+fn key_revoked_during_a_form_upload_stores_nothing() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -171,13 +171,13 @@ fn a_key_that_goes_while_a_form_arrives_signs_nothing() {
     ann.send(port, iam("Action=GetCallerIdentity")).expect(200);
     do_all(port, &[&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)]);
     connection.write(&form[10..]);
-    connection.answer("POST").expect_error(403, "InvalidClientTokenId");
+    connection.response("POST").expect_error(403, "InvalidClientTokenId");
     iam("Action=GetUser&UserName=eve").send_to(port).expect_error(404, "NoSuchEntity");
 }
 
 /// The same for lists of keys to delete, and whatever else has a document.
 #[test]
-fn a_key_that_goes_while_a_document_arrives_deletes_nothing() {
+fn key_revoked_during_a_batch_delete_deletes_nothing() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;
@@ -200,14 +200,14 @@ fn a_key_that_goes_while_a_document_arrives_deletes_nothing() {
     ann.send(port, get("/docs/k")).expect(200);
     do_all(port, &[&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)]);
     connection.write(&list[10..]);
-    connection.answer("POST").expect_error(503, "SlowDown");
+    connection.response("POST").expect_error(503, "SlowDown");
     get("/docs/k").send_to(port).expect(200);
 }
 
 /// Changes from one client are queued. Those still queued when the signer's key is revoked are not
 /// applied.
 #[test]
-fn what_waits_is_not_done_for_whoever_lost_his_key() {
+fn queued_changes_are_dropped_when_their_key_is_revoked() {
     /// Number of changes that one client can have in flight on the server's two cores.
     const IN_FLIGHT_MAX: usize = 8;
     let folder = tempfile::tempdir().expect("a directory");
@@ -229,7 +229,7 @@ fn what_waits_is_not_done_for_whoever_lost_his_key() {
                 let request = iam(&format!("Action=CreateGroup&GroupName=g{nth}")).by(ann.0, ann.1);
                 let mut connection = Connection::open_from([127, 0, 0, 3].into(), port);
                 connection.write(&request.bytes());
-                connection.answer("POST")
+                connection.response("POST")
             });
         }
         wait_for("a group", || (!groups().is_empty()).then_some(()));

@@ -17,10 +17,10 @@ fn versioned(name: &str) -> String {
 }
 
 /// Lists the versions of a bucket. Returns for each entry its key, its version id, whether it is the latest
-/// and whether it is a delete marker, and the answer itself.
-fn list(bucket: &str, query: &str) -> (Vec<(String, String, bool, bool)>, Answer) {
-    let answer = get(&format!("{bucket}?{query}versions")).expect(200);
-    let text = answer.text();
+/// and whether it is a delete marker, and the response itself.
+fn list(bucket: &str, query: &str) -> (Vec<(String, String, bool, bool)>, Response) {
+    let response = get(&format!("{bucket}?{query}versions")).expect(200);
+    let text = response.text();
     let mut out = Vec::new();
     for chunk in text.split('<').zip(text.match_indices('<')).map(|(_, (at, _))| at) {
         let rest = &text[chunk..];
@@ -31,11 +31,11 @@ fn list(bucket: &str, query: &str) -> (Vec<(String, String, bool, bool)>, Answer
         let one = |name: &str| elements(rest, name).into_iter().next().expect("in every entry");
         out.push((one("Key"), one("VersionId"), one("IsLatest") == "true", marker));
     }
-    (out, answer)
+    (out, response)
 }
 
 #[test]
-fn the_state_of_a_bucket() {
+fn versioning_state_round_trips() {
     let bucket = bucket("versioning-state");
     let target = format!("{bucket}?versioning");
     for status in ["Enabled", "Suspended", "Enabled"] {
@@ -64,9 +64,9 @@ fn every_write_makes_a_version() {
         assert_eq!(current.must("x-amz-version-id"), ids[3]);
         current.expect_body(&body(bytes, 3));
         for (n, id) in ids.iter().enumerate() {
-            let answer = get(&format!("{target}?versionId={id}")).expect(200);
-            assert_eq!(answer.must("x-amz-version-id"), *id);
-            answer.expect_body(&body(bytes, n as u64));
+            let response = get(&format!("{target}?versionId={id}")).expect(200);
+            assert_eq!(response.must("x-amz-version-id"), *id);
+            response.expect_body(&body(bytes, n as u64));
             head(&format!("{target}?versionId={id}")).expect(200);
         }
         let listed = list(&bucket, &format!("prefix={name}&")).0;
@@ -85,7 +85,7 @@ fn every_write_makes_a_version() {
 }
 
 #[test]
-fn a_delete_marker_hides_and_its_removal_brings_back() {
+fn delete_marker_hides_the_object_until_removed() {
     let bucket = versioned("delete-markers");
     let target = format!("{bucket}/key");
     let first = put(&target, "1").expect(200).must("x-amz-version-id").to_owned();
@@ -140,7 +140,7 @@ fn removing_an_older_version_leaves_the_current_one() {
 }
 
 #[test]
-fn what_was_there_before_is_the_null_version() {
+fn object_from_before_versioning_is_the_null_version() {
     for (name, bytes) in [("null-small", 10), ("null-large", 300_000), ("null-empty", 0)] {
         let bucket = bucket(name);
         let target = format!("{bucket}/key");
@@ -196,7 +196,7 @@ fn a_suspended_bucket_replaces_its_null_version() {
 }
 
 #[test]
-fn listings_of_versions_come_in_pages() {
+fn version_listings_are_paginated() {
     let bucket = versioned("version-pages");
     let mut all = Vec::new();
     for key in ["a", "b/1", "b/2", "c", "d\u{e9}"] {
@@ -207,40 +207,40 @@ fn listings_of_versions_come_in_pages() {
         delete(&format!("{bucket}/{encoded}")).expect(204);
         all.push(key);
     }
-    let (whole, answer) = list(&bucket, "");
+    let (whole, response) = list(&bucket, "");
     assert_eq!(whole.len(), 20);
-    assert_eq!(answer.element("IsTruncated").as_deref(), Some("false"));
+    assert_eq!(response.element("IsTruncated").as_deref(), Some("false"));
     for page in [1, 2, 3, 7, 19, 20] {
         let mut seen = Vec::new();
         let mut marker = String::new();
         loop {
-            let (entries, answer) = list(&bucket, &format!("{marker}max-keys={page}&"));
+            let (entries, response) = list(&bucket, &format!("{marker}max-keys={page}&"));
             assert!(entries.len() <= page);
             seen.extend(entries);
-            if answer.element("IsTruncated").as_deref() == Some("false") {
-                assert!(answer.element("NextKeyMarker").is_none());
+            if response.element("IsTruncated").as_deref() == Some("false") {
+                assert!(response.element("NextKeyMarker").is_none());
                 break;
             }
-            let key = answer
+            let key = response
                 .element("NextKeyMarker")
                 .expect("more")
                 .replace('/', "%2F")
                 .replace('\u{e9}', "%C3%A9");
-            let id = answer.element("NextVersionIdMarker").expect("more");
+            let id = response.element("NextVersionIdMarker").expect("more");
             marker = format!("key-marker={key}&version-id-marker={id}&");
         }
         assert_eq!(seen, whole, "in pages of {page}");
     }
-    let (rolled, answer) = list(&bucket, "delimiter=%2F&");
+    let (rolled, response) = list(&bucket, "delimiter=%2F&");
     assert_eq!(rolled.len(), 12);
-    assert_eq!(elements(&answer.text(), "CommonPrefixes"), ["<Prefix>b/</Prefix>"]);
+    assert_eq!(elements(&response.text(), "CommonPrefixes"), ["<Prefix>b/</Prefix>"]);
     assert_eq!(list(&bucket, "key-marker=b%2F2&").0.len(), 8);
     get(&format!("{bucket}?version-id-marker=x&versions")).expect_error(400, "InvalidArgument");
     assert!(list(&bucket, "max-keys=0&").0.is_empty());
 }
 
 #[test]
-fn copies_uploads_and_tags_name_versions() {
+fn copies_uploads_and_tags_accept_version_ids() {
     let bucket = versioned("version-copies");
     let target = format!("{bucket}/key");
     let first =
@@ -288,7 +288,7 @@ fn copies_uploads_and_tags_name_versions() {
 }
 
 #[test]
-fn many_are_deleted_at_once() {
+fn batch_delete_handles_versions() {
     let bucket = versioned("version-batch");
     let first = put(&format!("{bucket}/a"), "1").expect(200).must("x-amz-version-id").to_owned();
     put(&format!("{bucket}/a"), "2").expect(200);
@@ -302,12 +302,12 @@ fn many_are_deleted_at_once() {
         );
         post(&format!("{bucket}?delete"), document).with("content-md5", &md5).expect(200)
     };
-    let answer = batch(format!(
+    let response = batch(format!(
         "<Object><Key>a</Key><VersionId>{first}</VersionId></Object><Object><Key>b</Key></Object><Object><Key>never</Key></Object>"
     ));
-    assert_eq!(elements(&answer.text(), "Deleted").len(), 3);
+    assert_eq!(elements(&response.text(), "Deleted").len(), 3);
     assert_eq!(
-        elements(&answer.text(), "DeleteMarkerVersionId").len(),
+        elements(&response.text(), "DeleteMarkerVersionId").len(),
         2,
         "a key that never was gets a marker too"
     );
@@ -355,8 +355,8 @@ fn versions_survive_a_kill() {
     put("/kept?versioning", document).send_to(port).expect(200);
     let mut ids = Vec::new();
     for (name, bytes) in [("small", 100), ("large", 400_000)] {
-        let answer = put(&format!("/kept/{name}"), body(bytes, 2)).send_to(port).expect(200);
-        ids.push((name, bytes, answer.must("x-amz-version-id").to_owned()));
+        let response = put(&format!("/kept/{name}"), body(bytes, 2)).send_to(port).expect(200);
+        ids.push((name, bytes, response.must("x-amz-version-id").to_owned()));
         put(&format!("/kept/{name}"), body(bytes, 3)).send_to(port).expect(200);
         delete(&format!("/kept/{name}")).send_to(port).expect(204);
     }
@@ -375,7 +375,7 @@ fn versions_survive_a_kill() {
 }
 
 #[test]
-fn a_page_may_begin_behind_a_null_version() {
+fn page_can_start_after_a_null_version() {
     let bucket = versioned("version-null-pages");
     for key in ["a", "a-longer"] {
         let target = format!("{bucket}/{key}");
@@ -394,7 +394,7 @@ fn a_page_may_begin_behind_a_null_version() {
 /// A version that is locked until some time can be deleted after that time and not before, also when the
 /// server was restarted in between.
 #[test]
-fn a_lock_ends() {
+fn object_lock_expires() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
     let server = Server::start_with(&data, &[]);
@@ -445,7 +445,7 @@ fn requests_that_began_before_a_lock_do_not_remove_its_object() {
         let ((head, body), mut connection) =
             (request.unsigned("expect", "100-continue").parts(), Connection::open());
         connection.write(&head);
-        connection.answer("POST").expect(100);
+        connection.response("POST").expect(100);
         (connection, body)
     });
     set(&bucket, "Enabled");
@@ -456,9 +456,10 @@ fn requests_that_began_before_a_lock_do_not_remove_its_object() {
     keys.iter().for_each(|key| drop(with_md5(put(&format!("{key}?legal-hold"), hold), hold).expect(200)));
     for (mut connection, body) in late {
         connection.write(&body);
-        let answer = connection.answer("POST").expect(200);
+        let response = connection.response("POST").expect(200);
         assert!(
-            answer.header("x-amz-version-id").is_some() || answer.element("DeleteMarkerVersionId").is_some()
+            response.header("x-amz-version-id").is_some()
+                || response.element("DeleteMarkerVersionId").is_some()
         );
     }
     for key in &keys {

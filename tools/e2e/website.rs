@@ -31,37 +31,42 @@ fn host(bucket: &str) -> String {
 }
 
 /// Sends a request to the website of a bucket without a signature, as a browser does.
-fn ask(method: &'static str, bucket: &str, target: &str, lines: &str) -> Answer {
+fn ask(method: &'static str, bucket: &str, target: &str, lines: &str) -> Response {
     let text = format!("{method} {target} HTTP/1.1\r\nHost: {}\r\n{lines}\r\n", host(bucket));
     let mut connection = Connection::open_to(server::shared());
     connection.write(text.as_bytes());
-    connection.answer(method)
+    connection.response(method)
 }
 
-fn visit(bucket: &str, target: &str) -> Answer {
+fn visit(bucket: &str, target: &str) -> Response {
     ask("GET", bucket, target, "")
 }
 
 #[track_caller]
-fn expect_redirect(answer: Answer, status: u16, location: &str) {
-    assert_eq!((answer.status, answer.header("location")), (status, Some(location)), "{}", answer.text());
+fn expect_redirect(response: Response, status: u16, location: &str) {
+    assert_eq!(
+        (response.status, response.header("location")),
+        (status, Some(location)),
+        "{}",
+        response.text()
+    );
 }
 
-/// Checks that an answer is an error page that the server made, with this status and error code. Returns its
+/// Checks that a response is an error page that the server made, with this status and error code. Returns its
 /// text.
 #[track_caller]
-fn expect_page(answer: Answer, status: u16, code: &str) -> String {
-    let text = answer.text();
-    assert_eq!(answer.status, status, "{text}");
-    assert_eq!(answer.must("content-type"), "text/html; charset=utf-8");
-    assert_eq!(answer.must("x-amz-error-code"), code);
+fn expect_page(response: Response, status: u16, code: &str) -> String {
+    let text = response.text();
+    assert_eq!(response.status, status, "{text}");
+    assert_eq!(response.must("content-type"), "text/html; charset=utf-8");
+    assert_eq!(response.must("x-amz-error-code"), code);
     assert!(text.starts_with("<html>") && text.contains(&format!("<h1>{status} ")), "{text}");
     assert!(text.contains(&format!("<li>Code: {code}</li>")), "{text}");
     text
 }
 
 #[test]
-fn a_policy_opens_a_site() {
+fn bucket_policy_makes_a_site_public() {
     let site = "/site-policy";
     put(site, "").expect(200);
     delete(&format!("{site}?publicAccessBlock")).expect(204);
@@ -92,8 +97,8 @@ fn directories_show_their_index() {
         ("/file", "file"),
         ("/file/", "below a file"),
     ] {
-        let answer = visit(&site, target).expect(200).expect_body(body.as_bytes());
-        assert_eq!(answer.must("content-type"), "text/html");
+        let response = visit(&site, target).expect(200).expect_body(body.as_bytes());
+        assert_eq!(response.must("content-type"), "text/html");
         let head = ask("HEAD", &site, target, "").expect(200);
         assert_eq!(head.must("content-length"), body.len().to_string());
     }
@@ -118,7 +123,7 @@ fn conditions_and_ranges_work_as_for_objects() {
 }
 
 #[test]
-fn errors_are_pages() {
+fn errors_are_html_pages() {
     let site = site("site-errors", INDEX);
     let text = expect_page(visit(&site, "/%3Cscript%3E%26"), 404, "NoSuchKey");
     assert!(text.contains("<li>Message: The specified key does not exist.</li>"), "{text}");
@@ -127,9 +132,9 @@ fn errors_are_pages() {
     expect_page(visit(&site, "/%zz"), 400, "InvalidURI");
     expect_page(visit(&site, &format!("/{}", "k".repeat(1025))), 400, "KeyTooLongError");
     for method in ["POST", "PUT", "DELETE", "OPTIONS", "PATCH"] {
-        let answer = ask(method, &site, "/k", "Content-Length: 0\r\n");
-        assert_eq!(answer.must("allow"), "GET, HEAD");
-        expect_page(answer, 405, "MethodNotAllowed");
+        let response = ask(method, &site, "/k", "Content-Length: 0\r\n");
+        assert_eq!(response.must("allow"), "GET, HEAD");
+        expect_page(response, 405, "MethodNotAllowed");
     }
     let text = expect_page(visit("/site-nowhere", "/"), 404, "NoSuchBucket");
     assert!(text.contains("<li>BucketName: site-nowhere</li>"), "{text}");
@@ -139,7 +144,7 @@ fn errors_are_pages() {
 }
 
 #[test]
-fn a_visitor_is_nobody() {
+fn visitors_are_anonymous() {
     let site = site("site-private", INDEX);
     put(&format!("{site}/index.html"), "secret").expect(200);
     expect_page(visit(&site, "/"), 403, "AccessDenied");
@@ -165,7 +170,7 @@ fn a_visitor_is_nobody() {
 }
 
 #[test]
-fn a_document_for_errors() {
+fn custom_error_document_is_served() {
     let document = format!("{INDEX}<ErrorDocument><Key>oops.html</Key></ErrorDocument>");
     let site = site("site-error-document", &document);
     let text = expect_page(visit(&site, "/none"), 404, "NoSuchKey");
@@ -175,9 +180,9 @@ fn a_document_for_errors() {
     put(&format!("{site}/secret"), "x").expect(200);
     for (target, status) in [("/none", 404), ("/secret", 403)] {
         // The error document is sent whole: range and condition of the request are about the missing object.
-        let answer = ask("GET", &site, target, "Range: bytes=0-0\r\nIf-None-Match: *\r\n");
-        let answer = answer.expect(status).expect_body(b"oops");
-        assert_eq!(answer.must("content-type"), "text/html");
+        let response = ask("GET", &site, target, "Range: bytes=0-0\r\nIf-None-Match: *\r\n");
+        let response = response.expect(status).expect_body(b"oops");
+        assert_eq!(response.must("content-type"), "text/html");
         assert_eq!(ask("HEAD", &site, target, "").expect(status).must("content-length"), "4");
     }
     visit(&site, "/oops.html").expect(200);
@@ -188,7 +193,7 @@ fn a_document_for_errors() {
 }
 
 #[test]
-fn objects_say_where_they_went() {
+fn objects_can_redirect() {
     let site = site("site-moved", INDEX);
     let location = "https://elsewhere.example/?a=b";
     let moved = put(&format!("{site}/old"), "x").with("x-amz-website-redirect-location", location);
@@ -203,7 +208,7 @@ fn objects_say_where_they_went() {
 }
 
 #[test]
-fn everything_is_sent_elsewhere() {
+fn all_requests_can_be_redirected() {
     let all = "<RedirectAllRequestsTo><HostName>www.example</HostName><Protocol>https</Protocol></RedirectAllRequestsTo>";
     let site = site("site-all", all);
     public(&format!("{site}/a"), "a");
@@ -217,7 +222,7 @@ fn everything_is_sent_elsewhere() {
 }
 
 #[test]
-fn rules_of_redirects() {
+fn routing_rules_redirect() {
     let rule = |condition: &str, redirect: &str| {
         let condition =
             if condition.is_empty() { String::new() } else { format!("<Condition>{condition}</Condition>") };
@@ -255,19 +260,19 @@ fn rules_of_redirects() {
 }
 
 #[test]
-fn pages_for_other_origins() {
+fn pages_support_cors() {
     let site = site("site-cors", INDEX);
     let rule = "<CORSConfiguration><CORSRule><AllowedMethod>GET</AllowedMethod><AllowedOrigin>*</AllowedOrigin></CORSRule></CORSConfiguration>";
     put(&format!("{site}?cors"), rule).expect(200);
     public(&format!("{site}/font"), "f");
-    let answer = ask("GET", &site, "/font", "Origin: http://page.example\r\n").expect(200);
-    assert_eq!(answer.must("access-control-allow-origin"), "*");
+    let response = ask("GET", &site, "/font", "Origin: http://page.example\r\n").expect(200);
+    assert_eq!(response.must("access-control-allow-origin"), "*");
 }
 
 #[test]
-fn one_domain_is_not_two_things() {
+fn website_domain_must_differ_from_the_s3_domain() {
     let folder = tempfile::tempdir().expect("a directory");
     let flags = ["--website-domain".to_owned(), server::DOMAIN.to_uppercase()];
-    let said = server::refused_with(folder.path(), &flags);
-    assert!(said.contains("website-domain") && said.contains("domain"), "{said}");
+    let output = server::refused_with(folder.path(), &flags);
+    assert!(output.contains("website-domain") && output.contains("domain"), "{output}");
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1 as clients speak it: keep-alive, pipelining, 100-continue, early answers, virtual hosts (B-09 and
+//! HTTP/1.1 as clients speak it: keep-alive, pipelining, 100-continue, early responses, virtual hosts (B-09 and
 //! B-10 in docs/reference/features.md).
 
 use crate::{client::*, server::DOMAIN};
@@ -10,9 +10,9 @@ fn a_connection_carries_many_requests() {
     for i in 0..200usize {
         let data = body(i * 331, i as u64);
         connection.write(&put(&target, data.clone()).bytes());
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
         connection.write(&get(&target).bytes());
-        connection.answer("GET").expect(200).expect_body(&data);
+        connection.response("GET").expect(200).expect_body(&data);
     }
 }
 
@@ -22,14 +22,14 @@ fn errors_do_not_end_a_connection_whose_body_was_read() {
     let mut connection = Connection::open();
     for _ in 0..5 {
         connection.write(&get(&format!("{bucket}/missing")).bytes());
-        connection.answer("GET").expect_error(404, "NoSuchKey");
+        connection.response("GET").expect_error(404, "NoSuchKey");
         connection.write(&put("/no-such-bucket/key", body(1000, 1)).bytes());
-        connection.answer("PUT").expect_error(404, "NoSuchBucket");
+        connection.response("PUT").expect_error(404, "NoSuchBucket");
     }
 }
 
 #[test]
-fn requests_sent_at_once_are_answered_in_order() {
+fn pipelined_requests_get_responses_in_order() {
     let bucket = bucket("pipelined");
     let mut all = Vec::new();
     for i in 0..20usize {
@@ -43,15 +43,15 @@ fn requests_sent_at_once_are_answered_in_order() {
     let mut connection = Connection::open();
     connection.write(&all);
     for _ in 0..20 {
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
     }
     for i in 0..20usize {
-        connection.answer("GET").expect(200).expect_body(&body((20 - i) * 10_000, i as u64));
+        connection.response("GET").expect(200).expect_body(&body((20 - i) * 10_000, i as u64));
     }
 }
 
 #[test]
-fn a_head_in_pieces() {
+fn fragmented_request_head_is_parsed() {
     let target = bucket("in-pieces") + "/key";
     for payload in [Payload::Sha256, Payload::Chunks] {
         let data = body(70_000, 1);
@@ -63,7 +63,7 @@ fn a_head_in_pieces() {
         for piece in bytes[700..].chunks(1013) {
             connection.write(piece);
         }
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
         get(&target).expect(200).expect_body(&data);
     }
 }
@@ -76,42 +76,42 @@ fn continue_comes_before_the_body() {
         let (head, body) = put(&target, data.clone()).unsigned("expect", "100-continue").parts();
         let mut connection = Connection::open();
         connection.write(&head);
-        assert_eq!(connection.answer("PUT").status, 100);
+        assert_eq!(connection.response("PUT").status, 100);
         connection.write(&body);
-        connection.answer("PUT").expect(200);
+        connection.response("PUT").expect(200);
         connection.write(&get(&target).bytes());
-        connection.answer("GET").expect(200).expect_body(&data);
+        connection.response("GET").expect(200).expect_body(&data);
     }
 }
 
 #[test]
-fn a_refusal_comes_instead_of_continue() {
+fn rejection_replaces_100_continue() {
     let (head, _) = put("/no-such-bucket/key", body(500_000, 1)).unsigned("expect", "100-continue").parts();
     let mut connection = Connection::open();
     connection.write(&head);
-    connection.answer("PUT").expect_error(404, "NoSuchBucket");
-    assert!(connection.is_closed(), "whether the body still comes, nobody can know");
+    connection.response("PUT").expect_error(404, "NoSuchBucket");
+    assert!(connection.is_closed(), "the server cannot know whether the body will follow");
 }
 
 #[test]
-fn a_client_that_does_not_wait_still_reads_why() {
+fn client_that_skips_100_continue_still_gets_the_error() {
     // The client sends 20 MiB before it reads anything. If the server closed the connection at once, the
-    // connection would be reset and the answer lost.
+    // connection would be reset and the response lost.
     for _ in 0..5 {
         let request = put("/no-such-bucket/key", body(20 << 20, 1)).payload(Payload::Unsigned);
         let mut connection = Connection::open();
         connection.write_all(&request.bytes());
-        let answer = connection.answer("PUT").expect_error(404, "NoSuchBucket");
-        assert_eq!(answer.must("connection"), "close");
+        let response = connection.response("PUT").expect_error(404, "NoSuchBucket");
+        assert_eq!(response.must("connection"), "close");
     }
 }
 
 #[test]
-fn close_when_asked() {
+fn connection_closes_on_request() {
     let target = bucket("close") + "/key";
     let mut connection = Connection::open();
     connection.write(&put(&target, "x").unsigned("connection", "close").bytes());
-    assert_eq!(connection.answer("PUT").expect(200).must("connection"), "close");
+    assert_eq!(connection.response("PUT").expect(200).must("connection"), "close");
     assert!(connection.is_closed());
 }
 
@@ -126,12 +126,12 @@ fn a_slow_reader_gets_everything() {
     connections.iter().for_each(Connection::wait_for_response);
     put(&target, "replaced while they read").expect(200);
     for mut connection in connections {
-        connection.answer("GET").expect(200).expect_body(&data);
+        connection.response("GET").expect(200).expect_body(&data);
     }
 }
 
 #[test]
-fn an_overwritten_object_is_read_whole_or_not_at_all() {
+fn an_overwritten_object_is_read_atomically() {
     let target = bucket("torn") + "/key";
     put(&target, body(600_000, 0)).expect(200);
     let writer = {
@@ -152,7 +152,7 @@ fn an_overwritten_object_is_read_whole_or_not_at_all() {
 }
 
 #[test]
-fn virtual_host_style() {
+fn virtual_host_style_works() {
     let bucket = bucket("vhost");
     let host = format!("vhost.{DOMAIN}");
     put("/abc/key", "x").with("host", &host).expect(200);
@@ -164,7 +164,7 @@ fn virtual_host_style() {
 }
 
 #[test]
-fn many_connections_at_once() {
+fn many_concurrent_connections_are_served() {
     let target = bucket("many") + "/key";
     put(&target, "x").expect(200);
     let mut connections: Vec<Connection> = (0..400).map(|_| Connection::open()).collect();
@@ -172,17 +172,17 @@ fn many_connections_at_once() {
         connection.write(&get(&target).bytes());
     }
     for connection in &mut connections {
-        connection.answer("GET").expect(200).expect_body(b"x");
+        connection.response("GET").expect(200).expect_body(b"x");
     }
 }
 
 /// Load balancers have no credentials: without these paths they took the server for down.
 #[test]
-fn health_checks_need_no_login() {
+fn health_checks_need_no_authentication() {
     for path in ["/-/health", "/minio/health/live", "/minio/health/ready"] {
         for method in ["GET", "HEAD"] {
-            let answer = crate::acls::unsigned(crate::server::shared(), &request(method, path));
-            assert_eq!(answer.status, 200, "{method} {path}");
+            let response = crate::acls::unsigned(crate::server::shared(), &request(method, path));
+            assert_eq!(response.status, 200, "{method} {path}");
         }
     }
     put("/minio", "").expect_error(400, "InvalidBucketName");

@@ -1,4 +1,4 @@
-//! Compares an answer with what a line of a case file demands.
+//! Compares a response with what a line of a case file demands.
 //!
 //! Invariant: a demand that is not understood fails the case. Any thread.
 //!
@@ -14,7 +14,7 @@
 
 use crate::{
     expand::{Names, expand},
-    http::{Answer, Connection},
+    http::{Connection, Response},
 };
 
 fn unescape(text: &str) -> String {
@@ -47,23 +47,23 @@ pub fn elements(xml: &str, path: &str) -> Vec<String> {
     found
 }
 
-/// Compares an answer with `expected`, the segments of a line. Values that the line keeps go into `names`.
+/// Compares a response with `expected`, the segments of a line. Values that the line keeps go into `names`.
 ///
 /// # Errors
 /// The first demand that does not hold.
 pub fn check(
     expected: &[String],
     method: &str,
-    answer: &Answer,
+    response: &Response,
     connection: &mut Connection,
     names: &mut Names,
 ) -> Result<(), String> {
     let (statuses, code) = expected[0].split_once(' ').unwrap_or((&expected[0], ""));
-    if !statuses.split('/').any(|status| status.parse() == Ok(answer.status)) {
-        return Err(format!("status {} instead of {statuses}", answer.status));
+    if !statuses.split('/').any(|status| status.parse() == Ok(response.status)) {
+        return Err(format!("status {} instead of {statuses}", response.status));
     }
-    let text = answer.text();
-    if answer.status >= 400 && method != "HEAD" {
+    let text = response.text();
+    if response.status >= 400 && method != "HEAD" {
         let found = elements(&text, "Error/Code");
         if !code.is_empty() && found != [code] {
             return Err(format!("code {found:?} instead of {code}"));
@@ -84,18 +84,18 @@ pub fn check(
                 continue;
             }
             let value = match from.strip_prefix("header ") {
-                Some(header) => answer.header(header).map(str::to_owned),
+                Some(header) => response.header(header).map(str::to_owned),
                 None => elements(&text, from.trim_matches(['<', '>'])).into_iter().next(),
             };
             names.insert(name.into(), value.ok_or_else(|| format!("nothing to keep: {demand}"))?);
         } else {
-            one(&expand(names, demand), answer, &text)?;
+            one(&expand(names, demand), response, &text)?;
         }
     }
     Ok(())
 }
 
-/// Keeps the access key of an answer of IAM or STS under this name.
+/// Keeps the access key of a response of IAM or STS under this name.
 fn keep_credentials(name: &str, text: &str, names: &mut Names) -> Result<(), String> {
     for (part, element) in [("key", "AccessKeyId"), ("secret", "SecretAccessKey"), ("token", "SessionToken")]
     {
@@ -108,7 +108,7 @@ fn keep_credentials(name: &str, text: &str, names: &mut Names) -> Result<(), Str
     Ok(())
 }
 
-fn one(demand: &str, answer: &Answer, text: &str) -> Result<(), String> {
+fn one(demand: &str, response: &Response, text: &str) -> Result<(), String> {
     let differs = |found: &str| Err(format!("found '{}', demanded '{}'", short(found), short(demand)));
     if let Some(body) = demand.strip_prefix('=') {
         if body == text { Ok(()) } else { differs(text) }
@@ -117,7 +117,7 @@ fn one(demand: &str, answer: &Answer, text: &str) -> Result<(), String> {
     } else if let Some(part) = demand.strip_prefix('~') {
         if text.contains(part) { Ok(()) } else { differs(text) }
     } else if demand == "continued" || demand == "!continued" {
-        if answer.continued == (demand == "continued") { Ok(()) } else { differs("the opposite") }
+        if response.continued == (demand == "continued") { Ok(()) } else { differs("the opposite") }
     } else if let Some(path) = demand.strip_prefix("!<") {
         let found = elements(text, path.trim_end_matches('>'));
         if found.is_empty() { Ok(()) } else { differs(&found.join(",")) }
@@ -131,10 +131,10 @@ fn one(demand: &str, answer: &Answer, text: &str) -> Result<(), String> {
         };
         if holds { Ok(()) } else { differs(&found.join(",")) }
     } else if let Some(name) = demand.strip_prefix('!') {
-        answer.header(name).map_or(Ok(()), differs)
+        response.header(name).map_or(Ok(()), differs)
     } else {
         let (name, value) = demand.split_once(':').ok_or_else(|| format!("not understood: {demand}"))?;
-        let found = answer.header(name).ok_or_else(|| format!("no header {name}"))?;
+        let found = response.header(name).ok_or_else(|| format!("no header {name}"))?;
         let value = value.trim();
         let holds = match value.strip_prefix('~') {
             Some(part) => found.contains(part),

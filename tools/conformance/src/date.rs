@@ -60,7 +60,7 @@ pub fn http(unix_s: u64) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_known_second() {
+    fn formats_a_known_timestamp() {
         assert_eq!(super::http(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(super::amz(784_111_777), "19941106T084937Z");
         assert_eq!(super::iso(1_709_164_800), "2024-02-29T00:00:00Z");

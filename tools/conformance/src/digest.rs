@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_values() {
+    fn digests_match_known_vectors() {
         let hex_of = |name| hex(&raw(name, b"123456789").expect("known"));
         assert_eq!(hex_of("crc32"), "cbf43926");
         assert_eq!(hex_of("crc32c"), "e3069283");

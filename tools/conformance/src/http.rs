@@ -10,18 +10,18 @@ use std::{
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An answer read to its end.
+/// A response read to its end.
 #[derive(Clone, Debug, Default)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
-    /// Whether `100 Continue` came before this answer.
+    /// Whether `100 Continue` came before this response.
     pub continued: bool,
 }
 
-impl Answer {
-    /// The first value of the header `name`; `None` when the answer does not have it.
+impl Response {
+    /// The first value of the header `name`; `None` when the response does not have it.
     pub fn header(&self, name: &str) -> Option<&str> {
         let found = self.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.as_str())
@@ -93,13 +93,13 @@ impl Connection {
                 return Ok(at + end.len());
             }
             if self.fill()? == 0 {
-                return Err("closed without an answer".into());
+                return Err("closed without a response".into());
             }
         }
     }
 
-    /// Reads the next status line with its headers, also that of an interim answer such as `100 Continue`.
-    pub fn head(&mut self) -> Result<Answer, String> {
+    /// Reads the next status line with its headers, also that of an interim response such as `100 Continue`.
+    pub fn head(&mut self) -> Result<Response, String> {
         let end = self.line_end(b"\r\n\r\n")?;
         let text = String::from_utf8_lossy(&self.buffer[..end]).into_owned();
         self.buffer.drain(..end);
@@ -111,33 +111,33 @@ impl Connection {
             |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
         let headers: Option<Vec<_>> = lines.map(pair).collect();
         let headers = headers.ok_or_else(|| format!("a header line without colon: {text:?}"))?;
-        Ok(Answer { status, headers, body: Vec::new(), continued: false })
+        Ok(Response { status, headers, body: Vec::new(), continued: false })
     }
 
-    /// Reads the next whole answer, to a request of this method.
-    pub fn answer(&mut self, method: &str) -> Result<Answer, String> {
-        let mut answer = self.head()?;
-        while answer.status == 100 {
-            answer = Answer { continued: true, ..self.head()? };
+    /// Reads the next whole response, to a request of this method.
+    pub fn response(&mut self, method: &str) -> Result<Response, String> {
+        let mut response = self.head()?;
+        while response.status == 100 {
+            response = Response { continued: true, ..self.head()? };
         }
-        self.body(method, answer)
+        self.body(method, response)
     }
 
-    /// Reads the body that follows the head in `answer`, and adds it.
-    pub fn body(&mut self, method: &str, mut answer: Answer) -> Result<Answer, String> {
-        if method == "HEAD" || answer.status == 204 || answer.status == 304 {
-            return Ok(answer);
+    /// Reads the body that follows the head in `response`, and adds it.
+    pub fn body(&mut self, method: &str, mut response: Response) -> Result<Response, String> {
+        if method == "HEAD" || response.status == 204 || response.status == 304 {
+            return Ok(response);
         }
-        if let Some(length) = answer.header("content-length") {
+        if let Some(length) = response.header("content-length") {
             let length = length.parse().map_err(|_| format!("content-length {length}"))?;
             self.need(length)?;
-            answer.body = self.buffer.drain(..length).collect();
-            return Ok(answer);
+            response.body = self.buffer.drain(..length).collect();
+            return Ok(response);
         }
-        if answer.header("transfer-encoding").is_none_or(|coding| !coding.eq_ignore_ascii_case("chunked")) {
+        if response.header("transfer-encoding").is_none_or(|coding| !coding.eq_ignore_ascii_case("chunked")) {
             while self.fill()? > 0 {}
-            answer.body = std::mem::take(&mut self.buffer);
-            return Ok(answer);
+            response.body = std::mem::take(&mut self.buffer);
+            return Ok(response);
         }
         loop {
             let end = self.line_end(b"\r\n")?;
@@ -147,10 +147,10 @@ impl Connection {
                 line.trim_end().split(';').next().and_then(|size| usize::from_str_radix(size, 16).ok());
             let size = size.ok_or_else(|| format!("no chunk size: {line:?}"))?;
             self.need(size + 2)?;
-            answer.body.extend(self.buffer.drain(..size));
+            response.body.extend(self.buffer.drain(..size));
             self.buffer.drain(..2);
             if size == 0 {
-                return Ok(answer);
+                return Ok(response);
             }
         }
     }

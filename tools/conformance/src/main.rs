@@ -25,7 +25,7 @@ mod target;
 use std::{process::ExitCode, time::Instant};
 
 use options::Options;
-use run::Verdict;
+use run::Outcome;
 use script::Case;
 use server::Server;
 
@@ -56,7 +56,7 @@ fn cases(filters: &[String]) -> Result<Vec<Case>, String> {
     Ok(all)
 }
 
-fn judge(options: &Options) -> Result<bool, String> {
+fn run_cases(options: &Options) -> Result<bool, String> {
     let cases = cases(&options.filters)?;
     if options.lists {
         cases.iter().for_each(|case| println!("{}: {}", case.id, case.rule));
@@ -67,17 +67,17 @@ fn judge(options: &Options) -> Result<bool, String> {
     let target = given.or_else(|| server.as_ref().map(|server| server.target.clone()));
     let target = target.ok_or("no endpoint")?;
     let start = Instant::now();
-    let verdicts = run::run(&target, &cases);
-    print!("{}", report::table(&cases, &verdicts, start.elapsed()));
+    let outcomes = run::run(&target, &cases);
+    print!("{}", report::table(&cases, &outcomes, start.elapsed()));
     for (path, text) in
-        [(&options.junit, report::junit(&cases, &verdicts)), (&options.json, report::json(&cases, &verdicts))]
+        [(&options.junit, report::junit(&cases, &outcomes)), (&options.json, report::json(&cases, &outcomes))]
     {
         if let Some(path) = path {
             std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
         }
     }
-    let failed = verdicts.iter().any(|verdict| matches!(verdict, Verdict::Failed(_)));
-    Ok(!failed && verdicts.contains(&Verdict::Passed))
+    let failed = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(_)));
+    Ok(!failed && outcomes.contains(&Outcome::Passed))
 }
 
 fn main() -> ExitCode {
@@ -89,7 +89,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match judge(&options) {
+    match run_cases(&options) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -101,7 +101,7 @@ fn main() -> ExitCode {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn every_file_is_understood_and_ids_differ() {
+    fn all_case_files_parse_and_ids_are_unique() {
         let cases = super::cases(&[]).expect("well-formed files");
         let mut ids: Vec<&str> = cases.iter().map(|case| case.id.as_str()).collect();
         ids.sort_unstable();

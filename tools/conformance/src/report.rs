@@ -4,18 +4,18 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 
-use crate::{run::Verdict, script::Case};
+use crate::{run::Outcome, script::Case};
 
 /// For each area, how many cases passed, failed and were skipped.
 type Areas<'a> = BTreeMap<&'a str, [usize; 3]>;
 
-fn areas<'a>(cases: &'a [Case], verdicts: &[Verdict]) -> Areas<'a> {
+fn areas<'a>(cases: &'a [Case], outcomes: &[Outcome]) -> Areas<'a> {
     let mut areas = Areas::new();
-    for (case, verdict) in cases.iter().zip(verdicts) {
-        let column = match verdict {
-            Verdict::Passed => 0,
-            Verdict::Failed(_) => 1,
-            Verdict::Skipped => 2,
+    for (case, outcome) in cases.iter().zip(outcomes) {
+        let column = match outcome {
+            Outcome::Passed => 0,
+            Outcome::Failed(_) => 1,
+            Outcome::Skipped => 2,
         };
         areas.entry(case.area()).or_default()[column] += 1;
     }
@@ -23,16 +23,16 @@ fn areas<'a>(cases: &'a [Case], verdicts: &[Verdict]) -> Areas<'a> {
 }
 
 /// Formats the failures and the table by area as human-readable text.
-pub fn table(cases: &[Case], verdicts: &[Verdict], took: Duration) -> String {
+pub fn table(cases: &[Case], outcomes: &[Outcome], took: Duration) -> String {
     let mut out = String::new();
-    for (case, verdict) in cases.iter().zip(verdicts) {
-        if let Verdict::Failed(why) = verdict {
+    for (case, outcome) in cases.iter().zip(outcomes) {
+        if let Outcome::Failed(why) = outcome {
             let _ = writeln!(out, "FAILED {}: {}\n    {why}\n", case.id, case.rule);
         }
     }
     let _ = writeln!(out, "| area | passed | failed | skipped |\n|---|---|---|---|");
     let mut all = [0; 3];
-    for (area, counts) in areas(cases, verdicts) {
+    for (area, counts) in areas(cases, outcomes) {
         let _ = writeln!(out, "| {area} | {} | {} | {} |", counts[0], counts[1], counts[2]);
         (0..3).for_each(|at| all[at] += counts[at]);
     }
@@ -48,15 +48,15 @@ fn escape(text: &str) -> String {
 }
 
 /// The verdicts as JUnit XML.
-pub fn junit(cases: &[Case], verdicts: &[Verdict]) -> String {
-    let failed = verdicts.iter().filter(|verdict| matches!(verdict, Verdict::Failed(_))).count();
+pub fn junit(cases: &[Case], outcomes: &[Outcome]) -> String {
+    let failed = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Failed(_))).count();
     let mut out =
         format!("<testsuite name=\"conformance\" tests=\"{}\" failures=\"{failed}\">\n", cases.len());
-    for (case, verdict) in cases.iter().zip(verdicts) {
-        let inner = match verdict {
-            Verdict::Passed => String::new(),
-            Verdict::Skipped => "<skipped/>".into(),
-            Verdict::Failed(why) => format!("<failure>{}</failure>", escape(why)),
+    for (case, outcome) in cases.iter().zip(outcomes) {
+        let inner = match outcome {
+            Outcome::Passed => String::new(),
+            Outcome::Skipped => "<skipped/>".into(),
+            Outcome::Failed(why) => format!("<failure>{}</failure>", escape(why)),
         };
         let _ =
             writeln!(out, "<testcase classname=\"{}\" name=\"{}\">{inner}</testcase>", case.area(), case.id);
@@ -80,17 +80,17 @@ fn json_text(text: &str) -> String {
     out
 }
 
-/// The verdicts as a JSON array of `{id, rule, verdict, why}`.
-pub fn json(cases: &[Case], verdicts: &[Verdict]) -> String {
-    let row = |(case, verdict): (&Case, &Verdict)| {
-        let (name, why) = match verdict {
-            Verdict::Passed => ("passed", ""),
-            Verdict::Skipped => ("skipped", ""),
-            Verdict::Failed(why) => ("failed", why.as_str()),
+/// The verdicts as a JSON array of `{id, rule, outcome, why}`.
+pub fn json(cases: &[Case], outcomes: &[Outcome]) -> String {
+    let row = |(case, outcome): (&Case, &Outcome)| {
+        let (name, why) = match outcome {
+            Outcome::Passed => ("passed", ""),
+            Outcome::Skipped => ("skipped", ""),
+            Outcome::Failed(why) => ("failed", why.as_str()),
         };
         let (id, rule, why) = (json_text(&case.id), json_text(&case.rule), json_text(why));
         format!("{{\"id\":{id},\"rule\":{rule},\"verdict\":\"{name}\",\"why\":{why}}}")
     };
-    let rows: Vec<String> = cases.iter().zip(verdicts).map(row).collect();
+    let rows: Vec<String> = cases.iter().zip(outcomes).map(row).collect();
     format!("[\n{}\n]\n", rows.join(",\n"))
 }

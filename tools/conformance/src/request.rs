@@ -7,17 +7,17 @@
 //! `Name=value` are the parameters of the form.
 //!
 //! Flags of a line:
-//! - who signs: `@anonymous` (nobody), `@alt` (the second account), `@key`, `@secret`, `@token`, or `@as x` with the
+//! - the signer: `@anonymous` (unsigned), `@alt` (the second account), `@key`, `@secret`, `@token`, or `@as x` with the
 //!   credentials that an earlier line kept as x (`$x=credentials`)
-//! - what the signature says: `@region`, `@service`, `@skew SECONDS` (its time, from now), `@payload TEXT` (instead
+//! - signature parameters: `@region`, `@service`, `@skew SECONDS` (its time, from now), `@payload TEXT` (instead
 //!   of the body's hash), `@presign SECONDS` (it goes into the URL, valid for so long)
-//! - what it does not cover: `@after HEADER` (a further header line), `@unsigned NAME` (a header of the line),
+//! - unsigned additions: `@after HEADER` (a further header line), `@unsigned NAME` (a header of the line),
 //!   `@query TEXT` (a further part of the query)
 //! - `aws-chunked` bodies: `@chunks BYTES`, `@trailer ALGORITHM` and `@utrailer ALGORITHM` (a checksum after the
 //!   body, signed or not), `@trailervalue TEXT` (instead of the right checksum)
 //! - changes to the finished request: `@replace A => B` (in the head), `@replacebody A => B`, `@raw TEXT` (instead
 //!   of the head), `@nolength` (no Content-Length)
-//! - how it is sent: `@everywhere` (on many connections, so that several cores are asked), `@expect` (the body waits for `100 Continue`), `@end` (then the sending direction is closed)
+//! - transmission: `@everywhere` (on many connections, so that several cores are asked), `@expect` (the body waits for `100 Continue`), `@end` (then the sending direction is closed)
 //!
 //! Flags of forms are listed in `form`.
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use crate::{
     check::{check, elements},
     expand::{Names, expand},
-    http::{Answer, Connection},
+    http::{Connection, Response},
     iam,
     request::Request,
     script::{Case, Step},
@@ -24,7 +24,7 @@ const CONNECTIONS_EVERYWHERE: usize = 8;
 
 /// The result of a case.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Outcome {
     Passed,
     Skipped,
     /// The failed expectation, its request and the response.
@@ -32,7 +32,7 @@ pub enum Verdict {
 }
 
 /// Runs all cases. The verdicts are in the order of `cases`.
-pub fn run(target: &Target, cases: &[Case]) -> Vec<Verdict> {
+pub fn run(target: &Target, cases: &[Case]) -> Vec<Outcome> {
     let next = AtomicUsize::new(0);
     let prefix = format!("cf-{:08x}", random());
     let account = iam::account(target);
@@ -44,7 +44,7 @@ pub fn run(target: &Target, cases: &[Case]) -> Vec<Verdict> {
             done.push((at, one(target, case, &format!("{prefix}-{at}"), &account)));
         }
     };
-    let mut all: Vec<(usize, Verdict)> = std::thread::scope(|scope| {
+    let mut all: Vec<(usize, Outcome)> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(work)).collect();
         threads
             .into_iter()
@@ -52,16 +52,16 @@ pub fn run(target: &Target, cases: &[Case]) -> Vec<Verdict> {
             .collect()
     });
     all.sort_by_key(|(at, _)| *at);
-    all.into_iter().map(|(_, verdict)| verdict).collect()
+    all.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
 fn random() -> u32 {
     getrandom::u32().unwrap_or(std::process::id())
 }
 
-fn one(target: &Target, case: &Case, bucket: &str, account: &str) -> Verdict {
+fn one(target: &Target, case: &Case, bucket: &str, account: &str) -> Outcome {
     if !case.needs.iter().all(|need| target.offers(need)) {
-        return Verdict::Skipped;
+        return Outcome::Skipped;
     }
     let target = &target.for_case(&case.needs);
     let mut names = Names::new();
@@ -79,14 +79,14 @@ fn one(target: &Target, case: &Case, bucket: &str, account: &str) -> Verdict {
     names.insert("alt_email".into(), target.alt_email.clone().unwrap_or_default());
     names.insert("domain".into(), target.domain.clone().unwrap_or_default());
     let mut session = Session::new(target);
-    let made = session.send(&["PUT /".into()], &names).map(|(answer, _)| answer.status);
-    let mut verdict = match made {
-        Ok(200) => Verdict::Passed,
-        other => Verdict::Failed(format!("the bucket cannot be made: {other:?}")),
+    let made = session.send(&["PUT /".into()], &names).map(|(response, _)| response.status);
+    let mut outcome = match made {
+        Ok(200) => Outcome::Passed,
+        other => Outcome::Failed(format!("the bucket cannot be made: {other:?}")),
     };
     for step in &case.steps {
-        if verdict == Verdict::Passed {
-            verdict = session.step(step, &mut names);
+        if outcome == Outcome::Passed {
+            outcome = session.step(step, &mut names);
         }
     }
     for name in BUCKETS {
@@ -95,7 +95,7 @@ fn one(target: &Target, case: &Case, bucket: &str, account: &str) -> Verdict {
     if case.needs.iter().any(|need| need == "iam") {
         iam::clean(&mut session, &names);
     }
-    verdict
+    outcome
 }
 
 /// The header that is sent when a bucket is emptied, because a case may leave versions that are locked in
@@ -122,56 +122,56 @@ impl<'a> Session<'a> {
         self.connections.fill_with(|| None);
     }
 
-    fn step(&mut self, step: &Step, names: &mut Names) -> Verdict {
+    fn step(&mut self, step: &Step, names: &mut Names) -> Outcome {
         if !step.request.iter().any(|segment| segment == "@everywhere") {
             return self.step_once(step, names);
         }
         for _ in 0..CONNECTIONS_EVERYWHERE {
             self.close();
-            let verdict = self.step_once(step, names);
-            if verdict != Verdict::Passed {
-                return verdict;
+            let outcome = self.step_once(step, names);
+            if outcome != Outcome::Passed {
+                return outcome;
             }
         }
-        Verdict::Passed
+        Outcome::Passed
     }
 
-    fn step_once(&mut self, step: &Step, names: &mut Names) -> Verdict {
-        let (answer, method) = match self.send(&step.request, names) {
-            Ok(answer) => answer,
+    fn step_once(&mut self, step: &Step, names: &mut Names) -> Outcome {
+        let (response, method) = match self.send(&step.request, names) {
+            Ok(response) => response,
             Err(error) if step.expected.first().is_some_and(|expected| expected == "nothing") => {
                 self.close();
                 let closed = error.starts_with("closed");
-                return if closed { Verdict::Passed } else { Verdict::Failed(error) };
+                return if closed { Outcome::Passed } else { Outcome::Failed(error) };
             }
-            Err(error) => return Verdict::Failed(format!("{}\n    {error}", step.request.join(" | "))),
+            Err(error) => return Outcome::Failed(format!("{}\n    {error}", step.request.join(" | "))),
         };
         let default = [String::from("200/204")];
         let expected = if step.expected.is_empty() { &default[..] } else { &step.expected };
         let Some(connection) = &mut self.connections[self.node] else {
-            return Verdict::Failed("no connection".into());
+            return Outcome::Failed("no connection".into());
         };
-        let verdict = check(expected, &method, &answer, connection, names);
-        let closes = answer.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
+        let outcome = check(expected, &method, &response, connection, names);
+        let closes = response.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
         if closes || expected.iter().any(|demand| demand == "closed") {
             self.connections[self.node] = None;
         }
-        verdict.map_or_else(
+        outcome.map_or_else(
             |why| {
                 let request: String = expand(names, &step.request.join(" | ")).chars().take(1500).collect();
-                let body: String = answer.text().chars().take(1500).collect();
-                let (status, headers) = (answer.status, &answer.headers);
-                Verdict::Failed(format!("{why}\n    {request}\n    {status} {headers:?}\n    {body}"))
+                let body: String = response.text().chars().take(1500).collect();
+                let (status, headers) = (response.status, &response.headers);
+                Outcome::Failed(format!("{why}\n    {request}\n    {status} {headers:?}\n    {body}"))
             },
-            |()| Verdict::Passed,
+            |()| Outcome::Passed,
         )
     }
 
-    /// Sends the request of a line. Returns the answer and the method.
+    /// Sends the request of a line. Returns the response and the method.
     ///
     /// # Errors
-    /// When the line is not understood, or no whole answer comes.
-    pub fn send(&mut self, segments: &[String], names: &Names) -> Result<(Answer, String), String> {
+    /// When the line is not understood, or no whole response comes.
+    pub fn send(&mut self, segments: &[String], names: &Names) -> Result<(Response, String), String> {
         let mut signer = self.target.signer();
         let request = Request::parse(segments, names, self.target, &mut signer)?;
         let (method, expects, ends) = (request.method.clone(), request.expects, request.ends);
@@ -193,9 +193,9 @@ impl<'a> Session<'a> {
         if ends {
             connection.end_writing();
         }
-        let mut answer = connection.answer(&method)?;
-        answer.continued |= expects;
-        Ok((answer, method))
+        let mut response = connection.response(&method)?;
+        response.continued |= expects;
+        Ok((response, method))
     }
 
     /// Removes a bucket and everything in it; a bucket that does not exist is no error.
@@ -203,11 +203,11 @@ impl<'a> Session<'a> {
         self.close();
         for _ in 0..8 {
             let done = self.send(&[format!("DELETE //{bucket}")], names);
-            if !matches!(&done, Ok((answer, _)) if answer.status == 409) {
+            if !matches!(&done, Ok((response, _)) if response.status == 409) {
                 return;
             }
             let listed = self.send(&[format!("GET //{bucket}?versions&encoding-type=url")], names);
-            let text = listed.map(|(answer, _)| answer.text()).unwrap_or_default();
+            let text = listed.map(|(response, _)| response.text()).unwrap_or_default();
             for kind in ["Version", "DeleteMarker"] {
                 let (keys, ids) =
                     (elements(&text, &format!("{kind}/Key")), elements(&text, &format!("{kind}/VersionId")));

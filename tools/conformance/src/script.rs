@@ -18,7 +18,7 @@
 pub struct Step {
     /// The segments of the request's line: method and target, then headers, flags and body.
     pub request: Vec<String>,
-    /// The segments of the line with `>`: status and error code, then what else must hold of the answer.
+    /// The segments of the line with `>`: status and error code, then what else must hold of the response.
     pub expected: Vec<String>,
 }
 

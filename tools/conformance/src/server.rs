@@ -112,14 +112,14 @@ fn serve(binary: &Path, data: &Path, (node, address): (usize, &str)) -> Result<C
 
 /// Whether a server reports that it is ready.
 fn is_ready(address: &str) -> bool {
-    let ask = || -> std::io::Result<bool> {
+    let call = || -> std::io::Result<bool> {
         let mut stream = TcpStream::connect(address)?;
         stream.write_all(b"GET /-/health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer.starts_with("HTTP/1.1 200"))
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response.starts_with("HTTP/1.1 200"))
     };
-    ask().unwrap_or(false)
+    call().unwrap_or(false)
 }
 
 impl Drop for Server {

@@ -7,13 +7,13 @@ use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
 
 use super::{
     ASK_NOTHING,
-    asking::{Asking, BUCKET, KEYS, Way, request_of},
+    requester::{BUCKET, KEYS, Requester, SigningMode, request_of},
 };
 use crate::{acls, client::*};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
-    Nobody,
+enum Caller {
+    Anonymous,
     Other,
     Owner,
 }
@@ -22,16 +22,16 @@ const LISTS: [&str; 4] = ["private", "public-read", "public-read-write", "authen
 
 /// Whether the predefined access control list `list` allows the operation, according to the S3
 /// documentation.
-fn allows(operation: &str, who: Who, list: &str) -> bool {
+fn allows(operation: &str, who: Caller, list: &str) -> bool {
     let reads = match list {
         "public-read" | "public-read-write" => true,
-        "authenticated-read" => who == Who::Other,
+        "authenticated-read" => who == Caller::Other,
         _ => false,
     };
     match operation {
         // S3 Control requests name the owner's account, and these identities have none.
         "ListTagsForResource" | "TagResource" | "UntagResource" => false,
-        _ if who == Who::Owner => true,
+        _ if who == Caller::Owner => true,
         "HeadBucket"
         | "ListObjects"
         | "ListObjectsV2"
@@ -44,10 +44,12 @@ fn allows(operation: &str, who: Who, list: &str) -> bool {
             list == "public-read-write"
         }
         // An upload must have an owner, so its request has to be signed.
-        "CreateMultipartUpload" => list == "public-read-write" && who == Who::Other,
+        "CreateMultipartUpload" => list == "public-read-write" && who == Caller::Other,
         // Every signed caller may learn that a bucket of another owner exists, so CreateBucket is not denied
         // with 403.
-        "CreateBucket" | "ListBuckets" | "ListenNotification" | "WriteGetObjectResponse" => who == Who::Other,
+        "CreateBucket" | "ListBuckets" | "ListenNotification" | "WriteGetObjectResponse" => {
+            who == Caller::Other
+        }
         _ => false,
     }
 }
@@ -79,19 +81,19 @@ fn restore(port: u16, list: &str) -> String {
     send(post("/matrix/key?uploads", "")).element("UploadId").expect("an id")
 }
 
-fn signed(request: Request, who: Who) -> (Request, Way) {
+fn signed(request: Request, who: Caller) -> (Request, SigningMode) {
     match who {
-        Who::Nobody => (request, Way::Unsigned),
-        Who::Other => (acls::bob(request), Way::Header),
-        Who::Owner => (acls::alice(request), Way::Header),
+        Caller::Anonymous => (request, SigningMode::Unsigned),
+        Caller::Other => (acls::bob(request), SigningMode::Header),
+        Caller::Owner => (acls::alice(request), SigningMode::Header),
     }
 }
 
 #[test]
-fn everybody_may_what_the_lists_say_and_nothing_else() {
+fn canned_acls_allow_exactly_their_operations() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = acls::classic(folder.path());
-    let (port, mut asking) = (server.ports.s3, Asking::new(server.ports));
+    let (port, mut requester) = (server.ports.s3, Requester::new(server.ports));
     acls::alice(put("/readable", "")).send_to(port).expect(200);
     let readable = put("/readable/key", "x").with("x-amz-acl", "public-read");
     acls::alice(readable).send_to(port).expect(200);
@@ -102,38 +104,38 @@ fn everybody_may_what_the_lists_say_and_nothing_else() {
             let name = row.op.name();
             // A form carries its signature in its fields, which are unsigned here, so PostObject is
             // only requested anonymously.
-            let all = [Who::Nobody, Who::Other, Who::Owner];
+            let all = [Caller::Anonymous, Caller::Other, Caller::Owner];
             let all = if name == "PostObject" { &all[..1] } else { &all[..] };
-            let (allowed, denied): (Vec<Who>, Vec<Who>) =
+            let (allowed, denied): (Vec<Caller>, Vec<Caller>) =
                 all.iter().partition(|who| allows(name, **who, list));
             asked += all.len();
-            let before = asking.calls();
+            let before = requester.calls();
             for who in denied {
                 let (request, way) = signed(request_of(row, KEYS[0], &upload), who);
-                let answer = if name == "PostObject" {
-                    asking.ask(&request, way)
+                let response = if name == "PostObject" {
+                    requester.ask(&request, way)
                 } else {
-                    asking.ask_first(&request, way)
+                    requester.send_head_first(&request, way)
                 };
-                if answer.status != 403 {
-                    wrong.push(format!("{name} by {who:?} under {list}: {}", answer.status));
+                if response.status != 403 {
+                    wrong.push(format!("{name} by {who:?} under {list}: {}", response.status));
                 }
             }
-            let mut called = asking.called_since(&before);
+            let mut called = requester.called_since(&before);
             called.retain(|kind| kind != decided_by(row));
             if !called.is_empty() {
                 wrong.push(format!("{name} under {list} was refused after {}", called.join(", ")));
             }
             for who in allowed {
                 let (request, way) = signed(request_of(row, KEYS[0], &upload), who);
-                let answer = asking.ask(&request, way);
-                if answer.status == 403 {
+                let response = requester.ask(&request, way);
+                if response.status == 403 {
                     wrong.push(format!("{name} by {who:?} under {list}: 403"));
                 }
-                if row.state == State::NotYet && who == Who::Owner {
-                    assert_eq!(answer.status, 501, "{name}");
+                if row.state == State::NotYet && who == Caller::Owner {
+                    assert_eq!(response.status, 501, "{name}");
                 }
-                if answer.status < 300 && !matches!(row.method.as_str(), "GET" | "HEAD") {
+                if response.status < 300 && !matches!(row.method.as_str(), "GET" | "HEAD") {
                     upload = restore(port, list);
                 }
             }

@@ -39,7 +39,7 @@ fn form_of(bytes: &[u8], step: usize) -> Option<(Form, Vec<u8>, bool)> {
 pub fn post_form(bytes: &[u8]) {
     let (whole, split) = (form_of(bytes, bytes.len().max(1)), form_of(bytes, 7));
     if let (Some(whole), Some(split)) = (whole, split) {
-        assert_eq!(whole, split, "pieces make another form");
+        assert_eq!(whole, split, "the result depends on how the input is split");
     }
 }
 

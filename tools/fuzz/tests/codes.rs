@@ -4,7 +4,7 @@ use stria_s3::ErrorCode;
 use stria_sigv4::{AuthError, StreamError};
 
 #[test]
-fn every_code_of_authentication_is_one_of_s3() {
+fn every_authentication_error_has_an_s3_code() {
     let auth = [
         AuthError::MultipleMechanisms,
         AuthError::UnsupportedScheme,

@@ -73,7 +73,7 @@ impl Drop for Report<'_> {
 }
 
 #[test]
-fn corpus_and_mutations() {
+fn targets_pass_on_corpus_and_mutations() {
     let rounds = std::env::var("FUZZ_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2000);
     for (name, target) in stria_fuzz::TARGETS {
         let mut random = Random::new(0x9e37_79b9_7f4a_7c15);

@@ -73,7 +73,7 @@ impl Segment {
 fn cases() -> Vec<(&'static str, Vec<u8>, u64, End)> {
     let valid = Segment::filled(WAL_GENERATION).bytes;
     let second = frame_bytes(payload(1, 100).len() as u64) as usize;
-    let hurt = |at: usize| {
+    let corrupted = |at: usize| {
         let mut bytes = valid.clone();
         bytes[at] ^= 0x10;
         bytes
@@ -94,10 +94,10 @@ fn cases() -> Vec<(&'static str, Vec<u8>, u64, End)> {
         ("cut-short", cut, 3, End::Torn),
         ("stale-generation", Segment::filled(WAL_GENERATION - 1).bytes, 0, End::Torn),
         ("stale-behind-new", lap, 1, End::Torn),
-        ("wrong-header-crc", hurt(61), 0, End::Corrupt),
-        ("wrong-payload-crc", hurt(second + 45), 1, End::Corrupt),
-        ("wrong-payload", hurt(second + 3_000), 1, End::Corrupt),
-        ("wrong-last-frame", hurt(valid.len() - 4096 + 100), 3, End::Torn),
+        ("wrong-header-crc", corrupted(61), 0, End::Corrupt),
+        ("wrong-payload-crc", corrupted(second + 45), 1, End::Corrupt),
+        ("wrong-payload", corrupted(second + 3_000), 1, End::Corrupt),
+        ("wrong-last-frame", corrupted(valid.len() - 4096 + 100), 3, End::Torn),
         ("wrong-place", wrong_place, 0, End::Torn),
         ("records-only", payload(9, 64), 0, End::Torn),
     ]
@@ -105,7 +105,7 @@ fn cases() -> Vec<(&'static str, Vec<u8>, u64, End)> {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a test of the tools keeps its seeds; no core runs here")]
-fn the_corpus_is_what_the_encoder_writes_today() {
+fn corpus_matches_the_current_encoder() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/wal_frame");
     let write = std::env::var_os("WAL_CORPUS_WRITE").is_some();
     for (name, bytes, frames, end) in cases() {

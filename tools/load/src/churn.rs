@@ -31,9 +31,9 @@ const WORKERS: u64 = 16;
 /// How much of the devices the bodies of all objects take, in percent.
 const FULL_PERCENT: u64 = 80;
 /// Time between two samples of the server's counters.
-const LOOK: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of samples per line of the report.
-const LOOKS_PER_LINE: u64 = 120;
+const SAMPLES_PER_LINE: u64 = 120;
 /// Share of the space, from 0 to 1, that may be in use when no object is left: the ends of the two logs, and
 /// the index.
 const EMPTY_IN_USE_MAX: f64 = 0.15;
@@ -69,7 +69,7 @@ impl Counters {
 
     fn line(&self) -> String {
         format!(
-            "{:.1} % in use, {} segments cleaned, {:.0} MiB rewritten by cleaning, {:.0} MiB of checkpoints",
+            "{:.1} % in use, {} segments compacted, {:.0} MiB rewritten by compaction, {:.0} MiB of checkpoints",
             100.0 * self.in_use(),
             self.cleaned,
             self.relocated_bytes / 1048576.0,
@@ -78,7 +78,7 @@ impl Counters {
     }
 
     /// Whether the server has compacted its log or written a checkpoint since the sample `before`.
-    fn is_cleaning_since(&self, before: &Self) -> bool {
+    fn has_compacted_since(&self, before: &Self) -> bool {
         (self.cleaned, self.relocated_bytes, self.checkpoint_bytes)
             != (before.cleaned, before.relocated_bytes, before.checkpoint_bytes)
     }
@@ -144,9 +144,9 @@ impl<'r> Worker<'r> {
         let (version, before) = self.objects[nth];
         let bytes = size(&mut self.random);
         let body = self.body(nth, version + 1, bytes);
-        let answer = self.client.request("PUT", &self.target(nth), &body)?;
-        if !answer.is_success() {
-            return self.refused(answer.status);
+        let response = self.client.request("PUT", &self.target(nth), &body)?;
+        if !response.is_success() {
+            return self.refused(response.status);
         }
         self.run.accepted_bytes.fetch_add(bytes as u64, Relaxed);
         self.live_bytes = self.live_bytes + bytes as u64 - before as u64;
@@ -155,9 +155,9 @@ impl<'r> Worker<'r> {
     }
 
     fn delete(&mut self, nth: usize) -> io::Result<bool> {
-        let answer = self.client.request("DELETE", &self.target(nth), b"")?;
-        if !answer.is_success() {
-            return self.refused(answer.status);
+        let response = self.client.request("DELETE", &self.target(nth), b"")?;
+        if !response.is_success() {
+            return self.refused(response.status);
         }
         self.live_bytes -= self.objects[nth].1 as u64;
         self.objects[nth].1 = 0;
@@ -176,10 +176,10 @@ impl<'r> Worker<'r> {
     /// Reads an object and compares it.
     fn check(&mut self, nth: usize) -> io::Result<()> {
         let (version, bytes) = self.objects[nth];
-        let answer = self.client.request("GET", &self.target(nth), b"")?;
+        let response = self.client.request("GET", &self.target(nth), b"")?;
         let is_right = match bytes {
-            0 => answer.status == 404,
-            _ => answer.is_success() && answer.body == self.body(nth, version, bytes),
+            0 => response.status == 404,
+            _ => response.is_success() && response.body == self.body(nth, version, bytes),
         };
         if is_right { Ok(()) } else { Err(io::Error::other(format!("{}: not as written", self.target(nth)))) }
     }
@@ -310,7 +310,7 @@ fn on_devices(options: &Options, home: &Path, devices: [&Loop; 2]) -> io::Result
         if in_use <= EMPTY_IN_USE_MAX || began.elapsed().as_secs() > RETURN_SECONDS_MAX {
             break in_use;
         }
-        sleep(LOOK);
+        sleep(SAMPLE_INTERVAL);
     };
     println!(
         "churn: everything deleted, {:.1} % in use {:.0} s later",
@@ -335,16 +335,16 @@ fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration)
         let mut before = Counters::read(&run.setup)?;
         let mut looks = 0;
         while began.elapsed() < time && !run.ends.load(Relaxed) {
-            sleep(LOOK);
+            sleep(SAMPLE_INTERVAL);
             let now = Counters::read(&run.setup)?;
-            let of = usize::from(now.is_cleaning_since(&before));
+            let of = usize::from(now.has_compacted_since(&before));
             let fresh = std::mem::take(&mut *run.fresh.lock().expect("no worker panics"));
             for (all, fresh) in latencies[of].iter_mut().zip(fresh) {
                 all.extend(fresh);
             }
             before = now;
             looks += 1;
-            if looks % LOOKS_PER_LINE == 0 {
+            if looks % SAMPLES_PER_LINE == 0 {
                 println!("churn: {:>4.0} s  {}", began.elapsed().as_secs_f64(), now.line());
             }
         }
@@ -354,19 +354,19 @@ fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration)
     let accepted = run.accepted_bytes.load(Relaxed) - accepted;
     let written = written_bytes(server)? - written;
     println!(
-        "churn: {} MiB accepted, {} MiB written: {:.2} bytes for each; {} writes refused for want of room",
+        "churn: {} MiB accepted, {} MiB written: {:.2} bytes for each; {} writes refused for lack of space",
         accepted >> 20,
         written >> 20,
         written as f64 / accepted.max(1) as f64,
         run.refused.load(Relaxed)
     );
     for (kind, name) in ["writes", "reads"].into_iter().enumerate() {
-        let [calm, cleaning] = [0, 1].map(|of| quantiles(&mut latencies[of][kind]));
+        let [baseline, compacting] = [0, 1].map(|of| quantiles(&mut latencies[of][kind]));
         println!(
-            "churn: {name}, ms: calm {}, while it cleaned or wrote a checkpoint {}; p99 {:.2} times",
-            calm.1,
-            cleaning.1,
-            cleaning.0 / calm.0.max(f64::MIN_POSITIVE)
+            "churn: {name}, ms: baseline {}, during compaction or a checkpoint {}; p99 {:.2} times",
+            baseline.1,
+            compacting.1,
+            compacting.0 / baseline.0.max(f64::MIN_POSITIVE)
         );
     }
     Ok(())

@@ -19,7 +19,7 @@ pub const ACCESS_KEY: &str = "stria";
 /// Secret key of the operator.
 pub const SECRET_KEY: &str = "secretsecret";
 
-/// An answer of the server.
+/// A response of the server.
 #[derive(Debug)]
 pub struct Response {
     /// HTTP status.
@@ -53,7 +53,7 @@ pub struct Client {
     /// Source address; `None` lets the kernel choose.
     source: Option<IpAddr>,
     /// How long the client waits at most for the server to send or take bytes.
-    patience: Duration,
+    timeout: Duration,
     /// The service for which requests are signed.
     service: &'static str,
     stream: Option<TcpStream>,
@@ -63,7 +63,7 @@ impl Client {
     /// A client of the server at this address, which need not run yet.
     #[must_use]
     pub fn new(address: SocketAddr) -> Self {
-        Self { address, source: None, patience: TIMEOUT, service: "s3", stream: None }
+        Self { address, source: None, timeout: TIMEOUT, service: "s3", stream: None }
     }
 
     /// A client of the admin port at this address.
@@ -81,13 +81,13 @@ impl Client {
 
     /// Lets the client give up when the server neither sends nor takes bytes for so long.
     #[must_use]
-    pub fn within(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub fn within(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     fn connect(&self) -> io::Result<TcpStream> {
         let Some(source) = self.source else {
-            return TcpStream::connect_timeout(&self.address, self.patience);
+            return TcpStream::connect_timeout(&self.address, self.timeout);
         };
         // The standard library cannot choose the address from which it connects.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
@@ -100,7 +100,7 @@ impl Client {
         Ok(stream)
     }
 
-    /// Sends a signed request and reads the answer; `target` is path and query, percent-encoded.
+    /// Sends a signed request and reads the response; `target` is path and query, percent-encoded.
     ///
     /// # Errors
     /// When the connection fails. It is closed then, and whether the request was done is unknown.
@@ -176,8 +176,8 @@ impl Client {
         if self.stream.is_none() {
             let stream = self.connect()?;
             stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(self.patience))?;
-            stream.set_write_timeout(Some(self.patience))?;
+            stream.set_read_timeout(Some(self.timeout))?;
+            stream.set_write_timeout(Some(self.timeout))?;
             self.stream = Some(stream);
         }
         let stream = self.stream.as_mut().expect("made above");

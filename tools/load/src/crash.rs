@@ -14,7 +14,7 @@ use std::{
 
 use crate::{
     client::Client,
-    ledger::Ledger,
+    journal::Journal,
     options::Options,
     percentile::percentile,
     random::Random,
@@ -73,7 +73,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     if good {
         std::fs::remove_dir_all(&folder)?;
     } else {
-        println!("KEPT  {} (ledgers, store, server log)", folder.display());
+        println!("KEPT  {} (journals, store, server log)", folder.display());
         println!("again cargo xtask crash --kills {} --seed {seed}", options.kills);
     }
     Ok(good)
@@ -118,8 +118,8 @@ fn one_store(
     println!("store with {pgs} placement groups, sync {sync}, I/O {backend}");
     let mut workers = Vec::new();
     for number in 0..WORKERS {
-        let ledger = Ledger::create(&home.join(format!("ledger-{number}")))?;
-        workers.push(Worker::new(number, random.next(), ledger));
+        let journal = Journal::create(&home.join(format!("journal-{number}")))?;
+        workers.push(Worker::new(number, random.next(), journal));
     }
     let (mut server, _) = setup.start(2, &log)?;
     let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;

@@ -123,7 +123,7 @@ impl Drop for Loop {
 ///
 /// # Errors
 /// The text, when `holds` is false.
-pub fn demand(holds: bool, what: impl FnOnce() -> String) -> io::Result<()> {
+pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> io::Result<()> {
     if holds { Ok(()) } else { Err(io::Error::other(what())) }
 }
 
@@ -172,13 +172,13 @@ fn store(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io::Res
     Ok((expected.len(), ROUNDS))
 }
 
-/// The body of a successful answer.
+/// The body of a successful response.
 ///
 /// # Errors
-/// Status and body of any other answer, or why there is none.
+/// Status and body of any other response, or why there is none.
 pub fn ok(response: io::Result<crate::client::Response>, what: &str) -> io::Result<Vec<u8>> {
     let response = response?;
-    demand(response.is_success(), || {
+    ensure(response.is_success(), || {
         format!("{what}: {} {}", response.status, String::from_utf8_lossy(&response.body))
     })?;
     Ok(response.body)
@@ -193,7 +193,7 @@ fn multipart(client: &mut Client, key: &str, body: &[u8]) -> io::Result<()> {
         let target = format!("{key}?partNumber={}&uploadId={id}", i + 1);
         let response = client.request("PUT", &target, part)?;
         let etag = response.header("etag").unwrap_or_default().to_owned();
-        demand(response.is_success(), || format!("part {} of {key}: {}", i + 1, response.status))?;
+        ensure(response.is_success(), || format!("part {} of {key}: {}", i + 1, response.status))?;
         list += &format!("<Part><PartNumber>{}</PartNumber><ETag>{etag}</ETag></Part>", i + 1);
     }
     list += "</CompleteMultipartUpload>";
@@ -203,12 +203,12 @@ fn multipart(client: &mut Client, key: &str, body: &[u8]) -> io::Result<()> {
 fn verify(client: &mut Client, expected: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
     for (key, body) in expected {
         let got = ok(client.request("GET", key, b""), key)?;
-        demand(got == *body, || format!("{key}: {} bytes came back changed", body.len()))?;
+        ensure(got == *body, || format!("{key}: {} bytes came back changed", body.len()))?;
     }
     let listed = client.request("GET", "/devices?list-type=2", b"")?;
     let listed = String::from_utf8_lossy(&listed.body).into_owned();
     let keys: Vec<String> = elements(&listed, "Key").map(|key| format!("/devices/{key}")).collect();
-    demand(keys.iter().eq(expected.keys()), || {
+    ensure(keys.iter().eq(expected.keys()), || {
         format!("the listing has {} keys, not {}", keys.len(), expected.len())
     })
 }
@@ -219,16 +219,16 @@ fn refused(options: &Options, home: &Path, devices: &[&Loop], cause: &str) -> io
     let before = devices.iter().map(|device| device.witness()).collect::<io::Result<Vec<_>>>()?;
     let paths: Vec<&Path> = devices.iter().map(|device| device.path.as_path()).collect();
     let setup = setup(options, &home.join("other"), &paths)?;
-    let said = says(&setup)?;
-    demand(said.lines().count() <= 2 && said.starts_with("error: ") && said.contains(cause), || {
-        format!("instead of one error about '{cause}' the server said: {said}")
+    let stderr = startup_error(&setup)?;
+    ensure(stderr.lines().count() <= 2 && stderr.starts_with("error: ") && stderr.contains(cause), || {
+        format!("instead of one error about '{cause}' the server printed: {stderr}")
     })?;
     let after = devices.iter().map(|device| device.witness()).collect::<io::Result<Vec<_>>>()?;
-    demand(before == after, || format!("a device refused for '{cause}' was written to"))
+    ensure(before == after, || format!("a device refused for '{cause}' was written to"))
 }
 
 /// Starts a server that must refuse to start, and returns what it wrote to stderr.
-fn says(setup: &Setup) -> io::Result<String> {
+fn startup_error(setup: &Setup) -> io::Result<String> {
     let mut command = Command::new(&setup.binary);
     command.arg("serve").arg("--data").arg(&setup.data).args(["--cores", "2"]).args(&setup.flags);
     command.args(["--listen", &setup.listen.to_string(), "--admin-listen", &setup.admin.to_string()]);
@@ -242,8 +242,8 @@ fn says(setup: &Setup) -> io::Result<String> {
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
-    let said = child.wait_with_output()?.stderr;
-    Ok(String::from_utf8_lossy(&said).trim().to_owned())
+    let stderr = child.wait_with_output()?.stderr;
+    Ok(String::from_utf8_lossy(&stderr).trim().to_owned())
 }
 
 /// Tries all kinds of devices that must not become part of a new store. Returns how many were refused.
@@ -296,12 +296,12 @@ fn exchanged(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io:
     let setup = setup(options, &home.join("data"), &[])?;
     let start = first.witness()?;
     first.overwrite(0, &second.witness()?)?;
-    let said = says(&setup)?;
-    demand(said.contains("expected volume 0"), || format!("an exchanged device: {said}"))?;
+    let stderr = startup_error(&setup)?;
+    ensure(stderr.contains("expected volume 0"), || format!("an exchanged device: {stderr}"))?;
     first.overwrite(0, &vec![0; WITNESS_BYTES])?;
-    let said = says(&setup)?;
-    demand(said.contains("has no Stria superblock"), || format!("an empty device: {said}"))?;
+    let stderr = startup_error(&setup)?;
+    ensure(stderr.contains("has no Stria superblock"), || format!("an empty device: {stderr}"))?;
     first.overwrite(0, &start)?;
     setup.start(2, &home.join("server.log"))?.0.stop()?;
-    demand(first.file.exists(), || "the file behind a device is gone".to_owned())
+    ensure(first.file.exists(), || "the file behind a device is gone".to_owned())
 }

@@ -75,7 +75,7 @@ impl Rule {
 struct State {
     files: Vec<(OsString, Arc<File>)>,
     rules: Vec<Rule>,
-    struck: u64,
+    injected: u64,
     /// Offset of the last write to each file.
     last_write: Vec<u64>,
 }
@@ -115,13 +115,13 @@ impl FaultDisk {
     pub fn set(&self, rules: &[Rule]) {
         let mut state = locked(&self.state);
         state.rules = rules.to_vec();
-        state.struck = 0;
+        state.injected = 0;
     }
 
     /// Number of faults injected since the rules were set.
     #[must_use]
-    pub fn struck(&self) -> u64 {
-        locked(&self.state).struck
+    pub fn injected(&self) -> u64 {
+        locked(&self.state).injected
     }
 
     /// Offset of the last write to the file of this number.
@@ -185,8 +185,8 @@ impl FaultFs {
     }
 
     /// Returns the fault to inject into this call, if any. For [`Fault::Slow`], sleeps instead.
-    fn strike(&self, nth: usize, on: On, from: u64, to: u64) -> Option<Fault> {
-        let struck = {
+    fn inject(&self, nth: usize, on: On, from: u64, to: u64) -> Option<Fault> {
+        let injected = {
             let mut state = locked(&self.state);
             let number = state.files.get(nth).and_then(|(name, _)| number_of(name));
             let rule = state.rules.iter_mut().find(|rule| {
@@ -200,14 +200,14 @@ impl FaultFs {
                 rule.times -= 1;
                 rule.fault
             });
-            state.struck += u64::from(fault.is_some());
+            state.injected += u64::from(fault.is_some());
             fault
         };
-        if let Some(Fault::Slow(time)) = struck {
+        if let Some(Fault::Slow(time)) = injected {
             thread::sleep(time);
             return None;
         }
-        struck
+        injected
     }
 }
 
@@ -287,7 +287,7 @@ impl Filesystem for FaultFs {
     ) {
         let Some((nth, file)) = self.file(inode) else { return reply.error(Errno::EISDIR) };
         let mut bytes = vec![0; size as usize];
-        match self.strike(nth, On::Read, offset, offset + u64::from(size)) {
+        match self.inject(nth, On::Read, offset, offset + u64::from(size)) {
             Some(Fault::Error(number)) => return reply.error(io::Error::from_raw_os_error(number).into()),
             Some(Fault::Short) => bytes.truncate(half(bytes.len())),
             _ => {}
@@ -312,7 +312,7 @@ impl Filesystem for FaultFs {
     ) {
         let Some((nth, file)) = self.file(inode) else { return reply.error(Errno::EISDIR) };
         let mut bytes = data;
-        match self.strike(nth, On::Write, offset, offset + data.len() as u64) {
+        match self.inject(nth, On::Write, offset, offset + data.len() as u64) {
             Some(Fault::Error(number)) => return reply.error(io::Error::from_raw_os_error(number).into()),
             Some(Fault::Short) => bytes = &data[..half(data.len())],
             _ => {}
@@ -328,7 +328,7 @@ impl Filesystem for FaultFs {
 
     fn fsync(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         let Some((nth, file)) = self.file(inode) else { return reply.ok() };
-        if let Some(Fault::Error(number)) = self.strike(nth, On::Flush, 0, u64::MAX) {
+        if let Some(Fault::Error(number)) = self.inject(nth, On::Flush, 0, u64::MAX) {
             return reply.error(io::Error::from_raw_os_error(number).into());
         }
         match file.sync_data() {
@@ -352,7 +352,7 @@ impl Filesystem for FaultFs {
         reply: ReplyEmpty,
     ) {
         let Some((nth, file)) = self.file(inode) else { return reply.error(Errno::EISDIR) };
-        if let Some(Fault::Error(number)) = self.strike(nth, On::Grow, 0, u64::MAX) {
+        if let Some(Fault::Error(number)) = self.inject(nth, On::Grow, 0, u64::MAX) {
             return reply.error(io::Error::from_raw_os_error(number).into());
         }
         let end = offset + length;

@@ -17,7 +17,7 @@ use std::{
 use crate::{
     client::Client,
     fault_disk::{Fault, FaultDisk, On, Rule},
-    ledger::Ledger,
+    journal::Journal,
     options::Options,
     random::Random,
     server::{Metrics, Server, Setup},
@@ -174,9 +174,9 @@ pub(crate) fn on_fault_disk(
         }
     };
     match work(&home, &disk) {
-        Ok(told) => println!("faults: {name}: {told}"),
+        Ok(summary) => println!("faults: {name}: {summary}"),
         Err(error) => {
-            println!("KEPT  {} (ledgers, volumes, server log)", home.display());
+            println!("KEPT  {} (journals, volumes, server log)", home.display());
             return Err(io::Error::other(format!("{name}: {error}")));
         }
     }
@@ -204,16 +204,16 @@ fn one_scenario(
     let log = home.join("server.log");
     let (server, _) = setup.start(2, &log)?;
     let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
-    demand(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+    ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
     let mut workers = Vec::new();
     for number in 0..WORKERS {
-        let ledger = Ledger::create(&home.join(format!("ledger-{number}")))?;
-        let mut worker = Worker::new(number, random.next(), ledger);
+        let journal = Journal::create(&home.join(format!("journal-{number}")))?;
+        let mut worker = Worker::new(number, random.next(), journal);
         worker.failures_leave_open = true;
         workers.push(worker);
     }
     let sound = load(&mut workers, setup, false);
-    demand(sound.are_none() && sound.slow_downs == 0, || format!("on a sound disk: {sound:?}"))?;
+    ensure(sound.are_none() && sound.slow_downs == 0, || format!("on a sound disk: {sound:?}"))?;
     put_large(setup)?;
     disk.set(&(scenario.rules)(disk));
     if scenario.breaks {
@@ -223,29 +223,32 @@ fn one_scenario(
     if scenario.fills {
         fill(setup)?;
     }
-    let struck = disk.struck();
-    demand(struck > 0, || "nothing was struck".to_owned())?;
-    demand(broken.are_none(), || format!("on the broken disk: {broken:?}"))?;
-    demand(scenario.refuses || broken.slow_downs == 0, || format!("{} were refused", broken.slow_downs))?;
-    if let Some(figure) = scenario.shows {
-        let shown = Metrics::read(setup)?.sum(figure);
-        demand(shown > 0.0, || format!("{figure} is {shown}"))?;
+    let injected = disk.injected();
+    ensure(injected > 0, || "no fault was injected".to_owned())?;
+    ensure(broken.are_none(), || format!("on the broken disk: {broken:?}"))?;
+    ensure(scenario.refuses || broken.slow_downs == 0, || format!("{} were refused", broken.slow_downs))?;
+    if let Some(metric) = scenario.shows {
+        let shown = Metrics::read(setup)?.sum(metric);
+        ensure(shown > 0.0, || format!("{metric} is {shown}"))?;
     }
     disk.set(&[]);
     // A volume that could not grow tries again four times a second.
     std::thread::sleep(std::time::Duration::from_millis(500));
     let after = load(&mut workers, setup, false);
-    demand(after.are_none(), || format!("on the mended disk: {after:?}"))?;
-    demand(!scenario.recovers || after.slow_downs == 0, || {
-        format!("{} were refused on the mended disk", after.slow_downs)
+    ensure(after.are_none(), || format!("on the healthy disk: {after:?}"))?;
+    ensure(!scenario.recovers || after.slow_downs == 0, || {
+        format!("{} were refused on the healthy disk", after.slow_downs)
     })?;
     end(server, random)?;
     let (server, banner) = setup.start(2, &log)?;
-    demand(banner.warnings.is_empty(), || format!("after the restart: {:?}", banner.warnings))?;
+    ensure(banner.warnings.is_empty(), || format!("after the restart: {:?}", banner.warnings))?;
     audit(&mut workers, setup)?;
     server.stop()?;
     let acknowledged: u64 = workers.iter().map(Worker::acknowledged).sum();
-    Ok(format!("struck {struck} times, {} refused, {acknowledged} acknowledged, 0 lost", broken.slow_downs))
+    Ok(format!(
+        "{injected} faults injected, {} refused, {acknowledged} acknowledged, 0 lost",
+        broken.slow_downs
+    ))
 }
 
 /// Makes a log write hang, and checks that its core serves another client meanwhile.
@@ -258,7 +261,7 @@ fn hang(setup: &Setup, home: &Path, disk: &FaultDisk) -> io::Result<String> {
     disk.set(&[Rule { times: 1, ..Rule::new(On::Write, Fault::Slow(HANG)) }]);
     let answered = thread::scope(|scope| {
         let hanging = scope.spawn(|| put("/hangs"));
-        while disk.struck() == 0 && !hanging.is_finished() {
+        while disk.injected() == 0 && !hanging.is_finished() {
             thread::sleep(Duration::from_millis(10));
         }
         let (mut client, mut answered) = (Client::new(setup.listen), 0);
@@ -269,7 +272,7 @@ fn hang(setup: &Setup, home: &Path, disk: &FaultDisk) -> io::Result<String> {
         io::Result::Ok(answered)
     })?;
     // Even a core that blocks on the write responds to the first request once the write completes.
-    demand(answered > 2, || format!("only {answered} requests were answered meanwhile"))?;
+    ensure(answered > 2, || format!("only {answered} requests were answered meanwhile"))?;
     server.stop()?;
     Ok(format!("{answered} requests were answered meanwhile"))
 }
@@ -281,13 +284,13 @@ fn fill(setup: &Setup) -> io::Result<()> {
         let response = client.request("PUT", &format!("/filled/{nth}"), &body)?;
         if !response.is_success() {
             let text = String::from_utf8_lossy(&response.body).into_owned();
-            demand(response.status == 507 && text.contains("InsufficientStorage"), || text.clone())?;
+            ensure(response.status == 507 && text.contains("InsufficientStorage"), || text.clone())?;
             // An object from before can still be read and deleted. None of the objects of this function would do: if
             // the load took the last space, even the first of them was refused.
             let read = client.request("GET", LARGE, b"")?;
-            demand(read.body == large_body(), || format!("a GET on the full disk: {}", read.status))?;
+            ensure(read.body == large_body(), || format!("a GET on the full disk: {}", read.status))?;
             let deleted = client.request("DELETE", LARGE, b"")?;
-            return demand(deleted.is_success(), || format!("a DELETE on the full disk: {}", deleted.status));
+            return ensure(deleted.is_success(), || format!("a DELETE on the full disk: {}", deleted.status));
         }
     }
     Err(io::Error::other("800 MiB went onto a disk that cannot grow"))
@@ -304,7 +307,7 @@ fn put_large(setup: &Setup) -> io::Result<()> {
     let mut client = Client::new(setup.listen);
     client.request("PUT", "/filled", b"")?;
     let put = client.request("PUT", LARGE, &large_body())?;
-    demand(put.is_success(), || format!("a large PUT on a sound disk: {}", put.status))
+    ensure(put.is_success(), || format!("a large PUT on a sound disk: {}", put.status))
 }
 
 /// Reads the large object from a failing disk. The response may be complete, an error or truncated,
@@ -312,9 +315,9 @@ fn put_large(setup: &Setup) -> io::Result<()> {
 fn get_large(setup: &Setup) -> io::Result<()> {
     match Client::new(setup.listen).request("GET", LARGE, b"") {
         Ok(got) if got.status == 200 => {
-            demand(got.body == large_body(), || "other bytes were served".to_owned())
+            ensure(got.body == large_body(), || "other bytes were served".to_owned())
         }
-        Ok(got) => demand(got.status == 503, || format!("a GET on the broken disk: {}", got.status)),
+        Ok(got) => ensure(got.status == 503, || format!("a GET on the broken disk: {}", got.status)),
         Err(_) => Ok(()),
     }
 }
@@ -364,9 +367,9 @@ fn audit(workers: &mut [Worker], setup: &Setup) -> io::Result<()> {
             workers.iter().flat_map(Worker::present).map(|(key, size)| (key.to_owned(), size)).collect();
         audit_list(&mut Client::new(setup.listen), 100, &expected, &mut findings)?;
     }
-    demand(findings.are_none(), || format!("the audit: {findings:?}"))
+    ensure(findings.are_none(), || format!("the audit: {findings:?}"))
 }
 
-pub(crate) fn demand(holds: bool, what: impl FnOnce() -> String) -> io::Result<()> {
+pub(crate) fn ensure(holds: bool, what: impl FnOnce() -> String) -> io::Result<()> {
     if holds { Ok(()) } else { Err(io::Error::other(what())) }
 }

@@ -15,7 +15,7 @@ use std::{
 
 use crate::{
     client::Client,
-    devices::{Loop, demand, done, ok},
+    devices::{Loop, done, ensure, ok},
     options::Options,
     random::Random,
     server::{Metrics, Setup},
@@ -29,7 +29,7 @@ const SIZES: [usize; 3] = [1000, 30_000, 3_000_000];
 const STORED_PERCENT_MIN: u64 = 70;
 /// Time within which `/health` and the metrics must report that the volumes are full, or no longer
 /// full.
-const TOLD_WITHIN: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A mounted file system; unmounted when dropped.
 struct Mounted(PathBuf);
@@ -61,18 +61,18 @@ pub fn run(options: &Options, home: &Path) -> io::Result<bool> {
     let (mut keys, mut random) = (Vec::new(), Random::new(options.seed));
     let stored_bytes = fill(&mut client, &mut random, &mut keys)?;
     let percent = stored_bytes * 100 / DEVICE_BYTES;
-    demand(percent >= STORED_PERCENT_MIN, || format!("full with {percent} % of the file system stored"))?;
+    ensure(percent >= STORED_PERCENT_MIN, || format!("full with {percent} % of the file system stored"))?;
     let taken = take_the_rest(&mounted.0)?;
     // Log compaction may have freed space meanwhile.
     fill(&mut client, &mut random, &mut keys)?;
-    told(&setup, "full", |full| full > 0.0)?;
+    wait_for_health(&setup, "full", |full| full > 0.0)?;
     let half = keys.split_off(keys.len() / 2);
     delete(&mut client, &keys)?;
     server.kill()?;
     let (server, _) = setup.start(2, &log)?;
     let mut client = Client::new(setup.listen);
     delete(&mut client, &half)?;
-    told(&setup, "ok", |full| full == 0.0)?;
+    wait_for_health(&setup, "ok", |full| full == 0.0)?;
     for nth in 0..100 {
         ok(
             client.request("PUT", &format!("/full/again-{nth}"), &vec![7; 600_000]),
@@ -81,7 +81,7 @@ pub fn run(options: &Options, home: &Path) -> io::Result<bool> {
     }
     server.stop()?;
     println!(
-        "a full file system: {} objects on {percent} % of it, {} MiB taken by somebody else, all deleted, {:.1} s",
+        "a full file system: {} objects on {percent} % of it, {} MiB used by another program, all deleted, {:.1} s",
         keys.len() + half.len(),
         taken >> 20,
         started.elapsed().as_secs_f64()
@@ -102,7 +102,7 @@ fn fill(client: &mut Client, random: &mut Random, keys: &mut Vec<String>) -> io:
                 keys.push(key);
             }
             507 => refused += 1,
-            other => return Err(io::Error::other(format!("a PUT that found no room answered {other}"))),
+            other => return Err(io::Error::other(format!("a PUT on a full disk returned {other}"))),
         }
     }
     Ok(stored_bytes)
@@ -111,7 +111,7 @@ fn fill(client: &mut Client, random: &mut Random, keys: &mut Vec<String>) -> io:
 /// Writes a file until the file system has not a byte left, as another program might. Returns the size of the
 /// file.
 fn take_the_rest(folder: &Path) -> io::Result<u64> {
-    let mut file = File::create(folder.join("somebody-else"))?;
+    let mut file = File::create(folder.join("filler"))?;
     let mut written = 0;
     for bytes in [1 << 20, 4096] {
         let piece = vec![1; bytes];
@@ -124,8 +124,8 @@ fn take_the_rest(folder: &Path) -> io::Result<u64> {
 
 /// Waits until the status of the health page is `word`, and `is_so` holds for the number of full volumes in
 /// the metrics.
-fn told(setup: &Setup, word: &str, is_so: impl Fn(f64) -> bool) -> io::Result<()> {
-    let deadline = Instant::now() + TOLD_WITHIN;
+fn wait_for_health(setup: &Setup, word: &str, is_so: impl Fn(f64) -> bool) -> io::Result<()> {
+    let deadline = Instant::now() + REPORT_TIMEOUT;
     loop {
         let health = Client::new(setup.admin).request("GET", "/health", b"")?.body;
         let health = String::from_utf8_lossy(&health).into_owned();
@@ -133,7 +133,7 @@ fn told(setup: &Setup, word: &str, is_so: impl Fn(f64) -> bool) -> io::Result<()
         if health.contains(&format!("\"status\":\"{word}\"")) && is_so(full) {
             return Ok(());
         }
-        demand(Instant::now() < deadline, || format!("not '{word}' in time: {full} volumes full, {health}"))?;
+        ensure(Instant::now() < deadline, || format!("not '{word}' in time: {full} volumes full, {health}"))?;
         std::thread::sleep(Duration::from_millis(100));
     }
 }

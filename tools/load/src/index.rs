@@ -18,7 +18,7 @@ use crate::{
 
 const OBJECT_BYTES: usize = 1 << 10;
 const CONNECTIONS: u64 = 16;
-const TRIALS: u32 = 3;
+const RUNS: u32 = 3;
 
 /// The command `index`. It prints measurements and always returns true.
 ///
@@ -44,13 +44,13 @@ pub fn run(options: &Options) -> io::Result<bool> {
     );
     server.kill()?;
     if let Some(before) = &before {
-        for _ in 0..TRIALS {
+        for _ in 0..RUNS {
             timed("before, killed", before, &log)?.kill()?;
         }
     }
     timed("now, killed", &now, &log)?.kill()?;
     timed("now, killed", &now, &log)?.stop()?;
-    for _ in 0..TRIALS {
+    for _ in 0..RUNS {
         let server = timed("now, stopped", &now, &log)?;
         let start = Instant::now();
         server.stop()?;

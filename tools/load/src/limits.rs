@@ -13,7 +13,7 @@ use std::{
 
 use crate::{
     client::Client,
-    ledger::Content,
+    journal::Content,
     options::Options,
     random::Random,
     server::{Server, Setup},
@@ -31,9 +31,9 @@ const BODIES: u64 = 16;
 const LOAD: Duration = Duration::from_secs(15);
 const IDLE_CONNECTIONS: usize = 10_000;
 
-/// How many answers of each kind the load got.
+/// How many responses of each kind the load got.
 #[derive(Default)]
-pub struct Answers {
+pub struct ResponseCounts {
     puts: AtomicU64,
     gets: AtomicU64,
     slow_downs: AtomicU64,
@@ -41,8 +41,8 @@ pub struct Answers {
     broken: AtomicU64,
 }
 
-impl Answers {
-    /// Whether objects were stored and read, and no answer was wrong. Requests to slow down and broken
+impl ResponseCounts {
+    /// Whether objects were stored and read, and no response was wrong. Requests to slow down and broken
     /// connections are allowed.
     #[must_use]
     pub fn are_good(&self) -> bool {
@@ -51,7 +51,7 @@ impl Answers {
     }
 }
 
-impl fmt::Display for Answers {
+impl fmt::Display for ResponseCounts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (puts, gets, slow_downs) = (count(&self.puts), count(&self.gets), count(&self.slow_downs));
@@ -89,8 +89,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
 }
 
 /// Opens connections that put and get bodies of `bytes` bytes as fast as the server allows, until `end`.
-pub fn press(setup: &Setup, seed: u64, connections: usize, bytes: usize, end: Instant) -> Answers {
-    let answers = Answers::default();
+pub fn press(setup: &Setup, seed: u64, connections: usize, bytes: usize, end: Instant) -> ResponseCounts {
+    let answers = ResponseCounts::default();
     let bodies: Vec<_> = (0..BODIES).map(|nth| Random::new(seed ^ nth).bytes(bytes)).collect();
     thread::scope(|scope| {
         for connection in 0..connections {
@@ -112,7 +112,7 @@ fn under_load(setup: &Setup, server: &mut Server, seed: u64, connections: usize,
     alive && answers.are_good() && peak_kib <= BUDGET_KIB
 }
 
-fn put_and_get(setup: &Setup, connection: usize, body: &[u8], end: Instant, answers: &Answers) {
+fn put_and_get(setup: &Setup, connection: usize, body: &[u8], end: Instant, answers: &ResponseCounts) {
     let mut client = Client::new(setup.listen);
     let expected = Content::of(body);
     let (target, mut stored) = (format!("/bucket/{connection}"), false);

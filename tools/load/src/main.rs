@@ -18,7 +18,7 @@ mod fault_disk;
 mod faults;
 mod full_disk;
 mod index;
-mod ledger;
+mod journal;
 mod limits;
 mod options;
 mod overload;
@@ -40,28 +40,28 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
 
   crash [--kills N]   kill under load, restart, audit every acknowledged operation; with --nodes N as `cluster`
   cluster [--nodes N] [--kills N | --cuts N | --slow | --grow [--objects N] [--rebalance-rate SIZE]] [--small]
-                      kill nodes under load, cut the network between them (needs root), or slow the disk of one (needs
-                      FUSE), or let a store become a cluster whose nodes join and leave: what was answered must be at
-                      every node, and no read may be stale; --small writes more and smaller objects
+                      kill nodes under load, partition them (needs root), slow down one disk (needs FUSE), or grow
+                      a store into a cluster and shrink it; acknowledged writes must be readable through every
+                      node, and no read may be stale; --small writes more and smaller objects
   cluster --cost [--before PATH]
-                      processor time and wait for a PUT of 1 KiB, in a cluster and alone; with --before, of a server
-                      alone against that earlier program
-  cluster --far       wait for a PUT of 1 KiB with up to 10 ms between the nodes: one round trip more than alone (needs root)
+                      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone; with --before,
+                      compare a standalone server with that earlier binary
+  cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between nodes (needs root)
   restart             fill a log with 1 GiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs
   scale --objects N [--object-bytes B] [--memory SIZE] [--index-memory SIZE]
-                      starts and CPU per operation of a store filled before by examples/fill.rs, its directory --data
+                      measure start time and CPU per operation of the store in --data, filled by examples/fill.rs
   churn [--seconds N] [--rate OPS]
-                      overwrites and deletions at 80 % full: space, bytes written, latency while it cleans
-  limits              memory under load, and 10,000 idle connections
+                      overwrite and delete at 80 % full; measure space, write amplification and latency
+  limits              check memory use under load and with 10,000 idle connections
   container [--seconds N]
-                      default options in a cgroup of 512 MiB, objects of 1 MB (needs root)
+                      run with default options in a cgroup of 512 MiB, with objects of 1 MB (needs root)
   overload [--quick] [--nightly] [--nginx]
-                      hostile clients, and one that must be served all the same; --nightly also asks how fast,
-                      --nginx puts a proxy between them and the server
-  fault-disk          a disk that fails under the server: errors, short transfers, slowness, no space, gone
-  devices             a store on loop devices: kills, and every device that has to be refused
+                      check that one client is served during attacks; --nightly also checks its latency,
+                      --nginx puts a proxy in front of the server
+  fault-disk          inject disk faults: errors, short transfers, delays, a full disk, a lost disk
+  devices             run on loop devices: kill the server, and check that unusable devices are rejected
 ";
 
 fn main() -> ExitCode {

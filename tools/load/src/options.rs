@@ -34,7 +34,7 @@ pub struct Options {
     /// Backfill rate of the nodes of `cluster`; `None` uses their default.
     pub rebalance_rate: Option<String>,
     /// Whether `cluster` measures the cost of requests instead.
-    pub tells_cost: bool,
+    pub measures_cost: bool,
     /// Whether `cluster` measures write latency with network delay between the nodes.
     pub is_far: bool,
     /// How long `churn` and `container` put load on the server.
@@ -43,7 +43,7 @@ pub struct Options {
     pub rate: u64,
     /// Seed of all random choices.
     pub seed: u64,
-    /// Folder for stores and ledgers.
+    /// Folder for stores and journals.
     pub data: PathBuf,
     /// Whether `overload` takes its short form, for CI.
     pub is_quick: bool,
@@ -75,7 +75,7 @@ impl Options {
             has_small_objects: words.iter().any(|word| word == "--small"),
             grows: words.iter().any(|word| word == "--grow"),
             rebalance_rate: None,
-            tells_cost: words.iter().any(|word| word == "--cost"),
+            measures_cost: words.iter().any(|word| word == "--cost"),
             is_far: words.iter().any(|word| word == "--far"),
             seconds: 1800,
             rate: 100,

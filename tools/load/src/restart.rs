@@ -19,7 +19,7 @@ const OBJECT_BYTES: u64 = 32 << 10;
 const CONNECTIONS: u64 = 16;
 /// How much log the server must replay in a second at least.
 const REPLAY_MIB_PER_S_MIN: f64 = 500.0;
-const TRIALS: u32 = 5;
+const RUNS: u32 = 5;
 
 /// The command `restart`. Returns whether the replay is fast enough.
 ///
@@ -35,7 +35,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     fill(&setup, options.seed)?;
     server.kill()?;
     let mut speeds = Vec::new();
-    for _ in 0..TRIALS {
+    for _ in 0..RUNS {
         let (server, banner): (Server, _) = setup.start(1, &log)?;
         let mib = banner.log_bytes / 1048576.0;
         let speed = mib / (banner.replay_ms / 1000.0).max(0.001);

@@ -54,7 +54,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         })?;
     }
     println!("scale: RSS {} MiB, peak {} MiB", rss(&server), server.status_kib("VmHWM") / 1024);
-    figures(&setup)?;
+    print_index_metrics(&setup)?;
     let begun = Instant::now();
     server.stop()?;
     println!("scale: the stop took {} ms", begun.elapsed().as_millis());
@@ -133,7 +133,7 @@ fn phase(
 }
 
 /// Prints the index metrics, summed over the cores.
-fn figures(setup: &Setup) -> io::Result<()> {
+fn print_index_metrics(setup: &Setup) -> io::Result<()> {
     let metrics = Metrics::read(setup)?;
     for name in [
         "stria_rows",

@@ -12,7 +12,7 @@ use std::{
 
 use crate::client::{ACCESS_KEY, Client, SECRET_KEY};
 
-/// Length of a clock tick, the unit of processor time in /proc, nanoseconds.
+/// Length of a clock tick, the unit of CPU time in /proc, nanoseconds.
 const TICK_NS: u64 = 10_000_000;
 
 /// How a server is started.
@@ -121,7 +121,7 @@ impl Metrics {
     /// Reads the page as it is now.
     ///
     /// # Errors
-    /// When the admin port does not answer.
+    /// When the admin port does not respond.
     pub fn read(setup: &Setup) -> io::Result<Self> {
         let page = Client::new(setup.admin).request("GET", "/metrics", b"")?.body;
         Ok(Self(String::from_utf8_lossy(&page).into_owned()))
@@ -130,7 +130,7 @@ impl Metrics {
     /// Returns a metric, summed over the cores.
     #[must_use]
     pub fn sum(&self, name: &str) -> f64 {
-        let of = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{'));
+        let of = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
         let value = |line: &str| line.rsplit(' ').next().and_then(|value| value.parse::<f64>().ok());
         self.0.lines().filter(of).filter_map(value).sum()
     }

@@ -8,7 +8,7 @@ use std::{io, path::Path, thread, time::Duration};
 use crate::{
     client::Client,
     fault_disk::{Fault, FaultDisk, On, Rule},
-    faults::demand,
+    faults::ensure,
     random::Random,
     server::Setup,
 };
@@ -36,22 +36,22 @@ pub fn run(setup: &Setup, disk: &FaultDisk, log: &Path, random: &mut Random) -> 
     server.stop()?;
     disk.set(&[Rule::new(On::Read, Fault::Slow(READ))]);
     let (server, banner) = setup.start(2, log)?;
-    demand(banner.warnings.is_empty(), || format!("at the start: {:?}", banner.warnings))?;
+    ensure(banner.warnings.is_empty(), || format!("at the start: {:?}", banner.warnings))?;
     let mut early = 0;
     for key in keys.iter().step_by(OBJECTS / 4) {
         let got = Client::new(setup.listen).request("GET", &format!("/slow/{key}"), b"")?;
-        demand(got.body == key.as_bytes(), || format!("a GET at the start: {}", got.status))?;
+        ensure(got.body == key.as_bytes(), || format!("a GET at the start: {}", got.status))?;
         early += u32::from(is_starting(setup)?);
     }
-    demand(early > 0, || "nothing was read before the index was".to_owned())?;
+    ensure(early > 0, || "nothing was read before the index was".to_owned())?;
     // The connection from before did not survive the restart.
     let mut client = Client::new(setup.listen);
     let put = client.request("PUT", "/slow/written", b"early")?;
-    demand(put.is_success(), || format!("a PUT at the start: {}", put.status))?;
-    demand(!is_starting(setup)?, || "a PUT was answered before all was read".to_owned())?;
+    ensure(put.is_success(), || format!("a PUT at the start: {}", put.status))?;
+    ensure(!is_starting(setup)?, || "a PUT was answered before all was read".to_owned())?;
     disk.set(&[]);
     let got = client.request("GET", "/slow/written", b"")?;
-    demand(got.body == b"early", || format!("what was written at the start: {}", got.status))?;
+    ensure(got.body == b"early", || format!("what was written at the start: {}", got.status))?;
     server.stop()?;
     Ok(format!("{early} of 4 reads were served while the index was read, a write waited for it"))
 }
@@ -60,7 +60,7 @@ fn put_all(setup: &Setup, keys: &[String]) -> io::Result<()> {
     let mut client = Client::new(setup.listen);
     keys.iter().try_for_each(|key| {
         let put = client.request("PUT", &format!("/slow/{key}"), key.as_bytes())?;
-        demand(put.is_success(), || format!("a PUT on a sound disk: {}", put.status))
+        ensure(put.is_success(), || format!("a PUT on a sound disk: {}", put.status))
     })
 }
 

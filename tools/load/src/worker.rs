@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     client::{Client, Response, elements},
-    ledger::{Content, Ledger, Verdict},
+    journal::{Content, Journal, KeyCheck},
     random::Random,
 };
 
@@ -58,13 +58,13 @@ impl Findings {
     }
 }
 
-/// One connection, its keys and its ledger.
+/// One connection, its keys and its journal.
 pub struct Worker {
     number: u64,
     random: Random,
-    ledger: Ledger,
+    journal: Journal,
     buckets: Vec<String>,
-    /// Whether a write that was answered with 503 may have been done all the same, as it can be when devices
+    /// Whether a write that was answered with 503 may have been done nevertheless, as it can be when devices
     /// fail under the server.
     pub failures_leave_open: bool,
 }
@@ -72,11 +72,11 @@ pub struct Worker {
 impl Worker {
     /// The worker of this number, which is part of its keys. `seed` decides its random choices.
     #[must_use]
-    pub fn new(number: u64, seed: u64, ledger: Ledger) -> Self {
+    pub fn new(number: u64, seed: u64, journal: Journal) -> Self {
         Self {
             number,
             random: Random::new(seed ^ (number + 1) << 48),
-            ledger,
+            journal,
             buckets: Vec::new(),
             failures_leave_open: false,
         }
@@ -85,13 +85,13 @@ impl Worker {
     /// Number of operations that were acknowledged so far.
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
-        self.ledger.acknowledged
+        self.journal.acknowledged
     }
 
     /// The keys that hold an object, each with the object's size in bytes. Only an audit knows them for certain, so call
     /// this after one.
     pub fn present(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.ledger.present()
+        self.journal.present()
     }
 
     /// Sends random requests until `stop` is set or the connection breaks.
@@ -153,23 +153,23 @@ impl Worker {
         body: &[u8],
         findings: &mut Findings,
     ) -> io::Result<()> {
-        self.ledger.begin(key, Some(Content::of(body)))?;
+        self.journal.begin(key, Some(Content::of(body)))?;
         let response = client.request("PUT", &format!("/{BUCKET}/{key}"), body)?;
         self.settle(key, &response, findings)
     }
 
     fn delete(&mut self, client: &mut Client, key: &str, findings: &mut Findings) -> io::Result<()> {
-        self.ledger.begin(key, None)?;
+        self.journal.begin(key, None)?;
         let response = client.request("DELETE", &format!("/{BUCKET}/{key}"), b"")?;
         self.settle(key, &response, findings)
     }
 
     fn settle(&mut self, key: &str, response: &Response, findings: &mut Findings) -> io::Result<()> {
         if response.is_success() {
-            return self.ledger.acknowledge(key);
+            return self.journal.acknowledge(key);
         }
         unexpected(response, key, findings);
-        if self.failures_leave_open { self.ledger.leave_open(key) } else { self.ledger.refuse(key) }
+        if self.failures_leave_open { self.journal.leave_open(key) } else { self.journal.refuse(key) }
     }
 
     fn put_parts(
@@ -200,7 +200,7 @@ impl Worker {
             return Ok(());
         }
         complete.push_str("</CompleteMultipartUpload>");
-        self.ledger.begin(key, Some(Content::of(body)))?;
+        self.journal.begin(key, Some(Content::of(body)))?;
         let response =
             client.request("POST", &format!("/{BUCKET}/{key}?uploadId={id}"), complete.as_bytes())?;
         let done = String::from_utf8_lossy(&response.body).contains("CompleteMultipartUploadResult");
@@ -235,10 +235,10 @@ impl Worker {
                 return Ok(());
             }
         };
-        match self.ledger.check(key, found)? {
-            Verdict::Good => {}
-            Verdict::Lost => findings.lost += 1,
-            Verdict::Torn => findings.torn += 1,
+        match self.journal.check(key, found)? {
+            KeyCheck::Good => {}
+            KeyCheck::Lost => findings.lost += 1,
+            KeyCheck::Torn => findings.torn += 1,
         }
         Ok(())
     }
@@ -246,7 +246,7 @@ impl Worker {
     /// Reads back everything this worker ever wrote.
     pub fn audit(&mut self, client: &mut Client) -> Findings {
         let mut findings = Findings::default();
-        let keys: Vec<String> = self.ledger.keys().map(str::to_owned).collect();
+        let keys: Vec<String> = self.journal.keys().map(str::to_owned).collect();
         for key in keys {
             if let Err(error) = self.read(client, &key, &mut findings) {
                 findings.wrong.push(format!("audit of {key}: {error}"));
@@ -266,7 +266,7 @@ impl Worker {
     }
 }
 
-/// Notes an answer that is no success. The server may answer a correct request with 503, or with 507 on a
+/// Notes a response that is no success. The server may answer a correct request with 503, or with 507 on a
 /// full volume; anything else is a finding.
 pub fn unexpected(response: &Response, key: &str, findings: &mut Findings) {
     if matches!(response.status, 503 | 507) {

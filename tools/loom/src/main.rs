@@ -5,7 +5,7 @@
 //! atomics in the place of std's; nothing of them is copied. A model that fails panics; its name was printed
 //! before.
 
-#![allow(dead_code, reason = "a model uses what it is about")]
+#![allow(dead_code, reason = "each model uses only part of the included code")]
 
 mod sync {
     //! The checker's types, under the names by which `shards/runtime/src/sync.rs` exports those of std.
@@ -41,7 +41,7 @@ const MODELS: &[Model] = &[
     ("ring: order, no race, full and empty", ring),
     ("ring: messages left behind are dropped once", ring_dropped),
     ("mesh: a message is received or its receiver is woken", message_or_wake),
-    ("mesh: room is found or its waiter is woken", room_or_wake),
+    ("mesh: a sender finds space or is woken", space_or_wake),
     ("sleep: two wakers, one event, none lost", sleep_or_bell),
     ("mesh and sleep: a message reaches a core that falls asleep", message_to_sleeper),
     ("buffers: returned from two cores, reused without a race", returned_and_reused),
@@ -111,11 +111,11 @@ fn message_or_wake() {
     };
     let found = waits.look_or_arm(TASK, || consumer.pop());
     let woken = sending.join().expect("no panic");
-    assert!(found.is_some() || woken == TASK, "the message lies there and nobody knows");
+    assert!(found.is_some() || woken == TASK, "a message is queued, but the receiver was not woken");
     assert!(found.is_some() || consumer.pop().is_some());
 }
 
-fn room_or_wake() {
+fn space_or_wake() {
     let (producer, consumer) = spsc::spsc(1);
     assert!(producer.push(0).is_ok());
     let waits = Arc::new(WaitWord::default());
@@ -128,18 +128,18 @@ fn room_or_wake() {
     };
     let sent = waits.look_or_arm(TASK, || producer.push(1).ok());
     let (woken, _consumer) = receiving.join().expect("no panic");
-    assert!(sent.is_some() || woken == TASK, "there is room and nobody knows");
+    assert!(sent.is_some() || woken == TASK, "the queue has space, but the sender was not woken");
 }
 
 /// The two flags of `Slot` in `wake.rs` of the runtime, used here as `Slot::wake` and `Slot::try_sleep` use
 /// them.
 #[derive(Default)]
-struct Door {
+struct Parker {
     sleeping: AtomicBool,
     any: AtomicBool,
 }
 
-impl Door {
+impl Parker {
     fn wake(&self) -> bool {
         self.any.store(true, Ordering::Release);
         parking::must_ring(&self.sleeping)
@@ -147,31 +147,31 @@ impl Door {
 }
 
 fn sleep_or_bell() {
-    let door = Arc::new(Door::default());
+    let parker = Arc::new(Parker::default());
     let wakers = [(); 2].map(|()| {
-        let door = door.clone();
-        thread::spawn(move || door.wake())
+        let parker = parker.clone();
+        thread::spawn(move || parker.wake())
     });
-    let asleep = parking::try_sleep(&door.sleeping, &door.any);
-    let events = wakers.map(|waker| waker.join().expect("no panic")).into_iter().filter(|rang| *rang).count();
+    let asleep = parking::try_sleep(&parker.sleeping, &parker.any);
+    let events = wakers.map(|waker| waker.join().expect("no panic")).into_iter().filter(|notified| *notified).count();
     assert!(events <= 1, "one event per sleep");
-    assert!(!asleep || events == 1, "asleep, and nobody rang");
+    assert!(!asleep || events == 1, "the core sleeps without a wake-up event");
 }
 
 fn message_to_sleeper() {
     let (producer, consumer) = spsc::spsc(2);
-    let (waits, door) = (Arc::new(WaitWord::default()), Arc::new(Door::default()));
+    let (waits, parker) = (Arc::new(WaitWord::default()), Arc::new(Parker::default()));
     let sending = {
-        let (waits, door) = (waits.clone(), door.clone());
+        let (waits, parker) = (waits.clone(), parker.clone());
         thread::spawn(move || {
             assert!(producer.push(1).is_ok());
-            waits.take() == TASK && door.wake()
+            waits.take() == TASK && parker.wake()
         })
     };
     let found = waits.look_or_arm(TASK, || consumer.pop()).is_some();
-    let asleep = !found && parking::try_sleep(&door.sleeping, &door.any);
-    let rang = sending.join().expect("no panic");
-    assert!(!asleep || rang, "a message came, and the core sleeps");
+    let asleep = !found && parking::try_sleep(&parker.sleeping, &parker.any);
+    let notified = sending.join().expect("no panic");
+    assert!(!asleep || notified, "a message came, and the core sleeps");
 }
 
 /// Two buffers and the list through which they are returned. The owner of a buffer writes to it

@@ -1,7 +1,7 @@
 //! The client of the HTTP benchmark: keep-alive connections, each of which sends a request, reads
-//! the whole answer, and sends the next request.
+//! the whole response, and sends the next request.
 //!
-//! Invariant: every server under test gets the same load, and each answer is read to its end.
+//! Invariant: every server under test gets the same load, and each response is read to its end.
 //! Measurement code.
 
 use bytes::Bytes;

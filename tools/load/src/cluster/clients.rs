@@ -20,7 +20,7 @@ use std::{
 use super::linearizable::{Call, Operation};
 use crate::{
     client::{Client, Response},
-    ledger::Content,
+    journal::Content,
     options::Options,
     random::Random,
     worker::{BUCKET, Findings, unexpected},
@@ -39,7 +39,7 @@ const SMALL: usize = 7;
 /// Half of the clients abandon a request after this time or after an error, and continue with
 /// another key. The others retry until they succeed, as most SDKs do, so they all end up waiting
 /// for the same few PGs when a node dies.
-const IMPATIENCE: Duration = Duration::from_secs(1);
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// A call that takes longer is reported with all its attempts.
 const LONG_NS: u64 = 15_000_000_000;
 /// Attempts that fail sooner are not reported, because a dead node causes many of them.
@@ -48,14 +48,14 @@ const SOON_NS: u64 = 500_000_000;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The content of a key; `None` when it has no object.
-pub type Held = Option<Content>;
+pub type KeyContent = Option<Content>;
 
 /// The time that a call took, all its attempts together: nanoseconds since the record began.
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
     /// When the first attempt began.
     pub begun: u64,
-    /// When the answer arrived.
+    /// When the response arrived.
     pub ended: u64,
 }
 
@@ -63,7 +63,7 @@ pub struct Wait {
 #[derive(Default)]
 pub struct History {
     /// The operations on each key.
-    pub keys: BTreeMap<String, Vec<Operation<Held>>>,
+    pub keys: BTreeMap<String, Vec<Operation<KeyContent>>>,
     /// Acknowledged writes.
     pub writes: Vec<Wait>,
     /// Completed reads.
@@ -108,7 +108,7 @@ pub struct Caller<'a> {
     /// The node that receives the next request.
     at: usize,
     /// Whether the client retries until it succeeds.
-    is_patient: bool,
+    retries: bool,
     /// The attempts of the present call that failed after [`SOON_NS`], in words.
     failed: Vec<String>,
     random: Random,
@@ -121,30 +121,30 @@ impl<'a> Caller<'a> {
     #[must_use]
     pub fn new(nodes: &[SocketAddr], seed: u64, record: &'a Record) -> Self {
         let nodes = nodes.iter().copied().map(Client::new).collect();
-        Self { nodes, at: 0, is_patient: true, failed: Vec::new(), random: Random::new(seed), record }
+        Self { nodes, at: 0, retries: true, failed: Vec::new(), random: Random::new(seed), record }
     }
 
     /// Lets the client give up early.
     #[must_use]
-    pub fn impatient(self) -> Self {
-        let nodes = self.nodes.into_iter().map(|node| node.within(IMPATIENCE)).collect();
-        Self { nodes, is_patient: false, ..self }
+    pub fn without_retries(self) -> Self {
+        let nodes = self.nodes.into_iter().map(|node| node.within(ABANDON_TIMEOUT)).collect();
+        Self { nodes, retries: false, ..self }
     }
 
     /// Sends random requests until `stop` is set.
     pub fn load(&mut self, stop: &AtomicBool) {
         while !stop.load(Ordering::SeqCst) {
-            let (is_patient, is_first) = (self.is_patient, Cell::new(true));
-            let goes_on = || !stop.load(Ordering::SeqCst) && (is_first.replace(false) || is_patient);
+            let (retries, is_first) = (self.retries, Cell::new(true));
+            let should_try = || !stop.load(Ordering::SeqCst) && (is_first.replace(false) || retries);
             let keys = if self.random.below(2) == 0 { HOT_KEYS } else { KEYS };
             let key = format!("k{}", self.random.below(keys));
             match self.random.below(100) {
-                0..45 => drop(self.read(&key, &goes_on)),
-                45..55 => self.write(&key, None, &goes_on),
+                0..45 => drop(self.read(&key, &should_try)),
+                45..55 => self.write(&key, None, &should_try),
                 _ => {
                     let sizes = self.record.sizes;
                     let bytes = sizes[self.random.below(sizes.len() as u64) as usize];
-                    self.write(&key, Some(bytes), &goes_on);
+                    self.write(&key, Some(bytes), &should_try);
                 }
             }
             if self.random.below(20) == 0 {
@@ -156,10 +156,10 @@ impl<'a> Caller<'a> {
 
     /// Writes a new body of `bytes` bytes, or deletes the object. Retries until a node acknowledges
     /// or `should_try` returns false.
-    fn write(&mut self, key: &str, bytes: Option<usize>, goes_on: &dyn Fn() -> bool) {
+    fn write(&mut self, key: &str, bytes: Option<usize>, should_try: &dyn Fn() -> bool) {
         let first = self.record.now();
         self.failed.clear();
-        while goes_on() {
+        while should_try() {
             // Each attempt has a different body, so that a read identifies the attempt that it
             // sees.
             let body = bytes.map(|bytes| self.random.bytes(bytes));
@@ -184,16 +184,16 @@ impl<'a> Caller<'a> {
 
     /// Reads a key, retrying until a node responds or `should_try` returns false. Returns `None`
     /// without a response.
-    pub fn read(&mut self, key: &str, goes_on: &dyn Fn() -> bool) -> Option<Held> {
+    pub fn read(&mut self, key: &str, should_try: &dyn Fn() -> bool) -> Option<KeyContent> {
         let first = self.record.now();
         self.failed.clear();
-        while goes_on() {
+        while should_try() {
             let begun = self.record.now();
             let outcome = self.ask("GET", key, b"");
             let ended = self.record.now();
             let held = match &outcome {
-                Ok(answer) if answer.status == 200 => Some(Content::of(&answer.body)),
-                Ok(answer) if is_no_key(answer) => None,
+                Ok(response) if response.status == 200 => Some(Content::of(&response.body)),
+                Ok(response) if is_no_key(response) => None,
                 _ => {
                     self.turn(key, begun, outcome);
                     continue;
@@ -235,19 +235,19 @@ impl<'a> Caller<'a> {
         let took = self.record.now() - begun;
         if took >= SOON_NS {
             let why = match &outcome {
-                Ok(answer) => answer.status.to_string(),
+                Ok(response) => response.status.to_string(),
                 Err(error) => error.kind().to_string(),
             };
             self.failed.push(format!("node {} {:.1} s {why}", self.at + 1, took as f64 / 1e9));
         }
-        if let Ok(answer) = outcome {
-            unexpected(&answer, key, &mut self.record.history().findings);
+        if let Ok(response) = outcome {
+            unexpected(&response, key, &mut self.record.history().findings);
         }
         self.at = (self.at + 1) % self.nodes.len();
         thread::sleep(PAUSE);
     }
 }
 
-fn is_no_key(answer: &Response) -> bool {
-    answer.status == 404 && answer.body.windows(9).any(|word| word == b"NoSuchKey")
+fn is_no_key(response: &Response) -> bool {
+    response.status == 404 && response.body.windows(9).any(|word| word == b"NoSuchKey")
 }

@@ -7,10 +7,10 @@
 use std::{io, path::Path};
 
 use super::{
-    distance,
-    nodes::{Nodes, Place},
+    harness::Report,
+    latency,
+    nodes::{NodeAddress, Nodes},
     rounds::{ROUNDS, Round, form_with_one_primary, median, round, start_alone},
-    trial::Report,
 };
 use crate::{options::Options, percentile::percentile, server::Server};
 
@@ -23,13 +23,13 @@ const COMPARED_ROUNDS: usize = 30;
 /// The commands `cluster --cost [--before PATH]` and `cluster --far`. Returns true.
 ///
 /// # Errors
-/// When a server does not start or refuses a request, and those of [`distance::tell`].
+/// When a server does not start or refuses a request, and those of [`latency::measure`].
 pub fn run(options: &Options) -> io::Result<bool> {
     let (home, mut report) = (options.data.join(format!("cluster-cost-{}", options.seed)), Report::default());
     std::fs::create_dir_all(&home)?;
     match &options.before {
         Some(before) => compare([before, before, &options.binary], &home, &mut report)?,
-        None if options.is_far => distance::tell(options, &home, &mut report)?,
+        None if options.is_far => latency::measure(options, &home, &mut report)?,
         None => in_cluster(options, &home, &mut report)?,
     }
     std::fs::write(home.with_extension("txt"), report.text())?;
@@ -39,7 +39,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
 
 /// Writes through the one node that is the primary of all placement groups, in turn with a server on its own.
 fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
-    let places = (1..=3).map(Place::on_loopback).collect::<io::Result<_>>()?;
+    let places = (1..=3).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
     let mut nodes = form_with_one_primary(Nodes::new(options, home, places), report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
     let servers: Vec<&Server> = nodes.servers().collect();
@@ -50,8 +50,8 @@ fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result
             one.push(round("PUT", at, connections, &[&alone])?);
         }
         let us = |rounds: &[Round], of: &dyn Fn(&Round) -> u64| median(rounds, of) as f64 / 1e3;
-        report.say(&format!(
-            "{connections:>3} connections: processor time of a backup {:.1} us, of the primary {:.1}, alone {:.1}; p50 {:.0} us, alone {:.0}; {} a second, alone {}",
+        report.line(&format!(
+            "{connections:>3} connections: CPU time of a replica {:.1} us, of the primary {:.1}, alone {:.1}; p50 {:.0} us, alone {:.0}; {} a second, alone {}",
             us(&three, &|round| (round.cpu_ns[1] + round.cpu_ns[2]) / 2),
             us(&three, &|round| round.cpu_ns[0]),
             us(&one, &|round| round.cpu_ns[0]),
@@ -77,14 +77,14 @@ fn compare(programs: [&Path; 3], home: &Path, report: &mut Report) -> io::Result
                 let (server, at) = &servers[turn];
                 ns[turn] = round(method, *at, COMPARED_CONNECTIONS, &[server])?.cpu_ns[0];
             }
-            report.say(&format!("{method} {nth:>2}: before {} and {} ns, now {}", ns[0], ns[1], ns[2]));
+            report.line(&format!("{method} {nth:>2}: before {} and {} ns, now {}", ns[0], ns[1], ns[2]));
             same.push(1_000 * ns[1] / ns[0]);
             other.push(1_000 * ns[2] / ns[0]);
         }
         for (what, mut ratios) in [("before against before", same), ("now against before", other)] {
             let [low, middle, high] =
                 [250, 500, 750].map(|permille| percentile(&mut ratios, permille).unwrap_or(0) as f64 / 1e3);
-            report.say(&format!("{method}, {what}: median {middle:.3}, quartiles {low:.3} to {high:.3}"));
+            report.line(&format!("{method}, {what}: median {middle:.3}, quartiles {low:.3} to {high:.3}"));
         }
     }
     servers.into_iter().try_for_each(|(server, _)| server.stop())

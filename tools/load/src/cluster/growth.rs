@@ -14,11 +14,11 @@ use std::{
 
 use super::{
     clients::Record,
-    nodes::{Nodes, Place},
-    trial::{Report, end, under_load, waits},
+    harness::{Report, end, under_load, waits},
+    nodes::{NodeAddress, Nodes},
 };
 use crate::{
-    client::Client, faults::demand, options::Options, random::Random, server::Setup, worker::BUCKET,
+    client::Client, faults::ensure, options::Options, random::Random, server::Setup, worker::BUCKET,
 };
 
 /// The bucket of the objects that are there before.
@@ -30,7 +30,7 @@ const LARGE_EVERY: u64 = 200;
 /// Duration of the baseline load before the cluster changes.
 const USUAL: Duration = Duration::from_secs(20);
 /// Between two groups that move nothing may move for less than this.
-const CALM: Duration = Duration::from_secs(3);
+const STABLE_PERIOD: Duration = Duration::from_secs(3);
 /// Longest time until all copies are complete.
 const COPIES_MAX: Duration = Duration::from_secs(3_600);
 
@@ -41,10 +41,10 @@ const COPIES_MAX: Duration = Duration::from_secs(3_600);
 pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("cluster-grows-{}", options.seed));
     std::fs::create_dir_all(&home)?;
-    let places = (1..=4).map(Place::on_loopback).collect::<io::Result<_>>()?;
+    let places = (1..=4).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
     let mut nodes = Nodes::new(options, &home, places);
     let (record, mut report, count) = (Record::new(options), Report::default(), options.objects);
-    report.say(&format!("cluster: seed {}, {count} objects, {}", options.seed, options.binary.display()));
+    report.line(&format!("cluster: seed {}, {count} objects, {}", options.seed, options.binary.display()));
     fill(&nodes.alone(0), &home, count, &mut report)?;
     nodes.found_by_first();
     nodes.start(0)?;
@@ -59,7 +59,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
             Ok(())
         })?;
         let waited = waits(&record.history().writes[before..]);
-        report.say(&format!(
+        report.line(&format!(
             "{what:<22} {:.0} s; writes {waited}; memory {} MiB",
             took.as_secs_f64(),
             nodes.peak_kib() >> 10
@@ -82,9 +82,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
         nodes.wait_for_end(1)?;
         complete(nodes, 3)
     })?;
-    compare(&nodes.living(), count, "all nodes", &mut report)?;
+    compare(&nodes.live_nodes(), count, "all nodes", &mut report)?;
     nodes.kill(0)?;
-    compare(&nodes.living(), count, "nodes that got copies", &mut report)?;
+    compare(&nodes.live_nodes(), count, "nodes that got copies", &mut report)?;
     nodes.start(0)?;
     nodes.wait(0)?;
     let is_good = end(&mut nodes, &record, &home, &mut report)?;
@@ -135,13 +135,13 @@ fn fill(setup: &Setup, home: &Path, count: u64, report: &mut Report) -> io::Resu
     let begun = Instant::now();
     for bucket in [OLD, BUCKET] {
         let made = Client::new(setup.listen).request("PUT", &format!("/{bucket}"), b"")?;
-        demand(made.is_success(), || format!("the bucket {bucket} was not made: {}", made.status))?;
+        ensure(made.is_success(), || format!("the bucket {bucket} was not made: {}", made.status))?;
     }
     for_each(&[setup.listen], count, |client, nth| {
-        let answer = client.request("PUT", &key(nth), &body(nth))?;
-        demand(answer.is_success(), || format!("object {nth}: {}", answer.status))
+        let response = client.request("PUT", &key(nth), &body(nth))?;
+        ensure(response.is_success(), || format!("object {nth}: {}", response.status))
     })?;
-    report.say(&format!("filled                 {:.0} s", begun.elapsed().as_secs_f64()));
+    report.line(&format!("filled                 {:.0} s", begun.elapsed().as_secs_f64()));
     server.stop()
 }
 
@@ -152,11 +152,11 @@ fn compare(endpoints: &[SocketAddr], count: u64, at: &str, report: &mut Report) 
         let until = Instant::now() + Duration::from_secs(60);
         loop {
             match client.request("GET", &key(nth), b"") {
-                Ok(answer) if answer.is_success() => {
-                    return demand(answer.body == body(nth), || format!("object {nth} has other bytes"));
+                Ok(response) if response.is_success() => {
+                    return ensure(response.body == body(nth), || format!("object {nth} has other bytes"));
                 }
-                Ok(answer) if answer.status != 503 => {
-                    return Err(io::Error::other(format!("object {nth}: {}", answer.status)));
+                Ok(response) if response.status != 503 => {
+                    return Err(io::Error::other(format!("object {nth}: {}", response.status)));
                 }
                 other if Instant::now() > until => {
                     return Err(io::Error::other(format!("object {nth}: {other:?}")));
@@ -165,7 +165,7 @@ fn compare(endpoints: &[SocketAddr], count: u64, at: &str, report: &mut Report) 
             }
         }
     })?;
-    report.say(&format!(
+    report.line(&format!(
         "{count} objects compared at {at}: all as put, {:.0} s",
         begun.elapsed().as_secs_f64()
     ));
@@ -182,10 +182,10 @@ fn complete(nodes: &mut Nodes, count: usize) -> io::Result<()> {
         if !(is_balanced && status.count_nodes(|node| node.is_up) == count && status.replicas_missing == 0) {
             since = Instant::now();
         }
-        if since.elapsed() >= CALM {
+        if since.elapsed() >= STABLE_PERIOD {
             return Ok(());
         }
-        demand(begun.elapsed() < COPIES_MAX, || format!("replicas are missing: {status:?}"))?;
+        ensure(begun.elapsed() < COPIES_MAX, || format!("replicas are missing: {status:?}"))?;
         thread::sleep(Duration::from_millis(500));
     }
 }

@@ -151,12 +151,12 @@ mod tests {
         let stale = [write(0, 1, 1), write(2, 3, 2), read(4, 5, 2), read(6, 7, 1)];
         assert_eq!(check(0, &stale), Err(6));
         let back = [write(0, 10, 1), read(1, 2, 1), read(3, 4, 0)];
-        assert_eq!(check(0, &back), Err(3), "whoever has read a write is not to see what was before");
+        assert_eq!(check(0, &back), Err(3), "a read must not return an older value than an earlier read");
         assert_eq!(check(0, &[read(0, 1, 7)]), Err(0), "never written");
     }
 
     #[test]
-    fn calls_at_the_same_time_have_any_order() {
+    fn concurrent_calls_may_take_any_order() {
         for last in [1, 2] {
             assert_eq!(check(0, &[write(0, 9, 1), write(1, 8, 2), read(10, 11, last)]), Ok(()));
         }
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_write_shows_once_or_never() {
+    fn unacknowledged_write_applies_at_most_once() {
         let late = [open(0, 1), write(2, 3, 2), read(4, 5, 2), read(6, 7, 1)];
         assert_eq!(check(0, &late[..3]), Ok(()));
         assert_eq!(check(0, &late), Ok(()), "late");

@@ -4,10 +4,12 @@
 //! Invariant: passes only when every acknowledged write is readable through every node and every
 //! history is linearizable. It observes the nodes only from outside.
 
+mod checker;
 mod clients;
 mod cost;
-mod distance;
 mod growth;
+mod harness;
+mod latency;
 mod linearizable;
 mod network;
 mod nodes;
@@ -15,8 +17,6 @@ mod outages;
 mod relay;
 mod rounds;
 mod slow;
-mod trial;
-mod verdict;
 
 use std::{
     io,
@@ -27,14 +27,14 @@ use std::{
 
 use self::{
     clients::Record,
+    harness::{Report, end, form, under_load, waits},
     network::Network,
-    nodes::{Nodes, Place},
-    trial::{Report, end, form, under_load, waits},
+    nodes::{NodeAddress, Nodes},
 };
 use crate::{options::Options, random::Random};
 
 /// Time between two outages, milliseconds.
-const CALM_MS: std::ops::Range<u64> = 2_000..6_000;
+const PAUSE_MS: std::ops::Range<u64> = 2_000..6_000;
 
 /// The command `cluster [--nodes N] [--kills N | --cuts N | --slow | --grow | --cost | --far]`. Returns whether nothing was found to be wrong.
 ///
@@ -44,7 +44,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     if options.has_slow_member {
         return slow::run(options);
     }
-    if options.tells_cost || options.is_far {
+    if options.measures_cost || options.is_far {
         return cost::run(options);
     }
     if options.grows {
@@ -62,11 +62,11 @@ pub fn run(options: &Options) -> io::Result<bool> {
     };
     let places = match &network {
         Some(network) => network.places(),
-        None => (1..=count).map(Place::on_loopback).collect::<io::Result<_>>()?,
+        None => (1..=count).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?,
     };
     std::fs::create_dir_all(&home)?;
     let mut nodes = Nodes::new(options, &home, places);
-    let is_good = one_trial(options, plan, &mut nodes, network.as_ref(), &home)?;
+    let is_good = run_outages(options, plan, &mut nodes, network.as_ref(), &home)?;
     if is_good {
         std::fs::remove_dir_all(&home)?;
     } else {
@@ -75,8 +75,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
     Ok(is_good)
 }
 
-/// Lets as many outages happen under load as are wanted: cuts when there is a network for them, and kills otherwise.
-fn one_trial(
+/// Injects the wanted number of outages under load: partitions if there is a `network`, else kills.
+fn run_outages(
     options: &Options,
     (wanted, kind): (u64, &str),
     nodes: &mut Nodes,
@@ -86,17 +86,17 @@ fn one_trial(
     let (seed, mut report, record) = (options.seed, Report::default(), Record::new(options));
     let binary = options.binary.display();
     let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    report.say(&format!(
+    report.line(&format!(
         "cluster: seed {seed}, {} nodes, {wanted} {kind}s, {binary}, begun {unix_s}",
         nodes.count()
     ));
     form(nodes, &mut report)?;
     let (mut random, mut done) = (Random::new(seed), 0);
-    let calm = |random: &mut Random| {
-        thread::sleep(Duration::from_millis(CALM_MS.start + random.below(CALM_MS.end - CALM_MS.start)));
+    let pause = |random: &mut Random| {
+        thread::sleep(Duration::from_millis(PAUSE_MS.start + random.below(PAUSE_MS.end - PAUSE_MS.start)));
     };
     let driven = under_load(nodes, &record, seed, |nodes| {
-        calm(&mut random);
+        pause(&mut random);
         while done < wanted {
             let begun = record.now();
             let outage = match network {
@@ -104,18 +104,18 @@ fn one_trial(
                 None => outages::kill(nodes, &mut random)?,
             };
             done += outage.count;
-            calm(&mut random);
+            pause(&mut random);
             let history = record.history();
             let since = history.writes.partition_point(|wait| wait.ended < begun);
             let (at, waited) = (begun as f64 / 1e9, waits(&history.writes[since..]));
             let (what, mib) = (outage.what, nodes.peak_kib() >> 10);
-            report.say(&format!("{kind} {done:<8} at {at:.1} s: {what}; writes {waited}; memory {mib} MiB"));
+            report.line(&format!("{kind} {done:<8} at {at:.1} s: {what}; writes {waited}; memory {mib} MiB"));
         }
         Ok(())
     });
     record.history().findings.wrong.extend(driven.err().map(|error| error.to_string()));
     let is_good = end(nodes, &record, home, &mut report)?;
-    report.say(&format!("outages       {done} {kind}s under load"));
+    report.line(&format!("outages       {done} {kind}s under load"));
     std::fs::write(home.with_extension("txt"), report.text())?;
     Ok(is_good)
 }

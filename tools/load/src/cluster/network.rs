@@ -19,7 +19,7 @@ use std::{
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::{nodes::Place, relay::Relay};
+use super::{nodes::NodeAddress, relay::Relay};
 
 /// The address of the clients.
 pub const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
@@ -75,11 +75,11 @@ impl Network {
 
     /// The places of the nodes.
     #[must_use]
-    pub fn places(&self) -> Vec<Place> {
+    pub fn places(&self) -> Vec<NodeAddress> {
         let place = |(nth, name): (usize, &String)| {
             let port = |port| SocketAddr::from((address(nth), port));
             let through = vec!["nsenter".to_owned(), format!("--net=/run/netns/{name}")];
-            Place { listen: port(9000), admin: port(8080), links: port(7000), through }
+            NodeAddress { listen: port(9000), admin: port(8080), links: port(7000), through }
         };
         self.names[1..].iter().enumerate().map(place).collect()
     }
@@ -91,7 +91,7 @@ impl Network {
     pub fn lead_through(&self, relay: &Relay) -> io::Result<()> {
         let mut rules =
             "add table ip far ; add chain ip far output { type nat hook output priority 0 ; }".to_owned();
-        for Place { links, .. } in self.places() {
+        for NodeAddress { links, .. } in self.places() {
             let (ip, port, instead) = (links.ip(), links.port(), relay.open(CLIENTS, links)?);
             rules += &format!(" ; add rule ip far output ip daddr {ip} tcp dport {port} dnat to {instead}");
         }
@@ -135,6 +135,10 @@ impl Drop for Network {
 
 fn run(program: &str, words: &str) -> io::Result<()> {
     let output = Command::new(program).args(words.split(' ')).output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    if output.status.success() { Ok(()) } else { Err(io::Error::other(format!("{program} {words}: {said}"))) }
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("{program} {words}: {stderr}")))
+    }
 }

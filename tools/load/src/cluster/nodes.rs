@@ -16,7 +16,7 @@ use stria_admin::cluster::{ClusterStatus, ObjectPlacement};
 
 use crate::{
     client::{ACCESS_KEY, Client, SECRET_KEY},
-    faults::demand,
+    faults::ensure,
     limits::BUDGET,
     options::Options,
     server::{Server, Setup, free_ports},
@@ -33,7 +33,7 @@ const LEAVE_MAX: Duration = Duration::from_secs(3_600);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Where a node is reached.
-pub struct Place {
+pub struct NodeAddress {
     /// Address of the S3 port.
     pub listen: SocketAddr,
     /// Address of the admin port.
@@ -44,7 +44,7 @@ pub struct Place {
     pub through: Vec<String>,
 }
 
-impl Place {
+impl NodeAddress {
     /// A place on this machine's loopback for the node of this number. Each node has an address of its own: the kernel gives
     /// the ports of a dead node to no client then.
     ///
@@ -73,9 +73,9 @@ pub struct Nodes {
 impl Nodes {
     /// Prepares nodes at these addresses, with their data and logs in `home`.
     #[must_use]
-    pub fn new(options: &Options, home: &Path, places: Vec<Place>) -> Self {
+    pub fn new(options: &Options, home: &Path, places: Vec<NodeAddress>) -> Self {
         let seeds = places.iter().map(|place| place.links.to_string()).collect::<Vec<_>>().join(",");
-        let node = |(place, id): (Place, u8)| {
+        let node = |(place, id): (NodeAddress, u8)| {
             let (number, links) = (id.to_string(), place.links.to_string());
             let flags = ["--memory", BUDGET, "--node-id", &number, "--node-listen", &links];
             let flags = flags.into_iter().chain(["--seeds", &seeds, "--cluster-secret", SECRET]);
@@ -116,7 +116,7 @@ impl Nodes {
         command.args(["--admin-listen", &by.admin.to_string()]);
         command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
         let output = command.output()?;
-        demand(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())
+        ensure(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
     /// Lets the first node have its data in another folder.
@@ -138,7 +138,7 @@ impl Nodes {
 
     /// Where clients reach the nodes that run.
     #[must_use]
-    pub fn living(&self) -> Vec<SocketAddr> {
+    pub fn live_nodes(&self) -> Vec<SocketAddr> {
         self.nodes.iter().filter(|node| node.server.is_some()).map(|node| node.setup.listen).collect()
     }
 
@@ -161,7 +161,7 @@ impl Nodes {
     pub fn wait_for_end(&mut self, nth: usize) -> io::Result<()> {
         let begun = Instant::now();
         while self.nodes[nth].server.as_mut().is_some_and(Server::is_alive) {
-            demand(begun.elapsed() < LEAVE_MAX, || format!("node {} stays", nth + 1))?;
+            ensure(begun.elapsed() < LEAVE_MAX, || format!("node {} stays", nth + 1))?;
             thread::sleep(POLL);
         }
         self.nodes[nth].server = None;
@@ -173,18 +173,19 @@ impl Nodes {
     /// # Errors
     /// When the node does not respond.
     pub fn status(&self, nth: usize) -> io::Result<ClusterStatus> {
-        let answer = Client::of_admin(self.nodes[nth].setup.admin).request("GET", "/cluster/status", b"")?;
-        Ok(serde_json::from_slice(&answer.body)?)
+        let response =
+            Client::of_admin(self.nodes[nth].setup.admin).request("GET", "/cluster/status", b"")?;
+        Ok(serde_json::from_slice(&response.body)?)
     }
 
     /// Waits until so many nodes are the primary of no placement group.
     ///
     /// # Errors
     /// When that takes longer than [`START_MAX`].
-    pub fn wait_for_backups(&self, count: usize) -> io::Result<()> {
+    pub fn wait_for_replicas(&self, count: usize) -> io::Result<()> {
         let begun = Instant::now();
         while self.status(0)?.count_nodes(|node| node.primary_pgs == 0) < count {
-            demand(begun.elapsed() < START_MAX, || "nodes stay primaries".to_owned())?;
+            ensure(begun.elapsed() < START_MAX, || "nodes stay primaries".to_owned())?;
             thread::sleep(10 * POLL);
         }
         Ok(())
@@ -220,13 +221,13 @@ impl Nodes {
         let (begun, node) = (Instant::now(), &mut self.nodes[nth]);
         let server = node.server.as_mut().expect("started");
         let mut client = Client::new(node.setup.listen);
-        while !client.request("GET", "/-/health", b"").is_ok_and(|answer| answer.is_success()) {
-            demand(server.is_alive(), || format!("node {} ended at its start", nth + 1))?;
-            demand(begun.elapsed() < START_MAX, || format!("node {} does not serve", nth + 1))?;
+        while !client.request("GET", "/-/health", b"").is_ok_and(|response| response.is_success()) {
+            ensure(server.is_alive(), || format!("node {} ended at its start", nth + 1))?;
+            ensure(begun.elapsed() < START_MAX, || format!("node {} does not serve", nth + 1))?;
             thread::sleep(POLL);
         }
         let warnings = server.wait_until_ready()?.warnings;
-        demand(warnings.is_empty(), || format!("node {}: {warnings:?}", nth + 1))
+        ensure(warnings.is_empty(), || format!("node {}: {warnings:?}", nth + 1))
     }
 
     /// Kills a node with SIGKILL.
@@ -272,8 +273,9 @@ impl Nodes {
             for (path, name) in
                 [("/cluster/status", "status"), ("/metrics", "metrics"), ("/health", "health")]
             {
-                let answer = Client::of_admin(node.setup.admin).request("GET", path, b"");
-                let page = answer.map_or_else(|error| error.to_string().into_bytes(), |answer| answer.body);
+                let response = Client::of_admin(node.setup.admin).request("GET", path, b"");
+                let page =
+                    response.map_or_else(|error| error.to_string().into_bytes(), |response| response.body);
                 let _ = std::fs::write(home.join(format!("node-{id}-{name}.txt")), page);
             }
         }

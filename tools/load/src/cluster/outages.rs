@@ -19,7 +19,7 @@ const CUT_MS_MAX: u64 = 20_000;
 /// A node that is killed while it starts lives at most so long.
 const START_MS_MAX: u64 = 500;
 /// No takeover is over sooner than this after a death.
-const TAKEOVER_MIN: Duration = Duration::from_secs(1);
+const FAILOVER_MIN: Duration = Duration::from_secs(1);
 /// Number of keys that are read while one node is dead, and the pause between two reads of each.
 const WATCHED_KEYS: usize = 16;
 const WATCH_PAUSE_MS: u64 = 50;
@@ -72,24 +72,24 @@ pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
         }
     }
     dead.iter().try_for_each(|(_, nth)| nodes.wait(*nth))?;
-    let told = |(after_ms, nth): &(u64, usize)| {
+    let describe = |(after_ms, nth): &(u64, usize)| {
         format!("{} dead for {:.1} s", name(*nth, leader), *after_ms as f64 / 1e3)
     };
-    Ok(Outage { what: dead.iter().map(told).collect::<Vec<_>>().join(", ") + &reads, count: kills })
+    Ok(Outage { what: dead.iter().map(describe).collect::<Vec<_>>().join(", ") + &reads, count: kills })
 }
 
 /// Reads keys repeatedly and independently while the node `dead` is down, but only keys with
 /// another primary. Reports how many never waited for a failover, and their maximum latency.
 fn watch_reads(nodes: &Nodes, dead: usize, time: Duration) -> String {
-    let (begun, at) = (Instant::now(), nodes.living()[0]);
+    let (begun, at) = (Instant::now(), nodes.live_nodes()[0]);
     let of_others = |key: &usize| nodes.primary_of(&format!("k{key}")) != Some(dead);
     let keys: Vec<usize> = (0..WATCHED_KEYS).filter(of_others).collect();
     let longest_wait = |key: usize| {
-        let (mut client, mut longest) = (Client::new(at).within(TAKEOVER_MIN), Duration::ZERO);
-        while begun.elapsed() + TAKEOVER_MIN < time {
+        let (mut client, mut longest) = (Client::new(at).within(FAILOVER_MIN), Duration::ZERO);
+        while begun.elapsed() + FAILOVER_MIN < time {
             let asked = Instant::now();
-            let answer = client.request("GET", &format!("/{BUCKET}/k{key}"), b"").ok()?;
-            [200, 404].contains(&answer.status).then_some(())?;
+            let response = client.request("GET", &format!("/{BUCKET}/k{key}"), b"").ok()?;
+            [200, 404].contains(&response.status).then_some(())?;
             longest = longest.max(asked.elapsed());
             pause(WATCH_PAUSE_MS);
         }
@@ -101,7 +101,7 @@ fn watch_reads(nodes: &Nodes, dead: usize, time: Duration) -> String {
     });
     match served.iter().max().map(Duration::as_millis) {
         _ if keys.is_empty() => "; it was the primary of all watched keys".to_owned(),
-        _ if time <= TAKEOVER_MIN => String::new(),
+        _ if time <= FAILOVER_MIN => String::new(),
         longest => {
             let (served, keys, ms) = (served.len(), keys.len(), longest.unwrap_or(0));
             format!("; {served} of {keys} keys of other primaries read throughout, within {ms} ms")

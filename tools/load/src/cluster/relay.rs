@@ -53,7 +53,7 @@ impl Relay {
 
     fn pass(&self, mut from: TcpStream, mut to: TcpStream) -> io::Result<()> {
         to.set_nodelay(true)?;
-        let ((sent, under_way), one_way_us) = (mpsc::channel(), self.one_way_us.clone());
+        let ((sent, in_flight), one_way_us) = (mpsc::channel(), self.one_way_us.clone());
         thread::spawn(move || {
             let mut piece = vec![0; PIECE_BYTES];
             while let Ok(bytes @ 1..) = from.read(&mut piece) {
@@ -64,7 +64,7 @@ impl Relay {
             }
         });
         thread::spawn(move || {
-            let _ = under_way.into_iter().try_for_each(|(due, piece): (Instant, Vec<u8>)| {
+            let _ = in_flight.into_iter().try_for_each(|(due, piece): (Instant, Vec<u8>)| {
                 thread::sleep(due.saturating_duration_since(Instant::now()));
                 to.write_all(&piece)
             });

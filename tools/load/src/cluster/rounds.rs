@@ -11,12 +11,12 @@ use std::{
 };
 
 use super::{
+    harness::{Report, form},
     nodes::Nodes,
-    trial::{Report, form},
 };
 use crate::{
     client::Client,
-    faults::demand,
+    faults::ensure,
     percentile::percentile,
     server::{Server, Setup},
     worker::BUCKET,
@@ -45,7 +45,7 @@ pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<No
     let mut nodes = nodes.with_cores(1);
     form(&mut nodes, report)?;
     (2..=3).try_for_each(|node| nodes.order("drain", node))?;
-    nodes.wait_for_backups(2)?;
+    nodes.wait_for_replicas(2)?;
     Ok(nodes)
 }
 
@@ -54,7 +54,7 @@ pub fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAdd
     let setup = Setup { flags: ["--memory", "1G"].map(str::to_owned).to_vec(), ..Setup::new(program, data)? };
     let (server, _) = setup.start(1, &data.with_extension("log"))?;
     let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
-    demand(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+    ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
     Ok((server, setup.listen))
 }
 
@@ -73,8 +73,8 @@ pub fn round(method: &str, at: SocketAddr, connections: usize, watched: &[&Serve
         // Every key that is read has been written before.
         while begun.elapsed() < ROUND || (waits.len() as u64) < KEYS {
             let (key, asked) = (waits.len() as u64 % KEYS, Instant::now());
-            let answer = client.request(method, &format!("/{BUCKET}/{connection}-{key}"), body)?;
-            demand(answer.is_success(), || format!("{method}: {}", answer.status))?;
+            let response = client.request(method, &format!("/{BUCKET}/{connection}-{key}"), body)?;
+            ensure(response.is_success(), || format!("{method}: {}", response.status))?;
             waits.push(asked.elapsed().as_nanos() as u64);
         }
         Ok(waits)

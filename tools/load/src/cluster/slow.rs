@@ -10,12 +10,12 @@ use std::{
 
 use super::{
     clients::Record,
-    nodes::{Nodes, Place},
-    trial::{Report, end, form, under_load, waits},
+    harness::{Report, end, form, under_load, waits},
+    nodes::{NodeAddress, Nodes},
 };
 use crate::{
     fault_disk::{Fault, On, Rule},
-    faults::{demand, on_fault_disk},
+    faults::{ensure, on_fault_disk},
     options::Options,
 };
 
@@ -30,28 +30,28 @@ const PHASE: Duration = Duration::from_secs(30);
 /// # Errors
 /// When the cluster does not form, or a check failed; the lines before say which.
 pub fn run(options: &Options) -> io::Result<bool> {
-    on_fault_disk(options, "a slow member of a cluster", |home, disk| {
-        let places = (1..=options.nodes.max(3)).map(Place::on_loopback).collect::<io::Result<_>>()?;
+    on_fault_disk(options, "a slow replica", |home, disk| {
+        let places = (1..=options.nodes.max(3)).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
         let mut nodes = Nodes::new(options, home, places);
         nodes.move_first(home.join("data"));
         let (record, mut report) = (Record::new(options), Report::default());
-        report.say(&format!("cluster: seed {}, node 1 slow, {}", options.seed, options.binary.display()));
+        report.line(&format!("cluster: seed {}, node 1 slow, {}", options.seed, options.binary.display()));
         form(&mut nodes, &mut report)?;
         under_load(&mut nodes, &record, options.seed, |nodes| {
-            let mut tell = |what: &str, wait: &dyn Fn() -> io::Result<()>| {
+            let mut measure = |what: &str, wait: &dyn Fn() -> io::Result<()>| {
                 let (before, begun) = (record.history().writes.len(), Instant::now());
                 wait()?;
                 let (history, seconds) = (record.history(), begun.elapsed().as_secs_f64());
                 let (count, waited) = (history.writes.len() - before, waits(&history.writes[before..]));
-                report.say(&format!("{what:<28} {seconds:>4.1} s, {count:>6} writes; {waited}"));
+                report.line(&format!("{what:<28} {seconds:>4.1} s, {count:>6} writes; {waited}"));
                 io::Result::Ok(())
             };
             for (nth, ms) in CALLS_MS.into_iter().enumerate() {
                 disk.set(&[Rule::new(On::Any, Fault::Slow(Duration::from_millis(ms)))]);
                 if nth == 1 {
-                    tell("until it is primary of none", &|| nodes.wait_for_backups(1))?;
+                    measure("until it is primary of none", &|| nodes.wait_for_replicas(1))?;
                 }
-                tell(&format!("{ms} ms a call"), &|| {
+                measure(&format!("{ms} ms a call"), &|| {
                     thread::sleep(PHASE);
                     Ok(())
                 })?;
@@ -59,7 +59,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
             disk.set(&[]);
             Ok(())
         })?;
-        demand(end(&mut nodes, &record, home, &mut report)?, || "see above".to_owned())?;
+        ensure(end(&mut nodes, &record, home, &mut report)?, || "see above".to_owned())?;
         std::fs::write(options.data.join(format!("cluster-slow-{}.txt", options.seed)), report.text())?;
         Ok("served and kept to its memory".to_owned())
     })?;

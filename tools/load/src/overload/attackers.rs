@@ -82,7 +82,7 @@ pub const ATTACKS: &[Attack] = &[
         trickles: true,
     },
     Attack {
-        name: "large bodies of nobody",
+        name: "large unauthenticated bodies",
         first: |_| {
             let kind = "content-type: application/x-www-form-urlencoded; charset=utf-8";
             let head = format!("POST / HTTP/1.1\r\nhost: x\r\n{kind}\r\ncontent-length: 2000000\r\n\r\n");
@@ -120,12 +120,7 @@ pub const ATTACKS: &[Attack] = &[
         repeats: true,
         trickles: false,
     },
-    Attack {
-        name: "connections that say nothing",
-        first: |_| Ok(Vec::new()),
-        repeats: false,
-        trickles: false,
-    },
+    Attack { name: "idle connections", first: |_| Ok(Vec::new()), repeats: false, trickles: false },
 ];
 
 /// Creates the buckets and objects that the attacks use.
@@ -147,9 +142,9 @@ pub fn prepare(setup: &Setup) -> io::Result<()> {
         (&format!("{COSTLY}?policy="), policy.into_bytes()),
     ];
     for (target, body) in &puts {
-        let answer = client.request("PUT", target, body)?;
-        if !answer.is_success() {
-            return Err(io::Error::other(format!("PUT {target}: {}", answer.status)));
+        let response = client.request("PUT", target, body)?;
+        if !response.is_success() {
+            return Err(io::Error::other(format!("PUT {target}: {}", response.status)));
         }
     }
     Ok(())
@@ -191,7 +186,7 @@ impl Attackers {
     /// When the thread of the attack panicked.
     pub fn end(self) -> Report {
         self.is_over.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the attackers' thread ends in order")
+        self.thread.join().expect("the attackers' thread does not panic")
     }
 }
 
@@ -228,7 +223,7 @@ fn press(
                 held.push(Connection { stream, sent: 0, trickled: Instant::now() });
             }
         }
-        held.retain_mut(|connection| match connection.go_on(attack, first) {
+        held.retain_mut(|connection| match connection.advance(attack, first) {
             Ok(bytes) => {
                 report.bytes += bytes;
                 true
@@ -243,7 +238,7 @@ fn press(
 
 impl Connection {
     /// Sends as much as the server takes now. An error means that the server has closed the connection.
-    fn go_on(&mut self, attack: &Attack, first: &[u8]) -> io::Result<u64> {
+    fn advance(&mut self, attack: &Attack, first: &[u8]) -> io::Result<u64> {
         let mut bytes = 0;
         while self.sent < first.len() {
             match self.stream.write(&first[self.sent..]) {

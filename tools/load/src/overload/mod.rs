@@ -79,7 +79,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         "overload: budget {BUDGET}, {CONNECTIONS} connections of one address, {} s each{way}",
         time.as_secs()
     );
-    print_seen("nobody else", &usual);
+    print_seen("no attack", &usual);
     let mut is_good = true;
     let is_asked = |attack: &&Attack| options.attack.as_ref().is_none_or(|name| attack.name == name);
     if !ATTACKS.iter().any(|attack| is_asked(&attack)) {
@@ -140,7 +140,7 @@ fn withstand(
         return Err(io::Error::other("the attack did not take place"));
     }
     if !health?.is_success() || health_took > HEALTH_MAX || !server.is_alive() {
-        return Err(io::Error::other(format!("/health did not answer well within {health_took:?}")));
+        return Err(io::Error::other(format!("/health did not return 200 within {health_took:?}")));
     }
     Ok(seen)
 }
@@ -163,17 +163,17 @@ fn ask(setup: &Setup, bodies: &[Vec<u8>], end: Instant) -> io::Result<Vec<Seen>>
             let (is_put, target) = (seen.method == "PUT", format!("/overload/mine-{}", seen.bytes));
             let begun = Instant::now();
             let explain = Some(("x-stria-explain".to_owned(), "1".to_owned()));
-            let answer =
+            let response =
                 client.request_with(explain, seen.method, &target, if is_put { body } else { b"" })?;
             let took = begun.elapsed();
-            if !answer.is_success() || (!is_put && answer.body != *body) || took > REQUEST_MAX {
+            if !response.is_success() || (!is_put && response.body != *body) || took > REQUEST_MAX {
                 let what = format!("{} of {} bytes", seen.method, seen.bytes);
-                let explained = answer.header("x-stria-explained").unwrap_or_default();
-                let text = format!("{what}: {} after {took:?} {explained}", answer.status);
+                let explained = response.header("x-stria-explained").unwrap_or_default();
+                let text = format!("{what}: {} after {took:?} {explained}", response.status);
                 return Err(io::Error::other(text));
             }
             if seen.took.iter().all(|before| *before < took) {
-                seen.slowest = answer.header("x-stria-explained").unwrap_or_default().to_owned();
+                seen.slowest = response.header("x-stria-explained").unwrap_or_default().to_owned();
             }
             seen.took.push(took);
         }

@@ -81,7 +81,7 @@ pub const PARTS: &[Part] = &[
             let arguments = ["--crash-states", "full", "--jobs", "2", "--part", unit];
             succeeds(&mut simulator::start(RELEASED, &arguments))
         }),
-        sums: &["states reached", "of them different", "starts"],
+        sums: &["states reached", "of them distinct", "starts"],
         ..SIMULATOR
     },
     Part {

@@ -11,13 +11,13 @@ use std::{
 };
 
 use super::{
+    harness::Report,
     network::{CLIENTS, Network},
     nodes::Nodes,
     relay::Relay,
     rounds::{BODY, ROUND, ROUNDS, form_with_one_primary, median, round, start_alone},
-    trial::Report,
 };
-use crate::{faults::demand, options::Options, percentile::percentile, server::Server};
+use crate::{faults::ensure, options::Options, percentile::percentile, server::Server};
 
 /// The delays that are tried, in each direction, microseconds.
 const ONE_WAY_US: [u64; 4] = [0, 500, 2_000, 10_000];
@@ -28,7 +28,7 @@ const MANY_CONNECTIONS: usize = 256;
 ///
 /// # Errors
 /// When a server refuses a request, or a write does not take one round trip.
-pub fn tell(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
+pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let (Some(network), relay) = (Network::unless_refused(3), Relay::default()) else { return Ok(()) };
     network.lead_through(&relay)?;
     let mut nodes = form_with_one_primary(Nodes::new(options, home, network.places()), report)?;
@@ -44,26 +44,28 @@ pub fn tell(options: &Options, home: &Path, report: &mut Report) -> io::Result<(
         }
         let [three, one, trip] = [0, 1, 2].map(|nth| median(&waits_ns, &|waits| waits[nth]) as f64 / 1e3);
         round_trips = (three - one) / trip;
-        report.say(&format!(
+        report.line(&format!(
             "{one_way_us:>6} us each way: p50 {three:.0} us, alone {one:.0}, a round trip {trip:.0}; {round_trips:.2} round trips more, {:.0} us beyond one",
             three - one - trip
         ));
     }
-    tell_of_batches(&nodes, report)?;
+    report_batching(&nodes, report)?;
     alone.stop()?;
     nodes.stop()?;
-    demand(round_trips.round() == 1.0, || format!("a write takes {round_trips:.2} round trips"))
+    ensure(round_trips.round() == 1.0, || format!("a write takes {round_trips:.2} round trips"))
 }
 
 /// Reports a replica's cost per write under high concurrency. With network delay, writes are
 /// batched, so few wake-ups and flushes remain in that number.
-fn tell_of_batches(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
+fn report_batching(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
     let backups: Vec<&Server> = nodes.servers().skip(1).collect();
     let rounds = (0..ROUNDS).map(|_| round("PUT", nodes.endpoints()[0], MANY_CONNECTIONS, &backups));
     let rounds: Vec<_> = rounds.collect::<io::Result<_>>()?;
     let us = median(&rounds, &|round| (round.cpu_ns[0] + round.cpu_ns[1]) / 2) as f64 / 1e3;
     let per_s = median(&rounds, &|round| round.per_s);
-    report.say(&format!("{MANY_CONNECTIONS} connections at that distance: processor time of a backup {us:.1} us; {per_s} a second"));
+    report.line(&format!(
+        "{MANY_CONNECTIONS} connections at that distance: CPU time of a replica {us:.1} us; {per_s} a second"
+    ));
     Ok(())
 }
 

@@ -15,13 +15,13 @@ use std::{
 };
 
 use super::{
+    checker::check_all_keys,
     clients::{CLIENTS, Caller, Record, Wait},
     nodes::Nodes,
-    verdict::judge_all,
 };
 use crate::{
     client::Client,
-    faults::demand,
+    faults::ensure,
     limits::{BUDGET, BUDGET_KIB},
     percentile::percentile,
     worker::{BUCKET, Findings, audit_list},
@@ -38,7 +38,7 @@ pub struct Report(String);
 
 impl Report {
     /// Prints a line.
-    pub fn say(&mut self, line: &str) {
+    pub fn line(&mut self, line: &str) {
         println!("{line}");
         self.0.push_str(line);
         self.0.push('\n');
@@ -57,9 +57,9 @@ impl Report {
 /// When a node does not start, or the bucket cannot be made.
 pub fn form(nodes: &mut Nodes, report: &mut Report) -> io::Result<()> {
     let took = nodes.form()?;
-    report.say(&format!("formed        {:.1} s after the first start", took.as_secs_f64()));
+    report.line(&format!("formed        {:.1} s after the first start", took.as_secs_f64()));
     let made = Client::new(nodes.endpoints()[0]).request("PUT", &format!("/{BUCKET}"), b"")?;
-    demand(made.is_success(), || format!("the bucket was not made: {}", made.status))
+    ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))
 }
 
 /// Runs the clients while `work` runs.
@@ -72,11 +72,11 @@ pub fn under_load(
     seed: u64,
     work: impl FnOnce(&mut Nodes) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (stop, endpoints) = (AtomicBool::new(false), nodes.living());
+    let (stop, endpoints) = (AtomicBool::new(false), nodes.live_nodes());
     thread::scope(|scope| {
         for client in 1..=CLIENTS {
             let caller = Caller::new(&endpoints, seed ^ client << 48, record);
-            let mut caller = if client % 2 == 0 { caller.impatient() } else { caller };
+            let mut caller = if client % 2 == 0 { caller.without_retries() } else { caller };
             let stop = &stop;
             scope.spawn(move || caller.load(stop));
         }
@@ -102,32 +102,32 @@ pub fn waits(waits: &[Wait]) -> String {
 /// When a file cannot be written.
 pub fn end(nodes: &mut Nodes, record: &Record, home: &Path, report: &mut Report) -> io::Result<bool> {
     let settled = record.now();
-    let found = read_all(&nodes.living(), record);
+    let found = read_all(&nodes.live_nodes(), record);
     nodes.keep_pages(home);
     let stopped = nodes.stop();
     let mut history = record.history();
     history.findings.add(found);
     history.findings.wrong.extend(stopped.err().map(|error| error.to_string()));
     history.findings.wrong.extend(nodes.errors());
-    judge_all(&mut history, settled, home)?;
+    check_all_keys(&mut history, settled, home)?;
     for long in &history.long {
-        report.say(&format!("long          {long}"));
+        report.line(&format!("long          {long}"));
     }
     let (writes, reads, findings) = (history.writes.len(), history.reads.len(), &history.findings);
-    report.say(&format!(
-        "answered      {writes} writes answered, {reads} reads; {} refusals",
+    report.line(&format!(
+        "completed     {writes} writes acknowledged, {reads} reads; {} rejected",
         findings.slow_downs
     ));
-    report.say(&format!("writes        {}", waits(&history.writes)));
-    report.say(&format!("reads         {}", waits(&history.reads)));
+    report.line(&format!("writes        {}", waits(&history.writes)));
+    report.line(&format!("reads         {}", waits(&history.reads)));
     let is_in_budget = nodes.peak_kib() <= BUDGET_KIB;
     let above = if is_in_budget { "" } else { ", ABOVE IT" };
-    report.say(&format!("memory        {} MiB at most, budget {BUDGET}{above}", nodes.peak_kib() >> 10));
-    report.say(&format!("lost          {}", findings.lost));
-    report.say(&format!("torn          {}", findings.torn));
-    report.say(&format!("wrong         {}", findings.wrong.len()));
+    report.line(&format!("memory        {} MiB at most, budget {BUDGET}{above}", nodes.peak_kib() >> 10));
+    report.line(&format!("lost          {}", findings.lost));
+    report.line(&format!("torn          {}", findings.torn));
+    report.line(&format!("wrong         {}", findings.wrong.len()));
     for wrong in findings.wrong.iter().take(20) {
-        report.say(&format!("  {wrong}"));
+        report.line(&format!("  {wrong}"));
     }
     Ok(findings.are_none() && is_in_budget)
 }
@@ -158,14 +158,14 @@ fn read_node(node: SocketAddr, keys: &[String], record: &Record) -> Findings {
 
 fn read_once(node: SocketAddr, keys: &[String], record: &Record) -> Findings {
     let mut findings = Findings::default();
-    let mut caller = Caller::new(&[node], 0, record).impatient();
+    let mut caller = Caller::new(&[node], 0, record).without_retries();
     let mut present = BTreeMap::new();
     for key in keys {
         let begun = Instant::now();
         match caller.read(key, &|| begun.elapsed() < KEY_MAX) {
             Some(held) => present.extend(held.map(|content| (key.clone(), content.size))),
             None => {
-                findings.wrong.push(format!("{node} does not answer for {key} ({})", caller.failed()));
+                findings.wrong.push(format!("{node} does not respond for {key} ({})", caller.failed()));
             }
         }
     }

@@ -6,10 +6,10 @@
 use std::{fmt::Write as _, io, path::Path};
 
 use super::{
-    clients::{Held, History},
+    clients::{History, KeyContent},
     linearizable::{Call, Operation, check},
 };
-use crate::ledger::describe;
+use crate::journal::describe;
 
 /// Why no order explains the history of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,10 +25,10 @@ pub enum Fault {
 
 /// Checks the operations on a key that initially had no object. Those from `settled` on are the
 /// final reads. An error includes the approximate time of the violation.
-pub fn judge(operations: &[Operation<Held>], settled: u64) -> Result<(), (Fault, u64)> {
+pub fn check_key(operations: &[Operation<KeyContent>], settled: u64) -> Result<(), (Fault, u64)> {
     let Err(at) = check(None, operations) else { return Ok(()) };
-    let is_write = |one: &Operation<Held>| matches!(one.call, Call::Write(_));
-    let is_unknown = |one: &Operation<Held>| match one.call {
+    let is_write = |one: &Operation<KeyContent>| matches!(one.call, Call::Write(_));
+    let is_unknown = |one: &Operation<KeyContent>| match one.call {
         Call::Read(held) => held.is_some() && !operations.iter().any(|other| other.call == Call::Write(held)),
         Call::Write(_) => false,
     };
@@ -46,9 +46,9 @@ pub fn judge(operations: &[Operation<Held>], settled: u64) -> Result<(), (Fault,
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn judge_all(history: &mut History, settled: u64, home: &Path) -> io::Result<()> {
+pub fn check_all_keys(history: &mut History, settled: u64, home: &Path) -> io::Result<()> {
     for (key, operations) in &history.keys {
-        let Err((fault, at)) = judge(operations, settled) else { continue };
+        let Err((fault, at)) = check_key(operations, settled) else { continue };
         let (counts, seconds) = (&mut history.findings, at as f64 / 1e9);
         match fault {
             Fault::Torn => counts.torn += 1,
@@ -74,14 +74,14 @@ pub fn judge_all(history: &mut History, settled: u64, home: &Path) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::Content;
+    use crate::journal::Content;
 
     #[test]
-    fn what_is_wrong_has_its_name() {
+    fn violations_are_classified() {
         let held = |text: &str| Some(Content::of(text.as_bytes()));
         let done = |at, call| Operation { begun: at, ended: Some(at + 1), call };
         let written = [done(0, Call::Write(held("one"))), done(2, Call::Write(held("two")))];
-        let with = |reads: &[Operation<Held>]| judge(&[&written[..], reads].concat(), 10);
+        let with = |reads: &[Operation<KeyContent>]| check_key(&[&written[..], reads].concat(), 10);
         assert_eq!(with(&[done(4, Call::Read(held("two"))), done(10, Call::Read(held("two")))]), Ok(()));
         assert_eq!(with(&[done(10, Call::Read(held("one")))]), Err((Fault::Lost, 10)));
         assert_eq!(with(&[done(10, Call::Read(None))]), Err((Fault::Lost, 10)));

@@ -50,8 +50,8 @@ struct KeyState {
 
 /// The result of checking one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The key holds what the last acknowledged operation left, or what an operation without an answer would
+pub enum KeyCheck {
+    /// The key holds what the last acknowledged operation left, or what an operation without a response would
     /// leave.
     Good,
     /// An acknowledged operation is lost: the key has no object, or an earlier one.
@@ -60,8 +60,8 @@ pub enum Verdict {
     Torn,
 }
 
-/// The ledger of one worker: the operations that it sent, and which of them the server acknowledged.
-pub struct Ledger {
+/// The journal of one worker: the operations that it sent, and which of them the server acknowledged.
+pub struct Journal {
     file: File,
     keys: BTreeMap<String, KeyState>,
     operations: u64,
@@ -69,8 +69,8 @@ pub struct Ledger {
     pub acknowledged: u64,
 }
 
-impl Ledger {
-    /// Begins a ledger in a new file.
+impl Journal {
+    /// Starts a journal in a new file.
     ///
     /// # Errors
     /// When the file cannot be created.
@@ -87,7 +87,7 @@ impl Ledger {
         let what = describe(after.as_ref());
         writeln!(self.file, "begin {} {key} {what}", self.operations)?;
         let state = self.keys.entry(key.to_owned()).or_default();
-        assert!(state.undecided.is_none(), "{key} has an operation under way");
+        assert!(state.undecided.is_none(), "{key} has an operation in flight");
         state.undecided = Some(after);
         state.history.extend(after.map(|content| content.sha));
         Ok(())
@@ -133,26 +133,26 @@ impl Ledger {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn check(&mut self, key: &str, found: Option<Content>) -> io::Result<Verdict> {
+    pub fn check(&mut self, key: &str, found: Option<Content>) -> io::Result<KeyCheck> {
         let state = self.keys.entry(key.to_owned()).or_default();
         let undecided = state.undecided.take();
         if found != state.settled && state.open.contains(&found) {
             writeln!(self.file, "open {key} is {}", describe(found.as_ref()))?;
             state.settled = found;
-            return Ok(Verdict::Good);
+            return Ok(KeyCheck::Good);
         }
         if found == state.settled || undecided == Some(found) {
             if undecided.is_some() {
                 writeln!(self.file, "decided {key} {}", describe(found.as_ref()))?;
             }
             state.settled = found;
-            return Ok(Verdict::Good);
+            return Ok(KeyCheck::Good);
         }
         let what = describe(found.as_ref());
         let settled = describe(state.settled.as_ref());
         writeln!(self.file, "WRONG {key} holds {what}, acknowledged was {settled}")?;
         let known = found.is_none_or(|content| state.history.contains(&content.sha));
-        Ok(if known { Verdict::Lost } else { Verdict::Torn })
+        Ok(if known { KeyCheck::Lost } else { KeyCheck::Torn })
     }
 
     /// All keys that were ever written.
@@ -182,22 +182,22 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_object_must_be_there_and_an_undecided_one_may() {
-        let path = std::env::temp_dir().join(format!("stria-ledger-{}", std::process::id()));
-        let mut ledger = Ledger::create(&path).unwrap();
-        ledger.begin("k", content("one")).unwrap();
-        assert_eq!(ledger.check("k", None).unwrap(), Verdict::Good, "in flight: may be absent");
-        ledger.begin("k", content("two")).unwrap();
-        ledger.acknowledge("k").unwrap();
-        assert_eq!(ledger.check("k", content("two")).unwrap(), Verdict::Good);
-        assert_eq!(ledger.check("k", None).unwrap(), Verdict::Lost);
-        assert_eq!(ledger.check("k", content("one")).unwrap(), Verdict::Lost, "an older state");
-        assert_eq!(ledger.check("k", content("tw")).unwrap(), Verdict::Torn);
-        ledger.begin("k", None).unwrap();
-        assert_eq!(ledger.check("k", content("two")).unwrap(), Verdict::Good, "a delete in flight");
-        ledger.begin("k", None).unwrap();
-        ledger.acknowledge("k").unwrap();
-        assert_eq!(ledger.check("k", content("two")).unwrap(), Verdict::Lost, "a delete that came back");
+    fn acknowledged_object_must_exist_and_unacknowledged_one_may() {
+        let path = std::env::temp_dir().join(format!("stria-journal-{}", std::process::id()));
+        let mut journal = Journal::create(&path).unwrap();
+        journal.begin("k", content("one")).unwrap();
+        assert_eq!(journal.check("k", None).unwrap(), KeyCheck::Good, "in flight: may be absent");
+        journal.begin("k", content("two")).unwrap();
+        journal.acknowledge("k").unwrap();
+        assert_eq!(journal.check("k", content("two")).unwrap(), KeyCheck::Good);
+        assert_eq!(journal.check("k", None).unwrap(), KeyCheck::Lost);
+        assert_eq!(journal.check("k", content("one")).unwrap(), KeyCheck::Lost, "an older state");
+        assert_eq!(journal.check("k", content("tw")).unwrap(), KeyCheck::Torn);
+        journal.begin("k", None).unwrap();
+        assert_eq!(journal.check("k", content("two")).unwrap(), KeyCheck::Good, "a delete in flight");
+        journal.begin("k", None).unwrap();
+        journal.acknowledge("k").unwrap();
+        assert_eq!(journal.check("k", content("two")).unwrap(), KeyCheck::Lost, "a delete that came back");
         std::fs::remove_file(path).unwrap();
     }
 }

@@ -2,7 +2,7 @@
 //! makes for them.
 //!
 //! Invariant: where S3 has a way to do it, a request is made so that it changes nothing even if it is allowed: by a
-//! condition that does not hold, or a malformed document. [`Asking::calls`] counts everything that reads or changes
+//! condition that does not hold, or a malformed document. [`Requester::calls`] counts everything that reads or changes
 //! stored data.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ const BESIDE: [&str; 2] = ["Unpin", "GetReferencedSpace"];
 
 /// The way in which a request is signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum SigningMode {
     Header,
     Presigned,
     /// By a signature in the headers, as with `Header`; the body comes in signed chunks.
@@ -101,13 +101,13 @@ fn body_of(row: &Operation, key: &str) -> Vec<u8> {
 }
 
 /// Head and body of a request as it is sent in this way.
-fn sent(request: &Request, way: Way) -> (Vec<u8>, Vec<u8>) {
+fn sent(request: &Request, way: SigningMode) -> (Vec<u8>, Vec<u8>) {
     match way {
-        Way::Header => request.parts(),
-        Way::Presigned => request.presigned().unsigned_parts(),
-        Way::Chunked => request.clone().payload(Payload::Chunks).parts(),
-        Way::Unsigned => request.unsigned_parts(),
-        Way::Form => {
+        SigningMode::Header => request.parts(),
+        SigningMode::Presigned => request.presigned().unsigned_parts(),
+        SigningMode::Chunked => request.clone().payload(Payload::Chunks).parts(),
+        SigningMode::Unsigned => request.unsigned_parts(),
+        SigningMode::Form => {
             let key = request.path.strip_prefix(&format!("{BUCKET}/")).unwrap_or(KEYS[0]);
             let form = Form::by(&request.signer, "2099-01-01T00:00:00Z", BUCKET, key, "").file("x");
             let mut request = request.clone().body(form.bytes());
@@ -120,49 +120,49 @@ fn sent(request: &Request, way: Way) -> (Vec<u8>, Vec<u8>) {
 
 /// Summarizes what a response reveals to the caller, without ids and times. `Connection` is
 /// ignored, because it depends on how much of the body has arrived.
-pub fn told(answer: &Answer) -> String {
-    let names = answer.headers.iter().map(|(name, _)| name.as_str()).filter(|name| *name != "Connection");
+pub fn summary(response: &Response) -> String {
+    let names = response.headers.iter().map(|(name, _)| name.as_str()).filter(|name| *name != "Connection");
     let names: Vec<&str> = names.collect();
-    let said = |name| answer.element(name).unwrap_or_default();
-    format!("{} {} {} {}", answer.status, said("Code"), said("Message"), names.join(" "))
+    let output = |name| response.element(name).unwrap_or_default();
+    format!("{} {} {} {}", response.status, output("Code"), output("Message"), names.join(" "))
 }
 
 /// Two connections to a server: one to the S3 port for requests, one to the admin port for the counters.
-pub struct Asking {
+pub struct Requester {
     ports: Ports,
     s3: Connection,
     admin: Connection,
 }
 
-impl Asking {
+impl Requester {
     pub fn new(ports: Ports) -> Self {
         Self { ports, s3: Connection::open_to(ports.s3), admin: Connection::open_to(ports.admin) }
     }
 
-    /// Sends a request with its body, and reads the answer.
-    pub fn ask(&mut self, request: &Request, way: Way) -> Answer {
+    /// Sends a request with its body, and reads the response.
+    pub fn ask(&mut self, request: &Request, way: SigningMode) -> Response {
         let (head, body) = sent(request, way);
         self.s3.write(&head);
         self.s3.write(&body);
-        let answer = self.s3.answer(request.method);
-        self.reopen_after(&answer);
-        answer
+        let response = self.s3.response(request.method);
+        self.reopen_after(&response);
+        response
     }
 
-    /// Sends the head of a request, and its body only if the server asks for it: then the answer is `100 Continue`.
-    pub fn ask_first(&mut self, request: &Request, way: Way) -> Answer {
+    /// Sends the head of a request, and its body only if the server asks for it: then the response is `100 Continue`.
+    pub fn send_head_first(&mut self, request: &Request, way: SigningMode) -> Response {
         if request.body.is_empty() {
             return self.ask(request, way);
         }
         let (head, _) = sent(&request.clone().unsigned("expect", "100-continue"), way);
         self.s3.write(&head);
-        let answer = self.s3.answer(request.method);
-        self.reopen_after(&answer);
-        answer
+        let response = self.s3.response(request.method);
+        self.reopen_after(&response);
+        response
     }
 
-    fn reopen_after(&mut self, answer: &Answer) {
-        if answer.status == 100 || answer.header("connection") == Some("close") {
+    fn reopen_after(&mut self, response: &Response) {
+        if response.status == 100 || response.header("connection") == Some("close") {
             self.s3 = Connection::open_to(self.ports.s3);
         }
     }
@@ -170,7 +170,7 @@ impl Asking {
     /// How many calls to storage the server has made so far, by kind; all changes of buckets are one kind.
     pub fn calls(&mut self) -> BTreeMap<String, u64> {
         self.admin.write(&get("/metrics").unsigned_parts().0);
-        let text = self.admin.answer("GET").expect(200).text();
+        let text = self.admin.response("GET").expect(200).text();
         let mut calls = BTreeMap::new();
         for line in text.lines() {
             let Some((name, count)) = line.rsplit_once(' ') else { continue };
