@@ -361,10 +361,9 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
 }
 
 #[test]
+#[ignore = "needs a mount namespace (root)"]
 fn a_full_file_system_gives_507_and_stops_no_node() {
-    if !Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|ended| ended.success()) {
-        return println!("SKIPPED: this user may not mount");
-    }
+    crate::server::require_mount_namespace();
     let nodes = Nodes::new();
     let meta = nodes.folder.path().join("3/meta");
     fs::create_dir_all(&meta).and_then(|()| fs::write(meta.with_file_name("lock"), "")).expect("created");

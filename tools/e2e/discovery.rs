@@ -5,7 +5,6 @@ use std::{
     io,
     net::{Shutdown, TcpListener, TcpStream},
     path::Path,
-    process::Command,
     thread,
     time::Duration,
 };
@@ -66,14 +65,9 @@ struct FakeDns {
 }
 
 impl FakeDns {
-    /// `None` for a user who may not mount.
-    fn new() -> Option<Self> {
-        let may =
-            Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|ended| ended.success());
-        if !may {
-            println!("SKIPPED: this user may not mount");
-        }
-        may.then(|| Self { folder: tempfile::tempdir().expect("a directory"), port: Ports::free().s3 })
+    fn new() -> Self {
+        crate::server::require_mount_namespace();
+        Self { folder: tempfile::tempdir().expect("a directory"), port: Ports::free().s3 }
     }
 
     /// Makes the name resolve to the addresses `127.0.0.N` for all nodes that use the hosts file
@@ -119,8 +113,9 @@ impl FakeDns {
 
 /// The name does not have the address of the fourth node.
 #[test]
+#[ignore = "needs a mount namespace (root)"]
 fn nodes_find_each_other_by_dns() {
-    let Some(names) = FakeDns::new() else { return };
+    let names = FakeDns::new();
     names.show("dns", &[1, 2, 3]);
     form_a_cluster("dns:3:all", |data, flags| names.start_with("dns", data, flags));
 }
@@ -141,8 +136,9 @@ fn relay(from: (&str, u16), to: (String, u16)) {
 }
 
 #[test]
+#[ignore = "needs a mount namespace (root)"]
 fn relay_address_from_dns_stays_out_of_the_cluster_map() {
-    let Some(names) = FakeDns::new() else { return };
+    let names = FakeDns::new();
     for id in 1..=3 {
         relay((&format!("127.0.0.1{id}"), names.port), (format!("127.0.0.{id}"), names.port));
     }
@@ -154,8 +150,9 @@ fn relay_address_from_dns_stays_out_of_the_cluster_map() {
 }
 
 #[test]
+#[ignore = "needs a mount namespace (root)"]
 fn readdressed_nodes_keep_discovering_after_meeting_in_pairs() {
-    let Some(names) = FakeDns::new() else { return };
+    let names = FakeDns::new();
     names.show("dns", &[1, 2, 3, 4]);
     drop(names.start([1, 2, 3, 4].map(|id| (id, id, "dns")), || {}));
     names.show("left", &[11, 12]);

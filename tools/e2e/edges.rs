@@ -2,7 +2,7 @@
 //! health checks with a hung core.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -148,17 +148,14 @@ impl Drop for HungCore {
 }
 
 #[test]
+#[ignore = "needs python3 and ptrace"]
 fn health_reports_a_hung_core() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let ask = || admin(server.ports, "/health");
     let well = ask().expect(200).text();
     assert!(well.contains("\"status\":\"ok\"") && well.contains("\"cores_not_responding\":[]"), "{well}");
-    let Some(hung) = HungCore::core(&server, 1) else {
-        writeln!(std::io::stderr(), "SKIPPED: nobody may be traced here, so no core can be made to hang")
-            .expect("stderr");
-        return;
-    };
+    let hung = HungCore::core(&server, 1).expect("this test needs python3 and permission to use ptrace");
     for _ in 0..3 {
         let sick = ask().expect(503).text();
         assert!(
@@ -281,8 +278,7 @@ fn signal_right_after_the_banner_is_handled_with_stdout_unread() {
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         for line in lines {
             if line.expect("text").contains("ready after") {
-                let kill = Command::new("kill").arg(child.id().to_string()).status();
-                assert!(kill.expect("kill").success());
+                server::signal(child.id(), "TERM");
                 break;
             }
         }

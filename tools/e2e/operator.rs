@@ -163,6 +163,7 @@ fn shutdown_aborts_copies_after_the_timeout() {
 
 /// Regression: the server died with its terminal.
 #[test]
+#[ignore = "needs the program script"]
 fn closing_the_terminal_shuts_down_gracefully() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start_in_terminal(folder.path());

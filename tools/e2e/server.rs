@@ -37,6 +37,8 @@ impl Ports {
     /// Returns two free ports. They are below the kernel's ephemeral range, because an outgoing
     /// connection could otherwise take a port before the server binds it.
     pub fn free() -> Self {
+        // Concurrent tests hold more connections than the usual soft limit of 1,024 descriptors.
+        stria_runtime::raise_descriptor_limit().expect("the descriptor limit can be raised");
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let start = std::process::id().wrapping_mul(97);
         let free = || {
@@ -173,6 +175,10 @@ impl Server {
         let words = std::iter::once(server.get_program()).chain(server.get_args());
         let words = words.map(|word| format!("'{}'", word.to_str().expect("UTF-8")));
         let line = format!("exec {}", words.collect::<Vec<_>>().join(" "));
+        assert!(
+            Command::new("script").arg("--version").output().is_ok(),
+            "this test needs the program script"
+        );
         let mut terminal = Command::new("script");
         terminal.args(["--quiet", "--command", &line, "/dev/null"]);
         for (name, value) in server.get_envs() {
@@ -218,8 +224,7 @@ impl Server {
 
     /// Sends a signal to the server, by its name, such as `TERM`.
     pub fn signal(&self, name: &str) {
-        let status = Command::new("kill").arg(format!("-{name}")).arg(self.child.id().to_string()).status();
-        assert!(status.expect("kill").success());
+        signal(self.child.id(), name);
     }
 
     /// Waits until the server has ended.
@@ -271,4 +276,16 @@ pub fn refused(command: &mut Command) -> String {
 /// Runs a server that must refuse to start with these flags. Returns what it wrote to stderr.
 pub fn refused_with(data: &Path, flags: &[String]) -> String {
     refused(command(Ports::free(), data).args(flags))
+}
+
+/// Sends a signal such as `TERM`. Uses the shell's built-in, because minimal systems lack `kill`.
+pub fn signal(pid: u32, name: &str) {
+    let status = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status();
+    assert!(status.expect("sh").success());
+}
+
+/// Fails the test unless this user may create a mount namespace.
+pub fn require_mount_namespace() {
+    let status = Command::new("unshare").args(["--mount", "true"]).status();
+    assert!(status.is_ok_and(|status| status.success()), "this test needs `unshare --mount`; run it as root");
 }

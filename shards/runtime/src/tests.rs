@@ -1,8 +1,7 @@
 //! Tests of sockets, files, timers and queues between cores, which run on both back ends.
 //!
-//! Each test is a function of a configuration and runs once per back end. `STRIA_TEST_IO_BACKEND`
-//! (`uring` or `epoll`) restricts the tests to one back end. `auto` is for places where io_uring
-//! may be refused, as a seccomp filter does: it leaves the tests on io_uring out.
+//! Each test is a function of a configuration and runs twice: with the automatically selected back
+//! end, which is io_uring wherever the kernel allows it, and with epoll.
 
 mod cores;
 mod files;
@@ -16,28 +15,17 @@ use stria_base::CoreId;
 /// Makes each test twice, once per back end.
 macro_rules! on_each_backend {
     ($($name:ident),* $(,)?) => {
-        mod uring {
-            $(#[test] fn $name() { crate::tests::on(crate::Backend::Uring, super::$name) })*
+        mod auto {
+            $(#[test] fn $name() { super::$name(crate::tests::small(crate::Backend::Auto)) })*
         }
         mod epoll {
-            $(#[test] fn $name() { crate::tests::on(crate::Backend::Epoll, super::$name) })*
+            $(#[test] fn $name() { super::$name(crate::tests::small(crate::Backend::Epoll)) })*
         }
     };
 }
 pub(crate) use on_each_backend;
 
 const MS: u64 = 1_000_000;
-
-fn on(backend: Backend, test: fn(CoreConfig)) {
-    let only = std::env::var("STRIA_TEST_IO_BACKEND").unwrap_or_default();
-    let skipped = match backend {
-        Backend::Uring => matches!(only.as_str(), "epoll" | "auto"),
-        _ => only == "uring",
-    };
-    if !skipped {
-        test(small(backend));
-    }
-}
 
 fn small(backend: Backend) -> CoreConfig {
     CoreConfig { backend, sq_entries: 64, ..CoreConfig::new(CoreId(0)) }

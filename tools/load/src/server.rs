@@ -136,11 +136,11 @@ impl Metrics {
     }
 }
 
-/// Bytes and milliseconds of a text such as `97.5 MiB of log in 12 ms`.
+/// Parses the bytes and milliseconds of a text such as `8 log frames (97.5 MiB) in 12 ms`.
 fn recovered(text: &str) -> (f64, f64) {
     let words: Vec<&str> = text.split([' ', '(', ')', ',']).filter(|word| !word.is_empty()).collect();
     let number = |i: usize| words.get(i).and_then(|word| word.parse::<f64>().ok()).unwrap_or(0.0);
-    let size = words.iter().position(|word| *word == "of").map_or(0, |i| i.saturating_sub(2));
+    let size = words.iter().position(|word| *word == "frames").map_or(0, |i| i + 1);
     let unit = match words.get(size + 1).copied() {
         Some("KiB") => 1024.0,
         Some("MiB") => 1048576.0,
@@ -232,5 +232,14 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn replay_size_and_time_are_parsed_from_the_banner() {
+        let line = "   3 index rows from checkpoints, 8 log frames (1.5 KiB) in 12 ms";
+        assert_eq!(super::recovered(line), (1536.0, 12.0));
     }
 }

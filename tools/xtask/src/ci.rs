@@ -6,6 +6,7 @@
 //! two cores. A step over its budget is marked in the output but does not fail.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
@@ -14,7 +15,7 @@ use std::{
 };
 
 use crate::{
-    check, clients, conformance, load, loom,
+    check, clients, conformance, load, loom, prerequisites,
     run::{OWN_PROGRAM, Profile, Programs, cargo, command, exit, output, succeeds, target, top},
     simulator, suites, tidy,
 };
@@ -52,10 +53,11 @@ const STEPS: &[Step] = &[
     first("tidy", 10, || tidy::run() == ExitCode::SUCCESS),
     first("clients, installed", 60, || clients::run(&words("--quick --install")) == ExitCode::SUCCESS),
     step("clippy", 340, || succeeds(&mut check::clippy())),
-    step("tests", 320, || suites::pass(&suites::built(), &[], &[])),
+    step("tests", 305, || suites::pass(&suites::built(), &[], &[])),
     Step { after: Some("clippy"), ..step("documentation", 120, documentation) },
-    step("tests of sockets and disks, epoll", 180, || {
-        suites::pass(&of_sockets_and_disks(), &[], &[("STRIA_TEST_IO_BACKEND", "epoll")])
+    step("end-to-end tests, epoll", 165, || suites::pass(&end_to_end(), &[], EPOLL)),
+    step("tests with prerequisites", 45, || {
+        prerequisites::pass(&suites::built(), &[], &[]) & prerequisites::pass(&end_to_end(), &[], EPOLL)
     }),
     step("io_uring refused by seccomp", 20, seccomp),
     step("simulator", 180, || {
@@ -87,6 +89,9 @@ const STEPS: &[Step] = &[
     first("loom models of the cross-core queues", 110, loom::hold),
 ];
 
+/// The environment that makes the end-to-end tests start their servers with epoll.
+const EPOLL: &[(&str, &str)] = &[("STRIA_TEST_IO_BACKEND", "epoll")];
+
 /// The built programs that the steps run.
 const TESTED: Programs = Programs::built(Profile::Dev);
 
@@ -100,11 +105,10 @@ fn documentation() -> bool {
     succeeds(doc.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// The test suites for which it makes a difference whether io_uring or epoll is used; they read
-/// `STRIA_TEST_IO_BACKEND`.
-fn of_sockets_and_disks() -> Vec<suites::Suite> {
+/// The end-to-end suite, which reads `STRIA_TEST_IO_BACKEND`.
+fn end_to_end() -> Vec<suites::Suite> {
     let mut suites = suites::built();
-    suites.retain(|suite| suite.package == "stria-runtime" || suite.name == "e2e");
+    suites.retain(|suite| suite.name == "e2e");
     suites
 }
 
@@ -114,7 +118,7 @@ fn seccomp() -> bool {
     let refused = suites::without_uring();
     let mut suites = suites::built();
     suites.retain(|suite| suite.package == "stria-runtime");
-    let passed = suites::pass(&suites, std::slice::from_ref(&refused), &[("STRIA_TEST_IO_BACKEND", "auto")]);
+    let passed = suites::pass(&suites, std::slice::from_ref(&refused), &[]);
     let mut server = Command::new(&refused);
     server.arg(TESTED.path("stria"));
     passed && clients::starts_with(server, "I/O epoll")
@@ -248,6 +252,9 @@ fn run_step(step: &Step) -> bool {
     let (seconds, limit) = (begun.elapsed().as_secs(), step.cpu_s_max);
     let verdict = if passed { "ok    " } else { "FAILED" };
     println!("{seconds:>5} s, processor {cpu_s:>4} of {limit:>4} s  {verdict}  {}{over}", step.name);
+    // A check that this machine cannot run must not look as if it had passed.
+    let skipped: BTreeSet<&str> = text.lines().filter(|line| line.contains("SKIPPED")).collect();
+    skipped.iter().for_each(|line| println!("         {line}"));
     passed
 }
 

@@ -15,6 +15,7 @@ mod loom;
 mod mutate_sim;
 mod nightly;
 mod packages;
+mod prerequisites;
 mod run;
 mod simulator;
 mod suites;

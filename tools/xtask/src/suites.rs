@@ -25,6 +25,23 @@ pub struct Suite {
     folder: PathBuf,
 }
 
+impl Suite {
+    /// Returns a command that runs the test program as `cargo test` would. If `under` is not empty,
+    /// it is a wrapper command that starts the program.
+    pub fn command(&self, under: &[String]) -> Command {
+        let mut command = match under {
+            [] => Command::new(&self.program),
+            [program, arguments @ ..] => {
+                let mut command = Command::new(program);
+                command.args(arguments).arg(&self.program);
+                command
+            }
+        };
+        command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
+        command
+    }
+}
+
 /// Builds all programs, tests and examples without optimisation. Returns whether all of them build.
 /// `cargo-timings/cargo-timing.html` in the target directory shows what took how long.
 pub fn build() -> bool {
@@ -71,16 +88,7 @@ pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) ->
     let mut failed = BTreeSet::new();
     for suite in suites {
         println!("== {} {}", suite.package, suite.name);
-        let mut tests = match under {
-            [] => Command::new(&suite.program),
-            [program, arguments @ ..] => {
-                let mut command = Command::new(program);
-                command.args(arguments).arg(&suite.program);
-                command
-            }
-        };
-        tests.arg("--quiet").current_dir(&suite.folder).env("CARGO_MANIFEST_DIR", &suite.folder);
-        if !succeeds(tests.envs(environment.iter().copied())) {
+        if !succeeds(suite.command(under).arg("--quiet").envs(environment.iter().copied())) {
             failed.insert(format!("{} {}", suite.package, suite.name));
         }
     }

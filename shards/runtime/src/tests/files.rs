@@ -67,10 +67,20 @@ async fn round_trips(core: Core, direct: bool) {
             offset += bytes as u64;
         }
     }
-    let in_kernel = core.backend() != crate::ActiveBackend::Epoll;
-    assert!(!in_kernel || core.stats().slab_chunks_registered == 2, "fixed buffers were in play");
     file.fdatasync().await.expect("flushed");
     assert_eq!(file.len_bytes().expect("a file"), offset);
+}
+
+#[test]
+#[ignore = "needs io_uring and 64 MiB of locked memory"]
+fn io_uring_is_selected_and_uses_registered_buffers() {
+    for direct in [false, true] {
+        go(super::small(crate::Backend::Auto), move |core| async move {
+            assert_ne!(core.backend(), crate::ActiveBackend::Epoll, "io_uring is not available");
+            round_trips(core.clone(), direct).await;
+            assert_eq!(core.stats().slab_chunks_registered, 2, "the memlock limit may be too low");
+        });
+    }
 }
 
 fn written_data_is_read_back(config: CoreConfig) {

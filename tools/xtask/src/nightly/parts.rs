@@ -5,7 +5,7 @@
 use std::process::{Command, ExitCode};
 
 use crate::{
-    ci, clients, conformance, copies, load, loom, mutate_sim,
+    ci, clients, conformance, copies, load, loom, mutate_sim, prerequisites,
     run::{Profile, Programs, cargo, output, succeeds, target, top},
     simulator, suites,
 };
@@ -174,7 +174,8 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|_| {
             let mut suites = suites::built();
             suites.retain(|suite| suite.name == "e2e");
-            suites::pass(&suites, &[suites::without_uring()], &[("STRIA_TEST_IO_BACKEND", "auto")])
+            let (under, auto) = ([suites::without_uring()], [("STRIA_TEST_IO_BACKEND", "auto")]);
+            suites::pass(&suites, &under, &auto) & prerequisites::pass(&suites, &under, &auto)
         }),
         ..SERVER
     },

@@ -1,0 +1,94 @@
+//! Runs the tests that need privileges or programs that a machine may lack.
+//!
+//! Such a test is marked `#[ignore = "needs ..."]`, so `cargo test` reports it as ignored, and it
+//! fails when it is run without its prerequisite. This module reads the reasons from the test
+//! programs, probes the machine, and runs the tests that it can. A reason that starts with "needs"
+//! but has no probe is an error. Tests that are ignored for other reasons are not run.
+
+use std::process::Command;
+
+use crate::{
+    run::{output, succeeds},
+    suites::Suite,
+};
+
+/// Traces a process that is not a descendant of the tracer, which Yama may forbid.
+const PTRACE: &str = r#"sleep 5 >/dev/null 2>&1 & python3 -c "
+import ctypes, sys
+sys.exit(ctypes.CDLL(None).ptrace(0x4206, $!, None, None) != 0)"; status=$?; kill $!; exit $status"#;
+
+/// Calls `io_uring_setup` (system call 425), and locks more memory than the usual limit of 8 MiB.
+const URING: &str = r#"python3 -c "
+import ctypes, sys
+libc, memory = ctypes.CDLL(None), ctypes.create_string_buffer(64 << 20)
+sys.exit(libc.syscall(425, 8, memory) < 0 or libc.mlock(memory, ctypes.c_size_t(64 << 20)) != 0)""#;
+
+/// Each reason for `#[ignore]`, with a shell command that succeeds if the machine can run the test.
+const PROBES: &[(&str, &str)] = &[
+    ("needs a mount namespace (root)", "unshare --mount true"),
+    ("needs python3 and ptrace", PTRACE),
+    ("needs io_uring and 64 MiB of locked memory", URING),
+    ("needs the program script", "script --version"),
+    ("needs the program xz", "xz --version"),
+];
+
+/// Runs the ignored tests of `suites` whose prerequisites this machine meets, and prints a line
+/// with `SKIPPED` for each other one. The other arguments are those of [`crate::suites::pass`]. Returns
+/// whether no test failed.
+pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) -> bool {
+    let mut passed = true;
+    for suite in suites {
+        let Some(report) = report_of_ignored(suite) else {
+            println!("cannot list the ignored tests of {} {}", suite.package, suite.name);
+            passed = false;
+            continue;
+        };
+        let mut runnable = Vec::new();
+        for (test, reason) in with_prerequisites(&report) {
+            match PROBES.iter().find(|(known, _)| *known == reason) {
+                Some((_, probe)) if output(Command::new("sh").args(["-c", probe])).is_some() => {
+                    runnable.push(test);
+                }
+                Some(_) => println!("{test}: SKIPPED, {reason}"),
+                None => {
+                    println!("{test}: no probe for '{reason}'; add one to {}", file!());
+                    passed = false;
+                }
+            }
+        }
+        if !runnable.is_empty() {
+            let mut tests = suite.command(under);
+            tests.args(["--ignored", "--exact"]).args(runnable).envs(environment.iter().copied());
+            passed &= succeeds(&mut tests);
+        }
+    }
+    passed
+}
+
+/// Returns the output of a test program that selects only its ignored tests, without running them.
+/// Unlike `--list`, this output has the reasons.
+fn report_of_ignored(suite: &Suite) -> Option<String> {
+    let list = output(suite.command(&[]).args(["--list", "--ignored"]))?;
+    let names: Vec<&str> = list.lines().filter_map(|line| line.strip_suffix(": test")).collect();
+    if names.is_empty() {
+        return Some(String::new());
+    }
+    output(suite.command(&[]).args(["--color=never", "--exact"]).args(names))
+}
+
+/// Returns the name and the reason of each test in `report` that is ignored for a prerequisite.
+fn with_prerequisites(report: &str) -> impl Iterator<Item = (&str, &str)> {
+    let ignored = report.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored, "));
+    ignored.filter(|(_, reason)| reason.starts_with("needs "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::with_prerequisites;
+
+    #[test]
+    fn tests_ignored_for_other_reasons_are_not_selected() {
+        let report = "test a::b ... ignored, needs root\ntest c ... ignored, slow\ntest d ... ignored\n";
+        assert_eq!(with_prerequisites(report).collect::<Vec<_>>(), [("a::b", "needs root")]);
+    }
+}
