@@ -1,0 +1,123 @@
+//! Regression tests for clusters: paused and stopping nodes, admin commands, and locks.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    thread,
+    time::Duration,
+};
+
+use stria_admin::client;
+use stria_base::{Credentials, Secret};
+
+use crate::{
+    cluster::replication::{Nodes, ask, cluster, node},
+    iam::users::{Key, allowing, do_all},
+    support::client::*,
+};
+
+/// Requests that queued up while a node was paused reach it before the metadata changes do.
+#[test]
+fn resumed_node_does_not_use_stale_metadata() {
+    let nodes = Nodes::new();
+    let [one, _two, three] = nodes.start_three();
+    let port = one.ports.s3;
+    put("/docs", "").send_to(port).expect(200);
+    let attach = "Action=AttachUserPolicy&UserName=ann&PolicyArn=arn:aws:iam::aws:policy/readwrite";
+    do_all(port, &["Action=CreateUser&UserName=ann", attach]);
+    let ann = Key::of(port, "ann");
+    let mut connections = [(); 8].map(|()| Connection::open_to(three.ports.s3));
+    ann.send(three.ports.s3, head("/docs")).expect(200);
+    three.signal("STOP");
+    let deletion =
+        crate::iam::users::iam(&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0));
+    wait_for("the deletion", || [200, 404].contains(&deletion.send_to(port).status).then_some(()));
+    connections.iter_mut().for_each(|connection| connection.write(&head("/docs").by(ann.0, ann.1).bytes()));
+    three.signal("CONT");
+    for mut connection in connections {
+        let status = connection.response("HEAD").status;
+        assert!([403, 503].contains(&status), "{status}");
+    }
+    wait_for("its return", || (head("/docs").send_to(three.ports.s3).status == 200).then_some(()));
+}
+
+#[test]
+fn uploads_through_other_nodes_survive_a_graceful_shutdown() {
+    let nodes = Nodes::new();
+    let [one, mut two, _three] = nodes.start_three();
+    put("/docs", "").send_to(one.ports.s3).expect(200);
+    let bytes = body(3 << 20, 1);
+    let uploads = (0..12).map(|key| {
+        let (head, _) = put(&format!("/docs/{key}"), bytes.clone()).parts();
+        let mut connection = Connection::open_from([127, 0, 0, 20 + key].into(), one.ports.s3);
+        connection.write_all(&[&head, &bytes[..2 << 20]].concat());
+        connection
+    });
+    let uploads: Vec<Connection> = uploads.collect();
+    two.signal("TERM");
+    wait_for("other primaries", || (node(2, &one)["primary_pgs"] == 0).then_some(()));
+    // By now it would have ended.
+    thread::sleep(Duration::from_secs(2));
+    let finish = |mut connection: Connection| {
+        connection.write_all(&bytes[2 << 20..]);
+        connection
+    };
+    for mut connection in uploads.into_iter().map(finish).collect::<Vec<_>>() {
+        connection.response("PUT").expect(200);
+    }
+    assert!(two.wait().success());
+    (0..12).for_each(|key| drop(get(&format!("/docs/{key}")).send_to(one.ports.s3).expect_body(&bytes)));
+}
+
+/// Sends the bytes of a request to an admin port, and returns the status of the response.
+fn status_of(port: u16, request: &[u8]) -> String {
+    let (mut stream, mut line) = (TcpStream::connect(("127.0.0.1", port)).expect("connects"), [0; 12]);
+    stream.write_all(request).and_then(|()| stream.read_exact(&mut line)).expect("an answer");
+    String::from_utf8_lossy(&line[9..]).into_owned()
+}
+
+#[test]
+fn rejected_admin_command_cannot_be_replayed() {
+    let nodes = Nodes::new();
+    let [one, _two, _three] = nodes.start_three();
+    let mut order = delete("/cluster/nodes/4");
+    order.signer.service = "stria";
+    let overheard = order.bytes();
+    assert_eq!(status_of(one.ports.admin, &overheard), "409", "there is no such node");
+    let _four = nodes.start(4);
+    assert_eq!(status_of(one.ports.admin, &overheard), "409");
+    assert!(cluster(&one, &["remove-node", "4"]).contains("removing node 4"));
+}
+
+#[test]
+fn locks_are_authorized_by_policy_and_allow_many_waiters() {
+    const PARTIES: usize = 80;
+    let nodes = Nodes::new();
+    let [one, _two, _three] = nodes.start_three();
+    do_all(one.ports.s3, &["Action=CreateUser&UserName=ann"]);
+    let ann = Key::of(one.ports.s3, "ann");
+    let claim = |name: &str| {
+        let key = Credentials { access_key: ann.0.into(), secret_key: Secret(ann.1.into()) };
+        let (address, path) =
+            (([127, 0, 0, 1], one.ports.admin).into(), format!("/cluster/locks/{name}?owner=a"));
+        client::request_signed(address, "POST", &path, &key).expect("an answer").0
+    };
+    assert_eq!(claim("ann.job"), 403);
+    let policy = allowing(r#"["stria:UseLock"]"#, r#"["arn:stria:stria:::lock/ann.*"]"#);
+    do_all(
+        one.ports.s3,
+        &[&format!("Action=PutUserPolicy&UserName=ann&PolicyName=p&PolicyDocument={policy}")],
+    );
+    assert_eq!((claim("ann.job"), claim("job")), (200, 403));
+    thread::scope(|scope| {
+        for party in 0..PARTIES {
+            let one = &one;
+            scope.spawn(move || {
+                let path = format!("/cluster/locks/start?owner={party}&parties={PARTIES}&lease=600&wait=30");
+                wait_for("all parties", || (ask(one, "POST", &path).0 == 200).then_some(()));
+            });
+            // Connections that have not authenticated yet are evicted in favour of newer ones.
+            thread::sleep(Duration::from_millis(20));
+        }
+    });
+}

@@ -1,0 +1,11 @@
+//! Clusters of several nodes.
+
+pub mod control_plane;
+pub mod diagnostics;
+pub mod discovery;
+pub mod edge_cases;
+pub mod faults;
+pub mod join_tokens;
+pub mod peer_port;
+pub mod replication;
+pub mod secret;

@@ -1,0 +1,76 @@
+//! The peer port accepts only nodes of the cluster, and each only under its own node id.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    sync::Arc,
+    time::Duration,
+};
+
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use stria_base::{CoreId, Secret};
+use stria_env::net::Frame;
+use stria_peer::MessageKind;
+use stria_peer::identity::{Identity, any_node_server_name, authority_key, join_client_config};
+use stria_pg::PROTOCOL_VERSION;
+use stria_placement::NodeId;
+use stria_rpc::frame::{Head, preamble};
+
+use crate::{
+    cluster::replication::{Nodes, SECRET},
+    support::client::*,
+};
+
+/// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether anything is answered.
+fn gets_response(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8])>) -> bool {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connects");
+    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+    stream.write_all(clear).expect("sends");
+    let Some((settings, hidden)) = tls else { return stream.read_exact(&mut [0]).is_ok() };
+    let tls = ClientConnection::new(settings.clone(), any_node_server_name()).expect("settings");
+    let mut link = StreamOwned::new(tls, stream);
+    link.write_all(hidden).and_then(|()| link.flush()).and_then(|()| link.read_exact(&mut [0])).is_ok()
+}
+
+/// Encodes a frame for a control or data connection.
+fn frame(kind: u16, flags: u16, number: u32, message: &[u8]) -> Vec<u8> {
+    let frame = Frame { kind, flags, number, message: message.to_vec().into(), attached: Vec::new() };
+    [&Head::of(&frame).encode(message)[..], message].concat()
+}
+
+#[test]
+fn peer_port_accepts_only_nodes_under_their_own_id() {
+    let nodes = Nodes::new();
+    let _servers = nodes.start_three();
+    let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
+    let two = Identity::new(NodeId(2), &secret);
+    // Whether the control thread and a data core respond to a peer that claims this node id. The
+    // proof sent before TLS is a valid one, as if captured from the network.
+    let accepts = |settings: &Arc<ClientConfig>, claimed_id: u16| {
+        let heartbeat =
+            frame(MessageKind::Heartbeat as u16, 0, 0, format!("{{\"node\":{claimed_id}}}").as_bytes());
+        // A handshake, and a lease renewal for an empty set of PGs.
+        let renewal = [frame(1, PROTOCOL_VERSION, claimed_id.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
+        let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
+        [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, renewal)]
+            .map(|(clear, hidden)| gets_response(port, &clear, Some((settings, &hidden))))
+    };
+    assert_eq!(accepts(&two.client, 2), [true; 2], "node 2");
+    assert_eq!(accepts(&two.client, 3), [false; 2], "node 3 with the certificate of node 2");
+    // These trust the node, so that it is the node that refuses.
+    let with_certificate_of = |other: &ClientConfig| {
+        let mut settings = ClientConfig::clone(&two.client);
+        settings.client_auth_cert_resolver = other.client_auth_cert_resolver.clone();
+        // A session that is taken up again would count as that of node 2.
+        settings.resumption = rustls::client::Resumption::disabled();
+        Arc::new(settings)
+    };
+    let foreign = Identity::new(NodeId(2), &Secret("the-secret-of-some-other-cluster!".into()));
+    assert_eq!(accepts(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
+    assert_eq!(
+        accepts(&with_certificate_of(&join_client_config(&authority_key(&secret))), 2),
+        [false; 2],
+        "no certificate"
+    );
+    assert!(!gets_response(port, &get("/").bytes(), None), "a signed request of a client");
+}

@@ -1,0 +1,349 @@
+//! Replication and failover in a three-node cluster, and the helpers that start such a cluster.
+
+use std::{process::Command, thread};
+
+use stria_admin::client;
+use stria_base::{Credentials, Secret};
+
+use crate::{
+    s3::edge_cases::admin,
+    support::{
+        client::*,
+        server::{ACCESS_KEY, Ports, SECRET_KEY, Server, refused_with},
+    },
+};
+
+pub const SECRET: &str = "194b7a37989a38693323ddd8b467264eeccb0e58683d010220fea6e0b65b67be";
+
+/// The data directories of up to four nodes, and the ports of their links.
+pub struct Nodes {
+    pub folder: tempfile::TempDir,
+    pub links: [u16; 4],
+}
+
+impl Nodes {
+    pub fn new() -> Self {
+        let links = [(); 4].map(|()| Ports::free().s3);
+        Self { folder: tempfile::tempdir().expect("a directory"), links }
+    }
+
+    /// Starts a node, and waits until it serves.
+    pub fn start(&self, id: usize) -> Server {
+        let flags = self.flags(id);
+        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        Server::start_with(&self.folder.path().join(id.to_string()), &flags)
+    }
+
+    /// Starts the first three nodes, and waits until they serve.
+    pub fn start_three(&self) -> [Server; 3] {
+        self.start_three_with(|id| self.start(id))
+    }
+
+    /// Starts a node through a command that becomes the server after it has prepared its process.
+    pub fn start_through(&self, through: &[&str], id: usize) -> Server {
+        let flags = self.flags(id);
+        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        Server::start_through(through, &self.folder.path().join(id.to_string()), &flags)
+    }
+
+    /// Starts the first three nodes at the same time, each by calling `start` with its id.
+    pub fn start_three_with(&self, start: impl Fn(usize) -> Server + Sync) -> [Server; 3] {
+        thread::scope(|scope| {
+            let start = &start;
+            let starting = [1, 2, 3].map(|id| scope.spawn(move || start(id)));
+            starting.map(|started| started.join().expect("a node"))
+        })
+    }
+
+    /// The first three nodes bootstrap the cluster. Any other node lists itself and the nodes it
+    /// knows.
+    pub fn flags(&self, id: usize) -> [String; 5] {
+        let seeds: Vec<String> =
+            self.links.iter().take(id.max(3)).map(|port| format!("127.0.0.1:{port}")).collect();
+        [
+            format!("--node-id={id}"),
+            format!("--node-listen=127.0.0.1:{}", self.links[id - 1]),
+            format!("--seeds={}", seeds.join(",")),
+            format!("--cluster-secret={SECRET}"),
+            "--pg-count=64".to_owned(),
+        ]
+    }
+}
+
+/// Returns the status of node `id` as reported by `asked`; null if it is not in the cluster.
+pub fn node(id: usize, asked: &Server) -> serde_json::Value {
+    let status: serde_json::Value =
+        serde_json::from_str(&admin(asked.ports, "/cluster/status").expect(200).text()).expect("JSON");
+    let nodes = status["nodes"].as_array().expect("a list");
+    nodes.iter().find(|node| node["node"] == id).cloned().unwrap_or_default()
+}
+
+/// Whether the node `id` is up, and how many PGs it is primary of, as `asked` sees it.
+fn state_of(id: usize, asked: &Server) -> (bool, u64) {
+    let node = node(id, asked);
+    (node["is_up"] == true, node["primary_pgs"].as_u64().expect("a number"))
+}
+
+/// The primary of a key of the bucket `made-0`, as `asked` sees it.
+fn primary_of(key: u32, asked: &Server) -> u64 {
+    let place = |query: &str| ask(asked, "GET", &format!("/cluster/placement?{query}"));
+    assert_eq!((place("bucket=made-0").0, place("bucket=none&key=k").0), (400, 404));
+    place(&format!("bucket=made-0&key={key}")).1["primary"].as_u64().expect("a number")
+}
+
+/// Runs `stria cluster` on the data directory of a running server. Returns its output.
+pub fn cluster(of: &Server, words: &[&str]) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
+    command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
+    let ended = command.arg("cluster").args(words).arg("--data").arg(of.data()).output().expect("it runs");
+    String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text")
+}
+
+#[test]
+fn any_two_of_three_nodes_keep_serving() {
+    let nodes = Nodes::new();
+    let [one, two, three] = nodes.start_three();
+    for (nth, node) in [&one, &two, &three].into_iter().enumerate() {
+        put(&format!("/made-{nth}"), "").send_to(node.ports.s3).expect(200);
+        for other in [&one, &two, &three] {
+            head(&format!("/made-{nth}")).send_to(other.ports.s3).expect(200);
+        }
+    }
+    let large = "A large body is stored otherwise than a small one. ".repeat(40_000);
+    put("/made-0/small", "some bytes").send_to(two.ports.s3).expect(200);
+    put("/made-0/large", large.as_str()).send_to(two.ports.s3).expect(200);
+    assert!(matches!(state_of(2, &one), (true, 10..)));
+    let of_two = (0..100).find(|key| primary_of(*key, &one) == 2).expect("each node answers for some keys");
+    two.signal("KILL");
+    drop(two);
+    for node in [&one, &three] {
+        assert_eq!(get("/made-0/small").send_to(node.ports.s3).expect(200).text(), "some bytes");
+        assert_eq!(get("/made-0/large").send_to(node.ports.s3).expect(200).text(), large);
+    }
+    for key in 0..20 {
+        put(&format!("/made-0/{key}"), "written without the second node").send_to(one.ports.s3).expect(200);
+    }
+    put("/without-two", "").send_to(three.ports.s3).expect(200);
+    head("/without-two").send_to(one.ports.s3).expect(200);
+    wait_for("other primaries", || (state_of(2, &one) == (false, 0)).then_some(()));
+    assert_ne!(primary_of(of_two, &one), 2);
+    let output = cluster(&one, &["status"]);
+    assert!(output.contains("2 of 3 nodes are up") && output.contains("DOWN"), "{output}");
+
+    let two = nodes.start(2);
+    wait_for("the third", || head("/without-two").send_to(two.ports.s3).status.eq(&200).then_some(()));
+    wait_for("its return", || state_of(2, &one).0.then_some(()));
+    assert_eq!(get("/made-0/large").send_to(two.ports.s3).expect(200).text(), large);
+
+    // A node that loses its drive stops, and the others keep serving.
+    std::fs::remove_file(three.data().join("volumes/0000")).expect("removed");
+    wait_for("the end of the third", || (!state_of(3, &one).0).then_some(()));
+    for key in 0..20 {
+        put(&format!("/made-0/{key}"), "written without the third node").send_to(two.ports.s3).expect(200);
+    }
+    // The node must not rejoin without the data that it acknowledged.
+    assert!(refused_with(three.data(), &nodes.flags(3)).contains("volumes/0000"));
+    let replaced = Command::new(env!("CARGO_BIN_EXE_stria"))
+        .args(["replace-volume", "0", "--accept-loss", "--data"])
+        .arg(three.data())
+        .output();
+    let output = String::from_utf8(replaced.expect("it runs").stderr).expect("text");
+    assert!(output.contains("must not rejoin without data that it has acknowledged"), "{output}");
+
+    // Another node takes its place.
+    assert!(cluster(&one, &["remove-node", "3"]).contains("removing node 3"));
+    wait_for("the need for another", || {
+        cluster(&one, &["status"]).contains("still needed to hold replicas").then_some(())
+    });
+    let four = nodes.start(4);
+    put("/made-0/later", "written while the fourth node backfills").send_to(four.ports.s3).expect(200);
+    wait_for("the end of the replacement", || node(3, &one).is_null().then_some(()));
+    wait_for("node 2 to see the new replicas", || (node(4, &two)["pgs"] == 64).then_some(()));
+    one.signal("KILL");
+    drop(one);
+    for (key, text) in
+        [("small", "some bytes"), ("large", &large), ("later", "written while the fourth node backfills")]
+    {
+        assert_eq!(get(&format!("/made-0/{key}")).send_to(four.ports.s3).expect(200).text(), text);
+    }
+    put("/without-one", "").send_to(four.ports.s3).expect(200);
+}
+
+#[test]
+fn graceful_shutdown_hands_over_and_partitioned_node_reports_it() {
+    let nodes = Nodes::new();
+    let [one, two, three] = nodes.start_three();
+    put("/bucket", "").send_to(one.ports.s3).expect(200);
+    assert!(matches!(state_of(2, &one), (true, 10..)));
+    two.stop();
+    assert_eq!(state_of(2, &one), (false, 0), "others took over before it ended");
+    put("/bucket/key", "some bytes").send_to(one.ports.s3).expect(200);
+
+    three.signal("STOP");
+    let health = || get("/-/health").send_to(one.ports.s3);
+    wait_for("the cut", || (health().text() == "partitioned\n").then_some(()));
+    assert_eq!(health().status, 503);
+    // A partitioned node may have missed changes, such as the revocation of an access key.
+    let refused = get("/").send_to(one.ports.s3).expect(503).text();
+    assert!(refused.contains("partitioned from its cluster"), "{refused}");
+    three.signal("CONT");
+    wait_for("the end of the cut", || (health().status == 200).then_some(()));
+    assert_eq!(get("/bucket/key").send_to(one.ports.s3).expect(200).text(), "some bytes");
+}
+
+#[test]
+fn one_of_two_nodes_keeps_serving_with_a_witness() {
+    let nodes = Nodes::new();
+    let start = |id: usize, more: &str| {
+        let flags = [nodes.flags(id).to_vec(), vec![more.to_owned()]].concat();
+        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags)
+    };
+    let [one, two, witness] = thread::scope(|scope| {
+        let start = &start;
+        let starting = [(1, "--witness=false"), (2, "--witness=false"), (3, "--witness=true")];
+        starting
+            .map(|(id, more)| scope.spawn(move || start(id, more)))
+            .map(|started| started.join().expect("a node"))
+    });
+    put("/pair", "").send_to(witness.ports.s3).expect(200);
+    put("/pair/both", "at two nodes").send_to(witness.ports.s3).expect(200);
+    assert_eq!([1, 2, 3].map(|id| node(id, &one)["pgs"].as_u64()), [Some(64), Some(64), Some(0)]);
+    one.signal("KILL");
+    drop(one);
+    assert_eq!(get("/pair/both").send_to(two.ports.s3).expect(200).text(), "at two nodes");
+    put("/pair/alone", "at one node").send_to(witness.ports.s3).expect(200);
+    let one = start(1, "--witness=false");
+    wait_for("both copies", || (node(1, &two)["pgs"] == 64).then_some(()));
+    two.signal("KILL");
+    drop(two);
+    assert_eq!(get("/pair/alone").send_to(one.ports.s3).expect(200).text(), "at one node");
+}
+
+#[test]
+fn a_store_with_objects_becomes_a_cluster() {
+    let nodes = Nodes::new();
+    let data = nodes.folder.path().join("1");
+    let alone = Server::start_with(&data, &["--pg-count=32"]);
+    put("/before", "").send_to(alone.ports.s3).expect(200);
+    for key in 0..40 {
+        put(&format!("/before/{key}"), "x".repeat(key * 3_000)).send_to(alone.ports.s3).expect(200);
+    }
+    alone.stop();
+    assert!(refused_with(&data, &nodes.flags(1)).contains("--bootstrap"));
+    let bootstrap = [nodes.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
+    let bootstrap: Vec<&str> =
+        bootstrap.iter().map(String::as_str).filter(|flag| !flag.contains("pg-count")).collect();
+    let one = Server::start_with(&data, &bootstrap);
+    put("/before/0", "written alone").send_to(one.ports.s3).expect(200);
+    let (two, three) = (nodes.start(2), nodes.start(3));
+    put("/before/1", "written while others backfill").send_to(three.ports.s3).expect(200);
+    put("/after", "").send_to(two.ports.s3).expect(200);
+    wait_for("all copies", || (node(2, &one)["pgs"] == 32 && node(3, &one)["pgs"] == 32).then_some(()));
+    one.signal("KILL");
+    drop(one);
+    assert_eq!(get("/before/0").send_to(two.ports.s3).expect(200).text(), "written alone");
+    assert_eq!(get("/before/1").send_to(two.ports.s3).expect(200).text(), "written while others backfill");
+    for key in 2..40 {
+        let found = get(&format!("/before/{key}")).send_to(three.ports.s3).expect(200).text();
+        assert_eq!(found.len(), key * 3_000);
+    }
+    head("/after").send_to(three.ports.s3).expect(200);
+}
+
+/// Sends a request to a node's admin port as root. Returns the status and the JSON body.
+pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
+    let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
+    let address = ([127, 0, 0, 1], node.ports.admin).into();
+    let (status, text) = client::request_signed(address, method, path, &root).expect("an answer");
+    (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
+}
+
+#[test]
+fn locks_survive_the_failure_of_a_holder_or_node() {
+    let nodes = Nodes::new();
+    let [one, two, three] = nodes.start_three();
+    let (status, first) = ask(&one, "POST", "/cluster/locks/job?owner=a&lease=2");
+    assert_eq!((status, &first["holds"]), (200, &true.into()));
+    let (status, second) = ask(&two, "POST", "/cluster/locks/job?owner=b&lease=60");
+    assert_eq!((status, &second["ahead"]), (202, &0.into()));
+    // The first lock is not renewed, and the leader that would expire it may die too.
+    let (leader, others) = match ask(&one, "GET", "/cluster/leader").1["node"].as_u64() {
+        Some(1) => (one, [two, three]),
+        Some(2) => (two, [one, three]),
+        _ => (three, [one, two]),
+    };
+    leader.signal("KILL");
+    let path = format!("/cluster/locks/job/{}?wait=30", second["ticket"]);
+    let held =
+        wait_for("its turn", || Some(ask(&others[0], "PUT", &path)).filter(|(status, _)| *status == 200));
+    assert!(held.1["fence"].as_u64() > first["fence"].as_u64(), "{held:?}");
+    wait_for("the other node", || cluster(&others[1], &["locks"]).contains("job").then_some(()));
+    let released = ask(&others[1], "DELETE", &format!("/cluster/locks/job/{}", second["ticket"]));
+    assert_eq!(released.0, 200);
+    wait_for("the release", || {
+        (ask(&others[0], "GET", "/cluster/locks").1 == serde_json::json!([])).then_some(())
+    });
+    assert!(cluster(&others[0], &["pause"]).contains("until `stria cluster resume`"));
+    assert!(cluster(&others[1], &["status"]).contains("PAUSED"));
+}
+
+/// A copy that replaced its node would lack the writes that the node acknowledged after the copy.
+#[test]
+fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
+    let nodes = Nodes::new();
+    let [one, two, three] = nodes.start_three();
+    put("/copied", "").send_to(one.ports.s3).expect(200);
+    put("/copied/before", "in the copy").send_to(two.ports.s3).expect(200);
+    let folder = |name: &str| nodes.folder.path().join(name);
+    let backup = Command::new(env!("CARGO_BIN_EXE_stria"))
+        .arg("backup")
+        .args([folder("backup").as_os_str(), "--data".as_ref(), three.data().as_os_str()])
+        .output();
+    assert!(backup.expect("it runs").status.success());
+    let copy = |to: &str| {
+        let copied = Command::new("cp").arg("-a").args([three.data(), &folder(to)]).status();
+        assert!(copied.expect("it runs").success());
+    };
+    copy("while-it-ran");
+    three.stop();
+    let start_again = || nodes.start(3);
+    let three = start_again();
+    wait_for("its return", || state_of(3, &one).0.then_some(()));
+    three.stop();
+    let stopped = folder("3");
+    let copied = Command::new("cp").arg("-a").args([&stopped, &folder("stopped")]).status();
+    assert!(copied.expect("it runs").success());
+    drop(start_again());
+    assert!(refused_with(&folder("while-it-ran"), &nodes.flags(3)).contains("is a copy of node 3"));
+    assert!(refused_with(&folder("stopped"), &nodes.flags(3)).contains("later restart of this node"));
+
+    let alone = Server::start(&folder("backup"));
+    assert_eq!(get("/copied/before").send_to(alone.ports.s3).expect(200).text(), "in the copy");
+    put("/copied/alone", "on its own").send_to(alone.ports.s3).expect(200);
+    alone.stop();
+    // It can found another cluster.
+    let others = Nodes::new();
+    let bootstrap = [others.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
+    let bootstrap: Vec<&str> = bootstrap.iter().map(String::as_str).collect();
+    let alone = Server::start_with(&folder("backup"), &bootstrap);
+    put("/copied/bootstrapped", "in another cluster").send_to(alone.ports.s3).expect(200);
+    assert_eq!(get("/copied/alone").send_to(alone.ports.s3).expect(200).text(), "on its own");
+    drop((one, two));
+}
+
+#[test]
+fn store_cannot_switch_between_cluster_and_standalone() {
+    let (nodes, folder) = (Nodes::new(), tempfile::tempdir().expect("a directory"));
+    let data = folder.path().join("alone");
+    Server::start(&data).stop();
+    let flags = nodes.flags(1);
+    assert!(refused_with(&data, &flags).contains("belongs to a standalone server"));
+    let data = folder.path().join("node");
+    std::fs::create_dir(&data).expect("made");
+    std::fs::write(data.join("lock"), "").expect("written");
+    std::fs::write(data.join("node.json"), r#"{"node": 2, "incarnation": 3, "store": "0a"}"#)
+        .expect("written");
+    assert!(refused_with(&data, &[]).contains("--seeds"));
+    assert!(refused_with(&data, &flags).contains("--node-id 2"));
+}

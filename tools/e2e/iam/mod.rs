@@ -1,0 +1,15 @@
+//! Authentication, authorization, accounts and quotas.
+
+pub mod access;
+pub mod acls;
+pub mod authorization;
+pub mod identities;
+pub mod matrix;
+pub mod minio_admin;
+pub mod oidc;
+pub mod policies;
+pub mod policy_budget;
+pub mod quotas;
+pub mod roles;
+pub mod user_commands;
+pub mod users;

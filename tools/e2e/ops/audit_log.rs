@@ -1,0 +1,86 @@
+//! The audit log records denied requests and changes to buckets, settings and permissions, in a
+//! file or at a collector.
+
+use std::{
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpListener,
+};
+
+use serde_json::Value;
+
+use crate::{
+    ops::request_log::{lines, read},
+    support::{client::*, server::Server},
+};
+
+fn names(lines: &[Value]) -> Vec<(String, u64)> {
+    let name = |line: &Value| line["operation"].as_str().unwrap_or("none").to_owned();
+    lines.iter().map(|line| (name(line), line["status"].as_u64().expect("a status"))).collect()
+}
+
+#[test]
+fn audit_log_records_only_denials_and_changes() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let log = folder.path().join("audit");
+    let server =
+        Server::start_with(&folder.path().join("data"), &["--audit-log", log.to_str().expect("UTF-8")]);
+    let port = server.ports.s3;
+    // One connection, so that the lines come in the order of the requests.
+    let mut connection = Connection::open_to(port);
+    let mut ask = |request: &Request, status: u16| {
+        connection.write(&request.bytes());
+        connection.response(request.method).expect(status);
+    };
+    ask(&put("/audited", ""), 200);
+    ask(&put("/audited/object", "text"), 200);
+    ask(&get("/audited/object"), 200);
+    ask(&get("/audited/none"), 404);
+    let tags = "<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>";
+    ask(&put("/audited?tagging", tags), 204);
+    ask(&get("/audited?tagging"), 200);
+    ask(&delete("/audited/object"), 204);
+    ask(&get("/audited/object").by("AKUNKNOWN", "wrong"), 403);
+    ask(&delete("/audited"), 204);
+    let all = read(&lines(&log, 4));
+    let wanted =
+        [("CreateBucket", 200), ("PutBucketTagging", 204), ("GetObject", 403), ("DeleteBucket", 204)];
+    assert_eq!(names(&all), wanted.map(|(name, status)| (name.to_owned(), status)));
+    assert_eq!(all[2]["access_key"], "AKUNKNOWN");
+}
+
+/// Accepts one POST and responds with this status. Returns the request body.
+fn take(listener: &TcpListener, status: u16) -> String {
+    listener.set_nonblocking(true).expect("a socket");
+    let (stream, _) = wait_for("lines for the collector", || listener.accept().ok());
+    stream.set_nonblocking(false).expect("a socket");
+    let mut reader = BufReader::new(stream);
+    let (mut head, mut length) = (String::new(), 0);
+    while !head.ends_with("\r\n\r\n") {
+        let at = head.len();
+        assert!(reader.read_line(&mut head).expect("a head") > 0, "{head}");
+        if let Some(value) = head[at..].to_ascii_lowercase().strip_prefix("content-length:") {
+            length = value.trim().parse().expect("a length");
+        }
+    }
+    assert!(head.starts_with("POST /in?a=b HTTP/1.1\r\n"), "{head}");
+    let mut body = vec![0; length];
+    reader.read_exact(&mut body).expect("a body");
+    let response = format!("HTTP/1.1 {status} x\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+    reader.get_mut().write_all(response.as_bytes()).expect("answered");
+    String::from_utf8(body).expect("UTF-8")
+}
+
+#[test]
+fn delivery_to_a_collector_is_retried() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
+    let url = format!("http://{}/in?a=b", listener.local_addr().expect("an address"));
+    let server = Server::start_with(folder.path(), &["--audit-log", &url]);
+    put("/sent", "").send_to(server.ports.s3).expect(200);
+    let first = take(&listener, 503);
+    assert_eq!(take(&listener, 200), first, "the same lines once more");
+    assert_eq!(names(&read(&[first.trim_end().to_owned()])), [("CreateBucket".to_owned(), 200)]);
+    delete("/sent").send_to(server.ports.s3).expect(204);
+    assert!(take(&listener, 204).contains("DeleteBucket"));
+    server.stop();
+}

@@ -1,0 +1,371 @@
+//! Hostile clients occupy buffers and connections: they do not read responses, send bodies byte by byte, or stay idle.
+//! Other clients are served nevertheless.
+
+use std::{
+    io::{Read, Write},
+    net::{IpAddr, Ipv4Addr, TcpStream},
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use stria_s3::checksum::{Algorithm, Hasher};
+use tempfile::TempDir;
+
+use crate::{
+    iam::users::{Key, do_all},
+    s3::edge_cases::admin,
+    support::{client::*, server::Server},
+};
+
+/// A test fails when a well-behaved client waits longer than this for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+fn start(flags: &[&str]) -> (TempDir, Server) {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_with(&folder.path().join("data"), flags);
+    put("/hub", "").send_to(server.ports.s3).expect(200);
+    (folder, server)
+}
+
+/// Opens `count` connections that send `bytes` and never read a response.
+fn stalled_readers(server: &Server, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
+    let connect = |_| {
+        let mut stream = TcpStream::connect(("127.0.0.1", server.ports.s3)).expect("the server listens");
+        stream.write_all(bytes).expect("it fits into the socket");
+        stream
+    };
+    (0..count).map(connect).collect()
+}
+
+/// Sends a request from an address that no hostile client uses; the test fails if the response takes longer
+/// than [`RESPONSE_TIMEOUT`].
+#[track_caller]
+fn send_as_neighbour(server: &Server, request: &Request) -> Response {
+    let begun = Instant::now();
+    let response = from(2, server, request);
+    assert!(begun.elapsed() < RESPONSE_TIMEOUT, "a neighbour waited {:?}", begun.elapsed());
+    response
+}
+
+/// Sends a request from 127.0.0.`last`.
+#[track_caller]
+fn from(last: u8, server: &Server, request: &Request) -> Response {
+    let mut connection = Connection::open_from(IpAddr::from(Ipv4Addr::new(127, 0, 0, last)), server.ports.s3);
+    connection.write(&request.bytes());
+    connection.response(request.method)
+}
+
+/// The address of one of many clients.
+fn address(nth: u16) -> IpAddr {
+    Ipv4Addr::new(127, 0, 1 + (nth / 200) as u8, 1 + (nth % 200) as u8).into()
+}
+
+fn metric(server: &Server, name: &str) -> f64 {
+    let page = admin(server.ports, "/metrics").text();
+    let lines = page.lines().filter(|line| line.starts_with(name) && !line.starts_with('#'));
+    lines.map(|line| line.rsplit(' ').next().expect("a value").parse::<f64>().expect("a number")).sum()
+}
+
+fn rss_mib(server: &Server) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).expect("it runs");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a line");
+    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
+}
+
+#[test]
+fn unread_responses_pin_no_receive_buffer() {
+    let (_folder, server) = start(&[]);
+    put("/hub/pic", body(1 << 20, 1)).send_to(server.ports.s3).expect(200);
+    let _held = stalled_readers(&server, 400, &get("/hub/pic").bytes().repeat(14));
+    sleep(Duration::from_millis(500));
+    for _ in 0..8 {
+        send_as_neighbour(&server, &head("/hub/pic")).expect(200);
+    }
+}
+
+#[test]
+fn stalled_readers_leave_buffers_to_others() {
+    let (_folder, server) = start(&[]);
+    put("/hub/big", body(16 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
+    let _held = stalled_readers(&server, 300, &get("/hub/big").bytes());
+    sleep(Duration::from_millis(500));
+    for seed in 0..8 {
+        let data = body(100_000, seed);
+        send_as_neighbour(&server, &put("/hub/small", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/small")).expect(200).expect_body(&data);
+        send_as_neighbour(&server, &get("/hub/big")).expect(200);
+    }
+}
+
+/// Regression: the server closed connections only of the client that held the most buffers, so 300 clients with one
+/// connection each kept all buffers.
+#[test]
+fn slow_readers_from_many_addresses_leave_buffers_to_others() {
+    let (_folder, server) = start(&[]);
+    put("/hub/big", body(16 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
+    let ask = get("/hub/big").bytes();
+    let reader = |nth: u16| {
+        let mut connection = Connection::open_from(address(nth), server.ports.s3);
+        connection.write(&ask);
+        connection
+    };
+    let _held: Vec<Connection> = (0..400).map(reader).collect();
+    sleep(Duration::from_millis(500));
+    for seed in 0..4 {
+        let data = body(100_000, seed);
+        send_as_neighbour(&server, &put("/hub/small", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/big")).expect(200);
+    }
+}
+
+/// Regression: copies took buffers without a share, and kept them while they waited for more.
+#[test]
+fn copies_leave_buffers_to_others() {
+    let (_folder, server) = start(&[]);
+    put("/hub/big", body(48 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
+    let copy =
+        |nth: usize| put(&format!("/hub/copy-{nth}"), "").with("x-amz-copy-source", "/hub/big").bytes();
+    let _copies: Vec<TcpStream> = (0..150).flat_map(|nth| stalled_readers(&server, 1, &copy(nth))).collect();
+    for seed in 0..4 {
+        let data = body(100_000, seed);
+        send_as_neighbour(&server, &put("/hub/small", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/small")).expect(200).expect_body(&data);
+    }
+}
+
+/// Regression: a request of 350 bytes made the server hold a 6 MB response until the client read
+/// it.
+#[test]
+fn unread_listings_stay_within_the_budget() {
+    let (_folder, server) = start(&[]);
+    let mut connection = Connection::open_from(Ipv4Addr::LOCALHOST.into(), server.ports.s3);
+    for nth in 0..300 {
+        let key = format!("{}{nth:04}", "%22".repeat(1_000));
+        connection.write(&put(&format!("/hub/{key}"), "").bytes());
+        connection.response("PUT").expect(200);
+    }
+    // Socket buffers can take a response or two off the server.
+    let _held = stalled_readers(&server, 300, &get("/hub").bytes().repeat(6));
+    // One response for each connection is 540 MB. The server cuts a connection once it has kept as many
+    // of them as it may for two seconds.
+    wait_for("eviction", || {
+        let resident = rss_mib(&server);
+        assert!(resident < 256, "{resident} MiB with a budget of 256");
+        (metric(&server, "stria_connections_evicted_total") > 0.0).then_some(())
+    });
+    send_as_neighbour(&server, &get("/hub?max-keys=1")).expect(200);
+}
+
+#[test]
+fn slow_writers_leave_buffers_and_space_to_others() {
+    let (folder, server) = start(&[]);
+    let (head, data) = put("/hub/slow", body(80 << 20, 1)).payload(Payload::Unsigned).parts();
+    let _held = stalled_readers(&server, 300, &[&head, &data[..300_000]].concat());
+    sleep(Duration::from_millis(500));
+    for seed in 0..8 {
+        let data = body(1 << 20, seed);
+        send_as_neighbour(&server, &put("/hub/key", data.clone())).expect(200);
+        send_as_neighbour(&server, &get("/hub/key")).expect(200).expect_body(&data);
+    }
+    let volumes = std::fs::read_dir(folder.path().join("data/volumes")).expect("volumes");
+    let bytes: u64 = volumes.map(|file| file.expect("a file").metadata().expect("its size").len()).sum();
+    assert!(bytes < 2 << 30, "{} MiB for writers that sent 90", bytes >> 20);
+}
+
+/// The rate limit of an access key delays the request inside the server. Afterwards the server
+/// waits for the client again, which can then be evicted like any other.
+#[test]
+fn rate_limited_writers_leave_buffers_to_others() {
+    let (_folder, server) = start(&[]);
+    let port = server.ports.s3;
+    let policy = "arn:aws:iam::aws:policy/readwrite";
+    do_all(
+        port,
+        &[
+            "Action=CreateUser&UserName=ann",
+            &format!("Action=AttachUserPolicy&UserName=ann&PolicyArn={policy}"),
+        ],
+    );
+    let ann = Key::of(port, "ann");
+    do_all(port, &[&format!("Action=PutAccessKeyLimit&AccessKeyId={}&BytesPerSecond=1000000000", ann.0)]);
+    let (head, data) =
+        put("/hub/slow", body(80 << 20, 1)).payload(Payload::Unsigned).by(ann.0, ann.1).parts();
+    let begun = [&head, &data[..300_000]].concat();
+    let writer = |nth: u16| {
+        let mut connection = Connection::open_from(address(nth), port);
+        connection.write(&begun);
+        connection
+    };
+    let _held: Vec<Connection> = (0..400).map(writer).collect();
+    sleep(Duration::from_millis(500));
+    for seed in 0..4 {
+        send_as_neighbour(&server, &put("/hub/key", body(1 << 20, seed))).expect(200);
+    }
+}
+
+#[test]
+fn bodies_read_into_memory_count_against_the_budget() {
+    let (_folder, server) = start(&[]);
+    let before = rss_mib(&server);
+    // Each sender sends all but the last byte of a body of 2 MB, which the server has to read into memory.
+    let request = post("/hub?delete", vec![b' '; 2_000_000]).with("content-md5", "x").bytes();
+    let senders: Vec<_> = (0..100)
+        .map(|_| {
+            let (port, bytes) = (server.ports.s3, request[..request.len() - 1].to_vec());
+            std::thread::spawn(move || {
+                let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
+                stream.set_write_timeout(Some(Duration::from_secs(1))).expect("a timeout");
+                // An error is no fault: the server may stop reading.
+                let _ = stream.write_all(&bytes);
+                stream
+            })
+        })
+        .collect();
+    let _held: Vec<_> = senders.into_iter().map(|sender| sender.join().expect("a sender")).collect();
+    let grown = rss_mib(&server).saturating_sub(before);
+    assert!(grown < 64, "{grown} MiB for bodies of a budget of 256");
+    send_as_neighbour(&server, &put("/hub/k", "x")).expect(200);
+    let listed = "<Delete><Object><Key>k</Key></Object></Delete>";
+    send_as_neighbour(
+        &server,
+        &post("/hub?delete", listed)
+            .with("content-md5", &Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64()),
+    )
+    .expect(200);
+}
+
+#[test]
+fn connection_limit_evicts_the_client_with_most_connections() {
+    let (_folder, server) = start(&["--connections-max", "100"]);
+    let accepted = || metric(&server, "stria_connections_accepted_total");
+    let (before, held) = (accepted(), stalled_readers(&server, 150, b""));
+    wait_for("all connections", || (accepted() >= before + 150.0).then_some(()));
+    // Refusals count from here on only. While the 150 connections arrive all at once, the server may have to
+    // refuse some, because it closes only connections on which it already waits for the client.
+    let refused = metric(&server, "stria_connections_refused_total");
+    for _ in 0..20 {
+        send_as_neighbour(&server, &put("/hub/k", "x")).expect(200);
+    }
+    assert_eq!(metric(&server, "stria_connections_refused_total"), refused);
+    // The hostile client loses only the connections that others need, and keeps most of its 100.
+    let mut is_open = 0;
+    for mut stream in held {
+        stream.set_read_timeout(Some(Duration::from_millis(1))).expect("a timeout");
+        let silent = stream.read(&mut [0]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
+        is_open += usize::from(silent);
+    }
+    assert!((50..=100).contains(&is_open), "{is_open} are left");
+}
+
+#[test]
+fn body_that_slows_down_after_a_fast_start_times_out() {
+    let (_folder, server) = start(&[]);
+    let (head, data) = put("/hub/slow", body(1 << 20, 1)).payload(Payload::Unsigned).parts();
+    let mut connection = Connection::open_to(server.ports.s3);
+    // If the server demanded a kilobyte a second on average since the start, these 500 kB would be enough for
+    // eight minutes.
+    connection.write(&[&head, &data[..500_000]].concat());
+    for byte in data[500_000..].iter().take(45) {
+        sleep(Duration::from_millis(500));
+        connection.write(&[*byte]);
+    }
+    connection.response("PUT").expect_error(400, "RequestTimeout");
+}
+
+#[test]
+fn response_does_not_wait_for_a_missing_body() {
+    let (_folder, server) = start(&[]);
+    put("/hub/k", "x").send_to(server.ports.s3).expect(200);
+    for (request, status) in
+        [(get("/hub/k"), 200), (head("/hub/k"), 200), (delete("/hub/k"), 204), (get("/hub/k"), 404)]
+    {
+        let begun = Instant::now();
+        let mut connection = Connection::open_to(server.ports.s3);
+        connection.write(&request.clone().unsigned("content-length", "5").bytes());
+        let response = connection.response(request.method).expect(status);
+        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{} after {:?}", request.method, begun.elapsed());
+        assert_eq!(response.must("connection"), "close", "the start of the next request is unknown");
+    }
+    // A request that fails is answered before its body has come; then the body may follow, and the next
+    // request.
+    let (head, data) = put("/none/k", body(1000, 1)).parts();
+    let mut connection = Connection::open_to(server.ports.s3);
+    connection.write(&head);
+    connection.response("PUT").expect_error(404, "NoSuchBucket");
+    connection.write(&data);
+    connection.write(&put("/hub/k", "y").bytes());
+    connection.response("PUT").expect(200);
+}
+
+#[test]
+fn an_empty_line_before_a_request_is_ignored() {
+    let (_folder, server) = start(&[]);
+    let mut connection = Connection::open_to(server.ports.s3);
+    for pieces in [vec![&b"\r\n"[..]], vec![b"\r", b"\n"], vec![]] {
+        for piece in pieces {
+            connection.write(piece);
+            sleep(Duration::from_millis(50));
+        }
+        connection.write(&put("/hub/k", "x").bytes());
+        connection.response("PUT").expect(200);
+    }
+}
+
+#[test]
+fn admin_port_responds_despite_hostile_connections() {
+    let (_folder, server) = start(&[]);
+    let ask = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
+    let connect = |_| {
+        let mut stream = TcpStream::connect(("127.0.0.1", server.ports.admin)).expect("the server listens");
+        stream.set_write_timeout(Some(Duration::from_millis(100))).expect("a timeout");
+        // The server accepts only some of the requests, because its responses are never read.
+        let _ = stream.write_all(&ask);
+        stream
+    };
+    let _held: Vec<TcpStream> = (0..80).map(connect).collect();
+    for _ in 0..5 {
+        let begun = Instant::now();
+        admin(server.ports, "/health").expect(200);
+        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{:?}", begun.elapsed());
+    }
+}
+
+#[test]
+fn admin_port_rejects_cross_site_requests() {
+    let (_folder, server) = start(&[]);
+    for (host, status) in [("rebound.evil.example", 421), ("127.0.0.1:8080", 200), ("localhost", 200)] {
+        for path in ["/health", "/metrics", "/scrub"] {
+            let mut connection = Connection::open_to(server.ports.admin);
+            connection.write(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes());
+            connection.response("GET").expect(status);
+        }
+    }
+}
+
+#[test]
+fn trusted_proxy_supplies_the_client_address() {
+    let only = |address: &str| {
+        let condition = format!(r#""Condition": {{"IpAddress": {{"aws:SourceIp": "{address}"}}}}"#);
+        format!(
+            r#"{{"Version": "2012-10-17", "Statement": [{{"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::hub/*", {condition}}}]}}"#
+        )
+    };
+    let (_folder, server) = start(&["--trusted-proxies", "127.0.0.3,10.0.0.0/8"]);
+    put("/hub/k", "x").send_to(server.ports.s3).expect(200);
+    put("/hub?policy", only("192.0.2.7/32")).send_to(server.ports.s3).expect(204);
+    let ask = |from: [u8; 4], before: &[u8], forwarded: &str| {
+        let mut connection = Connection::open_from(from.into(), server.ports.s3);
+        let head = format!("GET /hub/k HTTP/1.1\r\nhost: x\r\nx-forwarded-for: {forwarded}\r\n\r\n");
+        connection.write(&[before, head.as_bytes()].concat());
+        connection.response("GET").status
+    };
+    assert_eq!(ask([127, 0, 0, 3], b"", "192.0.2.7"), 200);
+    assert_eq!(ask([127, 0, 0, 3], b"", "6.6.6.6, 192.0.2.7, 10.1.1.1"), 200);
+    assert_eq!(ask([127, 0, 0, 3], b"", "192.0.2.7, 6.6.6.6"), 403, "the client wrote the first itself");
+    assert_eq!(ask([127, 0, 0, 2], b"", "192.0.2.7"), 403, "the header is not trusted from this address");
+    assert_eq!(ask([127, 0, 0, 3], b"PROXY TCP4 192.0.2.7 127.0.0.1 5 9000\r\n", "6.6.6.6"), 200);
+    assert_eq!(ask([127, 0, 0, 2], b"PROXY TCP4 192.0.2.7 127.0.0.1 5 9000\r\n", "x"), 400);
+    let second =
+        [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..], &[192, 0, 2, 7, 127, 0, 0, 1, 0, 5, 0, 9]].concat();
+    assert_eq!(ask([127, 0, 0, 3], &second, "6.6.6.6"), 200);
+}

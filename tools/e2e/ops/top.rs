@@ -1,0 +1,62 @@
+//! `stria top` in scripts: the server's activity during one second.
+
+use std::{
+    process::Command,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+};
+
+use serde_json::Value;
+
+use crate::{
+    s3::edge_cases::admin,
+    support::{client::*, server::Server},
+};
+
+fn top(args: &[&str]) -> (bool, String) {
+    let out = Command::new(env!("CARGO_BIN_EXE_stria")).arg("top").args(args).output().expect("it runs");
+    let output = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
+    (out.status.success(), output)
+}
+
+#[test]
+fn top_reports_the_hottest_key_and_rates() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_with(folder.path(), &["--metrics-token", "secret-token"]);
+    let (port, data) = (server.ports.s3, folder.path().to_str().expect("UTF-8"));
+    put("/busy", "").send_to(port).expect(200);
+    put("/busy/hot", body(5000, 1)).send_to(port).expect(200);
+    let is_over = AtomicBool::new(false);
+    let (json, text) = thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut connection = Connection::open_to(port);
+            for nth in 0.. {
+                let key = if nth % 3 == 0 { format!("/busy/cold-{nth}") } else { "/busy/hot".to_owned() };
+                connection.write(&get(&key).bytes());
+                connection.response("GET");
+                if is_over.load(Relaxed) {
+                    return;
+                }
+            }
+        });
+        let output =
+            ["--json", "--once"].map(|form| top(&[form, "--data", data, "--metrics-token", "secret-token"]));
+        is_over.store(true, Relaxed);
+        let [(true, json), (true, text)] = output else { panic!("{output:?}") };
+        (json, text)
+    });
+    let found: Value = serde_json::from_str(&json).expect("JSON");
+    let get = &found["operations"][0];
+    assert_eq!(get["operation"], "GetObject", "{json}");
+    let number = |name: &str| get[name].as_f64().unwrap_or_else(|| panic!("{name} in {json}"));
+    assert!(
+        number("per_s") > 3.0 && number("errors_per_s") > 0.0 && number("errors_per_s") < number("per_s")
+    );
+    assert!(number("p50_ms") <= number("p99_ms") && number("sent_per_s_bytes") > 5000.0);
+    assert_eq!(found["hottest_keys"][0]["key"], "busy/hot", "{json}");
+    assert!(found["cores"].as_array().is_some_and(|cores| cores.len() == 2), "{json}");
+    assert!(text.contains("hottest keys") && text.contains("busy/hot") && text.contains("storage"), "{text}");
+    let (gets_response, output) = top(&["--once", "--data", data]);
+    assert!(!gets_response && output.contains("--metrics-token"), "{output}");
+    admin(server.ports, "/top").expect(401);
+}

@@ -1,0 +1,301 @@
+//! Encryption at rest: with every method, objects come back as they were written and cannot be read on the drive; keys
+//! that clients provide (SSE-C) are demanded wherever they are needed.
+
+use crate::support::{client::*, server::Server};
+
+const KEY: &str = "MzJieXRlc2xvbmdzZWNyZXRrZXltdXN0cHJvdmlkZWQ=";
+const KEY_MD5: &str = "7PpPLAK26ONlVUGOWlusfg==";
+const OTHER: &str = "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=";
+const OTHER_MD5: &str = "KYvwGXoFFJ42a2u2GDWhwQ==";
+const SSE: &str = "x-amz-server-side-encryption";
+const KMS_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+const CLIENT: &str = "x-amz-server-side-encryption-customer-";
+const CLIENT_OF_SOURCE: &str = "x-amz-copy-source-server-side-encryption-customer-";
+
+fn keyed(request: Request, prefix: &str, (key, md5): (&str, &str)) -> Request {
+    request
+        .with(&format!("{prefix}algorithm"), "AES256")
+        .with(&format!("{prefix}key"), key)
+        .with(&format!("{prefix}key-md5"), md5)
+}
+
+fn with_key(request: Request) -> Request {
+    keyed(request, CLIENT, (KEY, KEY_MD5))
+}
+
+fn with_other(request: Request) -> Request {
+    keyed(request, CLIENT, (OTHER, OTHER_MD5))
+}
+
+/// A method of encryption: the headers that a write and a read need, and those that answers have.
+struct Method {
+    name: &'static str,
+    write: fn(Request) -> Request,
+    read: fn(Request) -> Request,
+    says: &'static [(&'static str, &'static str)],
+    /// Whether the ETag of an object is the MD5 of its body.
+    tells_md5: bool,
+}
+
+const METHODS: [Method; 4] = [
+    Method { name: "none", write: |r| r, read: |r| r, says: &[], tells_md5: true },
+    Method {
+        name: "server",
+        write: |r| r.with(SSE, "AES256"),
+        read: |r| r,
+        says: &[(SSE, "AES256")],
+        tells_md5: true,
+    },
+    Method {
+        name: "kms",
+        write: |r| r.with(SSE, "aws:kms").with(KMS_KEY, "arn:aws:kms:us-east-1:1:key/e2e"),
+        read: |r| r,
+        says: &[(SSE, "aws:kms"), (KMS_KEY, "arn:aws:kms:us-east-1:1:key/e2e")],
+        tells_md5: false,
+    },
+    Method {
+        name: "client",
+        write: with_key,
+        read: with_key,
+        says: &[
+            ("x-amz-server-side-encryption-customer-algorithm", "AES256"),
+            ("x-amz-server-side-encryption-customer-key-md5", KEY_MD5),
+        ],
+        tells_md5: false,
+    },
+];
+
+#[track_caller]
+fn check_output(method: &Method, response: &Response) {
+    for (name, value) in method.says {
+        assert_eq!(response.must(name), *value, "{}", method.name);
+    }
+    assert_eq!(response.header(SSE).is_some(), method.says.iter().any(|(name, _)| *name == SSE));
+}
+
+/// Sizes in bytes around those at which a stored body changes its form: 32,752 is the largest in the log,
+/// 65,520 the largest in one encrypted chunk, 262,080 the largest in one buffer.
+const SIZES: [usize; 12] =
+    [0, 1, 32_751, 32_752, 32_753, 65_520, 65_521, 262_080, 262_081, 1_048_576, 1_100_000, 3_000_000];
+
+#[test]
+fn every_size_round_trips_with_every_method() {
+    let bucket = bucket("encrypted-sizes");
+    for method in &METHODS {
+        for bytes in SIZES {
+            let (target, text) = (format!("{bucket}/{}-{bytes}", method.name), body(bytes, bytes as u64));
+            let stored = (method.write)(put(&target, text.clone())).expect(200);
+            check_output(method, &stored);
+            let etag = stored.must("etag").trim_matches('"').to_owned();
+            assert_eq!(etag == md5_hex(&text), method.tells_md5, "{target}");
+            // Read twice, because the second response may come from a cache.
+            for _ in 0..2 {
+                let read = (method.read)(get(&target)).expect(200);
+                check_output(method, &read);
+                assert_eq!(read.must("etag").trim_matches('"'), etag);
+                read.expect_body(&text);
+            }
+            let known = (method.read)(head(&target)).expect(200);
+            assert_eq!(known.must("content-length"), bytes.to_string());
+            for (from, to) in [(0, 0), (65_519, 65_520), (100, 300_000), (bytes.saturating_sub(7), bytes)] {
+                if from < bytes {
+                    let range = (method.read)(get(&target).with("range", &format!("bytes={from}-{to}")));
+                    range.expect(206).expect_body(&text[from..bytes.min(to + 1)]);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn multipart_uploads_and_copies_are_encrypted() {
+    let bucket = bucket("encrypted-parts");
+    let (first, second) = (body(5 << 20, 1), body(70_000, 2));
+    let whole = [&first[..], &second].concat();
+    for method in &METHODS {
+        let target = format!("{bucket}/{}", method.name);
+        let started = (method.write)(post(&format!("{target}?uploads"), "")).expect(200);
+        check_output(method, &started);
+        let id = started.element("UploadId").expect("an id");
+        let part = |number: u8, text: &[u8]| {
+            let request = put(&format!("{target}?partNumber={number}&uploadId={id}"), text);
+            let response = (method.read)(request).expect(200);
+            check_output(method, &response);
+            let etag = response.must("etag").to_owned();
+            format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
+        };
+        let parts = part(1, &first) + &part(2, &second);
+        let document = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
+        post(&format!("{target}?uploadId={id}"), document).expect(200);
+        let read = (method.read)(get(&target)).expect(200);
+        check_output(method, &read);
+        read.expect_body(&whole);
+        let range = (method.read)(get(&target).with("range", "bytes=5242870-5242890"));
+        range.expect(206).expect_body(&whole[5_242_870..5_242_891]);
+        // Copies from every method to every method: a copy is encrypted as its own request says, not as its
+        // source is.
+        for to in &METHODS {
+            let copied = format!("{bucket}/{}-to-{}", method.name, to.name);
+            let request = (to.write)(put(&copied, "")).with("x-amz-copy-source", &target);
+            let request = match method.name {
+                "client" => keyed(request, CLIENT_OF_SOURCE, (KEY, KEY_MD5)),
+                _ => request,
+            };
+            check_output(to, &request.expect(200));
+            (to.read)(get(&copied)).expect(200).expect_body(&whole);
+        }
+    }
+    let of_client = format!("{bucket}/client");
+    let copy = || put(&format!("{bucket}/refused"), "").with("x-amz-copy-source", &of_client);
+    copy().expect_error(400, "InvalidRequest");
+    keyed(copy(), CLIENT_OF_SOURCE, (OTHER, OTHER_MD5)).expect_error(403, "AccessDenied");
+    get(&format!("{bucket}/refused")).expect_error(404, "NoSuchKey");
+}
+
+#[test]
+fn sse_c_key_is_required_by_every_operation() {
+    let bucket = bucket("client-keys");
+    let target = format!("{bucket}/k");
+    with_key(put(&target, "text")).expect(200);
+    for (request, is_head) in [
+        (get(&target), false),
+        (head(&target), true),
+        (get(&format!("{target}?attributes")).with("x-amz-object-attributes", "ETag"), false),
+    ] {
+        let (missing, wrong) = (request.send(), with_other(request).send());
+        assert_eq!((missing.status, wrong.status), (400, 403));
+        if !is_head {
+            missing.expect_error(400, "InvalidRequest");
+            wrong.expect_error(403, "AccessDenied");
+        }
+    }
+    put(&format!("{bucket}/plain"), "text").expect(200);
+    with_key(get(&format!("{bucket}/plain"))).expect_error(400, "InvalidRequest");
+    get(&target).with(SSE, "AES256").expect_error(400, "InvalidArgument");
+
+    let started = with_key(post(&format!("{target}?uploads"), "")).expect(200);
+    let part = format!("{target}?partNumber=1&uploadId={}", started.element("UploadId").expect("an id"));
+    put(&part, "x").expect_error(400, "InvalidRequest");
+    with_other(put(&part, "x")).expect_error(400, "InvalidRequest");
+    with_key(put(&part, "x")).expect(200);
+    let started = post(&format!("{target}?uploads"), "").expect(200);
+    let part = format!("{target}?partNumber=1&uploadId={}", started.element("UploadId").expect("an id"));
+    with_key(put(&part, "x")).expect_error(400, "InvalidRequest");
+}
+
+fn configure(bucket: &str, rule: &str) -> Request {
+    let document =
+        format!("<ServerSideEncryptionConfiguration><Rule>{rule}</Rule></ServerSideEncryptionConfiguration>");
+    put(&format!("{bucket}?encryption"), document)
+}
+
+fn by_default(algorithm: &str) -> String {
+    format!("<ApplyServerSideEncryptionByDefault>{algorithm}</ApplyServerSideEncryptionByDefault>")
+}
+
+#[test]
+fn bucket_default_encryption_applies() {
+    let bucket = bucket("encrypted-by-default");
+    let target = format!("{bucket}/k");
+    get(&format!("{bucket}?encryption")).expect_error(404, "ServerSideEncryptionConfigurationNotFoundError");
+    configure(&bucket, &by_default("<SSEAlgorithm>AES256</SSEAlgorithm>")).expect(200);
+    let kept = get(&format!("{bucket}?encryption")).expect(200);
+    assert_eq!(kept.element("SSEAlgorithm").as_deref(), Some("AES256"));
+    assert_eq!(put(&target, "text").expect(200).must(SSE), "AES256");
+    get(&target).expect(200).expect_body(b"text");
+
+    let kms = "<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>e2e</KMSMasterKeyID>";
+    configure(&bucket, &(by_default(kms) + "<BucketKeyEnabled>true</BucketKeyEnabled>")).expect(200);
+    let stored = put(&target, "text").expect(200);
+    assert_eq!((stored.must(SSE), stored.must(KMS_KEY)), ("aws:kms", "e2e"));
+    assert_eq!(stored.must("x-amz-server-side-encryption-bucket-key-enabled"), "true");
+    let asked = put(&target, "text").with(SSE, "AES256").expect(200);
+    assert_eq!(asked.must(SSE), "AES256", "the request overrides the default");
+    put(&target, "text")
+        .with(SSE, "aws:kms")
+        .with(KMS_KEY, "unknown")
+        .expect_error(400, "KMS.NotFoundException");
+
+    let blocked = "<BlockedEncryptionTypes><EncryptionType>SSE-C</EncryptionType></BlockedEncryptionTypes>";
+    configure(&bucket, blocked).expect(200);
+    with_key(put(&target, "text")).expect_error(403, "AccessDenied");
+    delete(&format!("{bucket}?encryption")).expect(204);
+    assert_eq!(put(&target, "text").expect(200).header(SSE), None);
+    with_key(put(&target, "text")).expect(200);
+}
+
+/// Whether a volume in the data directory `data` contains this text.
+fn is_on_disk(data: &std::path::Path, text: &str) -> bool {
+    let mut grep = std::process::Command::new("grep");
+    let found = grep.args(["-r", "-q", "-a", "-F", text]).arg(data.join("volumes")).status();
+    match found.expect("grep").code() {
+        Some(0) => true,
+        Some(1) => false,
+        failed => panic!("grep ended with {failed:?}"),
+    }
+}
+
+#[test]
+fn no_plaintext_reaches_the_disk() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let data = folder.path().join("data");
+    let server = Server::start_with(&data, &[]);
+    let port = server.ports.s3;
+    let mark = |name: &str| format!("canary of {name};");
+    let text = |name: &str| mark(name).repeat(20_000).into_bytes();
+    put("/box", "").send_to(port).expect(200);
+    for method in &METHODS {
+        // The small object is stored in the log, the large one in extents.
+        let (small, large) = (text(method.name)[..5_000].to_vec(), text(method.name));
+        (method.write)(put(&format!("/box/{}", method.name), small)).send_to(port).expect(200);
+        (method.write)(put(&format!("/box/{}-large", method.name), large)).send_to(port).expect(200);
+    }
+    let part = text("part");
+    let started = post("/box/parts?uploads", "").with(SSE, "AES256").send_to(port).expect(200);
+    let id = started.element("UploadId").expect("an id");
+    put(&format!("/box/parts?partNumber=1&uploadId={id}"), part).send_to(port).expect(200);
+    server.stop();
+    assert!(is_on_disk(&data, &mark("none")), "what is not encrypted is found");
+    for name in ["server", "kms", "client", "part"] {
+        assert!(!is_on_disk(&data, &mark(name)), "{name}");
+    }
+}
+
+#[test]
+fn keys_survive_restart_and_rotation_and_their_loss_is_detected() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let data = folder.path().join("data");
+    let keys = data.join("encryption.keys");
+    let written = |server: &Server, name: &str| {
+        let request = put(&format!("/box/{name}"), name).with(SSE, "AES256");
+        request.send_to(server.ports.s3).expect(200);
+    };
+    let read = |server: &Server, name: &str| get(&format!("/box/{name}")).send_to(server.ports.s3);
+    let server = Server::start_with(&data, &[]);
+    put("/box", "").send_to(server.ports.s3).expect(200);
+    written(&server, "first");
+    server.stop();
+    let first = std::fs::read_to_string(&keys).expect("a file of keys");
+    std::fs::write(&keys, format!("{first}{}\n", "7b".repeat(32))).expect("written");
+    let server = Server::start_with(&data, &[]);
+    read(&server, "first").expect(200).expect_body(b"first");
+    written(&server, "second");
+    server.stop();
+    std::fs::write(&keys, format!("{}\n", "7b".repeat(32))).expect("written");
+    let server = Server::start_with(&data, &[]);
+    read(&server, "first").expect_error(500, "InternalError");
+    read(&server, "second").expect(200).expect_body(b"second");
+    server.stop();
+    std::fs::write(&keys, "not a key\n").expect("written");
+    assert!(crate::support::server::refused_with(&data, &[]).contains("line 1 of"));
+}
+
+#[test]
+fn sse_c_over_plain_http_is_rejected_by_default() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_with(&folder.path().join("data"), &["--ssec-over-http", "false"]);
+    let port = server.ports.s3;
+    put("/box", "").send_to(port).expect(200);
+    with_key(put("/box/k", "text")).send_to(port).expect_error(400, "InvalidArgument");
+    get("/box/k").send_to(port).expect_error(404, "NoSuchKey");
+}
