@@ -1,7 +1,8 @@
 //! End-to-end tests: the built binary, raw HTTP/1.1 over TCP, one case per documented rule.
 //!
-//! Invariant: the tests link no code of the server, and know of it only what it sends. The signer and the
-//! hashes come from Stria's own crates, which have tests with the examples of the AWS documentation.
+//! Invariant: the tests link no code of the server, and know of it only what it sends. The signer
+//! and the hashes come from Stria's own crates, which have tests with the examples of the AWS
+//! documentation.
 
 #![expect(
     clippy::disallowed_methods,

@@ -1,5 +1,6 @@
-//! Tests the server with object_store, the client of DataFusion, Polars and delta-rs: put, get, ranges, list,
-//! delete, multipart, copy, and the race of conditional puts that table formats build their commits on.
+//! Tests the server with object_store, the client of DataFusion, Polars and delta-rs: put, get,
+//! ranges, list, delete, multipart, copy, and the race of conditional puts that table formats build
+//! their commits on.
 //!
 //! Invariant: prints `RESULT` only at the end; every check before it panics when it does not hold.
 

@@ -2,15 +2,18 @@
 //!
 //! Invariant: a demand that is not understood fails the case. Any thread.
 //!
-//! The line begins with the status: `200`, `404 NoSuchKey` (with S3's error code) or `200/204` (one of the two).
-//! Demands follow, each of one kind:
+//! The line begins with the status: `200`, `404 NoSuchKey` (with S3's error code) or `200/204` (one
+//! of the two). Demands follow, each of one kind:
 //! - the body is or contains a text, or does not: `=text`, `~part`, `!~part`
-//! - XML elements have these texts, occur this many times, exist or do not: `<A/B>=one,two`, `<A>*3`, `<A>`, `!<A>`
-//! - a header has this value, any value, a value with this part, or is missing: `name: value`, `name: *`,
-//!   `name: ~part`, `!name`
-//! - the server closes the connection, or sent `100 Continue` first, or did not: `closed`, `continued`, `!continued`
-//! - a value is kept under the name x for later lines: `$x=header name`, `$x=<A>`; `$x=credentials` keeps the access key in the
-//!   answer as `{x.key}`, `{x.secret}` and, when there is one, `{x.token}`
+//! - XML elements have these texts, occur this many times, exist or do not: `<A/B>=one,two`,
+//!   `<A>*3`, `<A>`, `!<A>`
+//! - a header has this value, any value, a value with this part, or is missing: `name: value`,
+//!   `name: *`, `name: ~part`, `!name`
+//! - the server closes the connection, or sent `100 Continue` first, or did not: `closed`,
+//!   `continued`, `!continued`
+//! - a value is kept under the name x for later lines: `$x=header name`, `$x=<A>`; `$x=credentials`
+//!   keeps the access key in the answer as `{x.key}`, `{x.secret}` and, when there is one,
+//!   `{x.token}`
 
 use crate::{
     expand::{Names, expand},
@@ -23,7 +26,8 @@ fn unescape(text: &str) -> String {
     named.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
 }
 
-/// The text of each element at this path, in the order of the document; `A/B` is every B inside an A.
+/// The text of each element at this path, in the order of the document; `A/B` is every B inside an
+/// A.
 pub fn elements(xml: &str, path: &str) -> Vec<String> {
     let (name, below) = path.split_once('/').map_or((path, None), |(name, below)| (name, Some(below)));
     let (open, close) = (format!("<{name}"), format!("</{name}>"));
@@ -47,7 +51,8 @@ pub fn elements(xml: &str, path: &str) -> Vec<String> {
     found
 }
 
-/// Compares a response with `expected`, the segments of a line. Values that the line keeps go into `names`.
+/// Compares a response with `expected`, the segments of a line. Values that the line keeps go into
+/// `names`.
 ///
 /// # Errors
 /// The first demand that does not hold.

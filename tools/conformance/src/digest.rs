@@ -1,4 +1,5 @@
-//! Digests and the texts they are sent as, written apart from the server's so that a shared mistake shows.
+//! Digests and the texts they are sent as, written apart from the server's so that a shared mistake
+//! shows.
 //!
 //! Invariant: equal input gives equal output; nothing here knows a request. Any thread.
 
@@ -23,8 +24,8 @@ fn crc(polynomial: u64, bits: u32, data: &[u8]) -> u64 {
         ^ all
 }
 
-/// The digest of `data` as raw bytes. `algorithm` is named as in the headers of S3, such as `crc64nvme`;
-/// `None` for an unknown name.
+/// The digest of `data` as raw bytes. `algorithm` is named as in the headers of S3, such as
+/// `crc64nvme`; `None` for an unknown name.
 pub fn raw(algorithm: &str, data: &[u8]) -> Option<Vec<u8>> {
     Some(match algorithm {
         "crc32" => (crc(CRC32, 32, data) as u32).to_be_bytes().to_vec(),

@@ -1,7 +1,8 @@
 //! Replaces names and functions in braces in the lines of case files: `{bucket}`, `{md5:text}`,
 //! `{text:5242880}`.
 //!
-//! Invariant: braces around anything else stay as they are, so that JSON needs no escaping. Any thread.
+//! Invariant: braces around anything else stay as they are, so that JSON needs no escaping. Any
+//! thread.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ use crate::{date, digest};
 /// The values that the lines of a case can name in braces, by their names.
 pub type Names = BTreeMap<String, String>;
 
-/// `count` letters: the alphabet again and again, shifted by one letter each time, so that a misplaced piece
-/// of a body shows.
+/// `count` letters: the alphabet again and again, shifted by one letter each time, so that a
+/// misplaced piece of a body shows.
 fn text(count: usize) -> String {
     (0..count).map(|at| char::from(b'a' + ((at / 26 + at) % 26) as u8)).collect()
 }
@@ -20,8 +21,8 @@ fn shifted(seconds: &str) -> Option<u64> {
     date::now().checked_add_signed(seconds.parse().ok()?)
 }
 
-/// The digest of the parts' digests, as S3 builds composite checksums and multipart ETags, and the number of
-/// parts. In `parts`, `++` separates the bodies of the parts.
+/// The digest of the parts' digests, as S3 builds composite checksums and multipart ETags, and the
+/// number of parts. In `parts`, `++` separates the bodies of the parts.
 fn of_parts(algorithm: &str, parts: &str) -> Option<(Vec<u8>, usize)> {
     let digests: Option<Vec<Vec<u8>>> =
         parts.split("++").map(|part| digest::raw(algorithm, part.as_bytes())).collect();

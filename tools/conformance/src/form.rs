@@ -1,12 +1,13 @@
-//! Builds the forms with which browsers upload (POST Object), with a signed policy if a case wants one.
+//! Builds the forms with which browsers upload (POST Object), with a signed policy if a case wants
+//! one.
 //!
-//! Invariant: fields come in the order in which the line of the case file names them, then the file, then
-//! fields of `@tail`. Any thread.
+//! Invariant: fields come in the order in which the line of the case file names them, then the
+//! file, then fields of `@tail`. Any thread.
 //!
-//! Flags of a line: `@field name=value`, `@condition JSON` (the form gets a policy with this condition),
-//! `@expires SECONDS` (when the policy ends, from now), `@policy TEXT` and `@signature TEXT` (instead of the
-//! right ones), `@file TEXT` (the body of the file), `@filename TEXT`, `@nofile`, `@tail name=value` (a field
-//! after the file).
+//! Flags of a line: `@field name=value`, `@condition JSON` (the form gets a policy with this
+//! condition), `@expires SECONDS` (when the policy ends, from now), `@policy TEXT` and
+//! `@signature TEXT` (instead of the right ones), `@file TEXT` (the body of the file),
+//! `@filename TEXT`, `@nofile`, `@tail name=value` (a field after the file).
 
 use crate::{date, digest, sign::Signer};
 

@@ -49,13 +49,14 @@ impl Connection {
         Ok(Self { stream, buffer: Vec::new() })
     }
 
-    /// Writes all bytes. An error is ignored, because a server may answer and close before it has read
-    /// everything.
+    /// Writes all bytes. Errors are ignored, because a server may respond and close before it has
+    /// read everything.
     pub fn write(&mut self, bytes: &[u8]) {
         let _ = self.stream.write_all(bytes);
     }
 
-    /// Closes the sending direction only, so that the server sees the end of the stream and can still answer.
+    /// Shuts down the sending direction only, so that the server sees the end of the stream and can
+    /// still respond.
     pub fn end_writing(&self) {
         let _ = self.stream.shutdown(Shutdown::Write);
     }
@@ -98,7 +99,8 @@ impl Connection {
         }
     }
 
-    /// Reads the next status line with its headers, also that of an interim response such as `100 Continue`.
+    /// Reads the next status line with its headers, also that of an interim response such as
+    /// `100 Continue`.
     pub fn head(&mut self) -> Result<Response, String> {
         let end = self.line_end(b"\r\n\r\n")?;
         let text = String::from_utf8_lossy(&self.buffer[..end]).into_owned();

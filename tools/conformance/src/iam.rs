@@ -4,7 +4,8 @@
 
 use crate::{check::elements, expand::Names, run::Session, target::Target};
 
-/// Names of users, groups, roles and policies that the lines of a case can use. Nothing of that name exists when the case begins.
+/// Names of users, groups, roles and policies that the lines of a case can use. Nothing of that
+/// name exists when the case begins.
 pub const NAMES: [&str; 7] = ["user", "user2", "group", "group2", "role", "policy", "policy2"];
 
 /// A dependency of a user or group: the operation that lists it, the XML element with its name, and

@@ -9,7 +9,8 @@ use crate::target::Target;
 /// The options of the command line.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Addresses of a running server to test, as `http://host:port`: of a cluster those of all nodes. None to start a server.
+    /// Addresses of a running server to test, as `http://host:port`: of a cluster those of all
+    /// nodes. None to start a server.
     pub endpoints: Vec<String>,
     /// How many servers to start, as nodes of one cluster when there are several.
     pub nodes: u16,

@@ -47,7 +47,7 @@ fn escape(text: &str) -> String {
     named.iter().fold(text, |text, (from, to)| text.replace(from, to))
 }
 
-/// The verdicts as JUnit XML.
+/// Formats the outcomes as JUnit XML.
 pub fn junit(cases: &[Case], outcomes: &[Outcome]) -> String {
     let failed = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Failed(_))).count();
     let mut out =
@@ -80,7 +80,7 @@ fn json_text(text: &str) -> String {
     out
 }
 
-/// The verdicts as a JSON array of `{id, rule, outcome, why}`.
+/// Formats the outcomes as a JSON array of `{id, rule, verdict, why}`.
 pub fn json(cases: &[Case], outcomes: &[Outcome]) -> String {
     let row = |(case, outcome): (&Case, &Outcome)| {
         let (name, why) = match outcome {

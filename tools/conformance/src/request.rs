@@ -1,23 +1,25 @@
 //! Builds the bytes of a request from a line of a case file.
 //!
-//! Invariant: what the line leaves open is sent as a correct client sends it; a flag that is not known is an
-//! error. Any thread.
+//! Invariant: what the line leaves open is sent as a correct client sends it; a flag that is not
+//! known is an error. Any thread.
 //!
-//! A line that begins with `IAM` or `STS` instead of a method asks these services: `IAM CreateUser | UserName=ann`. Its segments
-//! `Name=value` are the parameters of the form.
+//! A line that begins with `IAM` or `STS` instead of a method asks these services:
+//! `IAM CreateUser | UserName=ann`. Its segments `Name=value` are the parameters of the form.
 //!
 //! Flags of a line:
-//! - the signer: `@anonymous` (unsigned), `@alt` (the second account), `@key`, `@secret`, `@token`, or `@as x` with the
-//!   credentials that an earlier line kept as x (`$x=credentials`)
-//! - signature parameters: `@region`, `@service`, `@skew SECONDS` (its time, from now), `@payload TEXT` (instead
-//!   of the body's hash), `@presign SECONDS` (it goes into the URL, valid for so long)
-//! - unsigned additions: `@after HEADER` (a further header line), `@unsigned NAME` (a header of the line),
-//!   `@query TEXT` (a further part of the query)
-//! - `aws-chunked` bodies: `@chunks BYTES`, `@trailer ALGORITHM` and `@utrailer ALGORITHM` (a checksum after the
-//!   body, signed or not), `@trailervalue TEXT` (instead of the right checksum)
-//! - changes to the finished request: `@replace A => B` (in the head), `@replacebody A => B`, `@raw TEXT` (instead
-//!   of the head), `@nolength` (no Content-Length)
-//! - transmission: `@everywhere` (on many connections, so that several cores are asked), `@expect` (the body waits for `100 Continue`), `@end` (then the sending direction is closed)
+//! - the signer: `@anonymous` (unsigned), `@alt` (the second account), `@key`, `@secret`, `@token`,
+//!   or `@as x` with the credentials that an earlier line kept as x (`$x=credentials`)
+//! - signature parameters: `@region`, `@service`, `@skew SECONDS` (its time, from now),
+//!   `@payload TEXT` (instead of the body's hash), `@presign SECONDS` (it goes into the URL, valid
+//!   for so long)
+//! - unsigned additions: `@after HEADER` (a further header line), `@unsigned NAME` (a header of the
+//!   line), `@query TEXT` (a further part of the query)
+//! - `aws-chunked` bodies: `@chunks BYTES`, `@trailer ALGORITHM` and `@utrailer ALGORITHM` (a
+//!   checksum after the body, signed or not), `@trailervalue TEXT` (instead of the right checksum)
+//! - changes to the finished request: `@replace A => B` (in the head), `@replacebody A => B`,
+//!   `@raw TEXT` (instead of the head), `@nolength` (no Content-Length)
+//! - transmission: `@everywhere` (on many connections, so that several cores are asked), `@expect`
+//!   (the body waits for `100 Continue`), `@end` (then the sending direction is closed)
 //!
 //! Flags of forms are listed in `form`.
 
@@ -67,7 +69,8 @@ fn pair(text: &str, by: &str) -> Result<(String, String), String> {
 }
 
 impl Request {
-    /// Builds the request from the segments of a case file's line. Flags of the line may change the `signer`.
+    /// Builds the request from the segments of a case file's line. Flags of the line may change the
+    /// `signer`.
     ///
     /// # Errors
     /// A segment that is not understood.

@@ -15,11 +15,11 @@ use crate::{
 };
 
 const THREADS: usize = 8;
-/// Names by which the lines of a case call its buckets. The first bucket is created before the case begins;
-/// the case may create the other two.
+/// Names by which the lines of a case call its buckets. The first bucket is created before the case
+/// begins; the case may create the other two.
 const BUCKETS: [&str; 3] = ["bucket", "bucket2", "bucket3"];
 
-/// On how many connections a request with the flag `@everywhere` is sent: so many hardly ever belong to one core.
+/// Number of connections for a request with the flag `@everywhere`: enough to reach several cores.
 const CONNECTIONS_EVERYWHERE: usize = 8;
 
 /// The result of a case.
@@ -31,7 +31,7 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// Runs all cases. The verdicts are in the order of `cases`.
+/// Runs all cases. The outcomes are in the order of `cases`.
 pub fn run(target: &Target, cases: &[Case]) -> Vec<Outcome> {
     let next = AtomicUsize::new(0);
     let prefix = format!("cf-{:08x}", random());
@@ -98,8 +98,8 @@ fn one(target: &Target, case: &Case, bucket: &str, account: &str) -> Outcome {
     outcome
 }
 
-/// The header that is sent when a bucket is emptied, because a case may leave versions that are locked in
-/// governance mode.
+/// The header that is sent when a bucket is emptied, because a case may leave versions that are
+/// locked in governance mode.
 const BYPASS: &str = "x-amz-bypass-governance-retention: true";
 
 /// Requests to an endpoint, one after the other. Of a cluster each goes to the next node.

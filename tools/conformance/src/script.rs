@@ -9,16 +9,17 @@
 //! > 200 | header: value | <Element>=text | $name=header etag
 //! ```
 //!
-//! `request` explains the line of a request, `check` the rest of a line that begins with `>`. Lines between `table`
-//! and `rows` are repeated for each line between `rows` and `end`: its columns, separated by `;;`, replace `{0}`,
-//! `{1}` and so on.
+//! `request` explains the line of a request, `check` the rest of a line that begins with `>`. Lines
+//! between `table` and `rows` are repeated for each line between `rows` and `end`: its columns,
+//! separated by `;;`, replace `{0}`, `{1}` and so on.
 
 /// A request and its expected response.
 #[derive(Clone, Debug)]
 pub struct Step {
     /// The segments of the request's line: method and target, then headers, flags and body.
     pub request: Vec<String>,
-    /// The segments of the line with `>`: status and error code, then what else must hold of the response.
+    /// The segments of the line with `>`: status and error code, then what else must hold of the
+    /// response.
     pub expected: Vec<String>,
 }
 
@@ -44,8 +45,8 @@ fn segments(line: &str) -> Vec<String> {
     line.split(" | ").map(|part| part.trim_end().to_owned()).collect()
 }
 
-/// Replaces each table by its lines, once for each row, with the row's columns in the place of `{0}`, `{1}`
-/// and so on.
+/// Replaces each table by its lines, once for each row, with the row's columns in the place of
+/// `{0}`, `{1}` and so on.
 fn unroll(text: &str) -> Result<Vec<String>, String> {
     let (mut out, mut template, mut in_table, mut in_rows) = (Vec::new(), Vec::new(), false, false);
     for line in text.lines() {

@@ -1,6 +1,8 @@
-//! Starts a Stria server for the tests when the command line names no endpoint, or a cluster of several.
+//! Starts a Stria server for the tests when the command line names no endpoint, or a cluster of
+//! several.
 //!
-//! Invariant: neither a server's process nor its data directory outlives the tests. Any thread, one owner.
+//! Invariant: neither a server's process nor its data directory outlives the tests. Any thread, one
+//! owner.
 
 use std::{
     io::{Read, Write},
@@ -39,7 +41,8 @@ fn free_port() -> Result<u16, String> {
 }
 
 impl Server {
-    /// Starts `nodes` servers on free ports with new data directories, as one cluster if there are several, and waits until they serve.
+    /// Starts `nodes` servers on free ports with new data directories, as one cluster if there are
+    /// several, and waits until they serve.
     ///
     /// # Errors
     /// Why a server does not serve.

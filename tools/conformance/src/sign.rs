@@ -1,7 +1,8 @@
-//! This tool's own implementation of AWS Signature Version 4: in headers, in the query, of chunks, trailers
-//! and forms.
+//! This tool's own implementation of AWS Signature Version 4: in headers, in the query, of chunks,
+//! trailers and forms.
 //!
-//! Invariant: shares no code with the server's implementation, so that a mistake of either shows. Any thread.
+//! Invariant: shares no code with the server's implementation, so that a mistake of either shows.
+//! Any thread.
 
 use std::collections::BTreeMap;
 
@@ -106,9 +107,9 @@ impl Signer {
         (names, self.sign_text(&text))
     }
 
-    /// The body in `aws-chunked` encoding, in chunks of `chunk_bytes`. With `seed`, the signature of the
-    /// head, every chunk is signed, together with the signature before it. `trailer` is a line to send after
-    /// the chunks.
+    /// The body in `aws-chunked` encoding, in chunks of `chunk_bytes`. With `seed`, the signature
+    /// of the head, every chunk is signed, together with the signature before it. `trailer` is a
+    /// line to send after the chunks.
     pub fn chunked(
         &self,
         seed: Option<&str>,

@@ -14,7 +14,8 @@ pub struct Target {
     pub region: String,
     /// Access key and secret of a second account.
     pub alt: Option<(String, String)>,
-    /// Access key and secret of a user who may do everything in IAM and S3, in an account with users.
+    /// Access key and secret of a user who may do everything in IAM and S3, in an account with
+    /// users.
     pub administrator: Option<(String, String)>,
     /// E-mail address of the second account.
     pub alt_email: Option<String>,

@@ -1,4 +1,5 @@
-//! One node with corrupt metadata, stale settings, a wrong clock or a full disk must not harm the rest.
+//! One node with corrupt metadata, stale settings, a wrong clock or a full disk must not harm the
+//! rest.
 
 use std::{
     fs,

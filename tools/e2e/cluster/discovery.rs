@@ -28,7 +28,8 @@ fn flags(id: usize, (last, port): (usize, u16), seeds: &str) -> [String; 5] {
     ]
 }
 
-/// Starts four nodes with these seeds, by `start`: they have to form one cluster, into which a node returns.
+/// Starts four nodes with these seeds, by `start`: they have to form one cluster, into which a node
+/// returns.
 fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) {
     let (folder, port) = (tempfile::tempdir().expect("a directory"), Ports::free().s3);
     let start = |id: usize| {
@@ -89,8 +90,8 @@ impl FakeDns {
         )
     }
 
-    /// Starts nodes at the same time, each by its number, address and view, and waits until they serve. `meanwhile` is called when they have looked
-    /// for each other for some seconds.
+    /// Starts nodes at the same time, each by its number, address and view, and waits until they
+    /// serve. `meanwhile` is called when they have looked for each other for some seconds.
     fn start<const N: usize>(
         &self,
         nodes: [(usize, usize, &str); N],

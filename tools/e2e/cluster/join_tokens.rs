@@ -145,7 +145,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     ] {
         assert_eq!(answered(kind, body), b"", "{kind:?}, {} bytes", body.len());
     }
-    // Links are for nodes with a certificate, whichever protocol a stranger speaks.
+    // Peer connections need a node certificate, whichever protocol the client speaks.
     let mut link = ClientConfig::clone(&join_config);
     link.alpn_protocols = vec![b"stria-node/2".to_vec()];
     for settings in [join_config, Arc::new(link)] {

@@ -21,7 +21,8 @@ use crate::{
     support::client::*,
 };
 
-/// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether anything is answered.
+/// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether the server
+/// responds.
 fn gets_response(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8])>) -> bool {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connects");
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");

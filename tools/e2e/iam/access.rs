@@ -11,8 +11,8 @@ use crate::{
 const ANONYMOUS_ID: &str = "id=65a011a29cdf8ec533ec3d1ccaae921c";
 const ALL_USERS: &str = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
 
-/// Creates a bucket of alice's whose objects belong to their writers. Public access is blocked, as in every new
-/// bucket.
+/// Creates a bucket of alice's whose objects belong to their writers. Public access is blocked, as
+/// in every new bucket.
 fn blocked(port: u16, bucket: &str) {
     alice(put(bucket, "").with("x-amz-object-ownership", "ObjectWriter")).send_to(port).expect(200);
 }
@@ -22,8 +22,8 @@ fn policy(port: u16, statements: &str) {
     alice(put("/bkt?policy", text)).send_to(port).expect(204);
 }
 
-/// Regression: unsigned requests own objects under a canonical id, and a grant to this id was not seen as
-/// public, so it passed all four switches of the public access block.
+/// Regression: unsigned requests own objects under a canonical id, and a grant to this id was not
+/// seen as public, so it passed all four switches of the public access block.
 #[test]
 fn grant_to_the_anonymous_id_counts_as_public() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -35,7 +35,8 @@ fn grant_to_the_anonymous_id_counts_as_public() {
     grants(put("/bkt?acl", "")).expect_error(403, "AccessDenied");
     grants(put("/other", "").with("x-amz-object-ownership", "ObjectWriter"))
         .expect_error(400, "InvalidBucketAclWithBlockPublicAccessError");
-    // With `IgnorePublicAcls`, unsigned requests may not even use the objects that an unsigned request wrote.
+    // With `IgnorePublicAcls`, unsigned requests may not even use the objects that an unsigned
+    // request wrote.
     alice(delete("/bkt?publicAccessBlock")).send_to(port).expect(204);
     alice(put("/bkt?acl", "").with("x-amz-acl", "public-read-write")).send_to(port).expect(200);
     unsigned(port, &put("/bkt/theirs", "x")).expect(200);
@@ -128,8 +129,8 @@ fn tags_inherited_by_a_copy_are_authorized() {
     alice(copy().with("x-amz-tagging-directive", "REPLACE")).send_to(port).expect(200);
 }
 
-/// Two regressions: identities with an empty `account` in the configuration counted as one account, and an
-/// identity lost its buckets when it got a new access key.
+/// Two regressions: identities with an empty `account` in the configuration counted as one account,
+/// and an identity lost its buckets when it got a new access key.
 #[test]
 fn policies_match_identity_names_not_access_keys() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -249,8 +250,8 @@ fn requester_pays_needs_the_payer_header() {
     unsigned(port, &post("/bkt", form.bytes()).with("content-type", &kind)).expect(204);
 }
 
-/// A copy needs the permission to read its source, in whatever way the request names the source, and also when
-/// the policy of the source's bucket has a condition on tags, which are known late.
+/// A copy needs the permission to read its source, in whatever way the request names the source,
+/// and also when the policy of the source's bucket has a condition on tags, which are known late.
 #[test]
 fn copy_needs_read_permission_on_the_source() {
     let folder = tempfile::tempdir().expect("a directory");

@@ -22,8 +22,8 @@ email = "bob@example.com"
 
 const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 
-/// A server whose new buckets are like those of S3 before ownership controls: access control lists are in
-/// force, and public access is not blocked.
+/// A server whose new buckets are like those of S3 before ownership controls: access control lists
+/// are in force, and public access is not blocked.
 pub fn classic(folder: &std::path::Path) -> Server {
     Server::configured(folder, FILE, &["--bucket-defaults", "classic"])
 }
@@ -199,8 +199,8 @@ fn objects_belong_to_their_writers() {
     get("/bkt/bobs").send_to(port).expect(200);
 }
 
-/// Regression: ListParts named the writer as the owner, although the object will belong to the bucket's
-/// owner.
+/// Regression: ListParts named the writer as the owner, although the object will belong to the
+/// bucket's owner.
 #[test]
 fn multipart_upload_into_another_accounts_bucket() {
     let folder = tempfile::tempdir().expect("a directory");

@@ -128,7 +128,8 @@ fn shown_owners(port: u16) {
     get("/").by("AKBOB", "secret-of-alice").send_to(port).expect_error(403, "SignatureDoesNotMatch");
 }
 
-/// A client may name the account that it expects to own a bucket; the request is refused if another one does.
+/// A client may name the account that it expects to own a bucket; the request is refused if another
+/// one does.
 fn expected_owners(port: u16) {
     let expecting =
         |owner: &str| alice(get("/alices").with("x-amz-expected-bucket-owner", owner)).send_to(port);

@@ -17,8 +17,8 @@ use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
 use self::requester::{BUCKET, KEYS, Requester, SigningMode, request_of, summary};
 use crate::support::{client::*, server::Server};
 
-/// Operations that are not tested here, because S3's permissions do not apply to them: the preflight requests of
-/// browsers, and requests to IAM, STS and SNS.
+/// Operations that are not tested here, because S3's permissions do not apply to them: the
+/// preflight requests of browsers, and requests to IAM, STS and SNS.
 const ASK_NOTHING: [&str; 4] = ["PreflightService", "PreflightBucket", "PreflightObject", "QueryApi"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ enum Expected {
     AsOwner,
     /// This status and error code, before the server has read the body of the request.
     Refused(u16, &'static str),
-    /// This error code, with any status. The server may have to read the body of the request before it
-    /// answers.
+    /// This error code, with any status. The server may have to read the body of the request before
+    /// it answers.
     Error(&'static str),
 }
 
@@ -68,8 +68,8 @@ struct Case {
     version: bool,
 }
 
-/// All operations that can be allowed or denied. Those for which policies have a separate action for versions
-/// come twice.
+/// All operations that can be allowed or denied. Those for which policies have a separate action
+/// for versions come twice.
 fn cases() -> Vec<Case> {
     let rows = OPERATIONS.iter().filter(|row| !ASK_NOTHING.contains(&row.op.name()));
     let cases = rows.flat_map(|row| [false, true].map(|version| Case { row, version }));
@@ -95,8 +95,8 @@ impl Case {
         request
     }
 
-    /// The actions that stand for the operation in a policy, as JSON. Source: S3 user guide, "Required permissions for
-    /// Amazon S3 API operations".
+    /// The actions that stand for the operation in a policy, as JSON. Source: S3 user guide,
+    /// "Required permissions for Amazon S3 API operations".
     fn actions(&self) -> String {
         let action = action_of(self.row.op.name());
         let action = if self.version { action.replacen("Object", "ObjectVersion", 1) } else { action };
@@ -128,8 +128,8 @@ fn action_of(operation: &str) -> String {
     if !named.is_empty() {
         return named.to_owned();
     }
-    // The action to put a configuration also allows to delete it, and the one to get it also allows to list
-    // all.
+    // The action to put a configuration also allows to delete it, and the one to get it also allows
+    // to list all.
     let mut action = operation.to_owned();
     for (from, to) in
         [("DeleteBucket", "PutBucket"), ("DeletePublic", "PutPublic"), ("ListBucket", "GetBucket")]
@@ -153,7 +153,8 @@ fn action_of(operation: &str) -> String {
 fn expected(row: &Operation, way: SigningMode, who: Caller) -> Expected {
     const DENIED: Expected = Expected::Refused(403, "AccessDenied");
     let name = row.op.name();
-    // PostObject looks for its signer in the fields of the form only, all other operations never do.
+    // PostObject looks for its signer in the fields of the form only, all other operations never
+    // do.
     let who = if (way == SigningMode::Form) == (name == "PostObject") { who } else { Caller::Anonymous };
     let owns = matches!(who, Caller::Owner | Caller::Member | Caller::Denied);
     match name {
@@ -172,7 +173,8 @@ fn expected(row: &Operation, way: SigningMode, who: Caller) -> Expected {
         }
         // If the caller may delete any key at all, each key in the body is authorized separately.
         "DeleteObjects" if matches!(who, Caller::Denied | Caller::Rest) => Expected::Error("AccessDenied"),
-        // Only the account that owns the bucket may read or change its policy, whatever the policy says.
+        // Only the account that owns the bucket may read or change its policy, whatever the policy
+        // says.
         _ if who == Caller::Partner && name.contains("BucketPolicy") => {
             Expected::Refused(405, "MethodNotAllowed")
         }
@@ -181,8 +183,8 @@ fn expected(row: &Operation, way: SigningMode, who: Caller) -> Expected {
     }
 }
 
-/// The kind of call to storage that the server may make before it refuses an operation, to see whether the
-/// upload is the caller's own; empty for operations without an upload.
+/// The kind of call to storage that the server may make before it refuses an operation, to see
+/// whether the upload is the caller's own; empty for operations without an upload.
 fn looks_up(row: &Operation) -> &'static str {
     if matches!(row.op.name(), "AbortMultipartUpload" | "ListParts") { "FindUpload" } else { "" }
 }
@@ -252,7 +254,8 @@ impl World {
         assert_eq!(stored.status, 204, "{} has no action {actions}: {}", case.name(), stored.text());
     }
 
-    /// Sends requests that have to be refused. Returns what is wrong with the responses, if anything.
+    /// Sends requests that have to be refused. Returns what is wrong with the responses, if
+    /// anything.
     fn refused(
         &mut self,
         case: &Case,
@@ -266,8 +269,8 @@ impl World {
         let keys = if case.row.scope == Scope::Object && !may_know { &KEYS[..] } else { &KEYS[..1] };
         for key in keys {
             let request = signed(case.request(key, &self.upload), who);
-            // The signature of a form is in its fields, so the server has to read the body before it can
-            // refuse.
+            // The signature of a form is in its fields, so the server has to read the body before
+            // it can refuse.
             let is_read = case.row.op.name() == "PostObject";
             let response = if is_read {
                 self.requester.ask(&request, way)
@@ -322,7 +325,8 @@ fn unauthorized_callers_are_denied_before_any_storage_access() {
         }
         let signed_way = if row.op.name() == "PostObject" { SigningMode::Form } else { SigningMode::Header };
         let mut ask = |way, who| {
-            // Later requests need the upload, so the one to abort is looked for at a key without an upload.
+            // Later requests need the upload, so the one to abort is looked for at a key without an
+            // upload.
             let key = if row.op.name() == "AbortMultipartUpload" { KEYS[1] } else { KEYS[0] };
             world.requester.ask(&signed(case.request(key, &world.upload), who), way)
         };

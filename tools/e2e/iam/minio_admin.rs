@@ -1,4 +1,5 @@
-//! MinIO's admin API: what `mc admin` does, without `mc`. `tools/clients/mc_admin.sh` runs the program itself.
+//! MinIO's admin API: what `mc admin` does, without `mc`. `tools/clients/mc_admin.sh` runs the
+//! program itself.
 
 use serde_json::{Value, json};
 

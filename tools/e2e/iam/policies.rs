@@ -74,8 +74,8 @@ fn policy_survives_a_restart_and_matches_principals() {
         guest(put("/bkt/k", "y")).send_to(port).expect_error(403, "AccessDenied");
         unsigned(port, &get("/bkt/k")).expect_error(403, "AccessDenied");
     }
-    // An ARN without an account number names an identity without an account, and not every identity called
-    // `guest`.
+    // An ARN without an account number names an identity without an account, and not every identity
+    // called `guest`.
     let stranger = policy("Allow", r#"{"AWS": "arn:aws:iam:::user/guest"}"#, "s3:GetObject", "");
     owner(stranger).send_to(port).expect_error(400, "MalformedPolicy");
     server.stop();

@@ -348,7 +348,8 @@ fn access_key_rate_limits_hold_across_cores() {
     let id = listed.element("AccessKeyId").expect("her key");
     let limit = |limits: &str| do_all(port, &[&format!("Action=PutAccessKeyLimit&AccessKeyId={id}{limits}")]);
     limit("&RequestsPerSecond=80");
-    // Four seconds' worth, of which one is available at once. Four cores must not multiply the rate.
+    // Four seconds' worth, of which one is available at once. Four cores must not multiply the
+    // rate.
     let seconds = seconds_for(port, ann, 320, &|| get("/rated?location"));
     assert!(seconds > 2.4, "{seconds}");
     limit("&BytesPerSecond=3000000");

@@ -19,7 +19,8 @@ pub fn escaped(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// The percent-encoded trust policy that lets `principal`, in JSON, do `action`, under conditions in JSON.
+/// The percent-encoded trust policy that lets `principal`, in JSON, do `action`, under conditions
+/// in JSON.
 pub fn trusting(principal: &str, action: &str, conditions: &str) -> String {
     escaped(&format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{principal},"Action":"{action}","Condition":{conditions}}}]}}"#
@@ -66,7 +67,8 @@ fn role_is_assumed_restricted_and_revoked() {
     ben.send(port, iam(&format!("{assume}&ExternalId=42"))).expect_error(403, "AccessDenied");
     let made = ann.send(port, iam(&format!("{assume}&ExternalId=42"))).expect(200);
     let role = TemporaryKey::of(&made);
-    // Every connection may land on another core, and the second request of a core finds the token opened.
+    // Every connection may land on another core, and the second request of a core finds the token
+    // opened.
     for _ in 0..16 {
         get("/docs/k").by_session(&role).send_to(port).expect(200);
     }

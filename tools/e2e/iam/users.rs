@@ -1,4 +1,5 @@
-//! Users, groups, policies and access keys through the API of IAM: effective at once on every core, without a restart.
+//! Users, groups, policies and access keys through the API of IAM: effective at once on every core,
+//! without a restart.
 
 use std::{
     path::Path,
@@ -18,7 +19,8 @@ pub fn iam(form: &str) -> Request {
     request
 }
 
-/// The percent-encoded document of a policy that allows `actions` on `resources`, both lists in JSON.
+/// The percent-encoded document of a policy that allows `actions` on `resources`, both lists in
+/// JSON.
 pub fn allowing(actions: &str, resources: &str) -> String {
     let text = format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":{actions},"Resource":{resources}}}]}}"#

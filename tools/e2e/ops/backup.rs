@@ -1,5 +1,5 @@
-//! `stria backup`: copies of a served and of a stopped store are complete, and no server starts on a copy
-//! that was broken off.
+//! `stria backup`: copies of a served and of a stopped store are complete, and no server starts on
+//! a copy that was broken off.
 
 use std::{
     collections::BTreeSet,
@@ -151,8 +151,8 @@ fn tags(round: u64) -> String {
     format!("<Tagging><TagSet><Tag><Key>round</Key><Value>{round}</Value></Tag></TagSet></Tagging>")
 }
 
-/// Makes, tags and deletes buckets without pause until `is_done`, and counts in `rounds`. Each round leaves one more bucket,
-/// with an object.
+/// Makes, tags and deletes buckets without pause until `is_done`, and counts in `rounds`. Each
+/// round leaves one more bucket, with an object.
 fn change_buckets(port: u16, writer: usize, rounds: &AtomicU64, is_done: &AtomicBool) {
     while !is_done.load(Relaxed) {
         let round = rounds.load(Relaxed) + 1;
@@ -168,8 +168,8 @@ fn change_buckets(port: u16, writer: usize, rounds: &AtomicU64, is_done: &Atomic
     }
 }
 
-/// Checks that a bucket of a copied store is as it was at some moment: it has its tags or none, and its object or none.
-/// Returns whether it has both.
+/// Checks that a bucket of a copied store is as it was at some moment: it has its tags or none, and
+/// its object or none. Returns whether it has both.
 fn is_complete(port: u16, name: &str) -> bool {
     let round: u64 = name.rsplit('-').next().and_then(|round| round.parse().ok()).expect("a round");
     let (tagged, found) =
@@ -189,7 +189,7 @@ fn is_complete(port: u16, name: &str) -> bool {
 /// failed.
 #[test]
 fn backup_captures_bucket_changes_atomically() {
-    /// So many clients that hardly a moment passes without a change.
+    /// Enough clients to keep a change in flight nearly all the time.
     const TAGGERS: u64 = 4;
     let folder = tempfile::tempdir().expect("a directory");
     let (copy, log) = (folder.path().join("copy"), folder.path().join("log"));

@@ -1,8 +1,9 @@
-//! This release opens stores that earlier releases wrote. Each of these stores was first shut down in order
-//! and later killed during writes, so that it has runs (from format 2 on) and a log that has to be replayed.
+//! This release opens stores that earlier releases wrote. Each of these stores was first shut down
+//! in order and later killed during writes, so that it has runs (from format 2 on) and a log that
+//! has to be replayed.
 //!
-//! `fixtures/format-N.tar.gz` is the data directory, `format-N.txt` lists the writes that were acknowledged:
-//! kind, key or version id, size in bytes, number of the body, ETag.
+//! `fixtures/format-N.tar.gz` is the data directory, `format-N.txt` lists the writes that were
+//! acknowledged: kind, key or version id, size in bytes, number of the body, ETag.
 
 use std::{path::Path, process::Command};
 
@@ -26,8 +27,8 @@ fn escaped(key: &str) -> String {
     key.bytes().map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") }).collect()
 }
 
-/// Checks that the server has every object of `expected`, the text of `format-N.txt`, byte for byte, and
-/// lists no other. Returns how many keys are listed.
+/// Checks that the server has every object of `expected`, the text of `format-N.txt`, byte for
+/// byte, and lists no other. Returns how many keys are listed.
 fn check(port: u16, expected: &str) -> usize {
     let mut keys = Vec::new();
     for line in expected.lines() {

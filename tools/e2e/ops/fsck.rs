@@ -1,5 +1,5 @@
-//! `stria fsck` on a sound store, on one with a flipped bit, on a store in use, and on a directory without a
-//! store.
+//! `stria fsck` on an intact store, on one with a flipped bit, on a store in use, and on a
+//! directory without a store.
 
 use std::{
     fs,

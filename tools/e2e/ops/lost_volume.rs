@@ -1,5 +1,5 @@
-//! A volume that disappears while the server runs: the health page, the server's messages and its responses
-//! report that within seconds.
+//! A volume that disappears while the server runs: the health page, the server's messages and its
+//! responses report that within seconds.
 
 use std::{
     fs,
@@ -42,7 +42,8 @@ fn filled(folder: &Path) -> Server {
     server
 }
 
-/// Stops the server, checks that its exit status reports a failure, and returns the messages it wrote.
+/// Stops the server, checks that its exit status reports a failure, and returns the messages it
+/// wrote.
 fn stopped(mut server: Server, folder: &Path) -> String {
     server.signal("TERM");
     assert_eq!(server.wait().code(), Some(1));

@@ -1,4 +1,5 @@
-//! The page `/metrics`: times of requests by operation and phase, bytes, the process, volumes and buckets.
+//! The page `/metrics`: times of requests by operation and phase, bytes, the process, volumes and
+//! buckets.
 
 use std::{thread::sleep, time::Duration};
 
@@ -10,7 +11,8 @@ use crate::{
     },
 };
 
-/// The sum of all series whose line begins with `start`, a metric's name and perhaps some of its labels.
+/// The sum of all series whose line begins with `start`, a metric's name and perhaps some of its
+/// labels.
 fn sum(page: &str, start: &str) -> f64 {
     let is_meant =
         |line: &&str| line.strip_prefix(start).is_some_and(|rest| rest.starts_with([' ', '{', ',', '}']));
@@ -20,7 +22,8 @@ fn sum(page: &str, start: &str) -> f64 {
     found.iter().sum()
 }
 
-/// The page once `count` requests of this operation are over: a response arrives before its request is counted.
+/// The page once `count` requests of this operation are over: a response arrives before its request
+/// is counted.
 fn page_after(ports: Ports, operation: &str, count: f64) -> String {
     let name = format!("stria_request_duration_seconds_count{{operation=\"{operation}\"");
     let page = wait_for("such request", || {

@@ -22,8 +22,8 @@ fn put_all(port: u16) -> (usize, usize) {
     (count(200), count(503))
 }
 
-/// How many keys can be read back. All others must answer 503 and not 404, because the server cannot know
-/// whether they exist.
+/// How many keys can be read back. All others must answer 503 and not 404, because the server
+/// cannot know whether they exist.
 fn readable(port: u16) -> usize {
     let mut whole = 0;
     for nth in 0..KEYS {
@@ -95,8 +95,8 @@ fn truncated_volume_is_treated_as_missing() {
     server.stop();
     let path = folder.path().join("volumes/0001");
     let whole = fs::read(&path).expect("a volume of some segments");
-    // The file is cut to 5 MiB, which ends within the segments in use. To lose only the reserved space
-    // after these segments would do no harm.
+    // The file is cut to 5 MiB, which ends within the segments in use. To lose only the reserved
+    // space after these segments would do no harm.
     fs::write(&path, &whole[..5 << 20]).expect("cut short");
     let server = Server::start(folder.path());
     let left = readable(server.ports.s3);
@@ -139,8 +139,8 @@ fn killed_start_with_more_cores_leaves_the_store_unchanged() {
     put("/half", "").send_to(server.ports.s3).expect(200);
     put_all(server.ports.s3);
     server.stop();
-    // A folder in the place of the new volume makes the start fail at the earliest moment at which a kill
-    // could do harm.
+    // A folder in the place of the new volume makes the start fail at the earliest moment at which
+    // a kill could do harm.
     fs::create_dir(folder.path().join("volumes/0002")).expect("in the way");
     let output = refused(&mut on_cores(folder.path(), "3"));
     assert!(output.contains("0002"), "{output}");

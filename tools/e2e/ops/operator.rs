@@ -48,8 +48,8 @@ fn in_flight(server: &Server) -> usize {
     metrics.lines().filter_map(of_core).sum()
 }
 
-/// Sends a request without the second half of its body, and waits until the server works on it. Returns the
-/// connection and the missing half.
+/// Sends a request without the second half of its body, and waits until the server works on it.
+/// Returns the connection and the missing half.
 pub fn half_sent(server: &Server, request: &Request) -> (Connection, Vec<u8>) {
     let ((head, body), mut connection) = (request.parts(), Connection::open_to(server.ports.s3));
     let (first, rest) = body.split_at(body.len() / 2);
@@ -104,9 +104,9 @@ fn second_signal_stops_immediately_without_data_loss() {
 
 const COPIED_BYTES: usize = 64 << 20;
 
-/// Starts this many copies of one object, every other one as a part of an upload, and waits until the server works on
-/// `served_min` of them: of many copies of one client it refuses some. Returns the targets and connections of the copies,
-/// and the id of the upload.
+/// Starts this many copies of one object, every other one as a part of an upload, and waits until
+/// the server works on `served_min` of them: of many copies of one client it refuses some. Returns
+/// the targets and connections of the copies, and the id of the upload.
 fn copies_in_flight(server: &Server, count: usize, served_min: usize) -> (Vec<(String, Connection)>, String) {
     let port = server.ports.s3;
     let upload = post("/kept/whole?uploads", "").send_to(port).expect(200);
@@ -264,8 +264,8 @@ fn start_reports_immutable_options_and_missing_files() {
     assert!(output.contains("cannot read /nowhere"), "{output}");
 }
 
-/// Regression: every start took another segment for the log, so 25 small objects occupied hundreds of megabytes
-/// after five starts.
+/// Regression: every start took another segment for the log, so 25 small objects occupied hundreds
+/// of megabytes after five starts.
 #[test]
 fn restarts_use_no_space() {
     let folder = tempfile::tempdir().expect("a directory");

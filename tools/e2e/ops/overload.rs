@@ -1,5 +1,5 @@
-//! Hostile clients occupy buffers and connections: they do not read responses, send bodies byte by byte, or stay idle.
-//! Other clients are served nevertheless.
+//! Hostile clients occupy buffers and connections: they do not read responses, send bodies byte by
+//! byte, or stay idle. Other clients are served nevertheless.
 
 use std::{
     io::{Read, Write},
@@ -37,8 +37,8 @@ fn stalled_readers(server: &Server, count: usize, bytes: &[u8]) -> Vec<TcpStream
     (0..count).map(connect).collect()
 }
 
-/// Sends a request from an address that no hostile client uses; the test fails if the response takes longer
-/// than [`RESPONSE_TIMEOUT`].
+/// Sends a request from an address that no hostile client uses; the test fails if the response
+/// takes longer than [`RESPONSE_TIMEOUT`].
 #[track_caller]
 fn send_as_neighbour(server: &Server, request: &Request) -> Response {
     let begun = Instant::now();
@@ -97,8 +97,8 @@ fn stalled_readers_leave_buffers_to_others() {
     }
 }
 
-/// Regression: the server closed connections only of the client that held the most buffers, so 300 clients with one
-/// connection each kept all buffers.
+/// Regression: the server closed connections only of the client that held the most buffers, so 300
+/// clients with one connection each kept all buffers.
 #[test]
 fn slow_readers_from_many_addresses_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
@@ -146,8 +146,8 @@ fn unread_listings_stay_within_the_budget() {
     }
     // Socket buffers can take a response or two off the server.
     let _held = stalled_readers(&server, 300, &get("/hub").bytes().repeat(6));
-    // One response for each connection is 540 MB. The server cuts a connection once it has kept as many
-    // of them as it may for two seconds.
+    // One response for each connection is 540 MB. The server cuts a connection once it has kept as
+    // many of them as it may for two seconds.
     wait_for("eviction", || {
         let resident = rss_mib(&server);
         assert!(resident < 256, "{resident} MiB with a budget of 256");
@@ -207,7 +207,8 @@ fn rate_limited_writers_leave_buffers_to_others() {
 fn bodies_read_into_memory_count_against_the_budget() {
     let (_folder, server) = start(&[]);
     let before = rss_mib(&server);
-    // Each sender sends all but the last byte of a body of 2 MB, which the server has to read into memory.
+    // Each sender sends all but the last byte of a body of 2 MB, which the server has to read into
+    // memory.
     let request = post("/hub?delete", vec![b' '; 2_000_000]).with("content-md5", "x").bytes();
     let senders: Vec<_> = (0..100)
         .map(|_| {
@@ -240,8 +241,9 @@ fn connection_limit_evicts_the_client_with_most_connections() {
     let accepted = || metric(&server, "stria_connections_accepted_total");
     let (before, held) = (accepted(), stalled_readers(&server, 150, b""));
     wait_for("all connections", || (accepted() >= before + 150.0).then_some(()));
-    // Refusals count from here on only. While the 150 connections arrive all at once, the server may have to
-    // refuse some, because it closes only connections on which it already waits for the client.
+    // Refusals count from here on only. While the 150 connections arrive all at once, the server
+    // may have to refuse some, because it closes only connections on which it already waits for the
+    // client.
     let refused = metric(&server, "stria_connections_refused_total");
     for _ in 0..20 {
         send_as_neighbour(&server, &put("/hub/k", "x")).expect(200);
@@ -262,8 +264,8 @@ fn body_that_slows_down_after_a_fast_start_times_out() {
     let (_folder, server) = start(&[]);
     let (head, data) = put("/hub/slow", body(1 << 20, 1)).payload(Payload::Unsigned).parts();
     let mut connection = Connection::open_to(server.ports.s3);
-    // If the server demanded a kilobyte a second on average since the start, these 500 kB would be enough for
-    // eight minutes.
+    // If the server demanded a kilobyte a second on average since the start, these 500 kB would be
+    // enough for eight minutes.
     connection.write(&[&head, &data[..500_000]].concat());
     for byte in data[500_000..].iter().take(45) {
         sleep(Duration::from_millis(500));
@@ -286,8 +288,8 @@ fn response_does_not_wait_for_a_missing_body() {
         assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{} after {:?}", request.method, begun.elapsed());
         assert_eq!(response.must("connection"), "close", "the start of the next request is unknown");
     }
-    // A request that fails is answered before its body has come; then the body may follow, and the next
-    // request.
+    // A request that fails is answered before its body has come; then the body may follow, and the
+    // next request.
     let (head, data) = put("/none/k", body(1000, 1)).parts();
     let mut connection = Connection::open_to(server.ports.s3);
     connection.write(&head);

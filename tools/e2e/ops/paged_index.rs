@@ -1,5 +1,5 @@
-//! More keys than the index has memory for: objects are found, listed, overwritten and deleted as in any other
-//! store.
+//! More keys than the index has memory for: objects are found, listed, overwritten and deleted as
+//! in any other store.
 
 use crate::support::{client::*, server::Server};
 
@@ -8,7 +8,8 @@ const KEYS: usize = 7_000;
 const FLAGS: [&str; 2] = ["--index-memory", "1M"];
 
 fn name(nth: usize) -> String {
-    // The keys are long and have little in common, so that a few thousand of them are too many for the index.
+    // The keys are long and have little in common, so that a few thousand of them are too many for
+    // the index.
     format!("folder-{:02}/{nth:06}-{}", nth % 16, md5_hex(&nth.to_le_bytes()).repeat(4))
 }
 

@@ -1,5 +1,5 @@
-//! Start and end of the server's process: restarts keep everything, signals lose nothing, and a start that
-//! fails names the cause.
+//! Start and end of the server's process: restarts keep everything, signals lose nothing, and a
+//! start that fails names the cause.
 
 use std::{path::Path, time::Duration};
 
@@ -203,12 +203,13 @@ fn memory_limit_rejects_requests_without_losing_data() {
         .iter_mut()
         .map(|(connection, framed)| {
             connection.write(&framed[200_000..]);
-            // To get buffers back, the server closes the connection of the client that holds most and has
-            // kept it waiting longest.
+            // To get buffers back, the server closes the connection of the client that holds most
+            // and has kept it waiting longest.
             let Some(response) = connection.try_response("PUT") else { return NO_RESPONSE };
             match response.status {
                 503 => assert_eq!(response.element("Code").as_deref(), Some("SlowDown")),
-                // On a slow machine the client's pause between the two halves outlasts the body's time limit.
+                // On a slow machine the client's pause between the two halves outlasts the body's
+                // time limit.
                 400 => assert_eq!(response.element("Code").as_deref(), Some("RequestTimeout")),
                 _ => {}
             }

@@ -1,5 +1,5 @@
-//! Repair of a stopped store with corrupt superblocks, runs, manifests or log frames, and `stria inspect`,
-//! which shows what is in a store.
+//! Repair of a stopped store with corrupt superblocks, runs, manifests or log frames, and
+//! `stria inspect`, which shows what is in a store.
 
 use std::{path::Path, process::Command};
 
@@ -60,8 +60,8 @@ fn stopped(bucket: &str) -> tempfile::TempDir {
 fn corrupt_superblock_copies_are_rewritten() {
     let folder = stopped("copies");
     let volume = volumes(folder.path()).swap_remove(0);
-    // Damages three of the four copies of the superblock, so that a server would not start, and one slot of
-    // the device map.
+    // Damages three of the four copies of the superblock, so that a server would not start, and one
+    // slot of the device map.
     for at in [40, 4096 + 40, (4 << 20) - 100, (1 << 20) + 30] {
         flip_at(&volume, at);
     }

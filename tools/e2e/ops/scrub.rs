@@ -1,5 +1,5 @@
-//! Scrubbing: bits flipped under a running server are found, repaired where another copy exists, reported where
-//! none does, and never served.
+//! Scrubbing: bits flipped under a running server are found, repaired where another copy exists,
+//! reported where none does, and never served.
 
 use std::{
     fs::{self, OpenOptions},
@@ -33,8 +33,8 @@ pub fn flip_at(volume: &Path, at: u64) {
     file.sync_all().expect("synced");
 }
 
-/// All places where `bytes` lie: volume and offset. Blocks of zeros are skipped, because volumes consist
-/// mostly of them.
+/// All places where `bytes` lie: volume and offset. Blocks of zeros are skipped, because volumes
+/// consist mostly of them.
 pub fn places(data: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
     const BLOCK_BYTES: usize = 4096;
     let (zeros, mut found) = ([0u8; BLOCK_BYTES], Vec::new());
@@ -95,8 +95,8 @@ fn corrupt_bodies_are_reported_and_never_served() {
     let two = |output: &str| output.matches("\"kind\":\"body\"").count() == 2;
     wait_for(&server, two);
     for (name, bytes) in [("small", 2_000), ("large", 500_000)] {
-        // The cache may still have the body, which was verified when it was read; reading it from the volume
-        // fails.
+        // The cache may still have the body, which was verified when it was read; reading it from
+        // the volume fails.
         let response = get(&format!("/scrubbed/{name}")).send_to(port);
         assert!(response.status == 500 || response.body == body(bytes, bytes as u64), "{name}");
     }
@@ -159,8 +159,8 @@ fn lost_write_is_detected_within_a_minute() {
     let server = Server::start_with(folder.path(), &["--scrub-readback", "1"]);
     let port = server.ports.s3;
     put("/fresh", "").send_to(port).expect(200);
-    // On a busy machine, the server may read the write back before the bit is flipped; then the next write is
-    // tried.
+    // On a busy machine, the server may read the write back before the bit is flipped; then the
+    // next write is tried.
     for i in 0..10 {
         put(&format!("/fresh/key-{i}"), body(3_000, i)).send_to(port).expect(200);
         let (volume, at) = places(folder.path(), &body(3_000, i)[100..200]).swap_remove(0);

@@ -5,8 +5,8 @@ use std::thread;
 
 use crate::support::client::*;
 
-/// Sends bytes and closes the sending direction. Returns the status of the response, or `None` when the server
-/// closed the connection without one.
+/// Sends bytes and closes the sending direction. Returns the status of the response, or `None` when
+/// the server closed the connection without one.
 fn send_raw(bytes: &[u8]) -> Option<u16> {
     let mut connection = Connection::open();
     connection.write(bytes);
@@ -141,8 +141,8 @@ fn wrong_chunk_sizes_and_signatures_are_rejected() {
                 framed.windows(from.len()).position(|window| window == from.as_bytes()).expect("in the body");
             let mut changed = framed.clone();
             changed.splice(at..at + from.len(), to.bytes());
-            // The body keeps its length, so that Content-Length stays true, and only the chunk's header is
-            // wrong.
+            // The body keeps its length, so that Content-Length stays true, and only the chunk's
+            // header is wrong.
             changed.resize(framed.len(), b'0');
             changed
         };
@@ -220,7 +220,8 @@ fn server_survives_random_bytes() {
     for seed in 1..60 {
         refused(&body((seed as usize * 97) % 5000 + 1, seed));
     }
-    // A valid request with one byte changed may be refused or be another valid request; nothing may break.
+    // A valid request with one byte changed may be refused or be another valid request; nothing may
+    // break.
     let target = bucket("noise") + "/key";
     let valid = put(&target, body(2000, 1)).payload(Payload::Chunks).bytes();
     for i in 0..300 {

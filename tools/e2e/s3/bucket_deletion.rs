@@ -26,7 +26,8 @@ fn bucket_deletion_never_loses_an_acknowledged_write() {
                     let (all, refused) = (&all, &refused);
                     scope.spawn(move || {
                         all.wait();
-                        // The first write comes later from round to round, and the others follow over the time of a deletion.
+                        // The first write comes later from round to round, and the others follow
+                        // over the time of a deletion.
                         thread::sleep(Duration::from_micros((round * 100 + nth * 300) as u64));
                         let response = put(&format!("{bucket}/{nth}"), "x").send();
                         assert!([200, 404, 503].contains(&response.status), "{}", response.text());

@@ -6,8 +6,8 @@ use stria_s3::checksum::{Algorithm, Hasher};
 
 use crate::support::client::*;
 
-/// Sizes in bytes: bodies of up to 32 KiB are stored in the log, larger ones in extents; the largest are sent
-/// in several chunks.
+/// Sizes in bytes: bodies of up to 32 KiB are stored in the log, larger ones in extents; the
+/// largest are sent in several chunks.
 const SIZES: [usize; 6] = [0, 1, 32 << 10, (32 << 10) + 1, 256 << 10, 1_000_000];
 
 #[test]
@@ -102,8 +102,8 @@ fn payload_must_match_its_signature() {
         for size in [100, 200_000] {
             let target = format!("{bucket}/{i}-{size}");
             let (head, mut framed) = put(&target, body(size, 5)).payload(payload).parts();
-            // A byte of the body; where the body comes in chunks, the header of the first chunk ends before
-            // it.
+            // A byte of the body; where the body comes in chunks, the header of the first chunk
+            // ends before it.
             framed[98] ^= 1;
             let mut connection = Connection::open();
             connection.write(&[head, framed].concat());

@@ -12,8 +12,8 @@ use crate::support::{
     server::{self, Ports, Server, command},
 };
 
-/// Size in bytes of a body that is too large for the server to read it only to keep the connection: it closes the
-/// connection instead.
+/// Size in bytes of a body that is too large for the server to read it only to keep the connection:
+/// it closes the connection instead.
 const UNREAD_BYTES: usize = 200_000;
 
 #[test]
@@ -66,7 +66,8 @@ fn slow_heads_and_bodies_time_out() {
 fn pipelined_requests_after_an_error_are_served_or_dropped() {
     let bucket = bucket("behind-errors");
     put(&format!("{bucket}/key"), "here").expect(200);
-    // The server reads the body of a request that fails, so the requests that follow on the connection are answered.
+    // The server reads the body of a request that fails, so the requests that follow on the
+    // connection are answered.
     let good = get(&format!("{bucket}/key")).bytes();
     let mut all = Vec::new();
     for _ in 0..5 {
@@ -81,8 +82,8 @@ fn pipelined_requests_after_an_error_are_served_or_dropped() {
         connection.response("PUT").expect_error(404, "NoSuchBucket");
         connection.response("GET").expect(200).expect_body(b"here");
     }
-    // When an error closes the connection, nothing that follows is taken for a request: neither the rest of a body
-    // nor what follows a malformed head.
+    // When an error closes the connection, nothing that follows is taken for a request: neither the
+    // rest of a body nor what follows a malformed head.
     let mut large = put("/no-such-bucket/key", body(UNREAD_BYTES, 1)).bytes();
     large.extend(&good);
     for (bytes, status) in [(large, 404), ([b"GET / HTTP/1.1\r\nbad\r\n\r\n", &good[..]].concat(), 400)] {
@@ -101,8 +102,8 @@ pub fn admin(ports: Ports, path: &str) -> Response {
     connection.response("GET")
 }
 
-/// A Python program that stops one thread of another process, as a debugger does, until its own standard
-/// input ends. It is in Python because ptrace needs unsafe code in Rust.
+/// A Python program that stops one thread of another process, as a debugger does, until its own
+/// standard input ends. It is in Python because ptrace needs unsafe code in Rust.
 const STOP_THREAD: &str = r#"
 import ctypes, sys
 ptrace = ctypes.CDLL(None, use_errno=True).ptrace
@@ -120,8 +121,8 @@ sys.stdin.read()
 struct HungCore(Child);
 
 impl HungCore {
-    /// Stops the thread of a core. Returns `None` when the kernel does not allow it to this user, or there is
-    /// no Python.
+    /// Stops the thread of a core. Returns `None` when the kernel does not allow it to this user,
+    /// or there is no Python.
     fn core(server: &Server, core: u16) -> Option<Self> {
         let name = format!("core-{core}\n");
         let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("threads").flatten();
@@ -163,8 +164,8 @@ fn health_reports_a_hung_core() {
             "{sick}"
         );
     }
-    // Many health checks must not fill the inbox of the hung core: each of them is answered in time, and the
-    // core recovers.
+    // Many health checks must not fill the inbox of the hung core: each of them is answered in
+    // time, and the core recovers.
     std::thread::scope(|scope| (0..20).for_each(|_| drop(scope.spawn(|| ask().expect(503)))));
     drop(hung);
     wait_for("recovery of the core", || (ask().status == 200).then_some(()));
@@ -255,8 +256,8 @@ fn killed_server_restarts_immediately() {
     let mut server = Server::start(folder.path());
     for round in 0..3 {
         put("/again", "").send_to(server.ports.s3).expect(200);
-        // The server is killed with I/O in flight, so that the kernel takes a while to remove its io_uring
-        // instance.
+        // The server is killed with I/O in flight, so that the kernel takes a while to remove its
+        // io_uring instance.
         let mut busy = Connection::open_to(server.ports.s3);
         busy.write(&put("/again/key", body(4 << 20, round)).payload(Payload::Unsigned).bytes());
         let ports = server.ports;

@@ -1,5 +1,5 @@
-//! Encryption at rest: with every method, objects come back as they were written and cannot be read on the drive; keys
-//! that clients provide (SSE-C) are demanded wherever they are needed.
+//! Encryption at rest: with every method, objects come back as they were written and cannot be read
+//! on the drive; keys that clients provide (SSE-C) are demanded wherever they are needed.
 
 use crate::support::{client::*, server::Server};
 
@@ -27,31 +27,31 @@ fn with_other(request: Request) -> Request {
     keyed(request, CLIENT, (OTHER, OTHER_MD5))
 }
 
-/// A method of encryption: the headers that a write and a read need, and those that answers have.
+/// An encryption method: the headers that writes and reads need, and those of the responses.
 struct Method {
     name: &'static str,
     write: fn(Request) -> Request,
     read: fn(Request) -> Request,
     says: &'static [(&'static str, &'static str)],
     /// Whether the ETag of an object is the MD5 of its body.
-    tells_md5: bool,
+    etag_is_md5: bool,
 }
 
 const METHODS: [Method; 4] = [
-    Method { name: "none", write: |r| r, read: |r| r, says: &[], tells_md5: true },
+    Method { name: "none", write: |r| r, read: |r| r, says: &[], etag_is_md5: true },
     Method {
         name: "server",
         write: |r| r.with(SSE, "AES256"),
         read: |r| r,
         says: &[(SSE, "AES256")],
-        tells_md5: true,
+        etag_is_md5: true,
     },
     Method {
         name: "kms",
         write: |r| r.with(SSE, "aws:kms").with(KMS_KEY, "arn:aws:kms:us-east-1:1:key/e2e"),
         read: |r| r,
         says: &[(SSE, "aws:kms"), (KMS_KEY, "arn:aws:kms:us-east-1:1:key/e2e")],
-        tells_md5: false,
+        etag_is_md5: false,
     },
     Method {
         name: "client",
@@ -61,7 +61,7 @@ const METHODS: [Method; 4] = [
             ("x-amz-server-side-encryption-customer-algorithm", "AES256"),
             ("x-amz-server-side-encryption-customer-key-md5", KEY_MD5),
         ],
-        tells_md5: false,
+        etag_is_md5: false,
     },
 ];
 
@@ -73,8 +73,8 @@ fn check_output(method: &Method, response: &Response) {
     assert_eq!(response.header(SSE).is_some(), method.says.iter().any(|(name, _)| *name == SSE));
 }
 
-/// Sizes in bytes around those at which a stored body changes its form: 32,752 is the largest in the log,
-/// 65,520 the largest in one encrypted chunk, 262,080 the largest in one buffer.
+/// Sizes in bytes around those at which a stored body changes its form: 32,752 is the largest in
+/// the log, 65,520 the largest in one encrypted chunk, 262,080 the largest in one buffer.
 const SIZES: [usize; 12] =
     [0, 1, 32_751, 32_752, 32_753, 65_520, 65_521, 262_080, 262_081, 1_048_576, 1_100_000, 3_000_000];
 
@@ -87,7 +87,7 @@ fn every_size_round_trips_with_every_method() {
             let stored = (method.write)(put(&target, text.clone())).expect(200);
             check_output(method, &stored);
             let etag = stored.must("etag").trim_matches('"').to_owned();
-            assert_eq!(etag == md5_hex(&text), method.tells_md5, "{target}");
+            assert_eq!(etag == md5_hex(&text), method.etag_is_md5, "{target}");
             // Read twice, because the second response may come from a cache.
             for _ in 0..2 {
                 let read = (method.read)(get(&target)).expect(200);
@@ -132,8 +132,8 @@ fn multipart_uploads_and_copies_are_encrypted() {
         read.expect_body(&whole);
         let range = (method.read)(get(&target).with("range", "bytes=5242870-5242890"));
         range.expect(206).expect_body(&whole[5_242_870..5_242_891]);
-        // Copies from every method to every method: a copy is encrypted as its own request says, not as its
-        // source is.
+        // Copies from every method to every method: a copy is encrypted as its own request says,
+        // not as its source is.
         for to in &METHODS {
             let copied = format!("{bucket}/{}-to-{}", method.name, to.name);
             let request = (to.write)(put(&copied, "")).with("x-amz-copy-source", &target);

@@ -19,7 +19,8 @@ fn head_errors_have_no_body() {
     connection.write(&head(&target).bytes());
     let response = connection.response("HEAD").expect(404);
     response.must("x-amz-request-id");
-    // If the first response had a body, it would be read here as the beginning of the second response.
+    // If the first response had a body, it would be read here as the beginning of the second
+    // response.
     connection.write(&head(&target).bytes());
     connection.response("HEAD").expect(404);
 }

@@ -105,8 +105,8 @@ fn expiration_handles_versions_delete_markers_and_locks() {
     let entry = |key: &str, is_marker| (key.to_owned(), is_marker);
     let (a, locked) = (entry("a", false), entry("locked", false));
     until(&vec![a.clone(), a.clone(), locked.clone(), locked.clone()], || versions(port, "kept"));
-    // The rule first hides the current versions behind delete markers. Then it removes all versions without a
-    // legal hold, and the delete marker of `a`, because no version is left below it.
+    // The rule first hides the current versions behind delete markers. Then it removes all versions
+    // without a legal hold, and the delete marker of `a`, because no version is left below it.
     let all = "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>";
     set_rules(port, "kept", &rule("all", "", &format!("<Expiration><Days>1</Days></Expiration>{all}")));
     until(&vec![locked.clone(), locked, entry("locked", true)], || versions(port, "kept"));

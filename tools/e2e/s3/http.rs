@@ -33,8 +33,8 @@ fn pipelined_requests_get_responses_in_order() {
     let bucket = bucket("pipelined");
     let mut all = Vec::new();
     for i in 0..20usize {
-        // The keys belong to both cores, and the first bodies are the largest, so that later requests could
-        // be finished earlier.
+        // The keys belong to both cores, and the first bodies are the largest, so that later
+        // requests could be finished earlier.
         all.extend(put(&format!("{bucket}/{i}"), body((20 - i) * 10_000, i as u64)).bytes());
     }
     for i in 0..20 {
@@ -95,8 +95,8 @@ fn rejection_replaces_100_continue() {
 
 #[test]
 fn client_that_skips_100_continue_still_gets_the_error() {
-    // The client sends 20 MiB before it reads anything. If the server closed the connection at once, the
-    // connection would be reset and the response lost.
+    // The client sends 20 MiB before it reads anything. If the server closed the connection at
+    // once, the connection would be reset and the response lost.
     for _ in 0..5 {
         let request = put("/no-such-bucket/key", body(20 << 20, 1)).payload(Payload::Unsigned);
         let mut connection = Connection::open();

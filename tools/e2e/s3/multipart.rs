@@ -175,8 +175,8 @@ fn complete_honours_preconditions() {
     complete(&target, &id, &[(1, &one)]).with("if-none-match", "*").expect(200);
 }
 
-/// Regression: a client that timed out and repeated CompleteMultipartUpload, while the server was still working on
-/// the first request, got NoSuchUpload.
+/// Regression: a client that timed out and repeated CompleteMultipartUpload, while the server was
+/// still working on the first request, got NoSuchUpload.
 #[test]
 fn two_completes_at_the_same_time_both_succeed() {
     let bucket = bucket("complete-twice");

@@ -3,8 +3,9 @@
 
 use crate::support::client::*;
 
-/// Sizes in bytes around the limits inside the server: 32 KiB, up to which a body is stored in the log, 64
-/// KiB, the block that has one checksum, and 256 KiB, the piece in which a body is received.
+/// Sizes in bytes around the limits inside the server: 32 KiB, up to which a body is stored in the
+/// log, 64 KiB, the block that has one checksum, and 256 KiB, the piece in which a body is
+/// received.
 const SIZES: [usize; 12] = [
     0,
     1,

@@ -16,8 +16,8 @@ pub struct Form {
 }
 
 impl Form {
-    /// A form that the operator signed, with a policy of these conditions and of those that every form here
-    /// needs.
+    /// A form that the operator signed, with a policy of these conditions and of those that every
+    /// form here needs.
     fn signed(bucket: &str, key: &str, conditions: &str) -> Self {
         Self::until("2099-01-01T00:00:00Z", bucket, key, conditions)
     }
@@ -101,8 +101,8 @@ fn send(bucket: &str, body: &[u8]) -> Response {
 #[test]
 fn a_form_becomes_an_object() {
     let bucket = bucket("forms");
-    // Bodies of up to 32 KiB are stored in the log, larger ones in extents; the largest arrives in many
-    // pieces.
+    // Bodies of up to 32 KiB are stored in the log, larger ones in extents; the largest arrives in
+    // many pieces.
     for bytes in [0, 1, 5_000, 32 << 10, (32 << 10) + 1, 300_000, 9 << 20] {
         let content = body(bytes, 3);
         let response =
@@ -205,8 +205,8 @@ fn malformed_forms_store_nothing() {
     still_serves();
 }
 
-/// Regression: when a field came twice, the policy was compared with the first value only, and both were
-/// used.
+/// Regression: when a field came twice, the policy was compared with the first value only, and both
+/// were used.
 #[test]
 fn duplicate_field_is_rejected() {
     let bucket = bucket("form-twice");
@@ -238,8 +238,8 @@ fn object_lock_in_a_form_is_authorized_for_its_key() {
     form().post(&bucket).expect_error(403, "AccessDenied");
 }
 
-/// Regression: for conditions on `s3:signatureAge`, the age of a form's signature was taken from the query
-/// of the request, into which the sender can write any date.
+/// Regression: for conditions on `s3:signatureAge`, the age of a form's signature was taken from
+/// the query of the request, into which the sender can write any date.
 #[test]
 fn form_age_is_the_age_of_its_signature() {
     let bucket = "/form-age";

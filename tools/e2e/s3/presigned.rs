@@ -61,8 +61,8 @@ fn url_allows_only_the_signed_request() {
     plain("GET", &url, b"").expect(200);
 }
 
-/// SDKs put the headers that they sign into the URL as parameters. Regression: the server ignored them, so
-/// an object was overwritten in spite of `If-None-Match`.
+/// SDKs put the headers that they sign into the URL as parameters. Regression: the server ignored
+/// them, so an object was overwritten in spite of `If-None-Match`.
 #[test]
 fn query_parameters_act_as_headers() {
     let target = bucket("presigned-headers") + "/key";
@@ -107,7 +107,8 @@ fn headers_do_not_replace_signed_conditions() {
     get(&target).expect(200).expect_body(b"mine");
 }
 
-/// A presigned URL of signature version 2. `headers` are signed, too, and become parameters of the URL.
+/// A presigned URL of signature version 2. `headers` are signed, too, and become parameters of the
+/// URL.
 fn presign_v2(method: &str, target: &str, headers: &[(&str, &str)]) -> String {
     let sha1 = |start: u8, text: &[u8]| {
         let mut block = [start; 64];
@@ -123,8 +124,9 @@ fn presign_v2(method: &str, target: &str, headers: &[(&str, &str)]) -> String {
     format!("{target}?AWSAccessKeyId={ACCESS_KEY}&Expires={expires}&Signature={signature}{parameters}")
 }
 
-/// Signature version 2 does not cover query parameters that are younger than itself. Regression: with a URL to write
-/// an object one could also lock the object for years, and to a URL with a grant one could add another grant.
+/// Signature version 2 does not cover query parameters that are younger than itself. Regression:
+/// with a URL to write an object one could also lock the object for years, and to a URL with a
+/// grant one could add another grant.
 #[test]
 fn sigv2_url_allows_only_the_signed_request() {
     put("/presigned-v2", "").with("x-amz-bucket-object-lock-enabled", "true").expect(200);
@@ -140,7 +142,8 @@ fn sigv2_url_allows_only_the_signed_request() {
         assert!(plain("PUT", &format!("{url}{more}"), b"x").status >= 400, "{more}");
     }
     assert_eq!(head(target).expect(200).must("x-amz-meta-a"), "1");
-    // boto3 signs the path of a bucket with a slash at its end, but sends the request without this slash.
+    // boto3 signs the path of a bucket with a slash at its end, but sends the request without this
+    // slash.
     let signed = presign_v2("GET", "/presigned-v2/", &[]);
     plain("GET", &signed.replacen("v2/", "v2", 1), b"").expect(200);
     let list = presign_v2("GET", "/presigned-v2", &[]);

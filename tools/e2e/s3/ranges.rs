@@ -2,8 +2,8 @@
 
 use crate::support::client::*;
 
-/// Sizes in bytes: the first body is stored in the log, the others in extents, the last one in several
-/// pieces.
+/// Sizes in bytes: the first body is stored in the log, the others in extents, the last one in
+/// several pieces.
 const SIZES: [usize; 3] = [1000, 100_000, 3_000_001];
 
 #[test]
@@ -74,8 +74,8 @@ fn head_supports_ranges() {
     assert_eq!((response.must("content-length"), response.must("content-range")), ("10", "bytes 10-19/100"));
 }
 
-/// Some SDKs ask for "from N to the end" with a huge number as the end. Regression: the server ignored such a
-/// range and sent the object from its beginning.
+/// Some SDKs ask for "from N to the end" with a huge number as the end. Regression: the server
+/// ignored such a range and sent the object from its beginning.
 #[test]
 fn overflowing_range_end_means_end_of_object() {
     let target = bucket("range-end") + "/key";

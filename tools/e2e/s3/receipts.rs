@@ -49,8 +49,8 @@ fn client_can_wait_for_a_receipt() {
     assert_eq!(unflushed_bytes(&server), 0);
     wait(&server, "").expect(400);
     wait(&server, "?lsn=1-2").expect(400);
-    // The server refuses tokens of a core that does not exist, of a frame that was never written, and of an
-    // earlier process.
+    // The server refuses tokens of a core that does not exist, of a frame that was never written,
+    // and of an earlier process.
     let life = small.must("x-stria-lsn").split('-').next().expect("a part").to_owned();
     wait(&server, &format!("?lsn={life}-99.1")).expect(400);
     wait(&server, &format!("?lsn={life}-0.{}", u64::MAX)).expect(400);

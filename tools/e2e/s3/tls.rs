@@ -1,5 +1,5 @@
-//! HTTPS: the same responses under TLS, certificates that change while the server runs, and the error that a client
-//! of plain HTTP gets.
+//! HTTPS: the same responses under TLS, certificates that change while the server runs, and the
+//! error that a client of plain HTTP gets.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -81,8 +81,8 @@ fn responses_are_the_same_under_tls() {
         .with("x-amz-server-side-encryption-customer-key", "MzJieXRlc2xvbmdzZWNyZXRrZXltdXN0cHJvdmlkZWQ=")
         .with("x-amz-server-side-encryption-customer-key-md5", "7PpPLAK26ONlVUGOWlusfg==");
     ask(&mut connection, &keyed).expect(200);
-    // The server ends TLS with `close_notify` before it closes the connection; without it, the next line
-    // panics.
+    // The server ends TLS with `close_notify` before it closes the connection; without it, the next
+    // line panics.
     ask(&mut connection, &get("/secret/k").unsigned("connection", "close")).expect(200);
     assert!(connection.is_closed());
     server.stop();
@@ -110,8 +110,8 @@ fn plain_http_on_the_tls_port_gets_an_error() {
     server.stop();
 }
 
-/// Bytes that a client sends after it has ended TLS belong to no request, and must not keep a core busy. The TLS
-/// library takes 4 KiB at once, so the test sends more.
+/// Bytes that a client sends after it has ended TLS belong to no request, and must not keep a core
+/// busy. The TLS library takes 4 KiB at once, so the test sends more.
 #[test]
 fn bytes_after_close_notify_are_handled() {
     let (_folder, server) = start();

@@ -1,5 +1,5 @@
-//! Versioning: every write makes a version; delete markers, null versions, reads and deletions of a version
-//! by its id, listings.
+//! Versioning: every write makes a version; delete markers, null versions, reads and deletions of a
+//! version by its id, listings.
 
 use stria_s3::checksum::{Algorithm, Hasher};
 
@@ -16,8 +16,8 @@ fn versioned(name: &str) -> String {
     bucket
 }
 
-/// Lists the versions of a bucket. Returns for each entry its key, its version id, whether it is the latest
-/// and whether it is a delete marker, and the response itself.
+/// Lists the versions of a bucket. Returns for each entry its key, its version id, whether it is
+/// the latest and whether it is a delete marker, and the response itself.
 fn list(bucket: &str, query: &str) -> (Vec<(String, String, bool, bool)>, Response) {
     let response = get(&format!("{bucket}?{query}versions")).expect(200);
     let text = response.text();
@@ -346,8 +346,8 @@ fn versions_survive_a_kill() {
     let mut server = crate::support::server::Server::start(folder.path());
     let port = server.ports.s3;
     put("/kept", "").send_to(port).expect(200);
-    // Two objects from before versioning, one stored in the log and one in extents. They become null versions
-    // when they are overwritten.
+    // Two objects from before versioning, one stored in the log and one in extents. They become
+    // null versions when they are overwritten.
     for (name, bytes) in [("small", 100), ("large", 400_000)] {
         put(&format!("/kept/{name}"), body(bytes, 1)).send_to(port).expect(200);
     }
@@ -391,8 +391,8 @@ fn page_can_start_after_a_null_version() {
     assert_eq!(list(&bucket, "key-marker=a-longer&version-id-marker=null&").0, whole[5..]);
 }
 
-/// A version that is locked until some time can be deleted after that time and not before, also when the
-/// server was restarted in between.
+/// A version that is locked until some time can be deleted after that time and not before, also
+/// when the server was restarted in between.
 #[test]
 fn object_lock_expires() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -414,7 +414,7 @@ fn object_lock_expires() {
         match deleted.status {
             204 if is_over => break,
             403 if !is_over => std::thread::sleep(std::time::Duration::from_millis(50)),
-            // The lock may end between the server's look at the clock and the one of this test.
+            // The lock may expire between the server's clock reading and that of this test.
             403 => continue,
             other => panic!("{other} at {}, kept until {until}", now()),
         }

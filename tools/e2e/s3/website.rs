@@ -52,8 +52,8 @@ fn expect_redirect(response: Response, status: u16, location: &str) {
     );
 }
 
-/// Checks that a response is an error page that the server made, with this status and error code. Returns its
-/// text.
+/// Checks that a response is an error page that the server made, with this status and error code.
+/// Returns its text.
 #[track_caller]
 fn expect_page(response: Response, status: u16, code: &str) -> String {
     let text = response.text();
@@ -156,7 +156,8 @@ fn visitors_are_anonymous() {
     expect_page(visit(&site, "/none"), 403, "AccessDenied");
     public(&format!("{site}/index.html"), "open");
     visit(&site, "/").expect(200).expect_body(b"open");
-    // In a bucket without access control lists no object is public, and only the website's redirects work.
+    // In a bucket without access control lists no object is public, and only the website's
+    // redirects work.
     put("/site-closed", "").expect(200);
     configure("/site-closed", INDEX);
     put("/site-closed/index.html", "x").expect(200);
@@ -179,7 +180,8 @@ fn custom_error_document_is_served() {
     public(&format!("{site}/oops.html"), "oops");
     put(&format!("{site}/secret"), "x").expect(200);
     for (target, status) in [("/none", 404), ("/secret", 403)] {
-        // The error document is sent whole: range and condition of the request are about the missing object.
+        // The error document is sent whole: range and condition of the request are about the
+        // missing object.
         let response = ask("GET", &site, target, "Range: bytes=0-0\r\nIf-None-Match: *\r\n");
         let response = response.expect(status).expect_body(b"oops");
         assert_eq!(response.must("content-type"), "text/html");

@@ -1,6 +1,6 @@
-//! An S3 client that can also send what no client should: requests are bytes, answers are read strictly.
+//! An S3 client that can also send malformed requests, and parses responses strictly.
 //!
-//! Invariant: a response is complete or the test fails; a reader never waits longer than its timeout.
+//! Invariant: a response is complete or the test fails, and no read outlasts its timeout.
 
 use std::{
     io::{Read, Write},
@@ -87,7 +87,8 @@ pub struct Request {
     pub send_length: bool,
 }
 
-/// A request without headers and body. `target` is path and query, percent-encoded as they are sent.
+/// A request without headers and body. `target` is path and query, percent-encoded as they are
+/// sent.
 pub fn request(method: &'static str, target: &str) -> Request {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     Request {
@@ -389,8 +390,8 @@ impl Connection {
         }
     }
 
-    /// Writes all bytes. An error is ignored, because the server may answer and close before it has read
-    /// everything.
+    /// Writes all bytes. Errors are ignored, because the server may respond and close before it has
+    /// read everything.
     pub fn write(&mut self, bytes: &[u8]) {
         let _ = self.write_some(bytes);
     }
@@ -410,7 +411,8 @@ impl Connection {
         self.stream.write_all(&bytes).expect("the server listens");
     }
 
-    /// Closes the sending direction only, so that the server sees the end of the stream and can still answer.
+    /// Shuts down the sending direction only, so that the server sees the end of the stream and can
+    /// still respond.
     pub fn end_writing(&self) {
         let _ = self.stream.shutdown(std::net::Shutdown::Write);
     }
@@ -444,14 +446,15 @@ impl Connection {
         self.stream.peek(&mut [0]).expect("a response");
     }
 
-    /// Reads the next response, to a request of this method; the test fails if the server closes the connection
-    /// instead.
+    /// Reads the next response, to a request of this method; the test fails if the server closes
+    /// the connection instead.
     #[track_caller]
     pub fn response(&mut self, method: &str) -> Response {
         self.try_response(method).expect("a response, not a closed connection")
     }
 
-    /// Reads the next response, or returns `None` when the server closed the connection without one.
+    /// Reads the next response, or returns `None` when the server closed the connection without
+    /// one.
     pub fn try_response(&mut self, method: &str) -> Option<Response> {
         let end = loop {
             match self.buffer.windows(4).position(|window| window == b"\r\n\r\n") {
@@ -486,7 +489,8 @@ impl Connection {
         Some(response)
     }
 
-    /// Waits until the server sends something or closes the connection, and returns whether it closed.
+    /// Waits until the server sends something or closes the connection, and returns whether it
+    /// closed.
     pub fn is_closed(&mut self) -> bool {
         self.buffer.is_empty() && !self.fill()
     }
@@ -521,13 +525,14 @@ pub fn bucket(name: &str) -> String {
     format!("/{name}")
 }
 
-/// Checks that the shared server still serves requests. Every test that sends it bad input ends with this.
+/// Checks that the shared server still serves requests. Every test that sends it bad input ends
+/// with this.
 #[track_caller]
 pub fn still_serves() {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     let target = &format!("/still-serves/{}", CALLS.fetch_add(1, Ordering::Relaxed));
     put("/still-serves", "").expect(200);
-    // Several connections, so that both cores answer.
+    // Use several connections to reach both cores.
     for i in 0..8u8 {
         put(target, [i; 100]).expect(200);
         get(target).expect(200).expect_body(&[i; 100]);

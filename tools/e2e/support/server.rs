@@ -74,8 +74,8 @@ fn command_with(ports: Ports, data: &Path, cores: &str) -> Command {
     command
 }
 
-/// Waits until both ports answer. The admin port answers only once the server handles signals, so a test may
-/// stop the server at once.
+/// Waits until both ports answer. The admin port answers only once the server handles signals, so a
+/// test may stop the server at once.
 fn wait_ready(ports: Ports, mut ended: impl FnMut() -> Option<String>) {
     let deadline = Instant::now() + Duration::from_secs(START_SECONDS_MAX);
     while TcpStream::connect(("127.0.0.1", ports.s3)).is_err() || !is_healthy(ports.admin) {
@@ -96,8 +96,8 @@ fn is_healthy(admin: u16) -> bool {
 
 /// The S3 port of the server that all tests share which do not need to stop it.
 ///
-/// A shell starts this server. When the test process ends, in whatever way, the shell's input ends, and the
-/// shell kills the server and removes its data directory.
+/// A shell starts this server. When the test process ends, in whatever way, the shell's input ends,
+/// and the shell kills the server and removes its data directory.
 pub fn shared() -> u16 {
     static SHARED: OnceLock<(u16, Child)> = OnceLock::new();
     SHARED
@@ -168,7 +168,8 @@ impl Server {
         Self::run(ports, data, command_with(ports, data, cores).stderr(Stdio::null()))
     }
 
-    /// Starts a server with a terminal of its own. The value stands for that terminal: when it is killed, the terminal is closed.
+    /// Starts a server with a terminal of its own. The value stands for that terminal: when it is
+    /// killed, the terminal is closed.
     pub fn start_in_terminal(data: &Path) -> Self {
         let ports = Ports::free();
         let server = command(ports, data);

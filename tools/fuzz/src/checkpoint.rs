@@ -1,7 +1,7 @@
 //! Fuzz target of runs and manifests.
 //!
-//! Invariant: no bytes make a decoder panic, a block gives no more rows than expected, and a manifest that
-//! was decoded is the same after it was encoded and decoded again.
+//! Invariant: no bytes make a decoder panic, a block gives no more rows than expected, and a
+//! manifest that was decoded is the same after it was encoded and decoded again.
 
 /// Inputs are cut off after this many bytes: longer ones only slow the fuzzer down.
 const INPUT_BYTES_MAX: usize = 256 << 10;

@@ -10,8 +10,9 @@ fn summary(head: &Head) -> (Vec<u8>, Vec<u8>, BodyFraming, usize) {
     (head.path().to_vec(), head.query().to_vec(), head.framing(), head.header_count())
 }
 
-/// Parses the input as a request head. An accepted head has no illegal characters and ends at its first
-/// empty line, and every shorter part of it counts as incomplete, neither as a head nor as an error.
+/// Parses the input as a request head. An accepted head has no illegal characters and ends at its
+/// first empty line, and every shorter part of it counts as incomplete, neither as a head nor as an
+/// error.
 pub fn http_head(bytes: &[u8]) {
     let Ok(Some((head, used))) = head::parse(bytes) else {
         return;
@@ -56,8 +57,8 @@ fn decode(body: &[u8], step: usize) -> Outcome {
     Ok((payload, taken, false))
 }
 
-/// Decodes a chunked body. The first byte of the input is the size of the pieces in which the body arrives,
-/// and the result does not depend on this size.
+/// Decodes a chunked body. The first byte of the input is the size of the pieces in which the body
+/// arrives, and the result does not depend on this size.
 pub fn chunked(bytes: &[u8]) {
     let Some((&step, body)) = bytes.split_first() else {
         return;

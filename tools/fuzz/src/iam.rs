@@ -1,6 +1,7 @@
 //! Fuzz target of `net/iam`.
 //!
-//! Invariant: the same document always gives the same policy, and the same policy always the same verdicts.
+//! Invariant: the same document always gives the same policy, and the same policy always the same
+//! verdicts.
 
 use std::borrow::Cow;
 

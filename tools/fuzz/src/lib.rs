@@ -1,8 +1,8 @@
 //! The bodies of the fuzz targets, as plain functions of bytes.
 //!
 //! Invariant: a target never only asks "does it crash": each states what must hold of whatever was
-//! accepted. A new target is a module, a row of [`TARGETS`], a file of three lines in `libfuzzer/fuzz_targets/`
-//! and a folder of seeds in `corpus/`. Runs in fuzzers and in tests.
+//! accepted. A new target is a module, a row of [`TARGETS`], a file of three lines in
+//! `libfuzzer/fuzz_targets/` and a folder of seeds in `corpus/`. Runs in fuzzers and in tests.
 
 mod checkpoint;
 mod http;

@@ -1,7 +1,7 @@
 //! Fuzz targets of browser forms and their policies.
 //!
-//! Invariant: a form and its file are the same however the bytes arrive in pieces; a policy that has expired
-//! allows nothing.
+//! Invariant: a form and its file are the same however the bytes arrive in pieces; a policy that
+//! has expired allows nothing.
 
 use stria_http::head;
 use stria_s3::post::{Form, FormReader, PolicyInput, check_policy};
@@ -16,8 +16,8 @@ fn reader() -> FormReader {
     FormReader::new(&head).expect("a boundary")
 }
 
-/// Reads a form that arrives in pieces of `step` bytes: its fields, its file, and whether the file is
-/// complete.
+/// Reads a form that arrives in pieces of `step` bytes: its fields, its file, and whether the file
+/// is complete.
 fn form_of(bytes: &[u8], step: usize) -> Option<(Form, Vec<u8>, bool)> {
     let (mut reader, mut pieces) = (reader(), bytes.chunks(step));
     let (form, mut file, rest) = loop {

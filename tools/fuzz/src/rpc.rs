@@ -1,7 +1,8 @@
 //! Fuzz target of `net/rpc`.
 //!
-//! Invariant: where a stream is divided changes nothing about the frames that are found in it, and a frame that decodes
-//! encodes to the same bytes. A fuzzer hardly ever finds a right checksum, so each input is also made the message of a frame.
+//! Invariant: where a stream is divided changes nothing about the frames that are found in it, and
+//! a frame that decodes encodes to the same bytes. A fuzzer hardly ever finds a right checksum, so
+//! each input is also made the message of a frame.
 
 use bytes::{Buf, Bytes, BytesMut};
 use stria_rpc::frame::{HEAD_BYTES, Head, MESSAGE_BYTES_MAX, decode};

@@ -1,7 +1,7 @@
 //! Fuzz targets of `net/s3`.
 //!
-//! Invariant: what the parsers accept keeps to the limits of S3, and a key that was percent-encoded is read
-//! back unchanged.
+//! Invariant: what the parsers accept keeps to the limits of S3, and a key that was percent-encoded
+//! is read back unchanged.
 
 use stria_http::percent::{Keep, encode};
 use stria_http::{Head, head};
@@ -49,7 +49,8 @@ pub fn route(line: &[u8]) {
     }
 }
 
-/// Parses the input as the body of DeleteObjects. What is accepted has 1 to 1,000 keys, none of them empty.
+/// Parses the input as the body of DeleteObjects. What is accepted has 1 to 1,000 keys, none of
+/// them empty.
 pub fn xml_delete(body: &[u8]) {
     if let Ok(request) = DeleteObjects::parse_xml(body) {
         assert!((1..=1000).contains(&request.entries.len()));
@@ -57,8 +58,8 @@ pub fn xml_delete(body: &[u8]) {
     }
 }
 
-/// Parses the input as the body of CompleteMultipartUpload. What is accepted has 1 to 10,000 parts with
-/// ascending numbers.
+/// Parses the input as the body of CompleteMultipartUpload. What is accepted has 1 to 10,000 parts
+/// with ascending numbers.
 pub fn xml_complete(body: &[u8]) {
     if let Ok(parts) = CompleteMultipartUpload::parse_xml(body) {
         assert!((1..=10_000).contains(&parts.len()));
@@ -67,8 +68,8 @@ pub fn xml_complete(body: &[u8]) {
     }
 }
 
-/// Parses the input as the body of CreateBucket. If what is accepted names a location, the name is not
-/// empty.
+/// Parses the input as the body of CreateBucket. If what is accepted names a location, the name is
+/// not empty.
 pub fn xml_create_bucket(body: &[u8]) {
     let head = head_of(b"PUT /bkt").expect("well-formed");
     if let Ok(request) = CreateBucket::parse(&head, body) {

@@ -30,8 +30,9 @@ fn check(head: &Head) -> Result<Authenticated, AuthError> {
     verify(&mut KeyCache::new(), &SECRETS, head, &OPTIONS)
 }
 
-/// Authenticates two requests. One has the input as its head, and is never authenticated, because a fuzzer
-/// does not know the secret. The other has the input as path and query, is signed here, and always is.
+/// Authenticates two requests. One has the input as its head, and is never authenticated, because a
+/// fuzzer does not know the secret. The other has the input as path and query, is signed here, and
+/// always is.
 pub fn sigv4_canonical(bytes: &[u8]) {
     if let Ok(Some((head, _))) = head::parse(bytes) {
         match check(&head) {
@@ -57,12 +58,13 @@ pub fn sigv4_canonical(bytes: &[u8]) {
     let Ok(Some((head, used))) = head::parse(text.as_bytes()) else {
         return;
     };
-    // A space or line break in the input ends the request line early, and then another request arrives than
-    // was signed.
+    // A space or line break in the input ends the request line early, and then another request
+    // arrives than was signed.
     if used == text.len() && head.path() == path.as_bytes() && head.query() == query.as_bytes() {
         match check(&head) {
             Ok(Authenticated::Signed(_)) | Err(AuthError::MultipleMechanisms | AuthError::BadUri) => {}
-            // The input may carry a session token, or leave our headers out by ending the request line.
+            // The input may carry a session token, or leave our headers out by ending the request
+            // line.
             Err(AuthError::InvalidToken) => {}
             other => panic!("{other:?} for {text:?}"),
         }
@@ -87,9 +89,10 @@ fn decode(mut decoder: Decoder, body: &[u8], step: usize) -> Result<Vec<u8>, Str
     Ok(payload)
 }
 
-/// Decodes a streaming body. The first byte of the input chooses how the body is protected, the second is
-/// the size of the pieces in which it arrives, the third is its announced length. The result does not depend
-/// on the pieces, and a body in signed chunks is never accepted, because a fuzzer cannot sign them.
+/// Decodes a streaming body. The first byte of the input chooses how the body is protected, the
+/// second is the size of the pieces in which it arrives, the third is its announced length. The
+/// result does not depend on the pieces, and a body in signed chunks is never accepted, because a
+/// fuzzer cannot sign them.
 pub fn aws_chunked(bytes: &[u8]) {
     let [mode, step, length, body @ ..] = bytes else {
         return;

@@ -28,8 +28,8 @@ pub fn wal_frame(bytes: &[u8]) {
     segment(&repaired);
 }
 
-/// Reads the frames of a log segment from its start. Returns how many belong to the log, and what the first
-/// one is that does not.
+/// Reads the frames of a log segment from its start. Returns how many belong to the log, and what
+/// the first one is that does not.
 pub fn segment(bytes: &[u8]) -> (u64, End) {
     let (mut chain, mut at) = (Chain { next_seq: 1, prev_hash: 0 }, 0);
     while let Some(header) = frame_at(bytes, at).filter(|header| chain.accept(header)) {
@@ -86,8 +86,8 @@ fn check_records(payload: &[u8]) {
     assert!(ended || at == payload.len(), "records fill their payload");
 }
 
-/// Corrects magic, generation and checksums of the frames, each of which begins where the length of the one
-/// before ends.
+/// Corrects magic, generation and checksums of the frames, each of which begins where the length of
+/// the one before ends.
 fn repair(bytes: &mut [u8]) {
     let mut at = 0;
     while bytes.len().saturating_sub(at) >= FRAME_HEADER_BYTES {

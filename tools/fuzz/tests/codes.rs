@@ -1,4 +1,5 @@
-//! Every error code that `net/sigv4` names for a failed authentication exists among the codes of `net/s3`.
+//! Every error code that `net/sigv4` names for a failed authentication exists among the codes of
+//! `net/s3`.
 
 use stria_s3::ErrorCode;
 use stria_sigv4::{AuthError, StreamError};

@@ -1,7 +1,8 @@
-//! Runs every fuzz target on the files of its corpus and on mutations of them, with a stable compiler.
+//! Runs every fuzz target on the files of its corpus and on mutations of them, with a stable
+//! compiler.
 //!
-//! The mutations come from a fixed sequence, so a failure repeats; it prints the input to put into the
-//! corpus. `FUZZ_ROUNDS` sets the mutations per seed.
+//! The mutations come from a fixed sequence, so a failure repeats; it prints the input to put into
+//! the corpus. `FUZZ_ROUNDS` sets the mutations per seed.
 
 use std::path::Path;
 

@@ -68,8 +68,8 @@ impl Segment {
     }
 }
 
-/// The files of the corpus: name, content, how many frames belong to the log, and what the first other frame
-/// is.
+/// The files of the corpus: name, content, how many frames belong to the log, and what the first
+/// other frame is.
 fn cases() -> Vec<(&'static str, Vec<u8>, u64, End)> {
     let valid = Segment::filled(WAL_GENERATION).bytes;
     let second = frame_bytes(payload(1, 100).len() as u64) as usize;

@@ -34,8 +34,8 @@ const FULL_PERCENT: u64 = 80;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of samples per line of the report.
 const SAMPLES_PER_LINE: u64 = 120;
-/// Share of the space, from 0 to 1, that may be in use when no object is left: the ends of the two logs, and
-/// the index.
+/// Share of the space, from 0 to 1, that may be in use when no object is left: the ends of the two
+/// logs, and the index.
 const EMPTY_IN_USE_MAX: f64 = 0.15;
 /// How long it may take until space has returned after everything was deleted.
 const RETURN_SECONDS_MAX: u64 = 120;
@@ -107,14 +107,14 @@ struct Worker<'r> {
     number: u64,
     client: Client,
     random: Random,
-    /// Version and size in bytes of each object. The version counts its writes; an object that does not exist
-    /// has size 0.
+    /// Version and size in bytes of each object. The version counts its writes; an object that does
+    /// not exist has size 0.
     objects: Vec<(u64, usize)>,
     live_bytes: u64,
 }
 
-/// A random size in bytes. Half of the objects are small enough for the log, the others are stored in
-/// extents.
+/// A random size in bytes. Half of the objects are small enough for the log, the others are stored
+/// in extents.
 fn size(random: &mut Random) -> usize {
     let (from, to) = match random.below(10) {
         0..=4 => (4 << 10, 32 << 10),
@@ -204,8 +204,8 @@ impl<'r> Worker<'r> {
         (0..self.objects.len()).try_for_each(|nth| self.delete(nth).map(drop))
     }
 
-    /// Like `churn`, but an error, such as an object that reads back wrong, ends the work of all workers at
-    /// once.
+    /// Like `churn`, but an error, such as an object that reads back wrong, ends the work of all
+    /// workers at once.
     fn churn_or_end_all(&mut self) -> io::Result<()> {
         let outcome = self.churn();
         if outcome.is_err() {
@@ -226,8 +226,8 @@ impl<'r> Worker<'r> {
             let is_gone = self.objects[nth].1 == 0;
             match (is_read, is_gone) {
                 (true, _) => self.check(nth)?,
-                // A worker that stores more than its share deletes an object, so that the store stays as full
-                // as it is.
+                // A worker that stores more than its share deletes an object, so that the store
+                // stays as full as it is.
                 (false, false) if self.live_bytes > self.run.share_bytes || self.random.below(4) == 0 => {
                     self.delete(nth)?;
                 }
@@ -321,8 +321,7 @@ fn on_devices(options: &Options, home: &Path, devices: [&Loop; 2]) -> io::Result
     Ok(in_use <= EMPTY_IN_USE_MAX)
 }
 
-/// Lets the workers send requests for this time, and prints how many bytes were written and how long requests
-/// took.
+/// Runs the workers for this time, and prints the bytes written and the request latencies.
 fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration) -> io::Result<()> {
     let (accepted, written) = (run.accepted_bytes.load(Relaxed), written_bytes(server)?);
     let began = *run.began.get_or_init(Instant::now);

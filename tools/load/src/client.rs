@@ -1,7 +1,7 @@
 //! A small S3 client over blocking sockets: one connection, one request at a time.
 //!
-//! Invariant: a response is returned only when its whole body has arrived; anything less is an error. Any
-//! thread, one owner.
+//! Invariant: a response is returned only when its whole body has arrived; anything less is an
+//! error. Any thread, one owner.
 
 use std::{
     io::{self, Read, Write},
@@ -72,14 +72,13 @@ impl Client {
         Self { service: "stria", ..Self::new(address) }
     }
 
-    /// Lets the client connect from another address of this machine, so that the server takes it for another
-    /// client.
+    /// Sets another local source address, so that the server sees a different client.
     #[must_use]
     pub fn from(self, source: IpAddr) -> Self {
         Self { source: Some(source), ..self }
     }
 
-    /// Lets the client give up when the server neither sends nor takes bytes for so long.
+    /// Sets the timeout for the server to send or accept bytes.
     #[must_use]
     pub fn within(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -128,7 +127,8 @@ impl Client {
         outcome
     }
 
-    /// The bytes of a signed request with the checksum of its body, which operations on many objects demand.
+    /// The bytes of a signed request with the checksum of its body, which operations on many
+    /// objects demand.
     ///
     /// # Errors
     /// When the target cannot be decoded.
@@ -140,7 +140,8 @@ impl Client {
         Ok(bytes)
     }
 
-    /// The head of a signed request, with one more header if that is given; the body is not part of the signature.
+    /// The head of a signed request, with one more header if that is given; the body is not part of
+    /// the signature.
     ///
     /// # Errors
     /// When the target cannot be decoded.
@@ -181,8 +182,8 @@ impl Client {
             self.stream = Some(stream);
         }
         let stream = self.stream.as_mut().expect("made above");
-        // Head and small body are sent with one write, so that measurements show the server and not delays
-        // between two packets of the client.
+        // Head and small body are sent with one write, so that measurements show the server and not
+        // delays between two packets of the client.
         let mut first = head.to_vec();
         let joined = body.len().min(64 << 10);
         first.extend_from_slice(&body[..joined]);

@@ -1,7 +1,8 @@
-//! A small container: the server with default options where the kernel allows 512 MiB, under load with objects of 1 MB.
+//! A small container: the server with default options where the kernel allows 512 MiB, under load
+//! with objects of 1 MB.
 //!
-//! Invariant: the limit is that of a cgroup, as container run times set it, so the kernel kills a server that takes
-//! more. Needs root.
+//! Invariant: the limit is that of a cgroup, as container run times set it, so the kernel kills a
+//! server that takes more. Needs root.
 
 use std::{
     fs, io,

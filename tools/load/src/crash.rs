@@ -1,7 +1,7 @@
 //! Kills a server under load again and again, and audits what it had acknowledged.
 //!
-//! Invariant: exit 0 only when every acknowledged operation was found after every kill, byte for byte.
-//! It links no code of the server's storage and sees the server only from outside.
+//! Invariant: exit 0 only when every acknowledged operation was found after every kill, byte for
+//! byte. It links no code of the server's storage and sees the server only from outside.
 
 use std::{
     collections::BTreeMap,
@@ -98,8 +98,8 @@ fn report(totals: &Totals, took: Duration) {
     println!("took          {:.0} s", took.as_secs_f64());
 }
 
-/// Tests one store with random options: puts load on it, kills or stops the server, restarts it and audits,
-/// `kills` times.
+/// Tests one store with random options: puts load on it, kills or stops the server, restarts it and
+/// audits, `kills` times.
 fn one_store(
     options: &Options,
     home: &Path,
@@ -109,8 +109,8 @@ fn one_store(
 ) -> io::Result<()> {
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     let pgs = ["8", "64", "256"][random.below(3) as usize];
-    // With none of these policies may a kill lose anything, because the kernel still has what the server
-    // wrote.
+    // With none of these policies may a kill lose anything, because the kernel still has what the
+    // server wrote.
     let sync = ["always", "always", "always", "none", "periodic"][random.below(5) as usize];
     let backend = ["auto", "auto", "auto", "epoll"][random.below(4) as usize];
     setup.flags = ["--pg-count", pgs, "--sync", sync, "--io-backend", backend].map(str::to_owned).to_vec();
@@ -142,7 +142,7 @@ fn one_store(
     server.kill()
 }
 
-/// Lets all workers send requests, and kills or stops the server while they do.
+/// Runs all workers, and kills or stops the server while they send requests.
 fn load_and_end(
     workers: &mut [Worker],
     setup: &Setup,
@@ -175,7 +175,8 @@ fn load_and_end(
     Ok(())
 }
 
-/// Starts the server again with a random number of cores. Now and then it is killed once before it serves.
+/// Starts the server again with a random number of cores. Now and then it is killed once before it
+/// serves.
 fn restart(
     setup: &Setup,
     log: &Path,

@@ -1,8 +1,10 @@
-//! A store on raw devices: two loop devices, with sectors of 512 and of 4,096 bytes. The test writes objects, kills
-//! the server, reads the objects back, and tries all kinds of devices that the server has to refuse.
+//! A store on raw devices: two loop devices, with sectors of 512 and of 4,096 bytes. The test
+//! writes objects, kills the server, reads the objects back, and tries all kinds of devices that
+//! the server has to refuse.
 //!
-//! Invariant: passes only when every byte came back after each kill and every refusal left its device as it was;
-//! without loop devices it says that it was skipped, and why. No loop device outlives the run. One thread.
+//! Invariant: passes only when every byte came back after each kill and every refusal left its
+//! device as it was; without loop devices it says that it was skipped, and why. No loop device
+//! outlives the run. One thread.
 
 use std::{
     collections::BTreeMap,
@@ -29,8 +31,8 @@ const SMALL_BYTES: u64 = 128 << 20;
 const SIZES: [usize; 7] = [0, 10, 32 << 10, (32 << 10) + 1, 300_000, 1 << 20, 6 << 20];
 const ROUNDS: u64 = 3;
 const PART_BYTES: usize = 5 << 20;
-/// How many bytes at the start of a device must be unchanged after the server has refused it. A new volume
-/// writes its superblocks and its device map there.
+/// How many bytes at the start of a device must be unchanged after the server has refused it. A new
+/// volume writes its superblocks and its device map there.
 const WITNESS_BYTES: usize = 5 << 20;
 
 /// The command `devices`. Returns true; whatever goes wrong is an error.
@@ -114,7 +116,8 @@ impl Loop {
 
 impl Drop for Loop {
     fn drop(&mut self) {
-        // The file is removed with its folder. If a device were left behind, `losetup -a` would show it.
+        // The file is removed with its folder. If a device were left behind, `losetup -a` would
+        // show it.
         let _ = Command::new("losetup").arg("--detach").arg(&self.path).status();
     }
 }
@@ -136,8 +139,8 @@ fn setup(options: &Options, data: &Path, devices: &[&Path]) -> io::Result<Setup>
     Ok(setup)
 }
 
-/// Fills a store on two devices, kills it after every round, and reads everything back. Returns the number of
-/// objects and of kills.
+/// Fills a store on two devices, kills it after every round, and reads everything back. Returns the
+/// number of objects and of kills.
 fn store(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io::Result<(usize, u64)> {
     let setup = setup(options, &home.join("data"), &[&first.path, &second.path])?;
     let (log, mut random) = (home.join("server.log"), Random::new(options.seed));
@@ -213,8 +216,8 @@ fn verify(client: &mut Client, expected: &BTreeMap<String, Vec<u8>>) -> io::Resu
     })
 }
 
-/// Starts a server on these devices. It must refuse them with one line that contains `cause`, and leave them
-/// unchanged.
+/// Starts a server on these devices. It must refuse them with one line that contains `cause`, and
+/// leave them unchanged.
 fn refused(options: &Options, home: &Path, devices: &[&Loop], cause: &str) -> io::Result<()> {
     let before = devices.iter().map(|device| device.witness()).collect::<io::Result<Vec<_>>>()?;
     let paths: Vec<&Path> = devices.iter().map(|device| device.path.as_path()).collect();
@@ -246,7 +249,8 @@ fn startup_error(setup: &Setup) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&stderr).trim().to_owned())
 }
 
-/// Tries all kinds of devices that must not become part of a new store. Returns how many were refused.
+/// Tries all kinds of devices that must not become part of a new store. Returns how many were
+/// refused.
 fn refusals(options: &Options, home: &Path, used: &Loop, sector_bytes: u32) -> io::Result<u32> {
     refused(options, home, &[used], "another store")?;
     let small = Loop::new(home, "small", SMALL_BYTES, sector_bytes)?;
@@ -290,8 +294,8 @@ pub fn done(command: &mut Command) -> bool {
     command.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
 }
 
-/// Overwrites the start of the first volume, with that of the second volume and with zeros: the server must
-/// refuse to start each time, and start again when the bytes are restored.
+/// Overwrites the start of the first volume, with that of the second volume and with zeros: the
+/// server must refuse to start each time, and start again when the bytes are restored.
 fn exchanged(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io::Result<()> {
     let setup = setup(options, &home.join("data"), &[])?;
     let start = first.witness()?;

@@ -54,8 +54,8 @@ pub struct Rule {
     pub file: Option<u16>,
     /// The calls that the rule applies to.
     pub on: On,
-    /// The part of the file in which the rule applies to reads and writes: offsets of its first byte and of
-    /// the byte after its last.
+    /// The part of the file in which the rule applies to reads and writes: offsets of its first
+    /// byte and of the byte after its last.
     pub range: (u64, u64),
     /// The fault to inject into matching calls.
     pub fault: Fault,
@@ -96,8 +96,8 @@ fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
 }
 
 impl FaultDisk {
-    /// Mounts the fault file system at the folder `at`. Its files are those of the folder `below`. Both
-    /// folders must exist.
+    /// Mounts the fault file system at the folder `at`. Its files are those of the folder `below`.
+    /// Both folders must exist.
     ///
     /// # Errors
     /// When this machine has no FUSE, or this user may not mount.
@@ -365,8 +365,8 @@ impl Filesystem for FaultFs {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        // The file system claims to have 64 GiB, all free. How much really fits, the real file system
-        // decides.
+        // The file system claims to have 64 GiB, all free. How much really fits, the real file
+        // system decides.
         const BLOCKS: u64 = 16 << 20;
         reply.statfs(BLOCKS, BLOCKS, BLOCKS, 1 << 20, 1 << 20, 4096, 255, 4096);
     }

@@ -32,8 +32,8 @@ const EIO: Fault = Fault::Error(libc::EIO);
 /// A disk fault and the expected behaviour of the server.
 struct Scenario {
     name: &'static str,
-    /// Makes the rules of the fault. It is called when the load has run for a while, because some rules
-    /// depend on where volume 1 was written last.
+    /// Makes the rules of the fault. It is called when the load has run for a while, because some
+    /// rules depend on where volume 1 was written last.
     rules: fn(&FaultDisk) -> Vec<Rule>,
     /// Whether writes may be answered with 503 while the fault lasts.
     refuses: bool,
@@ -73,8 +73,8 @@ fn at_the_end(disk: &FaultDisk, on: On, fault: Fault) -> Rule {
 }
 
 const SCENARIOS: &[Scenario] = &[
-    // With io_uring the kernel completes short writes by itself, and over FUSE (seen with 6.18) does so at the offset
-    // where the write began.
+    // With io_uring the kernel completes short writes by itself, and over FUSE (seen with 6.18)
+    // does so at the offset where the write began.
     Scenario {
         backend: "epoll",
         ..scenario("short reads and writes", |_| {
@@ -127,8 +127,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let mut random = Random::new(options.seed);
     println!("faults: seed {}, {}", options.seed, options.binary.display());
     for scenario in SCENARIOS {
-        // The two ways to make writes durable are tried, because they decide what a failed write means for
-        // the server.
+        // The two ways to make writes durable are tried, because they decide what a failed write
+        // means for the server.
         for method in ["fdatasync", "dsync"] {
             let name = format!("{}, {method}", scenario.name);
             let is_done = on_fault_disk(options, &name, |home, disk| {
@@ -163,8 +163,8 @@ pub(crate) fn on_fault_disk(
     for folder in ["below", "data/volumes"] {
         std::fs::create_dir_all(home.join(folder))?;
     }
-    // The data directory has a folder before the store is made. Without a lock file, the server would take it for the
-    // directory of another program.
+    // The data directory has a folder before the store is made. Without a lock file, the server
+    // would take it for the directory of another program.
     std::fs::write(home.join("data/lock"), "")?;
     let disk = match FaultDisk::mount(&home.join("below"), &home.join("data/volumes")) {
         Ok(disk) => disk,
@@ -285,8 +285,9 @@ fn fill(setup: &Setup) -> io::Result<()> {
         if !response.is_success() {
             let text = String::from_utf8_lossy(&response.body).into_owned();
             ensure(response.status == 507 && text.contains("InsufficientStorage"), || text.clone())?;
-            // An object from before can still be read and deleted. None of the objects of this function would do: if
-            // the load took the last space, even the first of them was refused.
+            // An object from before can still be read and deleted. None of the objects of this
+            // function would do: if the load took the last space, even the first of them was
+            // refused.
             let read = client.request("GET", LARGE, b"")?;
             ensure(read.body == large_body(), || format!("a GET on the full disk: {}", read.status))?;
             let deleted = client.request("DELETE", LARGE, b"")?;
@@ -326,8 +327,8 @@ fn end(server: Server, random: &mut Random) -> io::Result<()> {
     if random.below(2) == 0 { server.kill() } else { server.stop() }
 }
 
-/// Lets all workers send requests for [`LOAD_MS`] milliseconds. With `may_break`, broken connections are no
-/// findings.
+/// Runs all workers for [`LOAD_MS`] milliseconds. With `may_break`, broken connections are not
+/// failures.
 fn load(workers: &mut [Worker], setup: &Setup, may_break: bool) -> Findings {
     let stop = AtomicBool::new(false);
     let mut findings = Findings::default();

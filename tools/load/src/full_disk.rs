@@ -25,7 +25,8 @@ use crate::{
 const DEVICE_BYTES: u64 = 828 << 20;
 /// Sizes of objects in bytes. The first two are stored in the log, the third in extents.
 const SIZES: [usize; 3] = [1000, 30_000, 3_000_000];
-/// How much of the file system the objects must take at least before the server refuses more, in percent.
+/// How much of the file system the objects must take at least before the server refuses more, in
+/// percent.
 const STORED_PERCENT_MIN: u64 = 70;
 /// Time within which `/health` and the metrics must report that the volumes are full, or no longer
 /// full.
@@ -89,7 +90,8 @@ pub fn run(options: &Options, home: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Puts objects until every size is refused. Adds their keys to `keys`, and returns how many bytes they have.
+/// Puts objects until every size is refused. Adds their keys to `keys`, and returns how many bytes
+/// they have.
 fn fill(client: &mut Client, random: &mut Random, keys: &mut Vec<String>) -> io::Result<u64> {
     let (mut stored_bytes, mut refused) = (0, 0);
     while refused < SIZES.len() {
@@ -108,8 +110,8 @@ fn fill(client: &mut Client, random: &mut Random, keys: &mut Vec<String>) -> io:
     Ok(stored_bytes)
 }
 
-/// Writes a file until the file system has not a byte left, as another program might. Returns the size of the
-/// file.
+/// Writes a file until the file system has not a byte left, as another program might. Returns the
+/// size of the file.
 fn take_the_rest(folder: &Path) -> io::Result<u64> {
     let mut file = File::create(folder.join("filler"))?;
     let mut written = 0;
@@ -122,8 +124,8 @@ fn take_the_rest(folder: &Path) -> io::Result<u64> {
     Ok(written)
 }
 
-/// Waits until the status of the health page is `word`, and `is_so` holds for the number of full volumes in
-/// the metrics.
+/// Waits until the status of the health page is `word`, and `is_so` holds for the number of full
+/// volumes in the metrics.
 fn wait_for_health(setup: &Setup, word: &str, is_so: impl Fn(f64) -> bool) -> io::Result<()> {
     let deadline = Instant::now() + REPORT_TIMEOUT;
     loop {

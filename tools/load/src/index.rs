@@ -70,8 +70,8 @@ fn timed(what: &str, setup: &Setup, log: &std::path::Path) -> io::Result<Server>
         server.status_kib("VmRSS") / 1024,
         server.status_kib("VmHWM") / 1024
     );
-    // Waits for the first checkpoint and other work after a start, so that it does not count when the stop is
-    // timed.
+    // Waits for the first checkpoint and other work after a start, so that it does not count when
+    // the stop is timed.
     thread::sleep(Duration::from_secs(3));
     Ok(server)
 }

@@ -1,7 +1,7 @@
 //! Notes in a file which operations were sent to a server and which it acknowledged.
 //!
-//! Invariant: an operation is in the file before it is sent, its acknowledgement before it is counted. A key
-//! has one writer, so at most one operation of it is undecided. Owned by one worker.
+//! Invariant: an operation is in the file before it is sent, its acknowledgement before it is
+//! counted. A key has one writer, so at most one operation of it is undecided. Owned by one worker.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,15 +44,15 @@ struct KeyState {
     /// The results of operations that failed with an unknown outcome. After a restart, any of them
     /// may turn out to have been applied.
     open: Vec<Option<Content>>,
-    /// Hashes of all bodies ever sent under this key, which tell an old object from a torn one.
+    /// Hashes of all bodies ever written to this key, to distinguish an old object from a torn one.
     history: BTreeSet<Sha>,
 }
 
 /// The result of checking one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyCheck {
-    /// The key holds what the last acknowledged operation left, or what an operation without a response would
-    /// leave.
+    /// The key holds what the last acknowledged operation left, or what an operation without a
+    /// response would leave.
     Good,
     /// An acknowledged operation is lost: the key has no object, or an earlier one.
     Lost,
@@ -60,7 +60,8 @@ pub enum KeyCheck {
     Torn,
 }
 
-/// The journal of one worker: the operations that it sent, and which of them the server acknowledged.
+/// The journal of one worker: the operations that it sent, and which of them the server
+/// acknowledged.
 pub struct Journal {
     file: File,
     keys: BTreeMap<String, KeyState>,
@@ -78,7 +79,8 @@ impl Journal {
         Ok(Self { file: File::create(path)?, keys: BTreeMap::new(), operations: 0, acknowledged: 0 })
     }
 
-    /// Notes an operation that will leave `after` under `key`. To be called before the operation is sent.
+    /// Notes an operation that will leave `after` under `key`. To be called before the operation is
+    /// sent.
     ///
     /// # Errors
     /// When the file cannot be written.

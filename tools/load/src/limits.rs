@@ -23,8 +23,8 @@ use crate::{
 pub const BUDGET: &str = "256M";
 /// The same budget in KiB.
 pub const BUDGET_KIB: u64 = 256 << 10;
-/// Number of connections, and size of their bodies in bytes: first few connections with large bodies, then
-/// more connections than the server has buffers for.
+/// Number of connections, and size of their bodies in bytes: first few connections with large
+/// bodies, then more connections than the server has buffers for.
 const LOADS: &[(usize, usize)] = &[(64, 16 << 20), (1_000, 1 << 20)];
 /// How many different bodies there are. When there are more connections, several use the same.
 const BODIES: u64 = 16;
@@ -42,8 +42,8 @@ pub struct ResponseCounts {
 }
 
 impl ResponseCounts {
-    /// Whether objects were stored and read, and no response was wrong. Requests to slow down and broken
-    /// connections are allowed.
+    /// Whether objects were stored and read, and no response was wrong. Requests to slow down and
+    /// broken connections are allowed.
     #[must_use]
     pub fn are_good(&self) -> bool {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -60,8 +60,8 @@ impl fmt::Display for ResponseCounts {
     }
 }
 
-/// The command `limits`. Returns whether the server kept to its memory and served, under load and with idle
-/// connections.
+/// The command `limits`. Returns whether the server kept to its memory and served, under load and
+/// with idle connections.
 ///
 /// # Errors
 /// When the server cannot be run.
@@ -88,7 +88,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
     Ok(large && idle)
 }
 
-/// Opens connections that put and get bodies of `bytes` bytes as fast as the server allows, until `end`.
+/// Opens connections that put and get bodies of `bytes` bytes as fast as the server allows, until
+/// `end`.
 pub fn press(setup: &Setup, seed: u64, connections: usize, bytes: usize, end: Instant) -> ResponseCounts {
     let answers = ResponseCounts::default();
     let bodies: Vec<_> = (0..BODIES).map(|nth| Random::new(seed ^ nth).bytes(bytes)).collect();

@@ -11,7 +11,8 @@ pub struct Options {
     pub binary: PathBuf,
     /// An earlier `stria` program, with which `index` and `cluster --cost` compare `binary`.
     pub before: Option<PathBuf>,
-    /// Number of objects in the store of `index` or `scale`, and in that which `cluster --grow` begins with.
+    /// Number of objects in the store of `index` or `scale`, and in that which `cluster --grow`
+    /// begins with.
     pub objects: u64,
     /// Size of the objects of `scale`, in bytes.
     pub object_bytes: u64,
@@ -23,13 +24,13 @@ pub struct Options {
     pub kills: u64,
     /// Number of servers under test; more than one make a cluster.
     pub nodes: u8,
-    /// How often `cluster` cuts the network between nodes; 0 lets it kill them instead.
+    /// Number of network partitions that `cluster` injects; with 0 it kills nodes instead.
     pub cuts: u64,
     /// Whether `cluster` gives one node a slow disk instead.
     pub has_slow_member: bool,
     /// Whether clients of `cluster` write many small objects, and no large ones.
     pub has_small_objects: bool,
-    /// Whether `cluster` lets nodes join and leave instead.
+    /// Whether `cluster` adds and removes nodes instead.
     pub grows: bool,
     /// Backfill rate of the nodes of `cluster`; `None` uses their default.
     pub rebalance_rate: Option<String>,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the result is one of the values. Pure.
 
-/// The value below which so many thousandths of all values lie; `None` when there are none. Sorts the values.
+/// Returns a percentile, given in thousandths; `None` without values. Sorts the values.
 pub fn percentile<T: Copy + Ord>(values: &mut [T], permille: usize) -> Option<T> {
     values.sort_unstable();
     values.get((values.len() * permille / 1000).min(values.len().saturating_sub(1))).copied()

@@ -1,5 +1,5 @@
-//! `restart` measures how fast a server replays its log: it fills the log, kills the server and starts it
-//! again.
+//! `restart` measures how fast a server replays its log: it fills the log, kills the server and
+//! starts it again.
 //!
 //! Invariant: what is timed is a replay of the whole log from the device, after a kill.
 

@@ -1,8 +1,8 @@
-//! `scale` measures a store with many objects: how long it takes to start, and how much CPU time each
-//! operation on a random key takes.
+//! `scale` measures a store with many objects: how long it takes to start, and how much CPU time
+//! each operation on a random key takes.
 //!
-//! Invariant: objects are only read and overwritten, so that the same store can be measured again. It was filled
-//! by `examples/fill.rs`, which makes the same keys.
+//! Invariant: objects are only read and overwritten, so that the same store can be measured again.
+//! It was filled by `examples/fill.rs`, which makes the same keys.
 
 use std::{
     io, thread,

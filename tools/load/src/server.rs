@@ -28,7 +28,8 @@ pub struct Setup {
     pub admin: SocketAddr,
     /// Further flags on the server's command line.
     pub flags: Vec<String>,
-    /// A command that becomes the server after it has prepared its process, such as `taskset`; none when empty.
+    /// A command that becomes the server after it has prepared its process, such as `taskset`; none
+    /// when empty.
     pub through: Vec<String>,
 }
 
@@ -210,7 +211,8 @@ impl Server {
         if status.success() { Ok(()) } else { Err(io::Error::other(format!("the stop failed: {status}"))) }
     }
 
-    /// Processor time that the server has taken so far, nanoseconds: also that of threads which have ended, such as the kernel's workers for io_uring.
+    /// Processor time that the server has taken so far, nanoseconds: also that of threads which
+    /// have ended, such as the kernel's workers for io_uring.
     #[must_use]
     pub fn cpu_ns(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap_or_default();

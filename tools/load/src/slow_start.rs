@@ -13,7 +13,8 @@ use crate::{
     server::Setup,
 };
 
-/// So many objects that the runs of their rows take many more reads than the server has in flight at once.
+/// Enough objects that loading their runs takes many more reads than the server has in flight at
+/// once.
 const OBJECTS: usize = 10_000;
 /// Number of clients that put the objects.
 const CLIENTS: usize = 4;

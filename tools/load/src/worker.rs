@@ -21,8 +21,8 @@ const KEYS: u64 = 40;
 const BUCKETS_MAX: usize = 8;
 /// The bucket under load.
 pub const BUCKET: &str = "crash";
-/// How often a body has which size, as a weight and bytes. Bodies of up to 32 KiB are stored in the log,
-/// larger ones in extents.
+/// How often a body has which size, as a weight and bytes. Bodies of up to 32 KiB are stored in the
+/// log, larger ones in extents.
 const SIZES: &[(u64, usize)] =
     &[(10, 0), (25, 100), (20, 4096), (14, 32 << 10), (14, 40 << 10), (5, 1 << 20), (2, 6 << 20)];
 /// Bodies of this size or more are uploaded in parts.
@@ -38,7 +38,8 @@ pub struct Findings {
     pub torn: u64,
     /// Everything else that was wrong, described in words.
     pub wrong: Vec<String>,
-    /// How many requests the server refused with status 503 (slow down) or 507 (the volume is full).
+    /// How many requests the server refused with status 503 (slow down) or 507 (the volume is
+    /// full).
     pub slow_downs: u64,
 }
 
@@ -64,8 +65,8 @@ pub struct Worker {
     random: Random,
     journal: Journal,
     buckets: Vec<String>,
-    /// Whether a write that was answered with 503 may have been done nevertheless, as it can be when devices
-    /// fail under the server.
+    /// Whether a write that returned 503 may still have been applied, as can happen when a device
+    /// fails.
     pub failures_leave_open: bool,
 }
 
@@ -88,8 +89,8 @@ impl Worker {
         self.journal.acknowledged
     }
 
-    /// The keys that hold an object, each with the object's size in bytes. Only an audit knows them for certain, so call
-    /// this after one.
+    /// The keys that hold an object, each with the object's size in bytes. Only an audit knows them
+    /// for certain, so call this after one.
     pub fn present(&self) -> impl Iterator<Item = (&str, u64)> {
         self.journal.present()
     }
@@ -109,8 +110,8 @@ impl Worker {
     }
 
     fn step(&mut self, client: &mut Client, findings: &mut Findings) -> io::Result<()> {
-        // Some keys have characters that need escapes, some have long common prefixes, and some are prefixes
-        // of others.
+        // Some keys have characters that need escapes, some have long common prefixes, and some are
+        // prefixes of others.
         let nth = self.random.below(KEYS);
         let key = match nth % 4 {
             0 => format!("w{}/k{nth}", self.number),
@@ -266,8 +267,8 @@ impl Worker {
     }
 }
 
-/// Notes a response that is no success. The server may answer a correct request with 503, or with 507 on a
-/// full volume; anything else is a finding.
+/// Records a failed response. A valid request may get 503, or 507 on a full volume; anything else
+/// is a violation.
 pub fn unexpected(response: &Response, key: &str, findings: &mut Findings) {
     if matches!(response.status, 503 | 507) {
         findings.slow_downs += 1;
@@ -277,8 +278,8 @@ pub fn unexpected(response: &Response, key: &str, findings: &mut Findings) {
     findings.wrong.push(format!("{key}: status {} {body}", response.status));
 }
 
-/// Lists the bucket page by page and compares the listing with `expected`, the keys and sizes that GET has
-/// found.
+/// Lists the bucket page by page and compares the listing with `expected`, the keys and sizes that
+/// GET has found.
 ///
 /// # Errors
 /// When the connection fails.

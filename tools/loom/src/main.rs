@@ -1,14 +1,16 @@
-//! Checks the data structures that two cores share with the model checker `loom`: in every interleaving of the threads
-//! with up to three preemptions, and in every order of memory accesses that the language allows.
+//! Checks the data structures that two cores share with the model checker `loom`: in every
+//! interleaving of the threads with up to three preemptions, and in every order of memory accesses
+//! that the language allows.
 //!
-//! Invariant: the modules checked are those of `shards/runtime`, compiled from the same files with the checker's
-//! atomics in the place of std's; nothing of them is copied. A model that fails panics; its name was printed
-//! before.
+//! Invariant: the modules checked are those of `shards/runtime`, compiled from the same files with
+//! the checker's atomics in the place of std's; nothing of them is copied. A model that fails
+//! panics; its name was printed before.
 
 #![allow(dead_code, reason = "each model uses only part of the included code")]
 
 mod sync {
-    //! The checker's types, under the names by which `shards/runtime/src/sync.rs` exports those of std.
+    //! The checker's types, under the names by which `shards/runtime/src/sync.rs` exports those of
+    //! std.
     pub(crate) use loom::{
         cell::UnsafeCell,
         sync::{
@@ -131,8 +133,8 @@ fn space_or_wake() {
     assert!(sent.is_some() || woken == TASK, "the queue has space, but the sender was not woken");
 }
 
-/// The two flags of `Slot` in `wake.rs` of the runtime, used here as `Slot::wake` and `Slot::try_sleep` use
-/// them.
+/// The two flags of `Slot` in `wake.rs` of the runtime, used here as `Slot::wake` and
+/// `Slot::try_sleep` use them.
 #[derive(Default)]
 struct Parker {
     sleeping: AtomicBool,
@@ -186,15 +188,15 @@ impl Memory {
         Arc::new(Self { returns: Returns::new(2), bytes: [UnsafeCell::new(0), UnsafeCell::new(0)] })
     }
 
-    /// Writes to a buffer, as only its owner may. The checker fails the model when another thread uses the
-    /// buffer at the same time.
+    /// Writes to a buffer, as only its owner may. The checker fails the model when another thread
+    /// uses the buffer at the same time.
     fn write(&self, id: u32) {
         // SAFETY: `id` is owned by the caller: that is what the model checks.
         self.bytes[id as usize].with_mut(|byte| unsafe { *byte += 1 });
     }
 
-    /// The ids of the buffers in a list of returned ones. The caller owns all of them now, and writes to
-    /// each.
+    /// The ids of the buffers in a list of returned ones. The caller owns all of them now, and
+    /// writes to each.
     fn list(&self, mut id: u32) -> Vec<u32> {
         let mut ids = Vec::new();
         while id != NONE {
@@ -216,8 +218,8 @@ fn returned_and_reused() {
             assert!(!memory.returns.give(id));
         })
     });
-    // The threads are not joined before: `give` and `take` alone must make it safe to write to the returned
-    // buffers.
+    // The threads are not joined before: `give` and `take` alone must make it safe to write to the
+    // returned buffers.
     let mut back = Vec::new();
     while back.len() < users.len() {
         back.extend(memory.list(memory.returns.take()));

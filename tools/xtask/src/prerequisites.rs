@@ -33,8 +33,8 @@ const PROBES: &[(&str, &str)] = &[
 ];
 
 /// Runs the ignored tests of `suites` whose prerequisites this machine meets, and prints a line
-/// with `SKIPPED` for each other one. The other arguments are those of [`crate::suites::pass`]. Returns
-/// whether no test failed.
+/// with `SKIPPED` for each other one. The other arguments are those of [`crate::suites::pass`].
+/// Returns whether no test failed.
 pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) -> bool {
     let mut passed = true;
     for suite in suites {

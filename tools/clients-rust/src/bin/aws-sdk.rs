@@ -1,5 +1,5 @@
-//! Tests the server with aws-sdk-s3, the SDK of AWS for Rust, and its default checksums and trailers: put, get,
-//! ranges, listing, batch deletion, multipart, copy, conditions.
+//! Tests the server with aws-sdk-s3, the SDK of AWS for Rust, and its default checksums and
+//! trailers: put, get, ranges, listing, batch deletion, multipart, copy, conditions.
 //!
 //! Invariant: prints `RESULT` only at the end; every check before it panics when it does not hold.
 

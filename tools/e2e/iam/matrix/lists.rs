@@ -45,8 +45,8 @@ fn allows(operation: &str, who: Caller, list: &str) -> bool {
         }
         // An upload must have an owner, so its request has to be signed.
         "CreateMultipartUpload" => list == "public-read-write" && who == Caller::Other,
-        // Every signed caller may learn that a bucket of another owner exists, so CreateBucket is not denied
-        // with 403.
+        // Every signed caller may learn that a bucket of another owner exists, so CreateBucket is
+        // not denied with 403.
         "CreateBucket" | "ListBuckets" | "ListenNotification" | "WriteGetObjectResponse" => {
             who == Caller::Other
         }
@@ -54,8 +54,8 @@ fn allows(operation: &str, who: Caller, list: &str) -> bool {
     }
 }
 
-/// The kind of call to storage that the server may make before it refuses an operation, because the access
-/// control list of the object or upload decides; empty if that of the bucket decides.
+/// The kind of call to storage that the server may make before it refuses an operation, because the
+/// access control list of the object or upload decides; empty if that of the bucket decides.
 fn decided_by(row: &Operation) -> &'static str {
     match row.op.name() {
         _ if row.scope != Scope::Object || row.state == State::NotYet => "",

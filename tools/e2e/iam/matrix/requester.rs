@@ -1,9 +1,9 @@
-//! Makes requests from rows of the table of operations, sends them, and counts the calls to storage that the server
-//! makes for them.
+//! Makes requests from rows of the table of operations, sends them, and counts the calls to storage
+//! that the server makes for them.
 //!
-//! Invariant: where S3 has a way to do it, a request is made so that it changes nothing even if it is allowed: by a
-//! condition that does not hold, or a malformed document. [`Requester::calls`] counts everything that reads or changes
-//! stored data.
+//! Invariant: where S3 has a way to do it, a request is made so that it changes nothing even if it
+//! is allowed: by a condition that does not hold, or a malformed document. [`Requester::calls`]
+//! counts everything that reads or changes stored data.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ use crate::{
 pub const BUCKET: &str = "/matrix";
 /// A key that exists, and one that does not.
 pub const KEYS: [&str; 2] = ["key", "missing"];
-/// Kinds of calls to storage that do not count, because an earlier read or scrubbing makes them, not the
-/// request.
+/// Kinds of calls to storage that do not count, because an earlier read or scrubbing makes them,
+/// not the request.
 const BESIDE: [&str; 2] = ["Unpin", "GetReferencedSpace"];
 
 /// The way in which a request is signed.
@@ -91,8 +91,8 @@ fn body_of(row: &Operation, key: &str) -> Vec<u8> {
         "DeleteObjects" => "<Delete><Object><Key>gone</Key></Object></Delete>",
         "PutObjectTagging" => "<Tagging><TagSet/></Tagging>",
         "PostObject" => return Form::unsigned(key).file("x").bytes(),
-        // This is no XML, so a request that needs a document changes nothing; a part or an object may have
-        // this body.
+        // This is no XML, so a request that needs a document changes nothing; a part or an object
+        // may have this body.
         _ if matches!(row.method.as_str(), "PUT" | "POST") => "x",
         _ => "",
     };
@@ -126,7 +126,8 @@ pub fn summary(response: &Response) -> String {
     format!("{} {} {} {}", response.status, output("Code"), output("Message"), names.join(" "))
 }
 
-/// Two connections to a server: one to the S3 port for requests, one to the admin port for the counters.
+/// Two connections to a server: one to the S3 port for requests, one to the admin port for the
+/// counters.
 pub struct Requester {
     ports: Ports,
     s3: Connection,
@@ -148,7 +149,8 @@ impl Requester {
         response
     }
 
-    /// Sends the head of a request, and its body only if the server asks for it: then the response is `100 Continue`.
+    /// Sends the head of a request, and its body only if the server asks for it: then the response
+    /// is `100 Continue`.
     pub fn send_head_first(&mut self, request: &Request, way: SigningMode) -> Response {
         if request.body.is_empty() {
             return self.ask(request, way);
@@ -166,7 +168,8 @@ impl Requester {
         }
     }
 
-    /// How many calls to storage the server has made so far, by kind; all changes of buckets are one kind.
+    /// How many calls to storage the server has made so far, by kind; all changes of buckets are
+    /// one kind.
     pub fn calls(&mut self) -> BTreeMap<String, u64> {
         self.admin.write(&get("/metrics").unsigned_parts().0);
         let text = self.admin.response("GET").expect(200).text();

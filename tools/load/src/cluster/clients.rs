@@ -31,7 +31,8 @@ pub const CLIENTS: u64 = 8;
 /// The number of keys, and of those among them that get half of all requests.
 const KEYS: u64 = 64;
 const HOT_KEYS: u64 = 8;
-/// Sizes of bodies in bytes, all taken equally often. Bodies of up to 32 KiB are stored in the log, larger ones in extents.
+/// Sizes of bodies in bytes, all taken equally often. Bodies of up to 32 KiB are stored in the log,
+/// larger ones in extents.
 const SIZES: [usize; 12] =
     [0, 1, 100, 100, 1_000, 1_000, 4_096, 20_000, 32 << 10, 40 << 10, 300_000, 1 << 20];
 /// How many of them are taken when there are to be many writes.
@@ -124,7 +125,7 @@ impl<'a> Caller<'a> {
         Self { nodes, at: 0, retries: true, failed: Vec::new(), random: Random::new(seed), record }
     }
 
-    /// Lets the client give up early.
+    /// Makes the client abandon slow or failed requests instead of retrying them.
     #[must_use]
     pub fn without_retries(self) -> Self {
         let nodes = self.nodes.into_iter().map(|node| node.within(ABANDON_TIMEOUT)).collect();

@@ -37,7 +37,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Writes through the one node that is the primary of all placement groups, in turn with a server on its own.
+/// Writes through the node that is the primary of all PGs, alternating with a standalone server.
 fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let places = (1..=3).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
     let mut nodes = form_with_one_primary(Nodes::new(options, home, places), report)?;
@@ -64,7 +64,8 @@ fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result
     nodes.stop()
 }
 
-/// Sends the same requests to servers on their own, in turn. The first two programs are the same one: they show how much rounds differ anyway.
+/// Sends the same requests to servers on their own, in turn. The first two programs are the same
+/// one: they show how much rounds differ anyway.
 fn compare(programs: [&Path; 3], home: &Path, report: &mut Report) -> io::Result<()> {
     let start = |(nth, program)| start_alone(program, &home.join(format!("alone-{nth}")));
     let servers: Vec<_> = programs.into_iter().enumerate().map(start).collect::<io::Result<_>>()?;

@@ -1,7 +1,8 @@
-//! A store with objects becomes a cluster of three nodes while clients write; then a fourth node joins, and one leaves.
+//! A store with objects becomes a cluster of three nodes while clients write; then a fourth node
+//! joins, and one leaves.
 //!
-//! Invariant: passes only when every object is found as it was put, in the end at nodes that have it as a copy, and all histories are linearizable. One
-//! thread drives.
+//! Invariant: passes only when every object is found as it was put, in the end at nodes that have
+//! it as a copy, and all histories are linearizable. One thread drives.
 
 use std::{
     io,
@@ -25,11 +26,11 @@ use crate::{
 const OLD: &str = "old";
 /// Threads that put or compare objects.
 const THREADS: usize = 16;
-/// Every so many objects one is large enough to lie outside the log.
+/// One in this many objects is large enough to be stored outside the log.
 const LARGE_EVERY: u64 = 200;
 /// Duration of the baseline load before the cluster changes.
 const USUAL: Duration = Duration::from_secs(20);
-/// Between two groups that move nothing may move for less than this.
+/// The pause between two PG moves is shorter than this.
 const STABLE_PERIOD: Duration = Duration::from_secs(3);
 /// Longest time until all copies are complete.
 const COPIES_MAX: Duration = Duration::from_secs(3_600);

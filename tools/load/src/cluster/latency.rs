@@ -1,6 +1,8 @@
-//! How long a small write waits when the nodes are far from each other, beside a server on its own and a round trip of the same distance.
+//! How long a small write waits when the nodes are far from each other, beside a server on its own
+//! and a round trip of the same distance.
 //!
-//! Invariant: passes only when at the largest distance a write waits one round trip longer than alone, not none and not two. One thread drives.
+//! Invariant: passes only when at the largest distance a write waits one round trip longer than
+//! alone, not none and not two. One thread drives.
 
 use std::{
     io::{self, Read, Write},
@@ -24,10 +26,7 @@ const ONE_WAY_US: [u64; 4] = [0, 500, 2_000, 10_000];
 /// With how many connections at once the largest distance is tried too.
 const MANY_CONNECTIONS: usize = 256;
 
-/// Writes through the primary of all placement groups, one request after the other, at each distance.
-///
-/// # Errors
-/// When a server refuses a request, or a write does not take one round trip.
+/// Writes sequentially through the primary of all PGs, at each network delay.
 pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let (Some(network), relay) = (Network::unless_refused(3), Relay::default()) else { return Ok(()) };
     network.lead_through(&relay)?;

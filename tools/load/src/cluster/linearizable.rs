@@ -46,7 +46,8 @@ struct Search<V> {
 /// Checks the operations on a key that held `first` before them.
 ///
 /// # Errors
-/// When there is no order: the begin of the earliest operation that has no place in the longest order found.
+/// When there is no order: the begin of the earliest operation that has no place in the longest
+/// order found.
 pub fn check<V: Copy + Ord>(first: V, operations: &[Operation<V>]) -> Result<(), u64> {
     let mut search = Search { answered: Vec::new(), open: Vec::new() };
     for operation in operations {
@@ -107,7 +108,7 @@ impl<V: Copy + Ord> Search<V> {
         candidates.into_iter().filter_map(next).collect()
     }
 
-    /// The state after the answered operation `nth`, which leaves `value`.
+    /// Returns the state after linearizing the completed operation `nth`, which leaves `value`.
     fn place(&self, state: &State<V>, nth: usize, value: V) -> State<V> {
         let mut next = State { value, ..state.clone() };
         let at = next.ahead.partition_point(|placed| *placed < nth);
@@ -119,8 +120,8 @@ impl<V: Copy + Ord> Search<V> {
         next
     }
 
-    /// An open write of `value` that has not taken effect and began before `limit`. Of several the first one will do: the
-    /// others can take its place later.
+    /// An open write of `value` that has not taken effect and began before `limit`. Of several the
+    /// first one will do: the others can take its place later.
     fn open_write(&self, state: &State<V>, value: V, limit: u64) -> Option<usize> {
         let begun = self.open.iter().enumerate().take_while(|(_, (begun, _))| *begun <= limit);
         let mut fits = begun.filter(|(nth, (_, written))| *written == value && !state.shown.contains(nth));

@@ -36,7 +36,8 @@ use crate::{options::Options, random::Random};
 /// Time between two outages, milliseconds.
 const PAUSE_MS: std::ops::Range<u64> = 2_000..6_000;
 
-/// The command `cluster [--nodes N] [--kills N | --cuts N | --slow | --grow | --cost | --far]`. Returns whether nothing was found to be wrong.
+/// The command `cluster [--nodes N] [--kills N | --cuts N | --slow | --grow | --cost | --far]`.
+/// Returns whether nothing was found to be wrong.
 ///
 /// # Errors
 /// When the cluster does not form.

@@ -6,8 +6,8 @@
 //!                     └── node 3   10.77.0.3
 //! ```
 //!
-//! Invariant: nothing of it is in the namespace of the machine, and nothing is left when the value is dropped. Needs root,
-//! `ip`, `nft` and `nsenter`.
+//! Invariant: nothing of it is in the namespace of the machine, and nothing is left when the value
+//! is dropped. Needs root, `ip`, `nft` and `nsenter`.
 
 use std::{
     fs::File,
@@ -84,7 +84,8 @@ impl Network {
         self.names[1..].iter().enumerate().map(place).collect()
     }
 
-    /// Leads all links that nodes open from now on through a relay. Clients reach the nodes without it.
+    /// Leads all links that nodes open from now on through a relay. Clients reach the nodes without
+    /// it.
     ///
     /// # Errors
     /// When the rules are refused.

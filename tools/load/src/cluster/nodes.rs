@@ -1,6 +1,7 @@
 //! The nodes of a cluster under test: formed together, killed and started again one by one.
 //!
-//! Invariant: a node that ends by itself, or does not serve within [`START_MAX`] after its start, is an error. One thread.
+//! Invariant: a node that ends by itself, or does not serve within [`START_MAX`] after its start,
+//! is an error. One thread.
 
 use std::{
     io,
@@ -45,8 +46,8 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// A place on this machine's loopback for the node of this number. Each node has an address of its own: the kernel gives
-    /// the ports of a dead node to no client then.
+    /// A place on this machine's loopback for the node of this number. Each node has an address of
+    /// its own: the kernel gives the ports of a dead node to no client then.
     ///
     /// # Errors
     /// When no port is free.
@@ -94,7 +95,7 @@ impl Nodes {
         Self { nodes: places.into_iter().zip(1..).map(node).collect(), cores: CORES, peak_kib: 0 }
     }
 
-    /// Gives each node so many data cores.
+    /// Sets the number of data cores per node.
     #[must_use]
     pub fn with_cores(self, cores: u16) -> Self {
         Self { cores, ..self }
@@ -105,7 +106,8 @@ impl Nodes {
         self.nodes.iter().filter_map(|node| node.server.as_ref())
     }
 
-    /// Gives an order about the node with this number, as operators do: `stria cluster ORDER NUMBER` at the first node.
+    /// Gives an order about the node with this number, as operators do:
+    /// `stria cluster ORDER NUMBER` at the first node.
     ///
     /// # Errors
     /// When it is refused.
@@ -119,7 +121,7 @@ impl Nodes {
         ensure(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    /// Lets the first node have its data in another folder.
+    /// Sets the data directory of the first node.
     pub fn move_first(&mut self, data: PathBuf) {
         self.nodes[0].setup.data = data;
     }
@@ -149,7 +151,7 @@ impl Nodes {
         Setup { flags, ..self.nodes[nth].setup.clone() }
     }
 
-    /// Lets the first node found the cluster with the store that it has.
+    /// Makes the first node bootstrap the cluster from its existing store.
     pub fn found_by_first(&mut self) {
         self.nodes[0].setup.flags.extend(["--bootstrap", "true"].map(str::to_owned));
     }
@@ -178,10 +180,7 @@ impl Nodes {
         Ok(serde_json::from_slice(&response.body)?)
     }
 
-    /// Waits until so many nodes are the primary of no placement group.
-    ///
-    /// # Errors
-    /// When that takes longer than [`START_MAX`].
+    /// Waits until the given number of nodes are not the primary of any PG.
     pub fn wait_for_replicas(&self, count: usize) -> io::Result<()> {
         let begun = Instant::now();
         while self.status(0)?.count_nodes(|node| node.primary_pgs == 0) < count {
@@ -281,20 +280,21 @@ impl Nodes {
         }
     }
 
-    /// Which node leads Raft, as the first node that answers knows it.
+    /// Returns the Raft leader, as reported by the first node that responds.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         self.find_node("/cluster/status", |status: ClusterStatus| status.leader)
     }
 
-    /// Which node is the primary of a key of [`BUCKET`], as the first node that answers knows it.
+    /// Returns the primary of a key of [`BUCKET`], as reported by the first node that responds.
     #[must_use]
     pub fn primary_of(&self, key: &str) -> Option<usize> {
         let page = format!("/cluster/placement?bucket={BUCKET}&key={key}");
         self.find_node(&page, |placement: ObjectPlacement| Some(placement.primary))
     }
 
-    /// Requests `page` from each running node until `select` finds a node id in it. Returns that node's index.
+    /// Requests `page` from each running node until `select` finds a node id in it. Returns that
+    /// node's index.
     fn find_node<T: DeserializeOwned>(&self, page: &str, select: fn(T) -> Option<u16>) -> Option<usize> {
         let alive = self.nodes.iter().filter(|node| node.server.is_some());
         let get = |node: &Node| Client::of_admin(node.setup.admin).request("GET", page, b"").ok();

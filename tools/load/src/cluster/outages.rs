@@ -13,12 +13,12 @@ use super::{
 };
 use crate::{client::Client, random::Random, worker::BUCKET};
 
-/// Longest time that a node is dead, and that a cut lasts.
+/// Maximum time for which a node stays down, and for which a partition lasts.
 const DEAD_MS_MAX: u64 = 12_000;
 const CUT_MS_MAX: u64 = 20_000;
 /// A node that is killed while it starts lives at most so long.
 const START_MS_MAX: u64 = 500;
-/// No takeover is over sooner than this after a death.
+/// Minimum time from a node's death to the end of the failover.
 const FAILOVER_MIN: Duration = Duration::from_secs(1);
 /// Number of keys that are read while one node is dead, and the pause between two reads of each.
 const WATCHED_KEYS: usize = 16;
@@ -28,7 +28,7 @@ const WATCH_PAUSE_MS: u64 = 50;
 pub struct Outage {
     /// A description of the outage.
     pub what: String,
-    /// How many kills or cuts it was.
+    /// Number of kills or partitions in this outage.
     pub count: u64,
 }
 
@@ -109,13 +109,14 @@ fn watch_reads(nodes: &Nodes, dead: usize, time: Duration) -> String {
     }
 }
 
-/// Drops packets between a node and another one or all others for a random time: in both directions or in one.
+/// Drops packets between a node and another one or all others for a random time: in both directions
+/// or in one.
 ///
 /// # Errors
 /// When the rules of the network are refused.
 pub fn cut(nodes: &Nodes, network: &Network, random: &mut Random) -> io::Result<Outage> {
     let (leader, count) = (nodes.leader(), nodes.count());
-    // Every other cut is that of the leader, of whom the others need most.
+    // Every other partition isolates the leader, which affects the cluster most.
     let one = leader.filter(|_| random.below(2) == 0).unwrap_or(random.below(count as u64) as usize);
     let mut others: Vec<usize> = (0..count).filter(|other| *other != one).collect();
     if random.below(3) == 0 {

@@ -25,7 +25,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Delays all bytes that come from now on by so many microseconds, in each direction.
+    /// Sets the delay in each direction for all further bytes, in microseconds.
     pub fn delay(&self, one_way_us: u64) {
         self.one_way_us.store(one_way_us, Ordering::Relaxed);
     }

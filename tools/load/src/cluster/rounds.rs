@@ -1,6 +1,7 @@
 //! Rounds of small requests whose cost is measured, and the servers that they are sent to.
 //!
-//! Invariant: each server has one data core, and a round fails when a request is refused. Each connection has a thread.
+//! Invariant: each server has one data core, and a round fails when a request is refused. Each
+//! connection has a thread.
 
 use std::{
     io,
@@ -40,7 +41,8 @@ pub struct Round {
     pub per_s: u64,
 }
 
-/// Forms a cluster of three nodes with one data core each, of which the first is the primary of all placement groups.
+/// Forms a cluster of three nodes with one data core each, of which the first is the primary of all
+/// placement groups.
 pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<Nodes> {
     let mut nodes = nodes.with_cores(1);
     form(&mut nodes, report)?;

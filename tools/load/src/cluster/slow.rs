@@ -19,8 +19,9 @@ use crate::{
     options::Options,
 };
 
-/// How long each call of the disk takes at least, milliseconds, one after the other. With the last one the member cannot follow: the others
-/// must not need it, and their records for it must not fill its memory or theirs.
+/// Minimum latency of each disk call in the successive phases, in milliseconds. With the last value
+/// the replica cannot keep up: the other nodes must not depend on it, and the records queued for it
+/// must not fill its memory or theirs.
 const CALLS_MS: [u64; 3] = [0, 30, 500];
 /// Duration of the load at each disk speed.
 const PHASE: Duration = Duration::from_secs(30);

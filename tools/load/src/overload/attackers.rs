@@ -22,8 +22,8 @@ use crate::{client::Client, server::Setup};
 /// Time between two bytes on a connection that sends single bytes.
 const TRICKLE: Duration = Duration::from_millis(400);
 const TURN: Duration = Duration::from_millis(20);
-/// How many new connections replace closed ones in one turn at most. With more, the machine would be busy
-/// with opening connections, and the server's part could not be seen.
+/// How many new connections replace closed ones in one turn at most. With more, the machine would
+/// be busy with opening connections, and the server's part could not be seen.
 const REMADE_PER_TURN: usize = 50;
 /// Size of an attacker's socket send buffer. Real attackers run on other machines, so their unsent
 /// bytes must not use up the socket memory of the server's machine.
@@ -237,7 +237,8 @@ fn press(
 }
 
 impl Connection {
-    /// Sends as much as the server takes now. An error means that the server has closed the connection.
+    /// Sends as much as the server takes now. An error means that the server has closed the
+    /// connection.
     fn advance(&mut self, attack: &Attack, first: &[u8]) -> io::Result<u64> {
         let mut bytes = 0;
         while self.sent < first.len() {

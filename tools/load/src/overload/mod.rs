@@ -1,8 +1,10 @@
-//! `overload` attacks the server with a thousand connections from one address, while one innocent client sends requests
-//! from another. That client must be served, the server must keep to its memory budget, and `/health` must answer.
+//! `overload` attacks the server with a thousand connections from one address, while one innocent
+//! client sends requests from another. That client must be served, the server must keep to its
+//! memory budget, and `/health` must answer.
 //!
-//! Invariant: an attack that could not open its connections counts as a failure, and so does a single failed request of
-//! the innocent client. Further attacks are rows of [`attackers::ATTACKS`].
+//! Invariant: an attack that could not open its connections counts as a failure, and so does a
+//! single failed request of the innocent client. Further attacks are rows of
+//! [`attackers::ATTACKS`].
 
 mod attackers;
 mod proxy;
@@ -32,8 +34,8 @@ const CONNECTIONS: usize = 1_000;
 const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 /// Sizes of the innocent client's objects, in bytes.
 const SIZES: [usize; 2] = [1 << 10, 1 << 20];
-/// With `--nightly`, the 99th percentile of a request's time may be at most so many times what it is without an
-/// attack, or [`SLOW_ENOUGH`] if that is longer.
+/// With `--nightly`, the p99 latency may be at most this many times that without an attack, or
+/// [`SLOW_ENOUGH`] if that is longer.
 const SLOWER_MAX: u32 = 5;
 const SLOW_ENOUGH: Duration = Duration::from_millis(50);
 /// No single request of the innocent client may take longer, with `--nightly` or without.

@@ -54,8 +54,8 @@ impl Proxy {
         Err(io::Error::other("nginx does not listen"))
     }
 
-    /// Flags of the server that make it trust the proxy, so that it learns the addresses of the proxy's
-    /// clients.
+    /// Flags of the server that make it trust the proxy, so that it learns the addresses of the
+    /// proxy's clients.
     #[must_use]
     pub fn trusted() -> [String; 2] {
         ["--trusted-proxies".to_owned(), format!("{}/32", Ipv4Addr::LOCALHOST)]
