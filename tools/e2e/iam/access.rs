@@ -260,7 +260,7 @@ fn copy_needs_read_permission_on_the_source() {
     alice(put("/alices", "")).send_to(port).expect(200);
     alice(put("/alices/secret", "x")).send_to(port).expect(200);
     let waits = r#"{"Version": "2012-10-17", "Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject*",
-        "Resource": "arn:aws:s3:::hers/*", "Condition": {"StringEquals": {"s3:RequestObjectTag/a": "1"}}}}"#;
+        "Resource": "arn:aws:s3:::alices/*", "Condition": {"StringEquals": {"s3:RequestObjectTag/a": "1"}}}}"#;
     alice(put("/alices?policy", waits)).send_to(port).expect(204);
     for key in ["secret", "missing"] {
         bob(put(&format!("/alices/{key}?tagging"), "x")).send_to(port).expect_error(403, "AccessDenied");
@@ -269,7 +269,7 @@ fn copy_needs_read_permission_on_the_source() {
     bob(put("/bobs/own", "y")).send_to(port).expect(200);
     let upload = bob(post("/bobs/parts?uploads", "")).send_to(port).expect(200).element("UploadId");
     let part = format!("/bobs/parts?partNumber=1&uploadId={}", upload.expect("an id"));
-    for source in ["/alices/secret", "hers%2Fsecret", "%2fhers/secret", "/alices/secret?versionId=null"] {
+    for source in ["/alices/secret", "alices%2Fsecret", "%2falices/secret", "/alices/secret?versionId=null"] {
         for target in ["/bobs/copy", &part] {
             let request = bob(put(target, "").with("x-amz-copy-source", source));
             request.send_to(port).expect_error(403, "AccessDenied");

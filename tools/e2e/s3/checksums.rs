@@ -1,6 +1,6 @@
-//! Checksums of bodies, and the five values of `x-amz-content-sha256` that say how a body is protected: an
-//! object with the right checksum is stored, one with a wrong checksum is not (B-05 and B-06 in
-//! docs/reference/features.md).
+//! Checksums of bodies, and the five values of `x-amz-content-sha256` that say how a body is
+//! protected: an object with the right checksum is stored, one with a wrong checksum is not (B-05
+//! and B-06 in docs/reference/features.md).
 
 use stria_s3::checksum::{Algorithm, Hasher};
 

@@ -1,4 +1,5 @@
-//! Errors have the codes, the statuses and the XML that clients rely on (B-01 to B-03 in docs/reference/features.md).
+//! Errors have the codes, the statuses and the XML that clients rely on (B-01 to B-03 in
+//! docs/reference/features.md).
 
 use crate::support::client::*;
 

@@ -1,5 +1,5 @@
-//! HTTP/1.1 as clients speak it: keep-alive, pipelining, 100-continue, early responses, virtual hosts (B-09 and
-//! B-10 in docs/reference/features.md).
+//! HTTP/1.1 as clients speak it: keep-alive, pipelining, 100-continue, early responses, virtual
+//! hosts (B-09 and B-10 in docs/reference/features.md).
 
 use crate::support::{client::*, server::DOMAIN};
 

@@ -1,5 +1,5 @@
-//! Listing: byte order, exact pages, prefixes and delimiters, and that a listing shows every write before it
-//! (B-11 in docs/reference/features.md).
+//! Listing: byte order, exact pages, prefixes and delimiters, and that a listing shows every write
+//! before it (B-11 in docs/reference/features.md).
 
 use crate::support::client::*;
 

@@ -1,5 +1,5 @@
-//! Objects come back as they were written, whatever their size, key and metadata (B-07, B-08, B-10 and B-13
-//! in docs/reference/features.md).
+//! Objects come back as they were written, whatever their size, key and metadata (B-07, B-08, B-10
+//! and B-13 in docs/reference/features.md).
 
 use crate::support::client::*;
 

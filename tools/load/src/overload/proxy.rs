@@ -1,4 +1,5 @@
-//! nginx between the clients and the server, with the configuration that `docs/how-to/tls-and-proxies.md` recommends.
+//! nginx between the clients and the server, with the configuration that
+//! `docs/how-to/tls-and-proxies.md` recommends.
 //!
 //! Invariant: nginx ends when its [`Proxy`] is dropped.
 
