@@ -45,7 +45,8 @@ impl Client {
         Self::own(name, Program::Python(Environment::Data, file, None))
     }
 
-    /// boto3, with this proxy between it and the server, configured as docs/how-to/tls-and-proxies.md says.
+    /// boto3, with this proxy between it and the server, configured as
+    /// docs/how-to/tls-and-proxies.md says.
     const fn proxy(name: &'static str) -> Self {
         let program = Program::Python(Environment::Base, "proxies.py", Some(name));
         Self::own(name, program).from(Source::Debian(name, name))

@@ -148,8 +148,8 @@ impl Server {
     }
 }
 
-/// Starts nginx as docs/how-to/tls-and-proxies.md configures it, on the port `front` and with a server on each of
-/// the ports `behind`.
+/// Starts nginx as docs/how-to/tls-and-proxies.md configures it, on the port `front` and with a
+/// server on each of the ports `behind`.
 fn nginx(folder: &Path, front: u16, behind: impl Iterator<Item = u16>) -> Result<Process, String> {
     let site = std::fs::read_to_string(top().join("docs/how-to/proxies/nginx.conf")).unwrap_or_default();
     // A node that fails is not passed over: the clients have to see it.

@@ -62,8 +62,8 @@ fn is_in(source: &Source, place: &str) -> bool {
     module.is_empty() || source.path.trim_end_matches(".rs").split('/').any(|part| part == module)
 }
 
-/// Checks docs/reference/features.md: each id is there once and has a state; a feature that works names its
-/// test.
+/// Checks docs/reference/features.md: each id is there once and has a state; a feature that works
+/// names its test.
 pub fn features(tree: &[Source]) -> Vec<String> {
     const PAGE: &str = "docs/reference/features.md";
     let Some(page) = text(tree, PAGE) else { return vec![format!("{PAGE} is missing")] };
