@@ -87,6 +87,6 @@ pub struct Rotation {
 }
 
 impl Rotation {
-    /// The file grows for ever, unless somebody else moves it aside.
+    /// No rotation: the file grows until an external tool such as logrotate renames it.
     pub const NEVER: Self = Self { bytes_max: None, kept: 0 };
 }

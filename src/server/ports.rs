@@ -49,8 +49,8 @@ pub fn bind(option: &'static str, address: SocketAddr) -> Result<TcpListener, Se
     }
 }
 
-/// The living process whose listener keeps `address` from being bound; `None` when there is none,
-/// or this user may not see it.
+/// Returns the process that listens on `address`, or `None` if there is none or the current user
+/// cannot inspect it.
 fn holder(address: SocketAddr) -> Option<ListeningProcess> {
     let mut inodes: Vec<String> = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {

@@ -53,13 +53,17 @@ pub(crate) struct Except<T> {
     pub(crate) inverted: bool,
 }
 
-impl Statement {
-    pub(crate) fn parse<'j>(
-        statement: &'j Json,
-        kind: Kind<'_>,
-        syntax: Syntax,
-        sids: &mut BTreeSet<&'j str>,
-    ) -> Result<Self, PolicyError> {
+/// The elements of a statement as written, before they are compiled.
+struct Elements<'j> {
+    allows: Option<bool>,
+    principals: Option<Except<Vec<PrincipalPattern>>>,
+    actions: Option<Except<Vec<&'j str>>>,
+    resources: Option<Except<Vec<&'j str>>>,
+    conditions: Option<&'j Json>,
+}
+
+impl<'j> Elements<'j> {
+    fn parse(statement: &'j Json, kind: Kind<'_>, sids: &mut BTreeSet<&'j str>) -> Result<Self, PolicyError> {
         let (mut allows, mut conditions) = (None, None);
         let (mut principals, mut actions, mut resources) = (None, None, None);
         for (name, value) in statement.fields()? {
@@ -89,6 +93,19 @@ impl Statement {
                 other => return Err(unknown(other)),
             }
         }
+        Ok(Self { allows, principals, actions, resources, conditions })
+    }
+}
+
+impl Statement {
+    pub(crate) fn parse<'j>(
+        statement: &'j Json,
+        kind: Kind<'_>,
+        syntax: Syntax,
+        sids: &mut BTreeSet<&'j str>,
+    ) -> Result<Self, PolicyError> {
+        let Elements { allows, principals, actions, resources, conditions } =
+            Elements::parse(statement, kind, sids)?;
         let allows = allows.ok_or(PolicyError::Missing("Effect"))?;
         let conditions = conditions.map(|value| parse_conditions(value, syntax, kind, allows)).transpose()?;
         let (conditions, dialect) = (conditions.unwrap_or_default(), syntax.dialect);

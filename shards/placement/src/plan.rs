@@ -220,27 +220,10 @@ pub fn plan_changes(
             transfer_target = transfer_target.filter(|_| transfers < limits.primaries);
             transfers += usize::from(transfer_target.is_some());
         }
-        // When the acting set shrinks, the replicas that stay are listed as learners. The others
-        // are dropped only after the primary reports that these have caught up.
-        let shrinks = mapping.acting.len() > target_set.len()
-            && target_set.iter().all(|id| mapping.acting.contains(id) && is_up(map, id));
-        let is_candidate =
-            |id: &NodeId| if shrinks { *id != mapping.primary } else { !mapping.acting.contains(id) };
-        // A full learner is kept only if it is the sole learner, because it would delay the others.
-        let waits = mapping.learners.iter().all(|id| full.contains(id));
-        let has_space = |id: &NodeId| {
-            !full.contains(id) || mapping.acting.contains(id) || waits && mapping.learners.contains(id)
-        };
-        let candidates: Vec<NodeId> =
-            target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
-        let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_space).collect();
-        if learners.is_empty() && mapping.acting.len() == 1 {
-            // With a single replica left, even a full node is worth trying.
-            learners = candidates;
-        }
+        let mut learners = choose_learners(map, mapping, target_set, full);
         if !learners.is_empty() && mapping.learners.is_empty() {
-            let most = if mapping.acting.len() == 1 { URGENT_BACKFILLS } else { 0 };
-            learners.retain(|_| backfills < limits.backfills.max(most));
+            let urgent_limit = if mapping.acting.len() == 1 { URGENT_BACKFILLS } else { 0 };
+            learners.retain(|_| backfills < limits.backfills.max(urgent_limit));
             backfills += usize::from(!learners.is_empty());
         }
         let next = PgMapping { transfer_target, learners, ..PgMapping::clone(mapping) };
@@ -249,6 +232,34 @@ pub fn plan_changes(
         }
     }
     changes
+}
+
+/// Returns the nodes that must catch up before the acting set can become `target_set`.
+fn choose_learners(
+    map: &ClusterMap,
+    mapping: &PgMapping,
+    target_set: Vec<NodeId>,
+    full: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    // When the acting set shrinks, the replicas that stay are listed as learners. The others
+    // are dropped only after the primary reports that these have caught up.
+    let shrinks = mapping.acting.len() > target_set.len()
+        && target_set.iter().all(|id| mapping.acting.contains(id) && is_up(map, id));
+    let is_candidate =
+        |id: &NodeId| if shrinks { *id != mapping.primary } else { !mapping.acting.contains(id) };
+    // A full learner is kept only if it is the sole learner, because it would delay the others.
+    let waits = mapping.learners.iter().all(|id| full.contains(id));
+    let has_space = |id: &NodeId| {
+        !full.contains(id) || mapping.acting.contains(id) || waits && mapping.learners.contains(id)
+    };
+    let candidates: Vec<NodeId> =
+        target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
+    let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_space).collect();
+    if learners.is_empty() && mapping.acting.len() == 1 {
+        // With a single replica left, even a full node is worth trying.
+        learners = candidates;
+    }
+    learners
 }
 
 /// Returns the placed PGs with their ids, ordered by the number of live replicas.

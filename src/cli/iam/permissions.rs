@@ -250,8 +250,8 @@ mod tests {
 
     #[test]
     fn words_become_policies() {
-        for good in ["read:docs", "write:docs/in/, delete:docs", "all:*", "read:docs/in/*", "read:team-*"] {
-            let text = document(good);
+        for valid in ["read:docs", "write:docs/in/, delete:docs", "all:*", "read:docs/in/*", "read:team-*"] {
+            let text = document(valid);
             Policy::parse_identity(text.as_bytes()).unwrap_or_else(|error| panic!("{text}: {error}"));
         }
         let folder = document("read:docs/in");

@@ -101,7 +101,7 @@ pub async fn from_request(
         let bytes = body.read_all(INLINE_BYTES_MAX as usize, ErrorCode::EntityTooLarge).await?;
         hasher.update(&bytes);
         let digests = hasher.finish(&|name| body.trailer(name))?;
-        return Ok(small(state, bytes, digests, to.encryption_key, room));
+        return Ok(inline_body(state, bytes, digests, to.encryption_key, room));
     }
     let mut sink = Sink::new(state, to, Some(length));
     sink.held = Some(hold(state, body.holder(), PIECE_BYTES).await?);
@@ -129,8 +129,8 @@ pub async fn from_request(
     }
 }
 
-/// Prepares a small body, which is whole in memory, for the log: encrypts it where that is wanted.
-fn small(
+/// Prepares a small, fully buffered body for storage inline in the WAL, encrypting it if required.
+fn inline_body(
     state: &CoreState,
     bytes: Vec<u8>,
     digests: BodyDigests,
@@ -208,7 +208,7 @@ pub async fn from_pieces(
         let room = to.room(state, bytes).await?;
         hasher.update(&held);
         let digests = hasher.finish(&|_| None)?;
-        return Ok((small(state, held, digests, to.encryption_key, room), bytes));
+        return Ok((inline_body(state, held, digests, to.encryption_key, room), bytes));
     }
     let room = to.room(state, 0).await?;
     let mut sink = Sink::new(state, to, None);
@@ -279,7 +279,7 @@ pub async fn from_object(
         }
         hasher.update(&bytes);
         let digests = hasher.finish(&|_| None)?;
-        return Ok(small(state, bytes, digests, to.encryption_key, room));
+        return Ok(inline_body(state, bytes, digests, to.encryption_key, room));
     }
     let mut sink = Sink::new(state, to, Some(length));
     // Reserve memory for both the read and the write buffer at once. Copies that each held only one

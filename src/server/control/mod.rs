@@ -18,7 +18,7 @@ use tokio::{
     task::{JoinSet, LocalSet, spawn_local},
 };
 
-use self::changes::MetadataWriter;
+use self::{changes::MetadataWriter, signals::StopSignals};
 use crate::{
     admin::{
         cluster::ClusterHandle,
@@ -32,10 +32,11 @@ use crate::{
         cores::Cores,
     },
     identity::oidc::Verifier,
-    telemetry::{logs, process},
+    telemetry::process,
 };
 
 mod changes;
+mod signals;
 
 /// Maximum number of metadata changes in flight. At this limit, the control thread stops reading
 /// requests from the cores.
@@ -95,12 +96,7 @@ impl<C: Consensus + 'static> Control<C> {
     }
 
     async fn serve(mut self, notify: &mut dyn FnMut(ServerEvent)) -> std::io::Result<()> {
-        use tokio::signal::unix::{SignalKind, signal};
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let mut hangup = signal(SignalKind::hangup())?;
-        let (ends_with_terminal, logs) =
-            (!ignores_hangup() && process::has_terminal(), self.about.logs.clone());
+        let mut signals = StopSignals::install(self.about.logs.clone())?;
         self.admin.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(self.admin)?;
         let (is_lost, is_stopping) = (self.about.is_database_lost.clone(), self.shared.is_stopping.clone());
@@ -121,16 +117,6 @@ impl<C: Consensus + 'static> Control<C> {
         let (verifier, mut in_flight, mut shutdown) = (Verifier::default(), JoinSet::new(), JoinSet::new());
         notify(ServerEvent::Ready);
         loop {
-            let signal = async {
-                // SIGHUP means either that the terminal was closed or that the log files were
-                // rotated.
-                let closed = async {
-                    while hangup.recv().await.is_some() && (!ends_with_terminal || process::has_terminal()) {
-                        logs.all().for_each(logs::Writer::reopen);
-                    }
-                };
-                tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {}, _ = closed => {} }
-            };
             tokio::select! {
                 request = self.requests.recv(), if in_flight.len() < CHANGES_MAX => match request {
                     // The metadata store is lost, so a change would not survive a restart. Dropping
@@ -145,7 +131,7 @@ impl<C: Consensus + 'static> Control<C> {
                 },
                 Some(_) = in_flight.join_next() => {}
                 Some(Ok(count)) = shutdown.join_next() => notify(ServerEvent::Stopping(count)),
-                () = signal => match is_stopping.swap(true, Ordering::Relaxed) {
+                () = signals.recv() => match is_stopping.swap(true, Ordering::Relaxed) {
                     false => {
                         let (changes, shared) = (changes.clone(), self.shared.clone());
                         shutdown.spawn_local(async move {
@@ -180,15 +166,6 @@ fn shutdown_grace(shared: &Shared, is_in_cluster: bool) -> Duration {
     } else {
         Duration::ZERO
     }
-}
-
-/// Whether the process was started with SIGHUP ignored, as by `nohup`, so that it should outlive
-/// its terminal.
-fn ignores_hangup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // SIGHUP is signal 1, the lowest bit.
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
 /// Reloads the TLS certificate on all cores whenever its files change.

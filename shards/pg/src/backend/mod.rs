@@ -23,7 +23,7 @@ pub(crate) type Backend<E> = replicated::ReplicatedBackend<E>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BodyLocation {
     Local,
-    /// The node in question. This may be the local node, if a peer described the body.
+    /// The node that has the body. This may be the local node, if a peer described the body.
     Remote(NodeId),
 }
 

@@ -100,7 +100,7 @@ struct StepDown {
 /// One PG on this node.
 pub(crate) struct PgReplica {
     pub(crate) peering: PeeringState,
-    /// What was sent to each peer in this epoch.
+    /// The records sent to each peer in this epoch.
     pub(crate) sent: SendState,
     /// On an activating primary: which replica may be backfilled.
     pub(crate) reservation: BackfillReservation,

@@ -8,6 +8,7 @@ pub(crate) mod clients;
 mod faults;
 mod invariants;
 mod rows;
+mod supervisor;
 #[cfg(test)]
 pub(crate) mod tests;
 mod wal;
@@ -17,20 +18,14 @@ pub mod workload;
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
     net::SocketAddr,
     rc::Rc,
     sync::Arc,
-    time::Duration,
 };
 
 use stria_base::{PgId, VolumeId};
-use stria_control::{
-    HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, NodeStats, Observations, Peer, Peers, RaftStatus, Supervisor,
-    SupervisorCommand, SupervisorConfig,
-};
 use stria_env::{Env, sync::Notify};
-use stria_node::{ClusterJoin, Maintenance, core_stats};
+use stria_node::{ClusterJoin, Maintenance};
 use stria_pg::{ClusterOptions, Router};
 use stria_placement::{
     ClusterMap, MapChange, Node as NodeEntry, NodeId, NodeState, RebalanceLimits, apply_report,
@@ -44,10 +39,6 @@ use crate::{
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
 
-/// The node id of the Raft leader, which runs the supervisor and stores no PGs.
-const RAFT_LEADER: NodeId = NodeId(0);
-/// Interval between supervisor ticks, in nanoseconds.
-const LOOK_NS: u64 = 100_000_000;
 /// Longest delay until a node receives a new map, in nanoseconds.
 const MAP_DELAY_NS_MAX: u64 = 50_000_000;
 /// Longest delay until a node receives maps again after it has regained contact, in nanoseconds.
@@ -56,16 +47,16 @@ const RECONNECT_NS_MAX: u64 = 1_000_000_000;
 const COMMIT_POINT_NS_MAX: u64 = 250_000_000;
 /// Longest delay until a map change is committed, in nanoseconds: normally, and while the control
 /// plane is slow.
-const DECISION_NS_MAX: u64 = 20_000_000;
-const SLOW_DECISION_NS_MAX: u64 = 1_000_000_000;
+const COMMIT_DELAY_NS_MAX: u64 = 20_000_000;
+const SLOW_COMMIT_DELAY_NS_MAX: u64 = 1_000_000_000;
 /// Delay before a core repeats its PG reports, in nanoseconds.
 const REPORT_NS: u64 = 100_000_000;
 /// Scrub period of nodes that should hardly scrub: one day, in nanoseconds.
 const SCRUB_NS: u64 = 86_400_000_000_000;
 /// Shortest interval between two checks of the protocol's invariants, in nanoseconds.
-const WATCH_NS: u64 = 200_000;
+const CHECK_INTERVAL_NS: u64 = 200_000;
 /// Limits on concurrent rebalancing.
-const PACE: RebalanceLimits = RebalanceLimits { primaries: 2, backfills: 2 };
+const REBALANCE_LIMITS: RebalanceLimits = RebalanceLimits { primaries: 2, backfills: 2 };
 
 /// The connectivity between a node and the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +100,7 @@ pub struct SimCluster {
     /// hung drives.
     pub reports_flush_latency: Cell<bool>,
     /// Longest delay until a map change is committed, in nanoseconds.
-    decision_ns_max: Cell<u64>,
+    commit_delay_ns_max: Cell<u64>,
     watch: InvariantChecker,
 }
 
@@ -144,7 +135,7 @@ impl SimCluster {
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             scrubs: Cell::new(true),
             reports_flush_latency: Cell::new(true),
-            decision_ns_max: Cell::new(DECISION_NS_MAX),
+            commit_delay_ns_max: Cell::new(COMMIT_DELAY_NS_MAX),
             watch: InvariantChecker::new(machines.len(), config.pg_count),
             world,
             up: machines.iter().map(|_| RefCell::default()).collect(),
@@ -160,7 +151,7 @@ impl SimCluster {
         let (watched, due_ns) = (Rc::downgrade(&nodes), Cell::new(0));
         nodes.world.watch(move || {
             if let Some(nodes) = watched.upgrade().filter(|nodes| nodes.world.now_ns() >= due_ns.get()) {
-                due_ns.set(nodes.world.now_ns() + WATCH_NS);
+                due_ns.set(nodes.world.now_ns() + CHECK_INTERVAL_NS);
                 nodes.check();
             }
         });
@@ -180,7 +171,7 @@ impl SimCluster {
 
     /// Makes map changes slow, as during a Raft election, or fast again.
     pub fn slow_metadata(&self, is_slow: bool) {
-        self.decision_ns_max.set(if is_slow { SLOW_DECISION_NS_MAX } else { DECISION_NS_MAX });
+        self.commit_delay_ns_max.set(if is_slow { SLOW_COMMIT_DELAY_NS_MAX } else { COMMIT_DELAY_NS_MAX });
     }
 
     /// Number of nodes.
@@ -337,88 +328,10 @@ impl SimCluster {
         }
     }
 
-    /// Runs the server's supervisor. It runs on a Raft leader that is not one of the simulated
-    /// nodes.
-    async fn supervise(self: Rc<Self>) {
-        let now = || MonoTime::from_nanos(self.world.now_ns());
-        // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small
-        // steps.
-        let config = SupervisorConfig {
-            rebalance_delay: Duration::ZERO,
-            rebalance_limits: PACE,
-            ..SupervisorConfig::new(RAFT_LEADER, 0, self.config.pg_count)
-        };
-        let raft =
-            RaftStatus { voters: [RAFT_LEADER].into(), leader: Some(RAFT_LEADER), ..RaftStatus::default() };
-        let (mut supervisor, mut peers, mut connected_at) =
-            (Supervisor::new(config, now()), Peers::new(), BTreeMap::new());
-        loop {
-            self.world.sleep_until(self.world.now_ns() + LOOK_NS).await;
-            self.receive_heartbeats(&mut peers, &mut connected_at);
-            let map = self.map.borrow().clone();
-            let observed = Observations {
-                map: &map,
-                locks: &Default::default(),
-                buckets: &Default::default(),
-                raft: &raft,
-                peers: &peers,
-                clock_skew_ms: &BTreeMap::new(),
-                local_stats: NodeStats::default(),
-                is_serving: true,
-                has_quorum: true,
-                external_address: None,
-            };
-            // Raft is not simulated, so only changes of the map are executed.
-            for command in supervisor.tick(now(), &observed) {
-                let SupervisorCommand::ChangeMap(change) = command else { continue };
-                let late_ns = self.world.rng(|rng| rng.below(self.decision_ns_max.get()));
-                self.world.sleep_until(self.world.now_ns() + late_ns).await;
-                // The change is rejected if its node has restarted in the meantime.
-                if self.map.borrow().apply(&change).is_ok() {
-                    self.change(&change);
-                }
-            }
-        }
-    }
-
-    /// Updates `peers` with the heartbeats that reach the leader now. `connected_at` holds the time
-    /// at which each pair of nodes could last exchange a heartbeat.
-    fn receive_heartbeats(&self, peers: &mut Peers, connected_at: &mut BTreeMap<(u16, u16), MonoTime>) {
-        let now = MonoTime::from_nanos(self.world.now_ns());
-        let is_cut = |from, to| self.network.is_cut(address(from), address(to));
-        for (nth, node) in (1..=self.count()).enumerate() {
-            let reaches = |other: &u16| {
-                let at = connected_at.entry((node, *other)).or_insert(now);
-                if !is_cut(node, *other) && !is_cut(*other, node) {
-                    *at = now;
-                }
-                now.duration_since(*at) < HEARTBEAT_TIMEOUT
-            };
-            let reachable = (1..=self.count()).filter(reaches).map(NodeId).collect();
-            let peer = peers.entry(NodeId(node)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
-            peer.heartbeat.incarnation = self.starts[nth].get();
-            peer.heartbeat.is_serving =
-                self.up[nth].borrow().is_some() && self.reachability[nth].get().sends_heartbeats;
-            if peer.heartbeat.is_serving {
-                self.last_heartbeat_ns[nth].set(self.world.now_ns());
-                let of_core =
-                    |router: &Router<SimEnv>| Some(core_stats(router.engine().store(), router.cluster()?));
-                peer.heartbeat.stats = self
-                    .routers(node)
-                    .iter()
-                    .filter_map(of_core)
-                    .fold(NodeStats::default(), NodeStats::merge);
-            }
-            peer.heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
-            peer.heartbeat.reachable = reachable;
-            peer.last_seen = MonoTime::from_nanos(self.last_heartbeat_ns[nth].get());
-        }
-    }
-
     /// Proposes new PG mappings. Other map changes may be committed first.
     async fn propose(self: &Rc<Self>, entries: Vec<(u16, stria_placement::PgMapping)>) {
         if !entries.is_empty() {
-            let late_ns = self.world.rng(|rng| rng.below(self.decision_ns_max.get()));
+            let late_ns = self.world.rng(|rng| rng.below(self.commit_delay_ns_max.get()));
             self.world.sleep_until(self.world.now_ns() + late_ns).await;
             self.change(&MapChange::SetMappings(entries));
         }
@@ -543,7 +456,7 @@ impl SimCluster {
             entry.transfer_target.is_some() || !entry.learners.is_empty() || entry.last_acting != entry.acting
         };
         if map.pgs.iter().any(|entry| moves(entry))
-            || !plan_changes(&map, PACE, &Default::default()).is_empty()
+            || !plan_changes(&map, REBALANCE_LIMITS, &Default::default()).is_empty()
         {
             return false;
         }
@@ -609,7 +522,7 @@ impl SimCluster {
                 env.sleep(COMMIT_POINT_NS_MAX).await;
                 return true;
             }
-            env.sleep(LOOK_NS / 2).await;
+            env.sleep(supervisor::TICK_NS / 2).await;
         }
         false
     }

@@ -1,0 +1,99 @@
+//! Runs the shipped supervisor on simulated heartbeats.
+
+use std::{collections::BTreeMap, rc::Rc, time::Duration};
+
+use stria_control::{
+    HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, NodeStats, Observations, Peer, Peers, RaftStatus, Supervisor,
+    SupervisorCommand, SupervisorConfig,
+};
+use stria_node::core_stats;
+use stria_pg::Router;
+use stria_placement::NodeId;
+
+use super::{REBALANCE_LIMITS, SimCluster, address};
+use crate::world::SimEnv;
+
+/// The node id of the Raft leader, which runs the supervisor and stores no PGs.
+const RAFT_LEADER: NodeId = NodeId(0);
+/// Interval between supervisor ticks, in nanoseconds.
+pub(super) const TICK_NS: u64 = 100_000_000;
+
+impl SimCluster {
+    /// Runs the server's supervisor. It runs on a Raft leader that is not one of the simulated
+    /// nodes.
+    pub(super) async fn supervise(self: Rc<Self>) {
+        let now = || MonoTime::from_nanos(self.world.now_ns());
+        // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small
+        // steps.
+        let config = SupervisorConfig {
+            rebalance_delay: Duration::ZERO,
+            rebalance_limits: REBALANCE_LIMITS,
+            ..SupervisorConfig::new(RAFT_LEADER, 0, self.config.pg_count)
+        };
+        let raft =
+            RaftStatus { voters: [RAFT_LEADER].into(), leader: Some(RAFT_LEADER), ..RaftStatus::default() };
+        let (mut supervisor, mut peers, mut connected_at) =
+            (Supervisor::new(config, now()), Peers::new(), BTreeMap::new());
+        loop {
+            self.world.sleep_until(self.world.now_ns() + TICK_NS).await;
+            self.receive_heartbeats(&mut peers, &mut connected_at);
+            let map = self.map.borrow().clone();
+            let observed = Observations {
+                map: &map,
+                locks: &Default::default(),
+                buckets: &Default::default(),
+                raft: &raft,
+                peers: &peers,
+                clock_skew_ms: &BTreeMap::new(),
+                local_stats: NodeStats::default(),
+                is_serving: true,
+                has_quorum: true,
+                external_address: None,
+            };
+            // Raft is not simulated, so only changes of the map are executed.
+            for command in supervisor.tick(now(), &observed) {
+                let SupervisorCommand::ChangeMap(change) = command else { continue };
+                let late_ns = self.world.rng(|rng| rng.below(self.commit_delay_ns_max.get()));
+                self.world.sleep_until(self.world.now_ns() + late_ns).await;
+                // The change is rejected if its node has restarted in the meantime.
+                if self.map.borrow().apply(&change).is_ok() {
+                    self.change(&change);
+                }
+            }
+        }
+    }
+
+    /// Updates `peers` with the heartbeats that reach the leader now. `connected_at` holds the time
+    /// at which each pair of nodes could last exchange a heartbeat.
+    fn receive_heartbeats(&self, peers: &mut Peers, connected_at: &mut BTreeMap<(u16, u16), MonoTime>) {
+        let now = MonoTime::from_nanos(self.world.now_ns());
+        let is_cut = |from, to| self.network.is_cut(address(from), address(to));
+        for (index, node) in (1..=self.count()).enumerate() {
+            let reaches = |other: &u16| {
+                let at = connected_at.entry((node, *other)).or_insert(now);
+                if !is_cut(node, *other) && !is_cut(*other, node) {
+                    *at = now;
+                }
+                now.duration_since(*at) < HEARTBEAT_TIMEOUT
+            };
+            let reachable = (1..=self.count()).filter(reaches).map(NodeId).collect();
+            let peer = peers.entry(NodeId(node)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
+            peer.heartbeat.incarnation = self.starts[index].get();
+            peer.heartbeat.is_serving =
+                self.up[index].borrow().is_some() && self.reachability[index].get().sends_heartbeats;
+            if peer.heartbeat.is_serving {
+                self.last_heartbeat_ns[index].set(self.world.now_ns());
+                let of_core =
+                    |router: &Router<SimEnv>| Some(core_stats(router.engine().store(), router.cluster()?));
+                peer.heartbeat.stats = self
+                    .routers(node)
+                    .iter()
+                    .filter_map(of_core)
+                    .fold(NodeStats::default(), NodeStats::merge);
+            }
+            peer.heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
+            peer.heartbeat.reachable = reachable;
+            peer.last_seen = MonoTime::from_nanos(self.last_heartbeat_ns[index].get());
+        }
+    }
+}
