@@ -108,7 +108,7 @@ fn invalid_identity_is_named_in_the_error() {
         ),
         (
             "[[identity]]\nname = \"a\"\naccess_key = \"k\"\nsecret_key = \"s-e-c-r-e-t\"\n[[identity]]\nname = \"b\"\naccess_key = \"k\"\nsecret_key = \"s-e-c-r-e-t\"\n",
-            "b: access_key k belongs to another",
+            "b: access_key k is already used by another",
         ),
         ("identity = 1\n", "[[identity]]"),
     ] {

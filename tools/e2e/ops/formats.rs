@@ -5,7 +5,7 @@
 //! `fixtures/format-N.tar.gz` is the data directory, `format-N.txt` lists the writes that were
 //! acknowledged: kind, key or version id, size in bytes, number of the body, ETag.
 
-use std::{path::Path, process::Command};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command, time::UNIX_EPOCH};
 
 use crate::support::{client::*, server::Server};
 
@@ -107,6 +107,16 @@ fn unpack_f68fdcd2(into: &Path) {
     );
 }
 
+/// Makes an unpacked data directory look like the crashed original. A node refuses to start from a
+/// copy, which it recognizes by the inode and creation time recorded in its lock file.
+fn mark_as_original(data: &Path) {
+    let path = data.join("lock");
+    let lock = fs::metadata(&path).expect("the fixture has a lock file");
+    let created = lock.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let identity = format!("{}-{}", lock.ino(), created.unwrap_or_default().as_nanos());
+    fs::write(&path, identity).expect("the lock file is writable");
+}
+
 /// Checks the objects, the versioned bucket and the user that both f68fdcd2 fixtures contain.
 fn check_f68fdcd2(port: u16, (access_key, secret_key): (&'static str, &'static str)) {
     for (number, bytes) in (0..24).zip([0, 700, 33_000, 300_000].into_iter().cycle()) {
@@ -134,6 +144,9 @@ fn standalone_store_of_f68fdcd2_serves_its_objects_and_users() {
 fn cluster_of_f68fdcd2_keeps_its_objects_users_and_node_states() {
     let nodes = crate::cluster::replication::Nodes::new();
     unpack_f68fdcd2(nodes.folder.path());
+    for node in ["1", "2", "3"] {
+        mark_as_original(&nodes.folder.path().join(node));
+    }
     let [one, two, _three] = nodes.start_three();
     wait_for("all PGs to be served", || (get("/fixture").send_to(two.ports.s3).status == 200).then_some(()));
     check_f68fdcd2(two.ports.s3, ("AKIAAJFW74C7ZXPFD52Q", "56FV34N3S4IIUHCGUJCLAW37QABUEP2CPPM5UZHA"));

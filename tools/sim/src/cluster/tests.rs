@@ -225,7 +225,11 @@ fn slow_backfill_spares_the_last_complete_replica() {
         nodes.slow_down(target, 100_000);
         for _ in 0..24_000 {
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 2_000).await;
-            assert!(copies(&target) && !copies(&other), "node {other} waits for its turn");
+            assert!(
+                copies(&target) && !copies(&other),
+                "only node {target} is backfilled:{}",
+                nodes.describe()
+            );
         }
         nodes.kill(1, true);
         nodes.slow_down(target, 1);
