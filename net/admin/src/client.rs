@@ -2,8 +2,6 @@
 //!
 //! Each request uses its own connection, and every step of it has a timeout.
 
-#![expect(clippy::disallowed_methods, reason = "commands may block and read the wall clock")]
-
 use std::{
     net::SocketAddr,
     time::{Duration, SystemTime},

@@ -111,8 +111,8 @@ pub async fn fetch_bundle(
 /// If the token is rejected or no node responds.
 pub async fn redeem_token(token: &JoinToken, seeds: &[String]) -> Result<(Secret, JoinBundle), RedeemError> {
     let mut requests = JoinSet::new();
-    for seed in seeds.iter().cloned() {
-        let token = token.clone();
+    for seed in seeds {
+        let (token, seed) = (token.clone(), seed.clone());
         requests.spawn(async move {
             let response = timeout(TOKEN_TIMEOUT, present_token(&token, &seed)).await;
             response.unwrap_or(Err(PeerError::Timeout)).map_err(|error| match error {
