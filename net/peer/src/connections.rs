@@ -93,7 +93,8 @@ impl ConnectionTable {
         let is_removed = |id| map.nodes.get(id).is_some_and(|node| node.state == NodeState::Removed);
         let inbound =
             self.inbound_peers.iter().filter(|(id, _)| !is_removed(*id)).map(|(_, address)| address);
-        // A token's seeds do not include this node, so it confirms its own address by dialing it.
+        // A node that joined with a token is not among its own seeds, so it learns whether its
+        // inferred address is correct by dialing that address.
         let own = self.inferred_address.iter().filter(|_| table.own_seed.is_none());
         seeds
             .iter()
@@ -247,7 +248,7 @@ async fn maintain<N: LocalNode>(address: String, endpoint: Rc<Endpoint<N>>) {
             }
             Err(error) => error,
         };
-        // Nothing else would reveal that clients of the two nodes see different objects.
+        // Warn, because this is the only sign that the two nodes serve different sets of objects.
         if matches!(error, PeerError::DifferentCluster(_)) && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(%address, %error, "peer is not part of this cluster; keep clients away from it");
         }
@@ -298,8 +299,8 @@ async fn dial<N: LocalNode>(
     if peer.node == options.identity.node {
         return Err(PeerError::SameNodeId(peer.node));
     }
-    // The peer table could hold only one of the two, and the other may know why this node must not
-    // join.
+    // Reject a second process with the same node id. The peer table has one entry per id, and the
+    // heartbeat that it would lose might show that this node must not join.
     let other = endpoint.connections.other_connection(peer.node, address);
     if let Some((other_address, _)) = other.filter(|(_, process_id)| *process_id != peer.process_id) {
         return Err(PeerError::DuplicateNodeId { node: peer.node, other_address });
@@ -322,7 +323,8 @@ impl OutboundConnection {
         let node = self.peer.node;
         let local = self.stream.get_ref().0.local_addr().ok();
         let own_address = local.and_then(|local| infer_own_address(endpoint.listen, local.ip()));
-        // One update, so that bootstrap never sees a responsive address without its heartbeat.
+        // Store the address and its heartbeat in one update, so that bootstrap never sees one
+        // without the other.
         let record = |heartbeat: Heartbeat, sent_at| {
             endpoint.connections.0.send_modify(|table| {
                 if heartbeat.has_cluster && table.inferred_address.is_none() {

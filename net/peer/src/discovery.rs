@@ -149,8 +149,8 @@ async fn run_dns<N: LocalNode>(name: &str, endpoint: &Endpoint<N>) {
 /// Resolves `name` to candidate addresses. All nodes use the same port and IP version as `listen`.
 async fn resolve(name: &str, listen: SocketAddr) -> io::Result<Vec<String>> {
     let all = lookup_host((name, listen.port())).await?;
-    // Bootstrap would wait forever for addresses of the other IP version. Only `[::]` listens on
-    // both.
+    // Drop addresses of the other IP version, for which bootstrap would wait forever. Only `[::]`
+    // listens on both versions.
     let is_dual_stack = listen.is_ipv6() && listen.ip().is_unspecified();
     let usable = all.filter(|address| is_dual_stack || address.is_ipv4() == listen.is_ipv4());
     let found: Vec<String> = usable.take(DISCOVERED_MAX).map(|address| address.to_string()).collect();

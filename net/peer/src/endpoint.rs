@@ -115,7 +115,8 @@ impl<N: LocalNode> Endpoint<N> {
         if peer.has_conflicting_store(&self.node.cluster_map().nodes) {
             return Err(PeerError::DifferentCluster(peer.node));
         }
-        // This is only a warning, because root credentials are rotated one node at a time.
+        // Different root credentials cause only a warning, because they are rotated one node at a
+        // time.
         if peer.root_credentials_hash.is_some_and(|hash| hash != self.options.bundle.root_credentials_hash) {
             tracing::warn!(node = %peer.node, "peer has different root credentials; configure the same ones on all nodes");
         }

@@ -151,7 +151,8 @@ impl Identity {
 #[must_use]
 pub fn join_client_config(authority_key: &[u8; KEY_BYTES]) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    // The CAs of all clusters differ only in their public key, which ends the SubjectPublicKeyInfo.
+    // Rebuild the CA certificate from a dummy one by replacing its public key. The CA certificates
+    // of all clusters differ only in that key, which ends the SubjectPublicKeyInfo.
     roots.add(authority(&Secret(String::new())).der().clone()).expect("the certificate was just made");
     let key = &mut roots.roots[0].subject_public_key_info;
     *key = Der::from([&key[..key.len() - KEY_BYTES], authority_key].concat());

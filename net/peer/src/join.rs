@@ -144,7 +144,8 @@ pub(crate) async fn serve_token<N: LocalNode>(stream: TcpStream, endpoint: &Endp
     let (options, client) = (&endpoint.options, stream.peer_addr()?.ip());
     let mut stream = TlsAcceptor::from(options.identity.join_server.clone()).accept(stream).await?;
     let request = frames::read(&mut stream, CREDENTIAL_BYTES).await?;
-    // A node that has not joined yet may not have the cluster's final bundle.
+    // Decline until this node has joined a cluster, because its own join bundle may still be
+    // replaced.
     if request.kind != MessageKind::Join || !endpoint.node.heartbeat().has_cluster {
         return Err(io::ErrorKind::PermissionDenied.into());
     }

@@ -26,9 +26,10 @@ use tokio::{
 
 /// Maximum number of evictable connections on one port.
 const CONNECTIONS_MAX: usize = 64;
-/// Maximum number of connections with an [`EvictionExemption`]. An account may use half of what the
-/// other accounts leave, which is at most 1,000: enough for the largest barrier.
-const EXEMPTIONS_MAX: usize = 2_000;
+/// Maximum number of connections with an [`EvictionExemption`], across all accounts. One account
+/// may hold half of the exemptions that other accounts do not use. That is at most 1,000, enough
+/// for the participants of the largest barrier in the lock API.
+const EVICTION_EXEMPTIONS_MAX: usize = 2_000;
 /// A connection fails if its client accepts no bytes for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -68,10 +69,10 @@ fn exempt_counts() -> MutexGuard<'static, BTreeMap<String, usize>> {
 struct ExemptionPermit(String);
 
 impl ExemptionPermit {
-    /// Acquires a permit, unless the account already has as many as are still free.
+    /// Acquires a permit, unless the account already holds at least as many permits as remain free.
     fn new(account: &str) -> Option<Self> {
         let mut exempt_counts = exempt_counts();
-        let free = EXEMPTIONS_MAX - exempt_counts.values().sum::<usize>();
+        let free = EVICTION_EXEMPTIONS_MAX - exempt_counts.values().sum::<usize>();
         (exempt_counts.get(account).copied().unwrap_or(0) < free).then(|| {
             *exempt_counts.entry(account.to_owned()).or_default() += 1;
             Self(account.to_owned())

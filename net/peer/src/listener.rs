@@ -99,8 +99,8 @@ async fn control_handshake<N: LocalNode>(
     let uses_discovery = endpoint.options.discovery.is_some() || peer.uses_discovery;
     peer.listener_address =
         peer.listener_address.filter(|dialed| !uses_discovery || is_direct(*dialed, accepted));
-    // Respond before the check, so that a rejected peer can make the same check and report the
-    // reason.
+    // Send this node's heartbeat before checking the peer's, so that a rejected peer can make the
+    // same check and report the reason.
     let body = to_json(&Heartbeat { listener_address: Some(accepted), ..endpoint.heartbeat() });
     frames::write(&mut stream, &Message { body, ..request }).await?;
     endpoint.check_peer(&peer)?;
@@ -152,7 +152,8 @@ async fn handle_request<N: LocalNode>(
     match kind {
         // Removed nodes still get heartbeats, from which they learn of their removal.
         MessageKind::Heartbeat => {
-            // A node that has just started may not have known its address at the handshake.
+            // Record the peer's address again: a node that has just started may not have known it
+            // at the handshake.
             let peer = serde_json::from_slice::<Heartbeat>(&body).ok();
             if let Some(peer) =
                 peer.filter(|peer| peer.node == node && peer.process_id != endpoint.options.process_id)
@@ -166,8 +167,8 @@ async fn handle_request<N: LocalNode>(
             None
         }
         MessageKind::Join => endpoint.node.heartbeat().has_cluster.then(|| to_json(&endpoint.options.bundle)),
-        // A removed leader is still served, because it may have to finish replicating its own
-        // removal.
+        // Ignore requests of a removed node, unless it is still the Raft leader and may have to
+        // finish replicating its own removal.
         _ if state == Some(NodeState::Removed) && endpoint.node.raft_status().leader != Some(node) => None,
         MessageKind::Raft => endpoint.node.handle_raft_request(body).await,
         MessageKind::ReplicaStatus => {

@@ -63,7 +63,8 @@ pub fn is_weak(secret: &Secret) -> bool {
         () if is_base64 => BASE64_LENGTH,
         () => return true,
     };
-    // Both repetition and counting repeat the differences between neighbouring characters.
+    // Repeated text ("abab") and counting ("0123") both show up as repeated differences between
+    // adjacent characters.
     let steps: Vec<u8> = text.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])).collect();
     let patterns: BTreeSet<&[u8]> = steps.windows(3).collect();
     text.len() < length_min || patterns.len() < length_min * 2 / 3

@@ -107,7 +107,8 @@ impl StartingNode {
             if let Some(peer) = table.peer_with_cluster() {
                 return Err(BootstrapError::ClusterExists(peer));
             }
-            // With discovery, no peer can respond until the first search has run.
+            // With discovery, the wait for peers starts at the first search, because no peer can
+            // respond before it.
             let since =
                 if self.initial_nodes.is_some() { table.discovery_started_at } else { Some(self.started_at) };
             let is_ready =
@@ -138,8 +139,8 @@ impl StartingNode {
         if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && self.has_different_keys(peer)) {
             return Err(BootstrapError::KeyMismatch);
         }
-        // A peer that was down itself may know only an incarnation whose boot id this node has
-        // dropped.
+        // A peer that has been down may remember only an old incarnation of this node, whose boot
+        // id this node no longer keeps. Such an entry cannot be checked.
         let forgotten_up_to = self.node.incarnation.saturating_sub(self.node.boot_ids.len() as u64);
         for recorded in heartbeats().filter_map(|peer| peer.nodes.get(&self.id)) {
             match recorded.check_restart(&self.node) {
@@ -177,7 +178,8 @@ impl StartingNode {
         // Ignore unreachable peers, because they may have restarted under another id.
         let mut voters = table.reachable(now);
         voters.insert(self.id);
-        // Ids select the initial nodes, so that two sides of a partition cannot both bootstrap.
+        // With discovery, only nodes 1 to N are initial voters. A fixed set ensures that two sides
+        // of a partition cannot both bootstrap.
         voters.retain(|id| self.initial_nodes.is_none_or(|last| id.0 <= last));
         let is_complete = voters.len() >= self.initial_nodes.map_or(self.seeds.len(), usize::from);
         (table.peer_with_cluster().is_none() && is_complete && voters.first() == Some(&self.id))

@@ -70,7 +70,10 @@ pub fn majority_clock(
 
 /// Returns the change that sets or clears a node's wrong-clock flag. The flag is cleared only at
 /// half the tolerance, so that a clock near the limit does not move primaries back and forth.
-pub(crate) fn next_change(map: &ClusterMap, skew_ms: &BTreeMap<NodeId, i64>) -> Option<MapChange> {
+pub(crate) fn wrong_clock_flag_change(
+    map: &ClusterMap,
+    skew_ms: &BTreeMap<NodeId, i64>,
+) -> Option<MapChange> {
     map.nodes.iter().find_map(|(id, node)| {
         let limit_ms = if node.has_wrong_clock { TOLERANCE_MS / 2 } else { TOLERANCE_MS };
         let is_wrong = skew_ms.get(id)?.unsigned_abs() > limit_ms;

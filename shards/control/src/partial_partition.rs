@@ -35,8 +35,9 @@ impl PartialPartitionDetector {
         now: MonoTime,
     ) -> Option<NodeId> {
         let broken = broken_connections(map, connectivity);
-        // Only a node with the most broken connections is a candidate. If that node holds the last
-        // replica of a PG, marking a better-connected node down would not help.
+        // Only the nodes with the most broken connections are candidates. If they cannot be marked
+        // down because they hold the last replica of a PG, no node is: marking a better-connected
+        // node down would not end the partition.
         let most = broken.values().max().copied();
         let candidates =
             broken.iter().filter(|(id, count)| Some(**count) == most && !map.is_last_replica(**id));

@@ -27,8 +27,9 @@ pub struct PeerTable {
     pub own_seed: Option<OwnSeed>,
     /// All dialed addresses that turned out to be this node's own.
     pub own_addresses: BTreeSet<String>,
-    /// The address at which peers have connected to this node. It is more reliable than
-    /// [`Self::own_seed`], because a host name may resolve differently on its own machine.
+    /// The address at which peers have connected to this node. It is more reliable than the address
+    /// in [`Self::own_seed`], which comes from resolving a host name locally and may be a loopback
+    /// address.
     pub external_address: Option<SocketAddr>,
     /// The addresses at which a peer has responded.
     pub responsive_addresses: BTreeSet<String>,

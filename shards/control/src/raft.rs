@@ -64,8 +64,9 @@ pub struct StateDigest {
     pub hash: u64,
 }
 
-/// A node's digests at its last checkpoint and at its last applied entry. Under constant load,
-/// nodes rarely have the same last entry, but they do share checkpoints.
+/// A node's metadata digests at its last checkpoint and at its last applied Raft entry. Digests are
+/// comparable only at the same log index. Under constant load, nodes rarely have the same last
+/// entry, but all take checkpoints at the same indexes.
 pub type StateDigests = [Option<StateDigest>; 2];
 
 /// The reason why a request to another node got no response.

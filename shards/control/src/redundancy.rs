@@ -32,12 +32,13 @@ impl RedundancySummary {
         let target = target_replicas(map).max(min_replicas(map).min(storage_nodes.count()));
         let shortfalls =
             map.pgs.iter().map(|mapping| target.saturating_sub(map.count_up(&mapping.last_acting)) as u64);
-        // The shortfalls already include all replicas of nodes that are down.
+        // Count only nodes that are up. The replicas of the others were already counted as missing
+        // from their acting sets.
         let up = stats.iter().filter(|(id, _)| map.count_up(&[**id]) == 1).map(|(_, stats)| stats);
         let corrupt = up.clone().map(|stats| stats.corrupt_replicas);
         let lagging: u64 = up.clone().map(|stats| stats.lagging_replicas).sum();
-        // A backfilling replica usually also appears as a shortfall or as lagging, so do not add
-        // them up.
+        // A replica that is being backfilled is usually also counted as missing from its acting set
+        // or as lagging, so take the maximum instead of the sum.
         let backfilling: u64 = up.map(|stats| stats.pgs_backfilling).sum();
         let incomplete = backfilling.max(shortfalls.clone().sum::<u64>() + lagging);
         let short_pgs = shortfalls.filter(|missing| *missing > 0).count() as u64;

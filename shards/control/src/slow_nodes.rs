@@ -67,7 +67,8 @@ impl LatencyComparison {
 /// Decides when to set and clear the slow flag of a node in the cluster map.
 #[derive(Default)]
 pub(crate) struct SlowNodeDetector {
-    /// The node whose latency contradicts its flag, and since when it has done so.
+    /// The node whose slow flag should change according to its latency, and since when that has
+    /// been the case.
     pending: Option<(NodeId, MonoTime)>,
 }
 

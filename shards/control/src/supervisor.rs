@@ -124,7 +124,7 @@ pub enum SupervisorCommand {
     ChangeLock {
         /// The lock's name.
         name: String,
-        /// The expiry of one of its requests.
+        /// The change, which expires one request that holds or waits for the lock.
         change: LockChange,
     },
     /// Propose to reopen a bucket whose deletion has timed out.
@@ -299,7 +299,7 @@ impl Supervisor {
             Some((id, DownReason::PartialPartition))
         });
         let without_event = |change| (change, None);
-        clock::next_change(map, observed.clock_skew_ms)
+        clock::wrong_clock_flag_change(map, observed.clock_skew_ms)
             .map(without_event)
             .or_else(|| self.liveness_change(observed, impaired, now))
             .or_else(|| self.mapping_change(map, &full, now).map(without_event))
@@ -352,7 +352,8 @@ impl Supervisor {
     /// Determines a node's liveness from heartbeats alone.
     fn liveness(&self, observed: &Observations<'_>, id: NodeId, node: &Node, now: MonoTime) -> Liveness {
         let is_serving = if id == self.config.node {
-            // Peers could not forward requests to this node's primaries, so these must fail over.
+            // Mark the leader itself down if no peer can connect to it. Peers cannot forward
+            // requests to its primaries then, so these must fail over.
             if now.duration_since(self.reached_at) >= HEARTBEAT_TIMEOUT && !observed.map.is_last_replica(id) {
                 return Liveness::Down(DownReason::NoInboundConnections);
             }

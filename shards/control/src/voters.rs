@@ -30,7 +30,8 @@ pub(crate) fn next_membership_change(
     now: MonoTime,
 ) -> Option<MembershipChange> {
     if !map.has_mappings() {
-        // PGs must first be mapped to the bootstrapping nodes, which may hold existing objects.
+        // Change no membership before the initial PG mappings exist. They must name the
+        // bootstrapping nodes, which may hold existing objects.
         return None;
     }
     if raft.is_joint {
@@ -89,8 +90,8 @@ fn may_join(map: &ClusterMap, id: NodeId, peer: &Heartbeat) -> bool {
     if let Some(node) = map.nodes.get(&id) {
         return node.state != NodeState::Removed;
     }
-    // A peer that has this cluster's map was added by an earlier leader whose change was never
-    // committed.
+    // A peer that already has this cluster's map may join too: an earlier leader added it, but that
+    // membership change was never committed.
     let is_known_to_peer =
         |(id, node): (&NodeId, &Node)| peer.nodes.get(id).is_some_and(|known| known.store == node.store);
     !peer.has_cluster || map.nodes.iter().any(is_known_to_peer)

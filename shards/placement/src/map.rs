@@ -88,7 +88,7 @@ pub struct Node {
 
 impl Node {
     /// Whether the node is a preferred primary, provided that it is up.
-    pub(crate) fn may_lead(&self) -> bool {
+    pub(crate) fn is_preferred_primary(&self) -> bool {
         self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock
     }
 
@@ -134,8 +134,8 @@ pub struct PgMapping {
     /// The replica that becomes primary as soon as it has caught up.
     #[serde(default, rename = "heir")]
     pub transfer_target: Option<NodeId>,
-    /// Whether the primary reports that a quorum has responded, and that it still cannot finish
-    /// peering. Cleared by the primary, and with each new epoch.
+    /// Whether the primary has reported that it cannot finish peering although a quorum of replicas
+    /// has responded. Cleared by the primary, and with each new epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blocked: bool,
 }
@@ -162,8 +162,8 @@ pub struct ClusterMap {
     pub admin_signatures: Vec<String>,
 }
 
-/// Number of admin signatures that the map keeps. It exceeds the number of commands that an
-/// operator issues while one signature is valid.
+/// Number of admin request signatures that the map keeps for replay protection. It exceeds the
+/// number of commands that an operator issues before a signature expires.
 const ADMIN_SIGNATURES_MAX: usize = 1_000;
 
 /// A change of the cluster map, replicated as a Raft command.
@@ -265,7 +265,9 @@ pub enum MapError {
     #[error("without this witness the cluster would tolerate no node failure; add another node first")]
     WitnessNeeded,
     /// An admin command with the same signature was already applied.
-    #[error("a command with this signature was already applied; sign each request separately")]
+    #[error(
+        "rejected a replayed admin request: its signature was already used; sign each request separately"
+    )]
     Replayed,
 }
 
@@ -301,7 +303,7 @@ impl ClusterMap {
         self.nodes.get(&id).is_some_and(|node| node.is_up || node.is_stopping)
     }
 
-    /// Whether the node is the only replica of some PG that could still be up.
+    /// Whether some PG has this node in its acting set and no other replica that is up.
     #[must_use]
     pub fn is_last_replica(&self, id: NodeId) -> bool {
         let is_other_up =
@@ -419,8 +421,9 @@ impl ClusterMap {
         }
         let known = &mut self.pgs[pg];
         if known.epoch.checked_add(1) == Some(mapping.epoch) {
-            // The proposer may have missed that the previous epoch was activated. Its `last_acting`
-            // would then lack the records committed since, so the map's own value wins.
+            // Take `last_acting` from the map, not from the proposal. The proposer may have missed
+            // that the previous epoch was activated, and would then name replicas that lack the
+            // records committed in that epoch.
             let last_acting =
                 if known.last_acting.is_empty() { &mapping.last_acting } else { &known.last_acting };
             *known = Arc::new(PgMapping { last_acting: last_acting.clone(), ..mapping.clone() });

@@ -127,7 +127,7 @@ pub fn misplaced_pgs(map: &ClusterMap) -> usize {
 fn choose_primary(map: &ClusterMap, acting: &[NodeId], target_set: &[NodeId]) -> Option<NodeId> {
     let live =
         || target_set.iter().filter(|id| acting.contains(id)).chain(acting).filter(|id| is_up(map, id));
-    live().find(|id| map.nodes[*id].may_lead()).or_else(|| live().next()).copied()
+    live().find(|id| map.nodes[*id].is_preferred_primary()).or_else(|| live().next()).copied()
 }
 
 /// Returns the mapping of the next epoch, with the same acting set and the given primary.
@@ -247,7 +247,8 @@ fn choose_learners(
         && target_set.iter().all(|id| mapping.acting.contains(id) && is_up(map, id));
     let is_candidate =
         |id: &NodeId| if shrinks { *id != mapping.primary } else { !mapping.acting.contains(id) };
-    // A full learner is kept only if it is the sole learner, because it would delay the others.
+    // A learner that is out of space is kept only if all learners are, because it would delay the
+    // others.
     let waits = mapping.learners.iter().all(|id| full.contains(id));
     let has_space = |id: &NodeId| {
         !full.contains(id) || mapping.acting.contains(id) || waits && mapping.learners.contains(id)
@@ -256,7 +257,7 @@ fn choose_learners(
         target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
     let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_space).collect();
     if learners.is_empty() && mapping.acting.len() == 1 {
-        // With a single replica left, even a full node is worth trying.
+        // If only one replica is left, try to backfill even to a node that is out of space.
         learners = candidates;
     }
     learners
@@ -281,20 +282,20 @@ fn transfer_target(
     let is_going = |id: &NodeId| matches!(map.nodes[id].state, NodeState::Leaving | NodeState::Out);
     let is_healthy = mapping.acting.iter().all(|id| is_up(map, id) || is_going(id));
     // A PG whose acting set is about to change gets its new primary in the same epoch.
-    let is_in_place =
-        target_set.iter().all(|id| mapping.acting.contains(id)) || !map.nodes[&mapping.primary].may_lead();
+    let is_in_place = target_set.iter().all(|id| mapping.acting.contains(id))
+        || !map.nodes[&mapping.primary].is_preferred_primary();
     (primary != mapping.primary && is_healthy && is_in_place).then_some(primary)
 }
 
 /// A primary's report about its epoch, which the cluster map has to reflect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PgReport {
-    /// A quorum of the acting set has the epoch record.
+    /// The epoch is active: a quorum of the acting set has flushed its first log record.
     Activated,
     /// These learners, or the transfer target, have caught up with the log.
     CaughtUp(Vec<NodeId>),
-    /// The primary will not serve this epoch. Either it hit an error, or it is incomplete and the
-    /// given replica is complete.
+    /// The primary will not serve this epoch. Either it hit an error, or its own copy of the PG is
+    /// incomplete and the given replica has a complete one.
     SteppedDown(Option<NodeId>),
     /// Whether peering is blocked although a quorum has responded.
     Blocked(bool),
@@ -318,7 +319,8 @@ pub fn apply_report(
             next_epoch(map, mapping, best)
         }
         PgReport::SteppedDown(Some(best)) if mapping.last_acting.contains(&best) && is_up(map, &best) => {
-            // The complete replica replaces the primary in the acting set, and later backfills it.
+            // The complete replica takes the place of the incomplete primary in the acting set, and
+            // later backfills that node.
             let place = |id: &NodeId| if *id == mapping.primary { best } else { *id };
             PgMapping { acting: mapping.acting.iter().map(place).collect(), ..next_epoch(map, mapping, best) }
         }
@@ -351,16 +353,18 @@ fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, nodes: &[NodeId]) ->
         |id: &NodeId| mapping.acting.contains(id) || mapping.learners.contains(id) && nodes.contains(id);
     let target_set = target_set(map, pg.0, &mapping.acting);
     let mut acting: Vec<NodeId> = target_set.iter().copied().filter(has_log).collect();
-    // An old replica, preferably a live one, stays in place of each learner that has not caught up.
+    // For each learner that has not caught up, one replica of the old acting set stays, preferably
+    // one that is up.
     let mut old: Vec<NodeId> = mapping.acting.iter().copied().filter(|id| !acting.contains(id)).collect();
     old.sort_by_key(|id| !is_up(map, id));
     acting.extend(old.into_iter().take(target_set.len() - acting.len()));
     if acting.len() >= mapping.acting.len() && acting.iter().all(|id| mapping.acting.contains(id)) {
         return None;
     }
-    // Only these nodes are known to be complete.
-    let is_able = |id: &NodeId| *id == mapping.primary || nodes.contains(id);
-    let able: Vec<NodeId> = acting.iter().copied().filter(is_able).collect();
+    // Only the current primary and the nodes that have caught up are known to be complete, so the
+    // next primary must be one of them.
+    let is_complete = |id: &NodeId| *id == mapping.primary || nodes.contains(id);
+    let able: Vec<NodeId> = acting.iter().copied().filter(is_complete).collect();
     let primary = choose_primary(map, &able, &able)?;
     Some(PgMapping { acting, learners: Vec::new(), ..next_epoch(map, mapping, primary) })
 }

@@ -18,13 +18,13 @@ use tokio::time::sleep;
 
 use crate::admin::cluster::ClusterHandle;
 
-/// Time between two checks of the clock and the digests.
+/// Time between two checks of the wall clock and the metadata digests.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The name under which the last corrupt store is kept in the metadata directory.
 const CORRUPT_FILE: &str = "data.mdb.corrupt";
 
-/// Keeps the cluster time up to date and compares digests with the peers. Returns a description of
-/// the problem once this node's metadata is found to be corrupt.
+/// Keeps the cluster time up to date and compares metadata digests with the peers. Returns a
+/// description of the problem once this node's metadata is found to be corrupt.
 pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
     let (mut had_wrong_clock, mut reported) = (false, BTreeSet::new());
     loop {
@@ -77,8 +77,8 @@ pub(super) fn restart_to_recover(directory: &Path, reason: &str) -> io::Error {
     if let Err(error) = set_aside(directory, reason) {
         return error;
     }
-    // Executing the real path preserves the process name. It is gone if the binary was replaced on
-    // disk.
+    // Prefer the binary's real path, which preserves the process name. That path no longer exists
+    // if the binary was replaced on disk.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = std::env::args_os();
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));

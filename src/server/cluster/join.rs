@@ -117,8 +117,9 @@ impl DerivedKeyIds {
         Ok(read_credentials(directory.path())?.is_some_and(|stored| stored.access_key == self.access_key))
     }
 
-    /// Removes the derived files from a node that has never served. This is needed after a mistyped
-    /// secret was corrected, because the cluster would reject the keys derived from the wrong one.
+    /// Removes the credential and key files that were derived from the cluster secret, on a node
+    /// that has never served. This is needed after a mistyped secret was corrected, because the
+    /// cluster would reject the keys derived from the wrong one.
     pub(super) fn remove_files(&self, directory: &DataDir) -> Result<(), DataDirError> {
         if self.has_credentials_in(directory)? {
             directory.remove(OWNERS_FILE)?;

@@ -164,8 +164,8 @@ impl ClusterNode {
             return;
         }
         self.local.is_stopping.store(true, Ordering::Relaxed);
-        // The leader must first see in a heartbeat that this node stopped serving, or it would mark
-        // it up again.
+        // Wait until the leader has seen in a heartbeat that this node stopped serving. Otherwise
+        // it would mark the node up again after the shutdown announcement.
         sleep(HEARTBEAT_INTERVAL * 2).await;
         let shutdown = MapChange::Shutdown { node, incarnation: self.shard_handle.incarnation };
         let _ = raft.propose(Command::Cluster(shutdown)).await;
@@ -234,7 +234,8 @@ impl PeerThread {
             tokio::select! {
                 _ = stopped => {}
                 reason = supervisor::run(&local, supervisor) => {
-                    // Without Raft, this node's metadata would never be updated again.
+                    // Exit when Raft has stopped, because this node's metadata would never be
+                    // updated again.
                     tracing::error!("{reason}");
                     std::process::exit(1)
                 }

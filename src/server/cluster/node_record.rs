@@ -34,7 +34,8 @@ pub struct NodeRecord {
     /// voter.
     #[serde(default, rename = "founds")]
     pub bootstraps_alone: bool,
-    /// The boot ids from the last incarnation known to have registered up to the current one.
+    /// One random id per process start, oldest first. The list begins with the last start that is
+    /// known to be recorded in the cluster map, and ends with the current one.
     #[serde(default, rename = "lives")]
     pub boot_ids: Vec<u64>,
     /// Identifies the keys derived from the cluster secret with which the node was last started.
@@ -43,7 +44,8 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// Returns the last incarnation that is known to have registered, or 0 if possibly none has.
+    /// Returns the last incarnation that is known to be recorded in the cluster map, or 0 if there
+    /// may be none.
     #[must_use]
     pub fn last_joined(&self) -> u64 {
         // `record_joined` keeps only that incarnation's boot id, and each later start adds one.
@@ -92,7 +94,8 @@ pub fn start_incarnation(
         Some(stored) => NodeRecord { incarnation: stored.incarnation + 1, ..stored },
         None => NodeRecord::first(directory, config)?,
     };
-    // Only a node that has served before can find its peers in the cluster map.
+    // A new node needs seeds or discovery to find its peers. A node that has served before can use
+    // the addresses in its cluster map instead.
     let has_addresses = !config.seeds.is_empty() || config.search.is_some();
     if !has_addresses && (record.bootstraps_alone || directory.store()?.is_none()) {
         return Err(JoinError::NoPeerAddresses.into());
@@ -107,7 +110,8 @@ pub fn start_incarnation(
             );
         }
     }
-    // Keep the first boot id, because it is the last one that the cluster certainly knows.
+    // When the list is full, keep its first boot id: that is the last one known to be recorded in
+    // the cluster map.
     if record.boot_ids.len() >= BOOT_IDS_MAX {
         record.boot_ids.remove(1);
     }

@@ -46,7 +46,7 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
     let (cluster, mut poller) = (&local.cluster, Poller { logged_at: Instant::now() });
     become_raft_member(starting, local, &mut poller).await?;
     while cluster.raft_status().is_recovering {
-        poller.wait(|| tracing::warn!("waiting to recover the metadata: a majority of the other nodes must elect a leader; if this is the only node, see docs/how-to/recover-from-failures.md")).await;
+        poller.wait(|| tracing::warn!("waiting to recover the metadata: the other nodes must elect a Raft leader, which needs a majority of all voters without this one; if this is the only node, see docs/how-to/recover-from-failures.md")).await;
     }
     register(starting, cluster, &mut poller).await?;
     while !clock::update(starting.id, &cluster.connections.table().peers, &cluster.raft_status().voters) {
@@ -83,8 +83,9 @@ async fn become_raft_member(
     poller: &mut Poller,
 ) -> Result<(), BootstrapError> {
     let cluster = &local.cluster;
-    // A voter restored from an old copy could undo committed entries. Wait briefly for a heartbeat
-    // that would reveal this.
+    // If this voter's data directory was restored from an old copy, its vote could undo committed
+    // entries. Wait briefly for a peer's heartbeat, which would show that the directory is
+    // outdated.
     while cluster.raft_status().voters.len() > 1
         && cluster.connections.with_table(|table| table.peers.is_empty())
         && mono_now().duration_since(starting.started_at) < PEER_WAIT
@@ -121,8 +122,8 @@ async fn register(
     loop {
         let table = cluster.connections.table();
         starting.check_identity(&table)?;
-        // A node that bootstraps alone has no peer to report its address. The supervisor corrects
-        // it later.
+        // A node that bootstraps alone has no peer to tell it its address, so it uses its seed
+        // address. The supervisor corrects the address later if needed.
         let own_seed = table.own_seed.filter(|_| starting.bootstraps_alone).map(|own| own.resolved);
         if let Some(address) = table.external_address.or(own_seed) {
             // In an existing cluster, the supervisor marks the node up once its cores serve.

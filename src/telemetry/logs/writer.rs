@@ -176,7 +176,7 @@ impl Thread {
             let why =
                 written.err().map_or("the destination is too slow".to_owned(), |error| error.to_string());
             let lines = dropped - std::mem::replace(&mut self.dropped_reported, dropped);
-            tracing::warn!("the {} lacks {lines} lines: {why}", self.name);
+            tracing::warn!("dropped {lines} lines of the {}: {why}", self.name);
             self.warned_at = Some(Instant::now());
         }
     }

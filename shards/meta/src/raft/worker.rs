@@ -226,7 +226,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         // A sole voter has no quorum to recover from. Its memory is the only good copy.
         if self.status.borrow().voters.iter().eq([&self.proposer.0]) {
             self.machine.rewrite()?;
-            tracing::warn!(%error, "rewrote the metadata from memory; check the drive");
+            tracing::warn!(%error, "rewrote the corrupt metadata store from the copy in memory; check the drive");
             return Ok(());
         }
         self.status.send_modify(|status| status.failure = Some(RaftFailure::Corrupt(error.to_string())));
