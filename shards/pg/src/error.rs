@@ -34,18 +34,19 @@ pub(crate) enum PgError {
     NotPrimary,
     #[error("the peer's core does not own the placement group")]
     WrongShard,
-    #[error("the peer is in another epoch")]
+    #[error("the peer is in a different epoch of the placement group")]
     EpochMismatch,
-    #[error("the peer's replica is incomplete")]
+    #[error("the peer's replica lacks rows and needs a backfill")]
     Incomplete,
-    #[error("the peer cannot handle the request yet")]
+    #[error("the peer is busy or not ready; the request can be retried")]
     Busy,
-    #[error("the peer no longer has the requested records")]
+    #[error("the peer has trimmed the requested records from its log")]
     LogTrimmed,
-    #[error("the peer does not have the body or range")]
+    #[error("the peer does not have the requested object body or byte range")]
     UnknownBody,
-    /// The only rejection after which the request may have taken effect.
-    #[error("the peer could not determine the outcome")]
+    /// The peer cannot tell whether the request took effect, so it is not safe to assume that it
+    /// failed.
+    #[error("the peer could not determine whether the request took effect")]
     OutcomeUnknown,
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -72,11 +73,11 @@ pub(crate) enum ReplicationError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Rpc(RpcError),
-    #[error("a newer epoch has begun")]
+    #[error("the placement group entered a new epoch during the operation")]
     EpochChanged,
-    #[error("the source's log is behind the local one")]
+    #[error("the node to backfill from has not yet applied all records of the local log")]
     SourceBehind,
-    #[error("the source's rows may include uncommitted changes")]
+    #[error("the rows fetched from the peer may include uncommitted changes")]
     UncommittedRows,
     #[error("a replicated record is malformed")]
     MalformedRecord,
@@ -91,7 +92,8 @@ impl ReplicationError {
         matches!(self, Self::Store(StoreError::Corrupt { .. }))
     }
 
-    /// Whether the WAL failed, so that a restart may still find the record that was being written.
+    /// Whether writing to the WAL failed. The outcome of the write is then unknown: its record may
+    /// be on disk and reappear after a restart.
     pub(crate) fn is_wal_failure(&self) -> bool {
         matches!(self, Self::Store(StoreError::Failed))
     }

@@ -23,6 +23,7 @@ pub(crate) const RETRY_LOG_INTERVAL: Duration = secs(30);
 
 // Peer connections.
 
+/// Timeout for opening a connection to another node.
 pub(crate) const CONNECT: Duration = secs(1);
 /// A client reconnects instead of reusing a connection that has been idle for this long.
 pub(crate) const CLIENT_IDLE: Duration = secs(30);
@@ -43,18 +44,19 @@ pub(crate) const LEASE: Duration = secs(2);
 /// How long a replica waits after granting a lease before it replies to a `Fence`. It is twice
 /// [`LEASE`], so clock rates may differ by a factor of two (as in PacificA).
 pub(crate) const LEASE_WAIT: Duration = secs(4);
+/// Interval at which a primary renews its leases.
 pub(crate) const LEASE_RENEWAL: Duration = ms(500);
 /// Renewal interval while a serving PG lacks a quorum of leases.
 pub(crate) const URGENT_LEASE_RENEWAL: Duration = ms(20);
 
 // Client calls.
 
-/// How long a call waits for its PG to have a serving primary. A failover takes less.
+/// How long a call waits for its PG to have a serving primary. It is longer than a normal failover.
 pub(crate) const PRIMARY_WAIT: Duration = secs(10);
 /// Delay before a call is retried if nothing has changed in the meantime.
 pub(crate) const CALL_RETRY: Duration = ms(50);
-/// Shortest delay before a call is retried. Without it, changes in other PGs would cause a busy
-/// loop.
+/// Shortest delay before a call is retried. A change in any PG of the core wakes the call, so
+/// without this delay it could retry in a busy loop.
 pub(crate) const CALL_RETRY_MIN: Duration = ms(5);
 /// How long a client's read waits for one replica before it tries another.
 pub(crate) const REPLICA_READ: Duration = secs(3);
@@ -72,31 +74,37 @@ pub(crate) const APPEND_BATCHING: Duration = ms(10);
 pub(crate) const SEND_RETRY: Duration = ms(200);
 /// Delay before a replica accepts records again after it failed to apply one.
 pub(crate) const APPLY_RETRY: Duration = secs(1);
-/// Delay before a failed log fetch, backfill or tail confirmation is retried.
+/// Delay before a failed log fetch or backfill is retried, and between checks of the catch-up after
+/// a discarded WAL tail.
 pub(crate) const RECOVERY_RETRY: Duration = ms(100);
 /// Bounds of the delay before a backfill that ran out of space is retried.
 pub(crate) const FULL_BACKFILL_RETRY_MIN: Duration = secs(2);
 pub(crate) const FULL_BACKFILL_RETRY_MAX: Duration = secs(30);
 /// A backfill source stops adding rows to a response after this long, well before [`DATA_RPC`].
 pub(crate) const ROW_BATCH: Duration = secs(1);
-/// How long an activating primary collects backfill requests before it admits the first one.
+/// How long a new primary that is not active yet collects backfill requests, in order to admit the
+/// most stale replica first.
 pub(crate) const RESERVATION_WINDOW: Duration = secs(1);
-/// A replica loses its backfill reservation after this long without a request.
+/// The replica that a new primary has admitted for backfill loses its turn after this long without
+/// a request.
 pub(crate) const RESERVATION_IDLE: Duration = secs(30);
-/// How long a stray replica is kept, and the delay after a failed removal. A newer map, which the
-/// primary may have seen already, could place the PG here again.
+/// How long the rows of a PG that has moved away are kept, in case a newer cluster map places it
+/// here again. Also the delay after a failed attempt to delete them.
 pub(crate) const STRAY_GRACE: Duration = secs(10);
 
 // Large bodies.
 
-/// Lifetime of what a node holds for a peer that may crash: a remote pin, an unfinished upload, or
-/// a staged body that no row references yet.
+/// How long a node keeps a resource for a peer that may have crashed: a body pin, an unfinished
+/// upload, or a received body that no row references yet.
 pub(crate) const PEER_HOLD: Duration = secs(300);
-/// A relayed body counts as abandoned this long after its last chunk, and is then pulled instead.
+/// A replica stops waiting for a body that the primary streams to it this long after the last
+/// chunk, and copies the body from the primary instead.
 pub(crate) const RELAY_IDLE: Duration = secs(5);
-/// Longest time that an upload waits for the fastest replica before it stops relaying.
+/// Longest time that an upload waits for even the fastest replica to accept a chunk. After that,
+/// the primary stops streaming the body to replicas.
 pub(crate) const RELAY_STALL: Duration = secs(2);
-/// A graceful shutdown waits this long after a peer's last use of a body, because more may follow.
+/// A graceful shutdown waits this long after a peer last read or uploaded a body, because more
+/// requests may follow.
 pub(crate) const SHUTDOWN_READ_GRACE: Duration = secs(1);
 /// A graceful shutdown does not wait for a forwarded upload that has been idle for this long.
 pub(crate) const SHUTDOWN_UPLOAD_IDLE: Duration = secs(30);

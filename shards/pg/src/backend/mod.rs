@@ -1,9 +1,9 @@
-//! Redundancy of large bodies.
+//! Stores large object bodies redundantly across nodes.
 //!
-//! Rows and small bodies travel inside records. A large body is stored in extents, and its record
-//! only references it, so the body needs its own way to the other nodes. [`BodyBackend`] is all
-//! that replication and recovery know about that. [`replicated`] implements it with a full copy on
-//! every replica.
+//! Rows and small bodies are replicated inside log records. A large body is stored in extents and
+//! its record only references it, so the body must be sent to the other nodes separately.
+//! Replication and recovery do that through the [`BodyBackend`] trait. [`replicated`] implements
+//! the trait with a full copy on every replica.
 
 pub(crate) mod replicated;
 
@@ -23,7 +23,8 @@ pub(crate) type Backend<E> = replicated::ReplicatedBackend<E>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BodyLocation {
     Local,
-    /// The node that has the body. This may be the local node, if a peer described the body.
+    /// The body is on the node with this id. That can be the local node, because a peer refers to a
+    /// body on this node by the node's id.
     Remote(NodeId),
 }
 
@@ -41,19 +42,21 @@ impl BodyLocation {
         body.node = if let Self::Remote(node) = self { node.0 } else { 0 };
     }
 
-    /// Returns `body` with this location.
+    /// Returns `body` with its `node` field set to this location.
     pub(crate) fn applied_to(self, mut body: ExtentBody) -> ExtentBody {
         self.assign_to(&mut body);
         body
     }
 }
 
-/// A row of another node, whose body this node needs.
+/// Identifies a row on the node that this replica copies from (the source), in order to fetch the
+/// row's body.
 #[derive(Clone, Copy)]
 pub(crate) struct SourceRow<'a> {
     pub(crate) node: NodeId,
     pub(crate) pg: PgId,
-    /// The record that wrote the row, or the point in the log that a backfill reproduces.
+    /// The record that wrote the row. In a backfill: the last record that the source had applied
+    /// when the backfill began.
     pub(crate) seq: PgSeq,
     pub(crate) key: &'a [u8],
 }
@@ -63,39 +66,53 @@ pub(crate) struct SourceRow<'a> {
 /// A method that returns a body has allocated its extents. The caller must release them unless a
 /// row comes to reference them. After an error there is nothing to release.
 pub(crate) trait BodyBackend {
-    /// On the primary: distributes a local body before the record that references it is created.
-    /// Returns once a write quorum has it. Replicas that did not respond obtain it in `receive`.
+    /// On the primary: copies a local body to the replicas, before the record that references it is
+    /// created. Returns once a write quorum has the body or all requests have ended. Replicas that
+    /// missed the body fetch it in `obtain_for_record`.
     ///
     /// # Errors
-    /// If there is no quorum because replicas are full or fail, or the body is unreadable.
+    /// If no quorum has the body because replicas are full or have drive errors, or because the
+    /// body is unreadable.
     async fn write(&self, pg: PgId, body: &ExtentBody) -> Result<(), StoreError>;
 
-    /// On the primary: frees what `write` distributed, because no record will reference it.
-    fn abort(&self, pg: PgId, id: DataId);
+    /// On the primary: asks the replicas to free the copies of body `id` that `write` sent them,
+    /// because no record will reference the body.
+    fn free_replica_copies(&self, pg: PgId, id: DataId);
 
-    /// On a new primary: copies the body of a pending call from the previous primary `from`.
-    async fn import(&self, from: NodeId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError>;
+    /// On a new primary: copies a body that a client uploaded to the previous primary `from`, so
+    /// that the client's write can be retried here.
+    async fn copy_from_previous_primary(
+        &self,
+        from: NodeId,
+        body: &ExtentBody,
+    ) -> Result<ExtentBody, ReplicationError>;
 
-    /// On a replica: obtains the body that a replicated record references. Returns `None` if the
-    /// row has been replaced on the source, so that a later record supersedes it.
-    async fn receive(
+    /// On a replica: obtains a local copy of the body that a replicated record references. Returns
+    /// `None` if a later record has already overwritten or deleted the row on the sending node.
+    async fn obtain_for_record(
         &self,
         row: SourceRow<'_>,
         body: &ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError>;
 
-    /// Obtains the body of a row during a backfill. Returns `None` as `receive` does.
-    async fn recover(
+    /// Copies the body of a row from the backfill's source node. Returns `None` if the row has been
+    /// overwritten or deleted there in the meantime.
+    async fn obtain_for_backfill(
         &self,
         row: SourceRow<'_>,
         body: ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError>;
 
-    /// Obtains a body that the source cannot read from any other place.
+    /// Obtains a body from this node or a third replica, because the copy on `row.node` is
+    /// unreadable.
     ///
-    /// If no node can read it, the result is a placeholder that fails its checksums. The object
-    /// then stays corrupt, but does not prevent the replica from becoming complete.
-    async fn rescue(&self, row: SourceRow<'_>, lost: ExtentBody) -> Result<NewBody, ReplicationError>;
+    /// If no node can read the body, the result is a placeholder that fails its checksums. Reads of
+    /// the object then fail, but replication or backfill can continue.
+    async fn obtain_from_other_replica(
+        &self,
+        row: SourceRow<'_>,
+        lost: ExtentBody,
+    ) -> Result<NewBody, ReplicationError>;
 
     /// Reads between 1 and `bytes` bytes at `offset` of a body on `node`, verified by that node.
     async fn read(

@@ -21,7 +21,8 @@ use crate::{
 
 struct SelectedCopy<E: Env> {
     body: Arc<ExtentBody>,
-    /// Set for a local copy that is not the primary's.
+    /// Keeps the extents allocated when this node is a non-primary replica and reads its own copy.
+    /// `None` for other copies.
     _pin: Option<PinGuard<E>>,
 }
 
@@ -60,7 +61,8 @@ impl<E: Env> ReplicaSelector<E> {
             let body = self.selected(router).await;
             let error = match self.read_copy(&body, offset, bytes).await {
                 Ok(bytes) => {
-                    // A copy that failed earlier may work again by the time that this one fails.
+                    // Forget earlier failures. They may be transient, so those copies are worth
+                    // retrying if this one fails later.
                     self.failed.borrow_mut().clear();
                     return Ok(bytes);
                 }
@@ -75,7 +77,7 @@ impl<E: Env> ReplicaSelector<E> {
                 node = self.node_of(&body),
                 replica = self.node_of(&next.body),
                 %error,
-                "cannot read a body; using another replica"
+                "failed to read an object's body; using another replica"
             );
             self.selected.replace(Some(next));
         }
@@ -106,8 +108,8 @@ impl<E: Env> ReplicaSelector<E> {
                 Ok(read_extents(volumes, body, offset, bytes).await?)
             }
             BodyLocation::Local => {
-                // The primary's copy is a ready alternative, so a hanging drive need not stall the
-                // client.
+                // Read with a timeout: if the local drive hangs, the client can be served from the
+                // primary's copy.
                 let (volumes, body) = (volumes.clone(), body.clone());
                 let read = async move { read_extents(&volumes, &body, offset, bytes).await };
                 Ok(self.plane.reads.with_timeout(read).await.ok_or(RpcError::NoResponse)??)
@@ -160,7 +162,8 @@ impl<E: Env> ReplicaSelector<E> {
         let finding = async move {
             let body = router.call_core(router.owner(pg), find).await.ok()??;
             let pin = PinGuard::new(&router, pg, BodyLocation::Local, Pin::Data(body.id));
-            // The reader has reserved memory for the block size of the primary's copy.
+            // Skip a local copy with larger checksum blocks, because the reader has reserved memory
+            // only for the block size of the primary's copy.
             (body.block_log2 <= block_log2).then_some(SelectedCopy { body, _pin: Some(pin) })
         };
         self.plane.reads.with_timeout(finding).await?

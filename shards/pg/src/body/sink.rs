@@ -29,11 +29,11 @@ use crate::{
 const ALLOCATION_BYTES_MIN: u64 = MIB;
 /// Largest allocation for a body of known length, in bytes.
 const ALLOCATION_BYTES_MAX: u64 = 64 * MIB;
-/// Largest allocation for a body of unknown length, in bytes. Most of the last one is released
-/// again.
+/// Largest allocation for a body of unknown length, in bytes. It is small because the last
+/// allocation may remain mostly unused.
 const OPEN_ENDED_ALLOCATION_BYTES_MAX: u64 = 4 * MIB;
-/// Each allocation is this multiple of all earlier ones together, so that a slow client cannot
-/// reserve much more space than it has filled.
+/// A body's next allocation is this multiple of the space allocated to it so far. A slow client
+/// therefore cannot reserve much more space than it has filled.
 const ALLOCATION_GROWTH: u64 = 3;
 
 /// A large body that is being written.
@@ -43,10 +43,10 @@ const ALLOCATION_GROWTH: u64 = 3;
 pub struct BodySink<E: Env> {
     router: Router<E>,
     header: BodyHeader,
-    target: Target<E>,
+    target: SinkTarget<E>,
 }
 
-enum Target<E: Env> {
+enum SinkTarget<E: Env> {
     /// This node is standalone, or the PG's primary.
     Local {
         writer: Box<BodyWriter<E>>,
@@ -65,7 +65,7 @@ struct RemoteUpload<E: Env> {
 
 impl<E: Env> RemoteUpload<E> {
     async fn call<R: Rpc>(&self, pg: PgId, request: R) -> Result<R::Response, ReplicationError> {
-        if !self.shard.should_contact(self.primary, pg) {
+        if !self.shard.should_contact_primary(self.primary, pg) {
             return Err(RpcError::NotSent.into());
         }
         Ok(self.shard.call(self.primary, pg, request).await?)
@@ -86,7 +86,7 @@ impl<E: Env> BodySink<E> {
                 has_begun: false,
             })
         });
-        let target = remote.map(Target::Remote).unwrap_or_else(|| Target::Local {
+        let target = remote.map(SinkTarget::Remote).unwrap_or_else(|| SinkTarget::Local {
             writer: Box::new(BodyWriter::new(router.engine().volumes().clone(), header.id, length)),
             relay: plane.and_then(|plane| plane.staging.start_relay(header)),
             allocated_bytes: 0,
@@ -103,13 +103,13 @@ impl<E: Env> BodySink<E> {
         self.begin_remote_upload().await?;
         let BodyHeader { pg, id, length } = self.header;
         match &mut self.target {
-            Target::Remote(upload) => {
+            SinkTarget::Remote(upload) => {
                 for chunk in buffer.chunks(CHUNK_BYTES as usize) {
                     upload.call(pg, WriteChunk { id, bytes: Bytes::copy_from_slice(chunk) }).await?;
                 }
                 Ok(())
             }
-            Target::Local { writer, relay, allocated_bytes } => {
+            SinkTarget::Local { writer, relay, allocated_bytes } => {
                 if let Some(relay) = relay {
                     relay.push(&buffer).await;
                 }
@@ -127,15 +127,17 @@ impl<E: Env> BodySink<E> {
         }
     }
 
-    /// Opens the stream to a remote primary if that is still to do, retrying during a failover.
+    /// Opens the upload stream if the primary is another node and the stream is not open yet.
+    /// Retries during a failover.
     async fn begin_remote_upload(&mut self) -> Result<(), ReplicationError> {
         let deadline = self.router.env().now() + timeouts::PRIMARY_WAIT;
-        while let Target::Remote(upload @ RemoteUpload { has_begun: false, .. }) = &mut self.target {
+        while let SinkTarget::Remote(upload @ RemoteUpload { has_begun: false, .. }) = &mut self.target {
             match upload.call(self.header.pg, BeginUpload(self.header)).await {
                 Ok(()) => upload.has_begun = true,
                 Err(ReplicationError::Rpc(_)) if self.router.env().now() < deadline => {
                     self.router.env().sleep_for(timeouts::CALL_RETRY).await;
-                    // The retry uses a new id, because the failed request may still arrive.
+                    // Start over with a new body id, because the failed request may still reach the
+                    // primary.
                     *self = Self::new(&self.router, self.header.pg, self.header.length);
                 }
                 Err(error) => return Err(error),
@@ -151,12 +153,13 @@ impl<E: Env> BodySink<E> {
     pub async fn finish(self) -> Result<ExtentBody, EngineError> {
         let BodyHeader { pg, id, .. } = self.header;
         match self.target {
-            Target::Remote(upload) => {
+            SinkTarget::Remote(upload) => {
                 let body = upload.call(pg, FinishBody { id }).await?;
                 Ok(BodyLocation::Remote(upload.primary).applied_to(*body))
             }
-            Target::Local { writer, relay, .. } => {
-                // If the local write fails, the replicas' staged copies expire.
+            SinkTarget::Local { writer, relay, .. } => {
+                // The replicas may finish first: if the local write then fails, they free their
+                // copies after a timeout.
                 relay.into_iter().for_each(BodyRelay::finish);
                 let (finished, unused) = match writer.finish().await {
                     Ok((body, unused)) => (Ok(body), unused),
@@ -172,17 +175,19 @@ impl<E: Env> BodySink<E> {
     pub async fn abort(self) {
         let BodyHeader { pg, id, .. } = self.header;
         match self.target {
-            // If the request is lost, the upload expires on the primary.
-            Target::Remote(upload) if upload.has_begun => drop(upload.call(pg, AbortBody { id }).await),
-            Target::Remote(_) => {}
-            Target::Local { writer, .. } => release(&self.router, pg, writer.abort().await).await,
+            // Errors are ignored: if the request is lost, the primary frees the upload after a
+            // timeout.
+            SinkTarget::Remote(upload) if upload.has_begun => drop(upload.call(pg, AbortBody { id }).await),
+            SinkTarget::Remote(_) => {}
+            SinkTarget::Local { writer, .. } => release(&self.router, pg, writer.abort().await).await,
         }
     }
 }
 
 async fn release<E: Env>(router: &Router<E>, pg: PgId, extents: Vec<Extent>) {
     if !extents.is_empty() {
-        // If the core has stopped, its next start recomputes which space is in use.
+        // This fails only if the owning core has stopped. No space leaks, because the core
+        // recomputes its free space at the next start.
         let _ = router.run_on(router.owner(pg), Release { extents }).await;
     }
 }

@@ -42,7 +42,7 @@ impl<E: Env> BodySource<E> {
         Self { router: router.clone(), body, replicas }
     }
 
-    /// Returns the body's description from its row.
+    /// Returns the body's metadata (id, length, extents and checksums), as stored in its row.
     #[must_use]
     pub fn body(&self) -> &ExtentBody {
         &self.body

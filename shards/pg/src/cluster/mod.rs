@@ -21,7 +21,7 @@ use crate::{
         replicated::{BodyStaging, RemotePins, ReplicaReads},
     },
     peering::{Epoch, PeeringState, PgSeq, Role},
-    recovery::{Recovery, RecoverySource, StrayRemover, TailConfirmer},
+    recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     replica::PgStatus,
     replication::{Applier, CallExecutor, LeaseRenewer, Outbox, SpaceTracker},
     rpc,
@@ -37,7 +37,8 @@ const TICKS_PER_PIN_RENEWAL: u32 = 600;
 /// How far the replicas of one core's PGs are behind.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicationLag {
-    /// Number of local replicas that are recovering, need a backfill, or are unconfirmed.
+    /// Number of local replicas that are recovering, need a backfill, or have not caught up since
+    /// they discarded a corrupt WAL tail.
     pub backfilling_pgs: u64,
     /// Number of live replicas on other nodes that have not caught up with this core's primaries.
     pub lagging_replicas: u64,
@@ -47,7 +48,8 @@ pub struct ReplicationLag {
     pub log_bytes: u64,
 }
 
-/// The components of one core's data plane. Each owns its state, and holds those that it calls.
+/// The replication and recovery components of one core. Each component owns its state and holds
+/// references to the components that it calls.
 pub(crate) struct DataPlane<E: Env> {
     pub(crate) shard: Rc<Shard<E>>,
     pub(crate) staging: Rc<BodyStaging<E>>,
@@ -62,7 +64,7 @@ pub(crate) struct DataPlane<E: Env> {
     recovery: Rc<Recovery<E>>,
     source: RecoverySource<E>,
     strays: Rc<StrayRemover<E>>,
-    tails: Rc<TailConfirmer<E>>,
+    tails: Rc<DiscardedTailRecovery<E>>,
 }
 
 impl<E: Env> DataPlane<E> {
@@ -86,7 +88,7 @@ impl<E: Env> DataPlane<E> {
             Rc::new(Recovery::new(shard.clone(), outbox.clone(), applier.clone(), backend.clone()));
         let source = RecoverySource::new(shard.clone());
         let strays = Rc::new(StrayRemover::new(shard.clone(), recovery.clone()));
-        let tails = Rc::new(TailConfirmer::new(shard.clone(), outbox.clone(), applier.clone()));
+        let tails = Rc::new(DiscardedTailRecovery::new(shard.clone(), outbox.clone(), applier.clone()));
         Self {
             shard,
             staging,
@@ -105,7 +107,8 @@ impl<E: Env> DataPlane<E> {
         }
     }
 
-    /// Runs the periodic work: expiry, retransmission and stray removal. Never returns.
+    /// Runs the periodic work: expires leases, pins and abandoned bodies, retransmits messages, and
+    /// removes replicas of PGs that have moved away. Never returns.
     async fn run_ticks(self: Rc<Self>) {
         for tick in 1_u32.. {
             self.shard.env.sleep_for(timeouts::TICK).await;
@@ -113,7 +116,7 @@ impl<E: Env> DataPlane<E> {
             self.pins.expire(now);
             self.staging.expire(now);
             if tick % TICKS_PER_PIN_RENEWAL == 0 {
-                self.pins.renew_held();
+                self.pins.renew_pins_on_peers();
             }
             self.strays.start_next(now);
             if should_probe {
@@ -133,14 +136,15 @@ impl<E: Env> DataPlane<E> {
                     self.applier.apply(pg, writes.unwrap_or_default());
                 }
                 let replica = cell.borrow();
-                for node in replica.sent.with_stale_commit_point(&replica.peering) {
-                    self.outbox.update(pg, node);
+                for node in replica.sent.peers_with_stale_commit_point(&replica.peering) {
+                    self.outbox.schedule_for_peer(pg, node);
                 }
             }
         }
     }
 
-    /// Stops waiting for the nodes that went down or restarted between two maps.
+    /// Cancels waits on the nodes that went down or restarted between the cluster maps `before` and
+    /// `map`.
     fn handle_node_failures(&self, before: &ClusterMap, map: &ClusterMap) {
         for (id, node) in map.nodes.iter().filter(|(id, _)| **id != self.shard.node()) {
             let Some(old) = before.nodes.get(id) else { continue };
@@ -149,7 +153,8 @@ impl<E: Env> DataPlane<E> {
             if !has_restarted && !went_down {
                 continue;
             }
-            // A node that is shutting down gracefully still responds to the requests in flight.
+            // Keep the connections to a node that is shutting down gracefully, because it still
+            // responds to the requests in flight.
             if has_restarted || !node.is_stopping {
                 self.shard.peers.disconnect(*id);
                 self.staging.on_node_down(*id);
@@ -162,8 +167,8 @@ impl<E: Env> DataPlane<E> {
     }
 }
 
-/// Passes the store's events to the applier. The reference is weak because the applier owns the
-/// store.
+/// Notifies the [`Applier`] when the store sequences or flushes records. The reference is weak to
+/// avoid a cycle: the applier owns the store, which owns this listener.
 struct StoreListener<E: Env>(Weak<Applier<E>>);
 
 impl<E: Env> Replicator for StoreListener<E> {
@@ -208,8 +213,8 @@ impl<E: Env> Cluster<E> {
 
     /// Applies a new cluster map.
     ///
-    /// The map must already be durable on this node. Promises to reject older epochs are not
-    /// written to the WAL: after a restart they follow from the epochs in the map.
+    /// The map must already be durable on this node. A replica's promise to reject older epochs is
+    /// not written to the WAL, so after a restart the epochs in the stored map take its place.
     pub fn on_map(&self, map: Arc<ClusterMap>) {
         let shard = &self.0.shard;
         let before = shard.set_map(map.clone());
@@ -250,7 +255,8 @@ impl<E: Env> Cluster<E> {
         Some(PgStatus::of(&replica))
     }
 
-    /// Passes a PG's protocol state, without expired leases, to an invariant check.
+    /// Drops the expired leases of `pg`, then calls `check` with its protocol state. Used to check
+    /// invariants.
     ///
     /// # Panics
     /// If another core owns the PG.

@@ -10,7 +10,7 @@ use crate::{
     backend::BodyLocation,
     error::{PgError, Undelivered},
     peering::{NodeId, PeeringMessage},
-    recovery::would_regress,
+    recovery::would_decrease_seq,
     replica::SentAppend,
     rpc::{
         AbortBody, Append, BeginRelay, BeginUpload, ExecuteCall, FetchLog, FetchRows, FinishBody, GetLogEnds,
@@ -38,12 +38,15 @@ impl<E: Env> Service for DataPlane<E> {
     async fn on_request(&self, from: NodeId, request: Request) -> Bytes {
         match request {
             _ if self.shard.is_removed(from) => reject(PgError::SenderExcluded),
-            // A node that is marked down may have authorized its client against stale metadata.
+            // Reject client requests from a node that is marked down: it may have missed metadata
+            // updates, and so authorized its client with stale credentials or policies.
             Request::ExecuteCall(_) | Request::BeginUpload(_) if !self.shard.is_reachable(from) => {
                 reject(PgError::SenderExcluded)
             }
             Request::ExecuteCall(request) => respond::<ExecuteCall>(on_execute_call(self, request).await),
-            Request::RenewLeases(request) => respond::<RenewLeases>(Ok(self.leases.on_renew(from, &request))),
+            Request::RenewLeases(request) => {
+                respond::<RenewLeases>(Ok(self.leases.grant_leases(from, &request)))
+            }
             Request::FetchLog(request) => respond::<FetchLog>(self.source.fetch_log(request)),
             Request::ListKeys(request) => respond::<ListKeys>(self.source.list_keys(from, request).await),
             Request::FetchRows(request) => respond::<FetchRows>(self.source.fetch_rows(from, request).await),
@@ -51,19 +54,19 @@ impl<E: Env> Service for DataPlane<E> {
             Request::IsClean(request) => respond::<IsClean>(self.strays.on_is_clean(from, request)),
             Request::ReadBody(ReadBody { body, offset, bytes }) => {
                 self.source.note_body_read(from);
-                self.staging.note_peer_use();
+                self.staging.record_body_access_by_peer();
                 respond::<ReadBody>(self.backend.read_local(&body, offset, bytes).await)
             }
             Request::ReleasePin(ReleasePin { pin }) => {
-                self.pins.on_release(pin).await;
+                self.pins.release_for_peer(pin).await;
                 respond::<ReleasePin>(Ok(()))
             }
             Request::RenewPins(RenewPins { pins }) => {
-                self.pins.on_renew(&pins);
+                self.pins.renew_for_peer(&pins);
                 respond::<RenewPins>(Ok(()))
             }
             Request::PullBody(PullBody { body }) => {
-                respond::<PullBody>(self.backend.on_pull(from, &body).await)
+                respond::<PullBody>(self.backend.pull_body_from_primary(from, &body).await)
             }
             Request::BeginUpload(BeginUpload(header)) => {
                 respond::<BeginUpload>(self.staging.begin_upload(from, header))
@@ -74,16 +77,19 @@ impl<E: Env> Service for DataPlane<E> {
             Request::WriteChunk(WriteChunk { id, bytes }) => {
                 respond::<WriteChunk>(self.staging.write_chunk(id, &bytes).await)
             }
-            Request::FinishBody(FinishBody { id }) => respond::<FinishBody>(self.staging.finish(id).await),
+            Request::FinishBody(FinishBody { id }) => {
+                respond::<FinishBody>(self.staging.finish_body(id).await)
+            }
             Request::AbortBody(AbortBody { id }) => {
-                self.staging.abort(id).await;
+                self.staging.abort_body(id).await;
                 respond::<AbortBody>(Ok(()))
             }
         }
     }
 }
 
-/// Executes a call that another node has forwarded, with the body that it has staged here.
+/// Executes a call that another node has forwarded. A large body of the call was uploaded to this
+/// node beforehand, or is still on a previous primary.
 async fn on_execute_call<E: Env>(
     plane: &DataPlane<E>,
     ExecuteCall { pgs, mut call }: ExecuteCall,
@@ -101,11 +107,12 @@ async fn on_execute_call<E: Env>(
     }
     match plane.executor.execute(&pgs, *call).await {
         Ok(reply) => {
-            reply.pin().into_iter().for_each(|pin| plane.pins.grant(pin));
+            reply.pin().into_iter().for_each(|pin| plane.pins.hold_for_peer(pin));
             Ok(Box::new(reply))
         }
         Err(Undelivered::WrongShard) => {
-            // The next primary copies the body from here when the call is retried.
+            // This node is not the primary any more. Keep the uploaded body, because the new
+            // primary copies it from here when the call is retried.
             claimed.into_iter().for_each(|body| plane.staging.stage(body));
             Err(PgError::NotPrimary)
         }
@@ -118,7 +125,7 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
     match message {
         PgMessage::Peering(message) => {
             if matches!(message, PeeringMessage::Fence { .. }) {
-                // A repeated `Fence` means that our reply was lost.
+                // If this `Fence` is a retransmission, our reply was lost, so send the reply again.
                 shard.replica_mut(pg).sent.repeat_reply(from);
             }
             let writes = shard.replica_mut(pg).peering.on_message(from, &message);
@@ -130,7 +137,7 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
                 .replica_mut(pg)
                 .sent
                 .record_append(from, SentAppend { last: after, committed: 0, needs_probe: true });
-            plane.outbox.update(pg, from);
+            plane.outbox.schedule_for_peer(pg, from);
         }
         PgMessage::LogTrimmed { epoch, committed } if shard.is_current(pg, epoch) => {
             plane.recovery.request_backfill(pg, from, committed);
@@ -142,11 +149,12 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
     }
 }
 
-/// Accepts an append, or responds with what is needed before it can be accepted.
+/// On a replica: accepts the primary's append. If it does not fit onto the local log, requests the
+/// missing records or a backfill instead.
 fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Append) {
     let Append { epoch, history, committed, after, records } = append;
     if !records.is_empty() {
-        plane.space.announce(pg, from);
+        plane.space.announce_space_level(pg, from);
     }
     let mut replica = plane.shard.replica_mut(pg);
     if replica.epoch() != epoch || replica.mapping().primary != from || replica.is_recovering() {
@@ -154,19 +162,23 @@ fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Appen
     }
     let (common, last) = (replica.peering.history().last_common(&history), replica.peering.history().last());
     if common != last && common == history.last() && common > 0 {
-        // The local log already extends past this append. It is a duplicate, or our acknowledgement
-        // was lost. A later append shows whether the rest of the local log is valid.
+        // The local log already extends past this append, so the append is a duplicate or our
+        // acknowledgement was lost: acknowledge again. Only a later append can show whether the
+        // extra local records match the primary's log.
         replica.sent.repeat_reply(from);
-        return plane.outbox.update(pg, from);
+        return plane.outbox.schedule_for_peer(pg, from);
     }
-    // Divergent records can be rolled back only while their rows are not visible.
+    // Local records that diverge from the primary's log can be rolled back only if their rows are
+    // not visible yet and the new records have higher sequence numbers. Otherwise a backfill is
+    // needed.
     let cannot_roll_back = common != last
         && (common < plane.shard.store().commit_limit(pg)
-            || common >= after && would_regress(last, common, &records));
-    // The deletions that would free space may be behind the record that does not fit. A backfill
-    // starts with deletions, and is safe because a quorum has committed past the local log.
-    let is_stuck_full = replica.is_stuck_full() && committed > last;
-    if !replica.peering.is_complete() || cannot_roll_back || is_stuck_full {
+            || common >= after && would_decrease_seq(last, common, &records));
+    // If the next record repeatedly fails for lack of space, the replica never reaches later
+    // deletions that would free space. A backfill applies deletions first. It is safe because a
+    // quorum has already committed records beyond the end of the local log.
+    let is_stuck_out_of_space = replica.is_stuck_out_of_space() && committed > last;
+    if !replica.peering.is_complete() || cannot_roll_back || is_stuck_out_of_space {
         drop(replica);
         return plane.recovery.request_backfill(pg, from, committed);
     }
@@ -180,8 +192,8 @@ fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Appen
     }
     let writes = replica.peering.on_message(from, &PeeringMessage::Append { epoch, history, committed });
     if writes.is_empty() {
-        // There are no new records whose flush would trigger an acknowledgement, and the last one
-        // may have been lost.
+        // The append has no new records, so no flush will trigger an acknowledgement. Repeat the
+        // previous acknowledgement in case it was lost.
         replica.sent.repeat_reply(from);
     }
     drop(replica);

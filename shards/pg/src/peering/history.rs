@@ -13,11 +13,12 @@ pub type PgSeq = u64;
 
 const INDEX_BITS: u32 = 40;
 
-/// Number of epochs that a history remembers. Every append carries the history, so it must stay
-/// small. A replica that has missed more epochs is backfilled.
+/// Number of most recent epochs that an [`EpochHistory`] keeps. Every append carries the history,
+/// so it must stay small. A replica that has missed more epochs is backfilled.
 const EPOCHS_MAX: usize = 8;
 
-/// Returns the sequence number of record `index` in `epoch`. Index 0 is the epoch record.
+/// Returns the sequence number of record `index` in `epoch`. Index 0 is the epoch record, with
+/// which a new primary starts its epoch.
 ///
 /// # Panics
 /// If `index` does not fit into 40 bits.

@@ -11,19 +11,20 @@ pub enum PeeringMessage {
     Fence {
         /// The new epoch.
         epoch: Epoch,
-        /// Whether the primary of the previous epoch has confirmed that it stopped serving. The
-        /// receiver then need not wait for its leases to expire.
+        /// Whether the primary of the previous epoch has reported that it stopped serving. If so,
+        /// the receiver can reply without waiting for the leases that it granted to expire.
         previous_primary_stopped: bool,
     },
-    /// The reply to a `Fence`.
+    /// A replica's reply to a `Fence`: it now rejects older epochs, and describes its log.
     Fenced {
         /// The new epoch.
         epoch: Epoch,
-        /// The history of all records that the sender has accepted.
+        /// A summary of the sender's log: the last record that it accepted in each recent epoch.
         history: EpochHistory,
         /// False while the sender is being backfilled.
         is_complete: bool,
-        /// False while the sender may have lost acknowledged records with the tail of its WAL.
+        /// False if the sender discarded a corrupt WAL tail at restart and has not caught up since.
+        /// It may then lack records that it acknowledged.
         is_confirmed: bool,
         /// The last epoch in which the sender was the active primary since its restart, or 0.
         last_active_epoch: Epoch,
@@ -61,19 +62,20 @@ impl PeeringMessage {
 /// A write that the state machine requests. Writes must reach the WAL in the order of the requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalWrite {
-    /// Makes the promise to reject older epochs durable, along with all records accepted before.
+    /// Flushes the WAL, so that all records accepted so far are durable before this node promises
+    /// to reject epochs older than this one.
     Promise(Epoch),
-    /// Appends the records received from another replica. An epoch record among them rolls back
-    /// the local records that it does not keep.
+    /// Appends the records received from another replica. If one of them starts a new epoch, the
+    /// local records that the new epoch does not keep are rolled back.
     Records {
         /// The last record that both logs contain. Only later ones are written.
         after: PgSeq,
     },
-    /// Appends the epoch record with which this node activates as primary.
+    /// Appends the epoch record: the first record that this node writes as primary of a new epoch.
     Epoch {
         /// The new epoch.
         epoch: Epoch,
-        /// The last record of earlier epochs that stays. Later ones are rolled back.
+        /// The last record to keep from earlier epochs. Later ones are rolled back.
         kept: PgSeq,
     },
 }
@@ -81,8 +83,8 @@ pub enum WalWrite {
 /// A write that has become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flushed {
-    /// The promise for this epoch.
+    /// The promise to reject epochs older than this one is durable.
     Promise(Epoch),
-    /// The record with this sequence number.
+    /// The record with this sequence number is durable.
     Record(PgSeq),
 }

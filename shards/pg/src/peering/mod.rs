@@ -15,9 +15,10 @@
 //!    primary can commit nothing more, and one of the replies covers every committed record.
 //! 2. **Recover.** The log with the highest sequence number is *authoritative*. The new primary
 //!    fetches the records that it lacks from that replica.
-//! 3. **Activate.** It appends an *epoch record*, which names the last record of earlier epochs
-//!    that stays. Replicas roll back anything after that record. When a quorum of the new acting
-//!    set has the epoch record, and Raft has stored that set as `last_acting`, the PG is active.
+//! 3. **Activate.** It appends an *epoch record*, which names the last record to keep from
+//!    earlier epochs. Replicas roll back anything after that record. When a quorum of the new
+//!    acting set has the epoch record, and Raft has stored that set as `last_acting`, the PG is
+//!    active.
 //!
 //! # Leases
 //!
@@ -34,19 +35,24 @@
 //!
 //! # Discarded WAL tails
 //!
-//! Crash recovery cannot tell a torn write from an acknowledged frame that was corrupted later. A
-//! replica that discards the tail of its WAL may therefore lack records that were committed with
-//! its vote. Until it is *confirmed*, it accepts records and grants leases as usual, and its log
-//! can be authoritative. But its reply does not count towards the peering quorum, because it does
-//! not prove that no longer log exists.
+//! At restart, crash recovery discards a corrupt tail of the WAL. That tail may be a torn write,
+//! which was never acknowledged. It may also be an acknowledged write that the drive corrupted
+//! later. Recovery cannot tell which, so the replica may now lack committed records that it
+//! acknowledged. Such a replica is *unconfirmed*.
 //!
-//! A new primary without a quorum of confirmed replicas waits for all replicas instead. A committed
-//! record was on a majority, so the longest of all logs has it unless every copy was corrupted. A
-//! power cut that tears every WAL thus blocks no PG whose replicas all return.
+//! An unconfirmed replica accepts records and grants leases as usual, and its log can be
+//! authoritative. But its reply to a `Fence` does not count towards the peering quorum, because the
+//! reply may omit committed records.
 //!
-//! A replica is confirmed once it has flushed a primary's log as far as that log reached at some
-//! moment after the replica's restart. That log has every committed record, and every record that
-//! the primary may still commit with an acknowledgement from before the restart.
+//! If too few confirmed replicas reply, the new primary waits for the replies of all replicas.
+//! Every committed record was stored on a majority, so the longest log contains it unless all of
+//! its copies were corrupted. Even if a power cut tears every WAL, the PG therefore becomes active
+//! once all its replicas are back.
+//!
+//! To become *confirmed* again, the restarted replica asks the primary for the last record of the
+//! primary's log. The replica is confirmed once its own log is durable up to that record. It then
+//! has every record that was committed before its restart. It also has every record that the
+//! primary may still commit on the basis of an acknowledgement sent before the restart.
 //!
 //! # Using the state machine
 //!

@@ -1,13 +1,14 @@
-//! The receiving side of a backfill: makes the local rows of a PG equal to those of a source.
+//! The receiving side of a backfill: makes the local rows of a PG equal to those on another node,
+//! the *source*.
 //!
 //! The backfill lists the source's keys page by page, deletes local rows that the source lacks, and
-//! copies the rows whose fingerprints differ. The source keeps serving meanwhile, so the result is
-//! not a snapshot. It does reflect all records up to the *base*, the source's position at the first
-//! page. Log replication resumes from there, and replaying a change that was already copied is
-//! harmless.
+//! copies the rows whose fingerprints (hashes) differ. The source keeps serving writes meanwhile,
+//! so the result is not a snapshot. But it reflects at least all records up to the *base*: the last
+//! record that the source had applied when it listed the first page. Log replication resumes after
+//! the base, and replaying a change that was already copied is harmless.
 //!
-//! The replica is durably marked incomplete before its first row changes, so after a crash it
-//! starts another backfill instead of presenting a mix of old and new rows as a valid log.
+//! The replica is durably marked incomplete before its first row changes. After a crash it
+//! therefore starts another backfill, instead of treating a mix of old and new rows as valid.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,8 +33,8 @@ use crate::{
 
 /// Rows and their bodies are written in batches of about this many bytes.
 const BATCH_BYTES: u64 = 16 << 20;
-/// Minimum size charged per row, in bytes. Each row costs the source a read, so small rows must not
-/// pass the throttle almost for free.
+/// The backfill throttle counts each row as at least this many bytes, because even a tiny row costs
+/// the sending node a disk read.
 const ROW_BYTES_MIN: u64 = 16 << 10;
 
 /// The parameters of one backfill.
@@ -42,7 +43,8 @@ struct BackfillRun {
     pg: PgId,
     epoch: Epoch,
     source: NodeId,
-    /// The record after which log replication resumes.
+    /// The last record that `source` had applied when the backfill began. Log replication resumes
+    /// after it.
     base: PgSeq,
 }
 
@@ -51,7 +53,7 @@ pub(super) struct Backfiller<E: Env> {
     shard: Rc<Shard<E>>,
     applier: Rc<Applier<E>>,
     backend: Rc<Backend<E>>,
-    /// Shared by all PGs for which this node is a learner.
+    /// Limits the combined backfill rate of all PGs for which this node is a learner.
     throttle: ByteThrottle,
 }
 
@@ -70,8 +72,8 @@ impl<E: Env> Backfiller<E> {
         let history = first_page.history.clone();
         run.base = history.last();
         self.applier.pause(pg).await;
-        // A quorum may rely on the local records above the base, so the source must pass them
-        // first.
+        // The backfill would discard the local records after `run.base`, and their commit may
+        // depend on this replica's copy. Fail until the source has applied them too.
         if run.base < store.last_record(pg) {
             self.applier.resume(pg);
             return Err(ReplicationError::SourceBehind);
@@ -94,8 +96,8 @@ impl<E: Env> Backfiller<E> {
     async fn copy_all(&self, run: BackfillRun, mut page: KeyPage) -> Result<(), ReplicationError> {
         self.shard.store().set_incomplete(run.pg, None).await?;
         let mut after: Option<Box<[u8]>> = None;
-        // After running out of space the comparison continues, because its deletions free space
-        // for the next attempt.
+        // If space runs out, stop copying but keep comparing pages: that deletes obsolete rows,
+        // which frees space for the next attempt.
         let mut space = Ok(());
         loop {
             let differing = self.compare_page(run, after.as_deref(), &page).await?;
@@ -129,8 +131,8 @@ impl<E: Env> Backfiller<E> {
         if self.shard.is_current(pg, epoch) { Ok(page) } else { Err(ReplicationError::EpochChanged) }
     }
 
-    /// Deletes the local rows in the page's key range that the page lacks. Returns the keys whose
-    /// rows are missing or different here.
+    /// Deletes the local rows that are within the key range of `page` but not listed in it. Returns
+    /// the listed keys whose rows are missing or different on this node.
     async fn compare_page(
         &self,
         run: BackfillRun,
@@ -158,7 +160,7 @@ impl<E: Env> Backfiller<E> {
         Ok(differing)
     }
 
-    /// Fetches the rows of `keys` from the source and writes them.
+    /// Fetches the rows of `keys` from `run.source` and writes them to the local store.
     async fn copy_keys(
         &self,
         run: BackfillRun,
@@ -189,7 +191,8 @@ impl<E: Env> Backfiller<E> {
         Ok(())
     }
 
-    /// Copies the bodies of `rows` and writes the rows as one record. An error frees the bodies.
+    /// Copies the bodies of `rows` and writes the rows as one record. On error the copied bodies
+    /// are freed, unless the record may have reached the WAL.
     async fn write_rows(
         &self,
         run: BackfillRun,
@@ -202,11 +205,13 @@ impl<E: Env> Backfiller<E> {
                 let body = match body {
                     RemoteBody::None => Some(NewBody::None),
                     RemoteBody::Inline(id, bytes) => Some(NewBody::Inline { id, bytes }),
-                    RemoteBody::Extents(body) => self.backend.recover(row, *body).await?,
-                    RemoteBody::Unreadable(body) => Some(self.backend.rescue(row, *body).await?),
+                    RemoteBody::Extents(body) => self.backend.obtain_for_backfill(row, *body).await?,
+                    RemoteBody::Unreadable(body) => {
+                        Some(self.backend.obtain_from_other_replica(row, *body).await?)
+                    }
                 };
-                // A row that was replaced in the meantime is skipped. Its change follows in the
-                // log.
+                // Skip a row that was overwritten or deleted during the copy. Log replication
+                // delivers that change after the backfill.
                 let Some(body) = body else { continue };
                 if let NewBody::Extents(body) = &body {
                     allocated.extend(body.extents.iter().copied());

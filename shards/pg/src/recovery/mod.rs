@@ -1,4 +1,4 @@
-//! Brings a replica up to date when the steady stream of appends cannot.
+//! Brings a replica up to date when the primary's ordinary appends are not enough.
 //!
 //! *Log recovery* replays missing records from another replica's in-memory log. An ordinary replica
 //! gets them by rejecting an append; a new primary fetches them from the replica with the
@@ -6,10 +6,11 @@
 //!
 //! *Backfill* ([`backfill`]) compares and copies rows instead. It is needed when the records have
 //! been trimmed, or when the local rows reflect records that were rolled back. [`Recovery`] decides
-//! between the two and limits concurrent backfills. [`RecoverySource`] serves the other end.
+//! between the two and limits concurrent backfills. [`RecoverySource`] is the sending side of both.
 //!
-//! [`StrayRemover`] deletes the rows of PGs that have moved away, and [`TailConfirmer`] confirms
-//! the logs after crash recovery has discarded the tail of the WAL.
+//! [`StrayRemover`] deletes the rows of PGs that have moved away. [`DiscardedTailRecovery`] catches
+//! replicas up after crash recovery has discarded a corrupt WAL tail, which may have held
+//! acknowledged records.
 
 mod backfill;
 mod source;
@@ -29,7 +30,7 @@ use stria_placement::quorum;
 use stria_store::{ReplicatedRecord, RowView};
 
 use self::backfill::Backfiller;
-pub(crate) use self::{source::RecoverySource, stray::StrayRemover, tail::TailConfirmer};
+pub(crate) use self::{source::RecoverySource, stray::StrayRemover, tail::DiscardedTailRecovery};
 use crate::{
     backend::Backend,
     error::{PgError, RpcError},
@@ -37,29 +38,32 @@ use crate::{
     replica::RecoveryTask,
     replication::{Applier, Outbox},
     rpc::FetchLog,
-    shard::{Retried, Shard},
+    shard::{RetriedOperation, Shard},
     timeouts::{self, Clock},
 };
 
 /// Maximum number of concurrent backfills on a core.
 const BACKFILLS_MAX: usize = 4;
-/// The same limit for backfills without which a PG cannot commit writes.
+/// Maximum number of concurrent backfills on a core when the next one is urgent, meaning that its
+/// PG may be unable to commit writes without it.
 const URGENT_BACKFILLS_MAX: usize = 16;
-/// Number of keys that are compared or deleted at a time. A record with as many fits into a WAL
-/// frame.
+/// Number of keys that are compared or deleted at a time. A record that deletes this many keys fits
+/// into one WAL frame.
 const KEYS_PER_PAGE: usize = 1_000;
 
-/// Identifies the version of a row. The timestamp alone does not: two primaries may have assigned
-/// the same one to different writes, of which one was rolled back.
+/// Returns a hash that identifies the version of a row. The timestamp alone is not enough: two
+/// successive primaries may have given the same timestamp to different writes, one of which was
+/// rolled back.
 fn fingerprint(row: &RowView<'_>) -> u64 {
     hash64(row.hlc.0, row.meta)
 }
 
-/// Whether `records` cannot be appended to a log that diverges after `common` and ends with `last`.
+/// Whether appending `records` would make the WAL's sequence numbers go backwards. The local log
+/// ends with `last`, and matches the sender's log up to `common`.
 ///
-/// Sequence numbers in the WAL must increase. If the first new record is not above the local log's
-/// end, only a backfill can replace the divergent records.
-pub(crate) fn would_regress(last: PgSeq, common: PgSeq, records: &[Bytes]) -> bool {
+/// Sequence numbers in the WAL must increase, so in that case only a backfill can replace the
+/// divergent local records.
+pub(crate) fn would_decrease_seq(last: PgSeq, common: PgSeq, records: &[Bytes]) -> bool {
     let first =
         records.iter().filter_map(|record| ReplicatedRecord::number(record)).find(|seq| *seq > common);
     first.is_some_and(|first| first <= last)
@@ -138,8 +142,8 @@ impl<E: Env> Recovery<E> {
         self.applier.apply(pg, Vec::new());
     }
 
-    /// On a new primary: takes one step towards the authoritative log `target` on `source`. Returns
-    /// whether it made progress.
+    /// On a new primary: fetches one batch of records of the authoritative log `target` from
+    /// `source`, or backfills if records cannot close the gap. Returns whether it made progress.
     async fn fetch_log(&self, pg: PgId, source: NodeId, target: &EpochHistory) -> bool {
         let (epoch, common, last, is_complete) = {
             let replica = self.shard.replica(pg);
@@ -151,7 +155,7 @@ impl<E: Env> Recovery<E> {
             return self.backfill_primary(pg, epoch, source).await;
         }
         match self.shard.call(source, pg, FetchLog { pg, epoch, after: common }).await {
-            Ok(log) if would_regress(last, common, &log.records) => {
+            Ok(log) if would_decrease_seq(last, common, &log.records) => {
                 self.backfill_primary(pg, epoch, source).await
             }
             Err(RpcError::Rejected(PgError::LogTrimmed)) => self.backfill_primary(pg, epoch, source).await,
@@ -163,8 +167,9 @@ impl<E: Env> Recovery<E> {
                 true
             }
             Ok(_) | Err(_) => {
-                // The source is unreachable, or has discarded a WAL tail since it replied. It is
-                // fenced again, and peering may also finish without it.
+                // The replica with the authoritative log is unreachable, or has lost records with
+                // its WAL tail since it replied. Forget its reply, so that it gets a new `Fence`
+                // and peering can also finish without it.
                 let writes = self.shard.replica_mut(pg).peering.forget_response(source);
                 self.applier.apply(pg, writes);
                 false
@@ -172,8 +177,9 @@ impl<E: Env> Recovery<E> {
         }
     }
 
-    /// Backfills a new primary from `source`. If `source` is in the acting set, this node steps
-    /// down in its favor instead, which is faster and keeps the local replica complete.
+    /// Backfills this node, a new primary, from `source`, and returns whether that succeeded. If
+    /// `source` is in the acting set, this node instead steps down so that `source` becomes
+    /// primary, which is faster and leaves the local rows intact.
     async fn backfill_primary(&self, pg: PgId, epoch: Epoch, source: NodeId) -> bool {
         if self.shard.is_current(pg, epoch) && self.shard.replica(pg).mapping().acting.contains(&source) {
             self.shard.replica_mut(pg).step_down(Some(source));
@@ -187,7 +193,8 @@ impl<E: Env> Recovery<E> {
     fn start_backfills(self: &Rc<Self>) {
         while let Some((pg, primary)) = self.dequeue_backfill() {
             let mut replica = self.shard.replica_mut(pg);
-            // After a failover, the new primary requests the backfill again if it is still needed.
+            // Drop the request if recovery is already running or the primary has changed. The next
+            // append from the primary queues the backfill again if it is still needed.
             if replica.is_recovering() || replica.mapping().primary != primary {
                 continue;
             }
@@ -218,10 +225,11 @@ impl<E: Env> Recovery<E> {
     async fn backfill_replica(self: Rc<Self>, pg: PgId, primary: NodeId) {
         let (env, started) = (&self.shard.env, self.shard.env.now());
         if let Err(error) = self.backfiller.run(pg, primary).await {
-            if let Some(failures) = self.shard.failures_to_log(Retried::Backfill, primary) {
+            if let Some(failures) = self.shard.failures_to_log(RetriedOperation::Backfill, primary) {
                 tracing::info!(pg = pg.0, peer = %primary, failures, %error, "backfill failed; retrying");
             }
-            // Without a long delay, a node that stays full would keep the primary scanning keys.
+            // Wait longer after running out of space. Otherwise a node that stays full would make
+            // the primary scan the PG's keys continuously.
             let full_delay = (env.now() - started)
                 .clamp(timeouts::FULL_BACKFILL_RETRY_MIN, timeouts::FULL_BACKFILL_RETRY_MAX);
             env.sleep_for(if error.is_full() { full_delay } else { timeouts::RECOVERY_RETRY }).await;

@@ -1,9 +1,10 @@
-//! The sending side of log recovery and backfill.
+//! The sending side (the *source*) of log recovery and backfill.
 //!
-//! A source normally shares only committed rows. There is one exception: during peering, a quorum
-//! may be reachable only if another node copies rows that are not committed yet. The source then
-//! *exposes* all its records by making their rows visible. If they are rolled back after all, it
-//! needs a backfill itself, as it does after a restart with uncommitted records.
+//! A source normally sends only committed rows. There is one exception: during peering, it may be
+//! impossible to form a quorum until another node has copied rows that are not committed yet. The
+//! source then *exposes* its uncommitted records, which means that it makes their rows visible. If
+//! those records are rolled back later, the source itself needs a backfill. The same is true of a
+//! node that restarts with uncommitted records.
 
 use std::{
     cell::RefCell,
@@ -48,7 +49,8 @@ impl<E: Env> RecoverySource<E> {
 
     /// Handles [`FetchLog`].
     pub(crate) fn fetch_log(&self, FetchLog { pg, epoch, after }: FetchLog) -> Result<FetchedLog, PgError> {
-        // A later epoch may have rolled back the records that the requester builds on.
+        // Reject a request from another epoch: a later epoch may have rolled back records up to
+        // `after`, so the local log may no longer continue the requester's.
         self.check_epoch(pg, epoch)?;
         let records = self.shard.log.borrow().records_after(pg, after).ok_or(PgError::LogTrimmed)?;
         let last = records.last().map_or(after, |(seq, _)| *seq);
@@ -61,7 +63,7 @@ impl<E: Env> RecoverySource<E> {
         let pg = request.pg;
         self.check_epoch(pg, request.epoch)?;
         self.admit_backfill(from, &request)?;
-        if self.shard.replica(pg).must_share_uncommitted(from) {
+        if self.shard.replica(pg).must_send_uncommitted_rows_to(from) {
             let last = self.shard.replica_mut(pg).expose_uncommitted();
             self.shard.log.borrow_mut().commit(pg, last);
             self.shard.store().advance(pg, last);
@@ -79,7 +81,8 @@ impl<E: Env> RecoverySource<E> {
             ControlFlow::Continue(())
         });
         scan.await?;
-        // A stray removal may have started during the scan.
+        // Check again: if this node began to delete its replica during the scan, the page may lack
+        // keys.
         self.check_complete(pg)?;
         Ok(KeyPage { history, keys, has_more })
     }
@@ -93,7 +96,7 @@ impl<E: Env> RecoverySource<E> {
         let (replica, env) = (self.shard.find_replica(pg)?, &self.shard.env);
         replica.borrow_mut().reservation.renew(from, env.now());
         self.check_complete(pg)?;
-        let is_valid = || replica.borrow().is_valid_source_for(from);
+        let is_valid = || replica.borrow().is_valid_backfill_source_for(from);
         let as_of = is_valid().then(|| self.last_visible(pg)).filter(|seq| *seq > 0);
         let deadline = env.now() + timeouts::ROW_BATCH;
         let (mut rows, mut bytes) = (Vec::new(), 0);
@@ -115,7 +118,8 @@ impl<E: Env> RecoverySource<E> {
         if self.shard.is_current(pg, epoch) { Ok(()) } else { Err(PgError::EpochMismatch) }
     }
 
-    /// Rejects a request to an incomplete replica, whose missing rows would be taken for deleted.
+    /// Fails if this replica lacks rows (is incomplete), because the requester would conclude that
+    /// the missing rows were deleted.
     fn check_complete(&self, pg: PgId) -> Result<(), PgError> {
         if self.shard.replica(pg).peering.is_complete() { Ok(()) } else { Err(PgError::Incomplete) }
     }
@@ -123,11 +127,13 @@ impl<E: Env> RecoverySource<E> {
     /// Checks that `from` may backfill from this replica right now.
     fn admit_backfill(&self, from: NodeId, request: &ListKeys) -> Result<(), PgError> {
         let mut replica = self.shard.replica_mut(request.pg);
-        // A queued epoch record may still roll back records that would be exposed.
-        let may_roll_back = replica.must_share_uncommitted(from) && !replica.peering.is_flushed();
-        // Once a quorum has the epoch record, the backfill can wait until the rows are committed.
+        // Uncommitted rows must not be made visible while writes are pending, because one of them
+        // may start a new epoch and roll those rows back.
+        let may_roll_back = replica.must_send_uncommitted_rows_to(from) && !replica.peering.is_flushed();
+        // If a quorum has already stored the new epoch's first record, the rows will be committed
+        // shortly, so the backfill can wait for that.
         let is_about_to_commit = replica.peering.needs_activation_report();
-        if may_roll_back || is_about_to_commit || !replica.is_valid_source_for(from) {
+        if may_roll_back || is_about_to_commit || !replica.is_valid_backfill_source_for(from) {
             return Err(PgError::Busy);
         }
         if replica.peering.role() != Role::Activating {
@@ -149,8 +155,8 @@ impl<E: Env> RecoverySource<E> {
         })
     }
 
-    /// Returns the last record that the visible rows reflect. Epoch records change no rows, so
-    /// those that directly follow the last published record are included.
+    /// Returns the last record that the visible rows reflect. Records that only start an epoch
+    /// change no rows, so they count as visible if they directly follow the last visible record.
     fn last_visible(&self, pg: PgId) -> PgSeq {
         let published = self.shard.store().published_seq(pg);
         let unpublished = self.shard.log.borrow().records_after(pg, published).unwrap_or_default();

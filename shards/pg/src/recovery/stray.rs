@@ -1,8 +1,8 @@
 //! Removes stray replicas: the rows of PGs that have moved to other nodes.
 //!
-//! The local map only nominates a stray. Rows are deleted after the PG's primary has confirmed that
-//! the PG is *clean*: the primary holds leases in the same epoch, its mapping does not include this
-//! node, and all replicas of the acting set are up and caught up.
+//! The local cluster map may be stale, so it only selects candidates. Rows are deleted after the
+//! PG's primary has confirmed that the PG is *clean*: the primary holds leases in the same epoch,
+//! its mapping does not include this node, and all replicas of the acting set are up and caught up.
 //!
 //! The replica is durably marked incomplete before its first row is deleted, so it is backfilled if
 //! the PG ever returns. A core removes one stray at a time.
@@ -25,7 +25,7 @@ use crate::{
     peering::{NodeId, PgMapping},
     replica::{PgReplica, RecoveryTask},
     rpc::IsClean,
-    shard::{Retried, Shard},
+    shard::{RetriedOperation, Shard},
     timeouts::{self, Clock},
 };
 
@@ -51,7 +51,8 @@ impl<E: Env> StrayRemover<E> {
             .shard
             .replicas()
             .filter(|(pg, replica)| self.is_stray(*pg, &replica.borrow(), min_replicas, now));
-        // The longest wait goes first, so that a PG which is not clean does not block the others.
+        // Pick the replica that has waited longest, so that one which cannot be removed yet does
+        // not block the others.
         let Some((pg, replica)) = strays.min_by_key(|(_, replica)| replica.borrow().last_mapped) else {
             return;
         };
@@ -74,8 +75,8 @@ impl<E: Env> StrayRemover<E> {
 
     fn is_stray(&self, pg: PgId, replica: &PgReplica, min_replicas: usize, now: Duration) -> bool {
         let mapping = replica.mapping();
-        // A PG with too few replicas is likely to return here, and its rows then shorten the
-        // backfill.
+        // Keep the rows while the PG is changing its acting set or has too few replicas. It is then
+        // likely to return to this node, and the rows would shorten that backfill.
         let is_settled = mapping.epoch > 0
             && mapping.last_acting == mapping.acting
             && mapping.acting.len() >= min_replicas;
@@ -88,8 +89,9 @@ impl<E: Env> StrayRemover<E> {
             || mapping.acting.iter().all(|node| self.shard.is_reachable(*node)) && !self.will_return(pg)
     }
 
-    /// Whether the PG has records that will never be committed here. They prevent WAL compaction
-    /// until the replica is marked incomplete.
+    /// Whether the local log has records that were not committed when the PG moved away. This node
+    /// never receives their commit, so they block WAL compaction until the replica is marked
+    /// incomplete.
     fn has_uncommitted_records(&self, pg: PgId) -> bool {
         self.shard.store().last_record(pg) > self.shard.store().commit_limit(pg)
     }
@@ -108,24 +110,32 @@ impl<E: Env> StrayRemover<E> {
         let shard = &self.shard;
         let removed = self.remove(pg).await;
         if let Err(error) = &removed {
-            if let Some(failures) = shard.failures_to_log(Retried::StrayRemoval, shard.node()) {
-                tracing::info!(pg = pg.0, failures, %error, "failed to remove a stray replica; retrying");
+            if let Some(failures) = shard.failures_to_log(RetriedOperation::StrayRemoval, shard.node()) {
+                tracing::info!(
+                    pg = pg.0,
+                    failures,
+                    %error,
+                    "failed to delete the local replica of a PG that has moved away; retrying"
+                );
             }
             shard.env.sleep_for(timeouts::STRAY_GRACE).await;
         }
-        // Restarting the grace period puts an unfinished removal at the end of the queue.
+        // If the removal is unfinished, restart its grace period, so that other stray replicas are
+        // tried first.
         let is_unfinished = !matches!(removed, Ok(true)) || self.will_return(pg);
         shard.replica_mut(pg).last_mapped = is_unfinished.then(|| shard.env.now());
         self.is_running.set(false);
         self.recovery.finish_task(pg);
     }
 
-    /// Removes a stray replica. Returns false if its rows stay because the PG is not clean.
+    /// Deletes the local rows of a PG that has moved away. Returns false if the rows are kept for
+    /// now, for example because the primary has not confirmed that all current replicas are up and
+    /// caught up.
     async fn remove(&self, pg: PgId) -> Result<bool, StoreError> {
         if self.is_mapped(pg) {
             return Ok(true);
         }
-        let is_empty = self.first_keys(pg).await?.is_empty();
+        let is_empty = self.first_page_of_keys(pg).await?.is_empty();
         let has_uncommitted = self.has_uncommitted_records(pg);
         if is_empty && !has_uncommitted {
             return Ok(true);
@@ -148,7 +158,7 @@ impl<E: Env> StrayRemover<E> {
             return Ok(false);
         }
         while !self.is_mapped(pg) {
-            let keys = self.first_keys(pg).await?;
+            let keys = self.first_page_of_keys(pg).await?;
             if keys.is_empty() {
                 break;
             }
@@ -159,7 +169,7 @@ impl<E: Env> StrayRemover<E> {
         Ok(true)
     }
 
-    async fn first_keys(&self, pg: PgId) -> Result<Vec<Box<[u8]>>, StoreError> {
+    async fn first_page_of_keys(&self, pg: PgId) -> Result<Vec<Box<[u8]>>, StoreError> {
         let mut keys = Vec::new();
         let scan = self.shard.store().scan_rows(pg, Bound::Unbounded, |key, _| {
             keys.push(key.into());

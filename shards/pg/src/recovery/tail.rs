@@ -1,7 +1,10 @@
-//! Confirms this core's logs after a discarded WAL tail, and watches peering that waits for that.
+//! Catches this core's replicas up after crash recovery has discarded a corrupt WAL tail, and
+//! reports peering that is blocked by such replicas.
 //!
-//! The rules are in [`crate::peering`]. The end of a primary's log is fetched with a request rather
-//! than taken from an append, because an append may have been sent before this process started.
+//! The tail may have held acknowledged records, so a replica does not count towards peering quorums
+//! until it has reached the end of its primary's log (see [`crate::peering`]). That position is
+//! fetched with a request. An append would not do, because it may have been sent before this
+//! process started.
 
 use std::{
     cell::RefCell,
@@ -21,24 +24,31 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Handles unconfirmed replicas, both this core's own and those that its primaries peer with.
-pub(crate) struct TailConfirmer<E: Env> {
+/// Handles replicas that discarded a corrupt WAL tail and so may lack acknowledged records. It
+/// catches up the local ones, and monitors peering that waits because of any such replica.
+pub(crate) struct DiscardedTailRecovery<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<Outbox<E>>,
     applier: Rc<Applier<E>>,
-    /// The nodes that peering waited for at the last check. Only additions are logged.
+    /// The nodes that peering waited for at the last check. A warning is logged only when a node is
+    /// added.
     awaited: RefCell<BTreeSet<NodeId>>,
 }
 
-impl<E: Env> TailConfirmer<E> {
+impl<E: Env> DiscardedTailRecovery<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>, applier: Rc<Applier<E>>) -> Self {
         Self { shard, outbox, applier, awaited: RefCell::default() }
     }
 
-    /// Asks primaries for the ends of their logs until every PG of this core is confirmed.
+    /// After a discarded WAL tail: asks the primaries where their logs end, and returns once every
+    /// replica on this core has caught up to that point.
     pub(crate) async fn run(self: Rc<Self>) {
         let (shard, core) = (&self.shard, self.shard.env.core().0);
-        tracing::info!(core, "replicas do not count towards peering quorums until their logs are confirmed");
+        tracing::info!(
+            core,
+            "a corrupt WAL tail was discarded; catching up from the primaries in case it held \
+             acknowledged writes (no action needed)"
+        );
         while !shard.replicas().all(|(_, replica)| replica.borrow().peering.is_confirmed()) {
             let mut requests: BTreeMap<PeerShard, Vec<PgId>> = BTreeMap::new();
             for (pg, replica) in shard.replicas() {
@@ -54,10 +64,10 @@ impl<E: Env> TailConfirmer<E> {
             join_all(requests.into_iter().map(|(peer, pgs)| self.fetch_log_ends(peer, pgs))).await;
             shard.env.sleep_for(timeouts::RECOVERY_RETRY).await;
         }
-        // After an error the mark stays in the superblock, and the next start confirms the logs
-        // again.
+        // Clear the superblock's flag for a discarded WAL tail. If that fails, the next start
+        // merely repeats this catch-up.
         if shard.store().confirm_tail().await.is_ok() {
-            tracing::info!(core, "the logs of all placement groups are confirmed");
+            tracing::info!(core, "all placement groups have caught up after the discarded WAL tail");
         }
     }
 
@@ -67,8 +77,9 @@ impl<E: Env> TailConfirmer<E> {
         };
         for (pg, end) in ends {
             let Ok(replica) = self.shard.find_replica(pg) else { continue };
-            replica.borrow_mut().peering.confirm_at(end);
-            // The primary may believe that this node still has the records that it acknowledged.
+            replica.borrow_mut().peering.set_catch_up_target(end);
+            // Ask for the missing records explicitly: the primary does not resend records that this
+            // node acknowledged before it lost them.
             self.outbox.request_resend(pg);
             self.applier.apply(pg, Vec::new());
         }
@@ -80,8 +91,9 @@ impl<E: Env> TailConfirmer<E> {
         request.pgs.iter().filter_map(end).collect()
     }
 
-    /// Logs the nodes that peering waits for because other replicas are unconfirmed. Stops waiting
-    /// for those that are down and that the operator is removing.
+    /// Logs the nodes that peering waits for because other replicas discarded a WAL tail and may
+    /// lack committed records. Peering continues without those nodes if all of them are down and
+    /// being removed by the operator.
     pub(crate) fn check_blocked_peering(&self) {
         let is_lost = |node: &Node| !node.is_up && node.state == NodeState::Leaving;
         let map = self.shard.map().clone();
@@ -103,14 +115,17 @@ impl<E: Env> TailConfirmer<E> {
         if !released.is_empty() {
             tracing::warn!(
                 pgs = ?released,
-                "peering continues without a removed node; writes in a discarded WAL tail may be lost"
+                "peering continues without a down node that is being removed; acknowledged writes \
+                 that another replica discarded with its corrupt WAL tail may be lost"
             );
         }
         if !awaited.is_subset(&self.awaited.borrow()) {
             tracing::warn!(
                 nodes = ?awaited.iter().map(|id| id.0).collect::<Vec<_>>(),
                 pgs = ?blocked,
-                "peering waits for further nodes, because a replica discarded the tail of its WAL"
+                "placement groups are unavailable until these nodes respond, because another replica \
+                 discarded a corrupt WAL tail and may lack acknowledged writes; start the nodes, or \
+                 remove them if they are lost"
             );
         }
         self.awaited.replace(awaited);

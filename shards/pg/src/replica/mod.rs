@@ -1,13 +1,13 @@
 //! The in-memory state of one PG on this node. Nothing here performs I/O.
 //!
-//! [`PgReplica`] wraps the protocol's [`PeeringState`] with what the tasks around it need. Three
-//! things vary independently of the protocol role, and each has asserted transitions:
+//! [`PgReplica`] combines the protocol's [`PeeringState`] with the state of the tasks that act on
+//! it. Three fields change independently of the protocol role, and their transitions are asserted:
 //!
 //! ```text
 //! writer:    Idle -> Applying -> Idle        records are written by one task at a time
 //!            Idle -> Sweeping | Paused -> Applying
 //! recovery:  None -> FetchLog | Backfill | RemoveStray -> None
-//! serving:   false -> true (after the sweep of an active primary) -> false (next epoch)
+//! serving:   false -> true (an active primary has deleted orphaned rows) -> false (next epoch)
 //! ```
 //!
 //! [`PgState`] summarizes them for operators, and each change of it is logged.
@@ -35,27 +35,32 @@ use crate::{
     timeouts,
 };
 
-/// Number of times that a record may fail for lack of space before the replica is backfilled
-/// instead. The first failures may only mean that compaction needs a moment.
+/// Number of times that applying a record may fail for lack of space before the replica is
+/// backfilled instead. Retrying first gives compaction time to free space.
 const FULL_ATTEMPTS_MAX: u32 = 3;
 
 /// A pending write to the WAL.
 pub(crate) enum QueuedWrite {
-    /// Flushes the WAL, so that everything accepted before the promise is durable.
+    /// Flushes the WAL, so that all accepted records are durable before this node promises to
+    /// reject epochs older than this one.
     Promise(Epoch),
-    /// A record from `source`, which also stores the bodies that the record references.
+    /// Appends a record received from the node `source`. Large bodies that the record references
+    /// can be fetched from that node.
     Record { source: NodeId, record: Bytes },
-    /// This node's epoch record `seq`, which keeps the earlier records up to `kept`.
+    /// Appends the record `seq` that starts this node's epoch as primary, and rolls back the
+    /// records after `kept`.
     EpochRecord { seq: PgSeq, kept: PgSeq },
 }
 
-/// Identifies the task that may write the PG's rows, apart from a serving primary's calls.
+/// Identifies the background task that has the exclusive right to write the PG's rows. Client
+/// calls on a serving primary are not covered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Writer {
+pub(crate) enum WriterState {
     Idle,
     /// A task performs the queued writes.
     Applying,
-    /// A new primary waits for the calls of earlier epochs, and removes what they left behind.
+    /// A new primary waits for the calls of earlier epochs to end, then deletes the rows that
+    /// interrupted deletions have orphaned.
     Sweeping,
     /// A backfill or stray removal changes rows directly. Queued writes wait.
     Paused,
@@ -72,14 +77,14 @@ pub(crate) enum RecoveryTask {
 
 /// Counts consecutive failures at one position of the log.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Attempts {
+pub(crate) struct ConsecutiveFailures {
     seq: PgSeq,
     failures: u32,
 }
 
-impl Attempts {
+impl ConsecutiveFailures {
     /// Counts a failure at `seq`, and returns the number of consecutive failures there.
-    pub(crate) fn fail(&mut self, seq: PgSeq) -> u32 {
+    pub(crate) fn record_failure(&mut self, seq: PgSeq) -> u32 {
         *self = Self { seq, failures: self.failures_at(seq) + 1 };
         self.failures
     }
@@ -89,38 +94,41 @@ impl Attempts {
     }
 }
 
-/// This node's decision not to serve as primary in an epoch.
+/// Records that this node has given up being primary of `epoch`, for example after a failed write.
 #[derive(Clone, Copy)]
 struct StepDown {
     epoch: Epoch,
-    /// A complete replica that should take over.
+    /// The preferred next primary: a replica that can serve without a backfill.
     successor: Option<NodeId>,
 }
 
-/// One PG on this node.
+/// The in-memory state of this node's replica of one PG.
 pub(crate) struct PgReplica {
     pub(crate) peering: PeeringState,
     /// The records sent to each peer in this epoch.
     pub(crate) sent: SendState,
-    /// On an activating primary: which replica may be backfilled.
+    /// On a new primary that is not active yet: admits replicas to backfill one at a time.
     pub(crate) reservation: BackfillReservation,
-    /// When the map last placed the PG on this node. `None` once the stray replica was removed.
+    /// When the cluster map last placed the PG on this node. `None` once the PG has moved away and
+    /// its local rows have been deleted.
     pub(crate) last_mapped: Option<Duration>,
     node: NodeId,
     queue: VecDeque<QueuedWrite>,
-    writer: Writer,
+    writer: WriterState,
     recovery: Option<RecoveryTask>,
     is_serving: bool,
-    /// A new epoch starts to serve only after the calls of earlier epochs have ended.
+    /// Number of client calls that are executing. A primary starts to serve a new epoch only after
+    /// the calls of earlier epochs have ended.
     calls_in_flight: u32,
     step_down: Option<StepDown>,
     /// Failures to apply the next record for lack of space.
-    full: Attempts,
+    full: ConsecutiveFailures,
     /// On the primary: the record that learners must reach before they are reported as caught up.
     catch_up_goal: Option<PgSeq>,
-    /// The last record whose rows were made visible although it may not be committed.
+    /// The last record whose rows were made visible without waiting for its commit, either by a
+    /// restart or for another node's backfill.
     exposed: PgSeq,
-    /// The commit point that the store was last given.
+    /// The last commit point that was passed to the store.
     published: PgSeq,
     /// On the primary: when the lease from each replica expires.
     lease_expiry: BTreeMap<NodeId, Duration>,
@@ -142,12 +150,12 @@ impl PgReplica {
             last_mapped: Some(now),
             node,
             queue: VecDeque::new(),
-            writer: Writer::Idle,
+            writer: WriterState::Idle,
             recovery: None,
             is_serving: false,
             calls_in_flight: 0,
             step_down: None,
-            full: Attempts::default(),
+            full: ConsecutiveFailures::default(),
             catch_up_goal: None,
             published: 0,
             lease_expiry: BTreeMap::new(),
@@ -160,14 +168,14 @@ impl PgReplica {
     /// Drops the queued writes after one of them failed, and continues from `last`, the last record
     /// in the WAL. To the protocol this looks like a restart. Running tasks are unaffected.
     pub(crate) fn reset(&mut self, last: PgSeq, was_full: bool, now: Duration) -> Vec<WalWrite> {
-        assert_eq!(self.writer, Writer::Applying, "only the applying task resets a replica");
-        // With an incarnation that matches no process, this node does not resume the epoch as
-        // primary.
+        assert_eq!(self.writer, WriterState::Applying, "only the applying task resets a replica");
+        // Use an incarnation (restart counter) that matches no process, so that this node does not
+        // become primary of the same epoch again.
         let mapping = PgMapping { incarnation: u64::MAX, ..self.peering.mapping().clone() };
         let peering = self.peering.restarted(EpochHistory::ending_with(last));
-        let mut full = if was_full { self.full } else { Attempts::default() };
+        let mut full = if was_full { self.full } else { ConsecutiveFailures::default() };
         if was_full {
-            full.fail(last);
+            full.record_failure(last);
         }
         let Self { node, writer, recovery, calls_in_flight, step_down, logged, .. } = *self;
         *self = Self {
@@ -214,25 +222,25 @@ impl PgReplica {
         !self.queue.is_empty()
     }
 
-    /// Takes the next queued write. If there is none, the writer becomes idle.
+    /// Takes the next queued write. If there is none, sets the writer state to `Idle`.
     pub(crate) fn next_write(&mut self) -> Option<QueuedWrite> {
-        assert_eq!(self.writer, Writer::Applying, "only the applying task takes queued writes");
+        assert_eq!(self.writer, WriterState::Applying, "only the applying task takes queued writes");
         let next = self.queue.pop_front();
         if next.is_none() {
-            self.set_writer(Writer::Idle);
+            self.set_writer(WriterState::Idle);
         }
         next
     }
 
-    pub(crate) fn writer(&self) -> Writer {
+    pub(crate) fn writer(&self) -> WriterState {
         self.writer
     }
 
-    pub(crate) fn set_writer(&mut self, next: Writer) {
+    pub(crate) fn set_writer(&mut self, next: WriterState) {
         let is_allowed = match self.writer {
-            Writer::Idle => next != Writer::Idle,
-            Writer::Applying => next == Writer::Idle,
-            Writer::Sweeping | Writer::Paused => next == Writer::Applying,
+            WriterState::Idle => next != WriterState::Idle,
+            WriterState::Applying => next == WriterState::Idle,
+            WriterState::Sweeping | WriterState::Paused => next == WriterState::Applying,
         };
         assert!(is_allowed, "invalid writer transition from {:?} to {next:?}", self.writer);
         self.writer = next;
@@ -258,8 +266,8 @@ impl PgReplica {
     pub(crate) fn set_serving(&mut self, is_serving: bool) {
         let is_active = self.peering.role() == Role::Active;
         assert!(
-            !is_serving || is_active && self.writer == Writer::Sweeping,
-            "a primary sweeps before it serves"
+            !is_serving || is_active && self.writer == WriterState::Sweeping,
+            "only an active primary that has just swept orphaned rows may start serving"
         );
         self.is_serving = is_serving;
     }
@@ -277,8 +285,8 @@ impl PgReplica {
         self.calls_in_flight -= 1;
     }
 
-    /// Gives up the current epoch if this node is its primary. The map then names another one,
-    /// preferably `successor`.
+    /// Gives up being primary of the current epoch, if this node is the primary. The control plane
+    /// then names another primary, preferably `successor`.
     pub(crate) fn step_down(&mut self, successor: Option<NodeId>) {
         if self.mapping().primary == self.node {
             self.step_down = Some(StepDown { epoch: self.epoch(), successor });
@@ -289,8 +297,8 @@ impl PgReplica {
         self.step_down.filter(|step_down| step_down.epoch == self.epoch())
     }
 
-    /// Whether the next record has repeatedly failed for lack of space.
-    pub(crate) fn is_stuck_full(&self) -> bool {
+    /// Whether applying the next record has repeatedly failed for lack of space.
+    pub(crate) fn is_stuck_out_of_space(&self) -> bool {
         self.full.failures_at(self.peering.history().last()) >= FULL_ATTEMPTS_MAX
     }
 
@@ -303,28 +311,30 @@ impl PgReplica {
         })
     }
 
-    /// Whether peering needs `node` to copy this replica's uncommitted rows too. That is the case
-    /// if `node` is a new primary that continues from this log, or a replica of the epoch that this
-    /// node is activating.
-    pub(crate) fn must_share_uncommitted(&self, node: NodeId) -> bool {
+    /// Whether a backfill of `node` from this replica must include uncommitted rows, because
+    /// peering cannot finish otherwise. That is the case if `node` is a new primary that has fenced
+    /// this replica, or if this node is a new primary that needs `node` for its first quorum.
+    pub(crate) fn must_send_uncommitted_rows_to(&self, node: NodeId) -> bool {
         self.peering.is_fenced_by(node)
             || self.peering.role() == Role::Activating && self.mapping().acting.contains(&node)
     }
 
-    /// Notes that the rows of all records, committed or not, become visible. Returns the last one.
+    /// Records that the rows of all local records, committed or not, are about to be made visible.
+    /// Returns the last record.
     pub(crate) fn expose_uncommitted(&mut self) -> PgSeq {
         self.exposed = self.peering.history().last();
         self.exposed
     }
 
     /// Whether visible rows may come from records that are not committed.
-    pub(crate) fn may_expose_uncommitted(&self) -> bool {
+    pub(crate) fn may_have_visible_uncommitted_rows(&self) -> bool {
         self.exposed > self.peering.committed()
     }
 
-    /// Whether the visible rows are a valid source for a backfill of `node`.
-    pub(crate) fn is_valid_source_for(&self, node: NodeId) -> bool {
-        !self.may_expose_uncommitted() || self.must_share_uncommitted(node)
+    /// Whether `node` may be backfilled from this replica: either all visible rows are committed,
+    /// or peering needs `node` to copy the uncommitted ones too.
+    pub(crate) fn is_valid_backfill_source_for(&self, node: NodeId) -> bool {
+        !self.may_have_visible_uncommitted_rows() || self.must_send_uncommitted_rows_to(node)
     }
 
     /// Whether this node may serve calls at `now`: it is serving and holds a quorum of leases.
@@ -355,21 +365,24 @@ impl PgReplica {
         is_granted
     }
 
-    /// Informs the protocol if the last lease that this replica granted has now certainly expired.
-    /// Returns `None` if nothing has changed.
+    /// Informs [`PeeringState`] once the last lease that this replica granted has certainly
+    /// expired, and returns the writes that it requests. Returns `None` if no lease has newly
+    /// expired.
     pub(crate) fn expire_granted_lease(&mut self, now: Duration) -> Option<Vec<WalWrite>> {
         self.lease_granted_at.take_if(|at| now >= *at + timeouts::LEASE_WAIT)?;
         Some(self.peering.on_granted_leases_expired())
     }
 
-    /// Skips the wait for earlier leases on a node that has never been part of a cluster.
+    /// Skips the wait for leases granted before this start to expire. Valid only on a node that has
+    /// never been part of a cluster, and so has granted none.
     pub(crate) fn assume_no_granted_lease(&mut self) {
         self.lease_granted_at = None;
         let writes = self.peering.on_granted_leases_expired();
         assert!(writes.is_empty(), "nothing is written before the first mapping");
     }
 
-    /// Returns what the cluster map must record about this node's epoch, if anything.
+    /// Returns the report that this primary must send to the control plane, if any: it has stepped
+    /// down, activated, become blocked or unblocked, or has replicas that caught up.
     pub(crate) fn report(&mut self) -> Option<PgReport> {
         if let Some(step_down) = self.current_step_down() {
             return Some(PgReport::SteppedDown(step_down.successor));
@@ -385,8 +398,9 @@ impl PgReplica {
         {
             return Some(PgReport::Blocked(responses.is_blocked()));
         }
-        // A learner that is only a few records behind may be stuck for lack of space. It must prove
-        // otherwise by reaching the current end of the log.
+        // A learner that is only a few records behind may still be stuck for lack of space. Report
+        // it as caught up only after it has reached the record that ended the log when it first
+        // qualified.
         let nodes = progress.promotable_nodes();
         let goal = self.catch_up_goal.take().unwrap_or(self.peering.history().last());
         if nodes.iter().any(|node| progress.matched(*node) < goal) {

@@ -1,7 +1,9 @@
-//! Backfill admission while a primary activates.
+//! Decides which replica may be backfilled while a new primary is still waiting for its first
+//! quorum.
 //!
-//! Backfill overwrites a replica's rows, so replicas are admitted one at a time, the most stale
-//! first. If the primary fails in the meantime, the others are still complete.
+//! A backfill overwrites a replica's rows, which makes the replica unusable until it finishes.
+//! Replicas are therefore admitted one at a time, the most stale first. If the primary fails in the
+//! meantime, the others are still complete.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,11 +15,11 @@ use crate::{
 /// Number of times that the admitted replica may restart its backfill before another is admitted.
 const RESTARTS_MAX: u32 = 5;
 
-/// A replica's request for a page of keys.
+/// A replica's request for the next page of keys in its backfill.
 #[derive(Clone, Copy)]
 pub(crate) struct BackfillRequest {
     pub(crate) node: NodeId,
-    /// The replica's last record, or `None` if it is already incomplete.
+    /// The replica's last record, or `None` if a backfill has already begun to overwrite its rows.
     pub(crate) last_seq: Option<PgSeq>,
     pub(crate) is_first_page: bool,
     pub(crate) now: Duration,
@@ -55,7 +57,8 @@ impl BackfillReservation {
         }
         let new = AdmittedReplica { node, last_request_at: now, restarts: 0 };
         let Some(last_seq) = last_seq else {
-            // An incomplete replica has nothing to lose.
+            // Always admit a replica whose rows are already partly overwritten, because a backfill
+            // cannot make it less usable.
             self.admitted.get_or_insert(new);
             return true;
         };
@@ -78,7 +81,7 @@ impl BackfillReservation {
         is_admitted
     }
 
-    /// Records that `node` is making progress, if it holds the reservation.
+    /// Extends the backfill reservation of `node`, if it is the admitted replica.
     pub(crate) fn renew(&mut self, node: NodeId, now: Duration) {
         if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.node == node) {
             admitted.last_request_at = now;

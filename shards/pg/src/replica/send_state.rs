@@ -1,10 +1,11 @@
-//! Tracks what a replica has sent to each peer in the current epoch, to avoid sending it twice.
+//! Tracks the messages and records that a replica has sent to each peer in the current epoch, to
+//! avoid sending them twice.
 
 use std::collections::BTreeMap;
 
 use crate::peering::{NodeId, PeeringMessage, PeeringState, PgSeq};
 
-/// The position that the last append to a replica announced.
+/// The log position and commit point that the primary last sent to one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SentAppend {
     /// The last record that was sent.
@@ -18,7 +19,7 @@ pub(crate) struct SentAppend {
 #[derive(Default)]
 pub(crate) struct SendState {
     appends: BTreeMap<NodeId, SentAppend>,
-    /// The last message other than an append.
+    /// The last message sent to each peer, not counting appends.
     messages: BTreeMap<NodeId, PeeringMessage>,
 }
 
@@ -31,7 +32,8 @@ impl SendState {
         self.appends.insert(to, append);
     }
 
-    /// Records that `message` is being sent. Returns false if it was the last one sent already.
+    /// Records that `message` is being sent to `to`. Returns false if it equals the previous
+    /// message to that node, and so need not be sent.
     pub(crate) fn record_message(&mut self, to: NodeId, message: &PeeringMessage) -> bool {
         let is_new = self.messages.get(&to) != Some(message);
         if is_new {
@@ -67,7 +69,7 @@ impl SendState {
     }
 
     /// Returns the replicas that have not been sent the current commit point.
-    pub(crate) fn with_stale_commit_point(&self, peering: &PeeringState) -> Vec<NodeId> {
+    pub(crate) fn peers_with_stale_commit_point(&self, peering: &PeeringState) -> Vec<NodeId> {
         let is_stale = |(to, sent): &(&NodeId, &SentAppend)| {
             peering.replicates_to(**to) && sent.committed != peering.committed()
         };

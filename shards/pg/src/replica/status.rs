@@ -23,10 +23,10 @@ pub enum PgState {
     Replica,
     /// A new primary fences the last acting set.
     Peering,
-    /// A new primary fetches missing records or rows from the authoritative replica.
+    /// A new primary fetches missing records or rows from the replica with the most up-to-date log.
     Recovering,
-    /// A new primary waits for a quorum to store its epoch record, and cleans up after its
-    /// predecessor.
+    /// A new primary waits for a quorum to store the first record of its epoch, then deletes the
+    /// rows that interrupted deletions have orphaned.
     Activating,
     /// The primary serves requests.
     Active,
@@ -93,36 +93,41 @@ impl fmt::Display for PgState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "kind", content = "nodes")]
 pub enum PgBlocker {
-    /// Too few replicas have replied to the `Fence`. These have not.
-    #[error("waiting for a peering quorum; no reply from {}", nodes(.0))]
+    /// Too few replicas have replied to the new primary's `Fence`. Lists those that have not
+    /// replied.
+    #[error("waiting for a peering quorum; no reply from {}", format_nodes(.0))]
     PeeringQuorum(Vec<NodeId>),
-    /// All other replicas have replied, and the primary waits for a lease that it granted earlier.
+    /// All other replicas have replied to the `Fence`. This node still waits for the expiry of a
+    /// lease that it may have granted to the previous primary.
     #[error("waiting for the previous primary's lease to expire")]
     OldLease,
-    /// A replica discarded the tail of its WAL, so these replicas must reply too.
-    #[error("a replica discarded the tail of its WAL; waiting for {}", nodes(.0))]
+    /// A replica discarded a corrupt WAL tail and may lack committed records, so an ordinary quorum
+    /// is not enough. Lists the replicas that must also reply.
+    #[error("a replica may have lost writes with a corrupt WAL tail; waiting for {}", format_nodes(.0))]
     UnconfirmedReplicas(Vec<NodeId>),
-    /// The longest log belongs to a replica that was being backfilled.
-    #[error("no complete replica with the newest log is reachable")]
+    /// The longest log belongs to a replica whose backfill is unfinished, so no replica that has
+    /// replied is known to have all committed data.
+    #[error("waiting for an up-to-date replica; the reachable ones are stale or only partly backfilled")]
     NoCompleteReplica,
     /// The primary fetches records or rows from this replica.
     #[error("recovering the log from node {0}")]
     LogRecovery(NodeId),
-    /// Too few replicas have stored the epoch record. These have not.
-    #[error("waiting for a write quorum; {} must catch up", nodes(.0))]
+    /// Too few replicas have stored the first record of the new epoch. Lists those that have not.
+    #[error("waiting for a write quorum; {} must catch up", format_nodes(.0))]
     WriteQuorum(Vec<NodeId>),
     /// The control plane has yet to record the activation, or to name another primary.
     #[error("waiting for the cluster map to be updated")]
     MapUpdate,
-    /// The primary cleans up after the calls of earlier epochs.
-    #[error("cleaning up after the previous primary")]
+    /// The new primary waits for the calls of earlier epochs to end, then deletes the rows that
+    /// interrupted deletions have orphaned.
+    #[error("deleting orphaned rows after a change of primary; the PG will serve requests when that is done")]
     Sweep,
     /// The primary lacks a quorum of leases. These replicas have not granted one.
-    #[error("waiting for leases from {}", nodes(.0))]
+    #[error("waiting for leases from {}", format_nodes(.0))]
     Leases(Vec<NodeId>),
 }
 
-fn nodes(ids: &[NodeId]) -> String {
+fn format_nodes(ids: &[NodeId]) -> String {
     ids.iter().map(|id| format!("node {id}")).collect::<Vec<_>>().join(", ")
 }
 
@@ -171,7 +176,8 @@ pub struct PgStatus {
     pub committed_seq: PgSeq,
     /// False if the replica lacks rows and needs a backfill.
     pub is_complete: bool,
-    /// False if the replica discarded the tail of its WAL and has not caught up since.
+    /// False if the replica discarded a corrupt WAL tail at restart and has not caught up since. It
+    /// may then lack records that it acknowledged.
     pub is_confirmed: bool,
     /// Number of writes that wait for the WAL.
     pub queued_writes: usize,
@@ -190,7 +196,7 @@ pub struct ReplicaStatus {
     pub node: NodeId,
     /// Sequence number of the last record that it has acknowledged in this epoch, or 0.
     pub matched_seq: PgSeq,
-    /// Whether it lacks at most the newest few records.
+    /// Whether the replica is at most a few hundred records behind the primary.
     pub is_caught_up: bool,
 }
 
@@ -228,7 +234,7 @@ mod tests {
     use super::*;
     use crate::{
         peering::{EpochHistory, Flushed, PeeringMessage, PeeringState, PgMapping, seq_of},
-        replica::Writer,
+        replica::WriterState,
     };
 
     #[test]
@@ -267,7 +273,7 @@ mod tests {
         );
         assert_eq!(summary(&replica), (PgState::Activating, Some(PgBlocker::Sweep)));
 
-        replica.set_writer(Writer::Sweeping);
+        replica.set_writer(WriterState::Sweeping);
         replica.set_serving(true);
         assert_eq!(summary(&replica), (PgState::Active, Some(PgBlocker::Leases(vec![second, third]))));
         replica.on_lease_granted(third, 2, Duration::from_secs(2));

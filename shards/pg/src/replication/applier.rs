@@ -1,9 +1,9 @@
-//! Carries out what the protocol decides: writes records to the WAL, advances the commit point, and
-//! starts and stops serving.
+//! Carries out the decisions of the replication protocol: writes records to the WAL, advances the
+//! commit point, and starts and stops serving.
 //!
-//! Every change of a PG's [`PeeringState`](crate::peering::PeeringState) is followed by a call of
-//! [`Applier::apply`]. That queues the requested writes, which one task per PG performs in order,
-//! and reconciles the store and the outbox with the new state.
+//! Every change of a PG's [`PeeringState`](crate::peering::PeeringState) is followed by a call to
+//! [`Applier::apply`]. That call queues the requested writes, which one task per PG performs in
+//! order. It also passes the new commit point to the store and schedules outgoing messages.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,14 +24,15 @@ use crate::{
     backend::{Backend, BodyBackend, SourceRow},
     error::ReplicationError,
     peering::{Epoch, Flushed, NodeId, PgSeq, Role, WalWrite, seq_of},
-    replica::{QueuedWrite, Writer},
+    replica::{QueuedWrite, WriterState},
     rpc::PgMessage,
-    shard::{Retried, Shard},
+    shard::{RetriedOperation, Shard},
     timeouts::{self, Clock},
 };
 
-/// Size of the receive window, as a multiple of the in-memory log. It is generous because a replica
-/// that drops records needs a backfill if the primary trims them in the meantime.
+/// Memory limit for received records that are not durable yet, as a multiple of the limit of the
+/// in-memory log. It is generous because a replica drops records beyond it, and needs a backfill if
+/// the primary trims them before they are resent.
 const WINDOW_FACTOR: usize = 4;
 
 /// Applies the protocol's decisions for all PGs of one core.
@@ -40,7 +41,7 @@ pub(crate) struct Applier<E: Env> {
     outbox: Rc<Outbox<E>>,
     backend: Rc<Backend<E>>,
     window: RefCell<ReceiveWindow>,
-    /// Notified when the writer of some PG becomes idle.
+    /// Notified when some PG has finished its queued writes.
     writer_idle: Notify,
 }
 
@@ -59,11 +60,12 @@ impl<E: Env> Applier<E> {
             assert_eq!(expected, Some(seq), "the store and the protocol assign the same sequence numbers");
         }
         if role.is_replicating() {
-            self.outbox.update_all(pg);
+            self.outbox.schedule_for_all_peers(pg);
         }
     }
 
-    /// Called by the store when records have become durable. Each PG is reconciled once per call.
+    /// Called by the store when records have become durable. Acts on each PG's new state once,
+    /// however many of its records are listed.
     pub(crate) fn on_flushed(self: &Rc<Self>, records: &[(PgId, PgSeq)]) {
         let mut by_pg: BTreeMap<PgId, (PgSeq, Vec<WalWrite>)> = BTreeMap::new();
         for (pg, seq) in records {
@@ -82,7 +84,8 @@ impl<E: Env> Applier<E> {
         self.apply_with_records(pg, writes, self.shard.node(), &[]);
     }
 
-    /// Like [`Self::apply`], where a [`WalWrite::Records`] refers to `records` from `source`.
+    /// Like [`Self::apply`], and supplies the `records` received from the node `source`, which a
+    /// [`WalWrite::Records`] in `writes` appends.
     pub(crate) fn apply_with_records(
         self: &Rc<Self>,
         pg: PgId,
@@ -108,16 +111,16 @@ impl<E: Env> Applier<E> {
                 }
             }
         }
-        if replica.writer() == Writer::Idle && replica.has_queued_writes() {
-            replica.set_writer(Writer::Applying);
+        if replica.writer() == WriterState::Idle && replica.has_queued_writes() {
+            replica.set_writer(WriterState::Applying);
             self.shard.env.spawn(self.clone().write_queued(pg));
         }
         drop(replica);
         self.reconcile(pg);
     }
 
-    /// Returns whether the receive window has space for an append. If it has none, the records
-    /// after `after` are requested again later.
+    /// Returns whether this core has memory to accept another append. If not, the caller must drop
+    /// the append, and the records after `after` are requested again once memory is free.
     pub(crate) fn admit_append(&self, pg: PgId, primary: NodeId, epoch: Epoch, after: PgSeq) -> bool {
         let mut window = self.window.borrow_mut();
         let is_full = window.is_full();
@@ -131,19 +134,20 @@ impl<E: Env> Applier<E> {
     pub(crate) async fn pause(&self, pg: PgId) {
         loop {
             let writer_idle = self.writer_idle.notified();
-            if self.shard.replica(pg).writer() == Writer::Idle {
-                return self.shard.replica_mut(pg).set_writer(Writer::Paused);
+            if self.shard.replica(pg).writer() == WriterState::Idle {
+                return self.shard.replica_mut(pg).set_writer(WriterState::Paused);
             }
             writer_idle.await;
         }
     }
 
     pub(crate) fn resume(self: &Rc<Self>, pg: PgId) {
-        self.shard.replica_mut(pg).set_writer(Writer::Applying);
+        self.shard.replica_mut(pg).set_writer(WriterState::Applying);
         self.shard.env.spawn(self.clone().write_queued(pg));
     }
 
-    /// Brings the store, the outbox and waiting tasks in line with the PG's protocol state.
+    /// Acts on the PG's current protocol state: starts or stops serving, advances the store's
+    /// commit point, wakes waiting tasks and schedules outgoing messages.
     fn reconcile(self: &Rc<Self>, pg: PgId) {
         let (shard, signals) = (&self.shard, &self.shard.signals);
         let mut replica = shard.replica_mut(pg);
@@ -159,8 +163,8 @@ impl<E: Env> Applier<E> {
         if !replica.is_recovering() && replica.peering.fence_responses().log_to_fetch().is_some() {
             signals.log_fetch_due.notify_all();
         }
-        if is_active && !replica.is_serving() && replica.writer() == Writer::Idle {
-            replica.set_writer(Writer::Sweeping);
+        if is_active && !replica.is_serving() && replica.writer() == WriterState::Idle {
+            replica.set_writer(WriterState::Sweeping);
             shard.env.spawn(self.clone().start_serving(pg));
         }
         replica.log_transition(pg);
@@ -170,7 +174,7 @@ impl<E: Env> Applier<E> {
             shard.log.borrow_mut().commit(pg, committed);
             shard.store().advance(pg, committed);
         }
-        self.outbox.update_all(pg);
+        self.outbox.schedule_for_all_peers(pg);
     }
 
     fn release_window(&self, pg: PgId, last: PgSeq) {
@@ -182,11 +186,11 @@ impl<E: Env> Applier<E> {
         }
     }
 
-    /// Starts to serve an active PG, after the calls of earlier epochs have ended and the engine
-    /// has swept up what interrupted operations left behind.
+    /// Starts to serve a newly active PG. First waits for the calls of earlier epochs to end, and
+    /// for the engine to delete the rows that interrupted deletions have orphaned (the sweep).
     ///
-    /// Both waits end early if a new epoch begins. The calls and the sweep may then be waiting for
-    /// that epoch's writes, which are held back until this function returns.
+    /// Both waits end early if a new epoch begins. That avoids a deadlock: the calls and the sweep
+    /// may depend on the new epoch's writes, which stay queued until this function returns.
     async fn start_serving(self: Rc<Self>, pg: PgId) {
         let (shard, epoch) = (&self.shard, self.shard.replica(pg).epoch());
         let is_current = || shard.is_current(pg, epoch) && shard.replica(pg).peering.role() == Role::Active;
@@ -196,7 +200,8 @@ impl<E: Env> Applier<E> {
             let is_swept = Rc::new(Cell::new(false));
             let (task_shard, task_is_swept) = (shard.clone(), is_swept.clone());
             shard.env.spawn(async move {
-                // After an error, the next primary sweeps again.
+                // Errors are ignored: orphaned rows only waste space, and the next primary tries
+                // again to delete them.
                 let _ = task_shard.engine.sweep_pg(pg, || task_shard.is_current(pg, epoch)).await;
                 task_is_swept.set(true);
                 task_shard.signals.changed.notify_all();
@@ -208,7 +213,7 @@ impl<E: Env> Applier<E> {
         shard.store().set_primary(pg, is_serving);
         shard.signals.changed.notify_all();
         shard.signals.leases_due.notify_all();
-        shard.replica_mut(pg).set_writer(Writer::Applying);
+        shard.replica_mut(pg).set_writer(WriterState::Applying);
         self.clone().write_queued(pg).await;
     }
 
@@ -277,8 +282,8 @@ impl<E: Env> Applier<E> {
     }
 
     /// Rewrites a record so that it references local copies of its bodies, and adds the extents of
-    /// new copies to `allocated`. The returned guards keep existing copies from being moved before
-    /// the record is written.
+    /// new copies to `allocated`. The returned guards keep defragmentation from moving existing
+    /// copies before the record is written.
     async fn localize_bodies(
         &self,
         pg: PgId,
@@ -291,7 +296,8 @@ impl<E: Env> Applier<E> {
         for change in &mut record.changes {
             let Change::Put { key, body: new_body, .. } = change else { continue };
             let NewBody::Extents(body) = &*new_body else { continue };
-            // A record that only changes metadata, or moves a row, references a body that is here.
+            // Look for a local copy first. If the record only changes metadata or moves a row to
+            // another key, this node already has the body.
             let _resident = store.resolve(pg, &keys).await?;
             if let Some(local) = find_extent_body(store, pg, &keys, body.id) {
                 guards.push(store.prevent_move(local.id));
@@ -299,14 +305,15 @@ impl<E: Env> Applier<E> {
             } else if let Some(inline) = find_inline_body(store, pg, &keys, body.id).await {
                 *new_body = inline;
             } else if let Some(received) =
-                self.backend.receive(SourceRow { node: source, pg, seq, key }, body).await?
+                self.backend.obtain_for_record(SourceRow { node: source, pg, seq, key }, body).await?
             {
                 if let NewBody::Extents(body) = &received {
                     allocated.extend(&body.extents);
                 }
                 *new_body = received;
             } else {
-                // The body is gone because a later record replaces the row.
+                // The sender no longer has the body, because a later record overwrites or deletes
+                // the row. Store a deletion until that record arrives.
                 *change = Change::Delete { key: std::mem::take(key) };
             }
         }
@@ -319,18 +326,24 @@ impl<E: Env> Applier<E> {
         let (shard, store) = (&self.shard, self.shard.store());
         let primary = shard.replica(pg).mapping().primary;
         if !store.is_stopping()
-            && let Some(failures) = shard.failures_to_log(Retried::Replication, primary)
+            && let Some(failures) = shard.failures_to_log(RetriedOperation::Replication, primary)
         {
-            tracing::warn!(pg = pg.0, %primary, failures, %error, "failed to apply replicated record; retrying");
+            tracing::warn!(
+                pg = pg.0,
+                %primary,
+                failures,
+                %error,
+                "failed to apply replicated record; retrying"
+            );
         }
         shard.replica_mut(pg).step_down(None);
         shard.signals.report_due.notify_all();
         shard.env.sleep_for(timeouts::APPLY_RETRY).await;
-        // After the reset the protocol assumes that the whole log is durable.
+        // Flush first, because `reset` below treats every record in the WAL as durable.
         while store.flush().await.is_err() {
             shard.env.sleep_for(timeouts::APPLY_RETRY).await;
         }
-        // This node may have been named primary of a newer epoch in the meantime.
+        // Step down again: this node may have been named primary of a newer epoch during the wait.
         shard.replica_mut(pg).step_down(None);
         let writes = shard.replica_mut(pg).reset(store.acknowledged(pg), error.is_full(), shard.env.now());
         self.apply(pg, writes);
@@ -353,8 +366,8 @@ fn find_extent_body<E: Env>(
     })
 }
 
-/// Returns the small body `id` if one of the rows `keys` has it. A source that holds only a
-/// placeholder for a small body references it like a large one.
+/// Returns the inline body `id` if one of the local rows `keys` has it. A record can reference such
+/// a body as if it were in extents, if the sender lost its own copy and stored a placeholder.
 async fn find_inline_body<E: Env>(
     store: &Store<E>,
     pg: PgId,

@@ -1,9 +1,9 @@
 //! Executes client calls on the primary.
 //!
 //! A reply that depends on reading rows is valid only if the primary still held its leases *after*
-//! the read. A committed write is acknowledged even if the leases have expired since. A call is
-//! reported as [`Undelivered::WrongShard`], and so retried, only if it had no effect; otherwise its
-//! outcome is unknown.
+//! the read. A committed write is acknowledged even if the leases have expired since. A call fails
+//! with [`Undelivered::WrongShard`], which makes the caller retry, only if it had no effect. If it
+//! may have had one, it fails with [`Undelivered::Unreachable`].
 
 use std::{cell::Cell, rc::Rc};
 
@@ -48,7 +48,8 @@ struct InFlightCall<'a, E: Env> {
 
 impl<E: Env> Drop for InFlightCall<'_, E> {
     fn drop(&mut self) {
-        // The signal wakes every waiting call, so it is raised only if one waits for this event.
+        // `changed` wakes every waiting call, so notify it only if a task waits for a call to end:
+        // a write that needs log memory, or a new primary that is about to serve.
         let mut is_awaited = self.executor.has_log_waiter.take();
         for pg in self.pgs {
             let mut replica = self.executor.shard.replica_mut(*pg);
@@ -75,8 +76,8 @@ impl<E: Env> CallExecutor<E> {
     /// Executes a call if this core is the primary of all `pgs`.
     ///
     /// # Errors
-    /// After `WrongShard` the caller still owns the call's large body. After `Unreachable` it does
-    /// not.
+    /// `WrongShard` if the call had no effect: the caller still owns the call's large body and may
+    /// retry. `Unreachable` otherwise: the caller must neither reuse nor free the body.
     pub(crate) async fn execute(self: &Rc<Self>, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
         let timeout =
             self.shard.env.sleep_for(timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes)));
@@ -96,9 +97,9 @@ impl<E: Env> CallExecutor<E> {
             let outcome = executor.import_body_and_execute(&pgs, call).await;
             match (&outcome, body) {
                 _ if sender.is_awaited() => {}
-                // No caller is left to retry with this body.
+                // The caller has gone away and will not retry, so free the body here.
                 (Err(Undelivered::WrongShard), Some(body)) => executor.shard.store().release(body.extents),
-                (Ok(reply), _) => executor.discard(reply),
+                (Ok(reply), _) => executor.release_reply_pin(reply),
                 _ => {}
             }
             sender.send(outcome);
@@ -122,7 +123,7 @@ impl<E: Env> CallExecutor<E> {
         if !self.shard.is_reachable(source) {
             return Err(Undelivered::Unreachable);
         }
-        let copy = match self.backend.import(source, body).await {
+        let copy = match self.backend.copy_from_previous_primary(source, body).await {
             Ok(copy) => copy,
             Err(ReplicationError::Store(error @ StoreError::Full { .. })) => {
                 return self.reject(call, error).await;
@@ -156,15 +157,18 @@ impl<E: Env> CallExecutor<E> {
         if let (Some(body), Some(error)) = (&body, reply.error())
             && !matches!(error, EngineError::Store(_))
         {
-            // The engine rejected the call before it created a record.
-            self.backend.abort(pgs[0], body.id);
+            // The engine rejected the call before it created a record, so the replicas can free
+            // their copies of the body.
+            self.backend.free_replica_copies(pgs[0], body.id);
         }
         let still_serves =
             |(pg, epoch): (&PgId, &Epoch)| shard.is_current(*pg, *epoch) && shard.may_serve(*pg);
         let has_lease = pgs.iter().zip(&in_flight.epochs).all(still_serves);
-        // After the epoch has ended, a write may have returned only because its record was exposed
-        // for a backfill. That record can still be rolled back.
-        let is_committed = has_lease || pgs.iter().all(|pg| !shard.replica(*pg).may_expose_uncommitted());
+        // A write normally returns once its record is committed. After the epoch has ended, it may
+        // also return because its uncommitted rows were made visible for a backfill. Such a write
+        // can still be rolled back, so it must not be acknowledged.
+        let is_committed =
+            has_lease || pgs.iter().all(|pg| !shard.replica(*pg).may_have_visible_uncommitted_rows());
         drop(in_flight);
         match reply.error() {
             Some(EngineError::Store(StoreError::RolledBack)) => {}
@@ -174,8 +178,9 @@ impl<E: Env> CallExecutor<E> {
             _ if has_lease => return Ok(reply),
             _ => {}
         }
-        self.discard(&reply);
-        // The call had no effect, but the engine has freed its body, so it cannot be retried.
+        self.release_reply_pin(&reply);
+        // The call had no effect, so it can be retried (`WrongShard`), unless it had a large body,
+        // which the engine has already freed.
         Err(if body.is_some() { Undelivered::Unreachable } else { Undelivered::WrongShard })
     }
 
@@ -187,8 +192,8 @@ impl<E: Env> CallExecutor<E> {
         call.error_reply(error).ok_or(Undelivered::Unreachable)
     }
 
-    /// Releases the pin of a reply that is not delivered.
-    fn discard(&self, reply: &Reply) {
+    /// Releases the body pin in a reply that will not be delivered to the caller.
+    fn release_reply_pin(&self, reply: &Reply) {
         reply.pin().into_iter().for_each(|pin| self.pins.unpin_in_background(pin));
     }
 

@@ -1,8 +1,8 @@
 //! Renews the leases of one core's primaries, and grants leases to the primaries on other nodes.
 //!
 //! A primary relies on a lease for [`timeouts::LEASE`] from when it *sent* the request. The replica
-//! does not help a successor for [`timeouts::LEASE_WAIT`] from when it *replied*. Network delay
-//! thus only shortens the time in which the primary may serve.
+//! does not reply to a new primary's `Fence` for [`timeouts::LEASE_WAIT`] from when it *granted*
+//! the lease. Network delay therefore can only shorten the time in which the primary may serve.
 //!
 //! One request covers all PGs that two cores share, and also serves as their heartbeat: without a
 //! response, the connections to the node are closed.
@@ -24,7 +24,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Both sides of the lease protocol for one core.
+/// Renews the read leases of one core's primaries, and grants leases to primaries on other nodes.
 pub(crate) struct LeaseRenewer<E: Env> {
     shard: Rc<Shard<E>>,
     space: Rc<SpaceTracker<E>>,
@@ -39,7 +39,7 @@ impl<E: Env> LeaseRenewer<E> {
     }
 
     /// Handles [`RenewLeases`] from `primary`.
-    pub(crate) fn on_renew(&self, primary: NodeId, request: &RenewLeases) -> LeasesGranted {
+    pub(crate) fn grant_leases(&self, primary: NodeId, request: &RenewLeases) -> LeasesGranted {
         let now = self.shard.env.now();
         let grant = |(pg, epoch): &&(PgId, Epoch)| {
             self.shard
@@ -48,7 +48,7 @@ impl<E: Env> LeaseRenewer<E> {
         };
         let peer = request.epochs.first().and_then(|(pg, _)| self.shard.peer(primary, *pg));
         let pgs = request.epochs.iter().filter(grant).map(|(pg, _)| *pg).collect();
-        LeasesGranted { pgs, space: self.space.level_for_lease(peer) }
+        LeasesGranted { pgs, space: self.space.level_for_lease_response(peer) }
     }
 
     /// Renews the leases of all PGs whose primary is this core. Never returns.

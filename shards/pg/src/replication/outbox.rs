@@ -37,13 +37,15 @@ const UNACKNOWLEDGED_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Default)]
 struct PeerQueue {
-    /// The PGs whose state may call for a message.
+    /// The PGs that may have a message for the peer. Each message is built from the PG's state when
+    /// it is sent.
     pgs: BTreeSet<PgId>,
-    /// Messages that do not follow from a PG's state.
+    /// One-off messages, which are queued as they are instead of being built from a PG's state.
     messages: Vec<(PgId, PgMessage)>,
     /// Whether a task is draining this queue.
     is_sending: bool,
-    /// Notified to end the wait for an acknowledgement.
+    /// Notified to send the next batch without waiting any longer for the acknowledgement of the
+    /// previous one.
     flush: Rc<Notify>,
 }
 
@@ -58,8 +60,8 @@ impl<E: Env> Outbox<E> {
         Self { shard, queues: RefCell::default() }
     }
 
-    /// Schedules whatever the PG's state requires to be sent to the nodes in its mapping.
-    pub(crate) fn update_all(self: &Rc<Self>, pg: PgId) {
+    /// Schedules the PG's pending messages and records for all other nodes in its mapping.
+    pub(crate) fn schedule_for_all_peers(self: &Rc<Self>, pg: PgId) {
         let replica = self.shard.replica(pg);
         let mapping = replica.mapping();
         let nodes = mapping.acting.iter().chain(&mapping.last_acting).chain(&mapping.learners);
@@ -70,8 +72,8 @@ impl<E: Env> Outbox<E> {
         }
     }
 
-    /// Schedules whatever the PG's state requires to be sent to `node`, without batching delay.
-    pub(crate) fn update(self: &Rc<Self>, pg: PgId, node: NodeId) {
+    /// Schedules the PG's pending message or records for `node`, without batching delay.
+    pub(crate) fn schedule_for_peer(self: &Rc<Self>, pg: PgId, node: NodeId) {
         self.enqueue(pg, node, true, |queue| queue.pgs.extend([pg]));
     }
 
@@ -89,8 +91,8 @@ impl<E: Env> Outbox<E> {
         }
     }
 
-    /// Lets the next batch leave, because the core that owns `pg` on `node` has acknowledged
-    /// records.
+    /// Allows the next batch to be sent to the core that owns `pg` on `node`, because that core has
+    /// acknowledged records.
     pub(crate) fn on_acknowledged(&self, node: NodeId, pg: PgId) {
         let Some(peer) = self.shard.peer(node, pg) else { return };
         if let Some(queue) = self.queues.borrow().get(&peer) {
@@ -103,7 +105,7 @@ impl<E: Env> Outbox<E> {
     pub(crate) fn resend_after_reconnects(self: &Rc<Self>) {
         for peer in self.shard.peers.take_reconnected() {
             for pg in self.forget_sent(peer) {
-                self.update(pg, peer.node);
+                self.schedule_for_peer(pg, peer.node);
                 if self.shard.replica(pg).mapping().primary == peer.node {
                     self.request_resend(pg);
                 }
@@ -126,7 +128,8 @@ impl<E: Env> Outbox<E> {
 
     async fn drain(self: Rc<Self>, peer: PeerShard) {
         let flush = self.queues.borrow_mut().entry(peer).or_default().flush.clone();
-        // A replica that is being backfilled acknowledges nothing, so nothing waits for it.
+        // A replica that is being backfilled sends no acknowledgements, so records sent to it must
+        // not delay the next batch.
         let will_be_acknowledged = |(pg, message): &(PgId, PgMessage)| {
             matches!(message, PgMessage::Append(append) if !append.records.is_empty())
                 && self.shard.replica(*pg).peering.progress().is_following(peer.node)
@@ -193,7 +196,8 @@ impl<E: Env> Outbox<E> {
         let after = match previous {
             Some(sent) if sent.last == 0 || history.contains(sent.last) => sent.last,
             _ if is_matched => matched,
-            // The replica's position is unknown. It rejects an empty append if it lacks records.
+            // The replica's position is unknown, so probe with an empty append. If the replica
+            // lacks records, it rejects the append and reports its position.
             _ => last,
         };
         let needs_probe = previous.is_some_and(|sent| sent.needs_probe);
@@ -203,7 +207,8 @@ impl<E: Env> Outbox<E> {
         if (is_up_to_date || is_throttled) && !needs_probe {
             return None;
         }
-        // The history may no longer cover the epoch of records that are still retained.
+        // The history covers only the last few epochs. Records older than that cannot be sent even
+        // if they are still in memory, and are treated as trimmed.
         let is_in_history =
             |records: &Vec<(PgSeq, Bytes)>| records.last().is_none_or(|(seq, _)| history.contains(*seq));
         let records = if is_throttled { Some(Vec::new()) } else { log.records_after(pg, after) };
@@ -214,7 +219,8 @@ impl<E: Env> Outbox<E> {
         let sent =
             SentAppend { last: records.last().map_or(after, |(seq, _)| *seq), committed, needs_probe: false };
         if records.is_empty() && previous == Some(sent) {
-            // The history already has the next record, but the store has not sequenced it yet.
+            // The protocol state already lists the next record, but the store has not created it
+            // yet, so there is nothing to send.
             return None;
         }
         history.truncate(sent.last);

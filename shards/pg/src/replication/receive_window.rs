@@ -33,7 +33,8 @@ impl ReceiveWindow {
         Self { records: BTreeMap::new(), bytes: 0, bytes_max, dropped: BTreeMap::new() }
     }
 
-    /// Whether appends must be dropped. The last accepted one may have exceeded the limit.
+    /// Whether the memory limit is reached, in which case further appends must be dropped. Usage
+    /// can exceed the limit by one append.
     pub(super) fn is_full(&self) -> bool {
         self.bytes >= self.bytes_max
     }
@@ -48,8 +49,9 @@ impl ReceiveWindow {
         self.dropped.insert(pg, append);
     }
 
-    /// Removes a PG's records up to `last`, which are durable or were discarded. Returns the
-    /// dropped appends once half of the window is free.
+    /// Stops counting a PG's records up to `last`, which are now durable or discarded. If at least
+    /// half of the window is then free, returns the dropped appends so that the caller can request
+    /// them again.
     #[must_use]
     pub(super) fn release(&mut self, pg: PgId, last: PgSeq) -> BTreeMap<PgId, DroppedAppend> {
         if let Some(records) = self.records.get_mut(&pg) {

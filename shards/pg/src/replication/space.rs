@@ -1,8 +1,8 @@
 //! Tracks the free space of replicas, so that a primary rejects writes which they could not store.
 //!
-//! A quorum could commit a write without a full replica. But that replica could then never catch
-//! up, and the next failure would stop the PG. Worse, the deletions that would free its space would
-//! be stuck behind the record that does not fit.
+//! A quorum could commit a write even if one replica is out of space. But that replica could then
+//! never catch up, because it must apply the record that does not fit before any later deletion
+//! that would free space. One more failure would then make the PG unavailable.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -17,13 +17,13 @@ use crate::{
     shard::Shard,
 };
 
-/// The space levels that one core has exchanged with its peers.
+/// The free-space levels that one core has received from its peers and sent to them.
 pub(crate) struct SpaceTracker<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<Outbox<E>>,
-    /// The level that each peer last reported.
+    /// The free-space level that each peer last reported.
     peer_levels: RefCell<BTreeMap<PeerShard, SpaceLevel>>,
-    /// The local level that was last announced to each peer.
+    /// The local free-space level that was last sent to each peer.
     announced: RefCell<BTreeMap<PeerShard, SpaceLevel>>,
 }
 
@@ -36,9 +36,10 @@ impl<E: Env> SpaceTracker<E> {
         self.peer_levels.borrow_mut().insert(peer, level);
     }
 
-    /// Sends the local level to a primary if it has changed. Waiting for the next lease renewal
-    /// would let the primary use up the space that is reserved for deletions.
-    pub(crate) fn announce(&self, pg: PgId, primary: NodeId) {
+    /// Sends the local free-space level to `primary` if it has changed. Lease responses carry the
+    /// level too, but until the next one the primary could fill the space that is reserved for
+    /// deletions.
+    pub(crate) fn announce_space_level(&self, pg: PgId, primary: NodeId) {
         let level = self.shard.store().space_level();
         let Some(peer) = self.shard.peer(primary, pg) else { return };
         if self.announced.borrow_mut().insert(peer, level).unwrap_or(SpaceLevel::All) != level {
@@ -46,9 +47,10 @@ impl<E: Env> SpaceTracker<E> {
         }
     }
 
-    /// Returns the local level for a lease response to `peer`. That response may be lost, so the
-    /// next append announces a low level again.
-    pub(super) fn level_for_lease(&self, peer: Option<PeerShard>) -> SpaceLevel {
+    /// Returns the local free-space level to include in a lease response to `peer`. That response
+    /// may be lost, so if space is low, the level is sent again when the peer's next append
+    /// arrives.
+    pub(super) fn level_for_lease_response(&self, peer: Option<PeerShard>) -> SpaceLevel {
         if let Some(peer) = peer {
             self.announced.borrow_mut().remove(&peer);
         }

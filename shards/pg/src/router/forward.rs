@@ -42,7 +42,10 @@ impl<E: Env> CallForwarder<'_, E> {
         if primary == shard.node() {
             return Some(PrimaryLocation::Local(self.router.owner(pg)));
         }
-        shard.peer(primary, pg).filter(|_| shard.should_contact(primary, pg)).map(PrimaryLocation::Remote)
+        shard
+            .peer(primary, pg)
+            .filter(|_| shard.should_contact_primary(primary, pg))
+            .map(PrimaryLocation::Remote)
     }
 
     /// Executes a call on the core that is the primary of all `pgs`.
@@ -63,8 +66,9 @@ impl<E: Env> CallForwarder<'_, E> {
             }
             let is_remote = matches!(primary, Some(PrimaryLocation::Remote(_)));
             if let Some(body) = call.extent_body_mut().filter(|_| owns_body) {
-                // This node was the primary during the upload. A new primary copies the body from
-                // here.
+                // The body is on this node, which was the primary during the upload. If the primary
+                // has changed since, name this node in the call so that the new primary can copy
+                // the body.
                 let location =
                     if is_remote { BodyLocation::Remote(shard.node()) } else { BodyLocation::Local };
                 location.assign_to(body);
@@ -80,8 +84,9 @@ impl<E: Env> CallForwarder<'_, E> {
                 race(changed, shard.env.sleep_for(timeouts::CALL_RETRY)).await;
                 continue;
             }
-            // The local engine has not seen this call, so it has not freed what the call holds.
-            // These releases fail only if the core has stopped, and then they are unnecessary.
+            // If the call ran on another node or not at all, the local engine has not released its
+            // quota reservation and body, so release them here. Errors are ignored: they mean that
+            // the core has stopped, and then there is nothing to release.
             if let Some(reservation) = call.take_reservation().filter(|_| is_remote && outcome.is_ok()) {
                 let _ = router.run_on(router.owner(pgs[0]), ReleaseQuota { reservation }).await;
             }
@@ -96,14 +101,14 @@ impl<E: Env> CallForwarder<'_, E> {
 
     async fn call_remote(&self, peer: PeerShard, pgs: &[PgId], call: &Call) -> Result<Reply, Undelivered> {
         let mut call = Box::new(call.clone());
-        // A quota reservation is meaningful only on the node that made it.
+        // Do not send the quota reservation, which is valid only on this node.
         call.take_reservation();
         let timeout = timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes));
         let is_read_only = call.is_read_only();
         match self.plane.shard.peers.call(peer, ExecuteCall { pgs: pgs.to_vec(), call }, timeout).await {
             Ok(reply) => {
-                reply.pin().into_iter().for_each(|pin| self.plane.pins.hold(peer, pin));
-                Ok(located_on(peer.node, *reply))
+                reply.pin().into_iter().for_each(|pin| self.plane.pins.track_pin_on_peer(peer, pin));
+                Ok(mark_reply_as_remote(peer.node, *reply))
             }
             Err(RpcError::NotSent | RpcError::Rejected(PgError::NotPrimary | PgError::SenderExcluded)) => {
                 Err(Undelivered::WrongShard)
@@ -115,7 +120,7 @@ impl<E: Env> CallForwarder<'_, E> {
 }
 
 /// Marks the body and the pin in a reply as belonging to `node`.
-fn located_on(node: NodeId, mut reply: Reply) -> Reply {
+fn mark_reply_as_remote(node: NodeId, mut reply: Reply) -> Reply {
     let body = match &mut reply {
         Reply::Lookup(Ok(found)) => {
             found.pin_node = node.0;

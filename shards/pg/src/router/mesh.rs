@@ -25,16 +25,17 @@ use crate::error::Undelivered;
 pub enum RouterMessage {
     /// A call for the receiver's engine.
     Call {
-        /// Identifies the request in the reply.
+        /// The request id, which the receiver copies into its reply.
         id: u32,
-        /// The PG that the receiver must own, or `None` for a call to the core itself.
+        /// The PG that the receiver must own, or `None` if the call addresses the core regardless
+        /// of its PGs.
         pg: Option<PgId>,
         /// The call.
         call: Box<Call>,
     },
     /// In a cluster: a call that the receiver executes only if it is the primary of `pgs`.
     PrimaryCall {
-        /// Identifies the request in the reply.
+        /// The request id, which the receiver copies into its reply.
         id: u32,
         /// The PGs that the call accesses.
         pgs: Vec<PgId>,
@@ -50,13 +51,16 @@ pub enum RouterMessage {
         /// The engine's reply.
         reply: Box<Reply>,
     },
-    /// The call with this id has no reply, for the given reason.
+    /// Sent instead of a `Reply` when a call could not be completed. Holds the call's request id
+    /// and the reason.
     Undelivered(u32, Undelivered),
-    /// A request to the coordinator of a quota or rate limit, with its id.
+    /// Asks the core that coordinates a quota or rate limit for a share of it. The `u32` is the
+    /// request id, which the `LimitResponse` repeats.
     LimitRequest(u32, Box<LimitRequest>),
-    /// The response to the limit request with this id.
+    /// The response to a `LimitRequest`. The `u32` is the id of that request.
     LimitResponse(u32, LimitResponse),
-    /// The sender's contribution to an all-to-all exchange.
+    /// The value that the sender addresses to the receiver in [`super::Router::exchange`], in which
+    /// every core sends one value to every core.
     ExchangePart(Box<dyn Any + Send>),
     /// The sender has stopped. It sends no more replies and expects none.
     Stopped,
@@ -67,20 +71,21 @@ pub enum RouterMessage {
 struct CoreState {
     /// Number of the last WAL frame that the core has reported in a reply.
     last_written_frame: Cell<u64>,
-    /// Exchange parts that the core has sent and this one has not yet consumed, oldest first.
+    /// The values that the core has sent to this one in [`super::Router::exchange`] and that have
+    /// not been consumed yet, oldest first.
     parts: RefCell<VecDeque<Box<dyn Any + Send>>>,
     has_stopped: Cell<bool>,
 }
 
-/// Request/response messaging over the rings between cores. Every request gets its reply, or fails
-/// when either core stops.
+/// Request/response messaging over the ring buffers between the cores of a node. Every request gets
+/// its reply, or fails when either core stops.
 pub(super) struct CoreMesh<E: Env> {
     core: CoreId,
     port: E::Port<RouterMessage>,
     cores: Vec<CoreState>,
     calls: RefCell<PendingReplies<Reply>>,
     limit_requests: RefCell<PendingReplies<LimitResponse>>,
-    /// Notified when an exchange part arrives or a core stops.
+    /// Notified when a core stops, or a value sent in [`super::Router::exchange`] arrives.
     changed: Notify,
 }
 
@@ -99,7 +104,7 @@ impl<E: Env> CoreMesh<E> {
         self.state(core).last_written_frame.get()
     }
 
-    /// Sends the call that `message` builds from a request id, and waits for its reply.
+    /// Allocates a request id, sends `message(id)` to core `to`, and waits for the reply.
     pub(super) async fn call(
         &self,
         to: CoreId,
@@ -116,7 +121,8 @@ impl<E: Env> CoreMesh<E> {
         self.request(to, &self.limit_requests, |id| RouterMessage::LimitRequest(id, Box::new(request))).await
     }
 
-    /// Sends a reply. If the receiver has stopped, it no longer waits for one.
+    /// Sends a reply. An error is ignored, because it means that the receiver has stopped and no
+    /// longer waits for the reply.
     pub(super) async fn reply(&self, to: CoreId, message: RouterMessage) {
         let _ = self.send(to, message).await;
     }
@@ -125,8 +131,9 @@ impl<E: Env> CoreMesh<E> {
     pub(super) async fn next_request(&self) -> (CoreId, RouterMessage) {
         loop {
             let (from, message) = self.port.recv().await;
-            // A message that waited for ring space may arrive after its sender's `Stopped`. Once
-            // this core has stopped, its requests have failed and only the stops of others matter.
+            // Ignore messages from a stopped core: one that waited for space in the ring buffer can
+            // arrive after the `Stopped` message. If this core has stopped itself, its requests
+            // have already failed, so ignore everything except `Stopped`.
             let is_relevant = !self.has_stopped(self.core) || matches!(message, RouterMessage::Stopped);
             if !is_relevant || self.has_stopped(from) {
                 continue;
@@ -150,26 +157,29 @@ impl<E: Env> CoreMesh<E> {
         }
     }
 
-    /// See [`super::Router::exchange`].
+    /// Sends `parts[n]` to core `n`, and returns the value that each core sent to this one. See
+    /// [`super::Router::exchange`].
     pub(super) async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, Undelivered> {
         assert_eq!(parts.len(), self.cores.len(), "one part for each core");
         for (core, part) in (0..).map(CoreId).zip(parts) {
-            // A core that has stopped may have sent its part before. If not, receiving fails below.
+            // Ignore a failure to send to a stopped core, which may have sent its own value before
+            // it stopped. If it did not, receiving fails below.
             let _ = self.send(core, RouterMessage::ExchangePart(Box::new(part))).await;
         }
         let mut received = Vec::with_capacity(self.cores.len());
         for core in (0..self.core_count()).map(CoreId) {
-            let part = self.receive_part(core).await?;
+            let part = self.receive_exchange_value(core).await?;
             received.push(*part.downcast().expect("all cores perform the same exchanges"));
         }
         Ok(received)
     }
 
-    /// See [`super::Router::stop`].
+    /// Fails this core's pending requests and notifies the other cores that it has stopped.
     pub(super) async fn stop(&self) {
         self.on_stopped(self.core);
         for core in (0..self.core_count()).map(CoreId) {
-            // Sending fails for the cores that have stopped, including this one.
+            // Errors are expected: sending fails for every core that has stopped, including this
+            // one.
             let _ = self.send(core, RouterMessage::Stopped).await;
         }
     }
@@ -203,7 +213,7 @@ impl<E: Env> CoreMesh<E> {
         let id = pending.borrow_mut().insert(to, sender);
         let unsent = UnsentGuard { pending, id, receiver: &receiver };
         self.send(to, message(id)).await?;
-        // From here on, the reply frees the id.
+        // The request was sent, so disarm the guard. The id is now freed when the reply arrives.
         std::mem::forget(unsent);
         receiver.await.unwrap_or(Err(Undelivered::Unreachable))
     }
@@ -222,7 +232,7 @@ impl<E: Env> CoreMesh<E> {
         }
     }
 
-    async fn receive_part(&self, from: CoreId) -> Result<Box<dyn Any + Send>, Undelivered> {
+    async fn receive_exchange_value(&self, from: CoreId) -> Result<Box<dyn Any + Send>, Undelivered> {
         loop {
             let changed = self.changed.notified();
             if let Some(part) = self.state(from).parts.borrow_mut().pop_front() {

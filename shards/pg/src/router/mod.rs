@@ -226,14 +226,14 @@ impl<E: Env> Router<E> {
         self.0.mesh.request_limit(coordinator, request).await
     }
 
-    /// Performs an all-to-all exchange: sends `parts[n]` to core `n`, and returns the part that
-    /// each core sent to this one. All cores must perform the same exchanges in the same order.
+    /// Sends `parts[n]` to core `n`, and returns the value that each core sent to this one, like
+    /// MPI's all-to-all. All cores must make the same sequence of calls to this method.
     ///
     /// # Errors
-    /// If this core has stopped, or another stopped before it sent its part.
+    /// If this core has stopped, or another core stopped before it sent its value.
     ///
     /// # Panics
-    /// If there is not exactly one part per core.
+    /// If `parts` does not have exactly one element per core.
     pub async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, Undelivered> {
         self.0.mesh.exchange(parts).await
     }
@@ -288,7 +288,8 @@ impl<E: Env> Router<E> {
     }
 
     async fn execute_as_primary(&self, pgs: &[PgId], call: Call) -> Result<Reply, Undelivered> {
-        // There is no cluster yet while this core is still opening its store.
+        // `cluster` is unset while this core is still opening its store. `WrongShard` makes the
+        // caller retry.
         self.cluster().ok_or(Undelivered::WrongShard)?.0.executor.execute(pgs, call).await
     }
 

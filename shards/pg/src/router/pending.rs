@@ -58,7 +58,8 @@ pub(super) struct UnsentGuard<'a, T> {
 
 impl<T> Drop for UnsentGuard<'_, T> {
     fn drop(&mut self) {
-        // If the target core has stopped, the id is already free and may belong to another request.
+        // Free the id only if the request is still pending. If the target core has stopped, the id
+        // was already freed and may now belong to another request.
         if self.receiver.is_expected() {
             drop(self.pending.borrow_mut().remove(self.id));
         }

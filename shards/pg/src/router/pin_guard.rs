@@ -17,7 +17,8 @@ pub struct PinGuard<E: Env> {
 }
 
 impl<E: Env> PinGuard<E> {
-    /// Takes over the pin that a lookup in `pg` returned. Returns `None` if it returned none.
+    /// Takes ownership of the body pin in `found`, the result of a lookup in `pg`. Returns `None`
+    /// if the lookup pinned nothing.
     #[must_use]
     pub fn for_lookup(router: &Router<E>, pg: PgId, found: &Found) -> Option<Self> {
         found.pin.map(|pin| Self::new(router, pg, BodyLocation::from_raw(found.pin_node), pin))

@@ -28,14 +28,14 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Kind of a connection's first frame. Its number is the client's node id, and its flags are the
-/// client's [`PROTOCOL_VERSION`].
+/// Frame kind of the handshake that opens a connection. The frame's `number` is the client's node
+/// id, and its `flags` are the client's [`PROTOCOL_VERSION`].
 const HELLO: u16 = 1;
 const REQUEST: u16 = 2;
 const RESPONSE: u16 = 3;
 const MESSAGES: u16 = 4;
 /// Frame flag: the message continues in another frame.
-const MORE: u16 = 1;
+const FLAG_MORE_FRAMES: u16 = 1;
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Largest message in bytes. It is twice the largest record.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
@@ -102,7 +102,7 @@ pub(crate) struct PeerClient<E: Env> {
     net: E::Net,
     node: NodeId,
     connections: RefCell<BTreeMap<PeerShard, Rc<Connection<E>>>>,
-    /// The peers that were connected to since the last [`Self::take_reconnected`].
+    /// The peers to which a connection was opened since the last [`Self::take_reconnected`].
     reconnected: RefCell<Vec<PeerShard>>,
     /// When each node was last disconnected.
     disconnected_at: RefCell<BTreeMap<NodeId, Duration>>,
@@ -172,8 +172,8 @@ impl<E: Env> PeerClient<E> {
         }
     }
 
-    /// Returns the peers that were connected to since the last call. Messages sent to them on an
-    /// earlier connection may have been lost.
+    /// Returns the peers to which a connection was opened since the last call. Messages sent to
+    /// them on an earlier connection may have been lost.
     pub(crate) fn take_reconnected(&self) -> Vec<PeerShard> {
         self.reconnected.take()
     }
@@ -214,7 +214,8 @@ impl<E: Env> PeerClient<E> {
         let connected = race(connecting, self.env.sleep_for(timeouts::CONNECT)).await;
         let Either::First(Ok((sender, receiver))) = connected else { return Err(RpcError::NotSent) };
         if receiver.node().is_some_and(|node| node != to.node.0) {
-            // Another node has taken over this address, and the local map is not yet updated.
+            // A different node now listens on this address, which means that the local cluster map
+            // is stale.
             return Err(RpcError::NotSent);
         }
         let hello =
@@ -224,7 +225,8 @@ impl<E: Env> PeerClient<E> {
             return Err(RpcError::NotSent);
         }
         if let Some(connection) = self.open_connection(to) {
-            // Another task connected first. A second connection would escape `disconnect`.
+            // Another task connected first, so use its connection. Only one connection per peer is
+            // tracked, and `disconnect` could not close a second one.
             return Ok(connection);
         }
         let connection = Rc::new(Connection {
@@ -300,7 +302,8 @@ impl<E: Env, S: Service> AcceptedConnection<E, S> {
 
     async fn handle(self: Rc<Self>, from: NodeId, id: u32, request: Request) {
         let response = self.service.on_request(from, request).await;
-        // If this fails, the client sees the connection break.
+        // A send error needs no handling here: the client sees the connection break and fails the
+        // request.
         let _ = send_frames(&self.sender, RESPONSE, id, response).await;
         self.last_used.set(self.env.now());
         self.requests_in_flight.set(self.requests_in_flight.get() - 1);
@@ -324,7 +327,7 @@ impl Reassembly {
     /// returned truncated, and then fails to decode.
     fn add<B>(&mut self, frame: Received<B>) -> Option<Bytes> {
         let id = (frame.kind, frame.number);
-        let is_last = frame.flags & MORE == 0;
+        let is_last = frame.flags & FLAG_MORE_FRAMES == 0;
         if is_last && !self.0.contains_key(&id) {
             return Some(frame.message);
         }
@@ -345,7 +348,7 @@ async fn send_frames(
 ) -> Result<(), RpcError> {
     loop {
         let part = message.split_to(message.len().min(FRAME_BYTES_MAX));
-        let flags = if message.is_empty() { 0 } else { MORE };
+        let flags = if message.is_empty() { 0 } else { FLAG_MORE_FRAMES };
         let frame = Frame { kind, flags, number, message: part, attached: Vec::new() };
         sender.send(frame).await.map_err(|_| RpcError::NoResponse)?;
         if message.is_empty() {

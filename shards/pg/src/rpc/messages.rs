@@ -84,7 +84,8 @@ pub(crate) struct ExecuteCall {
     pub(crate) call: Box<Call>,
 }
 
-/// Requests leases for all PGs whose primary is the sender and that have a replica on this core.
+/// Requests read leases for all PGs whose primary is the sender and that have a replica on the
+/// receiving core.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RenewLeases {
     /// The sender's epoch of each PG, ordered by PG.
@@ -109,7 +110,7 @@ pub(crate) struct FetchLog {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FetchedLog {
-    /// The history of the source's log, up to the last of `records`.
+    /// The history of the responding replica's log, up to the last of `records`.
     pub(crate) history: EpochHistory,
     pub(crate) records: Vec<Bytes>,
 }
@@ -121,16 +122,16 @@ pub(crate) struct ListKeys {
     pub(crate) epoch: Epoch,
     /// The last key of the previous page.
     pub(crate) after: Option<Box<[u8]>>,
-    /// The sender's last record, or `None` if its replica is already incomplete.
+    /// The sender's last record, or `None` if a backfill has already begun to overwrite its rows.
     pub(crate) last_seq: Option<PgSeq>,
 }
 
 /// A page of a PG's keys, in ascending order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct KeyPage {
-    /// The history of the source's log, up to the last record that the page reflects.
+    /// The history of the responding replica's log, up to the last record that the page reflects.
     pub(crate) history: EpochHistory,
-    /// Each key with the fingerprint of its row.
+    /// Each key with a hash that identifies the version of its row.
     pub(crate) keys: Vec<(Box<[u8]>, u64)>,
     pub(crate) has_more: bool,
 }
@@ -144,10 +145,11 @@ pub(crate) struct FetchRows {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FetchedRows {
-    /// The rows reflect at least this record. `None` if they may include uncommitted changes; then
-    /// only their immutable bodies may be used.
+    /// The rows include the changes of all records up to this one. `None` if they may include
+    /// uncommitted changes; the requester may then use only their bodies, which are immutable.
     pub(crate) as_of: Option<PgSeq>,
-    /// The rows of a prefix of the keys. Keys without a row are omitted.
+    /// The rows of the requested keys, in order. The response may stop early because of its size or
+    /// time limit. Keys without a row are omitted.
     pub(crate) rows: Vec<RemoteRow>,
 }
 
@@ -184,15 +186,15 @@ pub(crate) enum RemoteBody {
     Unreadable(Box<ExtentBody>),
 }
 
-/// Requests the last record of each PG that the receiver is the primary of. An unconfirmed replica
-/// must catch up to that record.
+/// Requests the last record of each of `pgs` from their primary. A replica that discarded a corrupt
+/// WAL tail must catch up to that record before it counts towards peering quorums again.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetLogEnds {
     pub(crate) pgs: Vec<PgId>,
 }
 
-/// Asks the primary of `epoch` whether the PG is clean, so that the sender can remove its stray
-/// replica.
+/// Asks the primary of `epoch` whether the PG is clean: all its replicas are up and caught up, and
+/// the sender is not one of them. If so, the sender can delete its leftover rows of the PG.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct IsClean {
     pub(crate) pg: PgId,
@@ -219,7 +221,8 @@ pub(crate) struct RenewPins {
     pub(crate) pins: Vec<Pin>,
 }
 
-/// Makes a replica copy a body from the sender, and stage it for the record that will reference it.
+/// Asks a replica to copy a body from the sender, and to hold it until the record that references
+/// it arrives.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PullBody {
     pub(crate) body: Box<ExtentBody>,
@@ -249,13 +252,13 @@ pub(crate) struct WriteChunk {
     pub(crate) bytes: Bytes,
 }
 
-/// Makes a streamed body durable, and stages it for the record that will reference it.
+/// Makes a streamed body durable on the receiver, which holds it until a record references it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FinishBody {
     pub(crate) id: DataId,
 }
 
-/// Frees a streamed or staged body that no record will reference.
+/// Asks the receiver to free a partly or fully received body that no record will reference.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AbortBody {
     pub(crate) id: DataId,

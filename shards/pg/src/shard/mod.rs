@@ -18,7 +18,7 @@ use stria_placement::{ClusterMap, Node, NodeState};
 use stria_store::Store;
 
 use self::retry_log::RetryLog;
-pub(crate) use self::{pg_log::PgLog, retry_log::Retried};
+pub(crate) use self::{pg_log::PgLog, retry_log::RetriedOperation};
 use crate::{
     error::{PgError, RpcError},
     peering::{Epoch, EpochHistory, NodeId, PeeringState},
@@ -45,7 +45,7 @@ pub struct ClusterOptions {
 
 /// Wakes the tasks that wait for a change in some PG of the core.
 #[derive(Default)]
-pub(crate) struct Signals {
+pub(crate) struct PgSignals {
     /// The map has changed, a PG has started or stopped serving, or a lease has arrived.
     pub(crate) changed: Notify,
     /// A primary has something to report to the control plane.
@@ -63,7 +63,7 @@ pub(crate) struct Shard<E: Env> {
     pub(crate) options: ClusterOptions,
     pub(crate) peers: PeerClient<E>,
     pub(crate) log: RefCell<PgLog>,
-    pub(crate) signals: Signals,
+    pub(crate) signals: PgSignals,
     map: RefCell<Arc<ClusterMap>>,
     /// The parsed address and the number of cores of each node in `map`.
     addresses: RefCell<BTreeMap<NodeId, (SocketAddr, u16)>>,
@@ -89,7 +89,7 @@ impl<E: Env> Shard<E> {
                 replica.assume_no_granted_lease();
             }
             if store.has_discarded_tail() {
-                replica.peering.mark_unconfirmed();
+                replica.peering.mark_wal_tail_discarded();
             }
             (pg, RefCell::new(replica))
         });
@@ -100,7 +100,7 @@ impl<E: Env> Shard<E> {
             engine: engine.clone(),
             options,
             log: RefCell::new(log),
-            signals: Signals::default(),
+            signals: PgSignals::default(),
             map: RefCell::default(),
             addresses: RefCell::default(),
             retry_log: RefCell::default(),
@@ -130,7 +130,8 @@ impl<E: Env> Shard<E> {
         self.replicas.iter().map(|(pg, replica)| (*pg, replica))
     }
 
-    /// Looks up a PG that a peer has named, and that this core may not own.
+    /// Returns the replica of `pg`, or `WrongShard` if this core does not own that PG. Use it for
+    /// PG ids received from peers.
     pub(crate) fn find_replica(&self, pg: PgId) -> Result<&RefCell<PgReplica>, PgError> {
         self.replicas.get(&pg).ok_or(PgError::WrongShard)
     }
@@ -174,12 +175,12 @@ impl<E: Env> Shard<E> {
         self.map().nodes.get(&node).is_some_and(|node| node.state == NodeState::Removed)
     }
 
-    /// Whether to send requests to the primary of `pg`.
+    /// Whether to send requests to `primary`, the primary of `pg`.
     ///
-    /// A request to a primary that was just marked down would wait for its full timeout, so it is
-    /// better to wait for the failover. If all replicas are marked down there is no failover, and
-    /// this node may be the only one that can still reach the primary.
-    pub(crate) fn should_contact(&self, primary: NodeId, pg: PgId) -> bool {
+    /// False if the primary is marked down and a failover is possible: the request would only wait
+    /// for its full timeout. If all replicas are marked down there will be no failover, so the
+    /// request is worth sending in case this node can still reach the primary.
+    pub(crate) fn should_contact_primary(&self, primary: NodeId, pg: PgId) -> bool {
         let can_fail_over = || {
             self.map()
                 .mapping(pg)
@@ -216,7 +217,7 @@ impl<E: Env> Shard<E> {
 
     /// Counts a failure of a retried operation. If it should be logged, returns the number of
     /// failures since the last log message.
-    pub(crate) fn failures_to_log(&self, operation: Retried, peer: NodeId) -> Option<u64> {
+    pub(crate) fn failures_to_log(&self, operation: RetriedOperation, peer: NodeId) -> Option<u64> {
         self.retry_log.borrow_mut().failed(operation, peer, self.env.now())
     }
 }

@@ -1,7 +1,8 @@
 //! The recent records of a core's PGs, kept in memory to be sent to replicas that lack them.
 //!
 //! All PGs share one memory limit, and the oldest committed records are trimmed first. Uncommitted
-//! records are never trimmed: no row reflects them yet, so a backfill could not replace them.
+//! records are never trimmed: their changes are not in the rows yet, so a backfill, which copies
+//! rows, could not deliver them to a replica.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,7 +35,7 @@ pub(crate) struct PgLog {
     bytes_max: usize,
 }
 
-fn cost(buffers: &[Bytes]) -> usize {
+fn charged_bytes(buffers: &[Bytes]) -> usize {
     buffers.iter().map(Bytes::len).sum::<usize>() + RECORD_OVERHEAD_BYTES
 }
 
@@ -48,7 +49,7 @@ impl PgLog {
         self.bytes
     }
 
-    /// Drops all records of a PG whose log now ends with `last`.
+    /// Drops all in-memory records of `pg`, and continues its log after the record `last`.
     pub(crate) fn reset(&mut self, pg: PgId, last: PgSeq) {
         self.truncate(pg, 0);
         self.pgs.insert(pg, LogSuffix { trimmed: last, committed: last, records: VecDeque::new() });
@@ -56,7 +57,7 @@ impl PgLog {
 
     /// Appends a record, and trims old ones if the limit is exceeded.
     pub(crate) fn push(&mut self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
-        self.bytes += cost(buffers);
+        self.bytes += charged_bytes(buffers);
         self.pgs.entry(pg).or_default().records.push_back((seq, buffers.to_vec()));
         self.arrival_order.push_back((pg, seq));
         self.trim();
@@ -68,8 +69,9 @@ impl PgLog {
         self.trim();
     }
 
-    /// Whether the primary may create another record of `pg`. At twice the memory limit, a PG with
-    /// uncommitted records has to wait, because those cannot be trimmed.
+    /// Whether the primary may create another record of `pg`. Once memory use exceeds twice the
+    /// limit, a PG must wait until its uncommitted records are committed, because they cannot be
+    /// trimmed before that.
     pub(crate) fn can_append(&self, pg: PgId) -> bool {
         let has_uncommitted =
             |log: &LogSuffix| log.records.back().is_some_and(|(seq, _)| *seq > log.committed);
@@ -84,7 +86,7 @@ impl PgLog {
             let Some((pg, seq)) = oldest.and_then(|at| self.arrival_order.remove(at)) else { return };
             let log = self.pgs.entry(pg).or_default();
             log.trimmed = seq;
-            self.bytes -= log.records.pop_front().map_or(0, |(_, buffers)| cost(&buffers));
+            self.bytes -= log.records.pop_front().map_or(0, |(_, buffers)| charged_bytes(&buffers));
         }
     }
 
@@ -92,7 +94,7 @@ impl PgLog {
     pub(crate) fn truncate(&mut self, pg: PgId, kept: PgSeq) {
         let Some(log) = self.pgs.get_mut(&pg) else { return };
         let len = log.records.partition_point(|(seq, _)| *seq <= kept);
-        self.bytes -= log.records.drain(len..).map(|(_, buffers)| cost(&buffers)).sum::<usize>();
+        self.bytes -= log.records.drain(len..).map(|(_, buffers)| charged_bytes(&buffers)).sum::<usize>();
         log.trimmed = log.trimmed.min(kept);
         self.arrival_order.retain(|(of, seq)| *of != pg || *seq <= kept);
     }
@@ -101,7 +103,11 @@ impl PgLog {
     pub(crate) fn bytes_between(&self, pg: PgId, after: PgSeq, last: PgSeq) -> usize {
         let Some(log) = self.pgs.get(&pg) else { return 0 };
         let first = log.records.partition_point(|(seq, _)| *seq <= after);
-        log.records.range(first..).take_while(|(seq, _)| *seq <= last).map(|(_, buffers)| cost(buffers)).sum()
+        log.records
+            .range(first..)
+            .take_while(|(seq, _)| *seq <= last)
+            .map(|(_, buffers)| charged_bytes(buffers))
+            .sum()
     }
 
     /// Returns the next batch of records after `after`, or `None` if some have been trimmed.
@@ -111,7 +117,7 @@ impl PgLog {
         let mut bytes = 0;
         let batch = log.records.range(first..).take_while(|(_, buffers)| {
             let fits = bytes < BATCH_BYTES;
-            bytes += cost(buffers);
+            bytes += charged_bytes(buffers);
             fits
         });
         Some(batch.map(|(seq, buffers)| (*seq, concatenate(buffers))).collect())

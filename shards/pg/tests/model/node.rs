@@ -282,7 +282,7 @@ impl Node {
             Event::Restart(recovery) => return self.restart(*recovery, fault),
             Event::LogEnd(end) => {
                 let is_early = fault == Fault::ConfirmedEarly;
-                self.peering.confirm_at(if is_early { seq_of(epoch_of(*end), 0) } else { *end });
+                self.peering.set_catch_up_target(if is_early { seq_of(epoch_of(*end), 0) } else { *end });
                 return true;
             }
             Event::GrantLease => {
@@ -414,7 +414,7 @@ impl Node {
             self.peering.mark_incomplete();
         }
         if self.has_discarded_tail {
-            self.peering.mark_unconfirmed();
+            self.peering.mark_wal_tail_discarded();
         }
         true
     }

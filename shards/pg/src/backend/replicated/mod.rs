@@ -44,7 +44,7 @@ use super::{BodyBackend, BodyLocation, SourceRow};
 use crate::{
     error::{PgError, ReplicationError, RpcError},
     peering::NodeId,
-    replica::Attempts,
+    replica::ConsecutiveFailures,
     rpc::{AbortBody, FetchRows, PullBody, ReadBody, RemoteBody},
     shard::Shard,
     timeouts,
@@ -54,21 +54,23 @@ use crate::{
 pub(crate) const CHUNK_BYTES: u64 = MIB;
 /// Memory for the chunks of each [`CopyLane`], in bytes.
 const LANE_BYTES: u64 = 4 * CHUNK_BYTES;
-/// Number of attempts to read a body before it counts as lost on that node.
+/// Number of failed attempts to read a node's copy of a body after which that copy is treated as
+/// lost.
 const READ_ATTEMPTS_MAX: u32 = 5;
 
 /// Limits the memory of concurrent body copies, so that a slow drive exerts backpressure.
 struct CopyLane {
-    /// Held while waiting for `memory`, which makes the waiters take turns.
+    /// A lock that is held while waiting for `memory`, so that copies get memory in arrival order.
     queue: Rc<Semaphore>,
     memory: Rc<Semaphore>,
 }
 
-/// The outcome of the pull requests for one body.
+/// Counts the responses to the primary's requests that the replicas copy (pull) one body.
 #[derive(Default)]
-struct PullTally {
+struct PullResponses {
     pending: Cell<usize>,
-    /// Number of other replicas that have the body and follow the log.
+    /// Number of other replicas that have stored the body and have acknowledged a record of the
+    /// current epoch.
     stored: Cell<usize>,
     /// The reason why a replica cannot store the body.
     error: Cell<Option<StoreError>>,
@@ -82,33 +84,35 @@ pub(crate) struct ReplicatedBackend<E: Env> {
     /// One lane for bodies below [`CHUNK_BYTES`] and one for the rest, so that small bodies do not
     /// wait behind long copies.
     lanes: [CopyLane; 2],
-    /// Failures to read the body of each PG's next record on its source.
-    unreadable: RefCell<BTreeMap<PgId, Attempts>>,
+    /// For each PG: how often the body of the next record to apply was unreadable on the node that
+    /// sent the record.
+    unreadable: RefCell<BTreeMap<PgId, ConsecutiveFailures>>,
 }
 
 fn first_volume(body: &ExtentBody) -> VolumeId {
     body.extents.first().map_or(VolumeId(0), |extent| extent.volume)
 }
 
-fn corrupt(id: DataId, volume: VolumeId) -> ReplicationError {
+fn corruption_error(id: DataId, volume: VolumeId) -> ReplicationError {
     StoreError::Corrupt { id, block: 0, volume }.into()
 }
 
-fn in_extents(body: ExtentBody) -> NewBody {
+fn new_extent_body(body: ExtentBody) -> NewBody {
     NewBody::Extents(Box::new(body))
 }
 
 impl<E: Env> BodyBackend for ReplicatedBackend<E> {
     async fn write(&self, pg: PgId, body: &ExtentBody) -> Result<(), StoreError> {
         let Ok(replica) = self.shard.find_replica(pg) else { return Ok(()) };
-        let tally = Rc::new(PullTally::default());
+        let tally = Rc::new(PullResponses::default());
         let needed = {
             let (replica, own) = (replica.borrow(), self.shard.node());
             let mapping = replica.mapping();
             if mapping.primary != own {
                 return Ok(());
             }
-            // A lagging replica would stage the body for a long time before its record arrives.
+            // Lagging replicas are skipped: they would hold the body for a long time before they
+            // reach the record that references it.
             let is_target = |node: &&NodeId| **node != own && replica.peering.progress().is_caught_up(**node);
             for node in mapping.acting.iter().filter(is_target) {
                 tally.pending.set(tally.pending.get() + 1);
@@ -134,45 +138,55 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         }
     }
 
-    fn abort(&self, pg: PgId, id: DataId) {
+    fn free_replica_copies(&self, pg: PgId, id: DataId) {
         let acting = self.shard.replica(pg).mapping().acting.clone();
         for node in acting.into_iter().filter(|node| *node != self.shard.node()) {
             let shard = self.shard.clone();
-            // If the request is lost, the staged body expires.
+            // Errors are ignored: if the request is lost, the replica frees its copy after a
+            // timeout.
             self.shard.env.spawn(async move { drop(shard.call(node, pg, AbortBody { id }).await) });
         }
     }
 
-    async fn import(&self, from: NodeId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
+    async fn copy_from_previous_primary(
+        &self,
+        from: NodeId,
+        body: &ExtentBody,
+    ) -> Result<ExtentBody, ReplicationError> {
         self.copy(from, body).await
     }
 
-    async fn receive(
+    async fn obtain_for_record(
         &self,
         row: SourceRow<'_>,
         body: &ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError> {
         if let Some(staged) = self.staging.wait_and_claim(body).await {
-            return Ok(Some(in_extents(staged)));
+            return Ok(Some(new_extent_body(staged)));
         }
         let fetched = self.fetch(row, body).await;
         let is_lost = fetched.as_ref().is_err_and(ReplicationError::is_corrupt)
-            && self.unreadable.borrow_mut().entry(row.pg).or_default().fail(row.seq) >= READ_ATTEMPTS_MAX;
-        if is_lost { self.rescue(row, body.clone()).await.map(Some) } else { fetched }
+            && self.unreadable.borrow_mut().entry(row.pg).or_default().record_failure(row.seq)
+                >= READ_ATTEMPTS_MAX;
+        if is_lost { self.obtain_from_other_replica(row, body.clone()).await.map(Some) } else { fetched }
     }
 
-    async fn recover(
+    async fn obtain_for_backfill(
         &self,
         row: SourceRow<'_>,
         body: ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError> {
         match self.fetch(row, &body).await {
-            Err(error) if error.is_corrupt() => self.rescue(row, body).await.map(Some),
+            Err(error) if error.is_corrupt() => self.obtain_from_other_replica(row, body).await.map(Some),
             fetched => fetched,
         }
     }
 
-    async fn rescue(&self, row: SourceRow<'_>, lost: ExtentBody) -> Result<NewBody, ReplicationError> {
+    async fn obtain_from_other_replica(
+        &self,
+        row: SourceRow<'_>,
+        lost: ExtentBody,
+    ) -> Result<NewBody, ReplicationError> {
         if let Some(body) = self.copy_from_own_row(row, lost.id).await? {
             return Ok(body);
         }
@@ -192,7 +206,7 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
                     return Ok(NewBody::Inline { id, bytes });
                 }
                 Some(RemoteBody::Extents(body)) if body.id == lost.id => match self.copy(node, &body).await {
-                    Ok(body) => return Ok(in_extents(body)),
+                    Ok(body) => return Ok(new_extent_body(body)),
                     Err(error @ ReplicationError::Store(StoreError::Full { .. } | StoreError::NoBuffer)) => {
                         return Err(error);
                     }
@@ -205,10 +219,10 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         tracing::warn!(
             pg = pg.0,
             ?key,
-            "no replica can read this body; storing the row with a corrupt placeholder"
+            "no replica can read this object's body; storing a placeholder, so reads of the object will fail"
         );
         let extents = self.shard.store().allocate(lost.bytes).await?.extents;
-        Ok(in_extents(BodyLocation::Local.applied_to(ExtentBody { extents, ..lost })))
+        Ok(new_extent_body(BodyLocation::Local.applied_to(ExtentBody { extents, ..lost })))
     }
 
     async fn read(
@@ -219,12 +233,13 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         bytes: u64,
     ) -> Result<Bytes, ReplicationError> {
         let read = if node == self.shard.node() {
-            // The copy frees the I/O buffer. A caller that writes the bytes needs another one, and
-            // could deadlock if it waited while holding this one.
+            // Copy the bytes to release the I/O buffer. A caller that writes them needs a second
+            // buffer, and could deadlock if it waited for that while holding the first.
             let read = self.read_local(body, offset, bytes).await;
             read.map(|bytes| Bytes::copy_from_slice(&bytes)).map_err(RpcError::Rejected)
         } else {
-            // Any core can read any volume. Choosing by volume spreads the load.
+            // Any core of the peer can read any volume. Using the volume id in place of a PG id
+            // spreads the reads over the peer's cores.
             let route = PgId(first_volume(body).0);
             let request =
                 ReadBody { body: Box::new(BodyLocation::Local.applied_to(body.clone())), offset, bytes };
@@ -232,9 +247,10 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         };
         match read {
             Ok(bytes) if bytes.is_empty() => Err(RpcError::NoResponse.into()),
-            // For the reader, a failing drive is the same as a checksum mismatch.
+            // Report a drive error as corruption, so that the caller tries another copy in both
+            // cases.
             Err(RpcError::Rejected(PgError::Store(StoreError::Io { volume, .. }))) => {
-                Err(corrupt(body.id, volume))
+                Err(corruption_error(body.id, volume))
             }
             read => Ok(read?),
         }
@@ -246,7 +262,7 @@ async fn request_pull<E: Env>(
     node: NodeId,
     pg: PgId,
     body: ExtentBody,
-    tally: Rc<PullTally>,
+    tally: Rc<PullResponses>,
 ) {
     let timeout = timeouts::call(body.bytes);
     match shard.call_within(node, pg, PullBody { body: Box::new(body) }, timeout).await {
@@ -268,8 +284,13 @@ impl<E: Env> ReplicatedBackend<E> {
         Self { shard, staging, lanes: std::array::from_fn(lane), unreadable: RefCell::default() }
     }
 
-    /// Handles [`PullBody`] from the primary `from`.
-    pub(crate) async fn on_pull(&self, from: NodeId, body: &ExtentBody) -> Result<(), PgError> {
+    /// On a replica: handles [`PullBody`] by copying the body from the primary `from` and holding
+    /// it until its record arrives.
+    pub(crate) async fn pull_body_from_primary(
+        &self,
+        from: NodeId,
+        body: &ExtentBody,
+    ) -> Result<(), PgError> {
         if !self.staging.begin_pull(body).await? {
             return Ok(());
         }
@@ -297,11 +318,12 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Copies the body of a row from its source, and follows the body if it was moved there.
+    /// Copies the body of a row from `row.node`. Returns `None` if the row has been overwritten or
+    /// deleted there.
     ///
-    /// The source does not pin the body, so its extents may have been reused. That shows as a
-    /// checksum mismatch, and the current row then tells whether the body was moved, replaced, or
-    /// is really corrupt.
+    /// That node does not pin the body, so it may move or free the extents during the copy, which
+    /// causes a checksum mismatch. The row is then fetched again to find out whether the body was
+    /// moved (the copy is retried), was replaced, or is really corrupt.
     async fn fetch(
         &self,
         row: SourceRow<'_>,
@@ -311,18 +333,20 @@ impl<E: Env> ReplicatedBackend<E> {
         loop {
             match self.copy(row.node, &location).await {
                 Err(error) if error.is_corrupt() => {}
-                copied => return Ok(Some(in_extents(copied?))),
+                copied => return Ok(Some(new_extent_body(copied?))),
             }
             let request = FetchRows { pg: row.pg, keys: vec![row.key.into()] };
             let fetched = self.shard.call(row.node, row.pg, request).await?;
             if fetched.as_of.ok_or(ReplicationError::UncommittedRows)? < row.seq {
-                // The row is not visible on the source yet, so nothing can have moved its body.
-                return Err(corrupt(body.id, first_volume(&location)));
+                // The sending node has not applied this record yet, so it cannot have moved or
+                // replaced the body. The checksum mismatch therefore means that the body is
+                // corrupt.
+                return Err(corruption_error(body.id, first_volume(&location)));
             }
             match fetched.rows.into_iter().next().map(|row| row.body) {
                 Some(RemoteBody::Extents(current)) if current.id == body.id => {
                     if current.extents == location.extents {
-                        return Err(corrupt(body.id, first_volume(&current)));
+                        return Err(corruption_error(body.id, first_volume(&current)));
                     }
                     location = *current;
                 }
@@ -372,11 +396,11 @@ impl<E: Env> ReplicatedBackend<E> {
         // The pin keeps the extents from being reused if defragmentation moves the body.
         store.pin(id);
         let mut copied = Ok(None);
-        // A drive may succeed at a read that failed before.
+        // Retry, because a drive's read errors can be transient.
         for _ in 0..READ_ATTEMPTS_MAX {
             copied = match self.copy(self.shard.node(), &local).await {
                 Err(error) if error.is_corrupt() => continue,
-                copied => copied.map(|body| Some(in_extents(body))),
+                copied => copied.map(|body| Some(new_extent_body(body))),
             };
             break;
         }

@@ -20,7 +20,8 @@ struct GrantedPin {
     expires_at: Duration,
 }
 
-/// Both sides of one core's remote pins.
+/// Tracks the body pins that one core holds for readers on other nodes, and those that its own
+/// readers hold on other nodes.
 pub(crate) struct RemotePins<E: Env> {
     shard: Rc<Shard<E>>,
     /// Local pins on behalf of readers on other nodes.
@@ -34,15 +35,16 @@ impl<E: Env> RemotePins<E> {
         Self { shard, granted: RefCell::default(), held: RefCell::default() }
     }
 
-    /// Registers a local pin that is sent to another node in a reply.
-    pub(crate) fn grant(&self, pin: Pin) {
+    /// Registers a local pin that a reply hands to a reader on another node. The pin expires unless
+    /// that reader renews it.
+    pub(crate) fn hold_for_peer(&self, pin: Pin) {
         self.granted
             .borrow_mut()
             .push(GrantedPin { pin, expires_at: self.shard.env.now() + timeouts::PEER_HOLD });
     }
 
     /// Handles [`ReleasePin`]. A pin that has already expired is ignored.
-    pub(crate) async fn on_release(&self, pin: Pin) {
+    pub(crate) async fn release_for_peer(&self, pin: Pin) {
         let at = self.granted.borrow().iter().position(|granted| granted.pin == pin);
         if let Some(at) = at {
             self.granted.borrow_mut().remove(at);
@@ -51,7 +53,7 @@ impl<E: Env> RemotePins<E> {
     }
 
     /// Handles [`RenewPins`].
-    pub(crate) fn on_renew(&self, pins: &[Pin]) {
+    pub(crate) fn renew_for_peer(&self, pins: &[Pin]) {
         let expires_at = self.shard.env.now() + timeouts::PEER_HOLD;
         for granted in self.granted.borrow_mut().iter_mut().filter(|granted| pins.contains(&granted.pin)) {
             granted.expires_at = expires_at;
@@ -74,7 +76,7 @@ impl<E: Env> RemotePins<E> {
     }
 
     /// Registers a pin that came with a reply from `peer`.
-    pub(crate) fn hold(&self, peer: PeerShard, pin: Pin) {
+    pub(crate) fn track_pin_on_peer(&self, peer: PeerShard, pin: Pin) {
         self.held.borrow_mut().push((peer, pin));
     }
 
@@ -86,8 +88,9 @@ impl<E: Env> RemotePins<E> {
         drop(self.shard.peers.call(peer, ReleasePin { pin }, timeouts::BODY_READ_RPC).await);
     }
 
-    /// Renews all held pins in the background. Pins outlive several lost renewals.
-    pub(crate) fn renew_held(&self) {
+    /// Renews, in the background, all pins that this core holds on other nodes. Errors are ignored,
+    /// because a pin's lifetime spans several renewal intervals.
+    pub(crate) fn renew_pins_on_peers(&self) {
         let mut by_peer: BTreeMap<PeerShard, Vec<Pin>> = BTreeMap::new();
         for (peer, pin) in &*self.held.borrow() {
             by_peer.entry(*peer).or_default().push(*pin);

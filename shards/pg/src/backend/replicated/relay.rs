@@ -25,11 +25,12 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Smaller bodies are not relayed, because a pull takes fewer requests.
+/// Bodies below this size are not streamed to replicas during the upload. Replicas copy them
+/// afterwards, which takes fewer requests.
 const BODY_BYTES_MIN: u64 = MIB;
 /// The upload waits while even the fastest replica has this many chunks queued.
 const FASTEST_QUEUE_MAX: usize = 2;
-/// A replica with this many chunks queued is dropped when the next chunk arrives.
+/// Streaming to a replica is aborted if it has this many chunks queued when the next chunk arrives.
 const QUEUE_MAX: usize = 8;
 /// Bounds of a core's memory for queued chunks, in bytes.
 const BUDGET_BYTES_MIN: usize = 4 << 20;
@@ -43,7 +44,7 @@ pub(crate) struct RelayBudget {
 }
 
 impl RelayBudget {
-    /// Creates a budget of `bytes`, within fixed bounds.
+    /// Creates a budget of `bytes`, clamped to [`BUDGET_BYTES_MIN`] and [`BUDGET_BYTES_MAX`].
     pub(super) fn new(bytes: usize) -> Self {
         Self { used_bytes: Rc::default(), bytes_max: bytes.clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX) }
     }
@@ -114,7 +115,8 @@ impl PeerStream {
                     self.changed.notify_all();
                 }
                 None if self.state.get() == StreamState::Finished => {
-                    // If this request is lost, the replica pulls the body.
+                    // Errors are ignored: if this request is lost, the replica copies the body from
+                    // the primary later.
                     return drop(shard.call(to, pg, FinishBody { id }).await);
                 }
                 None => changed.await,
@@ -126,7 +128,8 @@ impl PeerStream {
     }
 }
 
-/// Relays one body to the replicas. Dropping it before [`Self::finish`] aborts the body there.
+/// Streams one body from the primary to the replicas during its upload. If it is dropped before
+/// [`Self::finish`], the replicas discard the partial body.
 pub(crate) struct BodyRelay<E: Env> {
     env: E,
     streams: Vec<Rc<PeerStream>>,
@@ -187,7 +190,7 @@ impl<E: Env> BodyRelay<E> {
         }
     }
 
-    /// Ends the body. The queued chunks are sent in the background.
+    /// Marks the end of the body. Chunks that are still queued are sent in the background.
     pub(crate) fn finish(self) {
         self.streams.iter().for_each(|stream| stream.close(StreamState::Finished));
     }

@@ -1,7 +1,7 @@
 //! Serves a client's read from another replica when the local copy is corrupt or slow.
 //!
-//! A body never changes and its checksums include its id, so any replica's copy will do. Only the
-//! primary decides which body an object has.
+//! A body is immutable and its checksums include its id, so every replica's copy is equally valid.
+//! The read stays consistent because the body's id always comes from the primary's row.
 
 use std::{cell::Cell, collections::BTreeSet, rc::Rc};
 
@@ -130,7 +130,12 @@ impl<E: Env> ReplicaReads<E> {
                     && id == unreadable
                 {
                     let body = format_args!("{:032x}", id.0);
-                    tracing::warn!(pg = pg.0, body, replica = %node, "cannot read a body; using another replica");
+                    tracing::warn!(
+                        pg = pg.0,
+                        body,
+                        replica = %node,
+                        "failed to read an object's body; using another replica"
+                    );
                     engine.cache().borrow_mut().keep_fetched(id, bytes);
                     return true;
                 }
@@ -139,7 +144,8 @@ impl<E: Env> ReplicaReads<E> {
         false
     }
 
-    /// Fetches rows with a short timeout, because a client is waiting. Returns none on any error.
+    /// Fetches rows from `node` with a short timeout, because a client is waiting. Returns an empty
+    /// list on any error.
     async fn fetch_rows(&self, node: NodeId, pg: PgId, keys: &[Box<[u8]>]) -> Vec<RemoteRow> {
         let request = FetchRows { pg, keys: keys.to_vec() };
         let fetched = self.shard.call_within(node, pg, request, timeouts::REPLICA_READ).await;
@@ -161,7 +167,7 @@ pub(crate) async fn export_row<E: Env>(
         BodyRef::Inline(inline) => match store.read_inline(inline).await {
             Ok(bytes) => RemoteBody::Inline(inline.id, Bytes::copy_from_slice(&bytes)),
             Err(StoreError::Corrupt { .. } | StoreError::Io { .. }) => {
-                RemoteBody::Unreadable(describe(inline))
+                RemoteBody::Unreadable(inline_body_metadata(inline))
             }
             Err(error) => return Err(error),
         },
@@ -170,8 +176,9 @@ pub(crate) async fn export_row<E: Env>(
     Ok(Some(RemoteRow { key, hlc: row.hlc, meta: row.meta, body }))
 }
 
-/// Describes an inline body as an extent body without extents.
-fn describe(inline: &InlineRef) -> Box<ExtentBody> {
+/// Returns the id, length and checksum of an inline body as an [`ExtentBody`] with no extents,
+/// which is how an unreadable body is reported to a peer.
+fn inline_body_metadata(inline: &InlineRef) -> Box<ExtentBody> {
     let (bytes, crcs) = (u64::from(inline.bytes), vec![inline.crc]);
     Box::new(ExtentBody {
         node: 0,

@@ -26,10 +26,11 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Maximum number of concurrent pulls. Further bodies are fetched when their records arrive.
+/// Maximum number of bodies that a core copies from primaries ahead of their records. Further
+/// bodies are fetched when their records arrive.
 const PULLS_MAX: usize = 256;
-/// A new relay is rejected while this many bodies are streaming. The body is pulled later, within
-/// the memory limit of pulls.
+/// A replica rejects a new body stream from a primary while this many bodies are streaming. It
+/// copies the rejected body after the upload instead.
 const STREAMS_MAX: usize = 32;
 
 /// A body whose chunks are arriving.
@@ -37,7 +38,8 @@ struct InboundStream<E: Env> {
     writer: BodyWriter<E>,
     /// On the primary: forwards the chunks to the replicas.
     relay: Option<BodyRelay<E>>,
-    /// The node that serves the uploading client. `None` if the primary relays the body.
+    /// The node to which the uploading client is connected. `None` on a replica, which receives the
+    /// body from the primary.
     gateway: Option<NodeId>,
 }
 
@@ -69,7 +71,8 @@ pub(crate) struct BodyStaging<E: Env> {
     staged: RefCell<BTreeMap<DataId, StagedBody>>,
     /// Notified when a relay or a pull ends, successfully or not.
     transfer_ended: Notify,
-    /// A graceful shutdown waits until this time, because a peer may still need a local body.
+    /// A graceful shutdown waits until this time, because a peer that recently read or uploaded a
+    /// body here may send more requests for it.
     in_use_until: Cell<Duration>,
 }
 
@@ -132,7 +135,8 @@ impl<E: Env> BodyStaging<E> {
         }
         let written = write_chunk(&self.shard, &mut stream.writer, chunk).await;
         let mut streams = self.streams.borrow_mut();
-        // The slot is gone if the body was aborted meanwhile, and occupied if it was begun again.
+        // During the write, the body may have been aborted (its slot is gone) or restarted (its
+        // slot holds a new stream). In both cases this stream is discarded below.
         if let Some(slot) = streams.get_mut(&id).filter(|slot| slot.stream.is_none()) {
             if written.is_ok() {
                 *slot = StreamSlot { last_chunk_at: self.shard.env.now(), stream: Some(stream) };
@@ -145,11 +149,11 @@ impl<E: Env> BodyStaging<E> {
         Err(written.err().map_or(PgError::UnknownBody, PgError::Store))
     }
 
-    /// Makes a streamed body durable and stages it.
-    pub(crate) async fn finish(&self, id: DataId) -> Result<Box<ExtentBody>, PgError> {
+    /// Makes a fully received body durable, and holds it until a record references it.
+    pub(crate) async fn finish_body(&self, id: DataId) -> Result<Box<ExtentBody>, PgError> {
         let stream = self.streams.borrow_mut().remove(&id).and_then(|slot| slot.stream);
         if !self.relays.borrow().contains_key(&id) {
-            self.note_peer_use();
+            self.record_body_access_by_peer();
         }
         let finished = match stream {
             Some(InboundStream { writer, relay, .. }) => {
@@ -165,8 +169,8 @@ impl<E: Env> BodyStaging<E> {
         finished.map(Box::new)
     }
 
-    /// Frees a streaming or staged body that no record will reference.
-    pub(crate) async fn abort(&self, id: DataId) {
+    /// Frees a partly or fully received body that no record will reference.
+    pub(crate) async fn abort_body(&self, id: DataId) {
         let stream = self.streams.borrow_mut().remove(&id).and_then(|slot| slot.stream);
         let extents = match stream {
             Some(stream) => stream.writer.abort().await,
@@ -185,7 +189,8 @@ impl<E: Env> BodyStaging<E> {
         self.shard.store().release(duplicate.map(|staged| staged.body.extents).unwrap_or_default());
     }
 
-    /// Takes ownership of the staged copy of `body`, if there is one.
+    /// Takes ownership of the copy of `body` that was received ahead of its record, if there is
+    /// one.
     pub(crate) fn claim(&self, body: &ExtentBody) -> Option<ExtentBody> {
         self.is_staged(body)
             .then(|| self.staged.borrow_mut().remove(&body.id))
@@ -193,7 +198,7 @@ impl<E: Env> BodyStaging<E> {
             .map(|staged| staged.body)
     }
 
-    /// Like [`Self::claim`], but first waits for a relay or pull of the body that is in flight.
+    /// Like [`Self::claim`], but first waits for any transfer of the body to this node to end.
     pub(super) async fn wait_and_claim(&self, body: &ExtentBody) -> Option<ExtentBody> {
         loop {
             let transfer_ended = self.transfer_ended.notified();
@@ -205,8 +210,9 @@ impl<E: Env> BodyStaging<E> {
         }
     }
 
-    /// Waits for a relay of the body to end, and returns whether the caller must pull it. If so,
-    /// the caller must call [`Self::end_pull`].
+    /// Waits until the primary is no longer streaming the body here, and returns whether the caller
+    /// must still copy (pull) it from the primary. If so, the caller must call [`Self::end_pull`]
+    /// afterwards.
     pub(super) async fn begin_pull(&self, body: &ExtentBody) -> Result<bool, PgError> {
         loop {
             let transfer_ended = self.transfer_ended.notified();
@@ -220,21 +226,23 @@ impl<E: Env> BodyStaging<E> {
         if pulls.len() >= PULLS_MAX { Err(PgError::Busy) } else { Ok(pulls.insert(body.id)) }
     }
 
-    /// Ends a pull, and stages its copy if it succeeded.
+    /// Records that copying body `id` from the primary has ended. A successful `copy` is held until
+    /// its record arrives.
     pub(super) fn end_pull(&self, id: DataId, copy: Option<ExtentBody>) {
         self.pulls.borrow_mut().remove(&id);
         copy.into_iter().for_each(|body| self.stage(body));
         self.transfer_ended.notify_all();
     }
 
-    /// Stops waiting for the relays of a node that went down.
+    /// Stops waiting for the bodies that `node` was streaming here, because it went down.
     pub(crate) fn on_node_down(&self, node: NodeId) {
         self.relays.borrow_mut().retain(|_, relay| relay.primary != node);
         self.transfer_ended.notify_all();
     }
 
-    /// Notes that a peer has just used a local body, and may request more of it.
-    pub(crate) fn note_peer_use(&self) {
+    /// Records that a peer has just read or uploaded a local body, which briefly delays a graceful
+    /// shutdown.
+    pub(crate) fn record_body_access_by_peer(&self) {
         self.in_use_until.set(self.shard.env.now() + timeouts::SHUTDOWN_READ_GRACE);
     }
 
@@ -257,7 +265,8 @@ impl<E: Env> BodyStaging<E> {
             self.discard(slot.stream.take_if(|_| !is_live));
             is_live
         });
-        // A late chunk revives an idle relay, and may arrive for as long as its stream is held.
+        // Keep an idle relay's entry for as long as its partial body is kept, because a late chunk
+        // resumes the relay.
         self.relays.borrow_mut().retain(|_, relay| now < relay.idle_at + timeouts::PEER_HOLD);
         self.staged.borrow_mut().retain(|_, staged| {
             let is_live = now < staged.expires_at;
@@ -283,14 +292,16 @@ impl<E: Env> BodyStaging<E> {
         self.shard.env.spawn(async move { shard.store().release(stream.writer.abort().await) });
     }
 
-    /// Whether a body with the same id, length and (where comparable) checksums is staged.
+    /// Whether a fully received body with the same id and length is held here. The checksums must
+    /// match too if both bodies use the same block size.
     fn is_staged(&self, body: &ExtentBody) -> bool {
         self.staged.borrow().get(&body.id).is_some_and(|StagedBody { body: staged, .. }| {
             staged.bytes == body.bytes && (staged.block_log2 != body.block_log2 || staged.crcs == body.crcs)
         })
     }
 
-    /// Returns the time until a relay of the body counts as abandoned, or `None` if none is active.
+    /// Returns how much longer to wait for the primary's next chunk of body `id`, or `None` if the
+    /// primary is not streaming it or has timed out.
     fn relay_time_left(&self, id: DataId) -> Option<Duration> {
         let idle_at = self.relays.borrow().get(&id)?.idle_at;
         idle_at.checked_sub(self.shard.env.now()).filter(|left| !left.is_zero())

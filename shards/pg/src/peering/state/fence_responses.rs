@@ -16,12 +16,14 @@ pub(super) struct FenceResponse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PeeringQuorum {
     TooFew,
-    /// The replies would suffice if all were confirmed. These replicas have not replied.
+    /// Enough replicas have replied, but some of them discarded a WAL tail and may lack records
+    /// that they acknowledged. Peering must therefore also wait for the listed replicas.
     Unconfirmed(Vec<NodeId>),
     Reached,
 }
 
-/// The replies that a new primary has collected. It is empty unless the node is peering.
+/// The replies to `Fence` that a new primary has collected. There are none unless the node is
+/// peering.
 #[derive(Clone, Copy)]
 pub struct FenceResponses<'a>(pub(super) &'a PeeringState);
 
@@ -35,14 +37,16 @@ impl<'a> FenceResponses<'a> {
         (!self.0.is_complete || lacks_records).then_some((node, authoritative))
     }
 
-    /// If this node is incomplete, returns a complete replica that could serve without a backfill.
+    /// If this node needs a backfill, returns a replica that has the authoritative log and could be
+    /// primary without one.
     #[must_use]
     pub fn better_primary(self) -> Option<NodeId> {
         let (node, _) = self.authoritative_log()?;
         (!self.0.is_complete && node != self.0.node).then_some(node)
     }
 
-    /// Returns the replicas that peering waits for only because others are unconfirmed.
+    /// Returns the replicas whose replies peering needs beyond an ordinary quorum, because some
+    /// replicas in that quorum discarded a WAL tail and may lack committed records.
     #[must_use]
     pub fn awaited_replicas(self) -> Vec<NodeId> {
         match self.quorum() {
@@ -60,8 +64,9 @@ impl<'a> FenceResponses<'a> {
         state.mapping.last_acting.iter().copied().filter(is_missing)
     }
 
-    /// Whether a quorum has replied and peering still cannot continue. Either replicas are
-    /// unconfirmed, or the longest log belongs to an incomplete replica.
+    /// Whether a quorum has replied to the `Fence` and peering still cannot continue. Either too
+    /// many of those replicas discarded a WAL tail and may lack committed records, or the longest
+    /// log belongs to a replica with an unfinished backfill.
     #[must_use]
     pub fn is_blocked(self) -> bool {
         self.quorum() != PeeringQuorum::TooFew && self.authoritative_log().is_none()

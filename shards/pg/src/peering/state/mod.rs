@@ -20,30 +20,35 @@ pub enum Role {
     Replica,
     /// A new primary that fences the last acting set and fetches the authoritative log.
     Peering,
-    /// A new primary that waits until a quorum has its epoch record.
+    /// A new primary that has written the first record of its epoch, and waits until a quorum has
+    /// stored it.
     Activating,
     /// The primary, which accepts writes.
     Active,
 }
 
 impl Role {
-    /// Whether the node has written its epoch record, and so sends records and requests leases.
+    /// Whether the node is a primary that has finished peering, and so sends records and requests
+    /// leases.
     ///
     /// A primary that is still peering must not request leases: a replica that granted one could
-    /// not reply to the `Fence` until it expired.
+    /// not reply to the `Fence` until that lease expired.
     #[must_use]
     pub fn is_replicating(self) -> bool {
         matches!(self, Self::Activating | Self::Active)
     }
 }
 
-/// Whether a replica's log is known to contain every record that the replica has acknowledged.
+/// Tracks whether a replica may have lost acknowledged records because it discarded a corrupt WAL
+/// tail at restart. The log is *confirmed* when no such record can be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum WalTail {
     Confirmed,
-    /// Crash recovery discarded a tail, and no primary has reported where its own log ends.
+    /// Crash recovery discarded a WAL tail, and the replica does not know yet up to which record it
+    /// must catch up.
     Unconfirmed,
-    /// The log is confirmed once it is durable up to this record.
+    /// Crash recovery discarded a WAL tail. The replica has recovered all that it may have lost
+    /// once its log is durable up to this record.
     ConfirmedAt(PgSeq),
 }
 
@@ -57,11 +62,11 @@ pub struct PeeringState {
     /// The newest mapping that this node has seen.
     mapping: PgMapping,
     role: Role,
-    /// Highest promised epoch. Messages from older epochs are rejected.
+    /// The highest epoch for which this node has promised to reject messages of older epochs.
     promised: Epoch,
-    /// Highest promise that is durable.
+    /// The highest value of `promised` that is durable.
     promised_durably: Epoch,
-    /// The history of all accepted records, including those that are not durable yet.
+    /// A summary of the local log, including records that are not durable yet.
     history: EpochHistory,
     /// False from the start of a backfill to its end.
     is_complete: bool,
@@ -82,7 +87,7 @@ pub struct PeeringState {
     lost: Vec<NodeId>,
     /// On the primary: the last durable record that each replica has acknowledged in this epoch.
     matched: Vec<(NodeId, PgSeq)>,
-    /// On the primary: the replicas whose leases are valid.
+    /// On the primary: the replicas from which it holds an unexpired lease.
     leases: Vec<NodeId>,
 }
 
@@ -114,8 +119,8 @@ impl PeeringState {
         }
     }
 
-    /// Returns the state that a restart would produce if the log ended with `history`, but with the
-    /// same incarnation.
+    /// Returns the state that this replica would have after a restart with the log `history`.
+    /// Unlike a real restart, it keeps the incarnation (the process's restart counter).
     #[must_use]
     pub fn restarted(&self, history: EpochHistory) -> Self {
         let tail = if self.is_confirmed() { WalTail::Confirmed } else { WalTail::Unconfirmed };
@@ -164,7 +169,7 @@ impl PeeringState {
         self.is_complete
     }
 
-    /// Returns the primary's view of how far the replicas are.
+    /// Returns the primary's view of which records each replica has acknowledged.
     #[must_use]
     pub fn progress(&self) -> ReplicaProgress<'_> {
         ReplicaProgress(self)
@@ -176,7 +181,7 @@ impl PeeringState {
         FenceResponses(self)
     }
 
-    /// Takes the PG's mapping from a new cluster map. A mapping of an older epoch is ignored.
+    /// Applies the PG's mapping from a new cluster map. A mapping of an older epoch is ignored.
     #[must_use]
     pub fn on_mapping(&mut self, mapping: PgMapping) -> Vec<WalWrite> {
         if mapping.epoch < self.mapping.epoch {
@@ -197,7 +202,7 @@ impl PeeringState {
         self.lost.clear();
         self.matched.clear();
         self.leases.clear();
-        self.check_tail();
+        self.check_wal_tail_recovered();
         let is_primary = self.mapping.primary == self.node && self.mapping.incarnation == self.incarnation;
         if !is_primary || self.promised >= epoch {
             return Vec::new();
@@ -206,8 +211,9 @@ impl PeeringState {
         vec![WalWrite::Promise(epoch)]
     }
 
-    /// Handles a message from the node `from`. A message of another epoch is ignored, and its
-    /// sender repeats it. A returned [`WalWrite::Records`] refers to the records sent with it.
+    /// Handles a message from the node `from`. A message of another epoch is ignored, which is safe
+    /// because senders retransmit. A returned [`WalWrite::Records`] refers to the records that came
+    /// with the message.
     #[must_use]
     pub fn on_message(&mut self, from: NodeId, message: &PeeringMessage) -> Vec<WalWrite> {
         let epoch = self.mapping.epoch;
@@ -255,7 +261,7 @@ impl PeeringState {
         }
     }
 
-    /// Returns the message that this node currently owes `to`, if any.
+    /// Returns the message that the current state requires this node to send to `to`, if any.
     #[must_use]
     pub fn message_for(&self, to: NodeId) -> Option<PeeringMessage> {
         let epoch = self.mapping.epoch;
@@ -319,11 +325,12 @@ impl PeeringState {
         })
     }
 
-    /// Takes the records that [`FenceResponses::log_to_fetch`] asked for.
+    /// On a new primary: extends the local log to `history`, after fetching records from the
+    /// replica that [`FenceResponses::log_to_fetch`] named.
     #[must_use]
     pub fn on_log_fetched(&mut self, history: &EpochHistory) -> Vec<WalWrite> {
         if self.role != Role::Peering {
-            // Peering has finished without that replica's log.
+            // Peering ended while the fetch was in flight, so the fetched records are not needed.
             return Vec::new();
         }
         let mut writes = self.adopt_history(history);
@@ -357,8 +364,8 @@ impl PeeringState {
             && self.mapping.last_acting != self.mapping.acting
     }
 
-    /// Whether this replica has replied to the `Fence` of `primary` and waits for the epoch record.
-    /// Its log does not change in that state.
+    /// Whether this replica has replied to the `Fence` of `primary` and has not yet stored a record
+    /// of the new epoch. The replica's log does not change while it waits for that record.
     #[must_use]
     pub fn is_fenced_by(&self, primary: NodeId) -> bool {
         let epoch = self.mapping.epoch;
@@ -367,7 +374,8 @@ impl PeeringState {
         has_promised && self.is_complete && self.is_fenced() && epoch_of(self.flushed) < epoch
     }
 
-    /// Marks the replica incomplete, before a backfill or stray removal changes its rows.
+    /// Marks the replica as lacking rows. Call it before a backfill, or the removal of a replica
+    /// that has moved away, changes any row.
     pub fn mark_incomplete(&mut self) {
         self.is_complete = false;
     }
@@ -379,7 +387,8 @@ impl PeeringState {
         self.advance()
     }
 
-    /// Records that this replica durably has all rows that the source's log `history` produced.
+    /// Records that a backfill has finished: this replica durably has the rows of all records in
+    /// `history`, the log of the node that it copied from.
     #[must_use]
     pub fn on_backfill_done(&mut self, history: EpochHistory) -> Vec<WalWrite> {
         let epoch = self.mapping.epoch;
@@ -429,19 +438,22 @@ impl PeeringState {
         self.leases.retain(|node| *node != from);
     }
 
-    /// Records that crash recovery discarded a tail of the WAL. Call it right after
-    /// [`Self::start`], and after every later start until [`Self::is_confirmed`] has been true.
-    pub fn mark_unconfirmed(&mut self) {
+    /// Records that crash recovery discarded a corrupt WAL tail, so this replica may lack records
+    /// that it acknowledged. Call it right after [`Self::start`], and again after every restart
+    /// until [`Self::is_confirmed`] has returned true.
+    pub fn mark_wal_tail_discarded(&mut self) {
         self.tail = WalTail::Unconfirmed;
     }
 
-    /// Whether this replica counts towards a peering quorum.
+    /// Whether this replica counts towards a peering quorum. False from when it discards a corrupt
+    /// WAL tail, which may have held acknowledged records, until it has caught up with a primary.
     #[must_use]
     pub fn is_confirmed(&self) -> bool {
         self.tail == WalTail::Confirmed
     }
 
-    /// Whether this replica is unconfirmed and must ask its primary for [`Self::log_end`].
+    /// Whether this replica discarded a WAL tail and must still ask its primary for
+    /// [`Self::log_end`], the record up to which it has to catch up.
     #[must_use]
     pub fn needs_log_end(&self) -> bool {
         self.tail == WalTail::Unconfirmed && self.role == Role::Replica && self.mapping.primary != self.node
@@ -453,18 +465,23 @@ impl PeeringState {
         self.role.is_replicating().then(|| self.history.last())
     }
 
-    /// Takes the [`Self::log_end`] that a primary reported after this process started.
+    /// Sets the record up to which this replica must catch up after discarding a WAL tail.
+    /// `log_end` is a primary's [`Self::log_end`], and must have been requested after this process
+    /// started.
     ///
-    /// A primary of an older epoch is ignored: it may lack records that this node acknowledged.
-    pub fn confirm_at(&mut self, log_end: PgSeq) {
+    /// A value from the primary of an older epoch is ignored, because that primary may lack records
+    /// that this node acknowledged.
+    pub fn set_catch_up_target(&mut self, log_end: PgSeq) {
         if self.tail == WalTail::Unconfirmed && epoch_of(log_end) >= self.mapping.epoch.max(self.promised) {
             self.tail = WalTail::ConfirmedAt(log_end);
-            self.check_tail();
+            self.check_wal_tail_recovered();
         }
     }
 
-    /// Confirms the log once it has caught up, or once no primary relies on its earlier votes.
-    fn check_tail(&mut self) {
+    /// After a discarded WAL tail, lets this replica count towards peering quorums again if it has
+    /// caught up with the primary. The same applies if it is in neither the current nor the last
+    /// acting set, because no primary then relies on its earlier acknowledgements.
+    fn check_wal_tail_recovered(&mut self) {
         let has_caught_up = match self.tail {
             WalTail::Confirmed => return,
             WalTail::Unconfirmed => false,
@@ -477,8 +494,8 @@ impl PeeringState {
         }
     }
 
-    /// Whether this replica may reply to the current epoch's `Fence`: its promise is durable, and
-    /// no older primary can rely on its lease.
+    /// Whether this replica may reply to the current epoch's `Fence`: its promise to reject older
+    /// epochs is durable, and no older primary can still use a lease that it granted.
     fn is_fenced(&self) -> bool {
         self.promised_durably >= self.mapping.epoch
             && (!self.may_have_granted_lease || self.previous_primary_stopped)
@@ -491,7 +508,8 @@ impl PeeringState {
             return Vec::new();
         }
         if !other.contains(self.flushed) {
-            // The common prefix may itself not be durable yet.
+            // Take the minimum, because even the records that both logs share may not all be
+            // durable yet.
             self.flushed = self.flushed.min(after);
         }
         self.history = other.clone();
@@ -514,10 +532,11 @@ impl PeeringState {
             writes.push(WalWrite::Epoch { epoch, kept });
             self.responses.clear();
             self.lost.clear();
-            self.confirm_at(seq_of(epoch, 0));
+            self.set_catch_up_target(seq_of(epoch, 0));
         }
-        self.check_tail();
-        // Until the map has recorded the acting set, the next primary would not peer with it.
+        self.check_wal_tail_recovered();
+        // Nothing may be committed until the cluster map records this acting set as `last_acting`.
+        // Before that, the next primary would peer with the old set and could miss the records.
         let is_recorded = self.mapping.last_acting == self.mapping.acting;
         if self.role.is_replicating() {
             let quorum_seq = self.progress().quorum_seq();

@@ -28,14 +28,16 @@ impl ReplicaProgress<'_> {
         epoch_of(self.matched(node)) == self.0.mapping.epoch
     }
 
-    /// Whether `node` lacks at most the newest few records.
+    /// Whether `node` has acknowledged a record of this epoch and is at most [`CAUGHT_UP_LAG_MAX`]
+    /// records behind the primary.
     #[must_use]
     pub fn is_caught_up(self, node: NodeId) -> bool {
         let lag = self.0.history.last().saturating_sub(self.matched(node));
         self.is_following(node) && lag <= CAUGHT_UP_LAG_MAX
     }
 
-    /// Returns those of the learners and the transfer target that have caught up.
+    /// Returns the caught-up nodes among the learners and the node that is to become primary (the
+    /// transfer target).
     #[must_use]
     pub fn promotable_nodes(self) -> Vec<NodeId> {
         if self.0.role != Role::Active {

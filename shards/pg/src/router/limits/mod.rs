@@ -15,10 +15,11 @@ pub use self::{
 };
 use crate::Router;
 
-/// A request to the coordinator of a limit.
+/// A core's request for a share of a quota or rate limit, sent to the core that coordinates that
+/// limit.
 #[derive(Debug)]
 pub enum LimitRequest {
-    /// Requests a larger allotment of a quota.
+    /// Requests a larger share (allotment) of a quota for the sending core.
     Quota(QuotaRequest),
     /// Requests tokens from an access key's rate limit.
     Rate(TokenRequest),

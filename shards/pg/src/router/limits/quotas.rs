@@ -31,12 +31,13 @@ pub struct QuotaRequest {
 /// The outcome of a [`QuotaRequest`].
 #[derive(Clone, Copy, Debug)]
 pub enum QuotaOutcome {
-    /// The quota was redistributed. The core should try again, but another write may use the
-    /// allotment first.
+    /// The quota was redistributed among the cores. The requester should retry its write, which can
+    /// fail again if another write uses the new share first.
     Redistributed,
     /// The write would exceed the quota. The value is the current usage.
     Exceeded(Amount),
-    /// The cores currently disagree about the limit, or one of them has stopped.
+    /// The quota cannot be redistributed now: the cores have different values for its limit, or one
+    /// of them has stopped.
     Unavailable,
 }
 
@@ -48,7 +49,7 @@ struct QuotaState {
     lock: Rc<Semaphore>,
     /// Number of completed redistributions.
     rounds: Cell<u64>,
-    /// If the last redistribution failed: the amount that was requested, and the usage.
+    /// Set if the last request exceeded the quota: the requested amount and the total usage.
     refused: Cell<Option<(Amount, Amount)>>,
 }
 
@@ -62,8 +63,9 @@ impl QuotaDistributor {
         let (before, needed) = (state.rounds.get(), request.shortage.needed);
         let _permit = state.lock.take(1).await;
         if state.rounds.get() != before {
-            // Another request has redistributed the quota while this one waited. That may be
-            // enough, unless it failed for a smaller amount.
+            // Another request redistributed the quota while this one waited for the lock. If that
+            // request exceeded the quota and asked for no more than this one, this one exceeds it
+            // too. Otherwise let the caller retry with its new share.
             return match state.refused.get() {
                 Some((other, used)) if other.bytes <= needed.bytes && other.objects <= needed.objects => {
                     QuotaOutcome::Exceeded(used)

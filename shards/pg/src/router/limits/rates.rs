@@ -12,7 +12,7 @@ pub const KEYS_MAX: usize = 10_000;
 /// Requests tokens from an access key's rate limit.
 #[derive(Debug)]
 pub struct TokenRequest {
-    /// Name of the limit: the counted unit and the access key.
+    /// Name of the limit, made of its unit (requests or bytes) and the access key.
     pub limit: Box<str>,
     /// The limit, in requests or bytes per second.
     pub per_second: NonZeroU64,
@@ -36,8 +36,8 @@ pub struct TokenGrant {
 /// A token bucket that refills at a constant rate.
 #[derive(Clone, Copy, Default)]
 struct TokenBucket {
-    /// The time up to which tokens are spent, in nanoseconds. It is in the future if tokens were
-    /// granted in advance.
+    /// The time, in nanoseconds, up to which the refill has already been handed out as tokens. It
+    /// is in the future if tokens were granted in advance.
     spent_ns: u64,
 }
 
