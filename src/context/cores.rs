@@ -114,6 +114,10 @@ const QUERIES_MAX: u32 = 8;
 /// waiting clients would otherwise make the core look hung.
 const FLUSHING_MAX: u32 = 64;
 
+/// Maximum number of outstanding PG status queries per core. They have their own limit too, so that
+/// they cannot crowd out the health check.
+const PG_QUERIES_MAX: u32 = 16;
+
 /// Pause between two attempts to reach a core whose inbox is full.
 const INBOX_RETRY: Duration = Duration::from_millis(1);
 
@@ -121,9 +125,9 @@ const INBOX_RETRY: Duration = Duration::from_millis(1);
 pub struct QueryPermit(Arc<AtomicU32>);
 
 impl QueryPermit {
-    fn one_more(count: &Arc<AtomicU32>, most: u32) -> Option<Self> {
+    fn acquire(count: &Arc<AtomicU32>, limit: u32) -> Option<Self> {
         let pending = Self(count.clone());
-        (count.fetch_add(1, Ordering::Relaxed) < most).then_some(pending)
+        (count.fetch_add(1, Ordering::Relaxed) < limit).then_some(pending)
     }
 }
 
@@ -139,6 +143,7 @@ struct CoreHandle {
     inbox: Inbox<CoreMessage>,
     pending: Arc<AtomicU32>,
     flushing: Arc<AtomicU32>,
+    pg_queries: Arc<AtomicU32>,
 }
 
 impl CoreHandle {
@@ -157,14 +162,14 @@ impl CoreHandle {
         request: impl FnOnce(oneshot::Sender<T>, QueryPermit) -> CoreMessage,
     ) -> Option<oneshot::Receiver<T>> {
         let (sender, receiver) = oneshot::channel();
-        let pending = QueryPermit::one_more(&self.pending, QUERIES_MAX)?;
+        let pending = QueryPermit::acquire(&self.pending, QUERIES_MAX)?;
         self.inbox.try_send(request(sender, pending)).is_ok().then_some(receiver)
     }
 
     /// Requests a flush through `frame`; `None` if too many flushes are outstanding.
     fn flush_through(&self, frame: u64) -> Option<oneshot::Receiver<Flushed>> {
         let (sender, receiver) = oneshot::channel();
-        let pending = QueryPermit::one_more(&self.flushing, FLUSHING_MAX)?;
+        let pending = QueryPermit::acquire(&self.flushing, FLUSHING_MAX)?;
         self.inbox.try_send(CoreMessage::FlushThrough(frame, sender, pending)).is_ok().then_some(receiver)
     }
 }
@@ -177,8 +182,13 @@ impl Cores {
     /// Creates the handle from the cores' inboxes, ordered by core id.
     #[must_use]
     pub fn new(inboxes: Vec<Inbox<CoreMessage>>) -> Self {
-        let reach = |inbox| CoreHandle { inbox, pending: Arc::default(), flushing: Arc::default() };
-        Self(inboxes.into_iter().map(reach).collect())
+        let handle = |inbox| CoreHandle {
+            inbox,
+            pending: Arc::default(),
+            flushing: Arc::default(),
+            pg_queries: Arc::default(),
+        };
+        Self(inboxes.into_iter().map(handle).collect())
     }
 
     /// Publishes a snapshot and waits until every core has it.
@@ -204,7 +214,9 @@ impl Cores {
     /// Returns the status of the local replica of `pg`, or `None` if its core does not respond.
     pub async fn pg_status(&self, pg: PgId) -> Option<PgStatus> {
         let core = &self.0[usize::from(pg.owner(self.0.len() as u16).0)];
-        let response = core.query(|reply, permit| CoreMessage::PgStatus(pg, reply, permit))?;
+        let (reply, response) = oneshot::channel();
+        let permit = QueryPermit::acquire(&core.pg_queries, PG_QUERIES_MAX)?;
+        core.inbox.try_send(CoreMessage::PgStatus(pg, reply, permit)).ok()?;
         tokio::time::timeout(REPORT_WAIT, response).await.ok()?.ok()?
     }
 

@@ -68,6 +68,10 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), body_bytes_max: us
         {
             return Err(io::ErrorKind::InvalidData.into());
         }
+        // Only full frames may be continued. Otherwise a client could send empty ones without end.
+        if head.flags & FLAG_CONTINUED != 0 && head.message_bytes != MESSAGE_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
         let mut frame = BytesMut::from(&head_bytes[..]);
         frame.resize(HEAD_BYTES + head.message_bytes, 0);
         from.read_exact(&mut frame[HEAD_BYTES..]).await?;
@@ -131,5 +135,14 @@ mod tests {
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData);
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_short_frame_cannot_be_continued() {
+        let kind = MessageKind::Join as u16;
+        let frame = |flags| Head { message_bytes: 0, attached_bytes: 0, kind, flags, number: 1 }.encode(&[]);
+        let bytes = [frame(FLAG_CONTINUED), frame(0)].concat();
+        let error = read(&mut &bytes[..], 100).await.map(drop).expect_err("the first frame is not full");
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     }
 }

@@ -154,5 +154,5 @@ fn cluster_of_f68fdcd2_keeps_its_objects_users_and_node_states() {
     assert_eq!(states, ["active", "active", "drained"]);
     assert!(crate::cluster::replication::node(4, &one).is_null(), "a removed node stays removed");
     let status = crate::cluster::replication::cluster(&one, &["status"]);
-    assert!(status.contains("paused"), "{status}");
+    assert!(status.contains("rebalancing PAUSED"), "{status}");
 }

@@ -215,7 +215,8 @@ fn slow_backfill_spares_the_last_complete_replica() {
         }
         let copies = |node: &u16| nodes.node(*node).store_of(PgId(0)).is_incomplete(PgId(0));
         let (target, other) = loop {
-            nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 1_000).await;
+            // Poll often, so that the drive slows down before the short backfill can end.
+            nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 100_000).await;
             if let Some(target) = (2..=3).find(copies) {
                 break (target, 5 - target);
             }
@@ -223,10 +224,14 @@ fn slow_backfill_spares_the_last_complete_replica() {
         // The node must stay up. The supervisor would mark it down for a hung drive after 10 s.
         nodes.reports_flush_latency.set(false);
         nodes.slow_down(target, 100_000);
+        let is_backfilled = || {
+            let routers = nodes.routers(target);
+            routers[0].cluster().expect("a cluster node").pg_status(PgId(0)).is_complete
+        };
         for _ in 0..24_000 {
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 2_000).await;
             assert!(
-                copies(&target) && !copies(&other),
+                !is_backfilled() && !copies(&other),
                 "only node {target} is backfilled:{}",
                 nodes.describe()
             );
