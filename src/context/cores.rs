@@ -350,3 +350,24 @@ impl Cores {
         decision.await.unwrap_or_else(|_| Err(ErrorCode::ServiceUnavailable.into()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::{JoinSet, yield_now};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn pg_queries_leave_room_for_the_health_check() {
+        let (inbox, _core) = stria_runtime::inbox(256);
+        let cores = Cores::new(vec![inbox]);
+        let mut queries = JoinSet::new();
+        for _ in 0..2 * PG_QUERIES_MAX {
+            let cores = cores.clone();
+            queries.spawn(async move { cores.pg_status(PgId(0)).await });
+            yield_now().await;
+        }
+        assert!(cores.0[0].pg_queries.load(Ordering::Relaxed) >= QUERIES_MAX);
+        assert!(cores.0[0].query(CoreMessage::Report).is_some());
+    }
+}
