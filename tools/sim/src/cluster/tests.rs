@@ -226,7 +226,7 @@ fn slow_backfill_spares_the_last_complete_replica() {
         nodes.slow_down(target, 100_000);
         let is_backfilled = || {
             let routers = nodes.routers(target);
-            routers[0].cluster().expect("a cluster node").pg_status(PgId(0)).is_complete
+            routers[0].cluster().expect("a cluster node").pg_status(PgId(0)).is_some_and(|pg| pg.is_complete)
         };
         for _ in 0..24_000 {
             nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 2_000).await;
