@@ -84,7 +84,10 @@ fn warnings(status: &ClusterStatus) -> String {
             "if this persists, only nodes that are down have their latest writes; start those nodes",
         );
     } else if is_node_leaving && storage_nodes < status.min_replicas {
-        warn("a leaving node is still needed to hold replicas", "add a node with a new id to replace it");
+        warn(
+            "a node cannot finish leaving, because too few storage nodes would remain",
+            "add a node with a new id to replace it",
+        );
     } else if status.nodes.len() < REPLICATION_FACTOR {
         warn("fewer than 3 nodes, no fault tolerance", "add a node with `stria cluster token`");
     }
@@ -153,8 +156,14 @@ fn state_label(node: &NodeStatus) -> String {
 /// Renders the output of `stria cluster pg`.
 #[must_use]
 pub fn render_pg(pg: &PgDetail) -> String {
+    let is_degraded = pg.replicas.iter().any(|replica| !replica.is_up && pg.acting.contains(&replica.node));
+    let health = match (&pg.blocker, is_degraded) {
+        (Some(_), _) => ", BLOCKED",
+        (None, true) => ", degraded",
+        (None, false) => "",
+    };
     let mut text = format!(
-        "PG {}: {}; epoch {}; primary {}; acting set {:?}",
+        "PG {}: {}{health}; epoch {}; primary {}; acting set {:?}",
         pg.pg, pg.state, pg.epoch, pg.primary, pg.acting
     );
     if pg.last_acting != pg.acting {

@@ -215,8 +215,8 @@ fn describe_running_server(
     };
     line("admin port", address.to_string());
     let admin = connect(address, config);
-    let ask = |path| admin.call("GET", path);
-    let (health, scrub) = match (ask("/health"), ask("/scrub")) {
+    let get = |path| admin.call("GET", path);
+    let (health, scrub) = match (get("/health"), get("/scrub")) {
         (Ok(health), Ok(scrub)) => (health, scrub),
         (Err(error), _) | (_, Err(error)) => return line("state", format!("not known: {error}")),
     };
@@ -232,28 +232,30 @@ fn describe_running_server(
     }
     line("durability", format!("sync {}", health["sync"].as_str().unwrap_or("not known")));
     line("cores", health["cores"].to_string());
-    let usage = ask("/usage").map(|usage| read(&usage));
-    used(config, &usage.unwrap_or_default(), line);
+    match get("/usage") {
+        Ok(usage) => describe_usage(config, &read(&usage), line),
+        Err(error) => line("usage", format!("not known: {error}")),
+    }
     let read_only = health["pgs_needing_repair"].as_u64().unwrap_or(0);
     if read_only > 0 {
         line("READ-ONLY", format!("{read_only} PGs need repair; stop the server and run `stria fsck`"));
     }
-    scrubbed(&scrub, line);
+    describe_scrub(&scrub, line);
 }
 
 /// Prints volume and bucket usage from the response of `GET /usage`.
-fn used(config: &Config, usage: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
+fn describe_usage(config: &Config, usage: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
     let size = |value: &serde_json::Value| value.as_u64().map_or_else(|| "?".to_owned(), print_size);
     let volumes = usage["volumes"].as_array().cloned().unwrap_or_default();
-    let room = |number: u16| {
+    let fill_level = |number: u16| {
         let volume = volumes.iter().find(|volume| volume["volume"] == number)?;
         let (bytes, free) = (volume["bytes"].as_u64()?, volume["free_bytes"].as_u64()?);
         let percent = 100 * bytes.saturating_sub(free) / bytes.max(1);
         Some(format!(": {percent} % full, {} free of {}", print_size(free), print_size(bytes)))
     };
     for path in offline::open_read_only(&config.data).map(|store| store.paths).unwrap_or_default() {
-        let room = room(path.id.0).unwrap_or_default();
-        line(&format!("  volume {}", path.id.0), format!("{}{room}", path.path.display()));
+        let fill_level = fill_level(path.id.0).unwrap_or_default();
+        line(&format!("  volume {}", path.id.0), format!("{}{fill_level}", path.path.display()));
     }
     let buckets = usage["buckets"].as_array().cloned().unwrap_or_default();
     line("buckets", buckets.len().to_string());
@@ -272,13 +274,13 @@ fn used(config: &Config, usage: &serde_json::Value, line: &mut impl FnMut(&str, 
 #[must_use]
 pub fn scrub_text(scrub: &serde_json::Value) -> String {
     let mut out = String::new();
-    scrubbed(scrub, &mut |name, value| {
+    describe_scrub(scrub, &mut |name, value| {
         let _ = writeln!(out, "{name:<15} {value}");
     });
     out
 }
 
-fn scrubbed(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
+fn describe_scrub(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
     for core in scrub["cores"].as_array().into_iter().flatten() {
         let at = |name: &str| core[name].as_u64().unwrap_or(0);
         line(
@@ -292,14 +294,17 @@ fn scrubbed(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
             ),
         );
     }
-    let mut damage = scrub["corruptions"].as_array().cloned().unwrap_or_default();
+    let mut corruptions = scrub["corruptions"].as_array().cloned().unwrap_or_default();
     if scrub["metadata_lost"] == true {
-        damage.push(
+        corruptions.push(
             serde_json::json!({ "text": "the metadata store is corrupt or lost; see the server's log" }),
         );
     }
-    line("corruption", if damage.is_empty() { "none known".into() } else { damage.len().to_string() });
-    for one in damage {
+    line(
+        "corruption",
+        if corruptions.is_empty() { "none known".into() } else { corruptions.len().to_string() },
+    );
+    for one in corruptions {
         line("", one["text"].as_str().unwrap_or_default().to_owned());
     }
 }

@@ -153,7 +153,7 @@ fn cluster() -> Command {
             .arg(switch("json", "Print JSON")),
         )
         .subcommand(
-            with_server_options(Command::new("pg").about("Show a placement group's state, replica progress and blocker"))
+            with_server_options(Command::new("pg").about("Show a placement group's state and replicas, and why it cannot serve requests"))
                 .arg(arg!(<ID> "Placement group id").value_parser(clap::value_parser!(u16)))
                 .arg(switch("json", "Print JSON")),
         )

@@ -94,6 +94,9 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
             None if is_meant => Err(ConfigError::Cluster(
                 "a cluster secret is set, but no seeds\nhint: set --seeds to the addresses of all nodes, or remove the secret to run standalone",
             )),
+            None if read.bool("bootstrap")? => Err(ConfigError::Cluster(
+                "--bootstrap is set, but no seeds\nhint: also set --seeds, --node-id and the cluster secret, or remove --bootstrap to run standalone",
+            )),
             None => Ok(None),
             Some(given) => {
                 let wanted = "a node id needs a cluster: set --seeds to the addresses of all nodes, or pass a join token with --cluster-token";

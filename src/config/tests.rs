@@ -192,6 +192,7 @@ fn options_that_weaken_a_cluster_are_rejected() {
         (&["--node-id", "2", "--seeds", "broadcast:3,a:1"], &[secret], "broadcast:3"),
         (&["--node-id", "2", "--seeds", "broadcast:3"], &[secret], "use 0.0.0.0:7000"),
         (&["--node-id", "4", "--seeds", "broadcast:3", "--bootstrap", "true"], &[secret], "--node-id 1"),
+        (&["--bootstrap", "true"], &[secret], "--bootstrap is set, but no seeds"),
         (&["--node-id", "2", "--sync", "periodic"], &[secret, seeds], "sync = always"),
     ] {
         let text = refused(flags, env);

@@ -465,7 +465,7 @@ async fn stop_on_fatal_state(state: Rc<CoreState>) {
             break format!("the log of core {core} has failed; stopping so that the other nodes take over");
         }
         if cluster.is_removed() {
-            break "this node has been removed from the cluster, which has all its objects\nhint: its data directory can be deleted".into();
+            break "this node has been removed from the cluster; the other nodes have all its objects\nhint: its data directory can be deleted".into();
         }
         state.env.sleep(POLL_INTERVAL_NS).await;
     };

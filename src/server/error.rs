@@ -102,7 +102,9 @@ pub enum ServeError {
         number: u16,
     },
     /// No volume of the store can be read; the text says why for the first one.
-    #[error("no volume of the store can be read: {0}")]
+    #[error(
+        "no volume of the store can be read: {0}\nhint: attach the drive; if all volumes are lost, restore a backup"
+    )]
     AllMissing(String),
     /// The server was stopped, and something acknowledged may be lost.
     #[error(

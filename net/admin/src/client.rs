@@ -53,7 +53,7 @@ fn explain(status: u16) -> String {
 }
 
 /// A client that retries a request with root's signature if the server demands one, as it does for
-/// remote clients.
+/// remote clients, or if it demands a metrics token and the client has none.
 #[derive(Clone)]
 pub struct AdminClient {
     /// The address of the admin port.
@@ -75,6 +75,7 @@ impl AdminClient {
         let response = send(self.address, method, path, token.as_slice(), TIMEOUT)?;
         match (&self.root, response.0) {
             (Some(root), 403) => request_signed(self.address, method, path, root),
+            (Some(root), 401) if self.token.is_none() => request_signed(self.address, method, path, root),
             _ => Ok(response),
         }
     }

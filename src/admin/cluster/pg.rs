@@ -81,6 +81,8 @@ fn pg_detail(
     let replicas = replica_nodes(mapping).into_iter().map(|node| {
         let progress =
             primary.and_then(|primary| primary.replicas.iter().find(|replica| replica.node == node));
+        // The primary's last knowledge of a node that is down may be outdated.
+        let progress = progress.filter(|_| is_up(node));
         ReplicaDetail {
             node: node.0,
             is_up: is_up(node),

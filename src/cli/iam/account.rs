@@ -39,7 +39,7 @@ fn add(client: &Client, name: &str) -> Result<Output, IamError> {
 }
 
 fn list(client: &Client) -> Result<Output, IamError> {
-    let mut table = Table::new("accounts", &["id", "name", "made"]);
+    let mut table = Table::new("accounts", &["id", "name", "created"]);
     for account in client.list("ListAccounts", &[], "Accounts")? {
         table.push(vec![account["Id"].clone(), json!(text(&account, "Name")), json!(date(&account))]);
     }

@@ -182,13 +182,15 @@ pub struct InitialPermissions {
     attached: Vec<String>,
     /// Names and documents of inline policies.
     inline: Vec<(String, String)>,
+    /// The value of `--can`, which is stored as one of the inline policies.
+    can: String,
 }
 
 impl InitialPermissions {
     /// Reads the options.
     ///
     /// # Errors
-    /// The first right or policy that is not understood or does not exist.
+    /// If a permission is invalid or a policy does not exist.
     pub fn given(client: &Client, flags: &ArgMatches) -> Result<Self, IamError> {
         let all = |name: &str| flags.get_many::<String>(name).into_iter().flatten().map(String::as_str);
         let attached = all("policy").map(|name| policy::arn(client, name)).collect::<Result<_, _>>()?;
@@ -208,10 +210,10 @@ impl InitialPermissions {
         if !words.is_empty() {
             inline.push((CAN.to_owned(), Allowed::parse(&words)?.document()));
         }
-        Ok(Self { attached, inline })
+        Ok(Self { attached, inline, can: words })
     }
 
-    /// Whether no right is given.
+    /// Whether no permission or policy is given.
     #[must_use]
     pub fn are_none(&self) -> bool {
         self.attached.is_empty() && self.inline.is_empty()
@@ -231,12 +233,14 @@ impl InitialPermissions {
         Ok(())
     }
 
-    /// Lists the names of the policies.
+    /// Describes the permissions: `the permissions read:docs and the policy readonly`.
     #[must_use]
-    pub fn words(&self) -> String {
-        let inline = self.inline.iter().map(|(name, _)| name.as_str());
+    pub fn describe(&self) -> String {
+        let can = (!self.can.is_empty()).then(|| format!("the permissions {}", self.can));
+        let inline = self.inline.iter().map(|(name, _)| name.clone()).filter(|name| name != CAN);
         let attached = self.attached.iter().map(|arn| policy::name_of(arn));
-        inline.map(str::to_owned).chain(attached).collect::<Vec<_>>().join(", ")
+        let policies = inline.chain(attached).map(|name| format!("the policy {name}"));
+        can.into_iter().chain(policies).collect::<Vec<_>>().join(" and ")
     }
 }
 

@@ -177,7 +177,7 @@ pub fn why(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
     let is_allowed = text(&found, "EvalDecision") == "allowed";
     let may = if is_allowed && caller.obstacles.is_empty() { "may" } else { "may not" };
     let mut lines =
-        vec![format!("{} {may} do {} with {}.", caller.words(), request.action, request.resource)];
+        vec![format!("{} {may} perform {} on {}.", caller.words(), request.action, request.resource)];
     lines.extend(caller.obstacles.iter().cloned());
     if is_allowed && may == "may not" {
         lines.push("The policies would allow it.".to_owned());

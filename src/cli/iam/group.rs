@@ -55,7 +55,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
             format!("Next, grant permissions: stria group allow {name} read:BUCKET"),
         ],
         false => vec![
-            format!("Created group {name} with these policies: {}.", rights.words()),
+            format!("Created group {name} with {}.", rights.describe()),
             format!("Next, add users: stria group join {name} USER"),
         ],
     };
@@ -63,7 +63,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
 }
 
 fn list(client: &Client) -> Result<Output, IamError> {
-    let mut table = Table::new("groups", &["name", "state", "made", "arn"]);
+    let mut table = Table::new("groups", &["name", "state", "created", "arn"]);
     for group in client.list("ListGroups", &[], "Groups")? {
         table.push(vec![
             json!(text(&group, "GroupName")),

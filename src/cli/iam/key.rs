@@ -70,7 +70,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
             format!("Created access key {id} for the root user, with full access to the account.{until}")
         }
         ("", Some(_)) => format!("Created access key {id} for the root user.{until}"),
-        _ => format!("Access key {id} of {name} is made.{until}"),
+        _ => format!("Created access key {id} for user {name}.{until}"),
     }];
     lines.extend(key_lines(client, &made));
     let idle: Vec<String> =
@@ -123,11 +123,11 @@ pub fn table(client: &Client, users: &[String]) -> Result<Table, IamError> {
         "key",
         "user",
         "state",
-        "made",
-        "until",
+        "created",
+        "expires",
         "permissions",
-        "second_requests",
-        "second_bytes",
+        "requests_per_s",
+        "bytes_per_s",
         "description",
     ];
     let mut table = Table::new("access keys", columns);

@@ -76,16 +76,16 @@ fn given<'f>(flags: &'f ArgMatches, name: &str) -> Option<&'f str> {
 }
 
 /// Prompts for confirmation of an irreversible action, unless `--yes` is set.
-fn confirm(flags: &ArgMatches, what_goes: &str) -> Result<(), IamError> {
+fn confirm(flags: &ArgMatches, consequence: &str) -> Result<(), IamError> {
     if flags.get_flag("yes") {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
         return Err(IamError::Usage(format!(
-            "{what_goes}. Nothing was changed\nhint: pass --yes to confirm"
+            "{consequence}. Nothing was changed\nhint: pass --yes to confirm"
         )));
     }
-    let _ = write!(std::io::stderr(), "{what_goes}. Continue? [y/N] ");
+    let _ = write!(std::io::stderr(), "{consequence}. Continue? [y/N] ");
     let mut answer = String::new();
     let is_yes = std::io::stdin().read_line(&mut answer).is_ok() && answer.trim().eq_ignore_ascii_case("y");
     if is_yes { Ok(()) } else { Err(IamError::Usage("nothing was changed".to_owned())) }

@@ -61,7 +61,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         }
     };
     let mut lines = vec![match (rights.are_none(), groups.first()) {
-        (false, _) => format!("Created user {name} with these policies: {}.", rights.words()),
+        (false, _) => format!("Created user {name} with {}.", rights.describe()),
         (true, Some(group)) => format!("Created user {name} with the permissions of group {group}."),
         (true, None) => format!("Created user {name} with no permissions."),
     }];
@@ -78,7 +78,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
 }
 
 fn list(client: &Client) -> Result<Output, IamError> {
-    let mut table = Table::new("users", &["name", "state", "made", "arn"]);
+    let mut table = Table::new("users", &["name", "state", "created", "arn"]);
     for user in client.list("ListUsers", &[], "Users")? {
         table.push(vec![
             json!(text(&user, "UserName")),
@@ -135,7 +135,7 @@ fn show(client: &Client, name: &str) -> Result<Output, IamError> {
         lines.push(format!("{name} has no permissions. To grant some: stria user allow {name} read:BUCKET"));
     }
     let json = json!({
-        "name": name, "arn": user["Arn"], "state": state(&user), "made": user["CreateDate"], "groups": names,
+        "name": name, "arn": user["Arn"], "state": state(&user), "created": user["CreateDate"], "groups": names,
         "boundary": user["PermissionsBoundary"]["PermissionsBoundaryArn"], "policies": policies.to_json(), "keys": keys.to_json(),
     });
     Ok(Output::new(lines, json))
@@ -169,12 +169,13 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
     let name = required(flags, "NAME");
     let keys = client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")?;
     let (groups, (inline, attached)) = (groups(client, name)?, IamEntity::user(name).policies(client)?);
-    let mut goes = vec![format!("This removes user {name}")];
-    goes.extend(keys.iter().map(|key| format!("access key {}", text(key, "AccessKeyId"))));
-    goes.extend(inline.iter().map(|policy| format!("the policy {policy}")));
-    goes.extend(attached.iter().map(|arn| format!("the use of policy {}", name_of(arn))));
-    goes.extend(groups.iter().map(|group| format!("the membership in {}", text(group, "GroupName"))));
-    confirm(flags, &goes.join(", "))?;
+    let mut removed = vec![format!("This removes user {name}")];
+    removed.extend(keys.iter().map(|key| format!("access key {}", text(key, "AccessKeyId"))));
+    removed.extend(inline.iter().map(|policy| format!("inline policy \"{policy}\"")));
+    removed.extend(attached.iter().map(|arn| format!("its attachment to policy {}", name_of(arn))));
+    removed
+        .extend(groups.iter().map(|group| format!("its membership in group {}", text(group, "GroupName"))));
+    confirm(flags, &removed.join(", "))?;
     delete_with_dependents(client, name)?;
     let lines = vec![format!("Removed user {name}. Its objects belong to the account and are kept.")];
     Ok(Output::new(

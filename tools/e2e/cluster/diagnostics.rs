@@ -49,6 +49,7 @@ fn cluster_pg_shows_replica_progress_and_what_blocks_the_pg() {
         degraded.replicas.iter().map(|replica| replica.reported.is_some()).collect::<Vec<_>>(),
         [true, true, false]
     );
+    assert_eq!(degraded.replicas[2].is_caught_up, None, "the progress of a dead node is unknown");
     let log = |id: usize| std::fs::read_to_string(path(format!("{id}.log"))).expect("a log");
     wait_for("the transition in both logs", || {
         [1, 2].iter().all(|id| log(*id).contains("node is down node=3")).then_some(())
@@ -58,5 +59,5 @@ fn cluster_pg_shows_replica_progress_and_what_blocks_the_pg() {
 
     drop(two);
     wait_for_pg("the loss of the quorum", &|pg| pg.blocker.is_some());
-    assert!(cluster(&one, &["pg", &id]).contains("\nblocked: "));
+    assert!(cluster(&one, &["pg", &id]).contains(", BLOCKED; "));
 }

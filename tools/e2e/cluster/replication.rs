@@ -153,7 +153,7 @@ fn any_two_of_three_nodes_keep_serving() {
     // Another node takes its place.
     assert!(cluster(&one, &["remove-node", "3"]).contains("removing node 3"));
     wait_for("the need for another", || {
-        cluster(&one, &["status"]).contains("still needed to hold replicas").then_some(())
+        cluster(&one, &["status"]).contains("cannot finish leaving").then_some(())
     });
     let four = nodes.start(4);
     put("/made-0/later", "written while the fourth node backfills").send_to(four.ports.s3).expect(200);

@@ -84,14 +84,14 @@ fn user_can_be_limited_to_reading_one_bucket() {
     }
     let why = ["policy", "why", "--user", "ann", "--resource", "docs/k", "--action"];
     let output = shell.run(&[&why[..], &["GetObject"]].concat());
-    assert!(output.contains("User ann may do s3:GetObject with docs/k"), "{output}");
+    assert!(output.contains("User ann may perform s3:GetObject on docs/k"), "{output}");
     assert!(
         output.contains("The policy can of user ann allows it") && output.contains("\"s3:GetObject\""),
         "{output}"
     );
 
     let output = shell.run(&[&why[..], &["PutObject"]].concat());
-    assert!(output.contains("may not do s3:PutObject"), "{output}");
+    assert!(output.contains("may not perform s3:PutObject"), "{output}");
     let (_, advice) = output.trim().rsplit_once("To allow it: stria ").expect("a remedy");
     assert_eq!(advice, "user allow ann write:docs/k");
     shell.run(&advice.split(' ').collect::<Vec<_>>());
@@ -240,7 +240,7 @@ fn disabled_or_restricted_callers_get_the_reason() {
         let request_flags = ["--action", "HeadObject", "--resource", "s3://docs/k"];
         shell.run(&[&["policy", "why"][..], who, &request_flags].concat())
     };
-    assert!(why(&["--user", "ann"]).contains("User ann may do s3:GetObject with docs/k"));
+    assert!(why(&["--user", "ann"]).contains("User ann may perform s3:GetObject on docs/k"));
     for (noun, name) in [("group", "readers"), ("user", "ann")] {
         shell.run(&[noun, "disable", name]);
         let output = why(&["--user", "ann"]);
@@ -258,7 +258,7 @@ fn disabled_or_restricted_callers_get_the_reason() {
     let narrow = shell.key(&["key", "add", "--user", "ann", "--can", "read:docs/in"]);
     let output = why(&["--key", narrow.0]);
     assert!(output.contains("may not") && output.contains("policy of the access key"), "{output}");
-    assert!(why(&["--key", ann.0]).contains("may do"));
+    assert!(why(&["--key", ann.0]).contains("may perform"));
     let output = shell.fail(&["group", "join", "readers", "ann", "bobb"]);
     assert!(output.contains("bobb"), "{output}");
 }
@@ -287,7 +287,7 @@ fn unspecified_limits_stay_unchanged() {
     shell.run(&["key", "limit", ann.0, "--requests", "50"]);
     shell.run(&["key", "limit", ann.0, "--bytes", "2M"]);
     let key = shown(&["key", "list", "--user", "ann"]);
-    assert!(key["second_requests"] == 50 && key["second_bytes"] == 2 << 20, "{key}");
+    assert!(key["requests_per_s"] == 50 && key["bytes_per_s"] == 2 << 20, "{key}");
 }
 
 #[test]

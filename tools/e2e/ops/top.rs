@@ -10,7 +10,10 @@ use serde_json::Value;
 
 use crate::{
     s3::edge_cases::admin,
-    support::{client::*, server::Server},
+    support::{
+        client::*,
+        server::{ACCESS_KEY, SECRET_KEY, Server},
+    },
 };
 
 fn top(args: &[&str]) -> (bool, String) {
@@ -56,7 +59,10 @@ fn top_reports_the_hottest_key_and_rates() {
     assert_eq!(found["hottest_keys"][0]["key"], "busy/hot", "{json}");
     assert!(found["cores"].as_array().is_some_and(|cores| cores.len() == 2), "{json}");
     assert!(text.contains("hottest keys") && text.contains("busy/hot") && text.contains("storage"), "{text}");
-    let (gets_response, output) = top(&["--once", "--data", data]);
-    assert!(!gets_response && output.contains("--metrics-token"), "{output}");
+    let (succeeds, output) = top(&["--once", "--data", data, "--metrics-token", "wrong-token"]);
+    assert!(!succeeds && output.contains("--metrics-token"), "{output}");
+    let root = ["--root-access-key", ACCESS_KEY, "--root-secret-key", SECRET_KEY];
+    let (succeeds, output) = top(&[&["--once", "--data", data][..], &root].concat());
+    assert!(succeeds, "root's signature replaces the token: {output}");
     admin(server.ports, "/top").expect(401);
 }
