@@ -111,7 +111,7 @@ fn message_or_wake() {
             waits.take()
         })
     };
-    let found = waits.look_or_arm(TASK, || consumer.pop());
+    let found = waits.poll_or_arm(TASK, || consumer.pop());
     let woken = sending.join().expect("no panic");
     assert!(found.is_some() || woken == TASK, "a message is queued, but the receiver was not woken");
     assert!(found.is_some() || consumer.pop().is_some());
@@ -128,7 +128,7 @@ fn space_or_wake() {
             (waits.take(), consumer)
         })
     };
-    let sent = waits.look_or_arm(TASK, || producer.push(1).ok());
+    let sent = waits.poll_or_arm(TASK, || producer.push(1).ok());
     let (woken, _consumer) = receiving.join().expect("no panic");
     assert!(sent.is_some() || woken == TASK, "the queue has space, but the sender was not woken");
 }
@@ -144,7 +144,7 @@ struct Parker {
 impl Parker {
     fn wake(&self) -> bool {
         self.any.store(true, Ordering::Release);
-        parking::must_ring(&self.sleeping)
+        parking::must_signal(&self.sleeping)
     }
 }
 
@@ -170,7 +170,7 @@ fn message_to_sleeper() {
             waits.take() == TASK && parker.wake()
         })
     };
-    let found = waits.look_or_arm(TASK, || consumer.pop()).is_some();
+    let found = waits.poll_or_arm(TASK, || consumer.pop()).is_some();
     let asleep = !found && parking::try_sleep(&parker.sleeping, &parker.any);
     let notified = sending.join().expect("no panic");
     assert!(!asleep || notified, "a message came, and the core sleeps");
