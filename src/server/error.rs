@@ -62,7 +62,7 @@ pub enum ServeError {
     #[error(transparent)]
     GivenUp(std::io::Error),
     /// io_uring was required but is unavailable.
-    #[error("{0}\nhint: or use --io-backend auto to fall back to epoll")]
+    #[error("{0}\nhint: to fall back to epoll instead, use --io-backend auto")]
     Uring(stria_runtime::UringMissing),
     /// The memory budget is too small for the cores.
     #[error("{}", memory_message(*cores, *cores_max))]

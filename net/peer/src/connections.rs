@@ -39,7 +39,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use crate::{
     CONTROL_CHANNEL, LocalNode,
     clock::mono_now,
-    endpoint::{Endpoint, is_direct},
+    endpoint::{Endpoint, is_direct_connection},
     error::PeerError,
     frames::{self, BODY_BYTES_MAX, Message, MessageKind, to_json},
     identity,
@@ -48,9 +48,9 @@ use crate::{
 /// Delay before an address is dialed again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// A discovered address is forgotten unless it is reported again within this time.
-const DISCOVERED_TTL: Duration = Duration::from_secs(5);
+const DISCOVERED_ADDRESS_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of discovered addresses. An attacker can replay a broadcast from many addresses.
-pub(crate) const DISCOVERED_MAX: usize = 256;
+pub(crate) const DISCOVERED_ADDRESSES_MAX: usize = 256;
 /// Maximum number of requests that wait to be written to one connection.
 const QUEUE_CAPACITY: usize = 256;
 
@@ -86,7 +86,7 @@ impl ConnectionTable {
     /// Returns all addresses to which this node should have a connection.
     fn addresses_to_dial(&self, seeds: &[String], map: &ClusterMap) -> BTreeSet<String> {
         let table = &self.peer_table;
-        // Peers' maps are included because the leader may be a node that no seed names.
+        // Also dial the nodes in the peers' cluster maps, because the leader may not be a seed.
         let nodes =
             map.nodes.values().chain(table.peers.values().flat_map(|peer| peer.heartbeat.nodes.values()));
         let members = nodes.filter(|node| node.state != NodeState::Removed).map(|node| &node.address);
@@ -138,7 +138,7 @@ impl PeerConnections {
     }
 
     /// Records the addresses in a heartbeat that arrived on an inbound connection.
-    pub(crate) fn record_inbound(&self, peer: &Heartbeat) {
+    pub(crate) fn record_inbound_peer_address(&self, peer: &Heartbeat) {
         self.0.send_modify(|table| {
             table.peer_table.external_address = peer.listener_address.or(table.peer_table.external_address);
             if let Some(address) = &peer.advertised_address {
@@ -151,7 +151,7 @@ impl PeerConnections {
     pub(crate) fn record_discovered(&self, address: String) {
         self.0.send_modify(|table| {
             let discovered = &mut table.peer_table.discovered;
-            if discovered.len() < DISCOVERED_MAX || discovered.contains_key(&address) {
+            if discovered.len() < DISCOVERED_ADDRESSES_MAX || discovered.contains_key(&address) {
                 discovered.insert(address, mono_now());
             }
         });
@@ -199,7 +199,7 @@ async fn call(
 }
 
 /// Keeps one connection task running for each known address. Never returns.
-pub(crate) async fn maintain_all<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
+pub(crate) async fn maintain_connections<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
     loop {
         let (map, now, mut addresses) = (endpoint.node.cluster_map(), mono_now(), BTreeSet::new());
@@ -207,7 +207,7 @@ pub(crate) async fn maintain_all<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
             table
                 .peer_table
                 .discovered
-                .retain(|_, reported_at| now.duration_since(*reported_at) < DISCOVERED_TTL);
+                .retain(|_, reported_at| now.duration_since(*reported_at) < DISCOVERED_ADDRESS_TTL);
             addresses = table.addresses_to_dial(&endpoint.options.seeds, &map);
             table.peer_table.connection_errors.retain(|address, _| addresses.contains(address));
             table.peer_table.responsive_addresses.retain(|address| addresses.contains(address));
@@ -215,7 +215,9 @@ pub(crate) async fn maintain_all<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
         tasks.iter().filter(|(address, _)| !addresses.contains(*address)).for_each(|(_, task)| task.abort());
         tasks.retain(|address, _| addresses.contains(address));
         for address in addresses {
-            tasks.entry(address.clone()).or_insert_with(|| spawn_local(maintain(address, endpoint.clone())));
+            tasks
+                .entry(address.clone())
+                .or_insert_with(|| spawn_local(maintain_connection(address, endpoint.clone())));
         }
         sleep(HEARTBEAT_INTERVAL).await;
     }
@@ -223,7 +225,7 @@ pub(crate) async fn maintain_all<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
 
 /// Connects to `address` and reconnects after every failure. Returns if the address is this node's
 /// own.
-async fn maintain<N: LocalNode>(address: String, endpoint: Rc<Endpoint<N>>) {
+async fn maintain_connection<N: LocalNode>(address: String, endpoint: Rc<Endpoint<N>>) {
     let (connections, mut has_warned) = (&endpoint.connections, false);
     loop {
         let dialed =
@@ -250,7 +252,7 @@ async fn maintain<N: LocalNode>(address: String, endpoint: Rc<Endpoint<N>>) {
         };
         // Warn, because this is the only sign that the two nodes serve different sets of objects.
         if matches!(error, PeerError::DifferentCluster(_)) && !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!(%address, %error, "peer is not part of this cluster; keep clients away from it");
+            tracing::warn!(%address, %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
         }
         connections.0.send_modify(|table| {
             drop(table.peer_table.connection_errors.insert(address.clone(), error.to_string()))
@@ -284,8 +286,9 @@ async fn dial<N: LocalNode>(
     let peer: Heartbeat =
         serde_json::from_slice(&frames::round_trip(&mut stream, MessageKind::Heartbeat, request).await?)?;
     endpoint.check_peer(&peer)?;
-    if let Some(accepted) =
-        peer.listener_address.filter(|accepted| options.discovery.is_some() && !is_direct(dialed, *accepted))
+    if let Some(accepted) = peer
+        .listener_address
+        .filter(|accepted| options.discovery.is_some() && !is_direct_connection(dialed, *accepted))
     {
         return Err(PeerError::Forwarded(accepted));
     }

@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use crate::{
-    LocalNode, clock::mono_now, connections::DISCOVERED_MAX, endpoint::Endpoint, secret::derive_key,
+    LocalNode, clock::mono_now, connections::DISCOVERED_ADDRESSES_MAX, endpoint::Endpoint, secret::derive_key,
 };
 
 const MAGIC: [u8; 8] = *b"stria/b1";
@@ -70,7 +70,7 @@ impl Discovery {
                 .flatten()
                 .collect());
         }
-        let (beacon, mut found) = (Beacon::new(listen, secret)?, BTreeSet::new());
+        let (beacon, mut found) = (BroadcastSockets::new(listen, secret)?, BTreeSet::new());
         for _ in 0..INITIAL_PROBES {
             beacon.probe().await;
             let collect = async {
@@ -87,12 +87,14 @@ impl Discovery {
 /// Runs the configured discovery method, if any, for the lifetime of the node.
 pub(crate) async fn run<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
     match &endpoint.options.discovery {
-        Some(Discovery::Broadcast) => match Beacon::new(endpoint.listen, &endpoint.options.secret) {
-            Ok(beacon) => run_broadcast(&beacon, &endpoint).await,
-            Err(error) => {
-                tracing::error!(%error, "cannot start broadcast discovery; other nodes will not find this one")
+        Some(Discovery::Broadcast) => {
+            match BroadcastSockets::new(endpoint.listen, &endpoint.options.secret) {
+                Ok(beacon) => run_broadcast(&beacon, &endpoint).await,
+                Err(error) => {
+                    tracing::error!(%error, "cannot start broadcast discovery; other nodes will not find this one")
+                }
             }
-        },
+        }
         Some(Discovery::Dns(name)) => run_dns(name, &endpoint).await,
         None => {}
     }
@@ -107,7 +109,7 @@ fn is_missing_peers<N: LocalNode>(endpoint: &Endpoint<N>) -> bool {
         })
 }
 
-async fn run_broadcast<N: LocalNode>(beacon: &Beacon, endpoint: &Endpoint<N>) {
+async fn run_broadcast<N: LocalNode>(beacon: &BroadcastSockets, endpoint: &Endpoint<N>) {
     let mut searches = interval(SEARCH_INTERVAL);
     endpoint.connections.record_discovery_attempt(None);
     loop {
@@ -153,7 +155,8 @@ async fn resolve(name: &str, listen: SocketAddr) -> io::Result<Vec<String>> {
     // listens on both versions.
     let is_dual_stack = listen.is_ipv6() && listen.ip().is_unspecified();
     let usable = all.filter(|address| is_dual_stack || address.is_ipv4() == listen.is_ipv4());
-    let found: Vec<String> = usable.take(DISCOVERED_MAX).map(|address| address.to_string()).collect();
+    let found: Vec<String> =
+        usable.take(DISCOVERED_ADDRESSES_MAX).map(|address| address.to_string()).collect();
     if found.is_empty() {
         return Err(io::Error::other(format!(
             "it has no IPv{} address",
@@ -164,7 +167,7 @@ async fn resolve(name: &str, listen: SocketAddr) -> io::Result<Vec<String>> {
 }
 
 /// The UDP sockets that send and respond to discovery broadcasts.
-struct Beacon {
+struct BroadcastSockets {
     key: hmac::Key,
     /// The number of the node port, which is also the UDP port for broadcasts.
     port: u16,
@@ -174,7 +177,7 @@ struct Beacon {
     unicast_socket: UdpSocket,
 }
 
-impl Beacon {
+impl BroadcastSockets {
     fn new(listen: SocketAddr, secret: &Secret) -> io::Result<Self> {
         let own = match listen.ip() {
             IpAddr::V4(own) => own,
@@ -247,7 +250,7 @@ mod tests {
         let port = port.expect("a free port").port();
         let beacon = |last: u8, secret: &str| {
             let listen = SocketAddr::from(([127, 0, 0, last], port));
-            (listen, Beacon::new(listen, &Secret(secret.into())).expect("sockets"))
+            (listen, BroadcastSockets::new(listen, &Secret(secret.into())).expect("sockets"))
         };
         let ((one, prober), (two, responder), (_, foreign)) =
             (beacon(1, "ours"), beacon(2, "ours"), beacon(3, "theirs"));

@@ -76,7 +76,7 @@ pub fn spawn(
     let endpoint = Rc::new(Endpoint { options, listen: listener.local_addr()?, connections, node });
     spawn_local(listener::accept_connections(listener, endpoint.clone()));
     spawn_local(discovery::run(endpoint.clone()));
-    spawn_local(connections::maintain_all(endpoint));
+    spawn_local(connections::maintain_connections(endpoint));
     Ok(())
 }
 
@@ -128,7 +128,7 @@ impl<N: LocalNode> Endpoint<N> {
 ///
 /// Discovery can lead to an attacker who merely relays the bytes. The relay's address must not
 /// enter the cluster map, because all traffic would then depend on it.
-pub(crate) fn is_direct(dialed: SocketAddr, accepted: SocketAddr) -> bool {
+pub(crate) fn is_direct_connection(dialed: SocketAddr, accepted: SocketAddr) -> bool {
     let canonical = |address: SocketAddr| (address.ip().to_canonical(), address.port());
     canonical(dialed) == canonical(accepted)
 }

@@ -29,7 +29,7 @@ const CONNECTIONS_MAX: usize = 64;
 /// Maximum number of connections with an [`EvictionExemption`], across all accounts. One account
 /// may hold half of the exemptions that other accounts do not use. That is at most 1,000, enough
 /// for the participants of the largest barrier in the lock API.
-const EVICTION_EXEMPTIONS_MAX: usize = 2_000;
+const EXEMPT_CONNECTIONS_MAX: usize = 2_000;
 /// A connection fails if its client accepts no bytes for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -72,7 +72,7 @@ impl ExemptionPermit {
     /// Acquires a permit, unless the account already holds at least as many permits as remain free.
     fn new(account: &str) -> Option<Self> {
         let mut exempt_counts = exempt_counts();
-        let free = EVICTION_EXEMPTIONS_MAX - exempt_counts.values().sum::<usize>();
+        let free = EXEMPT_CONNECTIONS_MAX - exempt_counts.values().sum::<usize>();
         (exempt_counts.get(account).copied().unwrap_or(0) < free).then(|| {
             *exempt_counts.entry(account.to_owned()).or_default() += 1;
             Self(account.to_owned())

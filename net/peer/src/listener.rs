@@ -26,7 +26,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use crate::{
     CONTROL_CHANNEL, JOIN_CHANNEL, LocalNode,
-    endpoint::{Endpoint, is_direct},
+    endpoint::{Endpoint, is_direct_connection},
     error::PeerError,
     frames::{self, BODY_BYTES_MAX, Message, MessageKind, to_json},
     identity::{self, PREAMBLE_MAC_BYTES},
@@ -98,14 +98,14 @@ async fn control_handshake<N: LocalNode>(
     let accepted = stream.get_ref().0.local_addr()?;
     let uses_discovery = endpoint.options.discovery.is_some() || peer.uses_discovery;
     peer.listener_address =
-        peer.listener_address.filter(|dialed| !uses_discovery || is_direct(*dialed, accepted));
+        peer.listener_address.filter(|dialed| !uses_discovery || is_direct_connection(*dialed, accepted));
     // Send this node's heartbeat before checking the peer's, so that a rejected peer can make the
     // same check and report the reason.
     let body = to_json(&Heartbeat { listener_address: Some(accepted), ..endpoint.heartbeat() });
     frames::write(&mut stream, &Message { body, ..request }).await?;
     endpoint.check_peer(&peer)?;
     if peer.process_id != endpoint.options.process_id {
-        endpoint.connections.record_inbound(&peer);
+        endpoint.connections.record_inbound_peer_address(&peer);
     }
     Ok((peer.node, stream))
 }
@@ -158,7 +158,7 @@ async fn handle_request<N: LocalNode>(
             if let Some(peer) =
                 peer.filter(|peer| peer.node == node && peer.process_id != endpoint.options.process_id)
             {
-                endpoint.connections.record_inbound(&peer);
+                endpoint.connections.record_inbound_peer_address(&peer);
             }
             Some(to_json(&endpoint.heartbeat()))
         }

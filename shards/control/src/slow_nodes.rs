@@ -23,9 +23,9 @@ use crate::MonoTime;
 const SLOW_LATENCY_MIN: Duration = Duration::from_millis(10);
 const SLOW_FACTOR: u32 = 5;
 /// How long a node must be slow before it is flagged.
-const FLAG_DELAY: Duration = Duration::from_secs(5);
+const SET_SLOW_FLAG_DELAY: Duration = Duration::from_secs(5);
 /// How long a flagged node must stay below half the threshold before the flag is cleared.
-const CLEAR_DELAY: Duration = Duration::from_secs(60);
+const CLEAR_SLOW_FLAG_DELAY: Duration = Duration::from_secs(60);
 /// A drive is considered hung if a flush takes this long.
 const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -85,9 +85,9 @@ impl SlowNodeDetector {
             // An idle node reports no latency, which leaves the timer as it is.
             Some(id) => {
                 let latency = LatencyComparison::of(latencies, id)?;
-                ((latency.own * 2 <= latency.threshold()).then_some(id), CLEAR_DELAY)
+                ((latency.own * 2 <= latency.threshold()).then_some(id), CLEAR_SLOW_FLAG_DELAY)
             }
-            None => (only_slow_node(map, latencies), FLAG_DELAY),
+            None => (only_slow_node(map, latencies), SET_SLOW_FLAG_DELAY),
         };
         let since = self.pending.filter(|(id, _)| candidate == Some(*id)).map_or(now, |(_, since)| since);
         self.pending = candidate.map(|id| (id, since));

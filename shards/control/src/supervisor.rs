@@ -53,7 +53,7 @@ use crate::{
 pub const BUCKET_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node receives no new PGs for this long after it was last full, because it would soon fill up
 /// again.
-const FULL_COOLDOWN: Duration = Duration::from_secs(600);
+const FULL_NODE_COOLDOWN: Duration = Duration::from_secs(600);
 
 /// The settings of a [`Supervisor`].
 #[derive(Clone, Copy, Debug)]
@@ -385,14 +385,14 @@ impl Supervisor {
         (!mappings.is_empty()).then_some(MapChange::SetMappings(mappings))
     }
 
-    /// Returns the nodes that are full, or were full within [`FULL_COOLDOWN`].
+    /// Returns the nodes that are full, or were full within [`FULL_NODE_COOLDOWN`].
     fn recently_full_nodes(
         &mut self,
         stats: &BTreeMap<NodeId, NodeStats>,
         now: MonoTime,
     ) -> BTreeSet<NodeId> {
         self.full_at.extend(stats.iter().filter(|(_, stats)| stats.is_full).map(|(id, _)| (*id, now)));
-        self.full_at.retain(|_, at| now.duration_since(*at) < FULL_COOLDOWN);
+        self.full_at.retain(|_, at| now.duration_since(*at) < FULL_NODE_COOLDOWN);
         self.full_at.keys().copied().collect()
     }
 

@@ -81,7 +81,7 @@ pub(crate) const RECOVERY_RETRY: Duration = ms(100);
 pub(crate) const FULL_BACKFILL_RETRY_MIN: Duration = secs(2);
 pub(crate) const FULL_BACKFILL_RETRY_MAX: Duration = secs(30);
 /// A backfill source stops adding rows to a response after this long, well before [`DATA_RPC`].
-pub(crate) const ROW_BATCH: Duration = secs(1);
+pub(crate) const ROW_BATCH_TIME_MAX: Duration = secs(1);
 /// How long a new primary that is not active yet collects backfill requests, in order to admit the
 /// most stale replica first.
 pub(crate) const RESERVATION_WINDOW: Duration = secs(1);
@@ -96,7 +96,7 @@ pub(crate) const STRAY_GRACE: Duration = secs(10);
 
 /// How long a node keeps a resource for a peer that may have crashed: a body pin, an unfinished
 /// upload, or a received body that no row references yet.
-pub(crate) const PEER_HOLD: Duration = secs(300);
+pub(crate) const PEER_RESOURCE_TTL: Duration = secs(300);
 /// A replica stops waiting for a body that the primary streams to it this long after the last
 /// chunk, and copies the body from the primary instead.
 pub(crate) const RELAY_IDLE: Duration = secs(5);

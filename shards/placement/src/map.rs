@@ -164,7 +164,7 @@ pub struct ClusterMap {
 
 /// Number of admin request signatures that the map keeps for replay protection. It exceeds the
 /// number of commands that an operator issues before a signature expires.
-const ADMIN_SIGNATURES_MAX: usize = 1_000;
+const REPLAY_CACHE_ENTRIES_MAX: usize = 1_000;
 
 /// A change of the cluster map, replicated as a Raft command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -349,7 +349,7 @@ impl ClusterMap {
                 next = self.apply(change)?;
                 next.admin_signatures.push(signature.clone());
                 next.admin_signatures
-                    .drain(..next.admin_signatures.len().saturating_sub(ADMIN_SIGNATURES_MAX));
+                    .drain(..next.admin_signatures.len().saturating_sub(REPLAY_CACHE_ENTRIES_MAX));
             }
             MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
             MapChange::SetSlow { node, incarnation, is_slow } => {

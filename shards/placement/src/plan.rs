@@ -281,7 +281,7 @@ fn transfer_target(
 ) -> Option<NodeId> {
     let is_going = |id: &NodeId| matches!(map.nodes[id].state, NodeState::Leaving | NodeState::Out);
     let is_healthy = mapping.acting.iter().all(|id| is_up(map, id) || is_going(id));
-    // A PG whose acting set is about to change gets its new primary in the same epoch.
+    // If the acting set is about to change, wait: that change will also move the primary.
     let is_in_place = target_set.iter().all(|id| mapping.acting.contains(id))
         || !map.nodes[&mapping.primary].is_preferred_primary();
     (primary != mapping.primary && is_healthy && is_in_place).then_some(primary)

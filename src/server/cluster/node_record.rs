@@ -120,7 +120,8 @@ pub fn start_incarnation(
     Ok(Some(record))
 }
 
-/// Records that the current incarnation has registered, by dropping all earlier boot ids.
+/// Drops all boot ids but the current one. Called once the cluster map has recorded this start,
+/// because the earlier ids are then no longer needed to prove that the directory is current.
 ///
 /// # Errors
 /// If the file cannot be written.

@@ -75,7 +75,11 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
             tracing::warn!(%node, reason = reason.to_string(), "marking node down")
         }
         SupervisorEvent::ChangingSlowFlag { node, is_slow, latency, typical_latency } => {
-            tracing::info!(%node, is_slow, ?latency, ?typical_latency, "WAL flush latency crossed the slow-node threshold");
+            let message = match is_slow {
+                true => "WAL flushes are much slower than on other nodes; marking the node slow",
+                false => "WAL flush latency is back to normal; clearing the node's slow flag",
+            };
+            tracing::info!(%node, ?latency, ?typical_latency, "{message}");
         }
         SupervisorEvent::UnavailablePgs(pgs) if pgs.is_empty() => {
             tracing::info!("all placement groups are available again")

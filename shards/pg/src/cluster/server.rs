@@ -126,7 +126,7 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
         PgMessage::Peering(message) => {
             if matches!(message, PeeringMessage::Fence { .. }) {
                 // If this `Fence` is a retransmission, our reply was lost, so send the reply again.
-                shard.replica_mut(pg).sent.repeat_reply(from);
+                shard.replica_mut(pg).sent.schedule_reply_resend(from);
             }
             let writes = shard.replica_mut(pg).peering.on_message(from, &message);
             plane.applier.apply(pg, writes);
@@ -165,7 +165,7 @@ fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Appen
         // The local log already extends past this append, so the append is a duplicate or our
         // acknowledgement was lost: acknowledge again. Only a later append can show whether the
         // extra local records match the primary's log.
-        replica.sent.repeat_reply(from);
+        replica.sent.schedule_reply_resend(from);
         return plane.outbox.schedule_for_peer(pg, from);
     }
     // Local records that diverge from the primary's log can be rolled back only if their rows are
@@ -187,14 +187,14 @@ fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Appen
         return;
     }
     if has_gap {
-        replica.sent.repeat_reply(from);
+        replica.sent.schedule_reply_resend(from);
         return plane.outbox.send(pg, from, PgMessage::AppendReject { epoch, after: common });
     }
     let writes = replica.peering.on_message(from, &PeeringMessage::Append { epoch, history, committed });
     if writes.is_empty() {
         // The append has no new records, so no flush will trigger an acknowledgement. Repeat the
         // previous acknowledgement in case it was lost.
-        replica.sent.repeat_reply(from);
+        replica.sent.schedule_reply_resend(from);
     }
     drop(replica);
     plane.applier.apply_with_records(pg, writes, from, &records);

@@ -21,7 +21,7 @@ use stria_base::{ByteThrottle, PgId};
 use stria_env::Env;
 use stria_store::{Change, NewBody};
 
-use super::{KEYS_PER_PAGE, fingerprint};
+use super::{KEYS_PER_PAGE, row_fingerprint};
 use crate::{
     backend::{Backend, BodyBackend, SourceRow},
     error::ReplicationError,
@@ -146,7 +146,7 @@ impl<E: Env> Backfiller<E> {
             if range_end.is_some_and(|end| key > &end[..]) {
                 return ControlFlow::Break(());
             }
-            local.insert(key.into(), fingerprint(&row));
+            local.insert(key.into(), row_fingerprint(&row));
             ControlFlow::Continue(())
         });
         scan.await?;

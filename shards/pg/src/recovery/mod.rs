@@ -54,7 +54,7 @@ const KEYS_PER_PAGE: usize = 1_000;
 /// Returns a hash that identifies the version of a row. The timestamp alone is not enough: two
 /// successive primaries may have given the same timestamp to different writes, one of which was
 /// rolled back.
-fn fingerprint(row: &RowView<'_>) -> u64 {
+fn row_fingerprint(row: &RowView<'_>) -> u64 {
     hash64(row.hlc.0, row.meta)
 }
 

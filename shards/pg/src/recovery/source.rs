@@ -17,7 +17,7 @@ use std::{
 use stria_base::PgId;
 use stria_env::Env;
 
-use super::{KEYS_PER_PAGE, fingerprint};
+use super::{KEYS_PER_PAGE, row_fingerprint};
 use crate::{
     backend::replicated::export_row,
     error::PgError,
@@ -77,7 +77,7 @@ impl<E: Env> RecoverySource<E> {
                 has_more = true;
                 return ControlFlow::Break(());
             }
-            keys.push((key.into(), fingerprint(&row)));
+            keys.push((key.into(), row_fingerprint(&row)));
             ControlFlow::Continue(())
         });
         scan.await?;
@@ -98,7 +98,7 @@ impl<E: Env> RecoverySource<E> {
         self.check_complete(pg)?;
         let is_valid = || replica.borrow().is_valid_backfill_source_for(from);
         let as_of = is_valid().then(|| self.last_visible(pg)).filter(|seq| *seq > 0);
-        let deadline = env.now() + timeouts::ROW_BATCH;
+        let deadline = env.now() + timeouts::ROW_BATCH_TIME_MAX;
         let (mut rows, mut bytes) = (Vec::new(), 0);
         for key in keys {
             if let Some(row) = export_row(self.shard.store(), pg, key).await? {

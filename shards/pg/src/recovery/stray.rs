@@ -86,7 +86,8 @@ impl<E: Env> StrayRemover<E> {
         }
         let blocks_compaction = !self.shard.store().is_incomplete(pg) && self.has_uncommitted_records(pg);
         blocks_compaction
-            || mapping.acting.iter().all(|node| self.shard.is_reachable(*node)) && !self.will_return(pg)
+            || mapping.acting.iter().all(|node| self.shard.is_reachable(*node))
+                && !self.will_be_placed_here_again(pg)
     }
 
     /// Whether the local log has records that were not committed when the PG moved away. This node
@@ -97,7 +98,7 @@ impl<E: Env> StrayRemover<E> {
     }
 
     /// Whether placement is going to move the PG back to this node.
-    fn will_return(&self, pg: PgId) -> bool {
+    fn will_be_placed_here_again(&self, pg: PgId) -> bool {
         let map = self.shard.map();
         map.mapping(pg).is_some_and(|mapping| should_store(&map, pg, &mapping.acting, self.shard.node()))
     }
@@ -122,7 +123,7 @@ impl<E: Env> StrayRemover<E> {
         }
         // If the removal is unfinished, restart its grace period, so that other stray replicas are
         // tried first.
-        let is_unfinished = !matches!(removed, Ok(true)) || self.will_return(pg);
+        let is_unfinished = !matches!(removed, Ok(true)) || self.will_be_placed_here_again(pg);
         shard.replica_mut(pg).last_mapped = is_unfinished.then(|| shard.env.now());
         self.is_running.set(false);
         self.recovery.finish_task(pg);
@@ -154,7 +155,7 @@ impl<E: Env> StrayRemover<E> {
         let store = self.shard.store();
         self.shard.replica_mut(pg).peering.mark_incomplete();
         store.set_incomplete(pg, None).await?;
-        if !is_clean || self.will_return(pg) {
+        if !is_clean || self.will_be_placed_here_again(pg) {
             return Ok(false);
         }
         while !self.is_mapped(pg) {

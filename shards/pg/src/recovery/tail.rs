@@ -104,7 +104,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
                 continue;
             }
             if missing.iter().all(|id| map.nodes.get(id).is_some_and(is_lost)) {
-                let writes = replica.borrow_mut().peering.declare_lost(missing);
+                let writes = replica.borrow_mut().peering.declare_replicas_lost(missing);
                 self.applier.apply(pg, writes);
                 released.push(pg.0);
             } else {

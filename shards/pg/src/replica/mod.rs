@@ -37,7 +37,7 @@ use crate::{
 
 /// Number of times that applying a record may fail for lack of space before the replica is
 /// backfilled instead. Retrying first gives compaction time to free space.
-const FULL_ATTEMPTS_MAX: u32 = 3;
+const OUT_OF_SPACE_ATTEMPTS_MAX: u32 = 3;
 
 /// A pending write to the WAL.
 pub(crate) enum QueuedWrite {
@@ -299,7 +299,7 @@ impl PgReplica {
 
     /// Whether applying the next record has repeatedly failed for lack of space.
     pub(crate) fn is_stuck_out_of_space(&self) -> bool {
-        self.full.failures_at(self.peering.history().last()) >= FULL_ATTEMPTS_MAX
+        self.full.failures_at(self.peering.history().last()) >= OUT_OF_SPACE_ATTEMPTS_MAX
     }
 
     /// Returns the commit point if it has advanced since the last call.

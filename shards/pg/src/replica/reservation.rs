@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Number of times that the admitted replica may restart its backfill before another is admitted.
-const RESTARTS_MAX: u32 = 5;
+const BACKFILL_RESTARTS_MAX: u32 = 5;
 
 /// A replica's request for the next page of keys in its backfill.
 #[derive(Clone, Copy)]
@@ -72,7 +72,7 @@ impl BackfillReservation {
             Some(admitted) => {
                 let last_read = last_body_read.get(&admitted.node).copied().unwrap_or_default();
                 let is_idle = now >= last_read.max(admitted.last_request_at) + timeouts::RESERVATION_IDLE;
-                admitted.node == node || admitted.restarts >= RESTARTS_MAX || is_idle
+                admitted.node == node || admitted.restarts >= BACKFILL_RESTARTS_MAX || is_idle
             }
         };
         if is_admitted && self.admitted.as_ref().is_none_or(|admitted| admitted.node != node) {
@@ -122,7 +122,7 @@ mod tests {
         let (mut reservation, reads) = (BackfillReservation::default(), BTreeMap::new());
         let mut admit = |node, last_seq| reservation.admit(request(node, last_seq, true, 1), &reads);
         assert!(admit(3, None), "an incomplete replica is always admitted");
-        for _ in 0..RESTARTS_MAX {
+        for _ in 0..BACKFILL_RESTARTS_MAX {
             assert!(!admit(2, Some(7)));
             assert!(admit(3, None));
         }

@@ -43,7 +43,7 @@ impl SendState {
     }
 
     /// Causes the last reply to `to` to be sent again.
-    pub(crate) fn repeat_reply(&mut self, to: NodeId) {
+    pub(crate) fn schedule_reply_resend(&mut self, to: NodeId) {
         self.messages.remove(&to);
     }
 

@@ -33,7 +33,7 @@ use crate::{
 /// Memory limit for received records that are not durable yet, as a multiple of the limit of the
 /// in-memory log. It is generous because a replica drops records beyond it, and needs a backfill if
 /// the primary trims them before they are resent.
-const WINDOW_FACTOR: usize = 4;
+const RECEIVE_WINDOW_FACTOR: usize = 4;
 
 /// Applies the protocol's decisions for all PGs of one core.
 pub(crate) struct Applier<E: Env> {
@@ -47,7 +47,7 @@ pub(crate) struct Applier<E: Env> {
 
 impl<E: Env> Applier<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>, backend: Rc<Backend<E>>) -> Self {
-        let window = RefCell::new(ReceiveWindow::new(WINDOW_FACTOR * shard.options.log_bytes_max));
+        let window = RefCell::new(ReceiveWindow::new(RECEIVE_WINDOW_FACTOR * shard.options.log_bytes_max));
         Self { shard, outbox, backend, window, writer_idle: Notify::default() }
     }
 
@@ -75,7 +75,7 @@ impl<E: Env> Applier<E> {
         }
         for (pg, (last, writes)) in by_pg {
             self.apply(pg, writes);
-            self.release_window(pg, last);
+            self.release_receive_window(pg, last);
         }
     }
 
@@ -177,7 +177,7 @@ impl<E: Env> Applier<E> {
         self.outbox.schedule_for_all_peers(pg);
     }
 
-    fn release_window(&self, pg: PgId, last: PgSeq) {
+    fn release_receive_window(&self, pg: PgId, last: PgSeq) {
         let dropped = self.window.borrow_mut().release(pg, last);
         for (pg, DroppedAppend { primary, epoch, after }) in dropped {
             if self.shard.is_current(pg, epoch) {
@@ -269,7 +269,9 @@ impl<E: Env> Applier<E> {
         let written: Result<(), ReplicationError> = async {
             let _guards = match record.references_extents() {
                 // Boxed, so that this path does not enlarge the future for small objects.
-                true => Box::pin(self.localize_bodies(pg, source, &mut record, &mut allocated)).await?,
+                true => {
+                    Box::pin(self.ensure_local_body_copies(pg, source, &mut record, &mut allocated)).await?
+                }
                 false => Vec::new(),
             };
             Ok(store.append_replicated(pg, record).await?)
@@ -284,7 +286,7 @@ impl<E: Env> Applier<E> {
     /// Rewrites a record so that it references local copies of its bodies, and adds the extents of
     /// new copies to `allocated`. The returned guards keep defragmentation from moving existing
     /// copies before the record is written.
-    async fn localize_bodies(
+    async fn ensure_local_body_copies(
         &self,
         pg: PgId,
         source: NodeId,
@@ -347,7 +349,7 @@ impl<E: Env> Applier<E> {
         shard.replica_mut(pg).step_down(None);
         let writes = shard.replica_mut(pg).reset(store.acknowledged(pg), error.is_full(), shard.env.now());
         self.apply(pg, writes);
-        self.release_window(pg, PgSeq::MAX);
+        self.release_receive_window(pg, PgSeq::MAX);
     }
 }
 

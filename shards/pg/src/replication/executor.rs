@@ -117,7 +117,7 @@ impl<E: Env> CallExecutor<E> {
         let Some((BodyLocation::Remote(source), body)) = body else {
             return self.execute_local(pgs, call).await;
         };
-        if !self.is_named_primary(pgs) {
+        if !self.is_primary_in_map(pgs) {
             return Err(Undelivered::WrongShard);
         }
         if !self.shard.is_reachable(source) {
@@ -198,7 +198,7 @@ impl<E: Env> CallExecutor<E> {
     }
 
     /// Whether the map names this node as primary of all `pgs`. It may still be peering.
-    fn is_named_primary(&self, pgs: &[PgId]) -> bool {
+    fn is_primary_in_map(&self, pgs: &[PgId]) -> bool {
         let primary = |pg: &PgId| Some(self.shard.find_replica(*pg).ok()?.borrow().mapping().primary);
         pgs.iter().all(|pg| primary(pg) == Some(self.shard.node()))
     }
@@ -213,7 +213,7 @@ impl<E: Env> CallExecutor<E> {
         let deadline = shard.env.now() + timeouts::PRIMARY_WAIT;
         loop {
             let changed = shard.signals.changed.notified();
-            if !self.is_named_primary(pgs) || shard.env.now() >= deadline {
+            if !self.is_primary_in_map(pgs) || shard.env.now() >= deadline {
                 return Err(Undelivered::WrongShard);
             }
             let has_log_space = is_read_only || pgs.iter().all(|pg| shard.log.borrow().can_append(*pg));

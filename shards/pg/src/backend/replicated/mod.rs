@@ -52,14 +52,14 @@ use crate::{
 
 /// Largest part of a body in one request or response, in bytes.
 pub(crate) const CHUNK_BYTES: u64 = MIB;
-/// Memory for the chunks of each [`CopyLane`], in bytes.
-const LANE_BYTES: u64 = 4 * CHUNK_BYTES;
+/// Memory for the chunks of each [`CopyMemoryBudget`], in bytes.
+const COPY_BUDGET_BYTES: u64 = 4 * CHUNK_BYTES;
 /// Number of failed attempts to read a node's copy of a body after which that copy is treated as
 /// lost.
 const READ_ATTEMPTS_MAX: u32 = 5;
 
 /// Limits the memory of concurrent body copies, so that a slow drive exerts backpressure.
-struct CopyLane {
+struct CopyMemoryBudget {
     /// A lock that is held while waiting for `memory`, so that copies get memory in arrival order.
     queue: Rc<Semaphore>,
     memory: Rc<Semaphore>,
@@ -81,9 +81,9 @@ struct PullResponses {
 pub(crate) struct ReplicatedBackend<E: Env> {
     shard: Rc<Shard<E>>,
     staging: Rc<BodyStaging<E>>,
-    /// One lane for bodies below [`CHUNK_BYTES`] and one for the rest, so that small bodies do not
-    /// wait behind long copies.
-    lanes: [CopyLane; 2],
+    /// One budget for bodies below [`CHUNK_BYTES`] and one for the rest, so that small bodies do
+    /// not wait behind long copies.
+    copy_budgets: [CopyMemoryBudget; 2],
     /// For each PG: how often the body of the next record to apply was unreadable on the node that
     /// sent the record.
     unreadable: RefCell<BTreeMap<PgId, ConsecutiveFailures>>,
@@ -280,8 +280,9 @@ async fn request_pull<E: Env>(
 
 impl<E: Env> ReplicatedBackend<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, staging: Rc<BodyStaging<E>>) -> Self {
-        let lane = |_| CopyLane { queue: Semaphore::new(1), memory: Semaphore::new(LANE_BYTES) };
-        Self { shard, staging, lanes: std::array::from_fn(lane), unreadable: RefCell::default() }
+        let budget =
+            |_| CopyMemoryBudget { queue: Semaphore::new(1), memory: Semaphore::new(COPY_BUDGET_BYTES) };
+        Self { shard, staging, copy_budgets: std::array::from_fn(budget), unreadable: RefCell::default() }
     }
 
     /// On a replica: handles [`PullBody`] by copying the body from the primary `from` and holding
@@ -291,7 +292,7 @@ impl<E: Env> ReplicatedBackend<E> {
         from: NodeId,
         body: &ExtentBody,
     ) -> Result<(), PgError> {
-        if !self.staging.begin_pull(body).await? {
+        if !self.staging.begin_pull_if_missing(body).await? {
             return Ok(());
         }
         let copied = self.copy(from, body).await;
@@ -357,9 +358,9 @@ impl<E: Env> ReplicatedBackend<E> {
 
     /// Copies a body from `from`, which may be this node, into newly allocated extents.
     async fn copy(&self, from: NodeId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
-        let lane = &self.lanes[usize::from(body.bytes >= CHUNK_BYTES)];
-        let turn = lane.queue.take(1).await;
-        let _memory = lane.memory.take(body.bytes.min(CHUNK_BYTES)).await;
+        let budget = &self.copy_budgets[usize::from(body.bytes >= CHUNK_BYTES)];
+        let turn = budget.queue.take(1).await;
+        let _memory = budget.memory.take(body.bytes.min(CHUNK_BYTES)).await;
         drop(turn);
         let mut writer = BodyWriter::new(self.shard.engine.volumes().clone(), body.id, Some(body.bytes));
         let written: Result<(), ReplicationError> = async {

@@ -40,7 +40,7 @@ impl<E: Env> RemotePins<E> {
     pub(crate) fn hold_for_peer(&self, pin: Pin) {
         self.granted
             .borrow_mut()
-            .push(GrantedPin { pin, expires_at: self.shard.env.now() + timeouts::PEER_HOLD });
+            .push(GrantedPin { pin, expires_at: self.shard.env.now() + timeouts::PEER_RESOURCE_TTL });
     }
 
     /// Handles [`ReleasePin`]. A pin that has already expired is ignored.
@@ -54,7 +54,7 @@ impl<E: Env> RemotePins<E> {
 
     /// Handles [`RenewPins`].
     pub(crate) fn renew_for_peer(&self, pins: &[Pin]) {
-        let expires_at = self.shard.env.now() + timeouts::PEER_HOLD;
+        let expires_at = self.shard.env.now() + timeouts::PEER_RESOURCE_TTL;
         for granted in self.granted.borrow_mut().iter_mut().filter(|granted| pins.contains(&granted.pin)) {
             granted.expires_at = expires_at;
         }

@@ -29,7 +29,7 @@ use crate::{
 /// afterwards, which takes fewer requests.
 const BODY_BYTES_MIN: u64 = MIB;
 /// The upload waits while even the fastest replica has this many chunks queued.
-const FASTEST_QUEUE_MAX: usize = 2;
+const FASTEST_REPLICA_QUEUE_MAX: usize = 2;
 /// Streaming to a replica is aborted if it has this many chunks queued when the next chunk arrives.
 const QUEUE_MAX: usize = 8;
 /// Bounds of a core's memory for queued chunks, in bytes.
@@ -170,7 +170,7 @@ impl<E: Env> BodyRelay<E> {
         loop {
             let changed = self.changed.notified();
             let Some(shortest) = open().map(|stream| stream.queue.borrow().len()).min() else { return };
-            if shortest < FASTEST_QUEUE_MAX {
+            if shortest < FASTEST_REPLICA_QUEUE_MAX {
                 break;
             }
             if self.env.now() >= deadline {

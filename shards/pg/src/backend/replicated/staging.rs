@@ -184,7 +184,7 @@ impl<E: Env> BodyStaging<E> {
 
     /// Holds a durable body until a record claims it or it expires.
     pub(crate) fn stage(&self, body: ExtentBody) {
-        let expires_at = self.shard.env.now() + timeouts::PEER_HOLD;
+        let expires_at = self.shard.env.now() + timeouts::PEER_RESOURCE_TTL;
         let duplicate = self.staged.borrow_mut().insert(body.id, StagedBody { body, expires_at });
         self.shard.store().release(duplicate.map(|staged| staged.body.extents).unwrap_or_default());
     }
@@ -213,7 +213,7 @@ impl<E: Env> BodyStaging<E> {
     /// Waits until the primary is no longer streaming the body here, and returns whether the caller
     /// must still copy (pull) it from the primary. If so, the caller must call [`Self::end_pull`]
     /// afterwards.
-    pub(super) async fn begin_pull(&self, body: &ExtentBody) -> Result<bool, PgError> {
+    pub(super) async fn begin_pull_if_missing(&self, body: &ExtentBody) -> Result<bool, PgError> {
         loop {
             let transfer_ended = self.transfer_ended.notified();
             let Some(relay_time) = self.relay_time_left(body.id) else { break };
@@ -261,13 +261,13 @@ impl<E: Env> BodyStaging<E> {
     /// Frees the bodies whose senders have abandoned them.
     pub(crate) fn expire(&self, now: Duration) {
         self.streams.borrow_mut().retain(|_, slot| {
-            let is_live = now < slot.last_chunk_at + timeouts::PEER_HOLD;
+            let is_live = now < slot.last_chunk_at + timeouts::PEER_RESOURCE_TTL;
             self.discard(slot.stream.take_if(|_| !is_live));
             is_live
         });
         // Keep an idle relay's entry for as long as its partial body is kept, because a late chunk
         // resumes the relay.
-        self.relays.borrow_mut().retain(|_, relay| now < relay.idle_at + timeouts::PEER_HOLD);
+        self.relays.borrow_mut().retain(|_, relay| now < relay.idle_at + timeouts::PEER_RESOURCE_TTL);
         self.staged.borrow_mut().retain(|_, staged| {
             let is_live = now < staged.expires_at;
             if !is_live {

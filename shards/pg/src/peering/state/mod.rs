@@ -351,7 +351,7 @@ impl PeeringState {
     /// Stops waiting for replicas that the operator has declared lost. Peering still needs an
     /// ordinary quorum.
     #[must_use]
-    pub fn declare_lost(&mut self, lost: Vec<NodeId>) -> Vec<WalWrite> {
+    pub fn declare_replicas_lost(&mut self, lost: Vec<NodeId>) -> Vec<WalWrite> {
         self.lost = lost;
         self.advance()
     }

@@ -27,7 +27,8 @@ pub struct TokenRequest {
 /// Tokens granted to a core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenGrant {
-    /// Number of requests or bytes. It is 0 if the wait would be too long.
+    /// Number of tokens granted, in requests or bytes. It is 0 if the caller would have to wait
+    /// longer than it asked to.
     pub count: u64,
     /// Time until the tokens may be spent, in nanoseconds.
     pub wait_ns: u64,
