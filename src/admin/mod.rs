@@ -2,7 +2,7 @@
 //! thread.
 //!
 //! No request to this port changes stored objects, and only root can change the cluster. Every
-//! request first passes [`access::authorize`], so a new route is restricted to local clients and
+//! request first passes `access::authorize`, so a new route is restricted to local clients and
 //! root unless it is added to the public paths there. No handler reads a request body.
 
 pub mod access;
@@ -108,7 +108,7 @@ struct AdminState {
 
 type Shared = State<Arc<AdminState>>;
 
-/// Root's verified signature, if the request has one. [`access::authorize`] adds it to each
+/// Root's verified signature, if the request has one. `access::authorize` adds it to each
 /// request.
 #[derive(Clone)]
 struct RootSignature(Option<Verified>);

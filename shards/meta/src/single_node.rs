@@ -103,7 +103,7 @@ fn run_store_thread(
             StoreRequest::Scrub(done) => {
                 let scrubbed = store.scrub().map_err(ControlError::Store);
                 if let Ok(Some(error)) = &scrubbed {
-                    tracing::warn!(%error, "rewrote the corrupt metadata store from the copy in memory; check the drive");
+                    tracing::warn!(%error, "rewrote the corrupt metadata store from memory; check the drive");
                 }
                 let _ = done.send(scrubbed.map(drop));
             }

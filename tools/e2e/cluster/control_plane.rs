@@ -407,13 +407,14 @@ fn changes_continue_while_the_leader_restarts() {
     thread::scope(|scope| {
         let restart = scope.spawn(|| {
             leader.stop();
-            (leader_of(&servers[0]), nodes.start(id))
+            (Vec::from_iter(servers.iter().map(leader_of)), nodes.start(id))
         });
         for nth in (0..10_000).take_while(|_| !restart.is_finished()) {
             put(&format!("/bucket-{nth}"), "").send_to(servers[0].ports.s3).expect(200);
         }
-        let (successor, _restarted) = restart.join().expect("restarted");
-        // The election may still be running. Without a transfer it would not have begun.
-        assert_ne!(successor, Some(id as u64));
+        let (leaders, _restarted) = restart.join().expect("restarted");
+        // The election may still be running, or one node may not have heard of it yet. Without a
+        // transfer it would not have begun.
+        assert!(leaders.iter().any(|leader| *leader != Some(id as u64)), "{leaders:?}");
     });
 }

@@ -4,9 +4,9 @@
 //! A proposal is resent to the current leader until one reports its commit, because a leader may
 //! lose it in a restart or an election. It still takes effect only once; see `dedup`.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
-use openraft::{ChangeMembers, Config, LogId, Raft, SnapshotPolicy};
+use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy};
 use serde::de::DeserializeOwned;
 use stria_placement::{MapChange, NodeId};
 use tokio::{
@@ -89,6 +89,8 @@ pub(super) struct RaftWorker<T> {
     proposer: (NodeId, u64),
     node: RaftNode,
     status: watch::Sender<RaftStatus>,
+    /// Whether this node is transferring its leadership, and therefore accepts no proposals.
+    is_transferring: Cell<bool>,
 }
 
 /// A command that changes nothing.
@@ -114,7 +116,8 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 .await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
         status.send_modify(|status| status.is_recovering = !recovery.is_done());
-        Ok(Rc::new(Self { raft, log, machine, recovery, transport, proposer, node, status }))
+        let is_transferring = Cell::new(false);
+        Ok(Rc::new(Self { raft, log, machine, recovery, transport, proposer, node, status, is_transferring }))
     }
 
     /// Handles requests until `stopped` fires or Raft fails.
@@ -188,7 +191,11 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 let state = self.node.snapshots.borrow().clone();
                 self.propagate(&state).await;
             }
-            WorkerRequest::TransferLeadership(_done) => self.transfer_leadership().await,
+            WorkerRequest::TransferLeadership(_done) => {
+                self.is_transferring.set(true);
+                self.transfer_leadership().await;
+                self.is_transferring.set(false);
+            }
             WorkerRequest::ReleaseLease(_done) => self.release_lease().await,
             // This fails harmlessly if the cluster is already initialized.
             WorkerRequest::Bootstrap(members) => drop(self.raft.initialize(members).await),
@@ -226,7 +233,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         // A sole voter has no quorum to recover from. Its memory is the only good copy.
         if self.status.borrow().voters.iter().eq([&self.proposer.0]) {
             self.machine.rewrite()?;
-            tracing::warn!(%error, "rewrote the corrupt metadata store from the copy in memory; check the drive");
+            tracing::warn!(%error, "rewrote the corrupt metadata store from memory; check the drive");
             return Ok(());
         }
         self.status.send_modify(|status| status.failure = Some(RaftFailure::Corrupt(error.to_string())));
@@ -322,6 +329,9 @@ impl<T: Transport + Sync> RaftWorker<T> {
     }
 
     async fn propose_locally(&self, proposal: Proposal) -> ProposeResponse {
+        if self.is_transferring.get() {
+            return ProposeResponse::NotLeader;
+        }
         match self.raft.client_write(proposal).await {
             Ok(_) => ProposeResponse::Committed,
             // This node lost leadership, but the next leader may still commit the entry.
@@ -382,7 +392,9 @@ impl<T: Transport + Sync> RaftWorker<T> {
     /// As leader, makes the most advanced reachable voter start elections until it has taken over.
     ///
     /// openraft has no leadership transfer. Followers refuse to vote shortly after a heartbeat, so
-    /// with three voters this node's vote decides at once, and with more it takes that long.
+    /// with three voters this node's vote decides at once, and with more it takes that long. The
+    /// successor can win only with the whole log, so proposals are refused meanwhile (Ongaro's
+    /// dissertation, section 3.10).
     async fn transfer_leadership(&self) {
         let deadline = Instant::now() + Duration::from_millis(2 * ELECTION_MS.1);
         let (metrics, peers) = (self.raft.metrics().borrow().clone(), self.transport.peers());
@@ -390,6 +402,11 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let voters =
             progress.filter(|(id, _)| peers.contains(id) && self.status.borrow().voters.contains(id));
         let Some((successor, _)) = voters.max_by_key(|(_, matched)| *matched) else { return };
+        let has_whole_log = |metrics: &RaftMetrics<NodeId, ()>| {
+            let matched = metrics.replication.as_ref().and_then(|progress| *progress.get(&successor)?);
+            matched.map(|id| id.index) >= metrics.last_log_index
+        };
+        let _ = self.raft.wait(Some(CAMPAIGN_TIMEOUT)).metrics(has_whole_log, "successor caught up").await;
         let mut status = self.status.subscribe();
         while Instant::now() < deadline && self.call::<()>(successor, &RaftRequest::Campaign).await.is_some()
         {
