@@ -51,9 +51,6 @@ use crate::{
 /// A live node must give up well before then. Otherwise its outdated emptiness check could complete
 /// a later deletion of the same bucket, and objects written in between would be lost.
 pub const BUCKET_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node receives no new PGs for this long after it was last full, because it would soon fill up
-/// again.
-const FULL_NODE_COOLDOWN: Duration = Duration::from_secs(600);
 
 /// The settings of a [`Supervisor`].
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +68,9 @@ pub struct SupervisorConfig {
     pub rebalance_limits: RebalanceLimits,
     /// A node that stays down for this long is marked out, and its replicas are rebuilt elsewhere.
     pub down_out_interval: Duration,
+    /// A node receives no new PGs for this long after it was last full, because it would soon fill
+    /// up again. Zero ignores whether nodes are full.
+    pub full_node_cooldown: Duration,
 }
 
 impl SupervisorConfig {
@@ -84,6 +84,7 @@ impl SupervisorConfig {
             rebalance_delay: Duration::from_secs(10),
             rebalance_limits: RebalanceLimits { primaries: 64, backfills: 16 },
             down_out_interval: Duration::from_secs(1_800),
+            full_node_cooldown: Duration::from_secs(600),
         }
     }
 }
@@ -385,14 +386,14 @@ impl Supervisor {
         (!mappings.is_empty()).then_some(MapChange::SetMappings(mappings))
     }
 
-    /// Returns the nodes that are full, or were full within [`FULL_NODE_COOLDOWN`].
+    /// Returns the nodes that are full, or were full within the cooldown.
     fn recently_full_nodes(
         &mut self,
         stats: &BTreeMap<NodeId, NodeStats>,
         now: MonoTime,
     ) -> BTreeSet<NodeId> {
         self.full_at.extend(stats.iter().filter(|(_, stats)| stats.is_full).map(|(id, _)| (*id, now)));
-        self.full_at.retain(|_, at| now.duration_since(*at) < FULL_NODE_COOLDOWN);
+        self.full_at.retain(|_, at| now.duration_since(*at) < self.config.full_node_cooldown);
         self.full_at.keys().copied().collect()
     }
 
