@@ -28,7 +28,7 @@ impl ReplicaProgress<'_> {
         epoch_of(self.matched(node)) == self.0.mapping.epoch
     }
 
-    /// Whether `node` has acknowledged a record of this epoch and is at most [`CAUGHT_UP_LAG_MAX`]
+    /// Whether `node` has acknowledged a record of this epoch and is at most `CAUGHT_UP_LAG_MAX`
     /// records behind the primary.
     #[must_use]
     pub fn is_caught_up(self, node: NodeId) -> bool {
