@@ -413,7 +413,7 @@ fn changes_continue_while_the_leader_restarts() {
             put(&format!("/bucket-{nth}"), "").send_to(servers[0].ports.s3).expect(200);
         }
         let (leaders, _restarted) = restart.join().expect("restarted");
-        // The election may still be running, or one node may not have heard of it yet. Without a
+        // The election may still be running, or one node may not know its result yet. Without a
         // transfer it would not have begun.
         assert!(leaders.iter().any(|leader| *leader != Some(id as u64)), "{leaders:?}");
     });

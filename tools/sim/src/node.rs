@@ -170,29 +170,6 @@ impl Node {
         panic!("maintenance never finishes");
     }
 
-    /// Lists rows in memory that name the same space, which must not happen, as a text for the
-    /// report.
-    #[must_use]
-    pub fn shared_space(&self) -> String {
-        let mut named: Vec<(stria_store::Extent, PgId, Vec<u8>, u64)> = Vec::new();
-        for store in &self.stores {
-            for pg in store.pgs().filter(|pg| store.is_resident(*pg)) {
-                store.scan(pg, std::ops::Bound::Unbounded, |key, row| {
-                    if let stria_store::BodyRef::Extents(body) = row.body() {
-                        named.extend(body.extents.iter().map(|e| (*e, pg, key.to_vec(), row.seq)));
-                    }
-                    std::ops::ControlFlow::Continue(())
-                });
-            }
-        }
-        named.sort();
-        let overlaps = named.windows(2).filter(|pair| {
-            let (first, second) = (pair[0].0, pair[1].0);
-            first.volume == second.volume && first.offset + u64::from(first.bytes) > second.offset
-        });
-        format!("{:?}", overlaps.collect::<Vec<_>>())
-    }
-
     /// Compacts one log segment or, if none is worth it, empties extent segments, as the product
     /// does. Returns whether a segment was freed.
     ///
