@@ -38,19 +38,29 @@ pub fn memory_budget(available_bytes: u64) -> u64 {
     }
 }
 
-/// Raises the soft limit of file descriptors, 1,024 on many systems, to the hard one, because each
-/// connection needs a descriptor. `connections-max` is lowered to what fits, so that volumes and
-/// the admin port find descriptors too.
-pub fn limit_connections(config: &mut Config) {
-    /// Number of file descriptors for the control thread and its database, for standard streams and
-    /// libraries.
+/// Number of file descriptors that a server needs before any client or other node connects.
+pub fn descriptors_needed(cores: u16, volumes: usize) -> u64 {
+    /// For the control thread and its database, the admin port, standard streams and libraries.
     const OTHERS: u64 = 64;
-    /// Number of file descriptors that each core needs for its reactor, its listener and its
-    /// wakers.
-    const OF_CORE: u64 = 16;
+    /// For a core's reactor, listener and waker.
+    const OF_CORE: u64 = 3;
+    /// For the I/O of all cores to a volume, and for the check that it is still in place.
+    const OF_VOLUME: u64 = 2;
+    OTHERS + u64::from(cores) * OF_CORE + volumes as u64 * OF_VOLUME
+}
+
+/// Raises the soft limit of file descriptors, 1,024 on many systems, to the hard one, because each
+/// connection needs a descriptor. `connections-max` is lowered to what fits, so that volumes, other
+/// nodes and the admin port find descriptors too.
+pub fn limit_connections(config: &mut Config, volumes: usize) {
     let Ok(limit) = stria_runtime::raise_descriptor_limit() else { return };
-    let cores = u64::from(config.cores);
-    let others = OTHERS + cores * (OF_CORE + cores);
+    let mut others = descriptors_needed(config.cores, volumes);
+    if config.cluster.is_some() {
+        // Each core may connect to each core of another node. Reserve enough for two other nodes in
+        // both directions, but leave half of the descriptors to clients.
+        let of_peers = 64 + 4 * u64::from(config.cores).pow(2);
+        others += of_peers.min(limit.saturating_sub(others) / 2);
+    }
     let connections_max = u32::try_from(limit.saturating_sub(others)).unwrap_or(u32::MAX).max(1);
     // Log only if the limit drops by more than a tenth.
     if connections_max < config.connections_max / 10 * 9 {

@@ -72,6 +72,18 @@ pub enum ServeError {
         /// The number of cores that fit in the budget.
         cores_max: u16,
     },
+    /// The open file limit is too low for the cores.
+    #[error(
+        "{cores} cores need at least {needed} file descriptors, but the open file limit is {limit}\nhint: raise the limit with `ulimit -n` or LimitNOFILE, or lower --cores"
+    )]
+    Descriptors {
+        /// The configured number of cores.
+        cores: u16,
+        /// The number of descriptors that they need before any client connects.
+        needed: u64,
+        /// The hard limit of the process.
+        limit: u64,
+    },
     /// The certificate of the S3 port cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -161,7 +173,7 @@ fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&ListeningProc
         std::io::ErrorKind::AddrNotAvailable => {
             format!("\nhint: this machine has no such address; set --{option} to one of its own")
         }
-        _ => String::new(),
+        _ => resource_hint(error).to_owned(),
     }
 }
 

@@ -23,7 +23,7 @@ use stria_datadir::{
     volumes::{OpenError, VolumePath},
 };
 use stria_meta::Consensus;
-use stria_runtime::{InboxReceiver, inbox, mesh};
+use stria_runtime::{InboxReceiver, inbox, mesh, ring_capacity};
 use stria_s3::RouteConfig;
 use tokio::sync::mpsc as control_queue;
 
@@ -61,8 +61,6 @@ pub use error::ServeError;
 pub(crate) use store_layout::existing_geometry;
 pub use store_layout::{load_store, read_store};
 
-/// Maximum number of messages from one core that wait at another core.
-const MESH_CAPACITY: usize = 1024;
 /// Maximum number of messages from the control thread that wait at a core.
 const INBOX_CAPACITY: usize = 256;
 /// Maximum number of connections of other nodes that wait for a core.
@@ -100,7 +98,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, bundle)?;
     identities
         .join(&control_plane::first_account(&consensus, &identities.operator().principal.canonical_id)?);
-    machine::limit_connections(&mut config);
+    machine::limit_connections(&mut config, volumes.len());
     let config = Arc::new(config);
     warn_of_open_secrets(&config, directory.path());
     let lost_keys = keyring.note(&mut record.encryption_keys);
@@ -227,6 +225,7 @@ fn about(
     }
 }
 
+/// Checks that the memory budget and the open file limit suffice for the cores.
 fn check_budget(config: &Config) -> Result<(), ServeError> {
     let fits =
         |cores| MemoryShares::of(config.memory_bytes, config.index_bytes, cores).slab >= SLAB_BYTES_MIN;
@@ -234,7 +233,11 @@ fn check_budget(config: &Config) -> Result<(), ServeError> {
         let cores_max = (1..config.cores).rfind(|cores| fits(*cores)).unwrap_or(0);
         return Err(ServeError::Memory { cores: config.cores, cores_max });
     }
-    Ok(())
+    let needed = machine::descriptors_needed(config.cores, config.cores.into());
+    match stria_runtime::raise_descriptor_limit() {
+        Ok(limit) if limit < needed => Err(ServeError::Descriptors { cores: config.cores, needed, limit }),
+        _ => Ok(()),
+    }
 }
 
 /// Waits until the last writes of a killed process have reached the volumes, which may be after the
@@ -509,7 +512,8 @@ fn start_cores(
     let (ready_sender, ready) = mpsc::channel();
     let mut inboxes = Vec::new();
     let mut threads = Vec::new();
-    for (i, (port, links)) in mesh(config.cores, MESH_CAPACITY).into_iter().zip(links).enumerate() {
+    let ports = mesh(config.cores, ring_capacity(config.cores));
+    for (i, (port, links)) in ports.into_iter().zip(links).enumerate() {
         let (sender, receiver) = inbox(INBOX_CAPACITY);
         inboxes.push(sender);
         let start = Start {

@@ -107,7 +107,7 @@ fn remedy(error: &io::Error) -> &'static str {
             "\nhint: free some space, or set --data to a directory on another disk"
         }
         Some(libc::ENOTDIR | libc::EEXIST) => "\nhint: part of the path is a file; set --data to a directory",
-        Some(libc::EMFILE | libc::ENFILE) => "\nhint: raise the open file limit (`ulimit -n`)",
+        Some(libc::EMFILE | libc::ENFILE) => "\nhint: raise the open file limit (`ulimit -n`, LimitNOFILE)",
         _ => "",
     }
 }

@@ -72,9 +72,7 @@ pub enum OpenError {
         error: std::io::Error,
     },
     /// The S3 port was free when the server started, but another process has taken it since.
-    #[error(
-        "cannot listen on {0}: {1}\nhint: if another program has taken the port, stop it or change --listen"
-    )]
+    #[error("cannot listen on {}: {}{}", .0, .1, port_hint(.1))]
     Port(std::net::SocketAddr, #[source] std::io::Error),
     /// The core's reactor (its event loop) failed.
     #[error("the event loop failed: {}{}", .0, resource_hint(.0))]
@@ -135,12 +133,19 @@ fn volume_hint(error: &io::Error) -> String {
     }
 }
 
+fn port_hint(error: &io::Error) -> &'static str {
+    match resource_hint(error) {
+        "" => "\nhint: if another program has taken the port, stop it or change --listen",
+        hint => hint,
+    }
+}
+
 /// Returns a `hint:` line for an exhausted resource, or an empty string for other errors.
 #[must_use]
 pub fn resource_hint(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => {
-            "\nhint: raise the open file limit (`ulimit -n`, LimitNOFILE), or lower --cores: each core opens every volume"
+            "\nhint: raise the open file limit (`ulimit -n`, LimitNOFILE), or lower --cores"
         }
         Some(libc::ENOMEM) => "\nhint: free some memory, or lower --memory or --cores",
         Some(libc::ENOSPC | libc::EDQUOT) => "\nhint: free some space",

@@ -9,6 +9,10 @@ use stria_base::CoreId;
 pub trait Port<M>: 'static {
     /// Number of cores of the node.
     fn cores(&self) -> u16;
+    /// Number of messages in the ring to the core `to`.
+    fn queued(&self, to: CoreId) -> usize;
+    /// Number of attempts to send that have found a ring full.
+    fn full_count(&self) -> u64;
     /// Sends a message to a core, which may be this one; waits while the ring is full. A dropped
     /// future has not sent it.
     fn send(&self, to: CoreId, message: M) -> impl Future<Output = ()>;

@@ -5,9 +5,14 @@
 use std::{cell::Cell, fmt::Write, future::Future, io, os::unix::fs::MetadataExt, path::Path, rc::Rc};
 
 use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::Semaphore};
-use stria_runtime::{Core, File, OpenOptions, SlabBuf};
+use stria_runtime::{File, SlabBuf};
 
-use crate::env::LinuxEnv;
+pub use crate::volume_file::Caching;
+use crate::{
+    env::LinuxEnv,
+    io_queue::{IoKind, IoQueue, IoStats},
+    volume_file,
+};
 
 /// Percentage of a file system that volumes leave free. A full file system slows every allocation,
 /// and the operator needs free space to recover.
@@ -31,16 +36,6 @@ pub enum DurableMethod {
     WriteFlush,
 }
 
-/// Whether reads and writes of a volume bypass the page cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Caching {
-    /// Reads and writes bypass the page cache (O_DIRECT).
-    Direct,
-    /// Reads and writes go through the page cache, because the file system or device refused
-    /// O_DIRECT.
-    Buffered,
-}
-
 struct Volume {
     file: File,
     fixed: bool,
@@ -48,6 +43,7 @@ struct Volume {
     growing: Rc<Semaphore>,
     durable: DurableMethod,
     caching: Caching,
+    queue: IoQueue,
 }
 
 /// A volume: a file, a block device, or a slice of a device.
@@ -87,14 +83,7 @@ impl FileDisk {
     /// If the file cannot be opened or inspected.
     pub async fn open(env: &LinuxEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
         let core = env.runtime();
-        let open =
-            |direct| core.open_file(path, OpenOptions { direct, create: options.create, read_only: false });
-        let (file, caching) = match open(true) {
-            Ok(file) if direct_read_works(core, &file).await => (file, Caching::Direct),
-            Ok(_) => (open(false)?, Caching::Buffered),
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => (open(false)?, Caching::Buffered),
-            Err(error) => return Err(error),
-        };
+        let (file, caching) = volume_file::open(core, path, options.create).await?;
         // The lock tells the next process that our writes may still be in flight (see the server's
         // `wait_for_last_writes`). File systems without `flock` do not get this protection.
         let _ = file.lock_shared();
@@ -107,6 +96,7 @@ impl FileDisk {
                 growing: Semaphore::new(1),
                 durable: options.durable.unwrap_or_else(|| durable_method(path)),
                 caching,
+                queue: IoQueue::new(core.clone()),
             }),
             Slice::WHOLE,
         ))
@@ -154,6 +144,12 @@ impl FileDisk {
     pub fn caching(&self) -> Caching {
         self.0.caching
     }
+
+    /// The counters of this core's I/O to this volume.
+    #[must_use]
+    pub fn io_stats(&self) -> IoStats {
+        self.0.queue.stats()
+    }
 }
 
 /// Maps an exceeded quota or file size limit to `StorageFull`, since both stop a volume from
@@ -164,16 +160,6 @@ fn as_storage_full(error: io::Error) -> io::Error {
             io::Error::new(io::ErrorKind::StorageFull, error)
         }
         _ => error,
-    }
-}
-
-/// Tests a read of `file` with `O_DIRECT`. Some file systems accept the flag at open and then
-/// reject the transfer, or require a larger alignment than our buffers have.
-async fn direct_read_works(core: &Core, file: &File) -> bool {
-    let Some(buf) = core.buf(BLOCK_BYTES as usize) else { return true };
-    match file.read_at(buf, 0).await.0 {
-        Ok(()) => true,
-        Err(error) => error.kind() != io::ErrorKind::InvalidInput,
     }
 }
 
@@ -220,7 +206,7 @@ impl Disk for FileDisk {
 
     fn read(&self, offset: u64, buf: SlabBuf) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
         let offset = self.1.place(offset, buf.len());
-        self.0.file.read_at(buf, offset)
+        self.0.queue.count(IoKind::Read, buf.len(), self.0.file.read_at(buf, offset))
     }
 
     fn write(
@@ -231,7 +217,7 @@ impl Disk for FileDisk {
     ) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
         let offset = self.1.place(offset, buf.len());
         let volume = self.0.clone();
-        async move {
+        self.0.queue.count(IoKind::Write, buf.len(), async move {
             match (durability, volume.durable) {
                 (Durability::Cached, _) => volume.file.write_at(buf, offset, false).await,
                 (Durability::Durable, DurableMethod::Dsync) => volume.file.write_at(buf, offset, true).await,
@@ -239,11 +225,11 @@ impl Disk for FileDisk {
                     volume.file.write_at_and_flush(buf, offset).await
                 }
             }
-        }
+        })
     }
 
     fn flush(&self) -> impl Future<Output = io::Result<()>> + 'static {
-        self.0.file.fdatasync()
+        self.0.queue.count(IoKind::Flush, 0, self.0.file.fdatasync())
     }
 
     fn len_bytes(&self) -> u64 {

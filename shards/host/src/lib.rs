@@ -5,5 +5,7 @@
 
 pub mod disk;
 pub mod env;
+pub mod io_queue;
 pub mod net;
 pub mod phases;
+mod volume_file;

@@ -1,8 +1,8 @@
 //! Files and block devices of one core.
 //!
 //! Invariant: a completed operation moved the whole range; short transfers are resubmitted here.
-//! Dropping a future lets the operation run to its end and returns its buffer afterwards. Used by
-//! one core only.
+//! Dropping a future lets the operation run to its end and returns its buffer afterwards. A [`File`]
+//! belongs to one core; several cores can share its descriptor through a [`SharedFile`].
 
 use stria_env::disk::flush_failure;
 
@@ -18,11 +18,12 @@ use std::{
     future::Future,
     io,
     os::{
-        fd::{AsRawFd, RawFd},
+        fd::{AsRawFd, FromRawFd, RawFd},
         unix::ffi::OsStrExt,
     },
     path::Path,
     rc::Rc,
+    sync::{Arc, Weak},
 };
 
 /// Number of bytes that each operation writes when a range is filled with zeros.
@@ -51,6 +52,13 @@ pub struct File {
     blocks: bool,
 }
 
+/// A reference to an open file that can be sent to other cores. It does not keep the file open.
+#[derive(Clone, Debug)]
+pub struct SharedFile {
+    fd: Weak<std::os::fd::OwnedFd>,
+    blocks: bool,
+}
+
 impl Core {
     /// Opens a file. Blocks: for start-up only.
     ///
@@ -67,11 +75,31 @@ impl Core {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        Ok(File { core: self.0.clone(), fd: Rc::new(OwnedFd { fd, forget: None }), blocks: is_on_fuse(fd) })
+        // SAFETY: the descriptor was just opened, and nothing else owns it.
+        let owner = Arc::new(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) });
+        Ok(self.file_of(owner, is_on_fuse(fd)))
+    }
+
+    /// Returns a handle with which this core uses the descriptor of a file that any core has opened;
+    /// `None` if the file has been closed since.
+    #[must_use]
+    pub fn attach_file(&self, shared: &SharedFile) -> Option<File> {
+        Some(self.file_of(shared.fd.upgrade()?, shared.blocks))
+    }
+
+    fn file_of(&self, owner: Arc<std::os::fd::OwnedFd>, blocks: bool) -> File {
+        let fd = Rc::new(OwnedFd { fd: owner.as_raw_fd(), forget: None, shared: Some(owner) });
+        File { core: self.0.clone(), fd, blocks }
     }
 }
 
 impl File {
+    /// Returns the reference that [`Core::attach_file`] takes.
+    #[must_use]
+    pub fn share(&self) -> SharedFile {
+        SharedFile { fd: self.fd.shared.as_ref().map_or_else(Weak::new, Arc::downgrade), blocks: self.blocks }
+    }
+
     /// Takes a shared flock on the file. The flock is held until the last operation on the file is
     /// gone, which for a killed process is later than its end: a process that gets the exclusive
     /// flock knows that no write is left.

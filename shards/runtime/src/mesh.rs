@@ -47,6 +47,16 @@ pub struct MeshPort<M> {
     refused: Cell<u64>,
 }
 
+/// The capacity of each ring in a mesh of `cores` cores, in messages: from 16 to 1,024.
+///
+/// The number of rings is the square of the number of cores, and each carries a smaller share of the
+/// traffic as cores are added. The rings into one core therefore hold about 8,192 messages together.
+/// A full ring only makes its sender wait.
+#[must_use]
+pub fn ring_capacity(cores: u16) -> usize {
+    (8192 / usize::from(cores).next_power_of_two()).clamp(16, 1024)
+}
+
 /// Makes the queues from each of `cores` cores to each (itself included), each for `capacity`
 /// messages, rounded up to a power of two. Port `n` belongs to core `n`.
 ///
@@ -160,10 +170,9 @@ impl<M: Send> MeshPort<M> {
     /// The next message with its sender; `None` when there is none.
     pub fn try_recv(&self) -> Option<(CoreId, M)> {
         let count = self.from.len();
-        for step in 0..count {
-            let sender = (self.next.get() + step) % count;
+        for sender in (self.next.get()..count).chain(0..self.next.get()) {
             if let Some(message) = self.from[sender].pop() {
-                self.next.set((sender + 1) % count);
+                self.next.set(sender + 1);
                 self.waits.room(sender, self.core).notify();
                 return Some((CoreId(sender as u16), message));
             }
@@ -187,6 +196,14 @@ impl<M: Send> MeshPort<M> {
 impl<M: Send + 'static> Port<M> for MeshPort<M> {
     fn cores(&self) -> u16 {
         self.to.len() as u16
+    }
+
+    fn queued(&self, to: CoreId) -> usize {
+        self.depth(to)
+    }
+
+    fn full_count(&self) -> u64 {
+        self.refused()
     }
 
     fn send(&self, to: CoreId, message: M) -> impl Future<Output = ()> {

@@ -38,7 +38,7 @@ fn new_socket(core: &Rc<Inner>, addr: &SockAddr) -> io::Result<Rc<OwnedFd>> {
 
 fn own(core: &Rc<Inner>, fd: i32) -> Rc<OwnedFd> {
     let forget = core.sockets_nonblocking().then(|| Rc::downgrade(core));
-    Rc::new(OwnedFd { fd, forget })
+    Rc::new(OwnedFd { fd, forget, shared: None })
 }
 
 /// Accepted connections that have not been taken yet, as descriptors or negated errnos.

@@ -31,6 +31,8 @@ pub(crate) struct OwnedFd {
     /// The core that has to forget the descriptor before its number is reused; `None` when no core
     /// has to.
     pub(crate) forget: Option<std::rc::Weak<crate::core::Inner>>,
+    /// The owner of the descriptor if other cores may use it too; the last of them closes it.
+    pub(crate) shared: Option<std::sync::Arc<std::os::fd::OwnedFd>>,
 }
 
 impl OwnedFd {
@@ -45,7 +47,7 @@ impl OwnedFd {
 
 impl Drop for OwnedFd {
     fn drop(&mut self) {
-        if self.fd == CLOSED {
+        if self.fd == CLOSED || self.shared.is_some() {
             return;
         }
         if let Some(core) = self.forget.as_ref().and_then(std::rc::Weak::upgrade) {
@@ -302,7 +304,7 @@ mod tests {
     fn a_detached_operation_keeps_its_data_until_the_completion() {
         let mut ops = OpSlab::new();
         let map = Rc::new(Mapping::new(4096).expect("memory"));
-        let fd = Rc::new(OwnedFd { fd: CLOSED, forget: None });
+        let fd = Rc::new(OwnedFd { fd: CLOSED, forget: None, shared: None });
         let id = ops.insert(OpData::FileMap(fd, map.clone()));
         assert!(matches!(ops.detach(id), (After::Nothing, false)));
         assert_eq!((Rc::strong_count(&map), ops.in_flight()), (2, 1));

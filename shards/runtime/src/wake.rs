@@ -17,7 +17,7 @@ use std::{
 };
 
 /// The largest number of cores that may be alive at one time in one process.
-const SLOTS: usize = 256;
+const SLOTS: usize = 1024;
 /// Number of bits in the wake bitmap. When there are more tasks, some share a bit: they are woken
 /// together.
 const WAKE_BITS: usize = 1 << 16;
@@ -143,6 +143,7 @@ pub(crate) struct Slot {
     claimed: AtomicBool,
     /// The descriptor whose event ends the core's sleep. Created by the first core that claims the
     /// slot, then kept forever, because a waker of a core that ended may still write to it.
+    /// Stored plus one, so that an unused slot is all zeros and takes no space in the executable.
     event_fd: AtomicI32,
     sleeping: AtomicBool,
     any: AtomicBool,
@@ -178,7 +179,7 @@ impl Slot {
     const fn new() -> Self {
         Self {
             claimed: AtomicBool::new(false),
-            event_fd: AtomicI32::new(-1),
+            event_fd: AtomicI32::new(0),
             sleeping: AtomicBool::new(false),
             any: AtomicBool::new(false),
             summary: [const { AtomicU64::new(0) }; SUMMARY_WORDS],
@@ -199,13 +200,13 @@ impl Slot {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        self.event_fd.store(fd, Ordering::Release);
+        self.event_fd.store(fd + 1, Ordering::Release);
         Ok(())
     }
 
     /// The descriptor that becomes readable when a thread wakes the sleeping core.
     pub(crate) fn event_fd(&self) -> i32 {
-        self.event_fd.load(Ordering::Acquire)
+        self.event_fd.load(Ordering::Acquire) - 1
     }
 
     /// Empties the event counter, so that the descriptor is not readable any more.

@@ -6,7 +6,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::support::server::{Server, refused};
+use crate::support::{
+    client::{body, get, put},
+    server::{Ports, Server, command_with_file_limit, refused},
+};
 
 #[test]
 fn the_data_directory_is_private_whatever_the_umask() {
@@ -44,4 +47,32 @@ fn small_memory_budget_suggests_fewer_cores() {
     command.args(["serve", "--cores=128", "--memory=4G", "--data"]).arg(folder.path()).stdout(Stdio::null());
     let output = refused(&mut command);
     assert!(output.contains("enough for 126 cores, not 128"), "{output}");
+}
+
+/// With a descriptor per core and volume, these cores would need more than 600.
+#[test]
+fn many_cores_serve_within_a_low_open_file_limit() {
+    // The build directory is on a real drive. A tmpfs may lack direct I/O, which sharing needs.
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let object =
+        |nth: u64| (format!("/wide/{nth}"), body(if nth.is_multiple_of(2) { 500 } else { 200_000 }, nth));
+    let server = Server::start_with_file_limit(folder.path(), 24, 256);
+    put("/wide", "").send_to(server.ports.s3).expect(200);
+    for (key, bytes) in (0..48).map(object) {
+        put(&key, bytes).send_to(server.ports.s3).expect(200);
+    }
+    drop(server);
+    let server = Server::start_with_file_limit(folder.path(), 24, 256);
+    for (key, bytes) in (0..48).map(object) {
+        get(&key).send_to(server.ports.s3).expect(200).expect_body(&bytes);
+    }
+}
+
+#[test]
+fn too_low_an_open_file_limit_is_reported_before_anything_is_written() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let data = folder.path().join("data");
+    let output = refused(&mut command_with_file_limit(Ports::free(), &data, 24, 100));
+    assert!(output.contains("24 cores need at least") && output.contains("ulimit -n"), "{output}");
+    assert!(!output.contains("replace-volume") && !data.exists(), "{output}");
 }

@@ -55,15 +55,25 @@ impl Ports {
 
 /// `stria serve` on these ports and this directory.
 pub fn command(ports: Ports, data: &Path) -> Command {
-    command_with(ports, data, "2")
+    command_with(ports, data, "2", "256M")
 }
 
-fn command_with(ports: Ports, data: &Path, cores: &str) -> Command {
+/// `stria serve` with this many cores, a memory budget to match, and a hard limit of open files.
+pub fn command_with_file_limit(ports: Ports, data: &Path, cores: u16, limit: u32) -> Command {
+    let server = command_with(ports, data, &cores.to_string(), &format!("{}M", 128 * u32::from(cores)));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("ulimit -n {limit}; exec \"$0\" \"$@\"")]);
+    shell.arg(server.get_program()).args(server.get_args()).stdout(Stdio::null());
+    shell.envs(server.get_envs().map(|(name, value)| (name, value.expect("set, not removed"))));
+    shell
+}
+
+fn command_with(ports: Ports, data: &Path, cores: &str, memory: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
     command.arg("serve").arg("--data").arg(data);
     command.args(["--listen", &format!("127.0.0.1:{}", ports.s3)]);
     command.args(["--admin-listen", &format!("127.0.0.1:{}", ports.admin)]);
-    command.args(["--cores", cores, "--pin", "false", "--memory", "256M", "--domain", DOMAIN]);
+    command.args(["--cores", cores, "--pin", "false", "--memory", memory, "--domain", DOMAIN]);
     command.args(["--website-domain", WEBSITE_DOMAIN]);
     if let Ok(backend) = std::env::var("STRIA_TEST_IO_BACKEND") {
         command.args(["--io-backend", &backend]);
@@ -165,7 +175,13 @@ impl Server {
     /// Starts a server with this many cores.
     pub fn start_on_cores(data: &Path, cores: &str) -> Self {
         let ports = Ports::free();
-        Self::run(ports, data, command_with(ports, data, cores).stderr(Stdio::null()))
+        Self::run(ports, data, command_with(ports, data, cores, "256M").stderr(Stdio::null()))
+    }
+
+    /// Starts a server with this many cores and a hard limit of open files.
+    pub fn start_with_file_limit(data: &Path, cores: u16, limit: u32) -> Self {
+        let ports = Ports::free();
+        Self::run(ports, data, command_with_file_limit(ports, data, cores, limit).stderr(Stdio::null()))
     }
 
     /// Starts a server with a terminal of its own. The value stands for that terminal: when it is

@@ -32,6 +32,7 @@ struct VolumeHandle<E: Env> {
 /// All volumes of the node, as one core reads and writes them. Cheap to clone.
 pub struct Volumes<E: Env> {
     pub(crate) env: E,
+    /// Sorted by id.
     slots: Rc<Vec<VolumeHandle<E>>>,
     flushes: bool,
 }
@@ -46,7 +47,8 @@ impl<E: Env> Volumes<E> {
     /// The volumes of the node, over this core's handles of them. `flush_bodies`: whether a body
     /// must be durable before a row may reference it (sync = always).
     #[must_use]
-    pub fn new(env: E, disks: Vec<(VolumeId, E::Disk)>, flush_bodies: bool) -> Self {
+    pub fn new(env: E, mut disks: Vec<(VolumeId, E::Disk)>, flush_bodies: bool) -> Self {
+        disks.sort_by_key(|(id, _)| *id);
         let slot = |(id, disk)| VolumeHandle {
             id,
             disk,
@@ -69,8 +71,14 @@ impl<E: Env> Volumes<E> {
         self.slot(id).map(|slot| &slot.disk)
     }
 
+    /// This core's handles of all volumes.
+    pub fn disks(&self) -> impl Iterator<Item = (VolumeId, &E::Disk)> {
+        self.slots.iter().map(|slot| (slot.id, &slot.disk))
+    }
+
     fn slot(&self, id: VolumeId) -> Result<&VolumeHandle<E>, StoreError> {
-        self.slots.iter().find(|slot| slot.id == id).ok_or(StoreError::NotAVolume { volume: id })
+        let found = self.slots.binary_search_by_key(&id, |slot| slot.id);
+        found.map(|at| &self.slots[at]).map_err(|_| StoreError::NotAVolume { volume: id })
     }
 
     /// Marks a volume as failed, because data written to it from now on could not be read back.

@@ -3,7 +3,11 @@
 //! Invariant: messages of a pair of cores arrive in the order in which they were sent, each after a
 //! delay of its own; those of different pairs overtake each other.
 
-use std::{cell::RefCell, collections::VecDeque, rc::Rc};
+use std::{
+    cell::{Cell, RefCell},
+    collections::VecDeque,
+    rc::Rc,
+};
 
 use stria_base::CoreId;
 use stria_env::{
@@ -42,6 +46,7 @@ type Watch<M> = Box<dyn Fn(CoreId, CoreId, &M)>;
 pub struct SimPort<M> {
     core: CoreId,
     mesh: Rc<Mesh<M>>,
+    full_count: Cell<u64>,
 }
 
 /// Makes the rings between the cores of a node; port `n` belongs to core `n`. Messages take up to
@@ -64,7 +69,9 @@ pub fn mesh<M>(
         sent: (0..count).map(|_| Notify::default()).collect(),
         watch: Box::new(watch),
     });
-    (0..cores).map(|core| SimPort { core: CoreId(core), mesh: mesh.clone() }).collect()
+    (0..cores)
+        .map(|core| SimPort { core: CoreId(core), mesh: mesh.clone(), full_count: Cell::new(0) })
+        .collect()
 }
 
 impl<M> SimPort<M> {
@@ -84,9 +91,18 @@ impl<M: Send + 'static> Port<M> for SimPort<M> {
         self.mesh.cores
     }
 
+    fn queued(&self, to: CoreId) -> usize {
+        self.ring(self.core, to).messages.borrow().len()
+    }
+
+    fn full_count(&self) -> u64 {
+        self.full_count.get()
+    }
+
     async fn send(&self, to: CoreId, message: M) {
         let ring = self.ring(self.core, to);
         while ring.messages.borrow().len() >= CAPACITY {
+            self.full_count.set(self.full_count.get() + 1);
             ring.room.notified().await;
         }
         let (world, most) = (&self.mesh.world, self.mesh.delay_ns_max);
