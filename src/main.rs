@@ -43,6 +43,7 @@ fn main() -> ExitCode {
             Ok(())
         }),
         Some(("top", flags)) => configured(flags).and_then(|config| top(&config, flags)),
+        Some(("bench", flags)) => return cli::bench::run(flags),
         Some(("backup", flags)) => return exit(configured(flags).and_then(|config| backup(&config, flags))),
         Some(("scrub", flags)) => configured(flags).and_then(|config| scrub(&config, flags)),
         Some(("cluster", flags)) => match flags.subcommand() {

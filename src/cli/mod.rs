@@ -4,6 +4,7 @@
 //! Server options are defined in the option table (`config/table.rs`), never here.
 
 pub mod backup;
+pub mod bench;
 pub mod cluster;
 pub mod fsck;
 pub mod iam;
@@ -12,6 +13,7 @@ pub mod inspect;
 pub mod offline;
 pub mod rebuild_index;
 pub mod replace_volume;
+mod s3_access;
 pub mod table;
 pub mod top;
 
@@ -53,7 +55,7 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
-    let takes_others = ["inspect", "options"].contains(&name) || iam::flags::NOUNS.contains(&name);
+    let takes_others = ["bench", "inspect", "options"].contains(&name) || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
@@ -78,6 +80,7 @@ pub fn command() -> Command {
                 .about("Show the effective options, and the contents and health of the store"),
         ))
         .subcommand(top())
+        .subcommand(bench::command())
         .subcommand(backup())
         .subcommand(scrub())
         .subcommand(cluster())

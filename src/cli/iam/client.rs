@@ -1,13 +1,10 @@
 //! A blocking client of the IAM API on the S3 port. It signs every request, and converts XML
 //! responses to JSON values.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use clap::ArgMatches;
 use serde_json::{Map, Value};
-use stria_admin::client;
-use stria_base::Secret;
-use stria_datadir::{DataDir, DataDirError, read_credentials};
 use stria_http::percent::{Keep, encode};
 use stria_s3::{
     checksum::{Algorithm, Hasher},
@@ -16,14 +13,15 @@ use stria_s3::{
 use stria_sigv4::sign::{Request, Signer};
 use ureq::Agent;
 
-use crate::config::tls;
+use crate::{
+    cli::s3_access::{S3Access, Signing},
+    config::tls,
+};
 
 /// Maximum wait for a response.
 const WAIT: Duration = Duration::from_secs(30);
 /// The version of the IAM API.
 const VERSION: &str = "2010-05-08";
-/// The endpoint of a local server with default options.
-const ENDPOINT: &str = "http://127.0.0.1:9000";
 
 /// An IAM command failed.
 #[derive(Debug, thiserror::Error)]
@@ -111,83 +109,6 @@ fn refused_message(code: &str, message: &str, source: &str) -> String {
     }
 }
 
-/// Credentials, and where they came from.
-struct Signing {
-    access_key: String,
-    secret_key: Secret,
-    session_token: Option<String>,
-    source: &'static str,
-}
-
-impl Signing {
-    /// Returns the first credentials found in the flags, the environment or the data directory
-    /// `data`. An incomplete pair is an error, because falling back would run the command as root
-    /// instead of as the intended user.
-    fn find(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>, data: &str) -> Result<Self, IamError> {
-        let flag = |name: &str| flags.get_one::<String>(name).cloned();
-        let secret = flag("secret-key").or_else(|| env("AWS_SECRET_ACCESS_KEY"));
-        let (access_key, session_token, source) = match flag("access-key") {
-            Some(access_key) => (Some(access_key), None, "--access-key"),
-            None => (env("AWS_ACCESS_KEY_ID"), env("AWS_SESSION_TOKEN"), "the variable AWS_ACCESS_KEY_ID"),
-        };
-        match (access_key, secret) {
-            (Some(access_key), Some(secret_key)) => {
-                return Ok(Self { access_key, secret_key: Secret(secret_key), session_token, source });
-            }
-            (Some(_), None) => {
-                return Err(IamError::Usage(format!(
-                    "the access key from {source} has no secret key\nhint: pass --secret-key or set AWS_SECRET_ACCESS_KEY"
-                )));
-            }
-            (None, Some(_)) => {
-                let text = "a secret key is set, but no access key\nhint: pass --access-key or set AWS_ACCESS_KEY_ID";
-                return Err(IamError::Usage(text.to_owned()));
-            }
-            (None, None) => {}
-        }
-        let kept = read_credentials(Path::new(data)).map_err(|error| error.to_string())?;
-        let kept = kept.ok_or_else(|| {
-            format!(
-                "no credentials: {data} has no credentials.json\nhint: pass --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set --data to the server's data directory"
-            )
-        })?;
-        Ok(Self {
-            access_key: kept.access_key,
-            secret_key: kept.secret_key,
-            session_token: None,
-            source: "credentials.json of the data directory",
-        })
-    }
-}
-
-/// Returns the S3 endpoint of the server that has locked a data directory, if there is one and it
-/// reports its endpoint.
-fn server_of(data: &Path) -> Option<String> {
-    // `DataDir::hold` would make a directory that is not there.
-    let is_store = data.join("store.json").exists();
-    let held = is_store.then(|| DataDir::hold(data))?;
-    let Err(DataDirError::Held { pid, admin: Some(admin), .. }) = held else { return None };
-    let health: Value = serde_json::from_str(&client::call(admin, "GET", "/health").ok()?).ok()?;
-    let is_holder = health["pid"].as_u64() == pid.map(u64::from);
-    health["s3"].as_str().filter(|_| is_holder).map(str::to_owned)
-}
-
-/// The address of the server that the flags, the environment or the data directory `data` name,
-/// without a slash at its end.
-fn endpoint(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>, data: &str) -> String {
-    let given = flags.get_one::<String>("endpoint").cloned().or_else(|| env("AWS_ENDPOINT_URL"));
-    let listen = || {
-        let scheme = if env("STRIA_TLS_CERT").is_some() { "https" } else { "http" };
-        env("STRIA_LISTEN").map(|address| format!("{scheme}://{address}"))
-    };
-    let found = given.or_else(|| server_of(Path::new(data))).or_else(listen);
-    let found = found.unwrap_or_else(|| ENDPOINT.to_owned());
-    let found = if found.contains("://") { found } else { format!("http://{found}") };
-    // A server that listens on all addresses is on this one, too.
-    let found = found.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:");
-    found.trim_end_matches('/').to_owned()
-}
-
 /// An endpoint, and the credentials for it.
 pub struct Client {
     agent: Agent,
@@ -204,11 +125,9 @@ impl Client {
     /// # Errors
     /// If there are no credentials.
     pub fn new(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, IamError> {
-        let env = |name: &str| env(name).filter(|value| !value.is_empty());
-        let data = flags.get_one::<String>("data").cloned().or_else(|| env("STRIA_DATA"));
-        let data = data.unwrap_or_else(|| "stria-data".to_owned());
-        let signing = Signing::find(flags, &env, &data)?;
-        Ok(Self { agent: tls::client(WAIT), endpoint: endpoint(flags, &env, &data), signing, account: None })
+        let access = S3Access::new(flags, env);
+        let (endpoint, signing) = (access.endpoint(), access.credentials()?);
+        Ok(Self { agent: tls::client(WAIT), endpoint, signing, account: None })
     }
 
     /// Calls one API action and returns its result as JSON: elements become object fields, and

@@ -2,6 +2,8 @@
 
 use clap::{Arg, ArgAction, Command, arg};
 
+use crate::cli::s3_access;
+
 /// Names of the commands that [`super::run`] runs.
 pub const NOUNS: [&str; 6] = ["user", "group", "policy", "key", "quota", "account"];
 
@@ -18,20 +20,9 @@ fn noun(name: &'static str, about: &'static str, verbs: Vec<Command>) -> Command
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(verbs)
+        .args(s3_access::flags().map(server))
         .args(
             [
-                text(
-                    "endpoint",
-                    "URL",
-                    "URL of the server's S3 port [default: the server that uses --data, or http://127.0.0.1:9000] [env: AWS_ENDPOINT_URL, STRIA_LISTEN]",
-                ),
-                text("access-key", "KEY", "Sign requests with this access key [env: AWS_ACCESS_KEY_ID]"),
-                text("secret-key", "SECRET", "Its secret [env: AWS_SECRET_ACCESS_KEY]"),
-                text(
-                    "data",
-                    "DIR",
-                    "Without --access-key, use the root credentials in this data directory [default: stria-data] [env: STRIA_DATA]",
-                ),
                 text("in-account", "ACCOUNT", "Act on another account, given by name or id (requires root)"),
                 switch("json", "Print JSON"),
             ]

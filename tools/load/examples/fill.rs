@@ -1,5 +1,5 @@
 //! Fills a stopped store with small objects, many times as fast as clients could, to measure a
-//! store of a given size.
+//! store of a given size. Keys and bodies are those that `stria bench --reuse --prefix ""` expects.
 //!
 //! `cargo run --release -p stria-load --example fill -- BUCKET OBJECTS BYTES --data DIR --cores N
 //! [other options of serve]` OBJECTS is the number of objects, or `FROM..TO` to add only those from
@@ -16,6 +16,7 @@ use stria::{
     server::load_store,
 };
 use stria_base::{BucketId, ids::pg_of};
+use stria_bench::{Content, s3::object_key};
 use stria_datadir::{
     DataDir,
     volumes::{StoreFiles, VolumePath},
@@ -47,7 +48,7 @@ struct Job {
     volumes: Vec<VolumePath>,
     bucket: (BucketId, u16),
     objects: Range<u64>,
-    body: Bytes,
+    object_bytes: u64,
 }
 
 fn main() {
@@ -72,7 +73,7 @@ fn main() {
             Some((from, to)) => number(from)..number(to),
             None => 0..number(objects),
         },
-        body: Bytes::from((0..number(bytes)).map(|at| (at * 31) as u8).collect::<Vec<u8>>()),
+        object_bytes: number(bytes),
         config,
     };
     let fill = |port: MeshPort<RouterMessage>| {
@@ -126,15 +127,16 @@ fn next_of(env: &LinuxEnv, job: &Job, next: &Cell<u64>) -> Option<PutObject> {
         if nth >= job.objects.end {
             return None;
         }
-        let key = Bytes::from(format!("folder-{:02}/{:09}", nth % 16, nth / 16));
-        let pg = pg_of(job.bucket.0, &key, job.bucket.1, job.identity.1);
+        let key = object_key("", nth);
+        let pg = pg_of(job.bucket.0, key.as_bytes(), job.bucket.1, job.identity.1);
         if pg.owner(job.config.cores) != env.core() {
             continue;
         }
+        let body = Content::of(&key, job.object_bytes).collect::<Vec<_>>().concat();
         return Some(PutObject {
-            locator: ObjectLocator { pg, bucket: job.bucket.0, key },
-            meta: ObjectMeta::new(job.body.len() as u64, [7; 16]),
-            body: NewBody::Inline { id: new_data_id(env), bytes: job.body.clone() },
+            locator: ObjectLocator { pg, bucket: job.bucket.0, key: Bytes::from(key) },
+            meta: ObjectMeta::new(job.object_bytes, [7; 16]),
+            body: NewBody::Inline { id: new_data_id(env), bytes: body.into() },
             condition: WriteCondition::Always,
             reservation: None,
         });

@@ -16,12 +16,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::{LatencyHistogram, Random};
+
 use crate::{
     client::Client,
     devices::Loop,
     options::Options,
-    percentile::percentile,
-    random::Random,
     server::{Metrics, Server, Setup},
 };
 
@@ -97,8 +97,8 @@ struct Run {
     ends: AtomicBool,
     accepted_bytes: AtomicU64,
     refused: AtomicU64,
-    /// Write and read latencies since the last sample, in microseconds.
-    fresh: Mutex<[Vec<u32>; 2]>,
+    /// Write and read latencies since the last sample.
+    fresh: Mutex<[LatencyHistogram; 2]>,
 }
 
 /// The objects of one worker.
@@ -235,8 +235,8 @@ impl<'r> Worker<'r> {
                     self.put(nth)?;
                 }
             }
-            let us = u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX);
-            self.run.fresh.lock().expect("no worker panics")[usize::from(is_read)].push(us);
+            let latency = due.elapsed();
+            self.run.fresh.lock().expect("no worker panics")[usize::from(is_read)].record(latency);
             turn += WORKERS;
         }
         Ok(())
@@ -325,9 +325,9 @@ fn on_devices(options: &Options, home: &Path, devices: [&Loop; 2]) -> io::Result
 fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration) -> io::Result<()> {
     let (accepted, written) = (run.accepted_bytes.load(Relaxed), written_bytes(server)?);
     let began = *run.began.get_or_init(Instant::now);
-    // Request latencies in microseconds: first without, then during compaction or a checkpoint.
+    // Request latencies: first without, then during compaction or a checkpoint.
     // Each has writes first, then reads.
-    let mut latencies: [[Vec<u32>; 2]; 2] = Default::default();
+    let mut latencies: [[LatencyHistogram; 2]; 2] = Default::default();
     thread::scope(|scope| {
         let running: Vec<_> =
             workers.iter_mut().map(|worker| scope.spawn(move || worker.churn_or_end_all())).collect();
@@ -339,7 +339,7 @@ fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration)
             let of = usize::from(now.has_compacted_since(&before));
             let fresh = std::mem::take(&mut *run.fresh.lock().expect("no worker panics"));
             for (all, fresh) in latencies[of].iter_mut().zip(fresh) {
-                all.extend(fresh);
+                all.merge(&fresh);
             }
             before = now;
             looks += 1;
@@ -360,7 +360,7 @@ fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration)
         run.refused.load(Relaxed)
     );
     for (kind, name) in ["writes", "reads"].into_iter().enumerate() {
-        let [baseline, compacting] = [0, 1].map(|of| quantiles(&mut latencies[of][kind]));
+        let [baseline, compacting] = [0, 1].map(|of| quantiles(&latencies[of][kind]));
         println!(
             "churn: {name}, ms: baseline {}, during compaction or a checkpoint {}; p99 {:.2} times",
             baseline.1,
@@ -372,10 +372,10 @@ fn churn(run: &Run, workers: &mut [Worker<'_>], server: &Server, time: Duration)
 }
 
 /// The 99th percentile in milliseconds, and a text with several percentiles.
-fn quantiles(us: &mut [u32]) -> (f64, String) {
+fn quantiles(latencies: &LatencyHistogram) -> (f64, String) {
     let [p50, p99, p999] =
-        [500, 990, 999].map(|permille| percentile(us, permille).map_or(0.0, |us| f64::from(us) / 1000.0));
-    (p99, format!("p50 {p50:.1} p99 {p99:.1} p99.9 {p999:.1} of {}", us.len()))
+        [50.0, 99.0, 99.9].map(|percent| latencies.percentile(percent).as_secs_f64() * 1e3);
+    (p99, format!("p50 {p50:.1} p99 {p99:.1} p99.9 {p999:.1} of {}", latencies.samples()))
 }
 
 /// Bytes the server has sent to devices.

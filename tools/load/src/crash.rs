@@ -12,12 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::{LatencyHistogram, Random};
+
 use crate::{
     client::Client,
     journal::Journal,
     options::Options,
-    percentile::percentile,
-    random::Random,
     server::{Banner, Server, Setup},
     worker::{BUCKET, Findings, Worker, audit_list},
 };
@@ -37,7 +37,7 @@ struct Totals {
     start_kills: u64,
     stops: u64,
     acknowledged: u64,
-    restarts_ms: Vec<u64>,
+    restarts: LatencyHistogram,
     log_bytes: f64,
     replay_ms: f64,
     findings: Findings,
@@ -80,8 +80,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
 }
 
 fn report(totals: &Totals, took: Duration) {
-    let mut restarts = totals.restarts_ms.clone();
-    let [p50, p99] = [500, 990].map(|permille| percentile(&mut restarts, permille).unwrap_or(0));
+    let [p50, p99] = [50.0, 99.0].map(|percent| totals.restarts.percentile(percent).as_millis());
     println!("kills         {} under load, {} more during start", totals.kills, totals.start_kills);
     println!("stops         {} in order", totals.stops);
     println!("acknowledged  {} operations", totals.acknowledged);
@@ -119,7 +118,7 @@ fn one_store(
     let mut workers = Vec::new();
     for number in 0..WORKERS {
         let journal = Journal::create(&home.join(format!("journal-{number}")))?;
-        workers.push(Worker::new(number, random.next(), journal));
+        workers.push(Worker::new(number, random.next_u64(), journal));
     }
     let (mut server, _) = setup.start(2, &log)?;
     let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
@@ -191,7 +190,7 @@ fn restart(
         totals.start_kills += 1;
     }
     let (server, banner) = setup.start(cores, log)?;
-    totals.restarts_ms.push(banner.ready.as_millis() as u64);
+    totals.restarts.record(banner.ready);
     totals.log_bytes += banner.log_bytes;
     totals.replay_ms += banner.replay_ms;
     Ok((server, banner))

@@ -16,11 +16,12 @@ use std::{
     time::Instant,
 };
 
+use stria_bench::Random;
+
 use crate::{
     client::{Client, elements},
     full_disk,
     options::Options,
-    random::Random,
     server::Setup,
 };
 

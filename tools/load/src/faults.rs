@@ -14,12 +14,13 @@ use std::{
     time::Duration,
 };
 
+use stria_bench::Random;
+
 use crate::{
     client::Client,
     fault_disk::{Fault, FaultDisk, On, Rule},
     journal::Journal,
     options::Options,
-    random::Random,
     server::{Metrics, Server, Setup},
     slow_start,
     worker::{BUCKET, Findings, Worker, audit_list},
@@ -208,7 +209,7 @@ fn one_scenario(
     let mut workers = Vec::new();
     for number in 0..WORKERS {
         let journal = Journal::create(&home.join(format!("journal-{number}")))?;
-        let mut worker = Worker::new(number, random.next(), journal);
+        let mut worker = Worker::new(number, random.next_u64(), journal);
         worker.failures_leave_open = true;
         workers.push(worker);
     }

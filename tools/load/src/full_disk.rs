@@ -13,11 +13,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::Random;
+
 use crate::{
     client::Client,
     devices::{Loop, done, ensure, ok},
     options::Options,
-    random::Random,
     server::{Metrics, Setup},
 };
 

@@ -10,14 +10,11 @@ use std::{
 };
 
 use crate::{
-    client::Client,
     options::Options,
-    random::Random,
-    server::{Server, Setup},
+    server::{Server, Setup, fill},
 };
 
-const OBJECT_BYTES: usize = 1 << 10;
-const CONNECTIONS: u64 = 16;
+const OBJECT_BYTES: u64 = 1 << 10;
 const RUNS: u32 = 3;
 
 /// The command `index`. It prints measurements and always returns true.
@@ -35,7 +32,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let (server, _) = first.start(2, &log)?;
     let start = Instant::now();
     println!("index: idle RSS {} MiB", server.status_kib("VmRSS") / 1024);
-    fill(first, options.seed, options.objects)?;
+    fill(first.listen, options.objects, OBJECT_BYTES)?;
     println!(
         "index: {} objects of 1 KiB in {} s, RSS {} MiB",
         options.objects,
@@ -74,28 +71,4 @@ fn timed(what: &str, setup: &Setup, log: &std::path::Path) -> io::Result<Server>
     // the stop is timed.
     thread::sleep(Duration::from_secs(3));
     Ok(server)
-}
-
-fn fill(setup: &Setup, seed: u64, objects: u64) -> io::Result<()> {
-    Client::new(setup.listen).request("PUT", "/bucket", b"")?;
-    let each = objects / CONNECTIONS;
-    let filled: io::Result<Vec<()>> = thread::scope(|scope| {
-        let fill = |connection: u64| {
-            scope.spawn(move || {
-                let mut client = Client::new(setup.listen);
-                let body = Random::new(seed ^ connection).bytes(OBJECT_BYTES);
-                for nth in 0..each {
-                    let key = format!("/bucket/folder-{connection:02}/{nth:09}");
-                    let response = client.request("PUT", &key, &body)?;
-                    if !response.is_success() {
-                        return Err(io::Error::other(format!("PUT answered {}", response.status)));
-                    }
-                }
-                Ok(())
-            })
-        };
-        let running: Vec<_> = (0..CONNECTIONS).map(fill).collect();
-        running.into_iter().map(|fill| fill.join().expect("a filler does not panic")).collect()
-    });
-    filled.map(drop)
 }

@@ -11,11 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::Random;
+
 use crate::{
     client::Client,
     journal::Content,
     options::Options,
-    random::Random,
     server::{Server, Setup},
 };
 

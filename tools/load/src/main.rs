@@ -3,8 +3,8 @@
 //! checks memory and connection limits, `devices` runs on block devices, `churn` overwrites a full
 //! store, and `fault-disk` runs on a failing disk.
 //!
-//! Invariant: exits with 0 only when the server passed the test. Of the server's crates it uses
-//! only the signer and base64, so that it shares no bugs with the rest.
+//! Invariant: exits with 0 only when the server passed the test. The client, the load generator and
+//! the histograms are those of `stria-bench`, which shares no request handling with the server.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a tool is no data core")]
 
@@ -22,8 +22,6 @@ mod journal;
 mod limits;
 mod options;
 mod overload;
-mod percentile;
-mod random;
 mod restart;
 mod scale;
 mod server;
@@ -43,9 +41,7 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
                       kill nodes under load, partition them (needs root), slow down one disk (needs FUSE), or grow
                       a store into a cluster and shrink it; acknowledged writes must be readable through every
                       node, and no read may be stale; --small writes more and smaller objects
-  cluster --cost [--before PATH]
-                      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone; with --before,
-                      compare a standalone server with that earlier binary
+  cluster --cost      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone
   cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between nodes (needs root)
   restart             fill a log with 1 GiB, kill, time the replay
   index [--objects N] [--before PATH]

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub struct Options {
     /// The `stria` program under test.
     pub binary: PathBuf,
-    /// An earlier `stria` program, with which `index` and `cluster --cost` compare `binary`.
+    /// An earlier `stria` program, with which `index` compares `binary`.
     pub before: Option<PathBuf>,
     /// Number of objects in the store of `index` or `scale`, and in that which `cluster --grow`
     /// begins with.

@@ -3,20 +3,17 @@
 //!
 //! Invariant: what is timed is a replay of the whole log from the device, after a kill.
 
-use std::{io, thread};
+use std::io;
 
 use crate::{
-    client::Client,
     options::Options,
-    random::Random,
-    server::{Server, Setup},
+    server::{Server, Setup, fill},
 };
 
 /// Bytes of log that are written before the kill.
 const LOG_BYTES: u64 = 1 << 30;
 /// Size of the objects in bytes: the largest that is stored in the log.
 const OBJECT_BYTES: u64 = 32 << 10;
-const CONNECTIONS: u64 = 16;
 /// How much log the server must replay in a second at least.
 const REPLAY_MIB_PER_S_MIN: f64 = 500.0;
 const RUNS: u32 = 5;
@@ -32,7 +29,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     setup.flags = ["--sync", "none", "--memory", "2G"].map(str::to_owned).to_vec();
     let log = home.join("server.log");
     let (server, _) = setup.start(1, &log)?;
-    fill(&setup, options.seed)?;
+    fill(setup.listen, LOG_BYTES / OBJECT_BYTES, OBJECT_BYTES)?;
     server.kill()?;
     let mut speeds = Vec::new();
     for _ in 0..RUNS {
@@ -53,27 +50,4 @@ pub fn run(options: &Options) -> io::Result<bool> {
     println!("restart: median {median:.0} MiB/s, demanded {REPLAY_MIB_PER_S_MIN:.0}");
     std::fs::remove_dir_all(&home)?;
     Ok(median >= REPLAY_MIB_PER_S_MIN)
-}
-
-fn fill(setup: &Setup, seed: u64) -> io::Result<()> {
-    Client::new(setup.listen).request("PUT", "/bucket", b"")?;
-    let each = LOG_BYTES / OBJECT_BYTES / CONNECTIONS;
-    let filled: io::Result<Vec<()>> = thread::scope(|scope| {
-        let fill = |connection: u64| {
-            scope.spawn(move || {
-                let mut client = Client::new(setup.listen);
-                let body = Random::new(seed ^ connection).bytes(OBJECT_BYTES as usize);
-                for nth in 0..each {
-                    let response = client.request("PUT", &format!("/bucket/{connection}/{nth:06}"), &body)?;
-                    if !response.is_success() {
-                        return Err(io::Error::other(format!("PUT answered {}", response.status)));
-                    }
-                }
-                Ok(())
-            })
-        };
-        let running: Vec<_> = (0..CONNECTIONS).map(fill).collect();
-        running.into_iter().map(|fill| fill.join().expect("a filler does not panic")).collect()
-    });
-    filled.map(drop)
 }

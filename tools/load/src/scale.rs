@@ -2,21 +2,28 @@
 //! each operation on a random key takes.
 //!
 //! Invariant: objects are only read and overwritten, so that the same store can be measured again.
-//! It was filled by `examples/fill.rs`, which makes the same keys.
+//! It was filled by `examples/fill.rs`, which makes the keys and bodies of `stria bench`.
 
 use std::{
     io, thread,
     time::{Duration, Instant},
 };
 
-use crate::{
-    client::Client,
-    options::Options,
-    random::Random,
-    server::{Metrics, Server, Setup},
+use stria_bench::{
+    Random,
+    s3::{Operation, S3Workload, object_key},
 };
 
-const CONNECTIONS: u64 = 16;
+use crate::{
+    client::{BENCH_BUCKET, Client},
+    faults::ensure,
+    options::Options,
+    server::{Metrics, Server, Setup, measure},
+};
+
+const CONNECTIONS: usize = 16;
+/// How long each operation is measured.
+const PHASE: Duration = Duration::from_secs(3);
 
 /// The command `scale`. It prints measurements and always returns true.
 ///
@@ -33,25 +40,12 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let server = start("start", &setup, options, &log)?;
     // Waits for the first checkpoint, and whatever else follows a start.
     thread::sleep(Duration::from_secs(3));
-    let body = vec![7; options.object_bytes as usize];
-    let one = |what, count, call: &(dyn Fn(&mut Client, &mut Random) -> io::Result<()> + Sync)| {
-        phase(what, &setup, &server, options.seed, count, call)
-    };
-    for _ in 0..2 {
-        one("GET", 40_000, &|client, random| {
-            done(client.request("GET", &key(random, options.objects), b"")?)
-        })?;
-        one("PUT", 20_000, &|client, random| {
-            done(client.request("PUT", &key(random, options.objects), &body)?)
-        })?;
-        one("LIST of 1,000", 400, &|client, random| {
-            let after = key(random, options.objects).replacen("/bucket/", "", 1).replace('/', "%2F");
-            done(client.request("GET", &format!("/bucket?list-type=2&start-after={after}"), b"")?)
-        })?;
-        one("GET of no key", 20_000, &|client, random| {
-            let missing = format!("{}x", key(random, options.objects));
-            client.request("GET", &missing, b"").map(drop)
-        })?;
+    let list = Operation::List { page_keys: options.objects.min(1000) };
+    for operation in [Operation::Get, Operation::Put, list, Operation::GetMissing].repeat(2) {
+        let workload = S3Workload::new(operation, options.object_bytes, Some(options.objects), CONNECTIONS);
+        let measured = measure(setup.listen, workload, PHASE, &[&server])?;
+        let (cpu_us, per_second) = (measured.server_cpu_us().unwrap_or(0.0), measured.total.per_second);
+        println!("scale: {}: {cpu_us:.1} us CPU each, {per_second:.0} a second", measured.workload.title);
     }
     println!("scale: RSS {} MiB, peak {} MiB", rss(&server), server.status_kib("VmHWM") / 1024);
     print_index_metrics(&setup)?;
@@ -67,25 +61,13 @@ fn rss(server: &Server) -> u64 {
     server.status_kib("VmRSS") / 1024
 }
 
-fn done(response: crate::client::Response) -> io::Result<()> {
-    if response.is_success() {
-        Ok(())
-    } else {
-        Err(io::Error::other(format!("answered {}", response.status)))
-    }
-}
-
-fn key(random: &mut Random, objects: u64) -> String {
-    let nth = random.below(objects);
-    format!("/bucket/folder-{:02}/{:09}", nth % 16, nth / 16)
-}
-
 fn start(what: &str, setup: &Setup, options: &Options, log: &std::path::Path) -> io::Result<Server> {
     let begun = Instant::now();
     let (server, banner) = setup.start(2, log)?;
     let ready = begun.elapsed();
-    let mut random = Random::new(1);
-    done(Client::new(setup.listen).request("GET", &key(&mut random, options.objects), b"")?)?;
+    let key = object_key("", Random::new(1).below(options.objects.max(1)));
+    let response = Client::new(setup.listen).request("GET", &format!("/{BENCH_BUCKET}/{key}"), b"")?;
+    ensure(response.is_success(), || format!("GET {key}: status {}", response.status))?;
     let first_byte = begun.elapsed();
     while Metrics::read(setup)?.sum("stria_starting") > 0.0 {
         thread::sleep(Duration::from_millis(10));
@@ -100,36 +82,6 @@ fn start(what: &str, setup: &Setup, options: &Options, log: &std::path::Path) ->
         server.status_kib("VmHWM") / 1024
     );
     Ok(server)
-}
-
-fn phase(
-    what: &str,
-    setup: &Setup,
-    server: &Server,
-    seed: u64,
-    count: u64,
-    call: &(dyn Fn(&mut Client, &mut Random) -> io::Result<()> + Sync),
-) -> io::Result<()> {
-    let (cpu_ns, begun) = (server.cpu_ns(), Instant::now());
-    let outcome: io::Result<Vec<()>> = thread::scope(|scope| {
-        let one = |connection: u64| {
-            scope.spawn(move || {
-                let (mut client, mut random) =
-                    (Client::new(setup.listen), Random::new(seed ^ connection << 32));
-                (0..count / CONNECTIONS).try_for_each(|_| call(&mut client, &mut random))
-            })
-        };
-        let running: Vec<_> = (0..CONNECTIONS).map(one).collect();
-        running.into_iter().map(|one| one.join().expect("a client does not panic")).collect()
-    });
-    outcome?;
-    let (seconds, cpu_us) = (begun.elapsed().as_secs_f64(), (server.cpu_ns() - cpu_ns) as f64 / 1e3);
-    println!(
-        "scale: {what}: {:.1} us CPU each, {:.0} a second, {count} with {CONNECTIONS} connections",
-        cpu_us / count as f64,
-        count as f64 / seconds
-    );
-    Ok(())
 }
 
 /// Prints the index metrics, summed over the cores.

@@ -10,10 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::client::{ACCESS_KEY, Client, SECRET_KEY};
+use stria_bench::{
+    Measurement, Plan,
+    s3::{self, Operation, S3Workload},
+};
 
-/// Length of a clock tick, the unit of CPU time in /proc, nanoseconds.
-const TICK_NS: u64 = 10_000_000;
+use crate::client::{ACCESS_KEY, Client, SECRET_KEY, bench_target};
 
 /// How a server is started.
 #[derive(Clone, Debug)]
@@ -115,6 +117,38 @@ impl Setup {
     }
 }
 
+/// Writes objects of one size with the load generator.
+///
+/// # Errors
+/// When a request fails.
+pub fn fill(address: SocketAddr, objects: u64, object_bytes: u64) -> io::Result<()> {
+    let workload = S3Workload::new(Operation::Put, object_bytes, Some(objects), 16);
+    s3::fill(&bench_target(address), &workload).map_err(io::Error::other)
+}
+
+/// Runs `workload` on the objects of [`fill`], and measures the CPU time of the `watched` servers.
+///
+/// # Errors
+/// When a request fails.
+pub fn measure(
+    address: SocketAddr,
+    workload: S3Workload,
+    duration: Duration,
+    watched: &[&Server],
+) -> io::Result<Measurement> {
+    let plan = Plan {
+        duration,
+        server_pids: watched.iter().map(|server| server.pid()).collect(),
+        ..Plan::default()
+    };
+    let workload = S3Workload { reuses_objects: true, ..workload };
+    let measurement = s3::run(&bench_target(address), &workload, &plan).map_err(io::Error::other)?;
+    match measurement.errors.keys().next() {
+        Some(error) => Err(io::Error::other(error.clone())),
+        None => Ok(measurement),
+    }
+}
+
 /// The `/metrics` page of the admin port.
 pub struct Metrics(String);
 
@@ -209,16 +243,6 @@ impl Server {
         Command::new("kill").args(["-TERM", &self.pid().to_string()]).status()?;
         let status = self.child.wait()?;
         if status.success() { Ok(()) } else { Err(io::Error::other(format!("the stop failed: {status}"))) }
-    }
-
-    /// Processor time that the server has taken so far, nanoseconds: also that of threads which
-    /// have ended, such as the kernel's workers for io_uring.
-    #[must_use]
-    pub fn cpu_ns(&self) -> u64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap_or_default();
-        // Behind the name, which may have spaces: proc_pid_stat(5), fields 14 and 15.
-        let times = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
-        times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * TICK_NS
     }
 
     /// A line of /proc/PID/status, in KiB: `VmRSS`, `VmHWM`.

@@ -5,11 +5,12 @@
 
 use std::{io, path::Path, thread, time::Duration};
 
+use stria_bench::Random;
+
 use crate::{
     client::Client,
     fault_disk::{Fault, FaultDisk, On, Rule},
     faults::ensure,
-    random::Random,
     server::Setup,
 };
 
@@ -67,7 +68,7 @@ fn put_all(setup: &Setup, keys: &[String]) -> io::Result<()> {
 
 /// Long keys that have nothing in common: runs become large.
 fn key(random: &mut Random) -> String {
-    (0..56).map(|_| format!("{:016x}", random.next())).collect()
+    (0..56).map(|_| format!("{:016x}", random.next_u64())).collect()
 }
 
 fn is_starting(setup: &Setup) -> io::Result<bool> {

@@ -9,10 +9,11 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
+use stria_bench::Random;
+
 use crate::{
     client::{Client, Response, elements},
     journal::{Content, Journal, KeyCheck},
-    random::Random,
 };
 
 /// Number of keys that one worker uses.

@@ -17,12 +17,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::Random;
+
 use super::linearizable::{Call, Operation};
 use crate::{
     client::{Client, Response},
     journal::Content,
     options::Options,
-    random::Random,
     worker::{BUCKET, Findings, unexpected},
 };
 

@@ -13,14 +13,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::Random;
+
 use super::{
     clients::Record,
     harness::{Report, end, under_load, waits},
     nodes::{NodeAddress, Nodes},
 };
-use crate::{
-    client::Client, faults::ensure, options::Options, random::Random, server::Setup, worker::BUCKET,
-};
+use crate::{client::Client, faults::ensure, options::Options, server::Setup, worker::BUCKET};
 
 /// The bucket of the objects that are there before.
 const OLD: &str = "old";

@@ -14,6 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::LatencyHistogram;
+
 use super::{
     checker::check_all_keys,
     clients::{CLIENTS, Caller, Record, Wait},
@@ -23,7 +25,6 @@ use crate::{
     client::Client,
     faults::ensure,
     limits::{BUDGET, BUDGET_KIB},
-    percentile::percentile,
     worker::{BUCKET, Findings, audit_list},
 };
 
@@ -89,9 +90,10 @@ pub fn under_load(
 /// How long calls waited, in words.
 #[must_use]
 pub fn waits(waits: &[Wait]) -> String {
-    let mut ns: Vec<u64> = waits.iter().map(|wait| wait.ended - wait.begun).collect();
+    let latencies: LatencyHistogram =
+        waits.iter().map(|wait| Duration::from_nanos(wait.ended - wait.begun)).collect();
     let [p50, p99, longest] =
-        [500, 990, 1000].map(|permille| percentile(&mut ns, permille).unwrap_or(0) as f64 / 1e6);
+        [50.0, 99.0, 100.0].map(|percent| latencies.percentile(percent).as_secs_f64() * 1e3);
     format!("p50 {p50:.1}, p99 {p99:.1}, longest {longest:.0} ms")
 }
 

@@ -12,14 +12,16 @@ use std::{
     time::Instant,
 };
 
+use stria_bench::LatencyHistogram;
+
 use super::{
     harness::Report,
     network::{CLIENTS, Network},
     nodes::Nodes,
     relay::Relay,
-    rounds::{BODY, ROUND, ROUNDS, form_with_one_primary, median, round, start_alone},
+    rounds::{BODY_BYTES, ROUND, ROUNDS, cpu_us, form_with_one_primary, median, round, start_alone},
 };
-use crate::{faults::ensure, options::Options, percentile::percentile, server::Server};
+use crate::{faults::ensure, options::Options, server::Server};
 
 /// The delays that are tried, in each direction, microseconds.
 const ONE_WAY_US: [u64; 4] = [0, 500, 2_000, 10_000];
@@ -36,12 +38,12 @@ pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Resul
     let mut round_trips = 0.0;
     for one_way_us in ONE_WAY_US {
         relay.delay(one_way_us);
-        let mut waits_ns = Vec::new();
+        let mut waits_us = Vec::new();
         for _ in 0..ROUNDS {
-            let put = |at| round("PUT", at, 1, &[]).map(|round| round.wait_ns);
-            waits_ns.push([put(nodes.endpoints()[0])?, put(at)?, round_trip_ns(echo)?]);
+            let put = |at| round(at, 1, &[]).map(|round| round.total.latency.p50_us);
+            waits_us.push([put(nodes.endpoints()[0])?, put(at)?, round_trip_us(echo)?]);
         }
-        let [three, one, trip] = [0, 1, 2].map(|nth| median(&waits_ns, &|waits| waits[nth]) as f64 / 1e3);
+        let [three, one, trip] = [0, 1, 2].map(|nth| median(&waits_us, |waits| waits[nth]));
         round_trips = (three - one) / trip;
         report.line(&format!(
             "{one_way_us:>6} us each way: p50 {three:.0} us, alone {one:.0}, a round trip {trip:.0}; {round_trips:.2} round trips more, {:.0} us beyond one",
@@ -58,12 +60,12 @@ pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Resul
 /// batched, so few wake-ups and flushes remain in that number.
 fn report_batching(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
     let backups: Vec<&Server> = nodes.servers().skip(1).collect();
-    let rounds = (0..ROUNDS).map(|_| round("PUT", nodes.endpoints()[0], MANY_CONNECTIONS, &backups));
+    let rounds = (0..ROUNDS).map(|_| round(nodes.endpoints()[0], MANY_CONNECTIONS, &backups));
     let rounds: Vec<_> = rounds.collect::<io::Result<_>>()?;
-    let us = median(&rounds, &|round| (round.cpu_ns[0] + round.cpu_ns[1]) / 2) as f64 / 1e3;
-    let per_s = median(&rounds, &|round| round.per_s);
+    let us = median(&rounds, |round| cpu_us(round, 0..2));
+    let per_s = median(&rounds, |round| round.total.per_second);
     report.line(&format!(
-        "{MANY_CONNECTIONS} connections at that distance: CPU time of a replica {us:.1} us; {per_s} a second"
+        "{MANY_CONNECTIONS} connections at that distance: CPU time of a replica {us:.1} us; {per_s:.0} a second"
     ));
     Ok(())
 }
@@ -80,16 +82,17 @@ fn start_echo() -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-/// The median time until a body has come back from an echo, nanoseconds.
-fn round_trip_ns(echo: SocketAddr) -> io::Result<u64> {
-    let (mut stream, mut body, mut waits) = (TcpStream::connect(echo)?, BODY, Vec::new());
+/// The median time until a body has come back from an echo, microseconds.
+fn round_trip_us(echo: SocketAddr) -> io::Result<f64> {
+    let (mut stream, mut body, mut waits) =
+        (TcpStream::connect(echo)?, [0; BODY_BYTES], LatencyHistogram::default());
     stream.set_nodelay(true)?;
     let begun = Instant::now();
     while begun.elapsed() < ROUND {
         let sent = Instant::now();
         stream.write_all(&body)?;
         stream.read_exact(&mut body)?;
-        waits.push(sent.elapsed().as_nanos() as u64);
+        waits.record(sent.elapsed());
     }
-    Ok(percentile(&mut waits, 500).unwrap_or(0))
+    Ok(waits.percentile(50.0).as_secs_f64() * 1e6)
 }

@@ -25,13 +25,15 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use stria_bench::Random;
+
 use self::{
     clients::Record,
     harness::{Report, end, form, under_load, waits},
     network::Network,
     nodes::{NodeAddress, Nodes},
 };
-use crate::{options::Options, random::Random};
+use crate::options::Options;
 
 /// Time between two outages, milliseconds.
 const PAUSE_MS: std::ops::Range<u64> = 2_000..6_000;

@@ -7,11 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::Random;
+
 use super::{
     network::{Network, Way},
     nodes::Nodes,
 };
-use crate::{client::Client, random::Random, worker::BUCKET};
+use crate::{client::Client, worker::BUCKET};
 
 /// Maximum time for which a node stays down, and for which a partition lasts.
 const DEAD_MS_MAX: u64 = 12_000;

@@ -1,45 +1,28 @@
-//! Rounds of small requests whose cost is measured, and the servers that they are sent to.
+//! Rounds of small writes whose cost is measured, and the servers that they are sent to.
 //!
-//! Invariant: each server has one data core, and a round fails when a request is refused. Each
-//! connection has a thread.
+//! Invariant: each server has one data core, and a round fails when a request is refused.
 
-use std::{
-    io,
-    net::SocketAddr,
-    path::Path,
-    thread,
-    time::{Duration, Instant},
+use std::{io, net::SocketAddr, path::Path, time::Duration};
+
+use stria_bench::{
+    Measurement,
+    s3::{Operation, S3Workload},
 };
 
 use super::{
     harness::{Report, form},
     nodes::Nodes,
 };
-use crate::{
-    client::Client,
-    faults::ensure,
-    percentile::percentile,
-    server::{Server, Setup},
-    worker::BUCKET,
-};
+use crate::server::{Server, Setup, fill, measure};
 
-pub const BODY: [u8; 1024] = [b'x'; 1024];
-/// Number of keys that each connection writes, one after the other.
+/// Size of the objects, in bytes.
+pub const BODY_BYTES: usize = 1024;
+/// Number of keys for each connection.
 const KEYS: u64 = 100;
 /// Number of rounds whose median is reported.
 pub const ROUNDS: usize = 5;
 /// How long requests are sent in each round.
 pub const ROUND: Duration = Duration::from_secs(1);
-
-/// Measurements of one round of requests.
-pub struct Round {
-    /// Processor time of each server that was watched, for each request, nanoseconds.
-    pub cpu_ns: Vec<u64>,
-    /// The median wait, nanoseconds.
-    pub wait_ns: u64,
-    /// Requests a second.
-    pub per_s: u64,
-}
 
 /// Forms a cluster of three nodes with one data core each, of which the first is the primary of all
 /// placement groups.
@@ -48,6 +31,7 @@ pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<No
     form(&mut nodes, report)?;
     (2..=3).try_for_each(|node| nodes.order("drain", node))?;
     nodes.wait_for_replicas(2)?;
+    make_bucket(nodes.endpoints()[0])?;
     Ok(nodes)
 }
 
@@ -55,45 +39,28 @@ pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<No
 pub fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAddr)> {
     let setup = Setup { flags: ["--memory", "1G"].map(str::to_owned).to_vec(), ..Setup::new(program, data)? };
     let (server, _) = setup.start(1, &data.with_extension("log"))?;
-    let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
-    ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+    make_bucket(setup.listen)?;
     Ok((server, setup.listen))
 }
 
-/// Returns the median of one measurement over all rounds.
-pub fn median<R>(rounds: &[R], of: &dyn Fn(&R) -> u64) -> u64 {
-    percentile(&mut rounds.iter().map(of).collect::<Vec<_>>(), 500).unwrap_or(0)
+fn make_bucket(at: SocketAddr) -> io::Result<()> {
+    fill(at, 1, BODY_BYTES as u64)
 }
 
-/// Sends requests for a while, through each connection one after the other.
-pub fn round(method: &str, at: SocketAddr, connections: usize, watched: &[&Server]) -> io::Result<Round> {
-    let body: &[u8] = if method == "PUT" { &BODY } else { b"" };
-    let before: Vec<u64> = watched.iter().map(|server| server.cpu_ns()).collect();
-    let begun = Instant::now();
-    let send = |connection: usize| {
-        let (mut client, mut waits) = (Client::new(at), Vec::new());
-        // Every key that is read has been written before.
-        while begun.elapsed() < ROUND || (waits.len() as u64) < KEYS {
-            let (key, asked) = (waits.len() as u64 % KEYS, Instant::now());
-            let response = client.request(method, &format!("/{BUCKET}/{connection}-{key}"), body)?;
-            ensure(response.is_success(), || format!("{method}: {}", response.status))?;
-            waits.push(asked.elapsed().as_nanos() as u64);
-        }
-        Ok(waits)
-    };
-    let waits: io::Result<Vec<Vec<u64>>> = thread::scope(|scope| {
-        let threads: Vec<_> = (0..connections).map(|nth| scope.spawn(move || send(nth))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
-    });
-    let mut waits = waits?.concat();
-    let count = waits.len() as u64;
-    Ok(Round {
-        cpu_ns: watched
-            .iter()
-            .zip(before)
-            .map(|(server, before)| (server.cpu_ns() - before) / count)
-            .collect(),
-        wait_ns: percentile(&mut waits, 500).unwrap_or(0),
-        per_s: (count as f64 / begun.elapsed().as_secs_f64()) as u64,
-    })
+/// Returns the median of one number over all rounds.
+pub fn median<R>(rounds: &[R], of: impl Fn(&R) -> f64) -> f64 {
+    stria_bench::median(rounds.iter().map(of)).unwrap_or(0.0)
+}
+
+/// Overwrites small objects for one round, in a closed loop.
+pub fn round(at: SocketAddr, connections: usize, watched: &[&Server]) -> io::Result<Measurement> {
+    let workload =
+        S3Workload::new(Operation::Put, BODY_BYTES as u64, Some(KEYS * connections as u64), connections);
+    measure(at, workload, ROUND, watched)
+}
+
+/// Returns the mean CPU time per request of some of the watched servers, in microseconds.
+pub fn cpu_us(round: &Measurement, servers: std::ops::Range<usize>) -> f64 {
+    let seconds = round.server_cpu_seconds.get(servers.clone()).unwrap_or_default();
+    seconds.iter().sum::<f64>() * 1e6 / servers.len() as f64 / round.total.count as f64
 }

@@ -44,7 +44,7 @@ pub struct Attack {
     /// Name of the attack in the report.
     pub name: &'static str,
     /// Makes the bytes that every connection sends first, as fast as the server takes them.
-    first: fn(&Client) -> io::Result<Vec<u8>>,
+    first: fn(&mut Client) -> io::Result<Vec<u8>>,
     /// Whether `first` is sent again and again.
     repeats: bool,
     /// Whether single bytes follow, one every [`TRICKLE`].
@@ -55,20 +55,20 @@ pub struct Attack {
 pub const ATTACKS: &[Attack] = &[
     Attack {
         name: "readers that do not read",
-        first: |client| Ok(client.signed_head("GET", LARGE, 0, None)?.into_bytes()),
+        first: |client| client.signed_head("GET", LARGE, 0),
         repeats: false,
         trickles: false,
     },
     Attack {
         name: "pipelining without reading",
-        first: |client| Ok(client.signed_head("GET", SMALL, 0, None)?.into_bytes()),
+        first: |client| client.signed_head("GET", SMALL, 0),
         repeats: true,
         trickles: false,
     },
     Attack {
         name: "writers that trickle",
         first: |client| {
-            let mut bytes = client.signed_head("PUT", "/overload/slow", 64 << 20, None)?.into_bytes();
+            let mut bytes = client.signed_head("PUT", "/overload/slow", 64 << 20)?;
             bytes.resize(bytes.len() + 300_000, b'x');
             Ok(bytes)
         },
@@ -173,7 +173,7 @@ impl Attackers {
     /// # Errors
     /// When the request cannot be signed.
     pub fn begin(setup: &Setup, attack: &'static Attack, connections: usize) -> io::Result<Self> {
-        let first = (attack.first)(&Client::new(setup.listen))?;
+        let first = (attack.first)(&mut Client::new(setup.listen))?;
         let (address, is_over) = (setup.listen, Arc::new(AtomicBool::new(false)));
         let over = is_over.clone();
         let thread = thread::spawn(move || press(address, attack, &first, connections, &over));

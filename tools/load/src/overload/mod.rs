@@ -16,6 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_bench::{LatencyHistogram, Random};
+
 use self::{
     attackers::{ATTACKS, Attack, Attackers},
     proxy::Proxy,
@@ -24,8 +26,6 @@ use crate::{
     client::Client,
     limits::{BUDGET, BUDGET_KIB},
     options::Options,
-    percentile::percentile,
-    random::Random,
     server::{Server, Setup},
 };
 
@@ -47,14 +47,14 @@ const HEALTH_MAX: Duration = Duration::from_secs(10);
 struct Seen {
     method: &'static str,
     bytes: usize,
-    took: Vec<Duration>,
+    took: LatencyHistogram,
     /// Where the time of the slowest request went, as the server explains it.
     slowest: String,
 }
 
 impl Seen {
     fn p99(&self) -> Duration {
-        percentile(&mut self.took.clone(), 990).unwrap_or(Duration::MAX)
+        if self.took.samples() == 0 { Duration::MAX } else { self.took.percentile(99.0) }
     }
 }
 
@@ -154,7 +154,7 @@ fn ask(setup: &Setup, bodies: &[Vec<u8>], end: Instant) -> io::Result<Vec<Seen>>
         ["PUT", "GET"].map(|method| Seen {
             method,
             bytes: body.len(),
-            took: Vec::new(),
+            took: LatencyHistogram::default(),
             slowest: String::new(),
         })
     };
@@ -164,7 +164,7 @@ fn ask(setup: &Setup, bodies: &[Vec<u8>], end: Instant) -> io::Result<Vec<Seen>>
             let body = bodies.iter().find(|body| body.len() == seen.bytes).expect("of these");
             let (is_put, target) = (seen.method == "PUT", format!("/overload/mine-{}", seen.bytes));
             let begun = Instant::now();
-            let explain = Some(("x-stria-explain".to_owned(), "1".to_owned()));
+            let explain = Some(("x-stria-explain", "1"));
             let response =
                 client.request_with(explain, seen.method, &target, if is_put { body } else { b"" })?;
             let took = begun.elapsed();
@@ -174,10 +174,10 @@ fn ask(setup: &Setup, bodies: &[Vec<u8>], end: Instant) -> io::Result<Vec<Seen>>
                 let text = format!("{what}: {} after {took:?} {explained}", response.status);
                 return Err(io::Error::other(text));
             }
-            if seen.took.iter().all(|before| *before < took) {
+            if seen.took.percentile(100.0) < took {
                 seen.slowest = response.header("x-stria-explained").unwrap_or_default().to_owned();
             }
-            seen.took.push(took);
+            seen.took.record(took);
         }
     }
     Ok(all)
@@ -190,12 +190,12 @@ fn is_fast(usual: &[Seen], seen: &[Seen]) -> bool {
 fn print_seen(during: &str, seen: &[Seen]) {
     let one = |seen: &Seen| {
         let (size, ms) = (seen.bytes >> 10, seen.p99().as_secs_f64() * 1e3);
-        format!("{} {size} KiB {ms:.1} ms (n={})", seen.method, seen.took.len())
+        format!("{} {size} KiB {ms:.1} ms (n={})", seen.method, seen.took.samples())
     };
     println!("overload: {during}: p99 {}", seen.iter().map(one).collect::<Vec<_>>().join(", "));
-    let slowest = seen.iter().max_by_key(|seen| seen.took.iter().max());
+    let slowest = seen.iter().max_by_key(|seen| seen.took.percentile(100.0));
     if let Some(Seen { method, bytes, took, slowest }) = slowest {
-        let slow = took.iter().max().copied().unwrap_or_default();
+        let slow = took.percentile(100.0);
         println!("overload: {during}: slowest: {method} {} KiB, {slow:.1?}: {slowest}", bytes >> 10);
     }
 }

@@ -2,11 +2,14 @@
 //!
 //! Every unit can run alone and in any order, and reports its result through its exit code.
 
-use std::process::{Command, ExitCode};
+use std::{
+    fs,
+    process::{Command, ExitCode},
+};
 
 use crate::{
     ci, clients, conformance, copies, load, loom, mutate_sim, prerequisites,
-    run::{Profile, Programs, cargo, output, succeeds, target, top},
+    run::{Profile, Programs, cargo, command, output, succeeds, target, top},
     simulator, suites,
 };
 
@@ -263,6 +266,12 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "performance against the last passing build",
+        seconds: 400,
+        work: Work::Alone(|_| benchmark()),
+        ..SERVER
+    },
+    Part {
         name: "churn at 80 % full, 30 minutes",
         seconds: 2_700,
         work: Work::Alone(|_| load_test("churn", &[])),
@@ -295,6 +304,21 @@ fn simulate(workload: &str, seeds: &str) -> bool {
 
 fn load_test(command: &str, arguments: &[&str]) -> bool {
     succeeds(&mut load::start(RELEASED, command, arguments))
+}
+
+/// Benchmarks the release build side by side with the last one that passed, and makes it the new
+/// baseline unless it has regressed. Stored numbers could not serve as a baseline, because the
+/// speed of a machine varies from night to night.
+fn benchmark() -> bool {
+    let (current, baseline) = (RELEASED.path("stria"), target().join("benchmark-baseline"));
+    let mut script = command("bash", &["scripts/run-benchmarks.sh", "--quick"]);
+    script.env("STRIA", &current).env("OUT", target().join("benchmarks")).env("ROUNDS", "5");
+    if baseline.exists() {
+        script.arg("--baseline").arg(&baseline).env("TOLERANCE", "20");
+    } else {
+        println!("SKIPPED: the comparison, because there is no earlier build at {}", baseline.display());
+    }
+    succeeds(&mut script) && fs::copy(current, baseline).is_ok()
 }
 
 /// Runs cargo-deny without its advisory database, which would need network access. Installs the

@@ -14,7 +14,7 @@ impl Random {
     }
 
     /// The next number.
-    pub fn next(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.0;
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -24,7 +24,7 @@ impl Random {
 
     /// A number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+        self.next_u64() % bound
     }
 
     /// Bytes of which no block of 4 KiB occurs anywhere else.
@@ -32,11 +32,11 @@ impl Random {
         const BLOCK_BYTES: usize = 4096;
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         while block.len() < BLOCK_BYTES.min(count.next_multiple_of(8)) {
-            block.extend_from_slice(&self.next().to_le_bytes());
+            block.extend_from_slice(&self.next_u64().to_le_bytes());
         }
         let mut bytes = Vec::with_capacity(count + BLOCK_BYTES);
         while bytes.len() < count {
-            block[..8].copy_from_slice(&self.next().to_le_bytes());
+            block[..8].copy_from_slice(&self.next_u64().to_le_bytes());
             bytes.extend_from_slice(&block);
         }
         bytes.truncate(count);
