@@ -10,7 +10,7 @@ use stria::{
     cli::{
         self, backup, fsck, iam, info,
         inspect::{self, Structure},
-        rebuild_index, replace_volume,
+        profile, rebuild_index, replace_volume,
         top::{self, Form},
     },
     config::{self, Config, LogLevel},
@@ -44,6 +44,7 @@ fn main() -> ExitCode {
         }),
         Some(("top", flags)) => configured(flags).and_then(|config| top(&config, flags)),
         Some(("bench", flags)) => return cli::bench::run(flags),
+        Some(("profile", flags)) => profile(flags),
         Some(("backup", flags)) => return exit(configured(flags).and_then(|config| backup(&config, flags))),
         Some(("scrub", flags)) => configured(flags).and_then(|config| scrub(&config, flags)),
         Some(("cluster", flags)) => match flags.subcommand() {
@@ -226,6 +227,14 @@ fn top(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     };
     show(top::top(config, form)?.trim_end());
     Ok(())
+}
+
+fn profile(flags: &ArgMatches) -> Result<(), String> {
+    let outcome = match flags.subcommand().expect("clap demands it") {
+        ("diff", flags) => profile::diff(flags),
+        (kind, flags) => profile::record(&configured(flags)?, kind, flags),
+    };
+    outcome.map_err(|error| error.to_string())
 }
 
 fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {

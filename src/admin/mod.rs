@@ -1,4 +1,4 @@
-//! The admin port: health, metrics, scrubbing, backups and cluster management. Runs on the control
+//! The admin port: health, metrics, profiling, scrubbing, backups and cluster management. Runs on the control
 //! thread.
 //!
 //! No request to this port changes stored objects, and only root can change the cluster. Every
@@ -9,6 +9,7 @@ pub mod access;
 pub mod backup;
 pub mod cluster;
 mod core_queries;
+mod debug;
 pub mod locks;
 mod routes;
 pub mod signature;
@@ -125,7 +126,9 @@ fn router(state: Arc<AdminState>) -> Router {
         .route("/scrub/deep", command(post(routes::start_deep_scrub)))
         .route("/backup", command(post(backup::begin)))
         .route("/backup/renew", command(post(backup::renew)))
-        .route("/backup/end", command(post(backup::end)));
+        .route("/backup/end", command(post(backup::end)))
+        .route("/debug/flame", command(get(debug::flame)))
+        .route("/debug/latency", command(get(debug::latency)));
     let statistics = Router::new()
         .route("/top", get(routes::top).route_layer(admin_header.clone()))
         .route("/usage", get(routes::usage).route_layer(admin_header.clone()))
@@ -141,7 +144,7 @@ fn router(state: Arc<AdminState>) -> Router {
         .fallback(async || {
             text(
                 StatusCode::NOT_FOUND,
-                "unknown route; available: /cluster/status, /health, /metrics, /scrub, /wait",
+                "unknown route; available: /cluster/status, /debug/flame, /debug/latency, /health, /metrics, /scrub, /wait",
             )
         })
         .layer(from_fn_with_state(state.clone(), access::authorize))

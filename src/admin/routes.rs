@@ -151,8 +151,8 @@ fn corruption_json(corruption: &Corruption) -> Value {
 
 /// `GET /top`: a sample of all counters and hot keys, for `stria top`.
 pub(super) async fn top(State(state): Shared) -> Response {
-    let (reports, hot_keys) = (state.queries.reports().await, state.queries.cores.hot_keys().await);
-    json(StatusCode::OK, &sample(state.info.started.elapsed().as_secs_f64(), &reports, hot_keys))
+    let (reports, hot_spots) = (state.queries.reports().await, state.queries.cores.hot_spots().await);
+    json(StatusCode::OK, &sample(state.info.started.elapsed().as_secs_f64(), &reports, hot_spots))
 }
 
 /// `GET /usage`: the space usage of volumes and buckets.
@@ -176,6 +176,7 @@ pub(super) async fn usage(State(state): Shared) -> Response {
 pub(super) async fn metrics(State(state): Shared) -> Response {
     let (info, reports, mut out) = (&state.info, state.queries.reports().await, Exposition::default());
     metrics::cores(&mut out, &reports);
+    metrics::queues(&mut out, &reports);
     let file_systems: Vec<_> =
         info.watched.iter().filter_map(|file| Some((file.path(), file.space()?))).collect();
     metrics::node(&mut out, info.memory_bytes, &file_systems, &info.logs);

@@ -11,6 +11,7 @@ pub mod iam;
 pub mod info;
 pub mod inspect;
 pub mod offline;
+pub mod profile;
 pub mod rebuild_index;
 pub mod replace_volume;
 mod s3_access;
@@ -55,7 +56,8 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
-    let takes_others = ["bench", "inspect", "options"].contains(&name) || iam::flags::NOUNS.contains(&name);
+    let takes_others =
+        ["bench", "inspect", "options", "profile"].contains(&name) || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
@@ -81,6 +83,7 @@ pub fn command() -> Command {
         ))
         .subcommand(top())
         .subcommand(bench::command())
+        .subcommand(profile::command())
         .subcommand(backup())
         .subcommand(scrub())
         .subcommand(cluster())
@@ -178,7 +181,7 @@ fn cluster() -> Command {
 }
 
 fn top() -> Command {
-    let about = "Show live statistics: operations, latency by phase, cores, volumes and hot keys";
+    let about = "Show live statistics: operations, latency by phase, cores, queues, volumes and hot spots";
     with_server_options(Command::new("top").about(about))
         .arg(switch("once", "Print one second of statistics and exit"))
         .arg(switch("json", "Like --once, but print JSON"))

@@ -16,7 +16,7 @@ pub mod version_id;
 mod wire;
 
 use std::{
-    cell::{Cell, OnceCell},
+    cell::{OnceCell, RefCell},
     io,
     net::IpAddr,
     pin::pin,
@@ -207,7 +207,7 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Ne
         is_head: false,
         close: true,
         cors: OnceCell::new(),
-        explains: Cell::new(false),
+        path: RefCell::new(None),
         subject: state.logs.subject(),
     };
     let reply = error_reply(&to, error, None, None);
@@ -229,7 +229,7 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
         is_head: head.method() == Method::Head,
         close: !keep,
         cors: OnceCell::new(),
-        explains: Cell::new(false),
+        path: RefCell::new(None),
         subject: state.logs.subject(),
     };
     let mut operation = None;
@@ -290,9 +290,8 @@ async fn send(record: &RequestRecord<'_>, input: &mut Input, mut reply: Reply) -
     let (status, stopwatch) = (reply.status, record.to.state.env.stopwatch());
     stopwatch.enter(Phase::Send);
     let timing = stopwatch.read();
-    // Do not reveal to an unauthorized caller how long authorization took.
-    if record.to.explains.get() && status != 403 {
-        reply.add_lines(explanation(&timing).as_bytes());
+    if let Some(path) = record.to.path.take() {
+        reply.add_lines(explanation(&path, &timing).as_bytes());
     }
     let first_byte_ns = timing.total_ns();
     let is_complete = send_reply(record.to.state, input, reply).await;
@@ -300,9 +299,10 @@ async fn send(record: &RequestRecord<'_>, input: &mut Input, mut reply: Reply) -
     is_complete
 }
 
-/// Builds the header that reports the duration of each phase before the response, in microseconds.
-fn explanation(timing: &Timing) -> String {
-    let mut line = "x-stria-explained:".to_owned();
+/// Builds the headers that report a request's path, and the duration of each phase before the response
+/// in microseconds.
+fn explanation(path: &str, timing: &Timing) -> String {
+    let mut line = format!("x-stria-path: {path}\r\nx-stria-explained:");
     for (phase, ns) in Phase::ALL.iter().zip(timing.ns).filter(|(phase, _)| **phase != Phase::Send) {
         line += &format!(" {}={}", phase.field(), ns / 1000);
     }
@@ -313,6 +313,10 @@ fn explanation(timing: &Timing) -> String {
 /// the response; `None` if there was no response.
 fn record_request(record: &RequestRecord<'_>, input: &Input, status: u16, first_byte_ns: Option<u64>) {
     let RequestRecord { to, head, operation, error } = *record;
+    if to.state.counters.latencies.is_recording() {
+        // Read the clock. The cached time may lack the system call that has sent the response.
+        to.state.env.stopwatch().enter(Phase::Send);
+    }
     let served = Served {
         status,
         timing: to.state.env.stopwatch().read(),

@@ -4,7 +4,7 @@
 //! Handlers build responses on the accepting core.
 
 use std::{
-    cell::{Cell, OnceCell, RefCell},
+    cell::{OnceCell, RefCell},
     rc::Rc,
 };
 
@@ -92,8 +92,8 @@ pub struct ReplyTo<'a> {
     /// The access that the bucket's CORS rules grant to the request's origin; unset if no rule
     /// applies.
     pub cors: OnceCell<cors::Allowed>,
-    /// Whether the response reports the duration of each phase.
-    pub explains: Cell<bool>,
+    /// Where the request is executed, if the response is to report that and its phases.
+    pub path: RefCell<Option<String>>,
     /// Details of the request for the logs; `None` if no log is enabled.
     pub subject: Option<Box<RefCell<Subject>>>,
 }

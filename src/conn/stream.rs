@@ -5,7 +5,7 @@
 //! the stream is dropped. Runs on the accepting core, which reads every volume through its own I/O
 //! queue.
 
-use std::{ops::Range, rc::Rc, sync::Arc};
+use std::{ops::Range, pin::pin, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::PgId;
@@ -18,6 +18,7 @@ use stria_engine::{
 use stria_env::{
     Env,
     sync::{Receiver, oneshot},
+    wait::{self, Wait},
 };
 use stria_host::{
     env::{LinuxEnv, PinGuard},
@@ -174,7 +175,9 @@ impl ObjectStream {
                 let stored = stored.clone();
                 match self.ahead.take() {
                     Some(ahead) => {
-                        let piece = ahead.piece.await.unwrap_or(Err(StoreError::Failed.into()))?;
+                        let piece = wait::on(Wait::Disk, pin!(ahead.piece))
+                            .await
+                            .unwrap_or(Err(StoreError::Failed.into()))?;
                         self.held = Some(ahead.held);
                         piece
                     }

@@ -5,6 +5,7 @@
 
 use std::{
     net::IpAddr,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -25,7 +26,8 @@ use tokio::sync::oneshot;
 
 use super::control::LockRequest;
 use crate::telemetry::{
-    hot_keys::HotKey,
+    hot_keys::HotSpotReport,
+    latency::CoreLatencies,
     metrics::{BucketsReport, CoreReport},
 };
 
@@ -39,8 +41,10 @@ pub enum CoreMessage {
     Tls(Arc<ServerConfig>),
     /// Tells the core to begin a scrub pass.
     Scrub(Pass),
-    /// Requests the core's hot keys, and enables hot-key tracking for the next few seconds.
-    HotKeys(oneshot::Sender<Vec<HotKey>>, QueryPermit),
+    /// Requests the core's hot spots, and enables their tracking for the next few seconds.
+    HotSpots(oneshot::Sender<HotSpotReport>, QueryPermit),
+    /// Records request latencies for this long, or until the receiver is dropped.
+    RecordLatencies(Duration, oneshot::Sender<CoreLatencies>, QueryPermit),
     /// Requests the usage of each bucket on the core.
     Buckets(oneshot::Sender<BucketsReport>, QueryPermit),
     /// Requests the core's known corruptions.
@@ -118,6 +122,9 @@ const FLUSHING_MAX: u32 = 64;
 /// they cannot crowd out the health check.
 const PG_QUERIES_MAX: u32 = 16;
 
+/// Maximum number of concurrent latency recordings per core, which bounds their memory.
+const RECORDINGS_MAX: u32 = 2;
+
 /// Pause between two attempts to reach a core whose inbox is full.
 const INBOX_RETRY: Duration = Duration::from_millis(1);
 
@@ -144,6 +151,7 @@ struct CoreHandle {
     pending: Arc<AtomicU32>,
     flushing: Arc<AtomicU32>,
     pg_queries: Arc<AtomicU32>,
+    recordings: Arc<AtomicU32>,
 }
 
 impl CoreHandle {
@@ -187,6 +195,7 @@ impl Cores {
             pending: Arc::default(),
             flushing: Arc::default(),
             pg_queries: Arc::default(),
+            recordings: Arc::default(),
         };
         Self(inboxes.into_iter().map(handle).collect())
     }
@@ -220,9 +229,35 @@ impl Cores {
         tokio::time::timeout(REPORT_WAIT, response).await.ok()?.ok()?
     }
 
-    /// Returns the hot keys of each responsive core, and enables tracking for the next few seconds.
-    pub async fn hot_keys(&self) -> Vec<HotKey> {
-        self.query_all(CoreMessage::HotKeys).await.into_iter().flatten().collect()
+    /// Returns the hot spots of each responsive core, and enables tracking for the next few seconds.
+    pub async fn hot_spots(&self) -> HotSpotReport {
+        let mut all = HotSpotReport::default();
+        self.query_all(CoreMessage::HotSpots).await.into_iter().for_each(|report| all.extend(report));
+        all
+    }
+
+    /// Records request latencies on `cores` for `duration`. Returns the result of each core, which
+    /// is `None` if it does not respond. Returns `None` if no core can start another recording.
+    pub async fn record_latencies(
+        &self,
+        cores: Range<u16>,
+        duration: Duration,
+    ) -> Option<Vec<(u16, Option<CoreLatencies>)>> {
+        let start = |core: &CoreHandle| {
+            let (reply, response) = oneshot::channel();
+            let permit = QueryPermit::acquire(&core.recordings, RECORDINGS_MAX)?;
+            core.inbox.try_send(CoreMessage::RecordLatencies(duration, reply, permit)).ok().map(|()| response)
+        };
+        let pending: Vec<_> = cores.map(|core| (core, start(&self.0[usize::from(core)]))).collect();
+        if pending.iter().all(|(_, response)| response.is_none()) {
+            return None;
+        }
+        let (deadline, mut recorded) = (tokio::time::Instant::now() + duration + REPORT_WAIT, Vec::new());
+        for (core, response) in pending {
+            let response = async { tokio::time::timeout_at(deadline, response?).await.ok()?.ok() };
+            recorded.push((core, response.await));
+        }
+        Some(recorded)
     }
 
     /// The bucket usage on each responsive core.

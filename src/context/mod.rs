@@ -366,6 +366,7 @@ impl CoreState {
     where
         O: Operation<Output = Result<T, EngineError>>,
     {
+        self.counters.hot_spots.note_pg(self.env.runtime().now_ns(), pg);
         let _storage = self.env.stopwatch().during(Phase::Storage);
         self.router.call(pg, operation).await
     }

@@ -1,9 +1,17 @@
 //! Copies a core's counters for the control thread.
 
-use stria_pg::Cluster;
+use std::{rc::Rc, time::Duration};
 
-use super::CoreState;
-use crate::telemetry::metrics::{BucketsReport, CoreReport};
+use stria_env::{Env, sync::race};
+use stria_host::io_queue::IoStats;
+use stria_pg::Cluster;
+use tokio::sync::oneshot;
+
+use super::{CoreState, cores::QueryPermit};
+use crate::telemetry::{
+    latency::CoreLatencies,
+    metrics::{BucketsReport, CoreReport},
+};
 
 impl CoreState {
     /// Says what the buckets have on this core.
@@ -13,11 +21,26 @@ impl CoreState {
         BucketsReport { snapshot, used: self.router.engine().bucket_use() }
     }
 
+    /// Records request latencies for `duration`, and sends them to `reply`. Ends early if nobody
+    /// waits for them any more.
+    pub async fn record_latencies(
+        self: Rc<Self>,
+        duration: Duration,
+        mut reply: oneshot::Sender<CoreLatencies>,
+        permit: QueryPermit,
+    ) {
+        let end = race(self.env.sleep(duration.as_nanos() as u64), reply.closed());
+        let latencies = self.counters.latencies.record_until(end).await;
+        drop(permit);
+        let _ = reply.send(latencies);
+    }
+
     /// Copies this core's counters.
     #[must_use]
     pub fn report(&self) -> CoreReport {
         let runtime = self.env.runtime();
         let counters = &self.counters;
+        let io = self.router.engine().volumes().disks().map(|(volume, disk)| (volume.0, disk.io_stats()));
         CoreReport {
             core: runtime.id().0,
             operations: counters
@@ -43,6 +66,8 @@ impl CoreState {
             store: self.router.engine().store().stats(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
             volumes: self.router.engine().store().volume_usage(),
+            rings: self.router.ring_stats(),
+            io: io.filter(|(_, stats)| *stats != IoStats::default()).collect(),
             pg_count: self.shared.pg_count,
             uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
         }

@@ -6,6 +6,7 @@
 
 mod acl;
 pub(crate) mod bucket;
+mod explain;
 mod health;
 pub(crate) mod iam;
 pub mod locks;
@@ -98,7 +99,7 @@ async fn handle(
     };
     *operation = Some(route.op());
     to.note(|subject| subject.names(&route));
-    state.counters.hot_keys.note(state.env.runtime().now_ns(), &route);
+    state.counters.hot_spots.note_key(state.env.runtime().now_ns(), &route);
     let bucket = route.bucket.as_deref().and_then(|name| state.bucket(name));
     to.set_cors(bucket::cors::of_request(bucket.as_deref(), head));
     let identities = state.identities_with(token_of(sent).as_deref());
@@ -109,6 +110,7 @@ async fn handle(
         Err(error) => return refused(&mut body_of(state, input, head, None), refusal(error.into())).await,
     };
     signer.iter().for_each(|identity| to.note(|subject| subject.signed_by(identity)));
+    state.counters.hot_spots.note_tenant(state.env.runtime().now_ns(), signer.map(|it| &it.principal));
     let (peer, tls_version, budget) = (input.peer(), input.wire.tls_version(), &Budget::default());
     let mut body = body_of(state, input, head, aws);
     let request = Request {
@@ -168,8 +170,7 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     auth::authorize(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
     stria_s3::minio::check_headers(request.head, request.route.op())?;
-    let explains = request.signer.is_some() && request.head.get("x-stria-explain") == Some(b"1");
-    request.to.explains.set(explains);
+    explain::begin(request);
     wait_for_index(request).await?;
     let held = reserve_listing_memory(request).await?;
     let mut reply = run(request, body).await?;

@@ -410,8 +410,11 @@ async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>
             CoreMessage::Report(reply, _asked) => {
                 let _ = reply.send(state.report());
             }
-            CoreMessage::HotKeys(reply, _asked) => {
-                let _ = reply.send(state.counters.hot_keys.read(state.env.runtime().now_ns()));
+            CoreMessage::HotSpots(reply, _asked) => {
+                let _ = reply.send(state.counters.hot_spots.read(state.env.runtime().now_ns()));
+            }
+            CoreMessage::RecordLatencies(duration, reply, permit) => {
+                state.env.spawn(state.clone().record_latencies(duration, reply, permit));
             }
             CoreMessage::Buckets(reply, _asked) => {
                 let _ = reply.send(state.report_buckets());

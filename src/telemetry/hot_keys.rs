@@ -1,4 +1,4 @@
-//! Tracks the most requested keys, for `stria top`.
+//! Tracks the busiest keys, PGs and tenants, for `stria top`.
 //!
 //! Tracking is active only for a few seconds after each read, and uses a fixed number of counters.
 //! Each core has its own tracker.
@@ -6,7 +6,8 @@
 use std::cell::{Cell, RefCell};
 
 use serde::{Deserialize, Serialize};
-use stria_base::hash::hash64;
+use stria_base::{PgId, hash::hash64};
+use stria_iam::Principal;
 use stria_s3::Route;
 
 /// Number of keys that are counted at once.
@@ -14,10 +15,10 @@ const PLACES: usize = 64;
 /// How long tracking stays active after a read, in nanoseconds.
 const WATCH_NS: u64 = 10_000_000_000;
 
-/// A frequently requested key.
+/// A frequently requested key, PG or tenant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotKey {
-    /// Bucket and key, with a slash between them.
+    /// Bucket and key with a slash between them, the number of a PG, or the name of a tenant.
     pub name: String,
     /// An upper bound of the number of requests since tracking began.
     pub count: u64,
@@ -25,11 +26,70 @@ pub struct HotKey {
     pub doubtful: u64,
 }
 
+/// The busiest keys, PGs and tenants. Each may appear once per core.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct HotSpotReport {
+    /// Requests by object.
+    pub keys: Vec<HotKey>,
+    /// Calls to the storage engine by PG.
+    pub pgs: Vec<HotKey>,
+    /// Requests by account.
+    pub tenants: Vec<HotKey>,
+}
+
+impl HotSpotReport {
+    /// Adds the report of another core.
+    pub fn extend(&mut self, other: Self) {
+        self.keys.extend(other.keys);
+        self.pgs.extend(other.pgs);
+        self.tenants.extend(other.tenants);
+    }
+}
+
+/// One core's trackers. While they are inactive, noting something costs one comparison.
+#[derive(Default)]
+pub struct HotSpots {
+    keys: HotKeys,
+    pgs: HotKeys,
+    tenants: HotKeys,
+}
+
+impl HotSpots {
+    /// Counts a request for an object.
+    pub fn note_key(&self, now_ns: u64, route: &Route<'_>) {
+        if let (true, Some(bucket), Some(key)) = (self.keys.is_active(), &route.bucket, &route.key) {
+            let hash = hash64(hash64(0, bucket.as_bytes()), key.as_bytes());
+            self.keys.count(now_ns, hash, &|| format!("{bucket}/{key}"));
+        }
+    }
+
+    /// Counts a call to the engine that owns `pg`.
+    pub fn note_pg(&self, now_ns: u64, pg: PgId) {
+        if self.pgs.is_active() {
+            self.pgs.count(now_ns, pg.0.into(), &|| pg.0.to_string());
+        }
+    }
+
+    /// Counts a request of the signer's account, or of the signer itself if it has no account.
+    pub fn note_tenant(&self, now_ns: u64, signer: Option<&Principal>) {
+        if self.tenants.is_active() {
+            let name = signer.map_or("anonymous", |it| it.account.as_deref().unwrap_or(&it.name));
+            self.tenants.count(now_ns, hash64(0, name.as_bytes()), &|| name.to_owned());
+        }
+    }
+
+    /// Returns what was tracked so far, and starts or extends tracking.
+    pub fn read(&self, now_ns: u64) -> HotSpotReport {
+        let [keys, pgs, tenants] = [&self.keys, &self.pgs, &self.tenants].map(|it| it.read(now_ns));
+        HotSpotReport { keys, pgs, tenants }
+    }
+}
+
 /// Finds frequent keys with the Space-Saving algorithm: a new key replaces the key with the lowest
 /// count, and inherits that count. A key with more than `1 / PLACES` of all requests is always
 /// tracked.
 #[derive(Default)]
-pub struct HotKeys {
+struct HotKeys {
     /// Tracking is active until this monotonic time, in nanoseconds.
     until_ns: Cell<u64>,
     /// The keys, each with the hash of its name.
@@ -37,28 +97,23 @@ pub struct HotKeys {
 }
 
 impl HotKeys {
-    /// Counts a request if tracking is active.
-    pub fn note(&self, now_ns: u64, route: &Route<'_>) {
-        if self.until_ns.get() != 0 {
-            self.count(now_ns, route);
-        }
+    fn is_active(&self) -> bool {
+        self.until_ns.get() != 0
     }
 
     #[cold]
-    fn count(&self, now_ns: u64, route: &Route<'_>) {
+    fn count(&self, now_ns: u64, hash: u64, name: &dyn Fn() -> String) {
         let mut places = self.places.borrow_mut();
         if now_ns > self.until_ns.get() {
             self.until_ns.set(0);
             *places = Vec::new();
             return;
         }
-        let (Some(bucket), Some(key)) = (&route.bucket, &route.key) else { return };
-        let hash = hash64(hash64(0, bucket.as_bytes()), key.as_bytes());
         if let Some((_, place)) = places.iter_mut().find(|(known, _)| *known == hash) {
             place.count += 1;
             return;
         }
-        let name = format!("{bucket}/{key}");
+        let name = name();
         if places.len() < PLACES {
             places.push((hash, HotKey { name, count: 1, doubtful: 0 }));
             return;
@@ -69,7 +124,7 @@ impl HotKeys {
     }
 
     /// Returns the keys tracked so far, and starts or extends tracking.
-    pub fn read(&self, now_ns: u64) -> Vec<HotKey> {
+    fn read(&self, now_ns: u64) -> Vec<HotKey> {
         let mut places = self.places.borrow_mut();
         if now_ns > self.until_ns.replace(now_ns + WATCH_NS) {
             places.clear();
@@ -89,7 +144,8 @@ mod tests {
 
     #[test]
     fn frequent_key_is_tracked_while_tracking_is_active() {
-        let keys = HotKeys::default();
+        let spots = HotSpots::default();
+        let keys = &spots.keys;
         let ask = |now_ns, key: &str| {
             let (bucket, key) = (Some(Cow::Borrowed("b")), Some(Cow::Borrowed(key)));
             let route = Route {
@@ -99,7 +155,7 @@ mod tests {
                 query: Query::new(b""),
                 virtual_host: false,
             };
-            keys.note(now_ns, &route);
+            spots.note_key(now_ns, &route);
         };
         ask(1, "hot");
         assert!(keys.read(1).is_empty(), "tracking was inactive");

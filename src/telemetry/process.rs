@@ -4,7 +4,7 @@
 //! thread.
 
 use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
-use std::{fs, path::PathBuf};
+use std::{collections::BTreeMap, fs};
 
 /// `USER_HZ`, the unit of CPU times in /proc. It is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -55,16 +55,15 @@ pub fn uptime_s() -> Option<u64> {
     Some((machine_s - field_of_stat(&stat?, 22)? / TICKS_PER_SECOND).max(0.0) as u64)
 }
 
-/// CPU time that the thread with this name took, in seconds; `None` when there is no such thread.
+/// The CPU time of the threads in seconds, by name. Of several threads with one name, one is listed.
 #[must_use]
-pub fn cpu_of_thread(name: &str) -> Option<f64> {
-    let threads = fs::read_dir("/proc/self/task").ok()?;
-    let is_meant =
-        |path: &PathBuf| fs::read_to_string(path.join("comm")).is_ok_and(|found| found.trim() == name);
-    let thread = threads.filter_map(|thread| Some(thread.ok()?.path())).find(is_meant)?;
-    let stat = fs::read_to_string(thread.join("stat")).ok()?;
-    let ticks = field_of_stat(&stat, 14)? + field_of_stat(&stat, 15)?;
-    Some(ticks / TICKS_PER_SECOND)
+pub fn cpu_by_thread() -> BTreeMap<String, f64> {
+    let cpu = |thread: fs::DirEntry| {
+        let stat = fs::read_to_string(thread.path().join("stat")).ok()?;
+        let name = stat.split_once('(')?.1.rsplit_once(')')?.0;
+        Some((name.to_owned(), (field_of_stat(&stat, 14)? + field_of_stat(&stat, 15)?) / TICKS_PER_SECOND))
+    };
+    fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(cpu).collect()
 }
 
 /// Whether the process has a terminal that can still be reached.

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    hot_keys::HotKey,
-    metrics::{CoreReport, OperationCount, Phases, volume_spaces},
+    hot_keys::HotSpotReport,
+    metrics::{CoreReport, OperationCount, Phases, ring_depths, volume_io, volume_spaces},
     process,
 };
 
@@ -15,8 +15,29 @@ pub struct Sample {
     pub uptime_s: f64,
     /// The counters of each core.
     pub cores: Vec<CoreSample>,
-    /// The most requested keys. A key may appear once per core.
-    pub hot_keys: Vec<HotKey>,
+    /// The size and I/O of each volume.
+    pub volumes: Vec<VolumeSample>,
+    /// The busiest keys, PGs and tenants.
+    pub hot_spots: HotSpotReport,
+}
+
+/// A snapshot of one volume's size, and of the I/O of all cores to it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VolumeSample {
+    /// Number of the volume.
+    pub volume: u16,
+    /// The core that owns it.
+    pub core: u16,
+    /// Its size including possible growth.
+    pub bytes: u64,
+    /// The free part of `bytes`.
+    pub free_bytes: u64,
+    /// Number of I/O operations in flight.
+    pub queue_depth: u64,
+    /// Number of finished I/O operations.
+    pub operations: u64,
+    /// Sum of their latencies, in nanoseconds.
+    pub io_ns: u64,
 }
 
 /// A snapshot of one core's counters.
@@ -34,24 +55,40 @@ pub struct CoreSample {
     pub operations: Vec<(String, OperationCount)>,
     /// How long the phases of requests took.
     pub phases: Phases,
-    /// For each of the core's volumes: its number, its size including possible growth, and its free
-    /// bytes.
-    pub volumes: Vec<(u16, u64, u64)>,
+    /// Number of messages from other cores that wait for the core.
+    pub ring_messages: u64,
+    /// Number of the core's attempts to send into a full ring.
+    pub ring_full: u64,
+    /// Number of socket and drive operations in flight.
+    pub operations_in_flight: u64,
 }
 
 /// Makes a sample of what the cores reported.
 #[must_use]
-pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_keys: Vec<HotKey>) -> Sample {
-    let volume_spaces = volume_spaces(reports);
-    let of_core = |core| volume_spaces.iter().filter(move |room| room.core == core);
+pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_spots: HotSpotReport) -> Sample {
+    let (cpu_s, ring_depths, io) = (process::cpu_by_thread(), ring_depths(reports), volume_io(reports));
+    let volumes = volume_spaces(reports).into_iter().map(|space| {
+        let io = io.get(&space.volume).copied().unwrap_or_default();
+        VolumeSample {
+            volume: space.volume,
+            core: space.core,
+            bytes: space.bytes,
+            free_bytes: space.free_bytes,
+            queue_depth: io.in_flight,
+            operations: io.operations.iter().sum(),
+            io_ns: io.ns.iter().sum(),
+        }
+    });
     let cores = reports.iter().map(|report| CoreSample {
         core: report.core,
-        cpu_s: process::cpu_of_thread(&format!("core-{}", report.core)),
+        cpu_s: cpu_s.get(&format!("core-{}", report.core)).copied(),
         connections: report.connections,
         in_flight: report.in_flight,
         operations: report.operations.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
         phases: report.phases,
-        volumes: of_core(report.core).map(|room| (room.volume, room.bytes, room.free_bytes)).collect(),
+        ring_messages: ring_depths[usize::from(report.core)],
+        ring_full: report.rings.full_count,
+        operations_in_flight: report.runtime.operations_in_flight,
     });
-    Sample { uptime_s, cores: cores.collect(), hot_keys }
+    Sample { uptime_s, cores: cores.collect(), volumes: volumes.collect(), hot_spots }
 }

@@ -41,6 +41,9 @@ pub enum AdminError {
         /// The HTTP status.
         status: u16,
     },
+    /// The server has explained why it did not execute the request; the text is its message.
+    #[error("{0}")]
+    Rejected(String),
 }
 
 fn explain(status: u16) -> String {
@@ -70,12 +73,34 @@ impl AdminClient {
     /// # Errors
     /// [`AdminError::Unreachable`].
     pub fn request(&self, method: &str, path: &str) -> Result<(u16, String), AdminError> {
+        self.exchange(method, path, Duration::ZERO).map(as_text)
+    }
+
+    /// Sends a GET request on which the server works for `duration`, and returns the body of a
+    /// successful response.
+    ///
+    /// # Errors
+    /// If the server is unreachable or returns an error status.
+    pub fn download(&self, path: &str, duration: Duration) -> Result<Vec<u8>, AdminError> {
+        // The server needs more time after a recording to encode its result.
+        match self.exchange("GET", path, duration + SIGNED_TIMEOUT)? {
+            (200..300, body) => Ok(body),
+            (400 | 409 | 422 | 500, body) => {
+                Err(AdminError::Rejected(String::from_utf8_lossy(&body).trim_end().to_owned()))
+            }
+            (status, _) => Err(AdminError::Refused { address: self.address, status }),
+        }
+    }
+
+    /// Sends a request, and waits `extra` longer than usual for the response.
+    fn exchange(&self, method: &str, path: &str, extra: Duration) -> Result<(u16, Vec<u8>), AdminError> {
+        let signed = |root| send_signed(self.address, method, path, root, SIGNED_TIMEOUT + extra);
         let token =
             self.token.as_ref().map(|token| ("authorization".to_owned(), format!("Bearer {}", token.0)));
-        let response = send(self.address, method, path, token.as_slice(), TIMEOUT)?;
+        let response = send(self.address, method, path, token.as_slice(), TIMEOUT + extra)?;
         match (&self.root, response.0) {
-            (Some(root), 403) => request_signed(self.address, method, path, root),
-            (Some(root), 401) if self.token.is_none() => request_signed(self.address, method, path, root),
+            (Some(root), 403) => signed(root),
+            (Some(root), 401) if self.token.is_none() => signed(root),
             _ => Ok(response),
         }
     }
@@ -107,7 +132,7 @@ pub fn call(address: SocketAddr, method: &str, path: &str) -> Result<String, Adm
 /// # Errors
 /// [`AdminError::Unreachable`].
 pub fn request(address: SocketAddr, method: &str, path: &str) -> Result<(u16, String), AdminError> {
-    send(address, method, path, &[], TIMEOUT)
+    send(address, method, path, &[], TIMEOUT).map(as_text)
 }
 
 /// Sends a request signed by root and returns the status and body of the response, whatever the
@@ -124,6 +149,20 @@ pub fn request_signed(
     path: &str,
     root: &Credentials,
 ) -> Result<(u16, String), AdminError> {
+    send_signed(address, method, path, root, SIGNED_TIMEOUT).map(as_text)
+}
+
+fn as_text((status, body): (u16, Vec<u8>)) -> (u16, String) {
+    (status, String::from_utf8_lossy(&body).into_owned())
+}
+
+fn send_signed(
+    address: SocketAddr,
+    method: &str,
+    path: &str,
+    root: &Credentials,
+    timeout: Duration,
+) -> Result<(u16, Vec<u8>), AdminError> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     // The server accepts each signature once. Without a nonce, two equal requests in the same
     // second would have the same signature.
@@ -134,7 +173,7 @@ pub fn request_signed(
     let (access_key, secret) = (&*root.access_key, &*root.secret_key.0);
     let signer = Signer { access_key, secret, region: "us-east-1", service: SERVICE, session_token: None };
     signer.sign(&mut request, "UNSIGNED-PAYLOAD", now.as_secs()).expect("the path has no escapes");
-    send(address, method, path, &request.headers, SIGNED_TIMEOUT)
+    send(address, method, path, &request.headers, timeout)
 }
 
 fn send(
@@ -143,7 +182,7 @@ fn send(
     path: &str,
     headers: &[(String, String)],
     timeout: Duration,
-) -> Result<(u16, String), AdminError> {
+) -> Result<(u16, Vec<u8>), AdminError> {
     let agent = ureq::Agent::config_builder()
         // Ignore `HTTP_PROXY`: the server trusts local requests only if they arrive directly.
         .proxy(None)
@@ -170,7 +209,7 @@ fn send(
             _ => agent.run(request.body(())?)?,
         };
         let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
-        Ok((response.status().as_u16(), String::from_utf8_lossy(&body).into_owned()))
+        Ok((response.status().as_u16(), body))
     };
     exchange().map_err(|error| AdminError::Unreachable { address, error: error.into_io() })
 }

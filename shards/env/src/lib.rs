@@ -12,6 +12,7 @@ pub mod disk;
 pub mod net;
 pub mod port;
 pub mod sync;
+pub mod wait;
 
 use std::future::Future;
 

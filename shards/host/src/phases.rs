@@ -3,6 +3,9 @@
 //! Every instant of a request belongs to exactly one phase, so the phases add up to its total
 //! latency. Each core has one [`Stopwatch`], which charges time to the request that is being
 //! polled.
+//!
+//! Handlers mark only [`Phase::Storage`]. The stopwatch divides it further by what the request waits
+//! for whenever it suspends (see [`stria_env::wait`]).
 
 use std::{
     cell::{Cell, RefCell},
@@ -12,6 +15,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use stria_env::wait::{self, CallTimes, Wait};
 use stria_runtime::Core;
 
 /// A phase of request processing.
@@ -22,8 +26,16 @@ pub enum Phase {
     Head,
     /// Authenticating and authorizing the caller.
     Auth,
-    /// Waiting for the storage engine of any core, or for a drive.
+    /// Running in the storage engine of any core, and its waits that have no phase of their own.
     Storage,
+    /// Waiting in the rings to and from another core, and until each core takes the message.
+    Ring,
+    /// Waiting for reads, writes and flushes of volumes, other than those of the WAL.
+    Disk,
+    /// Waiting for the group commit of the WAL on a standalone server.
+    Wal,
+    /// Waiting for other nodes, and for the commit of a write on a quorum.
+    Replication,
     /// Waiting for the request body.
     Body,
     /// Everything else: hashing, encrypting, building the response, and waiting for memory.
@@ -34,7 +46,18 @@ pub enum Phase {
 
 impl Phase {
     /// All phases, in the order of their numbers.
-    pub const ALL: [Self; 6] = [Self::Head, Self::Auth, Self::Storage, Self::Body, Self::Work, Self::Send];
+    pub const ALL: [Self; 10] = [
+        Self::Head,
+        Self::Auth,
+        Self::Storage,
+        Self::Ring,
+        Self::Disk,
+        Self::Wal,
+        Self::Replication,
+        Self::Body,
+        Self::Work,
+        Self::Send,
+    ];
 
     /// The name of the phase in metrics.
     #[must_use]
@@ -49,9 +72,24 @@ impl Phase {
             Self::Head => "head_us",
             Self::Auth => "auth_us",
             Self::Storage => "storage_us",
+            Self::Ring => "ring_us",
+            Self::Disk => "disk_us",
+            Self::Wal => "wal_us",
+            Self::Replication => "replication_us",
             Self::Body => "body_us",
             Self::Work => "work_us",
             Self::Send => "send_us",
+        }
+    }
+}
+
+impl From<Wait> for Phase {
+    fn from(cause: Wait) -> Self {
+        match cause {
+            Wait::Ring => Self::Ring,
+            Wait::Disk => Self::Disk,
+            Wait::Wal => Self::Wal,
+            Wait::Replication => Self::Replication,
         }
     }
 }
@@ -89,6 +127,17 @@ impl Timing {
         self.charged_ns = self.charged_ns.max(now_ns);
         std::mem::replace(&mut self.phase, next)
     }
+
+    /// Moves the time that other cores have spent on calls from [`Phase::Ring`] to their phases.
+    /// Concurrent calls overlap, so no more is moved than the request has waited.
+    fn reassign(&mut self, remote: CallTimes) {
+        let waits = Wait::ALL.map(Phase::from).into_iter().zip(remote.waited_ns);
+        for (phase, ns) in waits.chain([(Phase::Storage, remote.other_ns)]) {
+            let moved_ns = ns.min(self.ns[Phase::Ring as usize]);
+            self.ns[Phase::Ring as usize] -= moved_ns;
+            self.ns[phase as usize] += moved_ns;
+        }
+    }
 }
 
 /// Charges time to the phases of the request that is being polled. Clones belong to the same core.
@@ -109,7 +158,7 @@ impl Stopwatch {
     /// Wraps `request` so that the other methods refer to its timing while it is polled. `timing`
     /// holds its times so far. The duration of its long polls is added to `payer`, in nanoseconds.
     pub fn time<F: Future>(&self, timing: Timing, payer: Rc<Cell<u64>>, request: Pin<Box<F>>) -> Timed<F> {
-        Timed { stopwatch: self.clone(), timing, payer, request }
+        Timed { stopwatch: self.clone(), timing, is_waiting: false, payer, request }
     }
 
     /// Begins another phase of the request.
@@ -131,6 +180,7 @@ impl Stopwatch {
         let mut running = self.running.borrow_mut();
         let phase = running.phase;
         running.enter(phase, self.core.now_ns());
+        wait::take_remote().into_iter().for_each(|remote| running.reassign(remote));
         *running
     }
 }
@@ -140,6 +190,8 @@ pub struct Timed<F> {
     stopwatch: Stopwatch,
     /// The times of the request while it is not polled.
     timing: Timing,
+    /// Whether the request is suspended in a phase that stands in for [`Phase::Storage`].
+    is_waiting: bool,
     payer: Rc<Cell<u64>>,
     request: Pin<Box<F>>,
 }
@@ -148,11 +200,21 @@ impl<F: Future> Future for Timed<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let Self { stopwatch: Stopwatch { core, running }, timing, payer, request } = &mut *self;
+        let Self { stopwatch: Stopwatch { core, running }, timing, is_waiting, payer, request } = &mut *self;
         core.charge_poll(payer);
+        if std::mem::take(is_waiting) {
+            timing.enter(Phase::Storage, core.now_ns());
+        }
+        // Discard what other tasks have left.
+        let _ = (wait::take_cause(), wait::take_remote());
         std::mem::swap(&mut *running.borrow_mut(), timing);
         let polled = request.as_mut().poll(context);
         std::mem::swap(&mut *running.borrow_mut(), timing);
+        wait::take_remote().into_iter().for_each(|remote| timing.reassign(remote));
+        if let Some(cause) = wait::take_cause().filter(|_| timing.phase == Phase::Storage) {
+            timing.enter(cause.into(), core.mono_ns());
+            *is_waiting = true;
+        }
         polled
     }
 }
@@ -200,6 +262,32 @@ mod tests {
             sender.send((timing, core.mono_ns() - begun_ns));
         });
         receiver
+    }
+
+    #[test]
+    fn storage_time_is_divided_by_what_the_request_waits_for() {
+        run(CoreConfig::new(CoreId(0)), async |core| {
+            let stopwatch = Stopwatch::new(core.clone());
+            let request = async {
+                stopwatch.enter(Phase::Work);
+                wait::on(Wait::Replication, std::pin::pin!(core.sleep(5 * MS))).await;
+                let _storage = stopwatch.during(Phase::Storage);
+                wait::on(Wait::Disk, std::pin::pin!(core.sleep(5 * MS))).await;
+                wait::on(Wait::Ring, std::pin::pin!(core.sleep(5 * MS))).await;
+                let before = stopwatch.read();
+                // The other core claims more time than the request has waited.
+                wait::report_remote(CallTimes { waited_ns: [0, 0, u64::MAX, 0], other_ns: MS });
+                (before, stopwatch.read())
+            };
+            let (before, after) =
+                stopwatch.time(Timing::begun(core.mono_ns()), Rc::default(), Box::pin(request)).await;
+            let of = |timing: Timing, phase: Phase| timing.ns[phase as usize];
+            assert!(of(before, Phase::Disk) > 0 && of(before, Phase::Ring) > 0, "{before:?}");
+            assert_eq!(of(before, Phase::Replication), 0, "only storage time is divided");
+            assert_eq!((of(after, Phase::Ring), of(after, Phase::Wal)), (0, of(before, Phase::Ring)));
+            assert_eq!(after.total_ns(), before.total_ns());
+        })
+        .expect("the core runs");
     }
 
     #[test]

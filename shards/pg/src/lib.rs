@@ -37,6 +37,6 @@ pub use body::{BodySink, BodySource, READ_CHUNK_BYTES, new_data_id};
 pub use cluster::{Cluster, ReplicationLag};
 pub use error::Undelivered;
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
-pub use router::{PinGuard, Router, RouterMessage, limits};
+pub use router::{PinGuard, RingStats, Router, RouterMessage, limits};
 pub use rpc::PROTOCOL_VERSION;
 pub use shard::ClusterOptions;

@@ -58,27 +58,32 @@ fn is_over(since: Instant) -> io::Result<bool> {
 }
 
 fn draw(frame: &mut Frame<'_>, tables: &[Table]) {
-    let [operations, phases, cores, volumes, keys] = tables else {
+    let [operations, phases, cores, volumes, keys, pgs, tenants] = tables else {
         frame.render_widget(Text::from("waiting for the first sample..."), frame.area());
         return;
     };
     // Each table needs a line for its title and one for the names of its columns.
-    let height = |table: &Table| Constraint::Max(table.cells().len() as u16 + 2);
-    let [top, middle, below, bottom, help] = Layout::vertical([
-        Constraint::Fill(2),
-        height(phases),
-        Constraint::Fill(1),
-        height(keys),
-        Constraint::Length(1),
-    ])
-    .areas(frame.area());
-    let [left, right] = Layout::horizontal([Constraint::Fill(1), Constraint::Fill(1)]).areas(below);
-    draw_table(frame, operations, top);
-    draw_table(frame, phases, middle);
-    draw_table(frame, cores, left);
-    draw_table(frame, volumes, right);
-    draw_table(frame, keys, bottom);
+    let lines = |table: &Table| table.cells().len() as u16 + 2;
+    let heights = [operations, phases, cores, volumes].map(lines).into_iter();
+    let heights = heights.chain([lines(keys).max(lines(pgs)).max(lines(tenants))]);
+    let [body, help] = Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(frame.area());
+    let rows = Layout::vertical(fit(heights.collect(), body.height)).split(body);
+    for (table, area) in [operations, phases, cores, volumes].into_iter().zip(rows.iter()) {
+        draw_table(frame, table, *area);
+    }
+    let columns = Layout::horizontal([Constraint::Length(18), Constraint::Length(26), Constraint::Fill(1)]);
+    for (table, area) in [pgs, tenants, keys].into_iter().zip(columns.split(rows[4]).iter()) {
+        draw_table(frame, table, *area);
+    }
     frame.render_widget(Text::from("q ends").dim(), help);
+}
+
+/// Shortens the tallest of the tables until all of them fit into `lines`.
+fn fit(mut heights: Vec<u16>, lines: u16) -> Vec<u16> {
+    for _ in lines..heights.iter().sum() {
+        heights.iter_mut().max().into_iter().for_each(|tallest| *tallest -= 1);
+    }
+    heights
 }
 
 fn draw_table(frame: &mut Frame<'_>, table: &Table, area: Rect) {
@@ -107,7 +112,7 @@ mod tests {
 
     #[test]
     fn all_tables_have_their_place() {
-        let names = ["operations", "phases", "cores", "volumes", "hottest keys"];
+        let names = ["operations", "phases", "cores", "volumes", "hottest keys", "hottest pgs", "tenants"];
         let tables = names.map(|name| {
             let mut table = Table::new(name, &["name", "per_s"]);
             table.push(vec![json!(name.to_uppercase()), json!(7)]);

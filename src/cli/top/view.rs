@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Number of keys that are shown.
+/// Number of keys, PGs or tenants that are shown.
 const KEYS_SHOWN: usize = 10;
 
 /// Rounds a number for display.
@@ -32,12 +32,15 @@ fn milliseconds(times: &Histogram, of: f64) -> Value {
 #[must_use]
 pub fn view(before: &Sample, after: &Sample) -> Vec<Table> {
     let seconds = (after.uptime_s - before.uptime_s).max(0.001);
+    let (then, now) = (&before.hot_spots, &after.hot_spots);
     vec![
         operations(before, after, seconds),
         phases(before, after, seconds),
         cores(before, after, seconds),
-        volumes(after),
-        keys(before, after, seconds),
+        volumes(before, after, seconds),
+        hottest(Table::new("hottest keys", &["per_s", "key"]), &then.keys, &now.keys, seconds),
+        hottest(Table::new("hottest pgs", &["per_s", "pg"]), &then.pgs, &now.pgs, seconds),
+        hottest(Table::new("busiest tenants", &["per_s", "tenant"]), &then.tenants, &now.tenants, seconds),
     ]
 }
 
@@ -105,7 +108,7 @@ fn phases(before: &Sample, after: &Sample, seconds: f64) -> Table {
     let (now, then) = (sum(after), sum(before));
     let spent: Vec<Histogram> = now.iter().zip(&then).map(|(now, then)| now.since(then)).collect();
     let whole_s: f64 = spent.iter().map(Histogram::sum_seconds).sum();
-    for (phase, times) in Phase::ALL.iter().zip(&spent) {
+    for (phase, times) in Phase::ALL.iter().zip(&spent).filter(|(_, times)| times.count() > 0) {
         table.push(vec![
             json!(phase.name()),
             rounded(100.0 * times.sum_seconds() / whole_s.max(1e-9)),
@@ -118,7 +121,17 @@ fn phases(before: &Sample, after: &Sample, seconds: f64) -> Table {
 }
 
 fn cores(before: &Sample, after: &Sample, seconds: f64) -> Table {
-    let mut table = Table::new("cores", &["core", "cpu_percent", "per_s", "in_flight", "connections"]);
+    let columns = &[
+        "core",
+        "cpu_percent",
+        "per_s",
+        "in_flight",
+        "connections",
+        "ring",
+        "ring_full_per_s",
+        "io_in_flight",
+    ];
+    let mut table = Table::new("cores", columns);
     let requests =
         |core: &CoreSample| core.operations.iter().map(|(_, count)| count.durations.count()).sum::<u64>();
     for core in &after.cores {
@@ -130,34 +143,43 @@ fn cores(before: &Sample, after: &Sample, seconds: f64) -> Table {
             rounded(requests(core).saturating_sub(then.map_or(0, requests)) as f64 / seconds),
             json!(core.in_flight),
             json!(core.connections),
+            json!(core.ring_messages),
+            rounded(core.ring_full.saturating_sub(then.unwrap_or(core).ring_full) as f64 / seconds),
+            json!(core.operations_in_flight),
         ]);
     }
     table
 }
 
-fn volumes(after: &Sample) -> Table {
-    let mut table = Table::new("volumes", &["volume", "core", "bytes", "free_bytes", "full_percent"]);
-    for core in &after.cores {
-        for (volume, bytes, free_bytes) in &core.volumes {
-            let full = 1.0 - *free_bytes as f64 / (*bytes).max(1) as f64;
-            table.push(vec![
-                json!(volume),
-                json!(core.core),
-                json!(bytes),
-                json!(free_bytes),
-                rounded(100.0 * full),
-            ]);
-        }
+fn volumes(before: &Sample, after: &Sample, seconds: f64) -> Table {
+    let columns =
+        &["volume", "core", "bytes", "free_bytes", "full_percent", "iops", "io_ms", "queue", "mean_queue"];
+    let mut table = Table::new("volumes", columns);
+    for now in &after.volumes {
+        let then = before.volumes.iter().find(|then| then.volume == now.volume).unwrap_or(now);
+        let operations = now.operations.saturating_sub(then.operations) as f64;
+        let io_s = now.io_ns.saturating_sub(then.io_ns) as f64 / 1e9;
+        table.push(vec![
+            json!(now.volume),
+            json!(now.core),
+            json!(now.bytes),
+            json!(now.free_bytes),
+            rounded(100.0 * (1.0 - now.free_bytes as f64 / now.bytes.max(1) as f64)),
+            rounded(operations / seconds),
+            rounded(1e3 * io_s / operations.max(1.0)),
+            json!(now.queue_depth),
+            rounded(io_s / seconds),
+        ]);
     }
     table
 }
 
-fn keys(before: &Sample, after: &Sample, seconds: f64) -> Table {
-    let mut table = Table::new("hottest keys", &["per_s", "key"]);
+/// Fills `table` with the rates of the busiest entries.
+fn hottest(mut table: Table, before: &[HotKey], after: &[HotKey], seconds: f64) -> Table {
     // For a newly tracked key, count only the requests that are certainly its own.
-    let sum = |sample: &Sample, of: fn(&HotKey) -> u64| {
+    let sum = |keys: &[HotKey], of: fn(&HotKey) -> u64| {
         let mut sums = BTreeMap::<String, u64>::new();
-        sample.hot_keys.iter().for_each(|key| *sums.entry(key.name.clone()).or_default() += of(key));
+        keys.iter().for_each(|key| *sums.entry(key.name.clone()).or_default() += of(key));
         sums
     };
     let (then, certain) = (sum(before, |key| key.count), sum(after, |key| key.count - key.doubtful));

@@ -27,6 +27,7 @@ use crate::{
         reply::{Reply, ReplyBody, field},
         stream::ObjectStream,
     },
+    handlers::explain,
 };
 
 /// The range `start..end` of the object that is sent, and how the response describes it.
@@ -75,6 +76,9 @@ pub async fn send_object(
     let range = wanted.range.filter(|_| known);
     let selected = select(wanted, range, head.get("range").unwrap_or_default(), &found.meta)?;
     let length = selected.end - selected.start;
+    if let FoundBody::Extents(body) = &found.body {
+        explain::note_body(request, body);
+    }
     let body = match &found.body {
         _ if to.is_head || length == 0 => ReplyBody::None,
         FoundBody::Bytes(bytes) => {

@@ -406,7 +406,7 @@ mod tests {
             only_reads: false,
         };
         let mut timing = Timing::begun(0);
-        timing.ns = [1_000, 2_000, 3_000, 4_000, 5_000, 6_000];
+        timing.ns = [1_000, 2_000, 3_000, 0, 0, 0, 0, 4_000, 5_000, 6_000];
         let entry = Entry {
             request_id: "ID",
             client: Some([192, 0, 2, 7].into()),
@@ -423,7 +423,8 @@ mod tests {
             r#""name":"root","account":"1","method":"PUT","operation":"PutObject","action":"CreateUser","#,
             r#""user":"ann","about":"p","bucket":"b","key":"k","code":"AccessDenied","agent":"ua","#,
             r#""status":403,"received_bytes":7,"sent_bytes":8,"total_us":21,"head_us":1,"auth_us":2,"#,
-            r#""storage_us":3,"body_us":4,"work_us":5,"send_us":6}"#,
+            r#""storage_us":3,"ring_us":0,"disk_us":0,"wal_us":0,"replication_us":0,"#,
+            r#""body_us":4,"work_us":5,"send_us":6}"#,
             "\n"
         );
         assert_eq!(String::from_utf8_lossy(&line), expected);

@@ -9,6 +9,7 @@ pub mod exposition;
 mod histogram;
 pub mod lifecycle;
 mod node;
+mod queues;
 pub mod usage;
 
 use std::{
@@ -19,9 +20,12 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use stria_engine::{BucketUsage, calls::CallKind, events::EventKind};
-use stria_host::phases::{Phase, Timing};
+use stria_host::{
+    io_queue::IoStats,
+    phases::{Phase, Timing},
+};
 use stria_meta::Snapshot;
-use stria_pg::ReplicationLag;
+use stria_pg::{ReplicationLag, RingStats};
 use stria_runtime::CoreStats;
 use stria_s3::Op;
 use stria_store::{StoreStats, VolumeUsage};
@@ -32,10 +36,12 @@ pub use self::{
     exposition::Exposition,
     histogram::Histogram,
     node::{buckets, node},
+    queues::{queues, ring_depths, volume_io},
     usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
 use crate::telemetry::{
-    hot_keys::HotKeys,
+    hot_keys::HotSpots,
+    latency::LatencyRecorder,
     metrics::lifecycle::{ActionCounts, LifecycleAction},
 };
 
@@ -64,8 +70,10 @@ pub struct Counters {
     pub(crate) by_operation: RefCell<BTreeMap<Op, OperationCount>>,
     /// How long the phases of requests took, in the order of [`Phase::ALL`].
     pub(crate) phases: RefCell<Phases>,
-    /// The most requested keys; tracked only while `stria top` is running.
-    pub hot_keys: HotKeys,
+    /// The busiest keys, PGs and tenants; tracked only while `stria top` is running.
+    pub hot_spots: HotSpots,
+    /// Precise latency histograms; recorded only during a request for `/debug/latency`.
+    pub latencies: LatencyRecorder,
     /// Number of requests that named no S3 operation.
     pub unrouted: Cell<u64>,
     /// Number of requests that are being served.
@@ -150,6 +158,7 @@ impl Counters {
             self.unrouted.set(self.unrouted.get() + 1);
             return;
         };
+        self.latencies.record(operation, &served.timing);
         let mut all = self.by_operation.borrow_mut();
         let count = all.entry(operation).or_default();
         match served.status {
@@ -214,6 +223,10 @@ pub struct CoreReport {
     pub lag: ReplicationLag,
     /// How full each volume of the core is.
     pub volumes: Vec<VolumeUsage>,
+    /// The rings from the core to all cores.
+    pub rings: RingStats,
+    /// The core's I/O to each volume that it has used.
+    pub io: Vec<(u16, IoStats)>,
     /// Number of placement groups of the store.
     pub pg_count: u16,
     /// Whether I/O goes through io_uring.

@@ -21,7 +21,7 @@ use crate::{
 
 /// Forwards up to 32 requests to `port` and adds `header` to each. Returns the proxy's port, and
 /// the requests as it received them.
-fn proxy(port: u16, header: &'static str) -> (u16, mpsc::Receiver<String>) {
+pub fn proxy(port: u16, header: &'static str) -> (u16, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let (own_port, (overheard, requests)) = (listener.local_addr().expect("bound").port(), mpsc::channel());
     thread::spawn(move || {
@@ -62,7 +62,8 @@ fn other_machines_need_a_signature_for_all_but_health_and_metrics() {
         assert_eq!([status("GET /health", header), status("GET /metrics", header)], [200, 200]);
         let reads = ["GET /top", "GET /usage", "GET /scrub", "GET /wait?lsn=1", "GET /cluster/status"];
         let orders = ["POST /backup", "POST /backup/renew?id=1", "POST /backup/end?id=1", "POST /scrub/deep"];
-        for line in reads.into_iter().chain(orders) {
+        let profiles = ["GET /debug/flame?secs=1", "GET /debug/latency?secs=1"];
+        for line in reads.into_iter().chain(orders).chain(profiles) {
             assert_eq!(status(line, header), 403, "{line} with {header}");
         }
     }

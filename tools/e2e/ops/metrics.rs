@@ -3,6 +3,8 @@
 
 use std::{thread::sleep, time::Duration};
 
+use stria_host::phases::Phase;
+
 use crate::{
     s3::edge_cases::admin,
     support::{
@@ -58,10 +60,10 @@ fn request_phases_add_up_to_the_total_duration() {
     let pause = PAUSE.as_secs_f64();
     // A busy server may begin a phase late. That no pause counts twice follows from the sum below.
     assert!(phase("head") > pause / 2.0 && phase("body") > pause / 2.0, "{page}");
-    for name in ["auth", "storage", "work"] {
+    for name in ["auth", "storage", "disk", "wal", "work"] {
         assert!(phase(name) > 0.0, "{name}");
     }
-    let phases = ["head", "auth", "storage", "body", "work", "send"].map(phase).iter().sum::<f64>();
+    let phases = Phase::ALL.map(Phase::name).map(phase).iter().sum::<f64>();
     let whole_s = sum(&page, "stria_request_duration_seconds_sum{operation=\"PutObject\"");
     assert!((phases - whole_s).abs() < 1e-6, "{phases} of {whole_s}");
     let bucket = |bound: &str| {
@@ -164,7 +166,7 @@ fn process_and_drive_metrics_are_served_with_the_token() {
 }
 
 #[test]
-fn authorized_callers_get_phase_timings() {
+fn operator_gets_path_and_phase_timings() {
     let bucket = bucket("explained");
     let asked = |request: Request| request.with("x-stria-explain", "1").send();
     // A small body is stored in the log, a large one in extents.
@@ -178,16 +180,36 @@ fn authorized_callers_get_phase_timings() {
             .collect();
         assert_eq!(
             phases.iter().map(|(name, _)| *name).collect::<Vec<_>>(),
-            ["head_us", "auth_us", "storage_us", "body_us", "work_us"]
+            [
+                "head_us",
+                "auth_us",
+                "storage_us",
+                "ring_us",
+                "disk_us",
+                "wal_us",
+                "replication_us",
+                "body_us",
+                "work_us"
+            ]
         );
-        assert!(phases[2].1 > 0, "a durable write takes time: {phases:?}");
+        assert!(phases[5].1 > 0, "a durable write waits for the log: {phases:?}");
+        assert_eq!(phases[4].1 > 0, bytes > 1_000, "only a large body is written separately: {phases:?}");
     }
+    let response = asked(get(&format!("{bucket}/a"))).expect(200);
+    let path: Vec<_> = response.must("x-stria-path").split([' ', '=']).collect();
+    let ["core", _, "pg", pg, "owner_core", owner, "owner_volumes", volumes, "body_volumes", body_volumes] =
+        path[..]
+    else {
+        panic!("{path:?}");
+    };
+    assert_eq!(stria_base::PgId(pg.parse().expect("a number")).owner(2).0.to_string(), owner);
+    assert_eq!((volumes, body_volumes), (owner, owner));
     assert!(asked(get(&format!("{bucket}/none"))).expect(404).header("x-stria-explained").is_some());
     assert!(get(&format!("{bucket}/a")).expect(200).header("x-stria-explained").is_none());
 }
 
 #[test]
-fn unauthorized_callers_get_no_phase_timings() {
+fn other_callers_get_no_phase_timings() {
     const ALICE: &str =
         "[[identity]]\nname = \"alice\"\naccess_key = \"AKALICE\"\nsecret_key = \"alice-secret\"\n";
     let folder = tempfile::tempdir().expect("a directory");
@@ -198,14 +220,43 @@ fn unauthorized_callers_get_no_phase_timings() {
     put("/lists/public", "a").with("x-amz-acl", "public-read").send_to(port).expect(200);
     let has_timings = |request: Request, status: u16| {
         let response = request.with("x-stria-explain", "1").send_to(port).expect(status);
-        response.header("x-stria-explained").is_some()
+        response.header("x-stria-explained").or(response.header("x-stria-path")).is_some()
     };
     let by_alice = |target: &str| get(target).by("AKALICE", "alice-secret");
-    assert!(has_timings(by_alice("/lists/public"), 200));
+    assert!(has_timings(get("/lists/public"), 200));
+    assert!(!has_timings(by_alice("/lists/public"), 200));
     // The list of the object refuses her, so the object was looked up before.
     assert!(!has_timings(by_alice("/lists/private"), 403));
     assert!(!has_timings(get("/lists/public").by("AKUNKNOWN", "wrong"), 403));
     let mut connection = Connection::open_to(port);
     connection.write(&get("/lists/public").unsigned("x-stria-explain", "1").unsigned_parts().0);
     assert!(connection.response("GET").expect(200).header("x-stria-explained").is_none());
+}
+
+#[test]
+fn volume_io_is_counted_across_cores() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let (port, object) = (server.ports.s3, body(3 << 20, 1));
+    let bytes = |page: &str, kind: &str| -> f64 {
+        let series = |volume| format!("stria_volume_io_bytes_total{{volume=\"{volume}\",kind=\"{kind}\"");
+        (0..2).map(|volume| sum(page, &series(volume))).sum()
+    };
+    put("/counted", "").send_to(port).expect(200);
+    let before = page_after(server.ports, "CreateBucket", 1.0);
+    // Each request has its own connection, which either core may accept.
+    for nth in 0..8 {
+        put(&format!("/counted/{nth}"), object.clone()).send_to(port).expect(200);
+        get(&format!("/counted/{nth}")).send_to(port).expect(200);
+    }
+    let after = page_after(server.ports, "GetObject", 8.0);
+    for kind in ["read", "write"] {
+        assert!(bytes(&after, kind) - bytes(&before, kind) >= 8.0 * object.len() as f64, "{kind}: {after}");
+    }
+    assert!(sum(&after, "stria_volume_io_seconds_total") > sum(&before, "stria_volume_io_seconds_total"));
+    assert!(sum(&after, "stria_reactor_operations_in_flight") >= 2.0, "each core waits for connections");
+    wait_for("empty queues", || {
+        let page = admin(server.ports, "/metrics").text();
+        (sum(&page, "stria_volume_queue_depth") + sum(&page, "stria_ring_messages") == 0.0).then_some(())
+    });
 }

@@ -13,6 +13,7 @@ pub mod operator;
 pub mod overload;
 pub mod paged_index;
 pub mod process;
+pub mod profile;
 pub mod repair;
 pub mod request_log;
 pub mod scrub;

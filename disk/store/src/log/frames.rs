@@ -11,12 +11,16 @@
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
+    pin::pin,
     rc::Rc,
 };
 
 use bytes::Bytes;
 use stria_base::{Hlc, PgId};
-use stria_env::sync::Notify;
+use stria_env::{
+    sync::Notify,
+    wait::{self, Wait},
+};
 use stria_wal::rolls_back;
 
 use crate::{
@@ -117,7 +121,7 @@ impl FrameCompletion {
             match self.state.get() {
                 FrameState::Durable(frame) => return Ok(frame),
                 FrameState::Failed => return Err(StoreError::Failed),
-                FrameState::Pending => decided.await,
+                FrameState::Pending => wait::on(Wait::Wal, pin!(decided)).await,
             }
         }
     }

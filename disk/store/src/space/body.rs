@@ -3,7 +3,7 @@
 //! Invariant: `read_extents` and `read_inline` return only verified bytes. When
 //! `BodyWriter::finish` returns, the body is durable, unless the sync policy defers the flush.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, pin::pin};
 
 use bytes::Bytes;
 use stria_base::{
@@ -15,6 +15,7 @@ use stria_env::{
     Durability, Env, IoBuf,
     disk::BLOCK_BYTES,
     sync::{Receiver, oneshot},
+    wait::{self, Wait},
 };
 
 use crate::{
@@ -214,7 +215,7 @@ impl<E: Env> BodyWriter<E> {
 
     async fn reap(&mut self) -> Result<(), StoreError> {
         let Some(oldest) = self.in_flight.pop_front() else { return Ok(()) };
-        oldest.await.unwrap_or(Err(StoreError::Failed))
+        wait::on(Wait::Disk, pin!(oldest)).await.unwrap_or(Err(StoreError::Failed))
     }
 
     fn checksum(&mut self, mut bytes: &[u8]) {

@@ -5,11 +5,17 @@
 
 use std::{
     cell::{Cell, RefCell},
+    pin::pin,
     rc::Rc,
 };
 
 use stria_base::VolumeId;
-use stria_env::{Disk, Durability, Env, disk::is_flush_failure, sync::Notify};
+use stria_env::{
+    Disk, Durability, Env,
+    disk::is_flush_failure,
+    sync::Notify,
+    wait::{self, Wait},
+};
 
 use crate::{error::StoreError, row::Extent};
 
@@ -108,7 +114,7 @@ impl<E: Env> Volumes<E> {
     ) -> Result<E::Buf, StoreError> {
         let slot = self.slot(id)?;
         let bytes = buf.len() as u64;
-        let (result, buf) = slot.disk.write(offset, buf, durability).await;
+        let (result, buf) = wait::on(Wait::Disk, pin!(slot.disk.write(offset, buf, durability))).await;
         if let Err(error) = &result {
             slot.bad.borrow_mut().push((offset, offset + bytes));
             if is_flush_failure(error) {
@@ -152,7 +158,7 @@ impl<E: Env> Volumes<E> {
     /// # Errors
     /// Device errors.
     pub async fn read(&self, id: VolumeId, offset: u64, buf: E::Buf) -> Result<E::Buf, StoreError> {
-        let (result, buf) = self.disk(id)?.read(offset, buf).await;
+        let (result, buf) = wait::on(Wait::Disk, pin!(self.disk(id)?.read(offset, buf))).await;
         result.map_err(StoreError::io("read from", id))?;
         Ok(buf)
     }
@@ -181,14 +187,14 @@ impl<E: Env> Volumes<E> {
                 return Ok(());
             }
             if slot.running.get() {
-                slot.changed.notified().await;
+                wait::on(Wait::Disk, pin!(slot.changed.notified())).await;
                 continue;
             }
             slot.running.set(true);
             slot.begun.set(slot.begun.get() + 1);
             let number = slot.begun.get();
             let guard = Running(slot);
-            let result = slot.disk.flush().await;
+            let result = wait::on(Wait::Disk, pin!(slot.disk.flush())).await;
             match &result {
                 Ok(()) => slot.ended.set(number),
                 Err(_) => slot.failed.set(true),

@@ -1,6 +1,6 @@
 //! Writes a client's large body to the drives of its PG's primary.
 
-use std::rc::Rc;
+use std::{pin::pin, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::{MIB, PgId};
@@ -8,7 +8,10 @@ use stria_engine::{
     EngineError,
     calls::{Allocate, Release},
 };
-use stria_env::Env;
+use stria_env::{
+    Env,
+    wait::{self, Wait},
+};
 use stria_store::{BodyWriter, Extent, ExtentBody};
 
 use super::new_data_id;
@@ -111,7 +114,7 @@ impl<E: Env> BodySink<E> {
             }
             SinkTarget::Local { writer, relay, allocated_bytes } => {
                 if let Some(relay) = relay {
-                    relay.push(&buffer).await;
+                    wait::on(Wait::Replication, pin!(relay.push(&buffer))).await;
                 }
                 let bytes_max =
                     if length.is_some() { ALLOCATION_BYTES_MAX } else { OPEN_ENDED_ALLOCATION_BYTES_MAX };

@@ -5,13 +5,14 @@
 //! with [`Undelivered::WrongShard`], which makes the caller retry, only if it had no effect. If it
 //! may have had one, it fails with [`Undelivered::Unreachable`].
 
-use std::{cell::Cell, rc::Rc};
+use std::{cell::Cell, pin::pin, rc::Rc};
 
 use stria_base::{PgId, VolumeId};
 use stria_engine::{Call, EngineError, Operation, Reply, quota::ReleaseQuota};
 use stria_env::{
     Env,
     sync::{Either, oneshot, race},
+    wait::{self, Wait},
 };
 use stria_store::StoreError;
 
@@ -104,7 +105,7 @@ impl<E: Env> CallExecutor<E> {
             }
             sender.send(outcome);
         });
-        match race(receiver, timeout).await {
+        match wait::on(Wait::Replication, pin!(race(receiver, timeout))).await {
             Either::First(Some(outcome)) => outcome,
             Either::First(None) | Either::Second(()) => Err(Undelivered::Unreachable),
         }

@@ -12,6 +12,7 @@ use stria_engine::{Call, Reply};
 use stria_env::{
     Env, Port,
     sync::{Either, Notify, oneshot, race},
+    wait::{self, CallTimes, Wait},
 };
 
 use super::{
@@ -48,8 +49,8 @@ pub enum RouterMessage {
         id: u32,
         /// Number of the last frame in the sender's WAL.
         last_written_frame: u64,
-        /// The engine's reply.
-        reply: Box<Reply>,
+        /// The engine's reply, and how the sender spent the time of the call.
+        reply: Box<(Reply, CallTimes)>,
     },
     /// Sent instead of a `Reply` when a call could not be completed. Holds the call's request id
     /// and the reason.
@@ -64,6 +65,15 @@ pub enum RouterMessage {
     ExchangePart(Box<dyn Any + Send>),
     /// The sender has stopped. It sends no more replies and expects none.
     Stopped,
+}
+
+/// The state of the rings from one core to all cores of the node.
+#[derive(Clone, Debug, Default)]
+pub struct RingStats {
+    /// Number of messages in the ring to each core.
+    pub queued: Vec<u16>,
+    /// Number of attempts to send that have found a ring full.
+    pub full_count: u64,
 }
 
 /// This core's view of one core of the node, which may be itself.
@@ -83,7 +93,7 @@ pub(super) struct CoreMesh<E: Env> {
     core: CoreId,
     port: E::Port<RouterMessage>,
     cores: Vec<CoreState>,
-    calls: RefCell<PendingReplies<Reply>>,
+    calls: RefCell<PendingReplies<Box<(Reply, CallTimes)>>>,
     limit_requests: RefCell<PendingReplies<LimitResponse>>,
     /// Notified when a core stops, or a value sent in [`super::Router::exchange`] arrives.
     changed: Notify,
@@ -100,6 +110,11 @@ impl<E: Env> CoreMesh<E> {
         self.cores.len() as u16
     }
 
+    pub(super) fn ring_stats(&self) -> RingStats {
+        let queued = (0..self.core_count()).map(|core| self.port.queued(CoreId(core)) as u16).collect();
+        RingStats { queued, full_count: self.port.full_count() }
+    }
+
     pub(super) fn last_written_frame(&self, core: CoreId) -> u64 {
         self.state(core).last_written_frame.get()
     }
@@ -110,7 +125,9 @@ impl<E: Env> CoreMesh<E> {
         to: CoreId,
         message: impl FnOnce(u32) -> RouterMessage,
     ) -> Result<Reply, Undelivered> {
-        self.request(to, &self.calls, message).await
+        let (reply, times) = *wait::on(Wait::Ring, pin!(self.request(to, &self.calls, message))).await?;
+        wait::report_remote(times);
+        Ok(reply)
     }
 
     pub(super) async fn request_limit(
@@ -141,7 +158,7 @@ impl<E: Env> CoreMesh<E> {
             match message {
                 RouterMessage::Reply { id, last_written_frame, reply } => {
                     self.state(from).last_written_frame.set(last_written_frame);
-                    self.calls.borrow_mut().remove(id).send(Ok(*reply));
+                    self.calls.borrow_mut().remove(id).send(Ok(reply));
                 }
                 RouterMessage::Undelivered(id, error) => self.calls.borrow_mut().remove(id).send(Err(error)),
                 RouterMessage::LimitResponse(id, response) => {

@@ -13,6 +13,7 @@ mod pin_guard;
 use std::{
     cell::{Cell, OnceCell},
     collections::BTreeMap,
+    pin::pin,
     rc::Rc,
 };
 
@@ -21,6 +22,7 @@ use stria_engine::{Call, Engine, EngineError, Operation, Reply, calls::CallKind}
 use stria_env::{
     Env,
     sync::{Notify, join_all},
+    wait::{self, CallTimes},
 };
 
 use self::{
@@ -28,7 +30,10 @@ use self::{
     limits::{LimitCoordinator, LimitRequest, LimitResponse},
     mesh::CoreMesh,
 };
-pub use self::{mesh::RouterMessage, pin_guard::PinGuard};
+pub use self::{
+    mesh::{RingStats, RouterMessage},
+    pin_guard::PinGuard,
+};
 use crate::{
     cluster::Cluster,
     error::Undelivered,
@@ -124,6 +129,12 @@ impl<E: Env> Router<E> {
     #[must_use]
     pub fn call_counts(&self) -> [u64; CallKind::NAMES.len()] {
         std::array::from_fn(|kind| self.0.call_counts[kind].get())
+    }
+
+    /// Returns the state of the rings from this core to all cores.
+    #[must_use]
+    pub fn ring_stats(&self) -> RingStats {
+        self.0.mesh.ring_stats()
     }
 
     /// Returns the core that owns `pg` on this node.
@@ -303,8 +314,9 @@ impl<E: Env> Router<E> {
                     self.env().spawn(router.serve_call(from, id, pg, call))
                 }
                 RouterMessage::PrimaryCall { id, pgs, call } => self.env().spawn(async move {
-                    let reply = router.reply_message(id, router.execute_as_primary(&pgs, *call).await);
-                    router.0.mesh.reply(from, reply).await;
+                    let (outcome, times) =
+                        wait::measure(router.env(), pin!(router.execute_as_primary(&pgs, *call))).await;
+                    router.0.mesh.reply(from, router.reply_message(id, outcome, times)).await;
                 }),
                 RouterMessage::LimitRequest(id, request) => self.env().spawn(async move {
                     let response = router.0.limits.handle(&router, *request).await;
@@ -322,15 +334,15 @@ impl<E: Env> Router<E> {
         while self.0.engine.get().is_none() {
             self.0.engine_attached.notified().await;
         }
-        let reply = self.reply_message(id, Ok(call.run(self.engine()).await));
-        self.0.mesh.reply(from, reply).await;
+        let (reply, times) = wait::measure(self.env(), pin!(call.run(self.engine()))).await;
+        self.0.mesh.reply(from, self.reply_message(id, Ok(reply), times)).await;
     }
 
-    fn reply_message(&self, id: u32, outcome: Result<Reply, Undelivered>) -> RouterMessage {
+    fn reply_message(&self, id: u32, outcome: Result<Reply, Undelivered>, times: CallTimes) -> RouterMessage {
         match outcome {
             Ok(reply) => {
                 let last_written_frame = self.engine().store().last_written_frame();
-                RouterMessage::Reply { id, last_written_frame, reply: Box::new(reply) }
+                RouterMessage::Reply { id, last_written_frame, reply: Box::new((reply, times)) }
             }
             Err(error) => RouterMessage::Undelivered(id, error),
         }

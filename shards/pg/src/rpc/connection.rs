@@ -9,6 +9,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     net::SocketAddr,
+    pin::pin,
     rc::Rc,
     time::Duration,
 };
@@ -19,6 +20,7 @@ use stria_env::{
     Env, Net,
     net::{Frame, LinkReceiver, LinkSender, Received},
     sync::{Either, Notify, Sender, oneshot, race},
+    wait::{self, Wait},
 };
 
 use super::{PROTOCOL_VERSION, PgMessage, Request, Rpc, decode, encode};
@@ -128,7 +130,8 @@ impl<E: Env> PeerClient<E> {
         request: R,
         timeout: Duration,
     ) -> Result<R::Response, RpcError> {
-        let response = self.call_untyped(to, request.into(), timeout).await?;
+        let response =
+            wait::on(Wait::Replication, pin!(self.call_untyped(to, request.into(), timeout))).await?;
         let outcome: Result<R::Response, PgError> = decode(&response).ok_or(RpcError::NoResponse)?;
         outcome.map_err(RpcError::Rejected)
     }

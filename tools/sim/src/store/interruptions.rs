@@ -79,7 +79,7 @@ impl Traffic {
         let (compacts, moved) = match message {
             RouterMessage::ExchangePart(_) => return self.parts.set(self.parts.get() + 1),
             RouterMessage::Call { call, .. } if matches!(**call, Call::Relocate(_)) => (from, to.0),
-            RouterMessage::Reply { reply, .. } if matches!(**reply, Reply::Relocate(Ok(()))) => {
+            RouterMessage::Reply { reply, .. } if matches!(reply.0, Reply::Relocate(Ok(()))) => {
                 (to, from.0 + 1)
             }
             _ => return,

@@ -3,7 +3,7 @@
 //! A body is immutable and its checksums include its id, so every replica's copy is equally valid.
 //! The read stays consistent because the body's id always comes from the primary's row.
 
-use std::{cell::Cell, collections::BTreeSet, rc::Rc};
+use std::{cell::Cell, collections::BTreeSet, pin::pin, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::{DataId, PgId};
@@ -11,6 +11,7 @@ use stria_engine::{Call, EngineError, Operation, Reply, calls::Lookup, keys};
 use stria_env::{
     Env,
     sync::{Either, oneshot, race},
+    wait::{self, Wait},
 };
 use stria_store::{BodyRef, ExtentBody, InlineRef, Store, StoreError, block_log2};
 
@@ -52,7 +53,9 @@ impl<E: Env> ReplicaReads<E> {
             sender.send(read.await);
             overdue.set(overdue.get() - usize::from(was_overdue.get()));
         });
-        match race(receiver, self.shard.env.sleep_for(timeouts::REPLICA_READ)).await {
+        match wait::on(Wait::Disk, pin!(race(receiver, self.shard.env.sleep_for(timeouts::REPLICA_READ))))
+            .await
+        {
             Either::First(result) => result,
             Either::Second(()) => {
                 is_overdue.set(true);

@@ -1,0 +1,58 @@
+//! The request header `x-stria-explain: 1`, which asks where a request was executed and how long each
+//! phase took.
+//!
+//! Only the operator gets a response to it, because it reveals the topology of the cluster and what
+//! is cached. This module describes the path; the connection adds the timings when it sends the
+//! response. Runs on the accepting core.
+
+use std::fmt::Display;
+
+use stria_env::Env;
+
+use crate::auth::request::Request;
+
+/// Starts the explanation of an authorized request, if its caller wants one and may have it.
+pub(super) fn begin(request: &Request<'_>) {
+    let is_operator = request
+        .principal()
+        .is_some_and(|it| it.access_key == request.identities.operator().principal.access_key);
+    if is_operator && request.head.get("x-stria-explain") == Some(b"1") {
+        request.to.path.replace(Some(path(request)));
+    }
+}
+
+/// Describes the accepting core and, for an object, where its PG is.
+#[cold]
+fn path(request: &Request<'_>) -> String {
+    let (state, router) = (request.state, &request.state.router);
+    let node = router.cluster().map(|cluster| cluster.node());
+    let mut path = node.map(|node| format!("node={} ", node.0)).unwrap_or_default();
+    path += &format!("core={}", state.env.core().0);
+    let (Some(bucket), Some(_)) = (request.named_bucket, &request.route.key) else { return path };
+    let pg = request.locator(bucket).pg;
+    path += &format!(" pg={}", pg.0);
+    if let Some(mapping) = state.snapshot.borrow().cluster.mapping(pg).filter(|_| node.is_some()) {
+        path +=
+            &format!(" primary={} acting={}", mapping.primary.0, list(mapping.acting.iter().map(|id| id.0)));
+        if node != Some(mapping.primary) {
+            return path;
+        }
+    }
+    let owner = router.owner(pg);
+    let volumes = router.engine().volumes().disks().map(|(volume, _)| volume);
+    let volumes = volumes.filter(|volume| volume.owner(router.core_count()) == owner);
+    path + &format!(" owner_core={} owner_volumes={}", owner.0, list(volumes.map(|volume| volume.0)))
+}
+
+/// Adds the volumes that hold a large body to the explanation, if there is one.
+pub(super) fn note_body(request: &Request<'_>, body: &stria_store::ExtentBody) {
+    if let Some(path) = &mut *request.to.path.borrow_mut() {
+        let volumes: std::collections::BTreeSet<_> =
+            body.extents.iter().map(|extent| extent.volume.0).collect();
+        *path += &format!(" body_volumes={}", list(volumes.into_iter()));
+    }
+}
+
+fn list(items: impl Iterator<Item = impl Display>) -> String {
+    items.map(|item| item.to_string()).collect::<Vec<_>>().join(",")
+}
