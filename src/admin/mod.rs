@@ -1,5 +1,5 @@
-//! The admin port: health, metrics, profiling, scrubbing, backups and cluster management. Runs on the control
-//! thread.
+//! The admin port: health, metrics, profiling, scrubbing, backups and cluster management. Runs on
+//! the control thread.
 //!
 //! No request to this port changes stored objects, and only root can change the cluster. Every
 //! request first passes `access::authorize`, so a new route is restricted to local clients and

@@ -1,5 +1,5 @@
-//! `stria profile`: records a CPU profile or latency histograms of a running server, and compares CPU
-//! profiles.
+//! `stria profile`: records a CPU profile or latency histograms of a running server, and compares
+//! CPU profiles.
 
 use std::{
     fs,

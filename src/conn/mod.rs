@@ -299,8 +299,8 @@ async fn send(record: &RequestRecord<'_>, input: &mut Input, mut reply: Reply) -
     is_complete
 }
 
-/// Builds the headers that report a request's path, and the duration of each phase before the response
-/// in microseconds.
+/// Builds the headers that report a request's path, and the duration of each phase before the
+/// response in microseconds.
 fn explanation(path: &str, timing: &Timing) -> String {
     let mut line = format!("x-stria-path: {path}\r\nx-stria-explained:");
     for (phase, ns) in Phase::ALL.iter().zip(timing.ns).filter(|(phase, _)| **phase != Phase::Send) {

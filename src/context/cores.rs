@@ -229,7 +229,8 @@ impl Cores {
         tokio::time::timeout(REPORT_WAIT, response).await.ok()?.ok()?
     }
 
-    /// Returns the hot spots of each responsive core, and enables tracking for the next few seconds.
+    /// Returns the hot spots of each responsive core, and enables tracking for the next few
+    /// seconds.
     pub async fn hot_spots(&self) -> HotSpotReport {
         let mut all = HotSpotReport::default();
         self.query_all(CoreMessage::HotSpots).await.into_iter().for_each(|report| all.extend(report));

@@ -1,5 +1,5 @@
-//! The request header `x-stria-explain: 1`, which asks where a request was executed and how long each
-//! phase took.
+//! The request header `x-stria-explain: 1`, which asks where a request was executed and how long
+//! each phase took.
 //!
 //! Only the operator gets a response to it, because it reveals the topology of the cluster and what
 //! is cached. This module describes the path; the connection adds the timings when it sends the

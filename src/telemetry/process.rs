@@ -55,7 +55,8 @@ pub fn uptime_s() -> Option<u64> {
     Some((machine_s - field_of_stat(&stat?, 22)? / TICKS_PER_SECOND).max(0.0) as u64)
 }
 
-/// The CPU time of the threads in seconds, by name. Of several threads with one name, one is listed.
+/// The CPU time of the threads in seconds, by name. Of several threads with one name, one is
+/// listed.
 #[must_use]
 pub fn cpu_by_thread() -> BTreeMap<String, f64> {
     let cpu = |thread: fs::DirEntry| {

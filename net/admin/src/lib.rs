@@ -3,8 +3,9 @@
 pub mod client;
 pub mod cluster;
 
-/// The header that a request needs to start a scrub, a backup or a profile, or to read key names. A web page
-/// cannot send a custom header to another origin, so this prevents cross-site request forgery.
+/// The header that a request needs to start a scrub, a backup or a profile, or to read key names. A
+/// web page cannot send a custom header to another origin, so this prevents cross-site request
+/// forgery.
 pub const ADMIN_HEADER: &str = "x-stria-admin";
 
 /// The SigV4 service name of the admin API. It differs from S3's, so that a signed S3 request

@@ -1,9 +1,9 @@
 //! Tells latency measurements what a suspended task is waiting for.
 //!
 //! Code that waits for a shared resource wraps that future in [`on`]. Each time the future
-//! suspends, it leaves the cause in a thread-local cell. Whoever polls the task takes the cause with
-//! [`take_cause`], and charges the time until the next poll to it. The storage code therefore needs
-//! no reference to the request that it serves, and a cancelled future leaves no state behind.
+//! suspends, it leaves the cause in a thread-local cell. Whoever polls the task takes the cause
+//! with [`take_cause`], and charges the time until the next poll to it. The storage code therefore
+//! needs no reference to the request that it serves, and a cancelled future leaves no state behind.
 //!
 //! Nothing here influences scheduling, so simulations stay deterministic.
 

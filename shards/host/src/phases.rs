@@ -4,8 +4,8 @@
 //! latency. Each core has one [`Stopwatch`], which charges time to the request that is being
 //! polled.
 //!
-//! Handlers mark only [`Phase::Storage`]. The stopwatch divides it further by what the request waits
-//! for whenever it suspends (see [`stria_env::wait`]).
+//! Handlers mark only [`Phase::Storage`]. The stopwatch divides it further by what the request
+//! waits for whenever it suspends (see [`stria_env::wait`]).
 
 use std::{
     cell::{Cell, RefCell},

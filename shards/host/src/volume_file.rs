@@ -1,4 +1,5 @@
-//! Opens the file or device of a volume once per process, and shares its descriptor among the cores.
+//! Opens the file or device of a volume once per process, and shares its descriptor among the
+//! cores.
 //!
 //! Every core reads and writes every volume, so a descriptor per core and volume would need the
 //! square of the number of cores.
@@ -64,8 +65,8 @@ pub(crate) async fn open(core: &Core, path: &Path, create: bool) -> io::Result<(
     }
 }
 
-/// Offers `file` to the other cores. If one of them has opened the same file in the meantime, closes
-/// `file` and returns that one.
+/// Offers `file` to the other cores. If one of them has opened the same file in the meantime,
+/// closes `file` and returns that one.
 fn publish(core: &Core, id: FileId, file: File) -> File {
     let mut files = open_files();
     files.get(&id).and_then(|earlier| core.attach_file(earlier)).unwrap_or_else(|| {

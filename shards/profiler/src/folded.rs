@@ -1,7 +1,7 @@
 //! Folded stacks, and the flame graphs that `inferno` draws from them.
 //!
-//! Folded stacks have one line per call stack: the thread and the functions from the outermost to the
-//! innermost, separated by semicolons, then a space and the number of samples.
+//! Folded stacks have one line per call stack: the thread and the functions from the outermost to
+//! the innermost, separated by semicolons, then a space and the number of samples.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! A sampling CPU profiler for the threads of this process.
 //!
-//! A [`Profiler`] interrupts each selected thread at a fixed interval of that thread's CPU time, and
-//! records its call stack. The resulting [`Profile`] can be written as a flame graph, as folded
+//! A [`Profiler`] interrupts each selected thread at a fixed interval of that thread's CPU time,
+//! and records its call stack. The resulting [`Profile`] can be written as a flame graph, as folded
 //! stacks, or in the format of pprof.
 //!
 //! Invariant: while no profile is being recorded, the crate has no timer, thread or heap memory.

@@ -1,5 +1,6 @@
 //! Encodes a profile in the format of pprof: a gzipped protocol buffer, specified by
-//! `proto/profile.proto` in <https://github.com/google/pprof>. The field numbers are from that file.
+//! `proto/profile.proto` in <https://github.com/google/pprof>. The field numbers are from that
+//! file.
 
 use std::{collections::BTreeMap, io::Write, time::SystemTime};
 

@@ -1,7 +1,7 @@
 //! Walks the stack of an interrupted thread, inside a signal handler.
 //!
-//! Invariant: unwinding neither allocates, nor locks, nor reads outside the thread's stack. A missing
-//! or wrong unwind table therefore yields a wrong stack, but never a crash.
+//! Invariant: unwinding neither allocates, nor locks, nor reads outside the thread's stack. A
+//! missing or wrong unwind table therefore yields a wrong stack, but never a crash.
 
 use std::ops::Range;
 

@@ -1,8 +1,8 @@
 //! Files and block devices of one core.
 //!
 //! Invariant: a completed operation moved the whole range; short transfers are resubmitted here.
-//! Dropping a future lets the operation run to its end and returns its buffer afterwards. A [`File`]
-//! belongs to one core; several cores can share its descriptor through a [`SharedFile`].
+//! Dropping a future lets the operation run to its end and returns its buffer afterwards. A
+//! [`File`] belongs to one core; several cores can share its descriptor through a [`SharedFile`].
 
 use stria_env::disk::flush_failure;
 
@@ -80,8 +80,8 @@ impl Core {
         Ok(self.file_of(owner, is_on_fuse(fd)))
     }
 
-    /// Returns a handle with which this core uses the descriptor of a file that any core has opened;
-    /// `None` if the file has been closed since.
+    /// Returns a handle with which this core uses the descriptor of a file that any core has
+    /// opened; `None` if the file has been closed since.
     #[must_use]
     pub fn attach_file(&self, shared: &SharedFile) -> Option<File> {
         Some(self.file_of(shared.fd.upgrade()?, shared.blocks))

@@ -49,9 +49,9 @@ pub struct MeshPort<M> {
 
 /// The capacity of each ring in a mesh of `cores` cores, in messages: from 16 to 1,024.
 ///
-/// The number of rings is the square of the number of cores, and each carries a smaller share of the
-/// traffic as cores are added. The rings into one core therefore hold about 8,192 messages together.
-/// A full ring only makes its sender wait.
+/// The number of rings is the square of the number of cores, and each carries a smaller share of
+/// the traffic as cores are added. The rings into one core therefore hold about 8,192 messages
+/// together. A full ring only makes its sender wait.
 #[must_use]
 pub fn ring_capacity(cores: u16) -> usize {
     (8192 / usize::from(cores).next_power_of_two()).clamp(16, 1024)
