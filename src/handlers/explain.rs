@@ -5,8 +5,9 @@
 //! is cached. This module describes the path; the connection adds the timings when it sends the
 //! response. Runs on the accepting core.
 
-use std::fmt::Display;
+use std::{collections::BTreeSet, fmt::Display};
 
+use stria_engine::calls::FoundBody;
 use stria_env::Env;
 
 use crate::auth::request::Request;
@@ -45,10 +46,9 @@ fn path(request: &Request<'_>) -> String {
 }
 
 /// Adds the volumes that hold a large body to the explanation, if there is one.
-pub(super) fn note_body(request: &Request<'_>, body: &stria_store::ExtentBody) {
-    if let Some(path) = &mut *request.to.path.borrow_mut() {
-        let volumes: std::collections::BTreeSet<_> =
-            body.extents.iter().map(|extent| extent.volume.0).collect();
+pub(super) fn note_body(request: &Request<'_>, body: &FoundBody) {
+    if let (Some(path), FoundBody::Extents(body)) = (&mut *request.to.path.borrow_mut(), body) {
+        let volumes: BTreeSet<_> = body.extents.iter().map(|extent| extent.volume.0).collect();
         *path += &format!(" body_volumes={}", list(volumes.into_iter()));
     }
 }

@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 use stria_host::phases::{Phase, Timing};
 use stria_s3::Op;
 
-/// The smallest distinguishable duration, in nanoseconds. It is about the cost of reading the clock.
+/// The smallest distinguishable duration, in nanoseconds. It is about the cost of reading the
+/// clock.
 const RESOLUTION_NS: u64 = 64;
 /// Longer durations are recorded as one hour, in nanoseconds.
 const DURATION_NS_MAX: u64 = 3_600_000_000_000;

@@ -76,9 +76,7 @@ pub async fn send_object(
     let range = wanted.range.filter(|_| known);
     let selected = select(wanted, range, head.get("range").unwrap_or_default(), &found.meta)?;
     let length = selected.end - selected.start;
-    if let FoundBody::Extents(body) = &found.body {
-        explain::note_body(request, body);
-    }
+    explain::note_body(request, &found.body);
     let body = match &found.body {
         _ if to.is_head || length == 0 => ReplyBody::None,
         FoundBody::Bytes(bytes) => {
