@@ -89,7 +89,8 @@ pub(crate) fn count_error(errors: &mut BTreeMap<String, u64>, message: String, c
 
 /// Records the operations of one thread. Drop it when the thread has finished its work.
 ///
-/// In all methods, `operation` is an index into the names given to [`Run::start`](crate::Run::start).
+/// In all methods, `operation` is an index into the names given to
+/// [`Run::start`](crate::Run::start).
 #[derive(Debug)]
 pub struct Recorder {
     window: Arc<Window>,
