@@ -9,7 +9,7 @@
 //! 5. It deletes its objects, and the bucket if it created it, even after an error or an interrupt.
 //!
 //! The key of an object is the prefix followed by a number, and the key determines the body (see
-//! [`Content`](crate::Content)). Every read can therefore be verified without shared state.
+//! [`Content`]). Every read can therefore be verified without shared state.
 
 mod client;
 mod load;

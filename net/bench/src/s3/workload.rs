@@ -14,7 +14,7 @@ const CONNECTIONS_MAX: usize = 50_000;
 const OBJECTS_MAX: u64 = 10_000_000_000;
 const RATES: std::ops::RangeInclusive<f64> = 0.01..=1e8;
 
-/// The relative frequencies of the requests of a mixed workload, in the order of [`Mix::NAMES`].
+/// The relative frequencies of GET, HEAD, PUT and DELETE in a mixed workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mix(pub(super) [u16; 4]);
 
