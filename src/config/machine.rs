@@ -42,8 +42,8 @@ pub fn memory_budget(available_bytes: u64) -> u64 {
 pub fn descriptors_needed(cores: u16, volumes: usize) -> u64 {
     /// For the control thread and its database, the admin port, standard streams and libraries.
     const OTHERS: u64 = 64;
-    /// For a core's reactor, listener and waker.
-    const OF_CORE: u64 = 3;
+    /// For a core's reactor, listener and waker, and the in-memory file of its cache.
+    const OF_CORE: u64 = 4;
     /// For the I/O of all cores to a volume, and for the check that it is still in place.
     const OF_VOLUME: u64 = 2;
     OTHERS + u64::from(cores) * OF_CORE + volumes as u64 * OF_VOLUME
@@ -56,9 +56,9 @@ pub fn limit_connections(config: &mut Config, volumes: usize) {
     let Ok(limit) = stria_runtime::raise_descriptor_limit() else { return };
     let mut others = descriptors_needed(config.cores, volumes);
     if config.cluster.is_some() {
-        // Each core may connect to each core of another node. Reserve enough for two other nodes in
-        // both directions, but leave half of the descriptors to clients.
-        let of_peers = 64 + 4 * u64::from(config.cores).pow(2);
+        // Each core may connect twice to each core of another node. Reserve enough for two other
+        // nodes in both directions, but leave half of the descriptors to clients.
+        let of_peers = 64 + 8 * u64::from(config.cores).pow(2);
         others += of_peers.min(limit.saturating_sub(others) / 2);
     }
     let connections_max = u32::try_from(limit.saturating_sub(others)).unwrap_or(u32::MAX).max(1);

@@ -7,6 +7,18 @@
 /// The interim response that a client waits for after it sent `Expect: 100-continue`.
 pub const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
+/// For each byte, whether it may occur in a token (RFC 9110 §5.6.2).
+const IS_TOKEN_BYTE: [bool; 256] = {
+    let (mut table, mut at) = ([false; 256], 0);
+    while at < table.len() {
+        let byte = at as u8;
+        table[at] = byte.is_ascii_alphanumeric()
+            || matches!(byte, b'!' | b'#'..=b'\'' | b'*' | b'+' | b'-' | b'.' | b'^'..=b'`' | b'|' | b'~');
+        at += 1;
+    }
+    table
+};
+
 /// The value of a header line: visible bytes, spaces and tabs, UTF-8 or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldValue<'a>(&'a [u8]);
@@ -25,14 +37,13 @@ impl<'a> FieldValue<'a> {
     /// # Errors
     /// [`BadField`] when the bytes hold a control character other than a tab.
     pub const fn new(bytes: &'a [u8]) -> Result<Self, BadField> {
-        let mut at = 0;
+        // The loop has no early exit, so that the compiler vectorizes it.
+        let (mut at, mut has_control) = (0, false);
         while at < bytes.len() {
-            if (bytes[at] < b' ' && bytes[at] != b'\t') || bytes[at] == 0x7f {
-                return Err(BadField);
-            }
+            has_control |= ((bytes[at] < b' ') & (bytes[at] != b'\t')) | (bytes[at] == 0x7f);
             at += 1;
         }
-        Ok(Self(bytes))
+        if has_control { Err(BadField) } else { Ok(Self(bytes)) }
     }
 
     /// Makes a header value from a string constant.
@@ -63,25 +74,7 @@ impl<'a> FieldName<'a> {
         let bytes = name.as_bytes();
         let mut at = 0;
         while at < bytes.len() {
-            let good = bytes[at].is_ascii_alphanumeric()
-                || matches!(
-                    bytes[at],
-                    b'!' | b'#'
-                        | b'$'
-                        | b'%'
-                        | b'&'
-                        | b'\''
-                        | b'*'
-                        | b'+'
-                        | b'-'
-                        | b'.'
-                        | b'^'
-                        | b'_'
-                        | b'`'
-                        | b'|'
-                        | b'~'
-                );
-            if !good {
+            if !IS_TOKEN_BYTE[bytes[at] as usize] {
                 return Err(BadField);
             }
             at += 1;

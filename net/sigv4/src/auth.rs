@@ -31,18 +31,17 @@ impl<'h> Credential<'h> {
         let mut ends = [0; 4];
         let mut end = text.len();
         for slot in ends.iter_mut().rev() {
-            end = text[..end].rfind('/')?;
+            end = text.as_bytes()[..end].iter().rposition(|&b| b == b'/')?;
             *slot = end;
         }
         let credential = Self { text, ends };
         let date = credential.date();
         let good = &credential.text[credential.ends[3] + 1..] == TERMINATOR
             && !credential.access_key().is_empty()
-            && credential.access_key().bytes().all(|b| b.is_ascii_graphic())
             && date.len() == 8
             && date.bytes().all(|b| b.is_ascii_digit())
             && !credential.service().is_empty()
-            && credential.text.bytes().all(|b| b.is_ascii_graphic());
+            && all_bytes(&credential.text, |b| b.is_ascii_graphic());
         good.then_some(credential)
     }
 
@@ -289,7 +288,7 @@ fn signed_request<'h>(
     if !signed_headers_are_good(&signed_headers) {
         return Err(Fault::SignedHeaders);
     }
-    if signature.len() != HEX_BYTES || !signature.bytes().all(|b| b.is_ascii_hexdigit()) {
+    if signature.len() != HEX_BYTES || !all_bytes(&signature, |b| b.is_ascii_hexdigit()) {
         return Err(Fault::Signature);
     }
     let amz_date = date::format_basic(unix_s);
@@ -299,16 +298,26 @@ fn signed_request<'h>(
     Ok(SignedRequest { credential, signed_headers, signature, amz_date, unix_s })
 }
 
+/// Whether `test` holds for all bytes of `text`. It has no early exit, so that the compiler
+/// vectorizes it.
+fn all_bytes(text: &str, test: impl Fn(u8) -> bool) -> bool {
+    text.bytes().fold(true, |all, byte| all & test(byte))
+}
+
 fn signed_headers_are_good(list: &str) -> bool {
-    let lower_token = |name: &[u8]| {
-        !name.is_empty() && name.iter().all(|b| b.is_ascii_graphic() && !b.is_ascii_uppercase() && *b != b':')
-    };
-    let names = || list.as_bytes().split(|&b| b == b';');
-    if !names().all(lower_token) || names().count() > stria_base::limits::HEADER_COUNT_MAX {
+    if !all_bytes(list, |b| b.is_ascii_graphic() & !b.is_ascii_uppercase() & (b != b':')) {
         return false;
     }
+    let names = || list.as_bytes().split(|&b| b == b';');
+    let (mut previous, mut is_ascending) = (None, true);
+    for (index, name) in names().enumerate() {
+        if name.is_empty() || index >= stria_base::limits::HEADER_COUNT_MAX {
+            return false;
+        }
+        is_ascending &= previous.replace(name) < Some(name);
+    }
     // Most clients sort the list of signed headers, and an ascending list has no name twice.
-    if names().zip(names().skip(1)).all(|(one, next)| one < next) {
+    if is_ascending {
         return true;
     }
     let mut sorted: Vec<_> = names().collect();

@@ -39,28 +39,39 @@ pub fn canonical_request(parts: &Parts<'_>, out: &mut Vec<u8>) -> Result<(), Bad
     canonical_query(parts.query, parts.sorts_values, out)?;
     out.push(b'\n');
     // Most clients send the names of the signed headers in order: then nothing has to be sorted.
-    if parts.signed_headers.split(';').is_sorted() {
-        signed_headers(parts.signed_headers.split(';'), parts.lookup, out);
+    if header_names(parts.signed_headers).is_sorted() {
+        signed_headers(header_names(parts.signed_headers), parts.signed_headers, parts.lookup, out);
     } else {
-        let mut names: Vec<&str> = parts.signed_headers.split(';').collect();
+        let mut names: Vec<&str> = header_names(parts.signed_headers).collect();
         names.sort_unstable();
-        signed_headers(names.into_iter(), parts.lookup, out);
+        signed_headers(names.iter().copied(), &names.join(";"), parts.lookup, out);
     }
     out.push(b'\n');
     out.extend_from_slice(parts.payload_hash);
     Ok(())
 }
 
-/// Appends the lines of the signed headers and, after an empty line, their names.
-fn signed_headers<'n>(names: impl Iterator<Item = &'n str> + Clone, lookup: Lookup<'_>, out: &mut Vec<u8>) {
-    names.clone().for_each(|name| canonical_header(name, lookup, out));
+/// Splits a list of signed headers into its names. For such short texts it is several times faster
+/// than `str::split`.
+pub fn header_names(list: &str) -> impl Iterator<Item = &str> {
+    let mut start = 0;
+    list.as_bytes().split(|&b| b == b';').map(move |name| {
+        let range = start..start + name.len();
+        start = range.end + 1;
+        &list[range]
+    })
+}
+
+/// Appends the lines of the signed headers and, after an empty line, the `list` of their names.
+fn signed_headers<'n>(
+    names: impl Iterator<Item = &'n str>,
+    list: &str,
+    lookup: Lookup<'_>,
+    out: &mut Vec<u8>,
+) {
+    names.for_each(|name| canonical_header(name, lookup, out));
     out.push(b'\n');
-    for (at, name) in names.enumerate() {
-        if at > 0 {
-            out.push(b';');
-        }
-        out.extend_from_slice(name.as_bytes());
-    }
+    out.extend_from_slice(list.as_bytes());
 }
 
 /// Appends the parameters of the query, sorted by encoded name, then by encoded value if
@@ -102,6 +113,9 @@ fn canonical_header(name: &str, lookup: Lookup<'_>, out: &mut Vec<u8>) {
     lookup(name, &mut |value: &[u8]| {
         if !std::mem::take(&mut first) {
             out.push(b',');
+        }
+        if !value.contains(&b' ') {
+            return out.extend_from_slice(value.trim_ascii());
         }
         let mut space = false;
         for &byte in value.trim_ascii() {

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use stria_base::hash::hash64;
-use subtle::ConstantTimeEq;
 
 use crate::auth::Credential;
 use crate::crypto::SigningKey;
@@ -60,7 +60,7 @@ impl KeyCache {
 
     pub(crate) fn get(&mut self, credential: &Credential<'_>, secret: &[u8]) -> Option<SigningKey> {
         let entry = self.entries.get_mut(&hash64(0, credential.text().as_bytes()))?;
-        let same_secret = bool::from(entry.secret.ct_eq(secret));
+        let same_secret = verify_slices_are_equal(&entry.secret, secret).is_ok();
         if *entry.credential != *credential.text() || !same_secret {
             return None;
         }

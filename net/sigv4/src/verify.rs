@@ -3,12 +3,13 @@
 //! Invariant: [`Verified`] is made only after a constant-time comparison succeeded; an unknown
 //! access key takes the same path with a dummy secret. Runs on the accepting core.
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use stria_base::limits::CLOCK_SKEW_SECONDS_MAX;
 use stria_http::{BodyFraming, Head, Query};
 use subtle::ConstantTimeEq;
 
 use crate::auth::{AuthKind, SignedRequest, parse_auth};
-use crate::canonical::{Parts, canonical_request};
+use crate::canonical::{Parts, canonical_request, header_names};
 use crate::crypto::{SigningKey, sha256_hex};
 use crate::error::{AuthError, Fault, Mismatch};
 use crate::key_cache::KeyCache;
@@ -232,8 +233,11 @@ fn check_lifetime(from_unix_s: u64, expires_s: u64, now_unix_s: u64) -> Result<(
 /// Checks that the signature covers every header that changes the meaning of an S3 request, and
 /// that every signed header arrived.
 fn check_signed_headers(head: &Head, list: &str) -> Result<(), AuthError> {
-    let is_signed =
-        |name: &[u8]| list.as_bytes().split(|&b| b == b';').any(|signed| name.eq_ignore_ascii_case(signed));
+    let is_signed = |name: &[u8]| {
+        list.as_bytes()
+            .split(|&b| b == b';')
+            .any(|signed| name == signed || name.eq_ignore_ascii_case(signed))
+    };
     let not_signed =
         |name: &[u8]| AuthError::HeaderNotSigned(String::from_utf8_lossy(name).to_ascii_lowercase().into());
     if !is_signed(b"host") {
@@ -250,7 +254,7 @@ fn check_signed_headers(head: &Head, list: &str) -> Result<(), AuthError> {
         }
     }
     // A header that was signed and did not arrive was removed on the way.
-    match list.split(';').find(|name| !head.contains(name) && taken_by_proxies(head, name).is_none()) {
+    match header_names(list).find(|name| !head.contains(name) && taken_by_proxies(head, name).is_none()) {
         Some(gone) => Err(AuthError::HeaderGone(gone.into())),
         None => Ok(()),
     }
@@ -320,7 +324,9 @@ fn signature(
     let signing_key = cached.unwrap_or_else(|| {
         SigningKey::derive(secret.key, credential.date(), credential.region(), credential.service())
     });
-    let is_provided = |signature: &[u8; HEX_BYTES]| bool::from(signature.ct_eq(request.signature.as_bytes()));
+    let is_provided = |signature: &[u8; HEX_BYTES]| {
+        verify_slices_are_equal(signature, request.signature.as_bytes()).is_ok()
+    };
     let expected = Some(signing_key.sign_hex(&[&string_to_sign])).filter(is_provided);
     let expected = expected.or_else(|| sign_unsorted(parts, request, &signing_key).filter(is_provided));
     if found.is_none() {

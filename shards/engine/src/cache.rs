@@ -4,12 +4,13 @@
 //! Eviction uses CLOCK (Corbató 1968), which needs only a reference bit on a hit. Admission uses
 //! TinyLFU (Einziger 2014): a large body is cached only on its second request and, if the cache is
 //! full, only if it is more popular than the victim. A scan, or a uniform load larger than the
-//! cache, therefore does not cost a copy per read.
+//! cache, therefore does not cost a copy per read. Small bodies are too many for the sketch, so a
+//! full cache admits a sample of those that miss, as in bimodal insertion (Qureshi 2007).
 //!
 //! A body that is being sent is not evicted, because its memory would remain in use without being
 //! counted. Each core has its own cache.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::{DataId, FixedMap};
@@ -22,8 +23,60 @@ const FETCHED_MAX: usize = 16;
 /// The search for a victim stops after this many entries that are being sent.
 const IN_USE_PASSED_MAX: usize = 64;
 
+/// A full cache admits one in this many small bodies that were read from a drive.
+const SMALL_ADMISSION_INTERVAL: u32 = 8;
+
+/// The memory of a cached body.
+pub enum CachedBody {
+    /// An ordinary allocation.
+    Heap(Bytes),
+    /// Memory with an owner of its own. [`Bytes`] cannot tell whether such memory is in use, so the
+    /// `Arc` counts its readers.
+    Foreign(Arc<Bytes>),
+}
+
+/// One reader's reference to a [`CachedBody::Foreign`].
+struct ForeignReader(Arc<Bytes>);
+
+impl AsRef<[u8]> for ForeignReader {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl From<Bytes> for CachedBody {
+    fn from(bytes: Bytes) -> Self {
+        Self::Heap(bytes)
+    }
+}
+
+impl CachedBody {
+    /// Returns the body's bytes. The body is not evicted until they are dropped.
+    #[must_use]
+    pub fn share(&self) -> Bytes {
+        match self {
+            Self::Heap(bytes) => bytes.clone(),
+            Self::Foreign(bytes) => Bytes::from_owner(ForeignReader(bytes.clone())),
+        }
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Self::Heap(bytes) => bytes.len(),
+            Self::Foreign(bytes) => bytes.len(),
+        }
+    }
+
+    fn is_in_use(&self) -> bool {
+        match self {
+            Self::Heap(bytes) => !bytes.is_unique(),
+            Self::Foreign(bytes) => Arc::strong_count(bytes) > 1,
+        }
+    }
+}
+
 struct Entry {
-    body: Bytes,
+    body: CachedBody,
     referenced: bool,
 }
 
@@ -79,6 +132,8 @@ pub struct BodyCache {
     bytes_max: usize,
     /// The bodies most recently fetched from another node because the local copy is unreadable.
     fetched: VecDeque<(DataId, Bytes)>,
+    /// The number of small bodies offered to the full cache since it last admitted one.
+    small_offers: u32,
     hits: u64,
     misses: u64,
 }
@@ -94,6 +149,7 @@ impl BodyCache {
             bytes: 0,
             bytes_max,
             fetched: VecDeque::new(),
+            small_offers: 0,
             hits: 0,
             misses: 0,
         }
@@ -106,7 +162,7 @@ impl BodyCache {
             Some(entry) => {
                 entry.referenced = true;
                 self.hits += 1;
-                Some(entry.body.clone())
+                Some(entry.body.share())
             }
             None => {
                 self.misses += 1;
@@ -135,9 +191,21 @@ impl BodyCache {
         better
     }
 
+    /// Whether a small body of `bytes` bytes that [`BodyCache::get`] just missed is to be cached. A
+    /// popular body misses often, so it is soon admitted even if the cache is full.
+    #[must_use]
+    pub fn admits_small(&mut self, bytes: usize) -> bool {
+        if self.bytes + bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max {
+            return true;
+        }
+        self.small_offers = (self.small_offers + 1) % SMALL_ADMISSION_INTERVAL;
+        self.small_offers == 0
+    }
+
     /// Caches `body` and returns whether it was accepted. Bodies larger than an eighth of the cache
     /// are rejected, because one of them would evict too much.
-    pub fn put(&mut self, id: DataId, body: Bytes) -> bool {
+    pub fn put(&mut self, id: DataId, body: impl Into<CachedBody>) -> bool {
+        let body = body.into();
         let cost = body.len() + ENTRY_OVERHEAD_BYTES;
         if cost > self.bytes_max / 8 || self.entries.contains_key(&id) {
             return false;
@@ -173,7 +241,7 @@ impl BodyCache {
         while in_use < IN_USE_PASSED_MAX {
             let &id = self.clock.front()?;
             let entry = self.entries.get_mut(&id).expect("the clock holds only cached ids");
-            let is_in_use = !entry.body.is_unique();
+            let is_in_use = entry.body.is_in_use();
             if !is_in_use && !std::mem::take(&mut entry.referenced) {
                 return Some(id);
             }
@@ -251,6 +319,25 @@ mod tests {
         sent.remove(3);
         assert!(cache.put(DataId(10), body(10)));
         assert_eq!((cache.stats().0, cache.get(DataId(3))), (10_000, None));
+    }
+
+    #[test]
+    fn a_foreign_body_is_evicted_only_after_its_last_reader() {
+        let mut cache = BodyCache::new(10_000);
+        for i in 0..10 {
+            assert!(cache.put(DataId(i), CachedBody::Foreign(Arc::new(Bytes::from_owner([i as u8; 872])))));
+        }
+        let mut sent: Vec<_> = (0..10).map(|i| cache.get(DataId(i))).collect();
+        assert!(!cache.put(DataId(10), body(10)));
+        assert_eq!(sent.remove(3), Some(body(3)));
+        assert!(cache.put(DataId(10), body(10)));
+    }
+
+    #[test]
+    fn a_full_cache_admits_a_sample_of_small_bodies() {
+        let mut cache = BodyCache::new(10_000);
+        let admitted = (0..90).filter(|&i| cache.admits_small(872) && cache.put(DataId(i), body(0))).count();
+        assert_eq!(admitted, 10 + 80 / SMALL_ADMISSION_INTERVAL as usize);
     }
 
     #[test]

@@ -169,7 +169,10 @@ impl<E: Env> Engine<E> {
         }
         let read = self.0.store.read_inline(inline).await;
         let body = Bytes::copy_from_slice(&read?);
-        self.0.cache.borrow_mut().put(inline.id, body.clone());
+        let mut cache = self.0.cache.borrow_mut();
+        if cache.admits_small(body.len()) {
+            cache.put(inline.id, body.clone());
+        }
         Ok(body)
     }
 

@@ -16,6 +16,7 @@ pub mod wait;
 
 use std::future::Future;
 
+use bytes::Bytes;
 pub use disk::{Disk, Durability, IoBuf};
 pub use net::Net;
 pub use port::Port;
@@ -52,4 +53,9 @@ pub trait Env: Clone + 'static {
     /// Completes when buffers of this core may have been freed, so that [`Env::buf`] is worth
     /// retrying. All tasks wait for buffers here, and are woken in FIFO order.
     fn buf_returned(&self) -> impl Future<Output = ()> + 'static;
+    /// Copies a body that will be sent many times into memory from which this core's sockets send
+    /// without a further copy. Returns `None` if there is no such memory for a body of this size.
+    fn copy_for_sending(&self, _body: &[u8]) -> Option<Bytes> {
+        None
+    }
 }

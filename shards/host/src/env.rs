@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use bytes::Bytes;
 use stria_base::CoreId;
 use stria_env::Env;
 use stria_runtime::{Core, MeshPort, SlabBuf};
@@ -76,5 +77,9 @@ impl Env for LinuxEnv {
 
     fn buf_returned(&self) -> impl Future<Output = ()> + 'static {
         self.core.buf_returned()
+    }
+
+    fn copy_for_sending(&self, body: &[u8]) -> Option<Bytes> {
+        self.core.copy_for_sending(body)
     }
 }

@@ -52,6 +52,16 @@ pub(crate) use md5_steps;
 pub(crate) fn compress(state: &mut [u32; 4], blocks: &[u8]) {
     let (blocks, rest) = blocks.as_chunks::<BLOCK_BYTES>();
     assert!(rest.is_empty(), "whole blocks only");
+    #[cfg(target_arch = "x86_64")]
+    if crate::avx512::is_preferred() {
+        // SAFETY: `is_preferred` has checked that the CPU has the required features.
+        return unsafe { crate::avx512::compress(state, blocks) };
+    }
+    compress_scalar(state, blocks);
+}
+
+/// Implements [`compress`] for any CPU.
+pub(crate) fn compress_scalar(state: &mut [u32; 4], blocks: &[[u8; BLOCK_BYTES]]) {
     let mut s = *state;
     for block in blocks {
         let mut words = [0u32; 16];

@@ -188,3 +188,14 @@ fn a_dropped_body_blocks_no_other() {
     };
     assert_eq!(md5.finish(), reference(&body));
 }
+
+/// The other tests reach only the kernel that this CPU prefers.
+#[test]
+fn scalar_kernel_agrees_with_the_preferred_one() {
+    use crate::stream::{START, compress, compress_scalar};
+    let bytes: Vec<u8> = (0..6_400u32).map(|at| (at % 251) as u8).collect();
+    let (mut preferred, mut scalar) = (START, START);
+    compress(&mut preferred, &bytes);
+    compress_scalar(&mut scalar, bytes.as_chunks().0);
+    assert_eq!(preferred, scalar);
+}

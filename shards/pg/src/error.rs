@@ -50,6 +50,8 @@ pub(crate) enum PgError {
     OutcomeUnknown,
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error("the object body was corrupted on its way to the peer")]
+    ChecksumMismatch,
 }
 
 /// The reason why a request to another node failed.

@@ -11,6 +11,7 @@ use crate::{
     ops::{After, OpData, OpSlab, SendVectors},
     random::Random,
     recv_buf::RecvMemory,
+    send_file::SendFile,
     slab::{Slab, SlabBuf},
     stats::{CoreStats, Counters, bump},
     sys::{self, Completion, Sys},
@@ -19,7 +20,7 @@ use crate::{
     wake::TaskRef,
 };
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::VecDeque,
     future::Future,
     io,
@@ -51,6 +52,8 @@ pub(crate) struct Inner {
     pub(crate) buffer_queue: BufferQueue,
     #[expect(clippy::vec_box, reason = "the kernel reads a send's vectors by address: they must not move")]
     pub(crate) send_vectors: RefCell<Vec<Box<SendVectors>>>,
+    /// Created on first use; `None` if that failed.
+    pub(crate) send_file: OnceCell<Option<SendFile>>,
     /// Where the time of the current task poll is counted if it takes long.
     pub(crate) payer: Cell<Option<Rc<Cell<u64>>>>,
     pub(crate) now_ns: Cell<u64>,

@@ -28,6 +28,7 @@ mod random;
 mod recv_buf;
 mod returns;
 mod run_loop;
+mod send_file;
 mod slab;
 mod spsc;
 mod stats;

@@ -3,9 +3,9 @@
 //! Invariant: `ptr..ptr + bytes` is mapped read-write for the life of the value. Any thread may use
 //! this module.
 
-use std::{io, ptr::NonNull};
+use std::{io, os::fd::RawFd, ptr::NonNull};
 
-/// One private anonymous memory mapping.
+/// One memory mapping that is private to this process.
 pub(crate) struct Mapping {
     ptr: NonNull<u8>,
     bytes: usize,
@@ -19,18 +19,20 @@ unsafe impl Sync for Mapping {}
 impl Mapping {
     /// Maps `bytes` bytes of zeroed memory; `bytes` must not be 0.
     pub(crate) fn new(bytes: usize) -> io::Result<Self> {
+        Self::map(bytes, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE, -1)
+    }
+
+    /// Maps the first `bytes` bytes of an in-memory file that no other process has open.
+    pub(crate) fn of_file(fd: RawFd, bytes: usize) -> io::Result<Self> {
+        Self::map(bytes, libc::MAP_SHARED, fd)
+    }
+
+    fn map(bytes: usize, flags: libc::c_int, fd: RawFd) -> io::Result<Self> {
         assert!(bytes > 0);
         // SAFETY: the kernel chooses the place of the new mapping, so no existing memory is
         // affected.
         let raw = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                bytes,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE,
-                -1,
-                0,
-            )
+            libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_READ | libc::PROT_WRITE, flags, fd, 0)
         };
         if raw == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());

@@ -19,7 +19,7 @@ use crate::{
     wake,
 };
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::VecDeque,
     future::Future,
     io,
@@ -117,6 +117,7 @@ fn build(config: CoreConfig, slot: u16) -> io::Result<Inner> {
         starved: RefCell::new(VecDeque::new()),
         buffer_queue: BufferQueue::default(),
         send_vectors: RefCell::new(Vec::new()),
+        send_file: OnceCell::new(),
         payer: Cell::default(),
         now_ns: Cell::new(sys::mono_ns()),
         closing: Cell::new(false),

@@ -5,9 +5,10 @@
 //! send the sender refuses to send, because it is unknown which bytes left. Used by one core only.
 
 use crate::{
-    core::{Inner, OpHandle},
+    core::{Core, Inner, OpHandle},
     ops::{OpData, OwnedFd, SendVectors},
     recv_buf::RecvBuf,
+    send_file::{self, SendFile},
     slab::SlabBuf,
     sys::{self, Completion, SockAddr, Sys},
 };
@@ -24,6 +25,8 @@ use std::{
 
 /// The largest number of bytes of one send or receive operation; longer transfers take several.
 const TRANSFER_BYTES_MAX: usize = 1 << 30;
+/// Bytes of a body in the core's [`SendFile`] that are copied in order to wait for a full socket.
+const WAITING_SEND_BYTES: usize = 16 << 10;
 
 /// A TCP connection. Its socket is closed when the stream, or both of its halves, are dropped and
 /// its operations have ended.
@@ -334,9 +337,42 @@ impl TcpSender {
         if self.is_broken.replace(true) {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        self.send_parts(head.into(), body).await?;
+        let file = self.core.send_file.get().and_then(Option::as_ref);
+        match file.filter(|file| body.len() >= send_file::BODY_BYTES_MIN && file.offset_of(&body).is_some()) {
+            // Boxed, so that the future of every small send does not grow.
+            Some(file) => Box::pin(self.send_from_file(file, head.into(), body)).await?,
+            None => self.send_parts(head.into(), body).await?,
+        }
         self.is_broken.set(false);
         Ok(())
+    }
+
+    async fn send_from_file(&self, file: &SendFile, mut head: Bytes, mut body: Bytes) -> io::Result<()> {
+        while !body.is_empty() {
+            self.set_nonblocking(true)?;
+            let may_have_room = file.send(self.fd.fd, &mut head, &mut body);
+            self.set_nonblocking(false)?;
+            if !may_have_room {
+                // An ordinary send waits until the socket has room, or reports its error.
+                let next = body.split_to(body.len().min(WAITING_SEND_BYTES));
+                self.send_parts(std::mem::take(&mut head), next).await?;
+            } else if !body.is_empty() {
+                Core(self.core.clone()).yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Switches the mode of a socket that is otherwise blocking, because `sendfile` has no flag for
+    /// that. The sockets of the epoll back end never block.
+    fn set_nonblocking(&self, is_nonblocking: bool) -> io::Result<()> {
+        if self.core.sockets_nonblocking() {
+            return Ok(());
+        }
+        let value = libc::c_int::from(is_nonblocking);
+        // SAFETY: the kernel reads one integer, which lives for the call.
+        let rc = unsafe { libc::ioctl(self.fd.fd, libc::FIONBIO, &raw const value) };
+        if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
     async fn send_parts(&self, mut head: Bytes, mut body: Bytes) -> io::Result<()> {

@@ -6,26 +6,24 @@
 use std::{collections::VecDeque, pin::pin};
 
 use bytes::Bytes;
-use stria_base::{
-    DataId, VolumeId,
-    checksum::{Crc32c, block_crc, block_seed, seed_crc},
-    units::align_up,
-};
+use stria_base::{DataId, MIB, VolumeId, checksum::block_crc, units::align_up};
 use stria_env::{
-    Durability, Env, IoBuf,
+    Env, IoBuf,
     disk::BLOCK_BYTES,
-    sync::{Receiver, oneshot},
+    sync::Receiver,
     wait::{self, Wait},
 };
 
 use crate::{
     error::StoreError,
-    row::{Extent, ExtentBody, InlineRef, block_log2, pieces},
-    space::volumes::Volumes,
+    row::{Extent, ExtentBody, InlineRef, pieces},
+    space::{checksums::BlockChecksums, volumes::Volumes},
 };
 
-/// At most this many writes of one body are in flight at once.
-const WRITES_IN_FLIGHT_MAX: usize = 4;
+/// A body may always have this many writes in flight. It may have more while the core has few.
+const WRITES_IN_FLIGHT_MIN: usize = 4;
+/// Bodies up to this size cause no background flushes, because their own flush follows soon.
+const SHORT_BODY_BYTES_MAX: u64 = MIB;
 
 /// An I/O buffer that can be shared as immutable bytes.
 struct Shared<B>(B);
@@ -98,14 +96,11 @@ pub async fn read_inline<E: Env>(volumes: &Volumes<E>, inline: &InlineRef) -> Re
 pub struct BodyWriter<E: Env> {
     volumes: Volumes<E>,
     id: DataId,
-    block_log2: u8,
     bytes: u64,
     given: Vec<Extent>,
     given_bytes: u64,
     in_flight: VecDeque<Receiver<Result<(), StoreError>>>,
-    crcs: Vec<u32>,
-    open_block: Crc32c,
-    open_block_bytes: u64,
+    checksums: BlockChecksums,
     failed: Option<StoreError>,
 }
 
@@ -117,14 +112,11 @@ impl<E: Env> BodyWriter<E> {
         Self {
             volumes,
             id,
-            block_log2: block_log2(bytes_expected.unwrap_or(0)),
             bytes: 0,
             given: Vec::new(),
             given_bytes: 0,
             in_flight: VecDeque::new(),
-            crcs: Vec::new(),
-            open_block: Crc32c::default(),
-            open_block_bytes: 0,
+            checksums: BlockChecksums::new(id, bytes_expected),
             failed: None,
         }
     }
@@ -135,6 +127,12 @@ impl<E: Env> BodyWriter<E> {
         self.given_bytes - self.bytes
     }
 
+    /// The checksums of the bytes pushed so far.
+    #[must_use]
+    pub fn checksums(&self) -> &BlockChecksums {
+        &self.checksums
+    }
+
     /// Appends extents to the space that the writer fills.
     ///
     /// # Panics
@@ -143,7 +141,7 @@ impl<E: Env> BodyWriter<E> {
     pub fn add_extents(&mut self, extents: Vec<Extent>) {
         for extent in extents {
             assert!(
-                self.given_bytes.is_multiple_of(1 << self.block_log2),
+                self.given_bytes.is_multiple_of(1 << self.checksums.block_log2()),
                 "only the last extent may end inside a checksum block"
             );
             self.given_bytes += u64::from(extent.bytes);
@@ -168,7 +166,7 @@ impl<E: Env> BodyWriter<E> {
             self.remaining_bytes()
         );
         assert!(self.bytes.is_multiple_of(BLOCK_BYTES), "only the last buffer may be unaligned");
-        self.checksum(&buf);
+        self.checksums.update(&buf);
         if buf.is_empty() {
             return Ok(());
         }
@@ -200,14 +198,12 @@ impl<E: Env> BodyWriter<E> {
     }
 
     async fn submit(&mut self, volume: VolumeId, offset: u64, buf: E::Buf) -> Result<(), StoreError> {
-        let (done, wait) = oneshot();
-        let volumes = self.volumes.clone();
-        self.volumes.env.spawn(async move {
-            let written = volumes.write(volume, offset, buf, Durability::Cached).await;
-            done.send(written.map(drop));
-        });
-        self.in_flight.push_back(wait);
-        while self.in_flight.len() > WRITES_IN_FLIGHT_MAX {
+        let is_long = self.bytes > SHORT_BODY_BYTES_MAX;
+        self.in_flight.push_back(self.volumes.start_body_write(volume, offset, buf, is_long));
+        // Collect completed writes too, so that an error ends the upload early.
+        while self.in_flight.front().is_some_and(|oldest| !oldest.is_expected())
+            || self.in_flight.len() > WRITES_IN_FLIGHT_MIN && self.volumes.has_many_body_writes()
+        {
             self.reap().await?;
         }
         Ok(())
@@ -216,25 +212,6 @@ impl<E: Env> BodyWriter<E> {
     async fn reap(&mut self) -> Result<(), StoreError> {
         let Some(oldest) = self.in_flight.pop_front() else { return Ok(()) };
         wait::on(Wait::Disk, pin!(oldest)).await.unwrap_or(Err(StoreError::Failed))
-    }
-
-    fn checksum(&mut self, mut bytes: &[u8]) {
-        let block = 1u64 << self.block_log2;
-        while !bytes.is_empty() {
-            let take = bytes.len().min((block - self.open_block_bytes) as usize);
-            self.open_block.update(&bytes[..take]);
-            self.open_block_bytes += take as u64;
-            bytes = &bytes[take..];
-            if self.open_block_bytes == block {
-                self.close_block();
-            }
-        }
-    }
-
-    fn close_block(&mut self) {
-        let crc = std::mem::take(&mut self.open_block).finish();
-        self.crcs.push(seed_crc(block_seed(self.id, self.crcs.len() as u64), crc));
-        self.open_block_bytes = 0;
     }
 
     /// Waits for all writes of the body and flushes them, unless the sync policy defers that.
@@ -248,9 +225,6 @@ impl<E: Env> BodyWriter<E> {
             if let Err(error) = self.reap().await {
                 self.failed = Some(error);
             }
-        }
-        if self.open_block_bytes > 0 {
-            self.close_block();
         }
         let unused = self.trim();
         let mut flushed: Vec<VolumeId> = self.given.iter().map(|extent| extent.volume).collect();
@@ -269,9 +243,9 @@ impl<E: Env> BodyWriter<E> {
             node: 0,
             id: self.id,
             bytes: self.bytes,
-            block_log2: self.block_log2,
+            block_log2: self.checksums.block_log2(),
             extents: self.given,
-            crcs: self.crcs,
+            crcs: self.checksums.finish(),
         };
         Ok((body, unused))
     }

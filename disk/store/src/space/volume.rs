@@ -74,6 +74,8 @@ pub struct Volume<E: Env> {
     /// Whether the file system refused to grow the volume. If so, its reported free space is
     /// ignored.
     pub(crate) cannot_grow: Cell<bool>,
+    /// Whether a background task is adding extent segments.
+    pub(crate) is_adding_headroom: Cell<bool>,
     /// The cached maximum length of the volume: the expiry time in monotonic nanoseconds, and the
     /// length in bytes.
     len_max: Cell<(u64, u64)>,
@@ -107,6 +109,7 @@ impl<E: Env> Volume<E> {
             run_bytes: Cell::new(0),
             needs_full_replay: Cell::new(false),
             cannot_grow: Cell::new(false),
+            is_adding_headroom: Cell::new(false),
             len_max: Cell::new((0, 0)),
         }
     }
@@ -207,7 +210,7 @@ impl<E: Env> Volume<E> {
     }
 
     /// The numbers of the segments that are free and may be used.
-    fn free_segments<'m>(&self, map: &'m DeviceMap) -> impl Iterator<Item = u32> + use<'m, E> {
+    pub(super) fn free_segments<'m>(&self, map: &'m DeviceMap) -> impl Iterator<Item = u32> + use<'m, E> {
         let withdrawn = self.withdrawn.borrow().clone();
         let free = map.segments.iter().enumerate().filter(|(_, segment)| **segment == Segment::Free);
         free.map(|(segment, _)| segment as u32).filter(move |segment| !withdrawn.contains(segment))
@@ -510,7 +513,7 @@ impl<E: Env> Volume<E> {
 
     /// Writes both copies of the next version of the device map. It takes effect when both are
     /// durable.
-    async fn write_map(&self, mut next: DeviceMap) -> Result<(), StoreError> {
+    pub(super) async fn write_map(&self, mut next: DeviceMap) -> Result<(), StoreError> {
         next.seq += 1;
         let bytes = next.encode(self.uuid, self.id);
         // Write both copies, so that corruption of one cannot resurrect an older map. The known

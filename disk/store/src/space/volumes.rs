@@ -9,15 +9,22 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::VolumeId;
+use stria_base::{MIB, VolumeId};
 use stria_env::{
     Disk, Durability, Env,
     disk::is_flush_failure,
-    sync::Notify,
+    sync::{Notify, Receiver, oneshot},
     wait::{self, Wait},
 };
 
 use crate::{error::StoreError, row::Extent};
+
+/// While a core has fewer bytes of bodies in flight, a single body may use all of them. This lets
+/// one upload continue while the drive is busy with a flush.
+const BODY_BYTES_IN_FLIGHT: u64 = 4 * MIB;
+/// A volume is flushed in the background once this many bytes of long bodies were written to it
+/// since its last flush, so that the flush at the end of such a body has little left to do.
+const BACKGROUND_FLUSH_BYTES: u64 = 4 * MIB;
 
 struct VolumeHandle<E: Env> {
     id: VolumeId,
@@ -27,6 +34,8 @@ struct VolumeHandle<E: Env> {
     bad: RefCell<Vec<(u64, u64)>>,
     /// The bytes of extents that are never freed because a write to them failed.
     unusable_bytes: Cell<u64>,
+    /// The bytes of long bodies that were written since the last flush began.
+    unflushed_body_bytes: Cell<u64>,
     /// How many flushes of the volume were begun.
     begun: Cell<u64>,
     /// The number of the last flush of the volume that succeeded.
@@ -40,12 +49,19 @@ pub struct Volumes<E: Env> {
     pub(crate) env: E,
     /// Sorted by id.
     slots: Rc<Vec<VolumeHandle<E>>>,
+    /// The bytes of the writes of bodies that are in flight, on all volumes.
+    body_bytes_in_flight: Rc<Cell<u64>>,
     flushes: bool,
 }
 
 impl<E: Env> Clone for Volumes<E> {
     fn clone(&self) -> Self {
-        Self { env: self.env.clone(), slots: self.slots.clone(), flushes: self.flushes }
+        Self {
+            env: self.env.clone(),
+            slots: self.slots.clone(),
+            body_bytes_in_flight: self.body_bytes_in_flight.clone(),
+            flushes: self.flushes,
+        }
     }
 }
 
@@ -61,12 +77,18 @@ impl<E: Env> Volumes<E> {
             failed: Cell::new(false),
             bad: RefCell::default(),
             unusable_bytes: Cell::new(0),
+            unflushed_body_bytes: Cell::new(0),
             begun: Cell::new(0),
             ended: Cell::new(0),
             running: Cell::new(false),
             changed: Notify::default(),
         };
-        Self { env, slots: Rc::new(disks.into_iter().map(slot).collect()), flushes: flush_bodies }
+        Self {
+            env,
+            slots: Rc::new(disks.into_iter().map(slot).collect()),
+            body_bytes_in_flight: Rc::default(),
+            flushes: flush_bodies,
+        }
     }
 
     /// This core's handle of the volume `id`.
@@ -123,6 +145,36 @@ impl<E: Env> Volumes<E> {
         }
         result.map_err(StoreError::io("write to", id))?;
         Ok(buf)
+    }
+
+    /// Starts to write a part of a body, and returns the receiver of the outcome. If the body
+    /// `is_long`, the write counts towards the next background flush.
+    pub(crate) fn start_body_write(
+        &self,
+        id: VolumeId,
+        offset: u64,
+        buf: E::Buf,
+        is_long: bool,
+    ) -> Receiver<Result<(), StoreError>> {
+        let (volumes, bytes, (done, outcome)) = (self.clone(), buf.len() as u64, oneshot());
+        self.body_bytes_in_flight.update(|total| total + bytes);
+        self.env.spawn(async move {
+            let written = volumes.write(id, offset, buf, Durability::Cached).await.map(drop);
+            volumes.body_bytes_in_flight.update(|total| total - bytes);
+            done.send(written);
+            let Some(slot) = volumes.slot(id).ok().filter(|_| is_long) else { return };
+            slot.unflushed_body_bytes.update(|total| total + bytes);
+            if slot.unflushed_body_bytes.get() >= BACKGROUND_FLUSH_BYTES && !slot.running.get() {
+                // An error marks the volume as failed, so the body's own flush will report it.
+                let _ = volumes.flush_body(id).await;
+            }
+        });
+        outcome
+    }
+
+    /// Whether this core has enough writes of bodies in flight to keep a drive busy.
+    pub(crate) fn has_many_body_writes(&self) -> bool {
+        self.body_bytes_in_flight.get() > BODY_BYTES_IN_FLIGHT
     }
 
     /// Whether an extent may be freed. An extent in which a write of this core failed stays
@@ -191,6 +243,7 @@ impl<E: Env> Volumes<E> {
                 continue;
             }
             slot.running.set(true);
+            slot.unflushed_body_bytes.set(0);
             slot.begun.set(slot.begun.get() + 1);
             let number = slot.begun.get();
             let guard = Running(slot);

@@ -378,13 +378,35 @@ impl<E: Env> Store<E> {
         let unit = 1u64 << block_log2(u64::MAX);
         let wanted = align_up(bytes, 4096);
         let mut last = self.full();
-        for volume in self.0.own_volumes.iter().filter(|volume| !self.0.volumes.is_failed(volume.id)) {
+        let volumes = self.0.own_volumes.iter().enumerate();
+        for (index, volume) in volumes.filter(|(_, volume)| !self.0.volumes.is_failed(volume.id)) {
             match volume.allocate(wanted, EXTENT_BYTES_MAX, unit).await {
-                Ok(extents) => return Ok(Allocation { extents }),
+                Ok(extents) => {
+                    self.keep_headroom(index);
+                    return Ok(Allocation { extents });
+                }
                 Err(error) => last = error,
             }
         }
         Err(last)
+    }
+
+    /// Adds extent segments to one of this core's volumes in the background, if it is running out.
+    fn keep_headroom(&self, index: usize) {
+        let volume = &self.0.own_volumes[index];
+        if volume.missing_headroom() == 0 || volume.is_adding_headroom.replace(true) {
+            return;
+        }
+        let store = self.clone();
+        self.0.env.spawn(async move {
+            let volume = &store.0.own_volumes[index];
+            let map_writer = volume.take_map_writer().await;
+            if !store.0.log.borrow().stopping && !store.is_failed() {
+                // An allocation that finds no space adds a segment itself, and reports its error.
+                let _ = volume.add_headroom(&map_writer).await;
+            }
+            volume.is_adding_headroom.set(false);
+        });
     }
 
     /// Frees extents that no row references.

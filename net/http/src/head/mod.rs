@@ -90,6 +90,13 @@ impl Field {
     }
 }
 
+/// Maps a header name to one bit, regardless of its case.
+#[inline]
+fn name_bit(name: &[u8]) -> u128 {
+    let last = name.last().map_or(0, |byte| usize::from(byte & 0x1f));
+    1 << ((name.len() * 13 + last) % 128)
+}
+
 /// A request head, small to move: one allocation holds its bytes and, after them, the index of its
 /// header lines.
 #[derive(Clone)]
@@ -97,6 +104,8 @@ pub struct Head {
     bytes: Box<[u8]>,
     /// Length of the head in bytes. After the head, `bytes` holds the index of its header lines.
     head_bytes: u16,
+    /// The [`name_bit`] of each header line. Most lookups are for absent headers, and end here.
+    name_filter: u128,
     method: Method,
     version: Version,
     framing: BodyFraming,
@@ -154,6 +163,15 @@ impl Head {
         index.iter().map(Field::from_bytes)
     }
 
+    /// The header lines named `name`.
+    #[inline]
+    fn fields_named<'h, 'n>(&'h self, name: &'n str) -> impl Iterator<Item = Field> + use<'h, 'n> {
+        let may_exist = self.name_filter & name_bit(name.as_bytes()) != 0;
+        let index = if may_exist { &self.bytes[usize::from(self.head_bytes)..] } else { &[] };
+        let fields = index.as_chunks::<FIELD_BYTES>().0.iter().map(Field::from_bytes);
+        fields.filter(move |field| self.named(field, name))
+    }
+
     /// The method of the request.
     #[must_use]
     pub fn method(&self) -> Method {
@@ -208,19 +226,23 @@ impl Head {
     /// The values of all header lines named `name`, in the order sent. Upper and lower case do not
     /// matter.
     pub fn get_all<'h, 'n>(&'h self, name: &'n str) -> impl Iterator<Item = &'h [u8]> + use<'h, 'n> {
-        self.fields().filter(move |field| self.named(field, name)).map(|field| self.slice(field.value))
+        self.fields_named(name).map(|field| self.slice(field.value))
     }
 
+    #[inline]
     fn named(&self, field: &Field, name: &str) -> bool {
-        usize::from(field.name.end - field.name.start) == name.len()
-            && self.slice(field.name).eq_ignore_ascii_case(name.as_bytes())
+        usize::from(field.name.end - field.name.start) == name.len() && {
+            let sent = self.slice(field.name);
+            sent == name.as_bytes() || sent.eq_ignore_ascii_case(name.as_bytes())
+        }
     }
 
     /// The value of the first header line named `name`; `None` when there is none. Upper and lower
     /// case do not matter.
     #[must_use]
+    #[inline]
     pub fn get<'h>(&'h self, name: &str) -> Option<&'h [u8]> {
-        let field = self.fields().find(|field| self.named(field, name))?;
+        let field = self.fields_named(name).next()?;
         Some(self.slice(field.value))
     }
 
@@ -240,7 +262,9 @@ impl Head {
     pub fn with<'l>(&self, lines: impl Iterator<Item = (&'l [u8], &'l [u8])>) -> Option<Self> {
         let text = usize::from(self.head_bytes);
         let (mut bytes, mut index) = (self.bytes[..text].to_vec(), self.bytes[text..].to_vec());
+        let mut name_filter = self.name_filter;
         for (name, value) in lines {
+            name_filter |= name_bit(name);
             FieldName::new(std::str::from_utf8(name).ok()?).ok()?;
             FieldValue::new(value).ok()?;
             let mut put = |text: &[u8]| {
@@ -256,11 +280,12 @@ impl Head {
             return None;
         }
         bytes.extend_from_slice(&index);
-        Some(Self { bytes: bytes.into(), head_bytes, ..self.clone() })
+        Some(Self { bytes: bytes.into(), head_bytes, name_filter, ..self.clone() })
     }
 
     /// Whether the head has a header line named `name`.
     #[must_use]
+    #[inline]
     pub fn contains(&self, name: &str) -> bool {
         self.get(name).is_some()
     }

@@ -7,7 +7,7 @@ use std::mem::MaybeUninit;
 
 use stria_base::limits::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
-use super::{BodyFraming, FIELD_BYTES, Field, Head, Method, Span, Version};
+use super::{BodyFraming, FIELD_BYTES, Field, Head, Method, Span, Version, name_bit};
 use crate::HeadError;
 
 /// Parses the request head at the start of `bytes`. Returns the head and its length in bytes, or
@@ -35,10 +35,12 @@ pub fn parse(bytes: &[u8]) -> Result<Option<(Head, usize)>, HeadError> {
     let version = if minor == 1 { Version::Http11 } else { Version::Http10 };
     let mut store = Vec::with_capacity(len + request.headers.len() * FIELD_BYTES);
     store.extend_from_slice(bytes);
+    let mut name_filter = 0;
     for line in request.headers.iter() {
         if line.name.is_empty() {
             return Err(HeadError::BadHeaderName);
         }
+        name_filter |= name_bit(line.name.as_bytes());
         let name = span_of(bytes, line.name.as_bytes());
         let value = span_of(bytes, line.value.trim_ascii());
         store.extend_from_slice(&Field { name, value }.to_bytes());
@@ -46,6 +48,7 @@ pub fn parse(bytes: &[u8]) -> Result<Option<(Head, usize)>, HeadError> {
     let mut head = Head {
         bytes: store.into_boxed_slice(),
         head_bytes: len as u16,
+        name_filter,
         method: Method::from_token(method.as_bytes()),
         version,
         framing: BodyFraming::None,
@@ -147,7 +150,7 @@ fn span_of(whole: &[u8], part: &[u8]) -> Span {
 
 fn set_host(head: &mut Head) -> Result<(), HeadError> {
     let mut first = None;
-    for field in head.fields().filter(|field| head.named(field, "host")) {
+    for field in head.fields_named("host") {
         if first.replace(field.value).is_some() {
             return Err(HeadError::DuplicateHost);
         }

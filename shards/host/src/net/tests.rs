@@ -90,7 +90,9 @@ fn on_cores(test: u8, cores: u16, main: impl AsyncFn(LinuxEnv, TcpNet, SocketAdd
 fn frame(number: u32) -> Frame {
     let attached_bytes = [0, 300, 70_000, ATTACHED_BYTES_MAX][number as usize % 4];
     let message = Bytes::from(vec![number as u8; number as usize * 37 % 9_000]);
-    let attached = Bytes::from(vec![!number as u8; attached_bytes]);
+    // The period is prime, so bytes that are shifted by records or blocks do not compare equal.
+    let period: Vec<u8> = (0..251).map(|at| at ^ number as u8).collect();
+    let attached = Bytes::from(period.repeat(attached_bytes / period.len() + 1)).slice(..attached_bytes);
     let attached = vec![attached.slice(..attached_bytes / 3), attached.slice(attached_bytes / 3..)];
     Frame { kind: 1, flags: 0, number, message, attached }
 }

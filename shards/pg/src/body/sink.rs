@@ -12,7 +12,7 @@ use stria_env::{
     Env,
     wait::{self, Wait},
 };
-use stria_store::{BodyWriter, Extent, ExtentBody};
+use stria_store::{BlockChecksums, BodyWriter, Extent, ExtentBody};
 
 use super::new_data_id;
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     },
     error::{ReplicationError, RpcError},
     peering::NodeId,
-    rpc::{AbortBody, BeginUpload, BodyHeader, FinishBody, Rpc, WriteChunk},
+    rpc::{AbortBody, BeginUpload, BodyHeader, FinishBody, Rpc},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -64,14 +64,33 @@ struct RemoteUpload<E: Env> {
     shard: Rc<Shard<E>>,
     primary: NodeId,
     has_begun: bool,
+    /// The checksums of the bytes sent, with which the primary verifies its copy.
+    checksums: Box<BlockChecksums>,
 }
 
 impl<E: Env> RemoteUpload<E> {
     async fn call<R: Rpc>(&self, pg: PgId, request: R) -> Result<R::Response, ReplicationError> {
-        if !self.shard.should_contact_primary(self.primary, pg) {
-            return Err(RpcError::NotSent.into());
-        }
+        self.check_primary(pg)?;
         Ok(self.shard.call(self.primary, pg, request).await?)
+    }
+
+    async fn push(
+        &mut self,
+        BodyHeader { pg, id, .. }: BodyHeader,
+        buffer: E::Buf,
+    ) -> Result<(), ReplicationError> {
+        self.checksums.update(&buffer);
+        let mut rest = Bytes::from(self.shard.peers.attachments.admit(buffer));
+        while !rest.is_empty() {
+            self.check_primary(pg)?;
+            let chunk = rest.split_to(rest.len().min(CHUNK_BYTES as usize));
+            self.shard.send_chunk(self.primary, pg, id, chunk).await?;
+        }
+        Ok(())
+    }
+
+    fn check_primary(&self, pg: PgId) -> Result<(), RpcError> {
+        if self.shard.should_contact_primary(self.primary, pg) { Ok(()) } else { Err(RpcError::NotSent) }
     }
 }
 
@@ -87,6 +106,7 @@ impl<E: Env> BodySink<E> {
                 shard: plane.shard.clone(),
                 primary,
                 has_begun: false,
+                checksums: Box::new(BlockChecksums::new(header.id, length)),
             })
         });
         let target = remote.map(SinkTarget::Remote).unwrap_or_else(|| SinkTarget::Local {
@@ -104,14 +124,9 @@ impl<E: Env> BodySink<E> {
     /// If there is no space, a drive fails, or the primary is unreachable.
     pub async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
         self.begin_remote_upload().await?;
-        let BodyHeader { pg, id, length } = self.header;
+        let BodyHeader { pg, length, .. } = self.header;
         match &mut self.target {
-            SinkTarget::Remote(upload) => {
-                for chunk in buffer.chunks(CHUNK_BYTES as usize) {
-                    upload.call(pg, WriteChunk { id, bytes: Bytes::copy_from_slice(chunk) }).await?;
-                }
-                Ok(())
-            }
+            SinkTarget::Remote(upload) => Ok(upload.push(self.header, buffer).await?),
             SinkTarget::Local { writer, relay, allocated_bytes } => {
                 if let Some(relay) = relay {
                     wait::on(Wait::Replication, pin!(relay.push(&buffer))).await;
@@ -157,13 +172,13 @@ impl<E: Env> BodySink<E> {
         let BodyHeader { pg, id, .. } = self.header;
         match self.target {
             SinkTarget::Remote(upload) => {
-                let body = upload.call(pg, FinishBody { id }).await?;
+                let body = upload.call(pg, FinishBody { id, checksum: upload.checksums.summary() }).await?;
                 Ok(BodyLocation::Remote(upload.primary).applied_to(*body))
             }
             SinkTarget::Local { writer, relay, .. } => {
                 // The replicas may finish first: if the local write then fails, they free their
                 // copies after a timeout.
-                relay.into_iter().for_each(BodyRelay::finish);
+                relay.into_iter().for_each(|relay| relay.finish(writer.checksums()));
                 let (finished, unused) = match writer.finish().await {
                     Ok((body, unused)) => (Ok(body), unused),
                     Err((error, extents)) => (Err(error.into()), extents),

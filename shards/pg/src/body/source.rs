@@ -4,7 +4,7 @@ use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::PgId;
-use stria_engine::EngineError;
+use stria_engine::{EngineError, cache::CachedBody};
 use stria_env::Env;
 use stria_store::{ExtentBody, read_extents};
 
@@ -74,8 +74,12 @@ impl<E: Env> BodySource<E> {
             let offset = body.len() as u64;
             body.extend_from_slice(&self.read(offset, READ_CHUNK_BYTES.min(self.body.bytes - offset)).await?);
         }
-        let body = Bytes::from(body);
-        let is_kept = self.router.engine().cache().borrow_mut().put(self.body.id, body.clone());
+        let mut cache = self.router.engine().cache().borrow_mut();
+        let body = match self.router.env().copy_for_sending(&body) {
+            Some(copy) => CachedBody::Foreign(Arc::new(copy)),
+            None => CachedBody::Heap(body.into()),
+        };
+        let (body, is_kept) = (body.share(), cache.put(self.body.id, body));
         Ok((body, is_kept))
     }
 

@@ -199,7 +199,12 @@ impl<E: Env> Cluster<E> {
         let (env, store) = (engine.env(), engine.store());
         let plane = Rc::new(DataPlane::new(Rc::new(Shard::new(engine, net.clone(), options))));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
-        env.spawn(rpc::serve_connections(env.clone(), net, plane.clone()));
+        env.spawn(rpc::serve_connections(
+            env.clone(),
+            net,
+            plane.clone(),
+            plane.shard.peers.attachments.clone(),
+        ));
         env.spawn(plane.leases.clone().run());
         env.spawn(plane.recovery.clone().run());
         env.spawn(plane.clone().run_ticks());

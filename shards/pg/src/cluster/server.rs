@@ -1,25 +1,24 @@
 //! Dispatches the messages and requests of other nodes to the components of this core.
 
-use bytes::Bytes;
-use stria_base::PgId;
+use stria_base::{PgId, checksum::crc32c};
 use stria_engine::Reply;
 use stria_env::Env;
 
 use super::DataPlane;
 use crate::{
-    backend::BodyLocation,
+    backend::{BodyLocation, replicated::CHUNK_BYTES},
     error::{PgError, Undelivered},
     peering::{NodeId, PeeringMessage},
     recovery::would_decrease_seq,
     replica::SentAppend,
     rpc::{
-        AbortBody, Append, BeginRelay, BeginUpload, ExecuteCall, FetchLog, FetchRows, FinishBody, GetLogEnds,
-        IsClean, ListKeys, PgMessage, PullBody, ReadBody, ReleasePin, RenewLeases, RenewPins, Request,
-        Service, WriteChunk, reject, respond,
+        AbortBody, Append, Attachment, BeginRelay, BeginUpload, ChunkRead, ExecuteCall, FetchLog, FetchRows,
+        FinishBody, GetLogEnds, IsClean, ListKeys, PgMessage, PullBody, ReadBody, ReleasePin, RenewLeases,
+        RenewPins, Request, Response, Service, WriteChunk, reject, respond,
     },
 };
 
-impl<E: Env> Service for DataPlane<E> {
+impl<E: Env> Service<E::Buf> for DataPlane<E> {
     fn on_messages(&self, from: NodeId, messages: Vec<(PgId, PgMessage)>) {
         let is_ack = |(_, message): &&(PgId, PgMessage)| {
             matches!(message, PgMessage::Peering(PeeringMessage::Appended { .. }))
@@ -35,8 +34,8 @@ impl<E: Env> Service for DataPlane<E> {
         }
     }
 
-    async fn on_request(&self, from: NodeId, request: Request) -> Bytes {
-        match request {
+    async fn on_request(&self, from: NodeId, request: Request, attachment: Attachment<E::Buf>) -> Response {
+        let message = match request {
             _ if self.shard.is_removed(from) => reject(PgError::SenderExcluded),
             // Reject client requests from a node that is marked down: it may have missed metadata
             // updates, and so authorized its client with stale credentials or policies.
@@ -52,11 +51,7 @@ impl<E: Env> Service for DataPlane<E> {
             Request::FetchRows(request) => respond::<FetchRows>(self.source.fetch_rows(from, request).await),
             Request::GetLogEnds(request) => respond::<GetLogEnds>(Ok(self.tails.log_ends(&request))),
             Request::IsClean(request) => respond::<IsClean>(self.strays.on_is_clean(from, request)),
-            Request::ReadBody(ReadBody { body, offset, bytes }) => {
-                self.source.note_body_read(from);
-                self.staging.record_body_access_by_peer();
-                respond::<ReadBody>(self.backend.read_local(&body, offset, bytes).await)
-            }
+            Request::ReadBody(request) => return on_read_body(self, from, request).await,
             Request::ReleasePin(ReleasePin { pin }) => {
                 self.pins.release_for_peer(pin).await;
                 respond::<ReleasePin>(Ok(()))
@@ -74,17 +69,31 @@ impl<E: Env> Service for DataPlane<E> {
             Request::BeginRelay(BeginRelay(header)) => {
                 respond::<BeginRelay>(self.staging.begin_relay(from, header))
             }
-            Request::WriteChunk(WriteChunk { id, bytes }) => {
-                respond::<WriteChunk>(self.staging.write_chunk(id, &bytes).await)
+            Request::WriteChunk(WriteChunk { id }) => {
+                respond::<WriteChunk>(self.staging.write_chunk(id, attachment).await)
             }
-            Request::FinishBody(FinishBody { id }) => {
-                respond::<FinishBody>(self.staging.finish_body(id).await)
+            Request::FinishBody(FinishBody { id, checksum }) => {
+                respond::<FinishBody>(self.staging.finish_body(id, checksum).await)
             }
             Request::AbortBody(AbortBody { id }) => {
                 self.staging.abort_body(id).await;
                 respond::<AbortBody>(Ok(()))
             }
-        }
+        };
+        message.into()
+    }
+}
+
+/// Reads a chunk of a local body for the node `from`.
+async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: NodeId, request: ReadBody) -> Response {
+    plane.source.note_body_read(from);
+    plane.staging.record_body_access_by_peer();
+    match plane.backend.read_local(&request.body, request.offset, request.bytes).await {
+        Ok(chunk) => Response {
+            message: respond::<ReadBody>(Ok(ChunkRead { crc: crc32c(&chunk) })),
+            attachment: plane.shard.peers.attachments.admit_shared(chunk, CHUNK_BYTES as usize),
+        },
+        Err(error) => reject(error).into(),
     }
 }
 

@@ -4,6 +4,9 @@
 //! the peer opens its own connections for its requests. A message arrives completely or not at all,
 //! and the one-way messages of a connection arrive in order. Messages above 1 MiB are split into
 //! several frames.
+//!
+//! Requests that move chunks of large bodies use a second connection, so that records and lease
+//! renewals never queue behind them.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,13 +20,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use stria_base::{CoreId, PgId};
 use stria_env::{
-    Env, Net,
+    Env, IoBuf, Net,
     net::{Frame, LinkReceiver, LinkSender, Received},
-    sync::{Either, Notify, Sender, oneshot, race},
+    sync::{Either, Notify, Semaphore, Sender, oneshot, race},
     wait::{self, Wait},
 };
 
-use super::{PROTOCOL_VERSION, PgMessage, Request, Rpc, decode, encode};
+use super::{Attachment, AttachmentBudget, PROTOCOL_VERSION, PgMessage, Request, Rpc, decode, encode};
 use crate::{
     error::{PgError, RpcError},
     peering::NodeId,
@@ -50,11 +53,44 @@ pub(crate) struct PeerShard {
     pub(crate) core: CoreId,
 }
 
-/// The server side: handles what other nodes send to this core.
-pub(crate) trait Service: 'static {
+/// The kind of traffic that a connection carries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Traffic {
+    Messages,
+    /// Requests and responses with attachments.
+    Bulk,
+}
+
+/// Identifies one of the connections that a core opens.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Route {
+    peer: PeerShard,
+    traffic: Traffic,
+}
+
+/// A response that is about to be sent.
+pub(crate) struct Response {
+    /// The outcome, encoded by [`super::respond`].
+    pub(crate) message: Bytes,
+    /// Up to 1 MiB of a body; empty for most responses.
+    pub(crate) attachment: Bytes,
+}
+
+impl From<Bytes> for Response {
+    fn from(message: Bytes) -> Self {
+        Self { message, attachment: Bytes::new() }
+    }
+}
+
+/// The server side: handles what other nodes send to this core. `B` is the type of I/O buffers.
+pub(crate) trait Service<B>: 'static {
     fn on_messages(&self, from: NodeId, messages: Vec<(PgId, PgMessage)>);
-    /// Returns the response, encoded by [`super::respond`].
-    fn on_request(&self, from: NodeId, request: Request) -> impl Future<Output = Bytes>;
+    fn on_request(
+        &self,
+        from: NodeId,
+        request: Request,
+        attachment: Attachment<B>,
+    ) -> impl Future<Output = Response>;
 }
 
 type FrameSender<E> = <<E as Env>::Net as Net>::Sender;
@@ -64,9 +100,10 @@ type FrameReceiver<E> = <<E as Env>::Net as Net>::Receiver;
 struct Connection<E: Env> {
     sender: FrameSender<E>,
     /// Callers that wait for a response, by request id.
-    pending: RefCell<BTreeMap<u32, Sender<Bytes>>>,
+    pending: RefCell<BTreeMap<u32, Sender<(Bytes, Attachment<E::Buf>)>>>,
     last_id: Cell<u32>,
     last_used: Cell<Duration>,
+    frames_received: Cell<u64>,
     is_closed: Cell<bool>,
     /// Notified to stop the task that receives responses, which closes the socket.
     closed: Notify,
@@ -84,9 +121,10 @@ impl<E: Env> Connection<E> {
         drop(self.pending.take());
     }
 
-    async fn receive_responses(self: Rc<Self>, mut receiver: FrameReceiver<E>) {
-        let mut reassembly = Reassembly::default();
+    async fn receive_responses(self: Rc<Self>, mut receiver: FrameReceiver<E>, budget: AttachmentBudget) {
+        let mut reassembly = Reassembly::new(budget);
         while let Ok(frame) = receiver.recv().await {
+            self.frames_received.update(|count| count + 1);
             let id = frame.number;
             if let Some(response) = reassembly.add(frame)
                 && let Some(caller) = self.pending.borrow_mut().remove(&id)
@@ -103,7 +141,10 @@ pub(crate) struct PeerClient<E: Env> {
     env: E,
     net: E::Net,
     node: NodeId,
-    connections: RefCell<BTreeMap<PeerShard, Rc<Connection<E>>>>,
+    pub(crate) attachments: AttachmentBudget,
+    connections: RefCell<BTreeMap<Route, Rc<Connection<E>>>>,
+    /// For each peer, a lock that is held while its bulk connection is being opened.
+    bulk_connect_locks: RefCell<BTreeMap<PeerShard, Rc<Semaphore>>>,
     /// The peers to which a connection was opened since the last [`Self::take_reconnected`].
     reconnected: RefCell<Vec<PeerShard>>,
     /// When each node was last disconnected.
@@ -111,47 +152,69 @@ pub(crate) struct PeerClient<E: Env> {
 }
 
 impl<E: Env> PeerClient<E> {
-    pub(crate) fn new(env: E, net: E::Net, node: NodeId) -> Self {
-        let (connections, reconnected, disconnected_at) = Default::default();
-        Self { env, net, node, connections, reconnected, disconnected_at }
+    pub(crate) fn new(env: E, net: E::Net, node: NodeId, attachments: AttachmentBudget) -> Self {
+        let (connections, bulk_connect_locks, reconnected, disconnected_at) = Default::default();
+        Self { env, net, node, attachments, connections, bulk_connect_locks, reconnected, disconnected_at }
     }
 
     /// Sends a batch of one-way messages. `Ok` does not mean that they have arrived.
-    pub(crate) async fn send(&self, to: PeerShard, messages: &[(PgId, PgMessage)]) -> Result<(), RpcError> {
+    pub(crate) async fn send(&self, peer: PeerShard, messages: &[(PgId, PgMessage)]) -> Result<(), RpcError> {
+        let to = Route { peer, traffic: Traffic::Messages };
         let connection = self.connection(to).await?;
-        let sent = send_frames(&connection.sender, MESSAGES, connection.next_id(), encode(&messages)).await;
+        let sent =
+            send_frames(&connection.sender, MESSAGES, connection.next_id(), encode(&messages), Bytes::new())
+                .await;
         sent.inspect_err(|_| self.close(to, &connection))
     }
 
     /// Sends a request and waits up to `timeout` for its response.
     pub(crate) async fn call<R: Rpc>(
         &self,
-        to: PeerShard,
+        peer: PeerShard,
         request: R,
         timeout: Duration,
     ) -> Result<R::Response, RpcError> {
-        let response =
-            wait::on(Wait::Replication, pin!(self.call_untyped(to, request.into(), timeout))).await?;
-        let outcome: Result<R::Response, PgError> = decode(&response).ok_or(RpcError::NoResponse)?;
-        outcome.map_err(RpcError::Rejected)
+        let to = Route { peer, traffic: Traffic::Messages };
+        let call = pin!(self.call_untyped(to, request.into(), Bytes::new(), timeout));
+        decode_outcome::<R>(&wait::on(Wait::Replication, call).await?.0)
+    }
+
+    /// Like [`Self::call`], for a request or response with an attachment of up to 1 MiB. It may
+    /// overtake, or be overtaken by, calls that are still pending.
+    pub(crate) async fn call_bulk<R: Rpc>(
+        &self,
+        peer: PeerShard,
+        request: R,
+        attachment: Bytes,
+        timeout: Duration,
+    ) -> Result<(R::Response, Attachment<E::Buf>), RpcError> {
+        let to = Route { peer, traffic: Traffic::Bulk };
+        let call = pin!(self.call_untyped(to, request.into(), attachment, timeout));
+        let (response, attachment) = wait::on(Wait::Replication, call).await?;
+        Ok((decode_outcome::<R>(&response)?, attachment))
     }
 
     async fn call_untyped(
         &self,
-        to: PeerShard,
+        to: Route,
         request: Request,
+        attachment: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, RpcError> {
+    ) -> Result<(Bytes, Attachment<E::Buf>), RpcError> {
         let connection = self.connection(to).await?;
         let (id, (sender, receiver)) = (connection.next_id(), oneshot());
         connection.pending.borrow_mut().insert(id, sender);
+        let received_before = connection.frames_received.get();
         let exchange = async {
-            send_frames(&connection.sender, REQUEST, id, encode(&request)).await.ok()?;
+            send_frames(&connection.sender, REQUEST, id, encode(&request), attachment).await.ok()?;
             receiver.await
         };
+        // Lease renewals reveal a dead connection for messages, but nothing probes a bulk one.
+        let is_dead = || to.traffic == Traffic::Bulk && connection.frames_received.get() == received_before;
         match race(exchange, self.env.sleep_for(timeout)).await {
             Either::First(Some(response)) => return Ok(response),
             Either::First(None) => self.close(to, &connection),
+            Either::Second(()) if is_dead() => self.close(to, &connection),
             Either::Second(()) => drop(connection.pending.borrow_mut().remove(&id)),
         }
         Err(RpcError::NoResponse)
@@ -161,7 +224,7 @@ impl<E: Env> PeerClient<E> {
     pub(crate) fn disconnect(&self, node: NodeId) {
         self.disconnected_at.borrow_mut().insert(node, self.env.now());
         let mut open = self.connections.borrow().clone();
-        open.retain(|to, _| to.node == node);
+        open.retain(|to, _| to.peer.node == node);
         for (to, connection) in open {
             self.close(to, &connection);
         }
@@ -185,7 +248,7 @@ impl<E: Env> PeerClient<E> {
         self.disconnected_at.borrow().get(&node).is_some_and(|at| *at >= time)
     }
 
-    fn close(&self, to: PeerShard, connection: &Rc<Connection<E>>) {
+    fn close(&self, to: Route, connection: &Rc<Connection<E>>) {
         connection.closed.notify_all();
         connection.fail_pending();
         let mut connections = self.connections.borrow_mut();
@@ -194,11 +257,11 @@ impl<E: Env> PeerClient<E> {
         }
     }
 
-    fn open_connection(&self, to: PeerShard) -> Option<Rc<Connection<E>>> {
+    fn open_connection(&self, to: Route) -> Option<Rc<Connection<E>>> {
         self.connections.borrow().get(&to).filter(|connection| !connection.is_closed.get()).cloned()
     }
 
-    async fn connection(&self, to: PeerShard) -> Result<Rc<Connection<E>>, RpcError> {
+    async fn connection(&self, to: Route) -> Result<Rc<Connection<E>>, RpcError> {
         let now = self.env.now();
         if let Some(connection) = self.open_connection(to) {
             let is_fresh = now < connection.last_used.get() + timeouts::CLIENT_IDLE;
@@ -209,14 +272,29 @@ impl<E: Env> PeerClient<E> {
             self.close(to, &connection);
         }
         // Boxed, so that this rare path does not enlarge the future of every caller.
-        Box::pin(self.connect(to, now)).await
+        match to.traffic {
+            Traffic::Messages => Box::pin(self.connect(to, now)).await,
+            Traffic::Bulk => Box::pin(self.connect_bulk(to, now)).await,
+        }
     }
 
-    async fn connect(&self, to: PeerShard, started: Duration) -> Result<Rc<Connection<E>>, RpcError> {
-        let connecting = self.net.connect(to.address, to.core);
+    /// Opens a bulk connection with one handshake, however many uploads begin at the same time.
+    async fn connect_bulk(&self, to: Route, started: Duration) -> Result<Rc<Connection<E>>, RpcError> {
+        let lock =
+            self.bulk_connect_locks.borrow_mut().entry(to.peer).or_insert_with(|| Semaphore::new(1)).clone();
+        let _guard = lock.take(1).await;
+        match self.open_connection(to) {
+            Some(connection) => Ok(connection),
+            None if self.env.now() >= started + timeouts::CONNECT => Err(RpcError::NotSent),
+            None => self.connect(to, started).await,
+        }
+    }
+
+    async fn connect(&self, to: Route, started: Duration) -> Result<Rc<Connection<E>>, RpcError> {
+        let connecting = self.net.connect(to.peer.address, to.peer.core);
         let connected = race(connecting, self.env.sleep_for(timeouts::CONNECT)).await;
         let Either::First(Ok((sender, receiver))) = connected else { return Err(RpcError::NotSent) };
-        if receiver.node().is_some_and(|node| node != to.node.0) {
+        if receiver.node().is_some_and(|node| node != to.peer.node.0) {
             // A different node now listens on this address, which means that the local cluster map
             // is stale.
             return Err(RpcError::NotSent);
@@ -224,7 +302,7 @@ impl<E: Env> PeerClient<E> {
         let hello =
             Frame { kind: HELLO, flags: PROTOCOL_VERSION, number: self.node.0.into(), ..Frame::default() };
         sender.send(hello).await.map_err(|_| RpcError::NotSent)?;
-        if self.was_disconnected_since(to.node, started) {
+        if self.was_disconnected_since(to.peer.node, started) {
             return Err(RpcError::NotSent);
         }
         if let Some(connection) = self.open_connection(to) {
@@ -237,21 +315,29 @@ impl<E: Env> PeerClient<E> {
             pending: RefCell::default(),
             last_id: Cell::new(0),
             last_used: Cell::new(self.env.now()),
+            frames_received: Cell::new(0),
             is_closed: Cell::new(false),
             closed: Notify::default(),
         });
-        let task = connection.clone();
+        let (task, budget) = (connection.clone(), self.attachments.clone());
         self.env.spawn(async move {
-            race(task.clone().receive_responses(receiver), task.closed.notified()).await;
+            race(task.clone().receive_responses(receiver, budget), task.closed.notified()).await;
         });
         self.connections.borrow_mut().insert(to, connection.clone());
-        self.reconnected.borrow_mut().push(to);
+        if to.traffic == Traffic::Messages {
+            self.reconnected.borrow_mut().push(to.peer);
+        }
         Ok(connection)
     }
 }
 
 /// Accepts connections from other nodes and passes what they carry to `service`. Never returns.
-pub(crate) async fn serve_connections<E: Env, S: Service>(env: E, net: E::Net, service: Rc<S>) {
+pub(crate) async fn serve_connections<E: Env, S: Service<E::Buf>>(
+    env: E,
+    net: E::Net,
+    service: Rc<S>,
+    attachments: AttachmentBudget,
+) {
     loop {
         let (sender, receiver) = net.accept().await;
         let connection = Rc::new(AcceptedConnection {
@@ -261,8 +347,9 @@ pub(crate) async fn serve_connections<E: Env, S: Service>(env: E, net: E::Net, s
             last_used: Cell::new(env.now()),
             requests_in_flight: Cell::new(0),
         });
+        let reassembly = Reassembly::new(attachments.clone());
         env.spawn(async move {
-            race(connection.serve(receiver), connection.until_idle()).await;
+            race(connection.serve(receiver, reassembly), connection.until_idle()).await;
         });
     }
 }
@@ -276,38 +363,41 @@ struct AcceptedConnection<E: Env, S> {
     requests_in_flight: Cell<usize>,
 }
 
-impl<E: Env, S: Service> AcceptedConnection<E, S> {
+impl<E: Env, S: Service<E::Buf>> AcceptedConnection<E, S> {
     /// Serves the connection until it ends or violates the protocol.
-    async fn serve(self: &Rc<Self>, mut receiver: FrameReceiver<E>) -> Option<()> {
+    async fn serve(
+        self: &Rc<Self>,
+        mut receiver: FrameReceiver<E>,
+        mut reassembly: Reassembly,
+    ) -> Option<()> {
         let hello = receiver.recv().await.ok().filter(|hello| hello.kind == HELLO)?;
         let from = NodeId(hello.number.try_into().ok()?);
         if hello.flags != PROTOCOL_VERSION || receiver.node().is_some_and(|node| node != from.0) {
             return None;
         }
         drop(hello);
-        let mut reassembly = Reassembly::default();
         loop {
             let frame = receiver.recv().await.ok()?;
             let (kind, id) = (frame.kind, frame.number);
             self.last_used.set(self.env.now());
-            let Some(message) = reassembly.add(frame) else { continue };
+            let Some((message, attachment)) = reassembly.add(frame) else { continue };
             match kind {
                 MESSAGES => self.service.on_messages(from, decode(&message)?),
                 REQUEST => {
                     let request = decode(&message)?;
                     self.requests_in_flight.set(self.requests_in_flight.get() + 1);
-                    self.env.spawn(self.clone().handle(from, id, request));
+                    self.env.spawn(self.clone().handle(from, id, request, attachment));
                 }
                 _ => return None,
             }
         }
     }
 
-    async fn handle(self: Rc<Self>, from: NodeId, id: u32, request: Request) {
-        let response = self.service.on_request(from, request).await;
+    async fn handle(self: Rc<Self>, from: NodeId, id: u32, request: Request, attachment: Attachment<E::Buf>) {
+        let response = self.service.on_request(from, request, attachment).await;
         // A send error needs no handling here: the client sees the connection break and fails the
         // request.
-        let _ = send_frames(&self.sender, RESPONSE, id, response).await;
+        let _ = send_frames(&self.sender, RESPONSE, id, response.message, response.attachment).await;
         self.last_used.set(self.env.now());
         self.requests_in_flight.set(self.requests_in_flight.get() - 1);
     }
@@ -321,41 +411,54 @@ impl<E: Env, S: Service> AcceptedConnection<E, S> {
     }
 }
 
-/// Partly received messages, by frame kind and number.
-#[derive(Default)]
-struct Reassembly(BTreeMap<(u16, u32), BytesMut>);
+/// Joins the frames that arrive on a connection into messages.
+struct Reassembly {
+    /// Partly received messages, by frame kind and number.
+    partial: BTreeMap<(u16, u32), BytesMut>,
+    attachments: AttachmentBudget,
+}
 
 impl Reassembly {
-    /// Adds a frame, and returns the message if this was its last frame. An oversized message is
-    /// returned truncated, and then fails to decode.
-    fn add<B>(&mut self, frame: Received<B>) -> Option<Bytes> {
+    fn new(attachments: AttachmentBudget) -> Self {
+        Self { partial: BTreeMap::new(), attachments }
+    }
+
+    /// Adds a frame, and returns the message with its attachment if this was its last frame. An
+    /// oversized message is returned truncated, and then fails to decode.
+    fn add<B: IoBuf>(&mut self, frame: Received<B>) -> Option<(Bytes, Attachment<B>)> {
         let id = (frame.kind, frame.number);
         let is_last = frame.flags & FLAG_MORE_FRAMES == 0;
-        if is_last && !self.0.contains_key(&id) {
-            return Some(frame.message);
+        let attachment = frame.attached.map(|buffer| self.attachments.admit(buffer)).unwrap_or_default();
+        if is_last && !self.partial.contains_key(&id) {
+            return Some((frame.message, attachment));
         }
-        let message = self.0.entry(id).or_default();
+        let message = self.partial.entry(id).or_default();
         message.extend_from_slice(&frame.message);
         if is_last || message.len() > MESSAGE_BYTES_MAX {
-            return self.0.remove(&id).map(BytesMut::freeze);
+            return self.partial.remove(&id).map(|message| (message.freeze(), attachment));
         }
         None
     }
 }
 
+/// Sends a message in as many frames as it needs. The last one carries `attachment`.
 async fn send_frames(
     sender: &impl LinkSender,
     kind: u16,
     number: u32,
     mut message: Bytes,
+    attachment: Bytes,
 ) -> Result<(), RpcError> {
-    loop {
-        let part = message.split_to(message.len().min(FRAME_BYTES_MAX));
-        let flags = if message.is_empty() { 0 } else { FLAG_MORE_FRAMES };
-        let frame = Frame { kind, flags, number, message: part, attached: Vec::new() };
+    while message.len() > FRAME_BYTES_MAX {
+        let message = message.split_to(FRAME_BYTES_MAX);
+        let frame = Frame { kind, flags: FLAG_MORE_FRAMES, number, message, attached: Vec::new() };
         sender.send(frame).await.map_err(|_| RpcError::NoResponse)?;
-        if message.is_empty() {
-            return Ok(());
-        }
     }
+    let attached = if attachment.is_empty() { Vec::new() } else { vec![attachment] };
+    sender.send(Frame { kind, flags: 0, number, message, attached }).await.map_err(|_| RpcError::NoResponse)
+}
+
+fn decode_outcome<R: Rpc>(response: &[u8]) -> Result<R::Response, RpcError> {
+    let outcome: Result<R::Response, PgError> = decode(response).ok_or(RpcError::NoResponse)?;
+    outcome.map_err(RpcError::Rejected)
 }

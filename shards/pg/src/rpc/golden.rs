@@ -52,15 +52,15 @@ fn requests(text: &mut String) {
     rpc(text, FetchRows { pg: PG, keys: vec![key()] }, FetchedRows { as_of: Some(2), rows });
     rpc(text, GetLogEnds { pgs: vec![PG] }, vec![(PG, 2)]);
     rpc(text, IsClean { pg: PG, epoch: 1 }, true);
-    rpc(text, ReadBody { body: body(), offset: 1, bytes: 2 }, data.clone());
+    rpc(text, ReadBody { body: body(), offset: 1, bytes: 2 }, ChunkRead { crc: 3 });
     rpc(text, ReleasePin { pin }, ());
     rpc(text, RenewPins { pins: vec![pin] }, ());
     rpc(text, PullBody { body: body() }, ());
     let header = BodyHeader { pg: PG, id: ID, length: Some(2) };
     rpc(text, BeginUpload(header), ());
     rpc(text, BeginRelay(header), ());
-    rpc(text, WriteChunk { id: ID, bytes: data }, ());
-    rpc(text, FinishBody { id: ID }, body());
+    rpc(text, WriteChunk { id: ID }, ());
+    rpc(text, FinishBody { id: ID, checksum: 3 }, body());
     rpc(text, AbortBody { id: ID }, ());
 }
 
@@ -93,7 +93,9 @@ fn wire_encoding_matches_the_protocol_version() {
     requests(&mut text);
     messages(&mut text);
     let errors = [SenderExcluded, NotPrimary, WrongShard, EpochMismatch, Incomplete, Busy, LogTrimmed];
-    for error in errors.into_iter().chain([UnknownBody, OutcomeUnknown, Store(StoreError::Failed)]) {
+    for error in
+        errors.into_iter().chain([UnknownBody, OutcomeUnknown, Store(StoreError::Failed), ChecksumMismatch])
+    {
         line(&mut text, &reject(error));
     }
     expect_file!["golden.txt"].assert_eq(&text);

@@ -66,7 +66,7 @@ rpcs! {
     FetchRows => FetchedRows,
     GetLogEnds => Vec<(PgId, PgSeq)>,
     IsClean => bool,
-    ReadBody => Bytes,
+    ReadBody => ChunkRead,
     ReleasePin => (),
     RenewPins => (),
     PullBody => (),
@@ -201,12 +201,20 @@ pub(crate) struct IsClean {
     pub(crate) epoch: Epoch,
 }
 
-/// Reads up to `bytes` bytes of a body on the receiver's drives, starting at `offset`.
+/// Reads up to `bytes` bytes of a body on the receiver's drives, starting at `offset`. They are
+/// attached to the response.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReadBody {
     pub(crate) body: Box<ExtentBody>,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ChunkRead {
+    /// The CRC32C of the attachment. Block checksums cannot serve, because a read may cover only a
+    /// part of a block.
+    pub(crate) crc: u32,
 }
 
 /// Releases the pin that came with the reply to an [`ExecuteCall`].
@@ -245,17 +253,19 @@ pub(crate) struct BeginUpload(pub(crate) BodyHeader);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct BeginRelay(pub(crate) BodyHeader);
 
-/// Appends to a streamed body.
+/// Appends the request's attachment to a streamed body. [`FinishBody`] verifies it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WriteChunk {
     pub(crate) id: DataId,
-    pub(crate) bytes: Bytes,
 }
 
 /// Makes a streamed body durable on the receiver, which holds it until a record references it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FinishBody {
     pub(crate) id: DataId,
+    /// The sender's [`stria_store::BlockChecksums::summary`] of the body. The receiver discards a
+    /// body that does not match it.
+    pub(crate) checksum: u32,
 }
 
 /// Asks the receiver to free a partly or fully received body that no record will reference.

@@ -3,8 +3,9 @@
 //! Each request type implements [`Rpc`], which fixes its response type. The server replies with
 //! that response or a [`PgError`]. Everything is encoded with `postcard`, which identifies variants
 //! and fields by position: they can be renamed, but any other change needs a new
-//! [`PROTOCOL_VERSION`].
+//! [`PROTOCOL_VERSION`]. Chunks of large bodies are not encoded, but travel as [`Attachment`]s.
 
+mod attachment;
 mod connection;
 #[cfg(test)]
 mod golden;
@@ -14,14 +15,15 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) use self::{
-    connection::{PeerClient, PeerShard, Service, serve_connections},
+    attachment::{Attachment, AttachmentBudget},
+    connection::{PeerClient, PeerShard, Response, Service, serve_connections},
     messages::*,
 };
 use crate::error::PgError;
 
 /// Cluster protocol version. Increment it when an RPC message, an engine call, a Raft command or
 /// the cluster map changes. Peers with another version are rejected.
-pub const PROTOCOL_VERSION: u16 = 9;
+pub const PROTOCOL_VERSION: u16 = 10;
 
 /// A request, paired with the type of its response.
 pub(crate) trait Rpc: Into<Request> {

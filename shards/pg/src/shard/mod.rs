@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use stria_base::PgId;
+use bytes::Bytes;
+use stria_base::{DataId, PgId};
 use stria_engine::Engine;
 use stria_env::{Env, sync::Notify};
 use stria_placement::{ClusterMap, Node, NodeState};
@@ -23,7 +24,7 @@ use crate::{
     error::{PgError, RpcError},
     peering::{Epoch, EpochHistory, NodeId, PeeringState},
     replica::PgReplica,
-    rpc::{PeerClient, PeerShard, Rpc},
+    rpc::{AttachmentBudget, PeerClient, PeerShard, Rpc, WriteChunk},
     timeouts::{self, Clock},
 };
 
@@ -37,7 +38,8 @@ pub struct ClusterOptions {
     /// Whether the node has never been part of a cluster, and so cannot have granted a lease.
     pub is_new: bool,
     /// Memory for the recent records of the core's PGs, in bytes. A replica that needs older
-    /// records is backfilled.
+    /// records is backfilled. Chunks of bodies in transit may occupy as many bytes of I/O buffers,
+    /// so it must be a small part of those.
     pub log_bytes_max: usize,
     /// Rate at which the core backfills PGs as a learner, in bytes per second. Must be positive.
     pub backfill_bytes_per_s: u64,
@@ -95,7 +97,12 @@ impl<E: Env> Shard<E> {
         });
         Self {
             replicas: replicas.collect(),
-            peers: PeerClient::new(env.clone(), net, options.node),
+            peers: PeerClient::new(
+                env.clone(),
+                net,
+                options.node,
+                AttachmentBudget::new(options.log_bytes_max),
+            ),
             env,
             engine: engine.clone(),
             options,
@@ -213,6 +220,18 @@ impl<E: Env> Shard<E> {
         timeout: Duration,
     ) -> Result<R::Response, RpcError> {
         self.peers.call(self.peer(node, pg).ok_or(RpcError::NotSent)?, request, timeout).await
+    }
+
+    /// Appends up to 1 MiB to the body `id` that is being streamed to `node`.
+    pub(crate) async fn send_chunk(
+        &self,
+        node: NodeId,
+        pg: PgId,
+        id: DataId,
+        chunk: Bytes,
+    ) -> Result<(), RpcError> {
+        let peer = self.peer(node, pg).ok_or(RpcError::NotSent)?;
+        self.peers.call_bulk(peer, WriteChunk { id }, chunk, timeouts::DATA_RPC).await.map(drop)
     }
 
     /// Counts a failure of a retried operation. If it should be logged, returns the number of

@@ -31,6 +31,7 @@ on_each_backend!(
     bytes_given_back_come_first,
     halves_send_and_receive_at_once,
     a_stream_with_unread_bytes_stays_on_its_core,
+    bodies_sent_without_a_copy_survive_the_reuse_of_their_memory,
 );
 
 pub(super) fn listen(core: &Core) -> TcpListener {
@@ -441,5 +442,30 @@ fn a_stream_with_unread_bytes_stays_on_its_core(config: CoreConfig) {
         assert!(server.into_descriptor().is_none(), "a receive is in flight");
         let (_client, server) = pair(&core).await;
         assert!(server.into_descriptor().is_some());
+    });
+}
+
+fn bodies_sent_without_a_copy_survive_the_reuse_of_their_memory(config: CoreConfig) {
+    go(config, async |core| {
+        const BODIES: usize = 24;
+        const BODY_BYTES: usize = 700_001;
+        let body = |number: usize| pattern(BODY_BYTES + number).slice(number..);
+        if core.copy_for_sending(&body(0)).is_none() {
+            return eprintln!("skipped: this machine cannot send from an in-memory file");
+        }
+        let (mut client, mut server) = pair(&core).await;
+        let sender = core.clone();
+        core.spawn(async move {
+            // Each body takes the slot of the previous one, whose end is still in the socket.
+            for number in 0..BODIES {
+                let copy = sender.copy_for_sending(&body(number)).expect("a free slot");
+                server.send(&b"head"[..], copy.slice(3..)).await.expect("sent");
+            }
+        });
+        // Let the socket fill up first.
+        core.sleep(100 * MS).await;
+        let expected: Vec<u8> =
+            (0..BODIES).flat_map(|number| [b"head", &body(number)[3..]].concat()).collect();
+        assert!(recv_exactly(&mut client, expected.len()).await == expected);
     });
 }

@@ -52,6 +52,36 @@ fn writes_are_readable_through_every_node() {
     });
 }
 
+/// A body is corrupted on its way to the primary, while it is relayed, or while it is pulled.
+#[test]
+fn a_body_corrupted_between_nodes_is_never_stored() {
+    // The attachment budget decides whether chunks stay in their buffers or are copied.
+    for log_bytes_max in [64 << 10, 4 << 20] {
+        let cluster = nodes(1, 2, Topology::Three);
+        cluster.log_bytes_max.set(log_bytes_max);
+        on_three(cluster, async |nodes| {
+            let mut stored = 1;
+            put(&nodes.routers(1)[0], 0, stored, 100).await.expect("all nodes are up");
+            let gateway = nodes.routers(nodes.primary(pg_of(0)) % 3 + 1).remove(0);
+            let mut rejected = 0;
+            let cases = [100_000, 1_100_000].into_iter().flat_map(|bytes| (0..8).map(move |n| (bytes, n)));
+            for (number, (bytes, intact)) in (2..).zip(cases) {
+                nodes.network.corrupt_attachment_after(intact);
+                match put(&gateway, 0, number, bytes).await {
+                    Ok(()) => stored = number,
+                    Err(_) => rejected += 1,
+                }
+                assert!(nodes.wait_until_clean(20).await, "the cluster becomes clean");
+                nodes.world.sleep_until(nodes.world.now_ns() + 3 * SECOND_NS).await;
+                for node in 1..=3 {
+                    assert_eq!(get(&nodes.routers(node)[0], 0).await.expect("it is readable"), stored);
+                }
+            }
+            assert!((2..8).contains(&rejected), "only an upload fails, but {rejected} writes did");
+        });
+    }
+}
+
 /// Only nodes 1 and 2 have the objects. Node 4 replaces node 1, and node 2 crashes as soon as the
 /// map shows that. Nodes 3 and 4 are then a quorum.
 #[test]

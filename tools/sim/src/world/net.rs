@@ -55,6 +55,8 @@ pub struct SimNetwork {
     faults: Cell<NetFaults>,
     /// Time that all bytes take beyond the usual, in nanoseconds.
     distance_ns: Cell<u64>,
+    /// The number of attachments that arrive intact before one is corrupted; `None` if all do.
+    intact_attachments: Cell<Option<u32>>,
     /// The partitioned directions, as (from, to).
     cuts: RefCell<BTreeSet<(SocketAddr, SocketAddr)>>,
     changed: Notify,
@@ -70,6 +72,7 @@ impl SimNetwork {
             world,
             faults: Cell::default(),
             distance_ns: Cell::default(),
+            intact_attachments: Cell::default(),
             cuts: RefCell::default(),
             changed: Notify::default(),
             listeners: RefCell::default(),
@@ -106,6 +109,18 @@ impl SimNetwork {
     /// From now on all bytes take this much longer from node to node, in nanoseconds.
     pub fn set_distance(&self, ns: u64) {
         self.distance_ns.set(ns);
+    }
+
+    /// Flips a bit in one attachment of a frame, after `intact` others have arrived.
+    pub fn corrupt_attachment_after(&self, intact: u32) {
+        self.intact_attachments.set(Some(intact));
+    }
+
+    /// Counts an arriving attachment, and returns whether it is to be corrupted.
+    pub(super) fn corrupts_attachment(&self) -> bool {
+        let intact = self.intact_attachments.get();
+        self.intact_attachments.set(intact.and_then(|intact| intact.checked_sub(1)));
+        intact == Some(0)
     }
 
     /// Blocks all traffic from node `from` to node `to`. Sent data is delayed rather than lost,

@@ -15,7 +15,7 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use stria_env::sync::{Notify, race};
-use stria_rpc::{Reader, Writer};
+use stria_rpc::{Reader, Writer, frame::PREAMBLE_BYTES};
 
 use super::{SimBuf, net::SimNetwork};
 
@@ -181,6 +181,9 @@ impl Reader<SimBuf> for WireReader {
                 }
                 Err(error) => return (Err(error), buf),
             }
+        }
+        if buf.len() > PREAMBLE_BYTES && self.0.network.corrupts_attachment() {
+            buf[from / 2] ^= 1;
         }
         (Ok(()), buf)
     }

@@ -10,9 +10,10 @@
 //! 3. **Fetch.** A replica that applies a record without having its body fetches the body then.
 //!    This stalls the later records of the PG, which is why the other two ways exist.
 //!
-//! The sending node verifies block checksums when it reads, and each RPC frame has a checksum of
-//! its own. A body that waits for its record is *staged* ([`BodyStaging`]), and is freed if no
-//! record comes.
+//! The receiver of a streamed body compares the block checksums that it computes for its drives
+//! with the sender's. A body that is pulled or fetched is verified when the sender reads it, and
+//! each chunk has a checksum for the transfer. A body that waits for its record is *staged*
+//! ([`BodyStaging`]), and is freed if no record comes.
 
 mod pins;
 mod relay;
@@ -26,7 +27,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use stria_base::{DataId, MIB, PgId, VolumeId};
+use stria_base::{DataId, MIB, PgId, VolumeId, checksum::crc32c};
 use stria_env::{
     Env,
     sync::{Notify, Semaphore},
@@ -45,7 +46,7 @@ use crate::{
     error::{PgError, ReplicationError, RpcError},
     peering::NodeId,
     replica::ConsecutiveFailures,
-    rpc::{AbortBody, FetchRows, PullBody, ReadBody, RemoteBody},
+    rpc::{AbortBody, Attachment, FetchRows, PullBody, ReadBody, RemoteBody},
     shard::Shard,
     timeouts,
 };
@@ -232,28 +233,7 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         offset: u64,
         bytes: u64,
     ) -> Result<Bytes, ReplicationError> {
-        let read = if node == self.shard.node() {
-            // Copy the bytes to release the I/O buffer. A caller that writes them needs a second
-            // buffer, and could deadlock if it waited for that while holding the first.
-            let read = self.read_local(body, offset, bytes).await;
-            read.map(|bytes| Bytes::copy_from_slice(&bytes)).map_err(RpcError::Rejected)
-        } else {
-            // Any core of the peer can read any volume. Using the volume id in place of a PG id
-            // spreads the reads over the peer's cores.
-            let route = PgId(first_volume(body).0);
-            let request =
-                ReadBody { body: Box::new(BodyLocation::Local.applied_to(body.clone())), offset, bytes };
-            self.shard.call_within(node, route, request, timeouts::BODY_READ_RPC).await
-        };
-        match read {
-            Ok(bytes) if bytes.is_empty() => Err(RpcError::NoResponse.into()),
-            // Report a drive error as corruption, so that the caller tries another copy in both
-            // cases.
-            Err(RpcError::Rejected(PgError::Store(StoreError::Io { volume, .. }))) => {
-                Err(corruption_error(body.id, volume))
-            }
-            read => Ok(read?),
-        }
+        self.read_chunk(node, body, offset, bytes).await.map(Bytes::from)
     }
 }
 
@@ -319,6 +299,50 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
+    /// Implements [`BodyBackend::read`], and leaves a chunk from another node in its I/O buffer.
+    async fn read_chunk(
+        &self,
+        node: NodeId,
+        body: &ExtentBody,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<Attachment<E::Buf>, ReplicationError> {
+        let read = if node == self.shard.node() {
+            // Copy the bytes to release the I/O buffer. A caller that writes them needs a second
+            // buffer, and could deadlock if it waited for that while holding the first.
+            let read = self.read_local(body, offset, bytes).await;
+            read.map(|bytes| Attachment::Heap(Bytes::copy_from_slice(&bytes))).map_err(RpcError::Rejected)
+        } else {
+            let body = Box::new(BodyLocation::Local.applied_to(body.clone()));
+            self.read_remote(node, ReadBody { body, offset, bytes }).await
+        };
+        match read {
+            Ok(chunk) if chunk.is_empty() => Err(RpcError::NoResponse.into()),
+            // Report a drive error as corruption, so that the caller tries another copy in both
+            // cases.
+            Err(RpcError::Rejected(PgError::Store(StoreError::Io { volume, .. }))) => {
+                Err(corruption_error(body.id, volume))
+            }
+            read => Ok(read?),
+        }
+    }
+
+    async fn read_remote(&self, node: NodeId, request: ReadBody) -> Result<Attachment<E::Buf>, RpcError> {
+        // Any core of the peer can read any volume. Using the volume id in place of a PG id spreads
+        // the reads over the peer's cores.
+        let peer = self.shard.peer(node, PgId(first_volume(&request.body).0)).ok_or(RpcError::NotSent)?;
+        let (read, chunk) =
+            self.shard.peers.call_bulk(peer, request, Bytes::new(), timeouts::BODY_READ_RPC).await?;
+        if crc32c(&chunk) != read.crc {
+            tracing::warn!(
+                node = node.0,
+                "a chunk of an object's body was corrupted in transit; discarding it"
+            );
+            return Err(RpcError::NoResponse);
+        }
+        Ok(chunk)
+    }
+
     /// Copies the body of a row from `row.node`. Returns `None` if the row has been overwritten or
     /// deleted there.
     ///
@@ -366,9 +390,9 @@ impl<E: Env> ReplicatedBackend<E> {
         let written: Result<(), ReplicationError> = async {
             let mut offset = 0;
             while offset < body.bytes {
-                let chunk = self.read(from, body, offset, CHUNK_BYTES).await?;
+                let chunk = self.read_chunk(from, body, offset, CHUNK_BYTES).await?;
                 offset += chunk.len() as u64;
-                staging::write_chunk(&self.shard, &mut writer, &chunk).await?;
+                staging::write_chunk(&self.shard, &mut writer, chunk).await?;
             }
             Ok(())
         }

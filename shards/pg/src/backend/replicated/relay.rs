@@ -16,11 +16,12 @@ use stria_env::{
     Env,
     sync::{Notify, race},
 };
+use stria_store::BlockChecksums;
 
 use crate::{
     error::RpcError,
     peering::NodeId,
-    rpc::{AbortBody, BeginRelay, BodyHeader, FinishBody, WriteChunk},
+    rpc::{AbortBody, BeginRelay, BodyHeader, FinishBody},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -70,8 +71,10 @@ impl Drop for QueuedChunk {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StreamState {
     Open,
-    /// All chunks have been queued.
-    Finished,
+    /// All chunks have been queued. `checksum` covers the entire body.
+    Finished {
+        checksum: u32,
+    },
     Aborted,
 }
 
@@ -107,19 +110,18 @@ impl PeerStream {
         while is_healthy && self.state.get() != StreamState::Aborted {
             let changed = self.changed.notified();
             let next = self.queue.borrow().front().cloned();
-            match next {
-                Some(chunk) => {
-                    is_healthy =
-                        shard.call(to, pg, WriteChunk { id, bytes: chunk.bytes.clone() }).await.is_ok();
+            match (next, self.state.get()) {
+                (Some(chunk), _) => {
+                    is_healthy = shard.send_chunk(to, pg, id, chunk.bytes.clone()).await.is_ok();
                     self.queue.borrow_mut().pop_front();
                     self.changed.notify_all();
                 }
-                None if self.state.get() == StreamState::Finished => {
+                (None, StreamState::Finished { checksum }) => {
                     // Errors are ignored: if this request is lost, the replica copies the body from
                     // the primary later.
-                    return drop(shard.call(to, pg, FinishBody { id }).await);
+                    return drop(shard.call(to, pg, FinishBody { id, checksum }).await);
                 }
-                None => changed.await,
+                (None, _) => changed.await,
             }
         }
         self.close(StreamState::Aborted);
@@ -191,8 +193,9 @@ impl<E: Env> BodyRelay<E> {
     }
 
     /// Marks the end of the body. Chunks that are still queued are sent in the background.
-    pub(crate) fn finish(self) {
-        self.streams.iter().for_each(|stream| stream.close(StreamState::Finished));
+    pub(crate) fn finish(self, checksums: &BlockChecksums) {
+        let checksum = checksums.summary();
+        self.streams.iter().for_each(|stream| stream.close(StreamState::Finished { checksum }));
     }
 }
 

@@ -21,7 +21,7 @@ use super::{BodyRelay, CHUNK_BYTES, RelayBudget};
 use crate::{
     error::PgError,
     peering::NodeId,
-    rpc::BodyHeader,
+    rpc::{Attachment, BodyHeader},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -124,14 +124,14 @@ impl<E: Env> BodyStaging<E> {
     }
 
     /// Appends a chunk to a streaming body. After an error the body is discarded.
-    pub(crate) async fn write_chunk(&self, id: DataId, chunk: &[u8]) -> Result<(), PgError> {
+    pub(crate) async fn write_chunk(&self, id: DataId, chunk: Attachment<E::Buf>) -> Result<(), PgError> {
         let stream = self.streams.borrow_mut().get_mut(&id).and_then(|slot| slot.stream.take());
         let mut stream = stream.ok_or(PgError::UnknownBody)?;
         if let Some(relay) = self.relays.borrow_mut().get_mut(&id) {
             relay.idle_at = self.shard.env.now() + timeouts::RELAY_IDLE;
         }
         if let Some(relay) = &stream.relay {
-            relay.push(chunk).await;
+            relay.push(&chunk).await;
         }
         let written = write_chunk(&self.shard, &mut stream.writer, chunk).await;
         let mut streams = self.streams.borrow_mut();
@@ -149,15 +149,24 @@ impl<E: Env> BodyStaging<E> {
         Err(written.err().map_or(PgError::UnknownBody, PgError::Store))
     }
 
-    /// Makes a fully received body durable, and holds it until a record references it.
-    pub(crate) async fn finish_body(&self, id: DataId) -> Result<Box<ExtentBody>, PgError> {
+    /// Makes a fully received body durable, and holds it until a record references it. A body that
+    /// does not match the sender's `checksum` is discarded.
+    pub(crate) async fn finish_body(&self, id: DataId, checksum: u32) -> Result<Box<ExtentBody>, PgError> {
         let stream = self.streams.borrow_mut().remove(&id).and_then(|slot| slot.stream);
         if !self.relays.borrow().contains_key(&id) {
             self.record_body_access_by_peer();
         }
         let finished = match stream {
+            Some(stream) if stream.writer.checksums().summary() != checksum => {
+                tracing::warn!(
+                    body = format_args!("{:032x}", id.0),
+                    "an object's body was corrupted in transit; discarding it"
+                );
+                self.discard(Some(stream));
+                Err(PgError::ChecksumMismatch)
+            }
             Some(InboundStream { writer, relay, .. }) => {
-                relay.into_iter().for_each(BodyRelay::finish);
+                relay.into_iter().for_each(|relay| relay.finish(writer.checksums()));
                 finish_writer(&self.shard, writer).await.map_err(PgError::Store)
             }
             None => Err(PgError::UnknownBody),
@@ -318,11 +327,15 @@ impl<E: Env> BodyStaging<E> {
 pub(super) async fn write_chunk<E: Env>(
     shard: &Shard<E>,
     writer: &mut BodyWriter<E>,
-    chunk: &[u8],
+    chunk: Attachment<E::Buf>,
 ) -> Result<(), StoreError> {
     if writer.remaining_bytes() < chunk.len() as u64 {
         writer.add_extents(shard.store().allocate(CHUNK_BYTES.max(chunk.len() as u64)).await?.extents);
     }
+    let chunk = match chunk {
+        Attachment::Buffer(buffer, _charge) => return writer.push(buffer).await,
+        Attachment::Heap(chunk) => chunk,
+    };
     let mut buffer = loop {
         let buffer_freed = shard.env.buf_returned();
         match shard.env.buf(chunk.len()) {
@@ -331,7 +344,7 @@ pub(super) async fn write_chunk<E: Env>(
         }
     };
     buffer.set_len(chunk.len());
-    buffer.copy_from_slice(chunk);
+    buffer.copy_from_slice(&chunk);
     writer.push(buffer).await
 }
 
