@@ -434,6 +434,22 @@ impl Core {
         self.0.slab.borrow().as_ref()?.take(bytes)
     }
 
+    /// Returns the chunks of I/O memory that are registered with the core's ring, in the order of
+    /// their indexes. Another ring can register them too.
+    #[must_use]
+    pub fn registered_memory(&self) -> Vec<libc::iovec> {
+        let chunks = 0..self.0.counters.slab_chunks_registered.get() as u32;
+        let slab = self.0.slab.borrow();
+        let addresses = chunks.filter_map(|index| Some(slab.as_ref()?.chunk(index).as_ptr().cast()));
+        addresses.map(|iov_base| libc::iovec { iov_base, iov_len: crate::slab::CHUNK_BYTES }).collect()
+    }
+
+    /// Returns the index in [`Core::registered_memory`] of the chunk that contains `buf`.
+    #[must_use]
+    pub fn registered_index(&self, buf: &SlabBuf) -> Option<u16> {
+        self.0.registered_chunk(buf)
+    }
+
     /// Completes when I/O buffers may have been freed, so that [`Core::buf`] is worth retrying.
     pub fn buf_returned(&self) -> impl Future<Output = ()> + 'static {
         let slab = self.0.slab.borrow();

@@ -262,6 +262,7 @@ impl Epoll {
                 }
                 (result, true)
             }
+            Sys::Readable { fd } => (try_poll(fd), true),
             Sys::RecvInto { fd, ptr, bytes, .. } => (try_recv(fd, ptr, bytes), true),
             Sys::Send { fd, ptr, bytes } => {
                 // SAFETY: the operation slab owns the bytes until the operation has ended.
@@ -303,6 +304,7 @@ fn socket_of(sys: &Sys) -> i32 {
         | Sys::SendMsg { fd, .. }
         | Sys::Read { fd, .. }
         | Sys::Write { fd, .. }
+        | Sys::Readable { fd }
         | Sys::Fdatasync { fd }
         | Sys::Fallocate { fd, .. } => fd,
     }
@@ -313,6 +315,15 @@ fn try_accept(fd: i32) -> i32 {
     // SAFETY: null pointers are allowed: the peer's address is not asked for.
     let accepted = unsafe { libc::accept4(fd, std::ptr::null_mut(), std::ptr::null_mut(), flags) };
     negated_errno(accepted as isize)
+}
+
+fn try_poll(fd: i32) -> i32 {
+    let mut request = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+    // SAFETY: the kernel reads and writes one request, which lives for the call.
+    match negated_errno(unsafe { libc::poll(&raw mut request, 1, 0) } as isize) {
+        0 => -libc::EAGAIN,
+        result => result,
+    }
 }
 
 fn try_recv(fd: i32, ptr: *mut u8, bytes: u32) -> i32 {

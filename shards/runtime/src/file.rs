@@ -93,6 +93,12 @@ impl Core {
     }
 }
 
+impl AsRawFd for File {
+    fn as_raw_fd(&self) -> RawFd {
+        self.fd.fd
+    }
+}
+
 impl File {
     /// Returns the reference that [`Core::attach_file`] takes.
     #[must_use]

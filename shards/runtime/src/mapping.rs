@@ -3,12 +3,18 @@
 //! Invariant: `ptr..ptr + bytes` is mapped read-write for the life of the value. Any thread may use
 //! this module.
 
-use std::{io, os::fd::RawFd, ptr::NonNull};
+use std::{
+    io,
+    os::fd::RawFd,
+    ptr::NonNull,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 /// One memory mapping that is private to this process.
 pub(crate) struct Mapping {
     ptr: NonNull<u8>,
     bytes: usize,
+    is_permanent: AtomicBool,
 }
 
 // SAFETY: the value is the sole owner of plain memory; nothing in it is tied to a thread.
@@ -38,7 +44,12 @@ impl Mapping {
             return Err(io::Error::last_os_error());
         }
         let ptr = NonNull::new(raw.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(Self { ptr, bytes })
+        Ok(Self { ptr, bytes, is_permanent: AtomicBool::new(false) })
+    }
+
+    /// Keeps the memory mapped after this value is dropped.
+    pub(crate) fn make_permanent(&self) {
+        self.is_permanent.store(true, Ordering::Relaxed);
     }
 
     /// Address of the first byte of the mapping.
@@ -49,6 +60,9 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
+        if *self.is_permanent.get_mut() {
+            return;
+        }
         // SAFETY: this is exactly the range that mmap returned, and no reference to it outlives its
         // owner.
         let rc = unsafe { libc::munmap(self.ptr.as_ptr().cast(), self.bytes) };

@@ -70,6 +70,7 @@ pub(crate) enum OpData {
     None,
     Accept(Rc<OwnedFd>, Rc<AcceptQueue>),
     Connect(Rc<OwnedFd>, Box<SockAddr>),
+    Poll(Rc<OwnedFd>),
     Recv(Rc<OwnedFd>),
     RecvInto(Rc<OwnedFd>, SlabBuf),
     Send(Rc<OwnedFd>, Bytes),
@@ -231,6 +232,7 @@ impl OpSlab {
         match &self.get(id)?.data {
             OpData::Accept(fd, _)
             | OpData::Connect(fd, _)
+            | OpData::Poll(fd)
             | OpData::Recv(fd)
             | OpData::RecvInto(fd, _)
             | OpData::Send(fd, _)

@@ -61,7 +61,7 @@ struct OwnerState {
 }
 
 pub(crate) struct Shared {
-    _map: Mapping,
+    map: Mapping,
     base: NonNull<u8>,
     returns: Returns,
     owner_state: UnsafeCell<OwnerState>,
@@ -107,7 +107,7 @@ impl Slab {
             returned: 0,
         };
         let shared = Box::new(Shared {
-            _map: map,
+            map,
             base,
             returns: Returns::new(chunk_count * SLOTS_PER_CHUNK as usize),
             owner_state: UnsafeCell::new(owner_state),
@@ -350,9 +350,23 @@ impl SlabBuf {
         self.bytes = bytes as u32;
     }
 
-    /// Address of the buffer's first byte, for the kernel.
-    pub(crate) fn ptr(&self) -> *mut u8 {
+    /// Address of the buffer's first byte, for the kernel or a device.
+    #[must_use]
+    pub fn ptr(&self) -> *mut u8 {
         self.ptr.as_ptr()
+    }
+
+    /// Address of the chunk of [`CHUNK_BYTES`] that contains the buffer, a multiple of 2 MiB.
+    #[must_use]
+    pub fn chunk(&self) -> *mut u8 {
+        self.ptr().wrapping_sub((self.id % SLOTS_PER_CHUNK * self.capacity) as usize)
+    }
+
+    /// Keeps the I/O memory that contains this buffer mapped until the process ends, even after its
+    /// core has ended.
+    pub fn keep_mapped_forever(&self) {
+        // SAFETY: the slab outlives its buffers.
+        unsafe { self.shared.as_ref() }.map.make_permanent();
     }
 
     /// Index of the buffer's chunk in its core's I/O memory; `None` when the chunk is not

@@ -56,6 +56,9 @@ pub(crate) enum Sys {
         /// As for a read.
         blocks: bool,
     },
+    Readable {
+        fd: i32,
+    },
     Fdatasync {
         fd: i32,
     },

@@ -350,6 +350,7 @@ fn entry(sys: &Sys, recv_bytes: u32) -> squeue::Entry {
                 None => opcode::Write::new(types::Fd(fd), ptr, bytes).offset(offset).rw_flags(flags).build(),
             }
         }
+        Sys::Readable { fd } => opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).build(),
         Sys::Fdatasync { fd } => opcode::Fsync::new(types::Fd(fd)).flags(types::FsyncFlags::DATASYNC).build(),
         Sys::Fallocate { fd, offset, bytes } => {
             opcode::Fallocate::new(types::Fd(fd), bytes).offset(offset).build()
